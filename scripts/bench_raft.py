@@ -28,8 +28,8 @@ import trustme
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
+from swarmlet.consensus.driver import SyncObjConsensus
 from swarmlet.consensus.port import NotLeader, OutcomeUnknown
-from swarmlet.consensus.syncobj import SyncObjConsensus
 from swarmlet.security.keyring import Keyring
 
 IDS = ("n0", "n1", "n2")

@@ -38,8 +38,7 @@ from swarmlet.consensus.resealing import reseal
 from swarmlet.consensus.sessions import ApplyFailed
 from swarmlet.consensus.settings import LAN, RaftSettings
 from swarmlet.consensus.snapshot import Taken
-from swarmlet.consensus.syncobj_core import RaftCore, Round
-from swarmlet.consensus.syncobj_members import Outgoing
+from swarmlet.consensus.syncobj_core import Outgoing, RaftCore, Round
 from swarmlet.consensus.turns import Turns
 from swarmlet.errors import (
     Damaged,
@@ -240,8 +239,6 @@ class SyncObjConsensus:
             await self._turns.next()
             self._turns.require_term(term)
         index = core.commit
-        if self.settings.lease_reads and core.lease_holds(trio.current_time()):
-            return index
         if core.quorum_heard_at(witness) < asked:
             core.ask_quorum()
             self._turns.wake()

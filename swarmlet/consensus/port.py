@@ -1,6 +1,6 @@
 """Consensus as the rest of swarmlet sees it: propose bytes, read after a barrier, members.
 
-The implementation is :mod:`swarmlet.consensus.syncobj`; the daemon alone chooses it. Bytes in,
+The implementation is :mod:`swarmlet.consensus.driver`; the daemon alone chooses it. Bytes in,
 bytes out: what a command means is the state machine's business.
 """
 

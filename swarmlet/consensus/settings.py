@@ -1,4 +1,4 @@
-"""How a Raft member is tuned: one frozen struct, two presets."""
+"""How a Raft member is tuned."""
 
 from typing import Final
 
@@ -27,9 +27,6 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_bytes: int = 8 << 20
     #: Proposals that share one entry; more makes the largest entry (and so one sync) too big.
     max_batch: int = 200
-    #: Answer read barriers from a lease. Off: it trusts that clocks run at one rate, even in
-    #: paused virtual machines.
-    lease_reads: bool = False
 
     def problems(self) -> list[str]:
         """Return what is wrong with these settings."""
@@ -47,6 +44,3 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 #: Managers in one site: a lost leader is replaced in about a second.
 LAN: Final = RaftSettings()
-
-#: Managers with tens of milliseconds between them.
-WAN: Final = RaftSettings(election_min=1.0, election_max=2.0, leader_timeout=2.0, heartbeat=0.2)

@@ -1,15 +1,25 @@
-"""The cured core: a filter around PySyncObj, and what it lacks. Sans-IO.
+"""One member's Raft state: a filter around PySyncObj, and what that library lacks. Sans-IO.
 
-A driver calls ``deliver(...)*``, then ``round(now)``; it sends ``now``, runs ``jobs`` (blocking
-disk work, in order, in a thread), sends ``later``, and only then starts the next round. A leader's
-entries are among ``now``: replication runs beside its own sync. Everything else waits for the disk,
-and no entry counts as this member's own vote for committing before the round after its sync.
+**Rounds.** A driver calls ``deliver(...)*``, then ``round(now)``; it sends ``now``, runs ``jobs``
+(blocking disk work, in order, in a thread), sends ``later``, and only then starts the next round.
+A leader's entries are among ``now``: replication runs beside its own sync. Everything else waits
+for the disk, and a member's own copy of an entry counts for the commit only after its sync.
 
-docs/design/consensus.md says why it is built so; each cure has a test in
+**Elections.** The library counts the votes. This module decides whether a campaign may begin
+(pre-vote), whose votes reach the library, and whether this member votes at all: it does not while
+it hears a leader.
+
+**Replication.** The library sees only appends that were checked against the log. Its own
+acknowledgements carry no term and claim too much, so this module replaces them.
+
+**Membership.** An entry holds the whole configuration, and the newest one in the log counts,
+committed or not (Raft's rule for one change at a time). The library's sets of nodes follow it.
+
+docs/design/consensus.md gives the reasons. Each correction of the library has a test in
 tests/sim/test_holes.py that fails against the stock library.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -28,7 +38,8 @@ from swarmlet.consensus.entries import (
     encode_members,
     encode_proposals,
 )
-from swarmlet.consensus.forks import FORSAKEN_TERMS
+from swarmlet.consensus.forks import FORSAKEN_TERMS, fork_from, has_own_writes
+from swarmlet.consensus.matching import fit, has_lost
 from swarmlet.consensus.messages import (
     Ack,
     Alive,
@@ -48,11 +59,13 @@ from swarmlet.consensus.messages import (
     VoteGranted,
     VoteRequest,
 )
-from swarmlet.consensus.port import StateMachine
+from swarmlet.consensus.port import StateMachine, Witness
+from swarmlet.consensus.replication import MESSAGE_BYTES, Progress, Transfer
 from swarmlet.consensus.resealing import reseal
 from swarmlet.consensus.sessions import Answer, Sessions, attempt
 from swarmlet.consensus.settings import RaftSettings
 from swarmlet.consensus.snapshot import (
+    Incoming,
     Snapshot,
     SnapshotStore,
     Taken,
@@ -60,11 +73,34 @@ from swarmlet.consensus.snapshot import (
     encode_snapshot,
     take,
 )
-from swarmlet.consensus.syncobj_members import Outgoing
-from swarmlet.consensus.syncobj_replicator import Replicator
-from swarmlet.consensus.syncobj_seam import LEADER, Peer
+from swarmlet.consensus.syncobj_seam import FOLLOWER, LEADER, Peer, Raw, SeamedSyncObj
 from swarmlet.consensus.wal import Configuration, Mark, Wal
 from swarmlet.errors import JOIN_ANEW, Damaged
+
+NEVER: Final = float("-inf")
+ALWAYS: Final = float("inf")
+
+Outgoing = tuple[str, Message]
+
+#: Seconds for which a member of another cluster counts after its last word; it says it each second.
+RIVAL_SECONDS: Final = 10.0
+
+#: Seconds for which a member may reach others, and not be dialled by them, before that counts. Each
+#: restart breaks streams, and they are not all back at once.
+UNDIALLED_SECONDS: Final = 0.7
+
+#: Entries a learner may lack when it gets its vote.
+CLOSE_ENOUGH: Final = 10
+
+
+#: Seconds between a leader's first two tries to hand over because others cannot dial it; and at
+#: most.
+GIVE_WAY_AGAIN: Final = 4.0
+GIVE_WAY_LATEST: Final = 64.0
+
+#: Election timeouts for which a member that others cannot dial gets no vote of one that they can.
+PRECEDENCE: Final = 3
+
 
 #: Proposals applied in one round; then the loop gets its turn: a follower may have
 #: 100,000 to catch up.
@@ -102,8 +138,10 @@ class _Submitted(NamedTuple):
     members: tuple[str, ...] | None
 
 
-class RaftCore(Replicator):
+class RaftCore(SeamedSyncObj):
     """One member's Raft state."""
+
+    # -- start
 
     def __init__(  # noqa: PLR0913 -- a core has that many parts; all but the first are by keyword
         self,
@@ -139,7 +177,43 @@ class RaftCore(Replicator):
             self.deadline = now - 1.0  # alone: nobody to wait for
 
     def _prepare(self, now: float) -> None:
-        super()._prepare(now)
+        """Set what the library's constructor will find when it walks over this object."""
+        self._out: list[Outgoing] = []
+        self._progress: dict[Peer, Progress] = {}
+        # Send times that each peer answered, as this leader's clock read then (ReadIndex).
+        self._answered_at: dict[Peer, float] = {}
+        self._led_term = -1
+        self._successor: Peer | None = None
+        # Booting counts as hearing the leader: a restart must not help to depose a healthy one.
+        self._heard = now
+        # When each peer became a member: what one of that name said before is another's word.
+        self._since: dict[Peer, float] = {}
+        self._removed_at = 0
+        # When members of the other cluster of two spoke last: see swarmlet.consensus.forks.
+        self._rivals: dict[str, float] = {}
+        self._followed: Configuration | None = None  # the one that ``voters`` are of
+        # Who dials this member, and who says to this leader that it cannot: a broken stream may
+        # look whole here. And since when a member that takes part cannot be dialled.
+        self._callers: set[Peer] = set()
+        self._cannot_call: set[Peer] = set()
+        self._undialled: dict[Peer, float] = {}
+
+        self._pre_votes: set[Peer] | None = None
+        self._may_campaign = False
+        self._votes: set[Peer] = set()
+        self._transfer_term = -1
+        self._successor_until = 0.0
+        self._successor_told = NEVER
+        self._resend = False
+        self._asking = False
+        self._first_to_answer: list[Peer] = []  # since the last heartbeat
+        # Tries to hand over because others cannot dial this leader, and when the next is due.
+        self._ways_given = 0
+        self._give_way_at = NEVER
+
+        self._incoming = Incoming()
+        self._lost_at = 0.0  # when it was found that acknowledged entries are missing here
+
         self._answered: list[Answered] = []
         self._submitted: list[_Submitted] = []
         self._tickets = 0
@@ -179,24 +253,7 @@ class RaftCore(Replicator):
             wal.add(encode_members([self.me]), wal.last + 1, term)
             wal.setCurrentTerm(term, None)
 
-    # -- what is known
-
-    @property
-    def snapshot_index(self) -> int:
-        """Where the newest snapshot ends."""
-        return self._store.mark.index
-
-    @property
-    def rekeying(self) -> bool:
-        """Whether a new key waits for its round."""
-        return self._new_key is not None
-
-    @property
-    def next_deadline(self) -> float:
-        """When the next round is due if nothing happens."""
-        return self.heartbeat_due if self.role == LEADER else self.deadline
-
-    # -- what the driver says
+    # -- input from the driver
 
     def propose(self, proposals: list[Proposal]) -> int:
         """Submit one entry; the next round says where it went."""
@@ -235,7 +292,17 @@ class RaftCore(Replicator):
         """Seal all files with another key: in the next round, or once a snapshot is written."""
         self._new_key = key if key != self._store.key else None
 
+    @property
+    def rekeying(self) -> bool:
+        """Whether a new key waits for its round."""
+        return self._new_key is not None
+
     # -- one round
+
+    @property
+    def next_deadline(self) -> float:
+        """When the next round is due if nothing happens."""
+        return self.heartbeat_due if self.role == LEADER else self.deadline
 
     def round(self, now: float) -> Round:
         """Do what is due and return what must follow."""
@@ -256,6 +323,20 @@ class RaftCore(Replicator):
                 self._replicate(self._quick_majority(), beat=True)
         self._resend = self._asking = False
         return self._finish(placed, parallel=led and self.role == LEADER)
+
+    def _place(self) -> list[Placed]:
+        """Append what was submitted, after the commit rule: it must not count before its sync."""
+        if self._successor is not None and self.role == LEADER:
+            return []
+        submitted, self._submitted = self._submitted, []
+        placed = []
+        for ticket, command, members in submitted:
+            index = None
+            if self.role == LEADER and (members is None or self._may_become(members)):
+                index = self.wal.last + 1
+                self.wal.add(command, index, self.term)
+            placed.append(Placed(ticket, index))
+        return placed
 
     def _finish(self, placed: list[Placed], *, parallel: bool) -> Round:
         out, self._out = self._out, []
@@ -287,19 +368,346 @@ class RaftCore(Replicator):
         self.wal.rekey(new)
         return [partial(reseal, self._disk, old=old, new=new)]
 
-    def _place(self) -> list[Placed]:
-        """Append what was submitted, after the commit rule: it must not count before its sync."""
-        if self._successor is not None and self.role == LEADER:
+    def _emit(self, peer: Peer, message: Message) -> None:
+        self._out.append((str(peer.id), message))
+
+    # -- elections
+
+    @property
+    def leads(self) -> bool:
+        """Whether this member believes that it leads."""
+        return self.role == LEADER
+
+    @property
+    def leader_id(self) -> str | None:
+        """The member that leads, if one is known."""
+        return None if self.leader_peer is None else str(self.leader_peer.id)
+
+    def _campaign_if_due(self) -> None:
+        if self.role == LEADER:
+            if self.deadline < self.now:
+                self.deadline = self.now + self.election_timeout()
+            return
+        if self.deadline >= self.now:
+            return
+        if self.removed:
+            self.deadline = ALWAYS
+        elif not self.is_voter:
+            self.deadline = self.now + self.settings.election_max
+            if self._member_since() is not None:
+                self._ask_pre_votes()  # not to win: members answer that this one was removed
+        elif not self._may_campaign:
+            self.deadline = self.now + self.election_timeout()
+            self.leader_peer = None
+            self._pre_votes = {self._me}
+            self._ask_pre_votes()
+            self._count_pre_votes()
+
+    def _ask_pre_votes(self) -> None:
+        question = PreVote(self.term + 1, self.wal.last, self.wal.last_term)
+        for peer in sorted(self.voters, key=_by_id):
+            self._emit(peer, question)
+
+    def _on_pre_vote(self, peer: Peer, m: PreVote) -> None:
+        if self._tell_if_removed(peer):
+            return
+        newer = (m.last_term, m.last_index) >= (self.wal.last_term, self.wal.last)
+        granted = not self._is_sticky() and m.term > self.term and newer
+        granted = granted and not self._has_precedence(peer, m)
+        if granted:  # let it try first: fewer split votes
+            self.deadline = max(self.deadline, self.now + self.settings.election_min / 2)
+        self._emit(peer, PreVoteReply(m.term, granted=granted, current=self.term))
+
+    def _is_sticky(self) -> bool:
+        """Whether the leader was heard so recently that voting for another would disturb it."""
+        since = self.quorum_heard_at() if self.role == LEADER else self._heard
+        return self.now - since < self.settings.election_min
+
+    def _has_precedence(self, peer: Peer, m: PreVote) -> bool:
+        """Whether this member should lead rather than a candidate with the same log.
+
+        Others can dial it, and not the candidate. That counts for a while: it may fail to win.
+        """
+        return (
+            not self.is_dialable(str(peer.id))
+            and self.is_dialable(self.me)
+            and self.is_voter
+            and (m.last_term, m.last_index) == (self.wal.last_term, self.wal.last)
+            and self.now - self._heard < PRECEDENCE * self.settings.election_max
+        )
+
+    def _on_pre_vote_reply(self, peer: Peer, m: PreVoteReply) -> None:
+        if m.current > self.term:
+            self.become_follower(m.current)
+        elif (
+            m.granted
+            and self._pre_votes is not None
+            and m.term == self.term + 1
+            and peer in self.voters
+        ):
+            self._pre_votes.add(peer)
+            self._count_pre_votes()
+
+    def _count_pre_votes(self) -> None:
+        if self._pre_votes is not None and len(self._pre_votes) * 2 > len(self.voters) + 1:
+            self._pre_votes, self._may_campaign, self.deadline = None, True, NEVER
+
+    def emit_raw(self, peer: Peer, raw: Raw) -> None:
+        """Translate the few messages that the library still makes itself."""
+        if raw["type"] == "request_vote":
+            self._votes = {self._me}
+            transfer = self._transfer_term == self.term
+            self._emit(
+                peer, VoteRequest(self.term, self.wal.last, self.wal.last_term, transfer=transfer)
+            )
+        elif raw["type"] == "response_vote":
+            self._emit(peer, VoteGranted(raw["term"]))
+
+    def _on_vote_request(self, peer: Peer, m: VoteRequest) -> None:
+        if (not m.transfer and self._is_sticky()) or self._is_old(peer, m.term):
+            return
+        if m.term == self.term and self.wal.vote == str(peer.id):
+            self._emit(peer, VoteGranted(self.term))  # the first answer was lost
+            return
+        self.hand_to_library(
+            peer,
+            {
+                "type": "request_vote",
+                "term": m.term,
+                "last_log_index": m.last_index,
+                "last_log_term": m.last_term,
+            },
+        )
+
+    def _on_vote_granted(self, peer: Peer, m: VoteGranted) -> None:
+        if peer in self.voters and peer not in self._votes and m.term == self.term:
+            self._votes.add(peer)
+            self.hand_to_library(peer, {"type": "response_vote", "term": m.term})
+
+    def _is_old(self, peer: Peer, term: int) -> bool:
+        """Whether a leader or candidate is of an old term; it is told so."""
+        if term >= self.term:
+            return False
+        self._emit(peer, Stale(self.term))
+        return True
+
+    def _on_stale(self, _peer: Peer, m: Stale) -> None:
+        if m.term > self.term:
+            self.become_follower(m.term)
+
+    # -- replication: the leader
+
+    def replicate_all(self) -> None:
+        """Heartbeat: everybody gets something."""
+        self.heartbeat_due = self.now + self.settings.heartbeat
+        self._asking, self._first_to_answer = False, []
+        for progress in self._progress.values():
+            if progress.transfer is not None:
+                progress.transfer.rewind_if_stuck()
+        self._replicate(self.voters | self.learners, beat=True)
+
+    def heartbeats(self, now: float) -> list[Outgoing]:
+        """Return what to send while the disk is slow: alive, nothing else."""
+        self.set_time(now)
+        if self.role != LEADER:
             return []
-        submitted, self._submitted = self._submitted, []
-        placed = []
-        for ticket, command, members in submitted:
-            index = None
-            if self.role == LEADER and (members is None or self._may_become(members)):
-                index = self.wal.last + 1
-                self.wal.add(command, index, self.term)
-            placed.append(Placed(ticket, index))
-        return placed
+        beat = Heartbeat(self.term, now)
+        return [(str(peer.id), beat) for peer in self.voters | self.learners]
+
+    def _replicate(self, peers: Iterable[Peer], *, beat: bool) -> None:
+        for peer in sorted(peers, key=_by_id):
+            if peer not in self.reachable:
+                continue
+            progress = self._progress.setdefault(peer, Progress())
+            if self.next_index[peer] <= self.wal.first:
+                self._send_chunks(peer, progress, beat=beat)
+            else:
+                self._send_entries(peer, progress, beat=beat)
+
+    def _send_entries(self, peer: Peer, progress: Progress, *, beat: bool) -> None:
+        start = self.next_index[peer]
+        while start <= self.wal.last and progress.has_room():
+            entries = self.wal.batch(start, limit=MESSAGE_BYTES)
+            progress.sent(entries)
+            self._emit(peer, self._append_after(start - 1, entries, peer))
+            start, beat = entries[-1][1] + 1, False
+        self.next_index[peer] = start
+        if beat:
+            self._emit(peer, self._append_after(start - 1, [], peer))
+
+    def _append_after(self, index: int, entries: list[Entry], peer: Peer) -> Append:
+        return Append(
+            self.term,
+            self.commit,
+            index,
+            self.wal.at(index)[2],
+            entries,
+            self.now,
+            acked=self._promised(peer),
+            lost=self._progress[peer].regressed,
+        )
+
+    def _promised(self, peer: Peer) -> int:
+        """How much of the log a follower may never lose. A learner counts for nothing yet."""
+        return self.match_index[peer] if peer in self.voters else 0
+
+    def _send_chunks(self, peer: Peer, progress: Progress, *, beat: bool) -> None:
+        transfer = progress.transfer
+        if transfer is None:
+            transfer = progress.transfer = Transfer(self._store.mark, self._store.blob or b"")
+        mark, total = transfer.mark, len(transfer.blob)
+        while (chunk := transfer.next_chunk()) is not None:
+            message = SnapshotChunk(
+                self.term,
+                mark.index,
+                mark.term,
+                chunk[0],
+                total,
+                chunk[1],
+                self.now,
+                acked=self._promised(peer),
+                lost=progress.regressed,
+            )
+            self._emit(peer, message)
+            beat = False
+        if beat:
+            self._emit(peer, Heartbeat(self.term, self.now))
+
+    def _on_ack(self, peer: Peer, m: Ack) -> None:
+        if not self._is_answer(peer, m.term, m.sent):
+            return
+        progress = self._progress.setdefault(peer, Progress())
+        progress.dialled = m.dialled
+        self._note_answer(peer, dials=m.dials)
+        if m.lost:
+            # What it acknowledged stays known, so that it stops each time that it is started.
+            progress.regressed = m.lost
+            progress.lost()
+            return
+        # Never beyond our own log: a follower's longer one was not compared.
+        index = min(m.next_index - 1, self.wal.last)
+        if m.matched:
+            self.match_index[peer] = max(self.match_index[peer], index)
+            self.next_index[peer] = max(self.next_index[peer], self.match_index[peer] + 1)
+            progress.acknowledged(index)
+            self._resend |= self.next_index[peer] <= self.wal.last
+        else:
+            progress.lost()
+            if peer in self.learners:  # it may begin anew: nothing depends on what it had
+                self.match_index[peer] = min(self.match_index[peer], index)
+            self.next_index[peer] = max(self.match_index[peer], index) + 1
+            self._resend = True
+
+    def _on_chunk_ack(self, peer: Peer, m: ChunkAck) -> None:
+        if self._is_answer(peer, m.term, m.sent):
+            progress = self._progress.get(peer)
+            if progress is not None and progress.transfer is not None:
+                if progress.transfer.mark.index == m.index:
+                    progress.transfer.acknowledge(m.have)
+                self._resend = True
+
+    def _on_alive(self, peer: Peer, m: Alive) -> None:
+        self._is_answer(peer, m.term, m.sent)
+
+    def _is_answer(self, peer: Peer, term: int, sent: float) -> bool:
+        """Whether a follower answers this very leadership; one of another term must not count.
+
+        Nor must one of a member of the same name that was removed since.
+        """
+        if self.role != LEADER or term != self.term or peer not in self.next_index:
+            return False
+        if sent < self._since.get(peer, NEVER):
+            return False
+        self._answered_at[peer] = max(self._answered_at.get(peer, NEVER), sent)
+        self.last_answer[peer] = self.now
+        if peer not in self._first_to_answer:
+            self._first_to_answer.append(peer)
+        return True
+
+    def lag(self, member: str) -> int:
+        """Entries that a follower lacks, as its leader knows."""
+        return self.wal.last - self.match_index.get(Peer(member), 0)
+
+    def regressed_ids(self) -> list[str]:
+        """Followers that said that they lack what they acknowledged."""
+        return sorted(str(peer.id) for peer, p in self._progress.items() if p.regressed)
+
+    # -- replication: a follower
+
+    def _on_append(self, peer: Peer, m: Append) -> None:
+        if self._is_old(peer, m.term) or self._lacks(peer, m):
+            return
+        found = fit(self.wal, self.commit, m)
+        if found.hint is not None:
+            self._heed(peer, m.term)
+            self._answer(peer, found.hint, m.sent, matched=False)
+            return
+        self._heard, self._pre_votes = self.now, None
+        self.hand_to_library(
+            peer,
+            {
+                "type": "append_entries",
+                "term": m.term,
+                "commit_index": min(m.commit, found.matched),
+                "prevLogIdx": found.prev_index,
+                "prevLogTerm": found.prev_term,
+                "entries": found.entries,
+            },
+        )
+        self._answer(peer, found.matched + 1, m.sent, matched=True)
+
+    def _on_chunk(self, peer: Peer, m: SnapshotChunk) -> None:
+        if self._is_old(peer, m.term) or self._lacks(peer, m):
+            return
+        self._heed(peer, m.term)
+        if m.index > self.applied_index:
+            have = self._incoming.feed(Mark(m.index, m.snapshot_term), m.offset, m.data)
+            if have < m.total or not self._install(self._incoming.complete()):
+                have = have if have < m.total else 0
+                self._emit(peer, ChunkAck(self.term, m.index, have, m.sent))
+                return
+        self._answer(peer, m.index + 1, m.sent, matched=True)
+
+    def _on_heartbeat(self, peer: Peer, m: Heartbeat) -> None:
+        if self._is_old(peer, m.term):
+            return
+        if m.term == self.term and peer == self.leader_peer and self.role == FOLLOWER:
+            self._heard, self._pre_votes = self.now, None
+            if self._transfer_term != self.term + 1:
+                self.deadline = self.now + self.election_timeout()
+            self._emit(peer, Alive(m.term, m.sent))
+
+    def _heed(self, peer: Peer, term: int) -> None:
+        """Follow a leader, without touching the log or the commit index."""
+        self._heard, self._pre_votes = self.now, None
+        raw = {"type": "append_entries", "term": term, "commit_index": self.commit}
+        self.hand_to_library(peer, raw)
+
+    def _lacks(self, peer: Peer, m: Append | SnapshotChunk) -> bool:
+        """Whether entries that were acknowledged are missing here. Raises Damaged if that is sure.
+
+        It is sure once the leader has confirmed it. A message alone may be one that was sent to an
+        earlier member of this name (a node that was demoted and promoted again), and came late.
+        """
+        if not has_lost(self.wal, self.term, m):
+            return False
+        if m.lost and m.lost == self._lost_at:
+            raise Damaged(
+                f"this manager's log ends at entry {self.wal.last}, but this manager had "
+                f"acknowledged entries up to {m.acked}: its state directory was replaced by an "
+                "older copy, or its disk lost data that it had confirmed",
+                advice=JOIN_ANEW,
+            )
+        self._lost_at = self._lost_at or self.now
+        self._heed(peer, m.term)
+        self._answer(peer, self.wal.last + 1, m.sent, matched=False, lost=self._lost_at)
+        return True
+
+    def _answer(
+        self, peer: Peer, next_index: int, sent: float, *, matched: bool, lost: float = 0.0
+    ) -> None:
+        dialled, dials = self.is_dialled, peer not in self._undialled
+        self._emit(peer, Ack(self.term, next_index, matched, sent, lost, dialled, dials))
 
     # -- the state machine: total, deterministic, exactly once
 
@@ -325,32 +733,12 @@ class RaftCore(Replicator):
             self._answered.append(Answered(index, answers))
         return len(answers) + 1
 
-    def _restore(self, snapshot: Snapshot) -> None:
-        self.applied_index = snapshot.mark.index
-        self.commit = max(self.commit, snapshot.mark.index)
-        self._machine.load(snapshot.state)
-        self._sessions.load(snapshot.sessions)
-
     # -- snapshots
 
-    def snapshot_taken(self, taken: Taken) -> None:
-        """Note that the background work of an earlier round is done and durable."""
-        self._taking = False
-        if taken.snapshot.mark.index <= self._store.mark.index:
-            return  # the leader's own came in between
-        mark = taken.snapshot.mark
-        self._store.adopt(taken.snapshot, taken.blob)
-        self.wal.trim(self._keep_from(mark), durable=mark)
-        self._kept_bytes = self.wal.size
-
-    def _keep_from(self, mark: Mark) -> int:
-        """Oldest entry worth keeping for followers that lag, while that costs little memory."""
-        sending = [p.transfer.mark.index for p in self._progress.values() if p.transfer]
-        if self.wal.size < 2 * self.settings.snapshot_bytes:
-            return min([mark.index - self.settings.retain_entries, *sending])
-        if self.wal.size < 8 * self.settings.snapshot_bytes:
-            return min([mark.index, *sending])
-        return mark.index
+    @property
+    def snapshot_index(self) -> int:
+        """Where the newest snapshot ends."""
+        return self._store.mark.index
 
     def _background(self) -> Callable[[], Taken] | None:
         if self._taking or self._resealing or not self._snapshot_due():
@@ -372,6 +760,25 @@ class RaftCore(Replicator):
             entries >= self.settings.snapshot_entries and grown * 4 >= last_size
         ) or grown >= max(self.settings.snapshot_bytes, last_size)
 
+    def snapshot_taken(self, taken: Taken) -> None:
+        """Note that the background work of an earlier round is done and durable."""
+        self._taking = False
+        if taken.snapshot.mark.index <= self._store.mark.index:
+            return  # the leader's own came in between
+        mark = taken.snapshot.mark
+        self._store.adopt(taken.snapshot, taken.blob)
+        self.wal.trim(self._keep_from(mark), durable=mark)
+        self._kept_bytes = self.wal.size
+
+    def _keep_from(self, mark: Mark) -> int:
+        """Oldest entry worth keeping for followers that lag, while that costs little memory."""
+        sending = [p.transfer.mark.index for p in self._progress.values() if p.transfer]
+        if self.wal.size < 2 * self.settings.snapshot_bytes:
+            return min([mark.index - self.settings.retain_entries, *sending])
+        if self.wal.size < 8 * self.settings.snapshot_bytes:
+            return min([mark.index, *sending])
+        return mark.index
+
     def _install(self, blob: bytes) -> bool:
         """Replace the state by the leader's; False if the bytes are damaged (never stored then)."""
         try:
@@ -389,6 +796,344 @@ class RaftCore(Replicator):
             self.wal.reset(mark)
         self._restore(snapshot)
         return True
+
+    def _restore(self, snapshot: Snapshot) -> None:
+        self.applied_index = snapshot.mark.index
+        self.commit = max(self.commit, snapshot.mark.index)
+        self._machine.load(snapshot.state)
+        self._sessions.load(snapshot.sessions)
+
+    # -- reads, by ReadIndex
+
+    @property
+    def may_read(self) -> bool:
+        """Whether this leader knows everything committed before its term."""
+        return (
+            self.role == LEADER
+            and self.no_op_index is not None
+            and self.applied_index >= self.no_op_index
+        )
+
+    def ask_quorum(self) -> None:
+        """Let the next round ask a majority, so that its answers renew :meth:`quorum_heard_at`."""
+        self._asking = True
+
+    def _quick_majority(self) -> set[Peer]:
+        """As many voters as make a majority with this one: the first to answer the last heartbeat.
+
+        To ask costs more than all else that a read does, here and there. One that has fallen silent
+        since holds up a read until the next heartbeat, which asks everybody.
+        """
+        needed = (len(self.voters) + 1) // 2
+        quick = [peer for peer in self._first_to_answer if peer in self.voters][:needed]
+        return set(quick) if len(quick) == needed else self.voters
+
+    def quorum_heard_at(self, witness: Witness | None = None) -> float:
+        """Newest time such that a majority answered something sent then or later.
+
+        ``witness`` need not be asked, if it was in this term.
+        """
+        answered_at = self._answered_at
+        if witness is not None and witness.term == self.term:
+            answered_at = answered_at | {Peer(witness.member): ALWAYS}
+        answered = [ALWAYS, *(answered_at.get(peer, NEVER) for peer in self.voters)]
+        return sorted(answered, reverse=True)[len(answered) // 2]
+
+    # -- membership
+
+    @property
+    def configuration(self) -> Configuration:
+        """The newest configuration in the log, committed or not: Raft's rule."""
+        newest = self.wal.configurations
+        return newest[-1] if newest else self._store.configuration
+
+    @property
+    def is_voter(self) -> bool:
+        """Whether this member votes."""
+        return self.me in self.configuration.members
+
+    @property
+    def may_change(self) -> bool:
+        """Whether a membership change may begin: the last one and this term's no-op committed."""
+        return (
+            self.role == LEADER
+            and self.no_op_index is not None
+            and self.commit >= self.no_op_index
+            and self.configuration.index <= self.commit
+        )
+
+    def _may_become(self, members: tuple[str, ...]) -> bool:
+        """One change of one member at a time, by a leader that has committed in its own term."""
+        difference = set(members) ^ set(self.configuration.members)
+        return len(difference) == 1 and self.me in members and self.may_change
+
+    def add_learner(self, member: str) -> None:
+        """Start replicating to a member that has no vote yet."""
+        peer = Peer(member)
+        if peer not in self.voters and peer not in self.learners and peer != self._me:
+            self.learners.add(peer)
+            self._track(peer)
+
+    def drop_learner(self, member: str) -> None:
+        """Stop replicating to it."""
+        self.learners.discard(Peer(member))
+        self._forget(Peer(member))
+
+    def learner_ids(self) -> list[str]:
+        """Members that receive the log and do not vote."""
+        return sorted(str(peer.id) for peer in self.learners)
+
+    def has_caught_up(self, member: str) -> bool:
+        """Whether a learner has so much of the log that its vote would not hold up commits."""
+        return self.match_index.get(Peer(member), 0) > 0 and self.lag(member) <= CLOSE_ENOUGH
+
+    def _reconfigure(self) -> None:
+        """Make the library's sets follow the newest configuration in the log."""
+        if self.role != LEADER:
+            for peer in self.learners:
+                self._forget(peer)  # what it acknowledged is nothing to the next leadership
+            self.learners.clear()
+            self._successor = None
+            if self._cannot_call:
+                self._cannot_call.clear()
+                self._note_own()
+        elif self._led_term != self.term:
+            self._led_term, self._answered_at = self.term, {}
+            for progress in self._progress.values():
+                progress.lost()
+                progress.regressed = 0.0
+        if self.configuration is self._followed:
+            return
+        self._followed = self.configuration
+        wanted = {Peer(member) for member in self._followed.members if member != self.me}
+        for peer in wanted - self.voters:
+            self.learners.discard(peer)
+            self._track(peer)
+        for peer in self.voters - wanted:
+            self._forget(peer)
+        self.voters = wanted
+        self._note_own()
+
+    def _track(self, peer: Peer) -> None:
+        self.next_index.setdefault(peer, self.wal.last + 1)
+        self.match_index.setdefault(peer, 0)
+        self._since.setdefault(peer, self.now)
+        self.last_answer[peer] = self.now
+
+    def _forget(self, peer: Peer) -> None:
+        for table in (self.next_index, self.match_index):
+            table.pop(peer, None)
+        for times in (self.last_answer, self._answered_at, self._since):
+            times.pop(peer, None)
+        self._progress.pop(peer, None)
+
+    # -- removed members, and clusters that split
+
+    @property
+    def removed(self) -> bool:
+        """Whether this member was removed, and not let in again since."""
+        return self._removed_at > (self._member_since() or 0)
+
+    def _member_since(self) -> int | None:
+        """Index of the newest known configuration that has this member in it."""
+        known = [self._store.configuration, *self.wal.configurations]
+        return max((c.index for c in known if self.me in c.members), default=None)
+
+    def _note_removal(self, index: int, members: tuple[str, ...]) -> None:
+        since = self._member_since()
+        if self.me not in members and since is not None and since < index:
+            self._removed_at = index
+
+    def removal(self, member: str) -> Removed | None:
+        """What a former member is told; None for one that is a member, or may be one."""
+        current = self.configuration
+        if (
+            member in current.members
+            or Peer(member) in self.learners
+            or not current.members
+            or current.index > self.commit
+        ):
+            return None
+        return Removed(self.term, current.index, self.wal.forks)
+
+    def _tell_if_removed(self, peer: Peer) -> bool:
+        notice = self.removal(str(peer.id))
+        if notice is not None:
+            self._emit(peer, notice)
+        return notice is not None
+
+    def _on_removed(self, peer: Peer, m: Removed) -> None:
+        since, fork = self._member_since(), fork_from(m.forks, self.wal.last_term)
+        if since is None:
+            return
+        if fork is None:
+            if m.index > since:
+                self._removed_at = m.index
+        elif has_own_writes(self.wal, fork):
+            self._keep_on(peer)
+        else:
+            self._removed_at = max(m.index, since + 1)  # indexes of two logs: only terms compare
+            if self.role == LEADER:
+                self.become_follower(self.term + 1)
+
+    def _keep_on(self, peer: Peer) -> None:
+        """Stay a member, and say so: to give way would throw away what was acknowledged."""
+        if self.removed:
+            self.deadline = self.now + self.election_timeout()
+        self._removed_at = 0
+        self._rivals[str(peer.id)] = self.now
+        self._emit(peer, Kept(self.term))
+
+    def _on_kept(self, peer: Peer, _m: Kept) -> None:
+        if self.wal.forks:
+            self._rivals[str(peer.id)] = self.now
+
+    def rivals(self, now: float) -> list[str]:
+        """Managers of another cluster that was this one, and has writes that this one lacks."""
+        return sorted(peer for peer, at in self._rivals.items() if now - at < RIVAL_SECONDS)
+
+    def _is_forsaken(self, member: str, term: int) -> bool:
+        """Whether a message is of those that this member went on without.
+
+        Their terms and this cluster's must never mix.
+        """
+        belongs = member in self.configuration.members or Peer(member) in self.learners
+        return not belongs and fork_from(self.wal.forks, term) is not None
+
+    # -- connectivity
+
+    def contact_ids(self) -> set[str]:
+        """Everybody this member may have to send to."""
+        ids = {*self.configuration.members, *self.learner_ids()}
+        if not self.wal.forks:
+            ids |= self._rivals.keys()  # removed here, it is still another cluster
+        return (ids | ({self.leader_id} if self.leader_id else set())) - {self.me}
+
+    def set_streams(self, member: str, *, dials: bool, dialled: bool) -> None:
+        """A stream came up or went down: what was on the old one is lost.
+
+        ``dials``: the one that this member dialled is up; ``dialled``: the other one's is.
+        """
+        peer = Peer(member)
+        (self.reachable.add if dials or dialled else self.reachable.discard)(peer)
+        (self._callers.add if dialled else self._callers.discard)(peer)
+        self._note_undialled(peer, so=dialled and not dials)
+        self._note_own()
+        if peer in self._progress:
+            self._progress[peer].lost()
+
+    def is_reachable(self, member: str) -> bool:
+        """Whether a stream to that member is up, whoever dialled it."""
+        return Peer(member) in self.reachable
+
+    def answers(self, member: str) -> bool:
+        """Whether a follower answered this leader within an election timeout."""
+        sent = self._answered_at.get(Peer(member), NEVER)
+        return self.leads and self.now - sent < self.settings.election_min
+
+    def is_in_touch(self, now: float) -> bool:
+        """Whether a majority answers this leader, and can dial it."""
+        self.set_time(now)
+        heard_at = self.quorum_heard_at()
+        return self.leads and self.is_dialled and now - heard_at < self.settings.election_min
+
+    @property
+    def is_dialled(self) -> bool:
+        """Whether a majority, this member included, has dialled it."""
+        return self._is_majority(self.voters & self._callers - self._cannot_call)
+
+    def is_dialable(self, member: str) -> bool:
+        """Whether others can dial a member, as agents and other managers must dial a leader.
+
+        One that only dials itself takes part in Raft, which uses both directions of each stream.
+        """
+        return self.now - self._undialled.get(Peer(member), ALWAYS) < UNDIALLED_SECONDS
+
+    def _is_majority(self, others: set[Peer]) -> bool:
+        return 2 * (len(others) + 1) > len(self.voters) + 1
+
+    def _note_answer(self, peer: Peer, *, dials: bool) -> None:
+        """A follower says whether it can dial this leader."""
+        if dials is (peer in self._cannot_call):
+            (self._cannot_call.discard if dials else self._cannot_call.add)(peer)
+            self._note_own()
+
+    def _note_undialled(self, peer: Peer, *, so: bool) -> None:
+        if so:
+            self._undialled.setdefault(peer, self.now)
+        else:
+            self._undialled.pop(peer, None)
+
+    def _note_own(self) -> None:
+        """Note whether this member takes part though others cannot dial it.
+
+        One without a majority knows nothing of that: the others may be off.
+        """
+        takes_part = self._is_majority(self.voters & self.reachable)
+        self._note_undialled(self._me, so=takes_part and not self.is_dialled)
+
+    # -- leadership transfer
+
+    @property
+    def transferring(self) -> bool:
+        """Whether a hand-over is under way."""
+        return self._successor is not None
+
+    def start_transfer(self, member: str, *, until: float) -> None:
+        """Append nothing more until ``member`` has it all and took over, or until that time."""
+        self._successor, self._successor_until = Peer(member), until
+        self._successor_told = NEVER
+        self._resend = True
+
+    def _hand_over(self) -> None:
+        """Tell the successor to campaign once it has everything."""
+        successor = self._successor
+        if successor is None:
+            return
+        if self.now > self._successor_until or successor not in self.voters:
+            self._successor = None
+            self._resend = True  # what was held back goes out
+        elif (
+            self.match_index[successor] == self.wal.last
+            and self.now - self._successor_told > self.settings.heartbeat
+        ):
+            self._successor_told = self.now
+            self._emit(successor, TimeoutNow(self.term))
+
+    def _on_timeout_now(self, peer: Peer, m: TimeoutNow) -> None:
+        if m.term == self.term and peer == self.leader_peer and self.is_voter:
+            self._transfer_term, self._may_campaign = self.term + 1, True
+            self.hand_to_library(peer, {"type": "timeout_now", "term": m.term})
+
+    def _give_way(self) -> None:
+        """Hand over if others cannot dial this leader, and can dial another member.
+
+        Where that one does not take over, the next is tried, and ever more seldom.
+        """
+        if self.is_dialable(self.me):
+            self._ways_given, self._give_way_at = 0, NEVER
+        elif self.now >= self._give_way_at and not self.transferring:
+            successors = list(filter(self._may_lead, self.successors()))
+            if successors:
+                successor = successors[self._ways_given % len(successors)]
+                self.start_transfer(successor, until=self.now + 2 * self.settings.election_max)
+                pause = min(GIVE_WAY_AGAIN * 2**self._ways_given, GIVE_WAY_LATEST)
+                self._ways_given, self._give_way_at = self._ways_given + 1, self.now + pause
+
+    def successors(self) -> list[str]:
+        """Members that answer this leader: first those that others can dial, then by their lag."""
+        found = sorted(str(peer.id) for peer in self.voters & self.reachable)
+        return sorted(found, key=lambda member: (not self._may_lead(member), self.lag(member)))
+
+    def _may_lead(self, member: str) -> bool:
+        """Whether a majority can dial a follower, as it says, and this leader is part of that."""
+        progress = self._progress.get(Peer(member))
+        return self.is_dialable(member) and progress is not None and progress.dialled
+
+
+def _by_id(peer: Peer) -> str:
+    """Order peers the same in every process."""
+    return str(peer.id)
 
 
 _HANDLERS: Final[dict[type, Callable[..., None]]] = {

@@ -21,7 +21,6 @@ from swarmlet.consensus.wal import Wal
 T = TypeVar("T")
 
 FOLLOWER: Final = 0
-CANDIDATE: Final = 1
 LEADER: Final = 2
 
 #: A message of PySyncObj's own: a dict with a "type".

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from typing import Final
 from unittest import mock
 
-from swarmlet.consensus import snapshot, syncobj_core, syncobj_replicator, wal
+from swarmlet.consensus import snapshot, syncobj_core, wal
 from swarmlet.consensus.disk import Disk
 from swarmlet.consensus.entries import Proposal
 from swarmlet.consensus.matching import Fit, fit
@@ -134,8 +134,8 @@ def _believe(disk: Disk, key: bytes) -> Loaded:
 
 #: name -> (where, attribute, replacement). What each one breaks stands in docs/design/consensus.md.
 ABLATIONS: Final[dict[str, tuple[object, str, object]]] = {
-    "no-conflict-truncation": (syncobj_replicator, "fit", _cut_always),
-    "ack-cap": (syncobj_replicator, "fit", _claim_all),
+    "no-conflict-truncation": (syncobj_core, "fit", _cut_always),
+    "ack-cap": (syncobj_core, "fit", _claim_all),
     "ack-term": (RaftCore, "_is_answer", _any_term),
     "one-change": (RaftCore, "_may_become", _ungated),
     "fsync-first": (RaftCore, "round", _send_at_once),
@@ -143,17 +143,16 @@ ABLATIONS: Final[dict[str, tuple[object, str, object]]] = {
     "exactly-once": (Sessions, "once", _always_apply),
     "read-index": (RaftCore, "quorum_heard_at", _always),
     "witness-term": (RaftCore, "quorum_heard_at", _of_any_term),
-    "lease": (RaftCore, "lease_holds", _yes),
     "sticky-votes": (RaftCore, "_is_sticky", _no),
     "pre-vote": (RaftCore, "round", _campaign_unasked),
     "newest-config": (RaftCore, "configuration", property(_committed_configuration)),
     "chunk-order": (snapshot.Incoming, "feed", _any_chunk),
     "vote-dedupe": (RaftCore, "_on_vote_granted", _count_twice),
     "durable-vote": (Wal, "setCurrentTerm", _forget_vote),
-    "boot-lease": (RaftCore, "_prepare", _boot_deaf),
+    "sticky-after-boot": (RaftCore, "_prepare", _boot_deaf),
     "log-anew": (wal, "load_segments", _believe),
     "snapshot-before-log": (RaftCore, "round", _log_before_snapshot),
-    "loss-noticed": (syncobj_replicator, "has_lost", _no),
+    "loss-noticed": (syncobj_core, "has_lost", _no),
 }
 
 

@@ -21,7 +21,7 @@ from swarmlet.errors import Damaged, DiskFailed
 from tests.sim.lab import Damage, Lab, led
 from tests.sim.raft import PowerCutError
 
-SMALL = RaftSettings(snapshot_entries=20, retain_entries=1, lease_reads=True)
+SMALL = RaftSettings(snapshot_entries=20, retain_entries=1)
 
 
 def truncation_without_conflict() -> bool:
@@ -341,16 +341,8 @@ def witness_of_a_later_term() -> bool:
     return heard[1] >= lab.now
 
 
-def lease_outlived() -> bool:
-    """A leader that was not answered for nearly a timeout has no lease."""
-    lab = led("abc")
-    lab.isolate("a")
-    lab.now += 0.96 * lab.settings.election_min
-    return lab.cores["a"].lease_holds(lab.now)
-
-
 def vote_while_led() -> bool:
-    """A member that hears its leader gives no vote, so no lease is broken and nobody disturbed."""
+    """A member that hears its leader gives no vote, so that leader is not disturbed."""
     lab = led("abc")
     lab.cut = {("a", "c")}
     lab.beat(30)
@@ -382,7 +374,7 @@ def vote_forgotten() -> bool:
 
 
 def vote_after_restart() -> bool:
-    """For one timeout after a restart no vote is given: the last one may back a lease."""
+    """For one timeout after a restart no vote is given: the leader may be healthy."""
     lab = led("abc")
     b = lab.start("b")
     b.deliver("c", VoteRequest(b.term + 1, 100, 9, transfer=False), lab.now + 0.3)
@@ -465,11 +457,10 @@ DIRECTED: dict[str, Damage] = {
     "ack-cap": uncompared_suffix,
     "read-index": stale_read,
     "witness-term": witness_of_a_later_term,
-    "lease": lease_outlived,
     "sticky-votes": vote_while_led,
     "vote-dedupe": vote_counted_twice,
     "durable-vote": vote_forgotten,
-    "boot-lease": vote_after_restart,
+    "sticky-after-boot": vote_after_restart,
     "commit-after-sync": commit_before_sync,
     "log-anew": page_cache_believed,
     "snapshot-before-log": power_cut_in_install,

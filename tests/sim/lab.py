@@ -7,8 +7,7 @@ from collections.abc import Callable
 from swarmlet.consensus.entries import Proposal
 from swarmlet.consensus.messages import Message
 from swarmlet.consensus.settings import RaftSettings
-from swarmlet.consensus.syncobj_core import RaftCore, Round
-from swarmlet.consensus.syncobj_members import Outgoing
+from swarmlet.consensus.syncobj_core import Outgoing, RaftCore, Round
 
 from tests.sim.raft import KEY, Registers, SimDisk, command
 
@@ -19,7 +18,7 @@ class Lab:
     def __init__(self, ids: str, *, settings: RaftSettings | None = None) -> None:
         self.now = 1000.0
         self.ids = ids
-        self.settings = settings or RaftSettings(lease_reads=True)
+        self.settings = settings or RaftSettings()
         self.cores: dict[str, RaftCore] = {}
         self.registers: dict[str, Registers] = {}
         self.disks = {i: SimDisk(random.Random(i)) for i in ids}

@@ -22,8 +22,7 @@ from swarmlet.consensus.messages import FrameReader, encode_frame
 from swarmlet.consensus.port import Witness
 from swarmlet.consensus.settings import RaftSettings
 from swarmlet.consensus.snapshot import Taken
-from swarmlet.consensus.syncobj_core import RaftCore, Round
-from swarmlet.consensus.syncobj_members import Outgoing
+from swarmlet.consensus.syncobj_core import Outgoing, RaftCore, Round
 from swarmlet.errors import DiskFailed
 
 from tests.sim.linearizable import Op, is_linearizable
@@ -231,7 +230,6 @@ class Sim:
         self.settings = RaftSettings(
             snapshot_entries=self.rng.choice([30, 80, 200]),
             retain_entries=self.rng.choice([1, 10, 40]),
-            lease_reads=True,
         )
         self.now = START
         self.stats: Counter[str] = Counter()
@@ -552,7 +550,7 @@ class Sim:
         if one in members and len(members) > 3 and one != core.me:
             self._submit_change(leader, members - {one})
         elif one not in members:
-            settled = core.configuration.index <= core.commit and core.lease_holds(self.now)
+            settled = core.may_change and all(n.core.term <= core.term for n in self.nodes.values())
             if settled and one not in core.learner_ids() and self.rng.random() < 0.5:
                 self._begin_anew(one)  # as a node does that was demoted
             elif one not in self.nodes:
@@ -618,7 +616,7 @@ class Sim:
         if op.kind == "read":
             leader = self.nodes.get(node.core.leader_id or "")
             if node.core.leads or leader is None:
-                self._read(node, op, finish)
+                self._read_index(node, op, finish, node, None)
             else:  # a follower asks, and its question takes a while
                 witness = Witness(target, node.core.term)
                 delay = self.rng.random() * 0.3
@@ -627,15 +625,6 @@ class Sim:
         proposal = Proposal(str(client), seq, seq, command(op.key, op.kind, op.value))
         node.proposals.append((proposal, finish))
         self.at(0, self._wake, target, node.generation)
-
-    def _read(self, node: Node, op: Op, finish: Callable[..., None]) -> None:
-        if self.rng.random() < 0.5:
-            self._read_index(node, op, finish, node, None)
-        elif node.core.lease_holds(self.now):
-            self.stats["lease reads"] += 1
-            _finish_read(finish, node, op)
-        else:
-            finish(None)
 
     def _read_index(
         self,

@@ -9,8 +9,8 @@ from typing import TypeVar
 import msgpack
 import trio
 import trio.testing
+from swarmlet.consensus.driver import SyncObjConsensus
 from swarmlet.consensus.settings import LAN, RaftSettings
-from swarmlet.consensus.syncobj import SyncObjConsensus
 from swarmlet.errors import Damaged
 
 from tests.unit.consensus.faults import KEY

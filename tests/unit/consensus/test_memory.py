@@ -2,10 +2,10 @@
 
 import pytest
 import trio
-from swarmlet.consensus.memory import MemoryConsensus
 from swarmlet.consensus.port import Consensus, NotLeader, OutcomeUnknown, ProposalId
 from swarmlet.errors import Damaged
 
+from tests.fakes.consensus import MemoryConsensus
 from tests.unit.consensus.cluster import Journal
 
 

@@ -6,7 +6,6 @@ from random import Random
 
 import trio
 from swarmlet.clock import SECOND, Instant
-from swarmlet.consensus.memory import MemoryConsensus
 from swarmlet.manager.committer import Committer
 from swarmlet.manager.dispatcher import Dispatcher
 from swarmlet.manager.links import Links
@@ -58,6 +57,8 @@ from swarmlet.state.commands import (
     TaskChange,
 )
 from trio.testing import memory_stream_pair
+
+from tests.fakes.consensus import MemoryConsensus
 
 NOW = Instant(1_800_000_000 * SECOND)
 

@@ -7,7 +7,6 @@ import structlog
 import trio
 from msgspec.structs import replace
 from swarmlet.clock import SECOND, Instant
-from swarmlet.consensus.memory import MemoryConsensus
 from swarmlet.errors import NotAllowed, Unavailable
 from swarmlet.manager.links import Links
 from swarmlet.manager.manager import Manager
@@ -31,6 +30,7 @@ from swarmlet.security import ca
 from swarmlet.state.commands import FORMAT, ChangeNodes, DeleteNode, NodeChange
 from swarmlet.state.formats import FIRST
 
+from tests.fakes.consensus import MemoryConsensus
 from tests.unit.manager.rig import DESCRIPTION, Agent, Rig, now
 
 

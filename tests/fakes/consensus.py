@@ -7,7 +7,6 @@ from collections.abc import AsyncGenerator
 from contextlib import AbstractContextManager
 
 import trio
-
 from swarmlet.consensus.entries import MAX_COMMAND_BYTES, Proposal
 from swarmlet.consensus.leadership import LeadershipNews
 from swarmlet.consensus.port import (
