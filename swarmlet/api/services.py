@@ -11,15 +11,13 @@ from swarmlet.api.attachments import Named, with_changed_networks, with_network_
 from swarmlet.api.calls import Answer, Call, Json
 from swarmlet.api.freshness import cluster_of, fresh_view
 from swarmlet.api.older_clients import with_newer_fields
-from swarmlet.clock import Instant
 from swarmlet.control import constraints
-from swarmlet.control.template import Template
-from swarmlet.control.updater import ended, in_progress
+from swarmlet.control.updater import MANUAL_ROLLBACK, previous_spec, rolled_back, updated
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, OutOfSequence
 from swarmlet.manager.proposer import written_anew
 from swarmlet.model import host_access
 from swarmlet.model.nicknames import nickname
-from swarmlet.model.objects import Service, UpdateState, UpdateStatus
+from swarmlet.model.objects import Service
 from swarmlet.model.revisions import Author
 from swarmlet.model.specs import ResourceRequirements, ServiceSpec
 from swarmlet.model.validate import (
@@ -40,8 +38,6 @@ _TRIES: Final = 3
 #: The word of the Engine API for the spec before the present one.
 _PREVIOUS: Final = "previous"
 
-#: Docker's words for a rollback that nobody but a user began.
-_BY_HAND: Final = "manually requested rollback"
 
 #: The API version that services' swap came with.
 _HAS_SWAP: Final = (1, 52)
@@ -133,7 +129,7 @@ async def _write(call: Call, version: int, given: ServiceSpec, author: Author, b
         raise OutOfSequence(f"service {service.spec.name}")
     reason, taken = "", list[str]()
     if back:
-        reason = _BY_HAND if back == _PREVIOUS else f"{_BY_HAND} to version {back}"
+        reason = MANUAL_ROLLBACK if back == _PREVIOUS else f"{MANUAL_ROLLBACK} to version {back}"
         wanted = None if back == _PREVIOUS else history.spec_of(view, service, int(back))
         spec, changed = service.spec, rolled_back(service, call.backend.now(), wanted, reason)
         await _demand_allowance(call, changed.spec)
@@ -209,72 +205,6 @@ async def _demand_allowance(call: Call, spec: ServiceSpec) -> None:
         )
 
 
-def updated(service: Service, spec: ServiceSpec, view: View, now: Instant) -> Service:
-    """The service with a new spec."""
-    return replace(
-        service,
-        spec=spec,
-        previous_spec=service.spec,
-        update_status=_status_of_update(service, spec, view, now),
-        previous_registry_auth=service.registry_auth,
-    )
-
-
-def _status_of_update(
-    service: Service, spec: ServiceSpec, view: View, now: Instant
-) -> UpdateStatus | None:
-    """Clients must see ``updating`` before the update is answered, and no older end of one.
-
-    A change that replaces no task leaves a running update to its end; any change at all goes on
-    with one that was paused. A job is not updated, but carried out anew (its ``JobStatus`` tells).
-    """
-    if spec.is_job:
-        return None
-    old = service.spec
-    changed = (old.template, old.ports) != (spec.template, spec.ports)
-    template = Template(view, replace(service, spec=spec, spec_version=_NONE))
-    wanted = list(view.wanted_tasks(service.id))
-    # What ports the service will have is only known once the change is written.
-    moved = old.ports != spec.ports
-    outdated = bool(wanted) and (moved or not all(template.fits(task) for task in wanted))
-    running = service.update_status if in_progress(service) else None
-    if outdated and (changed or running is None):
-        return UpdateStatus(
-            state=UpdateState.UPDATING, started_at=now, message="update in progress"
-        )
-    return running
-
-
-#: A spec version that no task has.
-_NONE: Final = -1
-
-
-def rolled_back(
-    service: Service, now: Instant, spec: ServiceSpec | None = None, message: str = _BY_HAND
-) -> Service:
-    """The service with its previous spec and the current one exchanged.
-
-    A ``spec`` from further back takes that place; its login for pulls is not known, so the present
-    one stays.
-    """
-    if spec is None and service.previous_spec is None:
-        raise _no_previous(service)
-    status = UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=now, message=message)
-    return replace(
-        service,
-        spec=spec or service.previous_spec,
-        previous_spec=service.spec,
-        registry_auth=service.registry_auth if spec else service.previous_registry_auth,
-        previous_registry_auth=service.registry_auth,
-        # A job has no tasks to take back: with its spec all is done.
-        update_status=ended(status, now) if service.spec.is_job else status,
-    )
-
-
-def _no_previous(service: Service) -> FailedPrecondition:
-    return FailedPrecondition(f"service {service.spec.name} does not have a previous spec")
-
-
 async def remove(call: Call) -> Answer:
     """``DELETE /services/{id}``."""
     service = find_service(await fresh_view(call), call.params["id"])
@@ -306,6 +236,5 @@ def _auth_of_update(call: Call, service: Service) -> str:
         return given
     if source != "previous-spec":
         return service.registry_auth
-    if service.previous_spec is None:
-        raise _no_previous(service)
+    previous_spec(service)  # refuses a service that has none
     return service.previous_registry_auth

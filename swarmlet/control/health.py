@@ -16,7 +16,7 @@ from swarmlet.control.filters import belongs
 from swarmlet.control.places import is_placeless
 from swarmlet.control.template import Template
 from swarmlet.model.defaults import restart_policy
-from swarmlet.model.objects import Service, Task, TaskState, UpdateState
+from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.state.store import SlotKey, View
 
 
@@ -112,7 +112,7 @@ def judge(view: View, service: Service) -> Health:
     if not service.spec.is_global and counts.wanted > len(slots):
         others["waiting"] += counts.wanted - len(slots)
     reasons = [reason for tasks in slots.values() for reason in _reasons(service, tasks)]
-    automatic = _rolled_back_by_itself(service)
+    automatic = updater.is_automatic_rollback(service)
     if automatic and not reasons:
         reasons = list(_last_failure(_tasks(view, service)))
     up = [task for tasks in slots.values() for task in tasks if _runs(task)]
@@ -143,13 +143,6 @@ def _state(service: Service, counts: Counts, ended: int, causes: Sequence[Cause]
         return State.ENDED if ended else State.RUNNING
     without_place = causes.count(Cause.NO_PLACE)
     return State.WAITING if without_place >= missing else State.STARTING
-
-
-def _rolled_back_by_itself(service: Service) -> bool:
-    """After a rollback that somebody asked for there is a way back to the spec before it."""
-    status = service.update_status
-    states = {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_COMPLETED}
-    return status is not None and status.state in states and service.previous_spec is None
 
 
 # --- slots --------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""How far an update is, whether it failed, and which slots are next: read off the tasks alone.
+"""Updates and rollbacks: how one begins, how far it is, whether it failed, which slots are next.
 
 An update replaces the tasks that are not up to date (:mod:`.template`), slot by slot; its own tasks
 carry the service's ``spec_version``. In each slot one of those is the *proof* of the new template:
@@ -16,9 +16,12 @@ from swarmlet.clock import Instant
 from swarmlet.control import restart
 from swarmlet.control.decision import earlier
 from swarmlet.control.places import is_placeless, replaced
+from swarmlet.control.template import Template
+from swarmlet.errors import FailedPrecondition
 from swarmlet.model.defaults import Terms, come_up_limit, restart_policy, update_terms
 from swarmlet.model.objects import Service, Task, TaskState, UpdateState, UpdateStatus
 from swarmlet.model.revisions import THE_CLUSTER
+from swarmlet.model.specs import ServiceSpec
 from swarmlet.state import endpoints
 from swarmlet.state.commands import AnyCommand, PutService, SetUpdateStatus
 from swarmlet.state.store import SlotKey, View
@@ -27,6 +30,11 @@ from swarmlet.state.store import SlotKey, View
 _WAITING: Final = "; waiting for "
 #: So many tasks without a place are named when an update ends; the others are counted.
 _NAMED: Final = 3
+
+#: A spec version that no task has.
+_NO_VERSION: Final = -1
+#: Docker's words for a rollback that nobody but a user began.
+MANUAL_ROLLBACK: Final = "manually requested rollback"
 
 #: How an update ends well, and Docker's words for it.
 _ENDS: Final = {
@@ -38,6 +46,76 @@ _PAUSES: Final = {
     UpdateState.UPDATING: (UpdateState.PAUSED, "update paused"),
     UpdateState.ROLLBACK_STARTED: (UpdateState.ROLLBACK_PAUSED, "rollback paused"),
 }
+
+
+def updated(service: Service, spec: ServiceSpec, view: View, now: Instant) -> Service:
+    """The service with a new spec."""
+    return replace(
+        service,
+        spec=spec,
+        previous_spec=service.spec,
+        update_status=_status_of_update(service, spec, view, now),
+        previous_registry_auth=service.registry_auth,
+    )
+
+
+def _status_of_update(
+    service: Service, spec: ServiceSpec, view: View, now: Instant
+) -> UpdateStatus | None:
+    """Clients must see ``updating`` before the update is answered, and no older end of one.
+
+    A change that replaces no task leaves a running update to its end; any change at all goes on
+    with one that was paused. A job is not updated, but carried out anew (its ``JobStatus`` tells).
+    """
+    if spec.is_job:
+        return None
+    old = service.spec
+    changed = (old.template, old.ports) != (spec.template, spec.ports)
+    template = Template(view, replace(service, spec=spec, spec_version=_NO_VERSION))
+    wanted = list(view.wanted_tasks(service.id))
+    # What ports the service will have is only known once the change is written.
+    moved = old.ports != spec.ports
+    outdated = bool(wanted) and (moved or not all(template.fits(task) for task in wanted))
+    running = service.update_status if in_progress(service) else None
+    if outdated and (changed or running is None):
+        return UpdateStatus(
+            state=UpdateState.UPDATING, started_at=now, message="update in progress"
+        )
+    return running
+
+
+def previous_spec(service: Service) -> ServiceSpec:
+    """The spec before the present one. Raises FailedPrecondition if there is none."""
+    if service.previous_spec is None:
+        raise FailedPrecondition(f"service {service.spec.name} does not have a previous spec")
+    return service.previous_spec
+
+
+def rolled_back(
+    service: Service, now: Instant, spec: ServiceSpec | None = None, message: str = MANUAL_ROLLBACK
+) -> Service:
+    """The service with its previous spec and the current one exchanged.
+
+    A ``spec`` from further back takes that place; its login for pulls is not known, so the present
+    one stays.
+    """
+    status = UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=now, message=message)
+    return replace(
+        service,
+        spec=spec or previous_spec(service),
+        previous_spec=service.spec,
+        registry_auth=service.registry_auth if spec else service.previous_registry_auth,
+        previous_registry_auth=service.registry_auth,
+        # A job has no tasks to take back: with its spec all is done.
+        update_status=ended(status, now) if service.spec.is_job else status,
+    )
+
+
+def is_automatic_rollback(service: Service) -> bool:
+    """Whether a failed update began the rollback: only a manual one keeps the spec that it left."""
+    status = service.update_status
+    states = {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_COMPLETED}
+    return status is not None and status.state in states and service.previous_spec is None
 
 
 def in_progress(service: Service) -> bool:
@@ -262,13 +340,10 @@ class Round:
     def _back(self, message: str) -> PutService:
         """The previous spec in the place of this one, which cannot be returned to."""
         before = self.service
-        assert before.previous_spec is not None
         status = replace(self._status, state=UpdateState.ROLLBACK_STARTED, message=message)
         after = replace(
-            before,
-            spec=before.previous_spec,
+            rolled_back(before, status.started_at),
             previous_spec=None,
-            registry_auth=before.previous_registry_auth,
             previous_registry_auth="",
             update_status=status,
         )

@@ -5,10 +5,10 @@ from itertools import count
 from typing import Literal
 
 from msgspec.structs import replace
-from swarmlet.api.services import rolled_back, updated
 from swarmlet.clock import SECOND, Instant
 from swarmlet.control import enforcer, orchestrator, reaper, scheduler
 from swarmlet.control.decision import Decision
+from swarmlet.control.updater import rolled_back, updated
 from swarmlet.model.networks import Ipam, IpamConfig, NetworkSpec
 from swarmlet.model.objects import (
     Cluster,
