@@ -32,23 +32,6 @@ LEAVING_MANAGER: Final = (
     "You are attempting to leave the swarm on a node that is participating as a manager. "
 )
 
-LEAVING_LAST_MANAGER: Final = (
-    LEAVING_MANAGER + "Removing the last manager erases all current state of the swarm. "
-    "Use `--force` to ignore this message. "
-)
-
-LAST_MANAGER: Final = (
-    "rpc error: code = FailedPrecondition desc = attempting to demote the last manager of the swarm"
-)
-
-NODE_IS_MANAGER: Final = (
-    "rpc error: code = FailedPrecondition desc = node {id} is a cluster manager and is a member of "
-    "the raft cluster. It must be demoted to worker before removal"
-)
-
-NODE_IS_UP: Final = (
-    "rpc error: code = FailedPrecondition desc = node {id} is not down and can't be removed"
-)
 
 TOO_NEW: Final = "client version {asked} is too new. Maximum supported API version is {newest}"
 

@@ -15,23 +15,20 @@ managers     quorum    may be lost
 from collections.abc import Set as AbstractSet
 from typing import Final
 
-from swarmlet.model.objects import Node
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.objects import Node, NodeState
 from swarmlet.model.specs import Role
 from swarmlet.state.store import View
 
 #: Docker's words (swarmkit's controlapi and raft), matched by clients.
 LAST_MANAGER: Final = "attempting to demote the last manager of the swarm"
 QUORUM_LOSS: Final = "can't remove member from the raft: this would result in a loss of quorum"
+_PRECONDITION: Final = "rpc error: code = FailedPrecondition desc = "
 
 
 def quorum(managers: int) -> int:
     """How many managers must agree."""
     return managers // 2 + 1
-
-
-def tolerated(managers: int) -> int:
-    """How many managers may be lost before nothing can be written."""
-    return managers - quorum(managers) if managers else 0
 
 
 def acting_role(node: Node) -> Role:
@@ -65,3 +62,24 @@ def refusal(view: View, node_id: str, reachable: AbstractSet[str]) -> str | None
     if sum(other in reachable for other in rest) < quorum(len(rest)):
         return QUORUM_LOSS
     return None
+
+
+def check_demotion(view: View, node_id: str, reachable: AbstractSet[str]) -> None:
+    """Raise FailedPrecondition, in Docker's words, if the cluster cannot lose this manager."""
+    if reason := refusal(view, node_id, reachable):
+        raise FailedPrecondition(_PRECONDITION + reason)
+
+
+def check_removal(node: Node, *, force: bool) -> None:
+    """Raise FailedPrecondition, in Docker's words, if this node may not be removed."""
+    if acting_role(node) is Role.MANAGER:
+        raise FailedPrecondition(
+            f"{_PRECONDITION}node {node.id} is a cluster manager and is a member of the raft "
+            "cluster. It must be demoted to worker before removal"
+        )
+    if node.status.state is NodeState.READY and not force:
+        raise FailedPrecondition(
+            f"{_PRECONDITION}node {node.id} is not down and can't be removed",
+            advice="run swarmlet leave on the node, then wait until swarmlet node ls shows it "
+            "as Down; --force removes the node at once, and its containers stop",
+        )

@@ -306,9 +306,7 @@ class Members:
         await self._proposer.propose(PutNode(node=replace(node, spec=spec), expect=expect))
 
     def _refuse_loss(self, node_id: str) -> None:
-        refusal = roles.refusal(self._replica.view, node_id, self.reachable())
-        if refusal is not None:
-            raise FailedPrecondition(f"rpc error: code = FailedPrecondition desc = {refusal}")
+        roles.check_demotion(self._replica.view, node_id, self.reachable())
 
     async def rotate_tokens(self, *, worker: bool, manager: bool) -> None:
         """Replace join tokens; the old ones are refused from now on."""
@@ -344,19 +342,7 @@ class Members:
         """Forget a node. Raises NotFound or FailedPrecondition (Docker's words)."""
         await self._proposer.barrier()
         node = self._node(node_id)
-        if roles.acting_role(node) is Role.MANAGER:
-            raise FailedPrecondition(
-                "rpc error: code = FailedPrecondition desc = "
-                f"node {node_id} is a cluster manager and is a member of the raft cluster. "
-                "It must be demoted to worker before removal"
-            )
-        if node.status.state is NodeState.READY and not force:
-            raise FailedPrecondition(
-                "rpc error: code = FailedPrecondition desc = "
-                f"node {node_id} is not down and can't be removed",
-                advice="run swarmlet leave on the node, then wait until swarmlet node ls shows it "
-                "as Down; --force removes the node at once, and its containers stop",
-            )
+        roles.check_removal(node, force=force)
         await self._proposer.propose(DeleteNode(id=node_id, expect=node.version))
 
     # The leader's loop.

@@ -209,7 +209,10 @@ def test_nodes(docker: Docker) -> None:
     docker("node", "update", "--label-add", "zone=a", "n1")
     labels = docker("node", "inspect", "--format", "{{json .Spec.Labels}}", "self")
     assert json.loads(labels) == {"zone": "a"}
-    assert docker.refused("node", "demote", "n1") == wording.LAST_MANAGER
+    assert docker.refused("node", "demote", "n1") == (
+        "rpc error: code = FailedPrecondition desc = "
+        "attempting to demote the last manager of the swarm"
+    )
     assert "Reachable" in docker("node", "inspect", "--pretty", "n1")
 
 
@@ -244,7 +247,11 @@ def test_swarm_commands(docker: Docker) -> None:
     docker("swarm", "update", "--task-history-limit", "2")
     limit = "{{.Swarm.Cluster.Spec.Orchestration.TaskHistoryRetentionLimit}}"
     assert docker("info", "--format", limit) == "2"
-    assert docker.refused("swarm", "leave") == wording.LEAVING_LAST_MANAGER.strip()
+    assert docker.refused("swarm", "leave") == (
+        wording.LEAVING_MANAGER
+        + "Removing the last manager erases all current state of the swarm. "
+        "Use `--force` to ignore this message."
+    )
     assert docker.refused("swarm", "init") == wording.ALREADY_IN_SWARM
 
 

@@ -28,29 +28,23 @@ from swarmlet.api.backend import (
     RestoreRequest,
 )
 from swarmlet.clock import SECOND, Instant
-from swarmlet.control import forwarding, orchestrator
+from swarmlet.control import forwarding, orchestrator, roles, updater
 from swarmlet.engine.attached import ATTACHED_LABEL
 from swarmlet.engine.doings import Doings
 from swarmlet.engine.gate import EngineGate
 from swarmlet.engine.networks import Endpoint
 from swarmlet.engine.tunnel import at_socket
 from swarmlet.errors import (
-    AlreadyExists,
     EngineError,
-    FailedPrecondition,
-    InvalidInput,
     NoQuorum,
-    NotAllowed,
     NotASwarmManager,
-    NotFound,
     NotLocked,
-    OutOfSequence,
-    SwarmletError,
     SwarmLocked,
     Unavailable,
 )
 from swarmlet.host.facts import Facts
 from swarmlet.manager.chronicle import Chronicle
+from swarmlet.manager.proposer import raise_refusal
 from swarmlet.manager.replica import Watch
 from swarmlet.model.board import Raft, Sample
 from swarmlet.model.checks import NodeCheck
@@ -73,9 +67,9 @@ from swarmlet.model.objects import (
     Task,
     TaskState,
     TaskStatus,
-    UpdateState,
 )
 from swarmlet.model.specs import Availability, NodeSpec, Platform, Resources, Role
+from swarmlet.node.leaving import refuse_manager
 from swarmlet.obs.metrics import Reading
 from swarmlet.security.keyring import WrongUnlockKey, unlock_key_for
 from swarmlet.state import events, fsm, snapshot
@@ -93,7 +87,6 @@ from swarmlet.state.commands import (
     PutCluster,
     PutNetwork,
     PutNode,
-    Refusal,
     SetUpdateStatus,
     TaskChange,
     decode,
@@ -103,10 +96,6 @@ from swarmlet.state.lookup import find_network
 from swarmlet.state.store import Change, Store, everything
 
 START = Instant(1_763_814_522_422_455_520)
-
-_ERRORS: dict[str, type[SwarmletError]] = {
-    cls.code: cls for cls in (AlreadyExists, NotFound, FailedPrecondition, InvalidInput, NotAllowed)
-}
 
 
 class FakeUsage:
@@ -239,7 +228,7 @@ class FakeBackend:
             self.told.tell(events.of(before, after, batch.at))
         for outcome in outcomes:
             if outcome is not None:
-                raise _error(outcome)
+                raise_refusal(outcome)
 
     def become(self, local: LocalState) -> None:
         """Take another part in the cluster."""
@@ -367,7 +356,7 @@ class FakeBackend:
         if self._local.state == "inactive":
             raise Unavailable(wording.NOT_IN_SWARM)
         if self._local.role is Role.MANAGER and not force:
-            raise Unavailable(wording.LEAVING_LAST_MANAGER)
+            refuse_manager(list(self.manager_health().values()))
         self._local = LocalState(state="inactive")
 
     async def unlock(self, unlock_key: str) -> None:
@@ -392,9 +381,8 @@ class FakeBackend:
     async def update_node(self, node_id: str, expect: int, spec: NodeSpec) -> None:
         node = self.store.node(node_id)
         assert node is not None
-        managers = [n for n in self.store.nodes() if n.spec.role is Role.MANAGER]
-        if spec.role is Role.WORKER and managers == [node]:
-            raise FailedPrecondition(wording.LAST_MANAGER)
+        if spec.role is Role.WORKER:
+            roles.check_demotion(self.store, node_id, self.manager_health().keys())
         await self.propose(PutNode(node=replace(node, spec=spec, role=spec.role), expect=expect))
 
     async def let_lead(self, node_id: str) -> None:
@@ -404,10 +392,7 @@ class FakeBackend:
     async def remove_node(self, node_id: str, *, force: bool) -> None:
         node = self.store.node(node_id)
         assert node is not None
-        if node.role is Role.MANAGER:
-            raise FailedPrecondition(wording.NODE_IS_MANAGER.format(id=node_id))
-        if node.status.state is not NodeState.DOWN and not force:
-            raise FailedPrecondition(wording.NODE_IS_UP.format(id=node_id))
+        roles.check_removal(node, force=force)
         await self.propose(DeleteNode(id=node_id, expect=node.version))
 
     async def overlay(self, wanted: str) -> NetworkRecord | None:
@@ -513,13 +498,7 @@ class FakeBackend:
     def _complete(self, service: Service) -> None:
         status = service.update_status
         assert status is not None
-        back = status.state is UpdateState.ROLLBACK_STARTED
-        done = replace(
-            status,
-            state=UpdateState.ROLLBACK_COMPLETED if back else UpdateState.COMPLETED,
-            completed_at=self.now(),
-            message="rollback completed" if back else "update completed",
-        )
+        done = updater.ended(status, self.now())
         self.apply(SetUpdateStatus(id=service.id, expect=service.version, update_status=done))
 
     def start(self, service: Service, slot: int = 1, node_id: str = "") -> Task:
@@ -555,9 +534,3 @@ class FakeBackend:
         )
         change = TaskChange(id=task_id, node_id=node_id, status=status, desired=desired)
         return ChangeTasks(changes=(change,))
-
-
-def _error(refusal: Refusal) -> SwarmletError:
-    if refusal.code == OutOfSequence.code:
-        return OutOfSequence()
-    return _ERRORS[refusal.code](refusal.message)

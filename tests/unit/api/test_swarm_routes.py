@@ -89,7 +89,12 @@ def service(backend: FakeBackend, name: str = "web") -> Service:
 async def test_init_join_and_leave_reach_the_daemon(api: Api, backend: FakeBackend) -> None:
     assert (await ask(api, "POST", "/swarm/init", {})).message == wording.ALREADY_IN_SWARM
     refused = await ask(api, "POST", "/swarm/leave", {})
-    assert (refused.status, refused.message) == (503, wording.LEAVING_LAST_MANAGER)
+    assert refused.status == 503
+    assert refused.message == (
+        "You are attempting to leave the swarm on a node that is participating as a manager. "
+        "Removing the last manager erases all current state of the swarm. "
+        "Use `--force` to ignore this message."
+    )
     assert (await ask(api, "POST", "/swarm/leave?force=1")).status == 200
     gone = await ask(api, "GET", "/nodes")
     assert (gone.status, gone.message) == (503, wording.NOT_A_MANAGER)
@@ -466,9 +471,18 @@ async def test_refusals_of_the_daemon_come_through(api: Api, backend: FakeBacken
     version = (await get(api, f"/nodes/{own}"))["Version"]["Index"]
     body = {"Role": "worker", "Availability": "active"}
     last = await ask(api, "POST", f"/nodes/{own}/update?version={version}", body)
-    assert (last.status, last.message) == (400, wording.LAST_MANAGER)
+    assert (last.status, last.message) == (
+        400,
+        (
+            "rpc error: code = FailedPrecondition desc = "
+            "attempting to demote the last manager of the swarm"
+        ),
+    )
     manager = await ask(api, "DELETE", f"/nodes/{own}")
-    assert manager.message == wording.NODE_IS_MANAGER.format(id=own)
+    assert manager.message == (
+        f"rpc error: code = FailedPrecondition desc = node {own} is a cluster manager and is a "
+        "member of the raft cluster. It must be demoted to worker before removal"
+    )
     node = backend.add_node("up")
     assert (await ask(api, "DELETE", "/nodes/up")).status == 400
     assert (await ask(api, "DELETE", "/nodes/up?force=1")).status == 200

@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.control.roles import LAST_MANAGER, QUORUM_LOSS, quorum, refusal, tolerated
+from swarmlet.control.roles import LAST_MANAGER, QUORUM_LOSS, quorum, refusal
 from swarmlet.model.specs import Role
 
 from tests.fakes.world import World, a_node
@@ -14,7 +14,7 @@ from tests.fakes.world import World, a_node
 )
 def test_quorum_table(managers: int, needed: int, may_be_lost: int) -> None:
     assert quorum(managers) == needed
-    assert tolerated(managers) == may_be_lost
+    assert managers - quorum(managers) == may_be_lost
 
 
 def managers(count: int) -> World:
