@@ -15,6 +15,7 @@ from swarmlet.agent.worker import Worker
 from swarmlet.clock import Seconds, wall_clock
 from swarmlet.engine.client import Engine
 from swarmlet.engine.networks import Endpoint
+from swarmlet.engine.request import Request
 from swarmlet.model.ids import new_id
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.specs import ContainerSpec, PortConfig, ResourceRequirements, TaskSpec
@@ -142,9 +143,12 @@ class Rig:
         return await eventually(reached, what=f"{task.name} {state.name}")
 
     def container_id(self, task: Assignment) -> str:
-        container = self.worker.container_of(task.task_id)
+        container = self.worker._units.get(task.task_id).known.container
         assert container is not None
         return container.id
+
+    async def kill(self, task):
+        await self.engine.gate.call(Request("POST", f"/containers/{self.container_id(task)}/kill"))
 
     async def inspect(self, task: Assignment) -> Any:
         return await self.engine.inspect(task.name)

@@ -169,11 +169,6 @@ class Worker:
         """Whether tasks that are gone still have something to remove."""
         return any(unit.gone for unit in self._units) or bool(self._units.strangers)
 
-    def container_of(self, task_id: str) -> Container | None:
-        """The container of a task, as last seen."""
-        unit = self._units.get(task_id)
-        return unit.known.container if unit else None
-
     # --- who names the tasks --------------------------------------------------------------------
 
     def take(self, payloads: Payloads) -> None:

@@ -23,7 +23,6 @@ from swarmlet.cli.tree import COMPLETING, ROOT
 from swarmlet.errors import SwarmletError
 
 INTERRUPTED: Final = 130
-INTERNAL: Final = 1
 
 #: What an output file raises whose disk is full or broken.
 _WRITE_ERRORS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO})

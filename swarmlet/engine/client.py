@@ -6,7 +6,7 @@ A caller meets the errors of :mod:`swarmlet.engine.gate`, below which HTTP is.
 import contextlib
 import json
 import socket
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote
@@ -99,24 +99,10 @@ class Engine:
         """Inspect an image. Raises NotFound."""
         return await self.gate.call(Request("GET", f"/images/{_name(name)}/json"))
 
-    async def distribution(self, name: str, *, auth: str = "") -> str:
-        """Ask the registry for the digest of ``name``; raises EngineError when none answers."""
-        answer = await self.gate.call(
-            Request(
-                "GET",
-                f"/distribution/{_name(name)}/json",
-                headers=_auth(auth),
-                silence=CHANGE_TIMEOUT,
-            )
-        )
-        return str(answer["Descriptor"]["digest"])
-
-    async def pull(
-        self, name: str, *, auth: str = "", progress: Callable[[Json], None] | None = None
-    ) -> str:
+    async def pull(self, name: str, *, auth: str = "") -> str:
         """Pull an image; returns its digest (``sha256:…``) as the registry named it, "" if not.
 
-        ``progress`` gets each message of the engine. A failure in the middle is an EngineError.
+        A failure in the middle is an EngineError.
         """
         image, tag = _image_and_tag(name)
         digest = ""
@@ -135,8 +121,6 @@ class Engine:
                 said = str(message.get("status", ""))
                 if said.startswith("Digest: "):
                     digest = said.removeprefix("Digest: ")
-                if progress is not None:
-                    progress(message)
         return digest
 
     # --- containers -----------------------------------------------------------------------------
@@ -212,12 +196,6 @@ class Engine:
         silence = FOREVER if grace is None else Seconds(grace + STOP_MARGIN)
         await self.gate.call(
             Request("POST", f"/containers/{container}/stop", query=query, silence=silence)
-        )
-
-    async def kill(self, container: str, *, signal: str = "SIGKILL") -> None:
-        """Send a signal to a running container."""
-        await self.gate.call(
-            Request("POST", f"/containers/{container}/kill", query={"signal": signal})
         )
 
     async def execute(self, container: str, command: Sequence[str]) -> str:

@@ -1,7 +1,6 @@
 """Identifiers, names and object versions."""
 
 import re
-from collections.abc import Iterable
 from typing import Final
 
 from swarmlet.clock import Rng
@@ -44,8 +43,3 @@ def new_id(rng: Rng) -> str:
 def is_service_name(name: str) -> bool:
     """Whether ``name`` may name a service: one DNS label of at most 63 characters (moby's rule)."""
     return _SERVICE_NAME.fullmatch(name) is not None
-
-
-def matches_prefix(ids: Iterable[str], prefix: str) -> list[str]:
-    """The identifiers that begin with ``prefix``, sorted."""
-    return sorted(i for i in ids if i.startswith(prefix))

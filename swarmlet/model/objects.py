@@ -79,10 +79,6 @@ def slot_number(slot: int, *, job: bool) -> int:
     return slot - 1 if job and slot else slot
 
 
-#: What an agent may be asked for, besides the order to forget a task (REMOVE).
-DESIRED: Final = (TaskState.READY, TaskState.RUNNING, TaskState.SHUTDOWN, TaskState.REMOVE)
-
-
 class ContainerStatus(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The container of a task, as its engine reports it."""
 

@@ -36,7 +36,6 @@ from swarmlet.model.networks import INGRESS, NODE_POOL
 #: Record types (RFC 1035; RFC 3596).
 A: Final = 1
 PTR: Final = 12
-AAAA: Final = 28
 ANY: Final = 255
 
 #: Seconds that clients may keep an answer. Nobody may see a task 5 s after it left: these two, and

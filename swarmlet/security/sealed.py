@@ -17,8 +17,6 @@ from swarmlet.errors import Damaged
 
 KEY_BYTES: Final = 32
 SALT_BYTES: Final = 16
-#: AES-GCM's tag, appended to each ciphertext.
-TAG_BYTES: Final = 16
 
 #: Said whenever sealed data does not open: the two causes cannot be told apart, by design.
 CANNOT_OPEN: Final = "the key is not the one it was sealed with, or the data was changed"

@@ -301,7 +301,7 @@ async def test_a_killed_container_is_reported_at_once(rig: Rig) -> None:
     one = task()
     rig.assign(one)
     await rig.until(one, TaskState.RUNNING)
-    await rig.engine.kill(rig.container_id(one))
+    await rig.kill(one)
     status = await rig.until(one, TaskState.FAILED)
     assert status.err == "task: non-zero exit (137)"
 
@@ -541,7 +541,7 @@ async def test_tasks_of_a_host_that_lost_power_start_again_in_place(
         await rig.until(one, TaskState.RUNNING)
         await rig.until(done, TaskState.COMPLETE)
         await rig.until(ended, TaskState.RUNNING)
-        await rig.engine.kill(rig.container_id(ended))
+        await rig.kill(ended)
         await rig.until(ended, TaskState.FAILED)
         before = await rig.inspect(one)
     doomed_host.kill()

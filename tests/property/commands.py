@@ -7,7 +7,6 @@ from hypothesis import strategies as st
 from swarmlet.clock import SECOND, Instant
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.objects import (
-    DESIRED,
     ApiClient,
     AttachedContainer,
     Cluster,
@@ -84,6 +83,8 @@ task_ids = st.sampled_from([f"t{i}" for i in range(8)])
 expects = st.sampled_from([CURRENT, CURRENT, CURRENT, 0, 1, 5])
 instants = st.integers(0, 300).map(lambda seconds: Instant(START + seconds * SECOND))
 states = st.sampled_from(TaskState)
+#: What an agent may be asked for, besides the order to forget a task (REMOVE).
+DESIRED = (TaskState.READY, TaskState.RUNNING, TaskState.SHUTDOWN, TaskState.REMOVE)
 desired = st.sampled_from([None, *DESIRED])
 statuses = st.builds(
     TaskStatus, state=states, at=instants, message=st.sampled_from(["", "m"]), err=st.just("")

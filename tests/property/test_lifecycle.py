@@ -6,9 +6,11 @@ from hypothesis import strategies as st
 from swarmlet.agent.lifecycle import Action, Failure, Known, Step, step
 from swarmlet.clock import Instant
 from swarmlet.engine.convert import Container
-from swarmlet.model.objects import DESIRED, TaskState, TaskStatus
+from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.specs import ContainerSpec, TaskSpec
 from swarmlet.rpc.messages import Assignment
+
+from tests.property.commands import DESIRED
 
 OBSERVED = [s for s in TaskState if TaskState.ASSIGNED <= s <= TaskState.REJECTED]
 NOW = Instant(1)

@@ -34,18 +34,6 @@ def test_every_command_shows_an_example(path: tuple[str, ...]) -> None:
     assert all(len(line) <= 90 for line in result.output.splitlines())
 
 
-def test_help_and_tree_agree_on_what_a_command_does() -> None:
-    """The line in the tree is the first sentence of the command's own help, or near it."""
-    for path in paths():
-        command: click.Command = cli
-        for name in path:
-            assert isinstance(command, Lazy)
-            found = command.get_command(click.Context(command), name)
-            assert found is not None
-            command = found
-        assert command.help
-
-
 def test_swarm_verbs_are_aliases() -> None:
     result = CliRunner().invoke(cli, ["swarm", "join-token", "--help"])
     assert result.exit_code == 0

@@ -143,11 +143,9 @@ async def test_removing_what_is_gone_is_fine(engine: Engine) -> None:
     await engine.remove("x")
 
 
-async def test_a_pull_reports_progress_and_the_digest(engine: Engine, fake: FakeEngine) -> None:
+async def test_a_pull_reports_the_digest(engine: Engine, fake: FakeEngine) -> None:
     fake.registry["web:2"] = ""
-    seen: list[object] = []
-    assert await engine.pull("web:2", progress=seen.append) == "sha256:0"
-    assert seen
+    assert await engine.pull("web:2") == "sha256:0"
     await engine.image("web:2")
 
 

@@ -3,11 +3,11 @@
 import random
 
 import pytest
+from dns.rdatatype import AAAA
 from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.model.forwarding import Reach, Record
 from swarmlet.net.names import (
-    AAAA,
     ANY,
     PTR,
     TASK_TTL,
