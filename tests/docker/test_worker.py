@@ -549,8 +549,8 @@ async def test_tasks_of_a_host_that_lost_power_start_again_in_place(
     async with running(doomed_host.socket, tmp_path, full=False, alone_after=0) as rig:
         await eventually_async(lambda: _runs_anew(rig, one.name, before))
         await rig.until(one, TaskState.RUNNING)
-        assert rig.status(done.task_id).state is TaskState.COMPLETE  # type: ignore[union-attr]
-        assert rig.status(ended.task_id).state is TaskState.FAILED  # type: ignore[union-attr]
+        assert rig.status(done.task_id).state is TaskState.COMPLETE
+        assert rig.status(ended.task_id).state is TaskState.FAILED
         assert not (await rig.inspect(ended))["State"]["Running"]
 
 
@@ -577,12 +577,12 @@ async def test_an_engine_that_comes_back_gets_its_tasks_started_again(
         both = {quick.task_id, deaf.task_id}
         if how != "kill_engine":  # its containers go on until its successor ends them
             await eventually(lambda: rig.places.halted == both, what="nobody is sent to them")
-            assert all(rig.status(task_id).halted for task_id in both)  # type: ignore[union-attr]
+            assert all(rig.status(task_id).halted for task_id in both)
         await _in_thread(doomed_host.boot if how == "kill" else doomed_host.start)
         for one in (quick, deaf):
             await eventually_async(partial(_runs_anew, rig, one.name, before[one.name]))
             assert max(rig.states(one.task_id)) is TaskState.RUNNING
-            await eventually(lambda one=one: not rig.status(one.task_id).halted)  # type: ignore[misc,union-attr]
+            await eventually(lambda one=one: not rig.status(one.task_id).halted)
         assert (rig.places.ever_halted, rig.places.halted) == (both, frozenset())
 
 

@@ -99,7 +99,6 @@ def test_a_terminals_lines(cluster: Cluster) -> None:
 
 
 def test_workers_say_whom_to_ask(cluster: Cluster, web: dict[str, str]) -> None:
-    del web
     said = cluster.docker("w1", "service", "logs", "web", check=False)
     assert "This node is not a swarm manager" in said.stderr
 

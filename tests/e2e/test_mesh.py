@@ -57,7 +57,6 @@ def equipped(hosts: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Cluste
 @pytest.fixture(autouse=True)
 def front(equipped: Cluster, cluster: Cluster) -> None:
     """One network."""
-    del equipped
     cluster.docker("m1", "network", "create", "-d", "overlay", "front")
 
 

@@ -263,7 +263,6 @@ class FakeBackend:
         return self.behind
 
     async def barrier(self, *, within: float | None = None) -> None:
-        del within
         self.barriers += 1
         self._need_quorum()
 

@@ -51,7 +51,7 @@ def node(name: str, **more: object) -> NodeRow:
         "nano_cpus": 4 * CORE,
         "memory": 16 * GIB,
     }
-    return NodeRow(id=f"id-{name}", name=name, **(told | more))  # type: ignore[arg-type]
+    return NodeRow(id=f"id-{name}", name=name, **(told | more))
 
 
 def service(name: str, wanted: int, image: str, **more: object) -> ServiceRow:
@@ -59,7 +59,7 @@ def service(name: str, wanted: int, image: str, **more: object) -> ServiceRow:
     stack = name.partition("_")[0] if "_" in name else ""
     told = {"mode": "replicated", "version": 11, "created": ago(9 * _DAY), "stack": stack}
     told["networks"] = (f"net-{stack}",) if stack else ()
-    return ServiceRow(id=f"svc-{name}", name=name, wanted=wanted, image=image, **(told | more))  # type: ignore[arg-type]
+    return ServiceRow(id=f"svc-{name}", name=name, wanted=wanted, image=image, **(told | more))
 
 
 def task(of: ServiceRow, slot: int, node: str, **more: object) -> TaskRow:
@@ -74,7 +74,7 @@ def task(of: ServiceRow, slot: int, node: str, **more: object) -> TaskRow:
     told |= more
     ident = f"{of.name}{slot}{node}{told['created']}"
     short = f"{random.Random(ident).getrandbits(130):025x}"[:25]
-    return TaskRow(id=short, service=of.id, slot=slot, node=f"id-{node}" if node else "", **told)  # type: ignore[arg-type]
+    return TaskRow(id=short, service=of.id, slot=slot, node=f"id-{node}" if node else "", **told)
 
 
 def _used(seed: str, tick: int, cores: float, memory: float, net: float) -> Usage:

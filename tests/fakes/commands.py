@@ -38,7 +38,6 @@ class Commands:
         termios.tcsetwinsize(self.terminal, size)
 
     def _inspect(self, request: Request) -> Json:
-        del request
         assert self.process is not None
         status = self.process.poll()
         return {"Running": status is None, "ExitCode": status}

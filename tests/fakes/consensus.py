@@ -96,7 +96,6 @@ class MemoryConsensus:
 
     async def read_index(self, witness: Witness | None = None) -> int:
         """Return the last index."""
-        del witness
         await trio.lowlevel.checkpoint()
         self._require_leader()
         return self._applied

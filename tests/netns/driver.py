@@ -93,9 +93,9 @@ async def answer(forwarder: Forwarder, order: dict[str, Any]) -> Any:  # noqa: C
 async def main() -> None:
     log.configure(form="console", level="info")
     if "--without-library" in sys.argv:
-        nft.LIBRARY = "libnftables-is-not-here.so"  # type: ignore[misc]
+        nft.LIBRARY = "libnftables-is-not-here.so"
     # On a busy machine a test takes longer than the minute after which the keeper looks by itself.
-    keys_module.LOOK_LATER = Seconds(math.inf)  # type: ignore[misc]
+    keys_module.LOOK_LATER = Seconds(math.inf)
     forwarder = Forwarder(Path(sys.argv[1]))
     keys = KeyKeeper(Path(sys.argv[1]), forwarder, lambda: None, clock=wall_clock, pace=HASTY)
     async with trio.open_nursery() as nursery:

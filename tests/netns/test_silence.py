@@ -52,7 +52,6 @@ def test_both_ends_give_up_a_connection_whose_other_end_is_silent(
         port, here, silent = listener.socket.getsockname()[1], trio.Event(), trio.Event()
 
         async def answer(stream: trio.abc.Stream, who: RemoteNode) -> None:
-            del who
             here.set()
             await silent.wait()
             await talk(stream, "listener")

@@ -119,9 +119,9 @@ def test_managers_of_two_releases_hold_the_same_bytes(
     for what, name, more in scene:
         member = managers.members[name]
         if what == "propose":
-            member.propose(managers.log, more)  # type: ignore[arg-type]
+            member.propose(managers.log, more)
         elif what == "lead":
-            managers.lead(name, more)  # type: ignore[arg-type]
+            managers.lead(name, more)
         elif what == "apply":
             member.apply(managers.log)
         elif what == "upgrade" or not managers.is_raised():

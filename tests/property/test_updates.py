@@ -251,8 +251,8 @@ def test_an_update_survives_the_loss_of_its_leader_at_every_step(
     """Patroni's interrupted transitions: stop after each command, and go on from there."""
     config = UpdateConfig(
         parallelism=parallelism,
-        failure_action=action,  # type: ignore[arg-type]
-        order=order,  # type: ignore[arg-type]
+        failure_action=action,
+        order=order,
         delay=SECOND,
     )
     story = Story(replicas, config, bad)

@@ -312,7 +312,7 @@ class Sim:
         disk.operations_left = None if disk.sync_fails else self.rng.randrange(4)
         jobs = list(node.round.jobs) if node.busy and node.round else []
         if node.background is not None:
-            jobs.insert(self.rng.randrange(len(jobs) + 1), node.background)  # type: ignore[arg-type]  # its result is of no interest
+            jobs.insert(self.rng.randrange(len(jobs) + 1), node.background)
         try:
             for job in jobs:
                 job()

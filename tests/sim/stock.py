@@ -79,7 +79,7 @@ class Net:
         self.cut |= {(one, o) for o in others} | {(o, one) for o in others}
 
 
-class _Wire(Transport):  # type: ignore[misc]  # the library has no types
+class _Wire(Transport):
     def __init__(self, net: Net, me: str) -> None:
         super().__init__(None, None, None)
         self.net, self.me = net, me
@@ -89,7 +89,7 @@ class _Wire(Transport):  # type: ignore[misc]  # the library has no types
         return True
 
 
-class Member(SyncObj):  # type: ignore[misc]  # the library has no types
+class Member(SyncObj):
     """A replicated list."""
 
     def __init__(self, net: Net, me: str, others: str, **settings: Any) -> None:
@@ -103,12 +103,12 @@ class Member(SyncObj):  # type: ignore[misc]  # the library has no types
         for node in nodes:
             self.transport._onNodeConnected(node)
 
-    @replicated  # type: ignore[untyped-decorator]  # the library has no types
+    @replicated
     def put(self, item: Any) -> Any:
         self.items.append(item)
         return item
 
-    @replicated  # type: ignore[untyped-decorator]  # the library has no types
+    @replicated
     def boom(self, item: Any) -> None:
         self.hits += 1
         raise ValueError(item)

@@ -22,7 +22,7 @@ def leads_alone(core: RaftCore) -> bool:
 @pytest.mark.parametrize("settings", [None, SMALL], ids=["entries", "snapshot"])
 def test_the_survivor_keeps_what_others_acknowledged_without_its_knowing(settings: object) -> None:
     """A leader answers clients before its followers hear that the entry is committed."""
-    lab = led("abc", settings=settings)  # type: ignore[arg-type]
+    lab = led("abc", settings=settings)
     for value in range(40):
         lab.put("a", value)
         lab.beat()

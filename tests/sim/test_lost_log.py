@@ -74,7 +74,7 @@ def test_a_message_to_an_earlier_member_of_the_name_is_no_proof() -> None:
 @pytest.mark.parametrize("settings", [None, SMALL], ids=["entries", "snapshot"])
 def test_a_member_that_was_away_for_long_is_no_such_member(settings: object) -> None:
     """Cut off, or restarted on the disk that it had; fed entries, or a snapshot."""
-    lab = led("abc", settings=settings)  # type: ignore[arg-type]
+    lab = led("abc", settings=settings)
     write(lab, 5)
     lab.isolate("b")
     write(lab, 60)

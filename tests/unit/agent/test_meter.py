@@ -179,7 +179,6 @@ async def test_a_host_whose_files_are_strange_goes_on(
     bench.kernel.host()
     with trio.fail_after(30), bench.meter.watching() as news:
         await news()
-    assert autojump_clock.rate == 0
 
 
 async def test_totals_are_of_the_newest_task_of_a_slot(bench: Bench) -> None:

@@ -145,28 +145,24 @@ async def healths(engine: Engine, one: Container = ONE) -> list[str]:
 
 
 async def test_a_container_falls_ill_and_recovers(autojump_clock: object) -> None:
-    del autojump_clock
     engine = Engine(0, 1, 0, 1, 1, 0)
     assert await healths(engine) == ["unhealthy", "healthy"]
     assert engine.commands[0] == ("c1", ("true",))
 
 
 async def test_one_that_was_starting_becomes_healthy(autojump_clock: object) -> None:
-    del autojump_clock
     assert await healths(Engine(0), replace(ONE, health="starting")) == ["healthy"]
 
 
 async def test_a_check_that_does_not_end_is_a_failure_and_is_not_begun_again(
     autojump_clock: object,
 ) -> None:
-    del autojump_clock
     engine = Engine(None)
     assert await healths(engine) == ["unhealthy"]
     assert len(engine.commands) == 1
 
 
 async def test_one_that_cannot_be_checked_now_is_checked_later(autojump_clock: object) -> None:
-    del autojump_clock
     paused = EngineError("it is paused", status=409)
     slow = EngineUnavailable("no answer in time")
     assert await healths(Engine(paused, slow, paused, 1, 1)) == ["unhealthy"]
@@ -174,13 +170,11 @@ async def test_one_that_cannot_be_checked_now_is_checked_later(autojump_clock: o
 
 async def test_a_check_that_cannot_begin_has_failed(autojump_clock: object) -> None:
     """An image without a shell, say: its engine would call the container unhealthy too."""
-    del autojump_clock
     missing = EngineError('exec: "curl": executable file not found in $PATH', status=400)
     assert await healths(Engine(missing, missing, 0)) == ["unhealthy", "healthy"]
 
 
 async def test_a_new_process_has_the_engines_word(autojump_clock: object) -> None:
-    del autojump_clock
     prober = Prober(Engine(1, 1), lambda _: None, clock=lambda: AFTER)
     with trio.move_on_after(60):
         await prober.run([ONE])

@@ -81,7 +81,7 @@ async def test_connections_dropped_in_a_create_do_not_make_two(rig: Rig, fake: F
             raise Dropped
         return answer
 
-    fake._create = create  # type: ignore[method-assign]
+    fake._create = create
     rig.assign(one)
     await rig.until(one, TaskState.RUNNING)
     assert lost
@@ -217,7 +217,7 @@ async def test_an_answer_from_before_the_end_revives_nothing(rig: Rig, fake: Fak
 
     fake.health(rig.container_id(one), "healthy")
     await rig.until(one, TaskState.RUNNING)
-    fake._of_container = look  # type: ignore[method-assign]
+    fake._of_container = look
     fake.health(rig.container_id(one), "healthy")
     await eventually(lambda: fake.count("GET .*/json") > 5)
     assert told.is_set()

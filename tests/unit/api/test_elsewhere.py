@@ -112,7 +112,6 @@ async def test_a_refused_command_has_the_engines_words(
 async def test_others_are_the_local_engines(
     api: Api, engine: FakeEngine, task: Task, ref: str
 ) -> None:
-    del task
     await ask(api, "GET", f"/v1.44/containers/{ref}/json")
     assert engine.visits[-1].target == f"/v1.41/containers/{ref}/json"
 

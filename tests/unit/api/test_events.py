@@ -65,7 +65,6 @@ def told(engine: FakeEngine) -> Events:
 @pytest.fixture
 async def client(api: Api, told: Events) -> AsyncIterator[Client]:
     """A client that listens from now on."""
-    del told
     async with connected(api.http) as client:
         await client.send(
             h11.Request(method="GET", target="/v1.43/events", headers=[("Host", "x")]),
@@ -149,7 +148,6 @@ async def test_the_engine_is_asked_for_what_the_client_wants(api: Api, told: Eve
 async def test_filters_choose_among_the_clusters(
     api: Api, backend: FakeBackend, told: Events, filters: Json, expected: list[str]
 ) -> None:
-    del told
     network = backend.add_network("net")
     assert (await ask(api, "DELETE", f"/networks/{network.id}")).status == 204
     found = await past(api, filters)
@@ -159,7 +157,6 @@ async def test_filters_choose_among_the_clusters(
 async def test_it_ends_when_its_time_is_up(
     api: Api, backend: FakeBackend, told: Events, autojump_clock: object
 ) -> None:
-    del told, autojump_clock
     backend.add_network("net")
     found = await past(api, {"type": ["network"]}, until=str(START // SECOND + 3600))
     assert [event["Actor"]["Attributes"]["name"] for event in found] == ["ingress", "net"]

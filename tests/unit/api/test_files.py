@@ -244,7 +244,7 @@ async def test_what_services_use_stays(api: Api, backend: FakeBackend, kind: str
     backend.apply(
         PutSecret(secret=a_secret("one"), expect=0), PutConfig(config=a_config("one"), expect=0)
     )
-    user = a_service("web", **{f"{kind}s": ("one",)})  # type: ignore[arg-type]
+    user = a_service("web", **{f"{kind}s": ("one",)})
     backend.apply(PutService(service=user, expect=0))
     reply = await ask(api, "DELETE", f"/{kind}s/one")
     assert (reply.status, reply.message) == (

@@ -132,7 +132,7 @@ class Rig:
 
     async def _serve(self, far: trio.abc.HalfCloseableStream) -> None:
         with suppress(h11.RemoteProtocolError, h11.LocalProtocolError, trio.BrokenResourceError):
-            await self.engine._connection(far)  # type: ignore[arg-type]  # any stream will do
+            await self.engine._connection(far)
 
 
 async def converse(rig: Rig, pieces: list[bytes], end: str) -> bytes:

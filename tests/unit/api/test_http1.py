@@ -481,7 +481,7 @@ class MemoryListener(trio.abc.Listener[trio.SocketStream]):
 
     async def connect(self) -> trio.abc.HalfCloseableStream:
         near, far = trio.testing.memory_stream_pair()
-        await self._send.send(far)  # type: ignore[arg-type]  # a stream, if not of a socket
+        await self._send.send(far)
         await trio.testing.wait_all_tasks_blocked()
         return near
 

@@ -66,7 +66,6 @@ async def lines(api: Api, query: str, path: str = "/v1.43/services/web/logs") ->
 async def test_each_line_is_a_frame(
     api: Api, engine: FakeEngine, service: Service, version: str, kind: str
 ) -> None:
-    del service
     engine.scripts[PATH] = script(said(1, b"out") + said(2, b"err", 2))
     reply = await ask(api, "GET", f"/{version}/services/web/logs?stdout=1&stderr=1")
     assert Frames().feed(reply.body) == [Line(1, b"out\n"), Line(2, b"err\n")]
@@ -90,7 +89,6 @@ async def test_no_word_is_taken_for_details_that_an_engine_does_not_send(
     api: Api, engine: FakeEngine, service: Service
 ) -> None:
     """Podman's lines begin with the text, whatever is asked for."""
-    del service
 
     async def podman(visit: Visit) -> None:
         await visit.answer(200, said(1, b"two words"), headers=[("Server", "Libpod/5.8.2 (linux)")])
@@ -103,7 +101,6 @@ async def test_no_word_is_taken_for_details_that_an_engine_does_not_send(
 async def test_the_engine_is_asked_for_what_the_client_wants(
     api: Api, engine: FakeEngine, service: Service
 ) -> None:
-    del service
     engine.scripts[PATH] = script(said(1, b"out"))
     found = await lines(api, "stderr=1&tail=5&since=1795353033.5&timestamps=1")
     assert found == [Line(1, at(1) + b" out\n")]
@@ -122,7 +119,6 @@ async def test_the_engine_is_asked_for_what_the_client_wants(
     ],
 )
 async def test_a_bad_query_is_refused(api: Api, service: Service, query: str, said_in: str) -> None:
-    del service
     reply = await ask(api, "GET", f"/services/web/logs?{query}")
     assert (reply.status, said_in in reply.message) == (400, True)
 
@@ -149,7 +145,6 @@ async def test_a_node_that_does_not_answer_is_named_at_the_end(
 async def test_a_container_that_is_gone_has_no_log(
     api: Api, engine: FakeEngine, service: Service
 ) -> None:
-    del service
     engine.scripts[PATH] = script(404)
     assert await lines(api, "stdout=1") == []
 
@@ -157,7 +152,6 @@ async def test_a_container_that_is_gone_has_no_log(
 async def test_a_driver_that_cannot_read_is_told(
     api: Api, engine: FakeEngine, service: Service
 ) -> None:
-    del service
     engine.scripts[PATH] = script(501)
     (line,) = await lines(api, "stdout=1")
     assert b"no such thing" in line.text
@@ -167,7 +161,6 @@ async def test_a_log_that_is_followed_goes_on_where_it_broke_off(
     api: Api, engine: FakeEngine, backend: FakeBackend, service: Service, autojump_clock: object
 ) -> None:
     """Until the task has ended: then what is left is read once more, and the answer ends."""
-    del autojump_clock
     task = task_of(backend, service)
     before, after = said(1, b"one"), said(2, b"two") + said(3, b"three")
     answers = script(before, 500, before + said(2, b"two"), after)
@@ -199,7 +192,6 @@ async def test_tasks_that_come_later_are_followed_too(
 async def test_a_client_that_leaves_ends_the_reading(
     api: Api, engine: FakeEngine, service: Service
 ) -> None:
-    del service
     ended = []
 
     async def endless(visit: Visit) -> None:
@@ -218,7 +210,6 @@ async def test_a_client_that_leaves_in_the_middle_is_no_failure(
     api: Api, engine: FakeEngine, service: Service
 ) -> None:
     """``docker service logs web | head``."""
-    del service
 
     async def endless(visit: Visit) -> None:
         await visit.send(h11.Response(status_code=200, headers=[]))

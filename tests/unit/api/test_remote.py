@@ -93,7 +93,7 @@ def a_real_authority(backend: FakeBackend) -> None:
 @pytest.fixture
 def backend() -> FakeBackend:
     backend = FakeBackend(works=True)
-    backend.now = wall_clock  # type: ignore[method-assign]  # certificates are of this very time
+    backend.now = wall_clock
     a_real_authority(backend)
     return backend
 
@@ -337,7 +337,7 @@ async def test_who_gets_a_certificate_during_a_rotation_keeps_it(rig: Rig) -> No
 async def test_an_expired_client_is_refused(rig: Rig) -> None:
     """Where the clock that judges certificates is behind, the list still knows."""
     certs = await rig.enroll("brief", life=60 * SECOND)
-    rig.backend.now = lambda: Instant(wall_clock() + 61 * SECOND)  # type: ignore[method-assign]
+    rig.backend.now = lambda: Instant(wall_clock() + 61 * SECOND)
     with pytest.raises(RemoteError, match="has expired"):
         await rig.call(certs, "GET", "/nodes")
 

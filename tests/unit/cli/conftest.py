@@ -81,7 +81,6 @@ def api(tmp_path: Path) -> Iterator[FakeApi]:
 @pytest.fixture
 def cli(tmp_path: Path, api: FakeApi) -> Cli:
     """A command line that talks to it."""
-    del api
     return Cli(tmp_path / "api.sock")
 
 

@@ -35,7 +35,7 @@ def anywhere(tmp_path: Path) -> Cli:
     """A command line that goes where it is told."""
 
     class Free(Cli):
-        def app(self) -> None:  # type: ignore[override]
+        def app(self) -> None:
             return None
 
     return Free(tmp_path)
@@ -215,7 +215,6 @@ def test_a_broken_context_can_be_removed(anywhere: Cli, tmp_path: Path) -> None:
 def test_the_next_manager_is_tried_when_one_does_not_answer(
     anywhere: Cli, lab: FakeApi, tmp_path: Path
 ) -> None:
-    del lab
     dead = [f"unix://{tmp_path}/dead-{i}" for i in (1, 2)]
     anywhere("context", "create", "lab", *dead, f"unix://{tmp_path}/lab.sock")
     assert anywhere("--context", "lab", "service", "ls", "--format", "{{.Name}}").out == "lab\n"
@@ -227,7 +226,6 @@ def test_the_next_manager_is_tried_when_one_does_not_answer(
 
 
 def test_who_answered_is_asked_from_then_on(lab: FakeApi, tmp_path: Path) -> None:
-    del lab
     client = Client(tmp_path / "dead", (tmp_path / "lab.sock",))
     client.get("/services")
     assert client.path == tmp_path / "lab.sock"
@@ -263,9 +261,8 @@ def test_a_call_over_ssh(anywhere: Cli, lab: FakeApi, ssh: Path, tmp_path: Path)
 
 
 def test_a_stream_and_a_duplex_over_ssh(lab: FakeApi, ssh: Path, tmp_path: Path) -> None:
-    del ssh
 
-    def shout(sock) -> None:  # type: ignore[no-untyped-def]
+    def shout(sock) -> None:
         said = b""
         while piece := sock.recv(100):  # until the other end has ended its direction
             said += piece
@@ -288,7 +285,6 @@ def test_a_stream_and_a_duplex_over_ssh(lab: FakeApi, ssh: Path, tmp_path: Path)
 def test_who_is_asked_to_confirm_is_told_which_cluster_it_is(
     anywhere: Cli, lab: FakeApi, ssh: Path, tmp_path: Path
 ) -> None:
-    del lab, ssh
     found = _over_ssh(anywhere, tmp_path, "network", "prune")
     assert found.status == 7
     assert "This applies to ssh://me@lab-1:2222" in found.err
@@ -315,7 +311,6 @@ def test_another_machine_is_not_mended_from_here(
     anywhere: Cli, lab: FakeApi, ssh: Path, tmp_path: Path
 ) -> None:
     """What was found there would be changed here."""
-    del ssh
     found = _over_ssh(anywhere, tmp_path, "doctor", "--fix", "ip-forward")
     assert found.status == 2
     assert "commands go to ssh://me@lab-1:2222" in found.err

@@ -63,13 +63,11 @@ def test_one_task_is_restarted_and_a_service_is_not_by_mistake(
 
 
 def test_bytes_go_through_as_they_are_and_stdin_ends(commands: Commands, tmp_path: Path) -> None:
-    del commands
     data = os.urandom(3_000_000)
     assert _run(tmp_path, "-i", "web", "cat", stdin=data) == (0, data, b"")
 
 
 def test_a_command_need_not_read_what_it_is_sent(commands: Commands, tmp_path: Path) -> None:
-    del commands
     assert _run(tmp_path, "-i", "web", "true", stdin=bytes(3_000_000)) == (0, b"", b"")
 
 

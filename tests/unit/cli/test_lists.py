@@ -61,7 +61,6 @@ def test_service_ls_joins_ports_side_by_side(
 
 
 def test_node_ls_marks_itself_and_the_leader(api: FakeApi, cli: Cli) -> None:
-    del api
     assert cli("node", "ls").out.splitlines() == [
         (
             "ID                            HOSTNAME   STATUS   AVAILABILITY   MANAGER STATUS"

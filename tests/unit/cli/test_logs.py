@@ -45,12 +45,10 @@ def shop(api: FakeApi) -> list[Json]:
 
 
 def test_raw_lines_are_what_was_said(cli: Cli, shop: list[Json]) -> None:
-    del shop
     assert cli("service", "logs", "--raw", "shop_web") == (0, "first\n", "oops\n")
 
 
 def test_lines_carry_the_names_of_their_tasks(cli: Cli, shop: list[Json]) -> None:
-    del shop
     result = cli("service", "logs", "shop_web")
     assert result == (0, "shop_web.1@wrk-1 | first\n", "shop_web.1@wrk-1 | oops\n")
 
@@ -77,7 +75,6 @@ def test_several_services_are_followed_at_once(api: FakeApi, cli: Cli, shop: lis
     spoken = threading.Event()
 
     def answer(request: Request) -> Json:
-        del request
 
         def chunks() -> Iterator[bytes]:
             yield _line(db, "02", "now")
@@ -86,7 +83,6 @@ def test_several_services_are_followed_at_once(api: FakeApi, cli: Cli, shop: lis
         return Pieces(chunks())
 
     def after(request: Request) -> Json:
-        del request
         assert spoken.wait(20)
         return Pieces([_line(web, "03", "then")])
 
@@ -170,7 +166,6 @@ def test_points_in_time(text: str, seconds: float) -> None:
 
 
 def test_what_is_no_point_in_time_is_refused(cli: Cli, shop: list[Json]) -> None:
-    del shop
     with pytest.raises(BadValue):
         since_1970("--since", "yesterday")
     result = cli("service", "logs", "--since", "yesterday", "shop_web")

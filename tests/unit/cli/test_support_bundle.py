@@ -165,7 +165,6 @@ def test_a_journal_without_a_word_of_the_daemon_is_said(
     planted: FakeApi, cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A daemon that no unit runs writes elsewhere; an empty log would hide that."""
-    del planted
     journalctl = tmp_path / "journalctl"
     journalctl.write_text('#!/bin/sh\ncase "$*" in *-q*) ;; *) echo "-- No entries --" ;; esac\n')
     journalctl.chmod(0o755)

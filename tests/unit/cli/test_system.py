@@ -106,7 +106,6 @@ def pruned(api: FakeApi) -> list[str]:
 
 
 def test_df_has_a_line_for_each_node_and_one_for_all(cluster: FakeApi, cli: Cli) -> None:
-    del cluster
     done = cli("system", "df")
     assert (done.status, done.out.splitlines()) == (
         0,

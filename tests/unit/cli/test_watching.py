@@ -26,7 +26,7 @@ def _goes_on(api: FakeApi, cli: Cli, *later: Json) -> None:
             raise KeyboardInterrupt
         api.on("GET /services", services)
 
-    cli._sleep = sleep  # type: ignore[method-assign, assignment]
+    cli._sleep = sleep
 
 
 def _web(running: int) -> Json:
@@ -72,7 +72,6 @@ def test_a_daemon_that_is_away_for_a_moment_ends_nothing(api: FakeApi, cli: Cli)
 
 
 def test_an_unknown_name_is_told_at_once(api: FakeApi, cli: Cli) -> None:
-    del api
     assert cli("service", "ps", "-w", "nope").status == 3
 
 

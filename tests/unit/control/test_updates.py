@@ -36,7 +36,7 @@ def world() -> World:
 
 
 def deployed(world: World, replicas: int | None = 3, **how: object) -> None:
-    world.service(a_service(replicas=replicas, **how))  # type: ignore[arg-type]
+    world.service(a_service(replicas=replicas, **how))
     world.run()
 
 
@@ -400,7 +400,7 @@ def test_a_slot_that_goes_on_failing_does_not_hold_up_the_others() -> None:
 
 @pytest.mark.parametrize("order", ["stop-first", "start-first"])
 def test_a_task_that_does_not_come_up_counts_as_failed(world: World, order: str) -> None:
-    config = UpdateConfig(parallelism=1, order=order)  # type: ignore[arg-type]
+    config = UpdateConfig(parallelism=1, order=order)
     deployed(world)
     world.fates[NEW] = TaskState.PREPARING
     world.update(a_service(image=NEW, update=config))
@@ -665,7 +665,7 @@ def test_what_concerns_no_container_restarts_nothing(
 ) -> None:
     deployed(world)
     before = world.wanted()
-    world.update(a_service(**change))  # type: ignore[arg-type]
+    world.update(a_service(**change))
     assert world.found().update_status is None
     world.run()
     assert world.wanted() == before
@@ -778,7 +778,7 @@ ONE_A_NODE = Placement(max_replicas=1)
 def test_replicas_without_a_place_hold_up_no_update(
     world: World, order: str, parallelism: int, replicas: int
 ) -> None:
-    config = UpdateConfig(parallelism=parallelism, order=order)  # type: ignore[arg-type]
+    config = UpdateConfig(parallelism=parallelism, order=order)
     deployed(world, replicas, placement=ONE_A_NODE)
     for release in (NEW, "app:3"):
         world.update(

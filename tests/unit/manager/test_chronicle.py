@@ -27,7 +27,6 @@ def test_it_forgets_the_oldest_and_a_follower_sees_the_gap() -> None:
 
 
 async def test_a_new_event_wakes_all_who_wait(autojump_clock: object) -> None:
-    del autojump_clock
     chronicle = Chronicle()
     async with trio.open_nursery() as nursery:
         for _ in range(3):

@@ -52,7 +52,6 @@ class Member(MemoryConsensus):
         await trio.sleep_forever()
 
     async def serve_peer(self, peer_id: str, stream: trio.abc.Stream) -> None:
-        del stream
         self.talking.append(peer_id)
         try:
             await trio.sleep_forever()
@@ -71,12 +70,10 @@ async def _no_link(member: str) -> trio.abc.Stream:
 
 
 async def _silent(node_id: str, addr: str) -> bool:
-    del node_id, addr
     return False
 
 
 async def _alive(node_id: str, addr: str) -> bool:
-    del node_id, addr
     return True
 
 

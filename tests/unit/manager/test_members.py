@@ -197,7 +197,6 @@ async def test_manager_that_nobody_reaches_is_not_made_a_member(rig: Rig) -> Non
     await rig.node("m2", role=Role.MANAGER)
 
     async def silent(node_id: str, addr: str) -> bool:
-        del node_id, addr
         return False
 
     rig.members.probe = silent

@@ -328,7 +328,6 @@ async def test_loop_decides_again_when_its_proposal_is_refused(
     seen: list[set[str]] = []
 
     def decide(view: View, dirty: set[str], at: Instant) -> Decision:
-        del at
         seen.append(set(dirty))
         if "s1" not in dirty or view.service("s1") is not None:
             return Decision()
@@ -354,7 +353,6 @@ async def test_loop_is_not_kept_busy_by_what_is_refused_for_good(
     refused = PutService(service=_service("web").service, expect=99)
 
     def decide(view: View, dirty: set[str], at: Instant) -> Decision:
-        del dirty, at
         return Decision() if view.service("s2") else Decision((refused,))
 
     rule = Rule("test", lambda _view, change: change.services | {"s1"}, decide)
@@ -377,7 +375,6 @@ async def test_loop_sees_every_change_that_came_while_it_was_busy(
     seen: set[str] = set()
 
     def decide(_view: View, dirty: set[str], at: Instant) -> Decision:
-        del at
         seen.update(dirty)
         return Decision()
 

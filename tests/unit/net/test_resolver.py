@@ -143,9 +143,7 @@ async def test_process_follows_its_table_and_keeps_the_last_good_one(tmp_path: P
             seen = (tmp_path / "log").read_text().count("table-not-read")
             write(tmp_path, bad)
             await eventually(
-                lambda seen=seen: (  # type: ignore[misc]
-                    (tmp_path / "log").read_text().count("table-not-read") > seen
-                )
+                lambda seen=seen: (tmp_path / "log").read_text().count("table-not-read") > seen
             )
             assert await backends(port) == 2
         (tmp_path / TABLE).unlink()

@@ -151,9 +151,9 @@ async def test_the_others_are_told_an_address_at_which_one_of_them_reaches_the_m
     check = NodeCheck(peers=(PeerCheck(id="m1", control=passage),))
     port = mock.Mock(ask_check=mock.AsyncMock(return_value=check))
     managing = Managing(state, Notes(state, "m1"), mock.Mock(), port, now=wall_clock, rng=Random(1))
-    managing.manager = manager  # type: ignore[assignment]
+    managing.manager = manager
     with trio.move_on_after(5):
-        await managing._announce(manager)  # type: ignore[arg-type]
+        await managing._announce(manager)
     known = rig.the_node("m1").manager_addr
     assert known == ("10.0.0.13:2377" if reached else "10.0.0.1:2377")
     assert ("no other manager can connect" in managing.address_trouble) is not reached
@@ -178,4 +178,4 @@ def test_the_address_of_a_node_does_not_depend_on_who_leads(
         networking=SimpleNamespace(tables=SimpleNamespace(me=1, peers=peers)),
         _keeper=SimpleNamespace(identity=SimpleNamespace(role=Role.WORKER)),
     )
-    assert Agent.reached_at(agent) == said  # type: ignore[arg-type]
+    assert Agent.reached_at(agent) == said

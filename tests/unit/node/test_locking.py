@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from random import Random
-from typing import cast
 from unittest import mock
 
 import msgspec
@@ -110,7 +109,7 @@ class Member:
         """Take over the lock that the cluster has."""
         manager = mock.Mock(proposer=mock.Mock(barrier=mock.AsyncMock()))
         manager.replica.view.cluster.unlock_key = unlock_key
-        await self.keeper(cast("Manager", manager))._follow()
+        await self.keeper(manager)._follow()
 
     def keeper(self, manager: Manager) -> LockKeeper:
         return LockKeeper(

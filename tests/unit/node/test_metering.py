@@ -60,7 +60,6 @@ def metering(nodes: Nodes, nursery: trio.Nursery) -> Metering:
 async def test_nodes_are_asked_once_and_only_while_somebody_watches(
     metering: Metering, nodes: Nodes, autojump_clock: object
 ) -> None:
-    del autojump_clock
     await trio.sleep(60)
     assert nodes.asked == []
     with metering.watching() as usage:
@@ -78,7 +77,6 @@ async def test_nodes_are_asked_once_and_only_while_somebody_watches(
 async def test_who_comes_again_begins_anew(
     metering: Metering, nodes: Nodes, autojump_clock: object
 ) -> None:
-    del autojump_clock
     for _ in range(2):
         with metering.watching() as usage:
             await usage.ready()
@@ -89,7 +87,6 @@ async def test_who_comes_again_begins_anew(
 async def test_a_node_that_does_not_answer_is_left_out_and_asked_again(
     metering: Metering, nodes: Nodes, autojump_clock: object
 ) -> None:
-    del autojump_clock
     nodes.dead.add("n2")
     with metering.watching() as usage:
         await usage.ready()
@@ -102,7 +99,6 @@ async def test_a_node_that_does_not_answer_is_left_out_and_asked_again(
 async def test_a_node_that_falls_silent_is_left_out(
     metering: Metering, nodes: Nodes, autojump_clock: object
 ) -> None:
-    del autojump_clock
     with metering.watching() as usage:
         await usage.ready()
         nodes.dead.add("n2")
@@ -115,7 +111,6 @@ async def test_a_node_that_falls_silent_is_left_out(
 async def test_a_node_that_hangs_is_not_waited_for(
     metering: Metering, nodes: Nodes, autojump_clock: object
 ) -> None:
-    del autojump_clock
 
     async def hang(peer: Peer, take: Callable[[NodeUsage], None]) -> None:
         if peer.id == "n2":

@@ -1,14 +1,12 @@
 """The node's port: what arrives is handed to the manager part that is there now."""
 
 from pathlib import Path
-from typing import cast
 
 import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.clock import SECOND, Instant, Nanos, wall_clock
 from swarmlet.errors import NotAllowed
-from swarmlet.manager.manager import Manager
 from swarmlet.model.checks import NodeCheck
 from swarmlet.model.objects import RootCa
 from swarmlet.model.specs import Role
@@ -30,7 +28,6 @@ class Part:
         self.serving = 0
 
     async def serve_manager(self, stream: trio.abc.Stream, who: RemoteNode) -> None:
-        del stream, who
         self.serving += 1
         try:
             await trio.sleep_forever()
@@ -43,14 +40,14 @@ async def test_calls_to_a_manager_part_end_with_it(tmp_path: Path) -> None:
     port, old, new = NodePort(IdentityFiles(tmp_path), "c1"), Part(), Part()
     ours, _ = trio.testing.memory_stream_pair()
     async with trio.open_nursery() as nursery:
-        port.manager = cast("Manager", old)
+        port.manager = old
         nursery.start_soon(port._on_manager, ours, PEER)
         await trio.testing.wait_all_tasks_blocked()
         assert old.serving == 1
         port.manager = None
         await trio.testing.wait_all_tasks_blocked()
         assert old.serving == 0
-        port.manager = cast("Manager", new)
+        port.manager = new
         nursery.start_soon(port._on_manager, ours, PEER)
         await trio.testing.wait_all_tasks_blocked()
         assert new.serving == 1
@@ -91,7 +88,7 @@ async def test_a_manager_answers_checks_too(tmp_path: Path) -> None:
         return Checked(check=NodeCheck())
 
     port.examiner = answer
-    for part in (cast("Manager", Part()), None):
+    for part in (Part(), None):
         port.manager = part
         ours, theirs = trio.testing.memory_stream_pair()
         async with trio.open_nursery() as nursery:

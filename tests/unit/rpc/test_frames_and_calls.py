@@ -195,7 +195,7 @@ async def test_a_call_that_only_a_later_release_understands_fails_alone(
     caller = Caller(left, peer="server")
     nursery.start_soon(_run, caller)
     with pytest.raises(CallRefused) as caught:
-        await caller.call(AskLater())  # type: ignore[arg-type]
+        await caller.call(AskLater())
     assert caught.value.remote_code == "not-supported"
     assert await caller.call(RemoveMember(member="x")) == Done()
     nursery.cancel_scope.cancel()
@@ -220,7 +220,7 @@ async def test_an_answer_that_only_a_later_release_understands_fails_its_call(
 
 async def _serve(stream: trio.abc.Stream, handle: object) -> None:
     try:
-        await serve_calls(stream, handle, peer="caller")  # type: ignore[arg-type]
+        await serve_calls(stream, handle, peer="caller")
     except* ConnectionLost:
         pass
 

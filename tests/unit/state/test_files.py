@@ -42,7 +42,7 @@ def found(world: World, one: Secret | Config) -> Any:
 
 
 def using(kind: str, name: str, service_id: str = "web") -> Service:
-    return a_service(service_id, **{f"{kind}s": (name,)})  # type: ignore[arg-type]
+    return a_service(service_id, **{f"{kind}s": (name,)})
 
 
 def refusal(world: World, command: AnyCommand) -> tuple[str, str]:
@@ -104,7 +104,7 @@ def test_a_service_cannot_name_what_is_not_there(kind: str) -> None:
     one = PutService(service=using(kind, "one"), expect=0)
     text = "rpc error: code = InvalidArgument desc = "
     assert refusal(world, one) == ("invalid", f"{text}{kind} not found: one")
-    both = a_service(**{f"{kind}s": ("two", "one")})  # type: ignore[arg-type]
+    both = a_service(**{f"{kind}s": ("two", "one")})
     many = PutService(service=both, expect=0)
     assert refusal(world, many) == ("invalid", f"{text}{kind}s not found: two, one")
 

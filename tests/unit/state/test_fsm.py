@@ -61,12 +61,12 @@ def create(world: World, *tasks: NewTask) -> None:
 
 
 def change(world: World, **fields: object) -> Task:
-    world.ok(ChangeTasks(changes=(TaskChange(id="t1", **fields),)))  # type: ignore[arg-type]
+    world.ok(ChangeTasks(changes=(TaskChange(id="t1", **fields),)))
     return world.task("t1")
 
 
 def status(state: TaskState, **fields: object) -> TaskStatus:
-    return TaskStatus(state=state, at=START, **fields)  # type: ignore[arg-type]
+    return TaskStatus(state=state, at=START, **fields)
 
 
 def assigned(world: World) -> Task:

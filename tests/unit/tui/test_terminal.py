@@ -86,7 +86,6 @@ def test_another_manager_of_the_context_takes_over(tmp_path: Path) -> None:
 def test_a_signal_ends_it_and_gives_the_terminal_back(
     socket: Path, daemon: Daemon, number: signal.Signals
 ) -> None:
-    del daemon
     with dashboard(socket) as user:
         user.process.send_signal(number)
         assert user.end() == 0
@@ -95,14 +94,12 @@ def test_a_signal_ends_it_and_gives_the_terminal_back(
 
 def test_it_ends_when_the_window_is_closed(socket: Path, daemon: Daemon) -> None:
     """Without a defect being reported, though nothing can be written any more."""
-    del daemon
     with dashboard(socket) as user:
         user.hang_up()
         assert user.process.wait(timeout=60) == 0
 
 
 def test_it_can_be_stopped_and_goes_on(socket: Path, daemon: Daemon) -> None:
-    del daemon
     with dashboard(socket) as user:
         user.process.send_signal(signal.SIGTSTP)
         os.waitpid(user.process.pid, os.WUNTRACED)
@@ -153,7 +150,6 @@ def test_a_command_gets_the_terminal_and_gives_it_back(socket: Path, daemon: Dae
 
 
 def test_on_a_pipe_there_is_one_snapshot(socket: Path, daemon: Daemon) -> None:
-    del daemon
     with seat("-H", f"unix://{socket}", "top", "--once", "--view", "nodes") as user:
         assert user.end() == 0
         assert "wrk-4" in user.text
