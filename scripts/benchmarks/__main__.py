@@ -30,6 +30,7 @@ EXAMPLE = """examples:
   sudo scripts/bench lost-leader lost-worker
   sudo scripts/bench --trials 3 --json figures.json
   scripts/bench raft scheduler tui               (these need no root)
+  sudo scripts/bench hollow                      (large clusters; it has its own --help)
 """
 
 

@@ -45,9 +45,11 @@ def say(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def until(look: Callable[[], T | None], what: str, *, poll: float = POLL) -> T:
+def until(
+    look: Callable[[], T | None], what: str, *, poll: float = POLL, patience: float = PATIENCE
+) -> T:
     """Look until there is something to see, and return it; a daemon may be away meanwhile."""
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + patience
     reason = ""
     while time.monotonic() < deadline:
         try:
@@ -56,7 +58,7 @@ def until(look: Callable[[], T | None], what: str, *, poll: float = POLL) -> T:
         except (RemoteError, DaemonUnreachable) as exc:
             reason = f": {exc.message}"
         time.sleep(poll)
-    raise TooLate(f"not within {PATIENCE:g} s: {what}{reason}")
+    raise TooLate(f"not within {patience:g} s: {what}{reason}")
 
 
 class Lab:

@@ -1,0 +1,249 @@
+"""The process of all hollow nodes.
+
+A hollow node has its own address and certificate. It joins, listens for probes and holds its
+session with the daemon's code. It reports the states that a real node does, without containers,
+and confirms forwarding records without applying them.
+"""
+
+import base64
+import gc
+import logging
+import random
+import sys
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextvars import ContextVar
+from ipaddress import IPv4Network
+from pathlib import Path
+from typing import Final
+
+import structlog
+import trio
+from scripts.benchmarks.hollow import remote
+from swarmlet import clock, daemon
+from swarmlet.agent.session import AgentSession, Reporter
+from swarmlet.model.objects import ContainerStatus, NodeDescription, TaskState, TaskStatus
+from swarmlet.model.specs import Availability, Platform, Resources
+from swarmlet.model.tunnels import TunnelKeys
+from swarmlet.node import joining
+from swarmlet.node.port import NodePort
+from swarmlet.rpc.messages import Assignments, Forwarding, Payloads, Report, Settings
+from swarmlet.security import ca
+from swarmlet.security.identity import IdentityFiles
+
+#: Nodes that join at the same time.
+PARALLEL_JOINS: Final = 8
+
+#: Seconds that a task stays in each state on its way.
+STEP: Final = 0.02
+
+_source_address: ContextVar[str] = ContextVar("source_address")
+
+
+def next_state(state: TaskState, desired: TaskState) -> TaskState | None:
+    """The state that a task reports next; None if it stays as it is."""
+    if desired > TaskState.RUNNING:
+        return None if state.ended else TaskState.SHUTDOWN
+    path = [TaskState.STARTING, desired] if desired is TaskState.RUNNING else [TaskState.READY]
+    return next((step for step in (TaskState.PREPARING, *path) if step > state), None)
+
+
+class ObservedReporter(Reporter):
+    """Hands on each report that the leader has committed, so that nobody has to poll it."""
+
+    def __init__(self, on_commit: Callable[[Report], None]) -> None:
+        super().__init__()
+        self._on_commit = on_commit
+        self._reports: dict[int, Report] = {}
+
+    async def next(self) -> Report:
+        report = await super().next()
+        self._reports[report.seq] = report
+        return report
+
+    def acknowledged(self, seq: int) -> None:
+        self._on_commit(self._reports.pop(seq))
+        super().acknowledged(seq)
+
+
+class HollowNode:
+    """A :class:`~swarmlet.agent.session.NodeSide` without an engine and without a kernel."""
+
+    listen_port = 2377
+
+    def __init__(
+        self, addr: str, admission: joining.Admission, folder: Path, counters: Counter[str]
+    ) -> None:
+        self.instance = self._addr = addr
+        self._counters = counters
+        self._rng = random.Random(addr)
+        identity, files = admission.identity, IdentityFiles(folder)
+        files.save(identity)
+        self._port = NodePort(files, identity.cluster_id)
+        tunnel_key = base64.b64encode(self._rng.randbytes(32)).decode()
+        self._description = NodeDescription(
+            hostname=f"hollow-{addr.replace('.', '-')}",
+            platform=Platform(architecture="x86_64", os="linux"),
+            resources=Resources(nano_cpus=8 * 10**9, memory_bytes=16 << 30),
+            data_addr=addr,
+            tunnel=TunnelKeys(lanes=(tunnel_key, ""), lane=0),
+            credentials=ca.credentials(identity.ca, identity.cert),
+            engine_version="20.10.24",
+        )
+        self._statuses: dict[str, TaskStatus] = {}
+        self._desired: dict[str, TaskState] = {}
+        self._assigned = trio.Event()
+        #: The tasks that run, and that the leader has recorded as running.
+        self.committed: set[str] = set()
+        #: The manager that sent the last full set of assignments.
+        self.synced_with = ""
+        self.session = AgentSession(self, managers=admission.managers, rng=self._rng)
+        self.session._reporter = ObservedReporter(self._on_commit)  # noqa: SLF001
+
+    async def run(self) -> None:
+        """Be a node until cancelled."""
+        (listener,) = await self._port.listen(self._addr, self.listen_port)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._port.serve, listener)
+            nursery.start_soon(self.session.run)
+            while True:
+                await self._assigned.wait()
+                self._assigned = trio.Event()
+                while self._desired:
+                    for task_id in list(self._desired):
+                        self._advance(task_id)
+                    await trio.sleep(STEP)
+
+    def _advance(self, task_id: str) -> None:
+        last = self._statuses.get(task_id)
+        state = next_state(last.state if last else TaskState.ASSIGNED, self._desired[task_id])
+        if state is None:
+            del self._desired[task_id]
+            return
+        container = last.container if last else None
+        if state is TaskState.STARTING:
+            container = ContainerStatus(container_id=self._rng.randbytes(32).hex(), pid=4242)
+        self._statuses[task_id] = status = TaskStatus(
+            state=state, at=clock.wall_clock(), message=state.name.lower(), container=container
+        )
+        self.session.report(task_id, status)
+
+    def _on_commit(self, report: Report) -> None:
+        self._counters["reports"] += 1
+        for task_id, status in report.statuses:
+            if status.state.ended:
+                self.committed.discard(task_id)
+            elif status.state is TaskState.RUNNING and self._statuses.get(task_id) is status:
+                self.committed.add(task_id)
+
+    def reached_at(self) -> str:
+        return ""
+
+    async def dial(self, addr: str) -> trio.abc.Stream:
+        self._counters["dials"] += 1
+        return await self._port.dial_agent(addr)
+
+    async def finds_fit(self, node_id: str, addr: str) -> bool:
+        self._counters["probes"] += 1
+        return bool(await self._port.finds_fit(node_id, addr))
+
+    async def describe(self) -> NodeDescription:
+        return self._description
+
+    async def engine_lost(self) -> None:
+        await trio.sleep_forever()
+
+    def statuses(self) -> dict[str, TaskStatus]:
+        return self._statuses
+
+    async def running(self) -> tuple[str, ...]:
+        statuses = self._statuses.items()
+        return tuple(task_id for task_id, status in statuses if status.state is TaskState.RUNNING)
+
+    def on_work(self, work: Payloads | Assignments) -> None:
+        if isinstance(work, Payloads):
+            return
+        self._counters["assignments"] += 1
+        desired = {task.task_id: task.desired for task in work.tasks}
+        removed = set(work.gone)
+        if work.full:
+            self._counters["sessions"] += 1
+            self.synced_with = self.session.manager
+            removed |= self._statuses.keys() - desired.keys() - set(work.others)
+        self._desired |= desired
+        self.committed -= removed
+        for task_id in removed:
+            self._statuses.pop(task_id, None)
+            self._desired.pop(task_id, None)
+        self._assigned.set()
+
+    def on_forwarding(self, forwarding: Forwarding) -> None:
+        self._counters["forwardings"] += 1
+        records = (forwarding.peers, forwarding.networks, forwarding.services, forwarding.tasks)
+        self._counters["records"] += sum(map(len, records)) + len(forwarding.gone)
+
+    async def forwards(self) -> None:
+        return
+
+    def on_settings(self, settings: Settings) -> None:
+        self._counters["settings"] += 1
+
+
+class HollowNodes:
+    """What the benchmark calls."""
+
+    def __init__(self, folder: Path, nursery: trio.Nursery) -> None:
+        self._folder = folder
+        self._nursery = nursery
+        self._nodes: list[HollowNode] = []
+        self._counters = Counter[str]()
+        self._joins = trio.CapacityLimiter(PARALLEL_JOINS)
+
+    def join(self, count: int, subnet: str, managers: Sequence[str], token: str) -> None:
+        """Start nodes on the first addresses of a subnet."""
+        for index in range(1, count + 1):
+            self._nursery.start_soon(self._run, str(IPv4Network(subnet)[index]), managers, token)
+
+    def counters(self, leader: str) -> dict[str, int]:
+        """Totals of messages, the nodes that are connected to a leader, and the running tasks."""
+        return {
+            **self._counters,
+            "connected": sum(n.session.manager == n.synced_with == leader for n in self._nodes),
+            "running": sum(len(node.committed) for node in self._nodes),
+        }
+
+    async def _run(self, addr: str, managers: Sequence[str], token: str) -> None:
+        _source_address.set(addr)
+        async with self._joins:
+            admission = await joining.join(
+                managers, token, addr="", availability=Availability.ACTIVE, now=clock.wall_clock
+            )
+            node = HollowNode(addr, admission, self._folder / addr, self._counters)
+        self._nodes.append(node)
+        await node.run()
+
+
+async def main(folder: str) -> None:
+    """Serve calls until the benchmark ends."""
+    daemon.raise_descriptors()
+    structlog.configure(
+        wrapper_class=structlog.make_filtering_bound_logger(logging.INFO),
+        processors=[structlog.processors.TimeStamper(), structlog.processors.JSONRenderer()],
+        logger_factory=structlog.PrintLoggerFactory(sys.stderr),
+    )
+    gc.freeze()
+    gc.set_threshold(100_000)  # a collection stops all nodes at once
+    connect = trio.open_tcp_stream
+    trio.open_tcp_stream = lambda *target: connect(*target, local_address=_source_address.get())
+    async with trio.open_nursery() as nursery:
+        nodes, token = HollowNodes(Path(folder), nursery), trio.lowlevel.current_trio_token()
+        remote.serve(
+            lambda method, *args: trio.from_thread.run_sync(
+                getattr(nodes, method), *args, trio_token=token
+            )
+        )
+        await trio.sleep_forever()
+
+
+if __name__ == "__main__":
+    trio.run(main, *sys.argv[1:])

@@ -1,0 +1,266 @@
+"""What is done to a hollow cluster, and the figures that come of it."""
+
+import itertools
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final
+
+import msgspec
+from scripts.benchmarks.figures import Figure, Target, at_least, at_most
+from scripts.benchmarks.hollow.cluster import HollowCluster, LeaderUsage
+from scripts.benchmarks.lab import MANAGERS, Json, spec
+from swarmlet.clock import SECOND
+from swarmlet.model import defaults
+from swarmlet.model.specs import ClusterSpec
+
+IDLE_SECONDS: Final = 15.0
+SERVICE: Final = "web"
+
+
+class ClusterSize(msgspec.Struct, frozen=True, order=True):
+    """Hollow nodes, and the tasks of all of them."""
+
+    nodes: int
+    tasks: int
+
+    def __str__(self) -> str:
+        return f"{self.nodes}x{self.tasks}"
+
+
+MEDIUM: Final = ClusterSize(500, 10_000)
+LARGE: Final = ClusterSize(1000, 50_000)
+
+#: Tasks a second and processor milliseconds a task: the best that swarmkit reached with hollow
+#: nodes on two cores. Its agents ran in the manager's process, so its time includes theirs.
+_SWARMKIT: Final = {ClusterSize(100, 1000): (414, 3.4), MEDIUM: (390, 4.3)}
+
+
+def join(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
+    """All nodes join."""
+    with cluster.measure("join") as usage:
+        cluster.join(size.nodes)
+        cluster.settle()
+    yield _figure("leader per node", 1000 * usage.cpu / size.nodes, "ms", at_most(15))
+    surplus = len(cluster.api.get("/nodes")) - size.nodes - len(MANAGERS)
+    yield _figure("surplus entries", surplus, "nodes", at_most(0))
+    yield _stall(usage)
+
+
+def start(cluster: HollowCluster, size: ClusterSize, *, overlay: bool = False) -> Iterator[Figure]:
+    """One service starts all tasks."""
+    service = _service(SERVICE, size.tasks, _network(cluster, 0) if overlay else "")
+    with cluster.measure("start") as usage:
+        cluster.api.post("/services/create", service)
+        cluster.wait_for("running", size.tasks)
+    yield _figure("rate", size.tasks / usage.wall, "tasks/s", at_least(800))
+    yield from _task_costs(usage, size.tasks, 3 if overlay else 1.2)
+    if size in _SWARMKIT and not overlay:
+        rate, cost = _SWARMKIT[size]
+        yield _figure("swarmkit's rate (recorded)", rate, "tasks/s")
+        yield _figure("swarmkit and agents per task (recorded)", cost, "ms")
+
+
+def idle(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
+    """Nothing happens."""
+    with cluster.measure("idle") as usage:
+        time.sleep(IDLE_SECONDS)
+    yield _figure("leader's processor", 100 * usage.cpu / usage.wall, "%", at_most(5))
+    yield _figure(
+        "leader's memory", cluster.memory(), "MB", at_most(200) if size <= MEDIUM else None
+    )
+
+
+def lists(cluster: HollowCluster, _size: ClusterSize) -> Iterator[Figure]:
+    """A client lists tasks, nodes and services."""
+    before = cluster.memory()
+    with cluster.measure("list") as usage:
+        paths = ("/tasks", "/nodes", "/services?status=true")
+        length = sum(len(chunk) for path in paths for chunk in cluster.api.stream(path))
+        peak = cluster.memory(peak=True)
+    yield _figure("answers", length / 2**20, "MB")
+    yield _figure("leader's memory on top", max(0, peak - before), "MB", at_most(10))
+    yield _figure("leader's processor", usage.cpu, "s")
+    yield _stall(usage)
+    yield _lost_sessions(usage)
+
+
+def update(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
+    """A rolling update replaces all tasks, 2 % at a time."""
+
+    def completed() -> bool:
+        status = cluster.api.get(f"/services/{SERVICE}").get("UpdateStatus") or {}
+        return status.get("State") == "completed"
+
+    template = cluster.api.get(f"/services/{SERVICE}")["Spec"]["TaskTemplate"]
+    template["ContainerSpec"]["Env"] = ["VERSION=2"]
+    config = {"Parallelism": max(10, size.tasks // 50), "Monitor": SECOND // 1000}
+    with cluster.measure("update") as usage:
+        _change(cluster, f"/services/{SERVICE}", TaskTemplate=template, UpdateConfig=config)
+        cluster.wait(completed, "the update completes", poll=0.25)
+    yield _figure("duration", usage.wall, "s")
+    yield from _task_costs(usage, size.tasks, 1.5)
+
+
+def heartbeat(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
+    """The heartbeat becomes five times as long, and then short again."""
+    period = defaults.heartbeat(ClusterSpec(), size.nodes + len(MANAGERS)) / SECOND
+    before = len(cluster.declared("disconnected"))
+    with cluster.measure("heartbeat") as usage:
+        for factor, periods in ((5, 1.5), (1, 6)):
+            _change(cluster, "/swarm", Dispatcher={"HeartbeatPeriod": factor * defaults.HEARTBEAT})
+            time.sleep(periods * period)
+    suspected = len(cluster.declared("disconnected")) - before
+    yield _figure("wrongly suspected", suspected, "nodes", at_most(0))
+    yield _stall(usage)
+    yield _lost_sessions(usage)
+
+
+def failover(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
+    """The leader's daemon is killed."""
+    write, back = (1.5, 8) if size <= MEDIUM else (2, 20)
+    return _lose_leader(cluster, size, at_most(write), at_most(back), power_off=False)
+
+
+def power_loss(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
+    """The leader's host loses power: agents learn of it by its silence."""
+    return _lose_leader(cluster, size, at_most(2), None, power_off=True)
+
+
+def _lose_leader(
+    cluster: HollowCluster,
+    size: ClusterSize,
+    write_target: Target,
+    back_target: Target | None,
+    *,
+    power_off: bool,
+) -> Iterator[Figure]:
+    specs = (spec(f"write{number}", 0) for number in itertools.count())
+    before = cluster.declared("down")
+    with cluster.measure("failover") as usage:
+        victim, killed_at = cluster.leader, time.monotonic()
+        cluster.kill_leader(power_off=power_off)
+        cluster.wait(
+            lambda: cluster.api.post("/services/create", next(specs)), "a write", poll=0.02
+        )
+        written = time.monotonic() - killed_at
+        cluster.find_leader()
+        cluster.wait_for("connected", size.nodes)
+        back = time.monotonic() - killed_at
+        cluster.settle()
+    cluster.wait(
+        lambda: cluster.declared("down").count(victim) > before.count(victim),
+        f"{victim} is declared down",
+    )
+    wrong = len(cluster.declared("down")) - len(before) - 1
+    yield _figure("write accepted", written, "s", write_target)
+    yield _figure("all agents back", back, "s", back_target)
+    yield _figure("wrongly declared down", wrong, "nodes", at_most(0))
+    yield _figure("leader per node", 1000 * usage.cpu / size.nodes, "ms")
+    yield _stall(usage)
+
+
+def services(cluster: HollowCluster, size: ClusterSize, *, networks: int) -> Iterator[Figure]:
+    """Services of five tasks start in so many overlay networks."""
+    names = [_network(cluster, number) for number in range(networks)]
+    count = max(1, size.tasks // 5)
+    cluster.settle()
+    with cluster.measure(f"networks-{networks}") as usage:
+        for number in range(count):
+            cluster.api.post(
+                "/services/create", _service(f"s{number}", 5, names[number % networks])
+            )
+        cluster.wait_for("running", 5 * count)
+        cluster.settle()
+    yield from _task_costs(usage, 5 * count, 3)
+
+
+def placement(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
+    """A service in an overlay network grows: its last tenth should cost what its first did."""
+    tenth = max(1, size.tasks // 10)
+    cluster.api.post("/services/create", _service(SERVICE, 0, _network(cluster, 0)))
+    usages = []
+    for replicas in (tenth, size.tasks - tenth, size.tasks):
+        with cluster.measure(f"placement-{replicas}") as usage:
+            _change(cluster, f"/services/{SERVICE}", Mode={"Replicated": {"Replicas": replicas}})
+            cluster.wait_for("running", replicas)
+            cluster.settle()
+        usages.append(usage)
+    first, _, last = usages
+    yield _figure(
+        "last tenth ÷ first tenth", last.cpu / max(first.cpu, 0.01), "times", at_most(1.5)
+    )
+    yield from _task_costs(last, tenth, 3)
+
+
+class HollowScenario(msgspec.Struct, frozen=True):
+    """A scenario, and the sizes at which a full run measures it.
+
+    Scenarios of one ``group`` and size share a cluster. ``started``: :func:`start` comes first.
+    """
+
+    name: str
+    measure: Callable[[HollowCluster, ClusterSize], Iterator[Figure]]
+    sizes: tuple[ClusterSize, ...]
+    group: str = "shared"
+    started: bool = True
+
+
+_SERVICES: Final = (ClusterSize(100, 5000),)
+
+JOIN: Final = HollowScenario("join", join, (LARGE,), started=False)
+START: Final = HollowScenario("start", start, (MEDIUM,))
+SCENARIOS: Final = (
+    JOIN,
+    START,
+    HollowScenario("idle", idle, (MEDIUM,)),
+    HollowScenario("list", lists, (LARGE,)),
+    HollowScenario("heartbeat", heartbeat, (MEDIUM,)),
+    HollowScenario("update", update, (MEDIUM,)),
+    HollowScenario("failover", failover, (MEDIUM, LARGE)),
+    HollowScenario("power-loss", power_loss, (MEDIUM,), "power-loss"),
+    HollowScenario(
+        "networks-1", partial(services, networks=1), _SERVICES, "networks-1", started=False
+    ),
+    HollowScenario(
+        "networks-50", partial(services, networks=50), _SERVICES, "networks-50", started=False
+    ),
+    HollowScenario("placement", placement, (ClusterSize(100, 10_000),), "placement", started=False),
+)
+
+
+def _figure(name: str, value: float, unit: str, target: Target | None = None) -> Figure:
+    return Figure(name, unit, (value,), target)
+
+
+def _stall(usage: LeaderUsage) -> Figure:
+    return _figure("longest stall", 1000 * usage.stall, "ms", at_most(50))
+
+
+def _lost_sessions(usage: LeaderUsage) -> Figure:
+    return _figure("lost", usage.counters["sessions"], "sessions", at_most(0))
+
+
+def _task_costs(usage: LeaderUsage, tasks: int, target: float) -> Iterator[Figure]:
+    yield _figure("leader per task", 1000 * usage.cpu / tasks, "ms", at_most(target))
+    yield _stall(usage)
+    yield _lost_sessions(usage)
+
+
+def _network(cluster: HollowCluster, number: int) -> str:
+    name, ipam = f"net{number}", {"Config": [{"Subnet": f"10.{100 + number}.0.0/16"}]}
+    cluster.api.post("/networks/create", {"Name": name, "Driver": "overlay", "IPAM": ipam})
+    return name
+
+
+def _service(name: str, replicas: int, network: str) -> Json:
+    service = spec(name, replicas)
+    service["TaskTemplate"]["Networks"] = [{"Target": network}] if network else []
+    return service
+
+
+def _change(cluster: HollowCluster, path: str, **fields: Json) -> None:
+    """Replace fields in the spec of an object."""
+    current = cluster.api.get(path)
+    version = {"version": str(current["Version"]["Index"])}
+    cluster.api.post(f"{path}/update", current["Spec"] | fields, version)
