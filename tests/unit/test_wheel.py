@@ -1,7 +1,13 @@
 """What an installation outside the checkout has: the files that pyproject.toml names."""
 
+import runpy
 import tomllib
 from pathlib import Path
+
+import pytest
+from swarmlet import __version__
+
+from tests.releases import RELEASES, unpacked
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -13,3 +19,14 @@ def test_every_file_of_the_package_is_in_the_wheel() -> None:
     files = {path for path in package.rglob("*") if path.is_file()}
     assert {path for path in files - data if path.suffix not in {".py", ".pyc"}} == set()
     assert package / "cli/swarmletd.service" in data
+
+
+def test_the_wheel_has_the_version_that_the_program_prints() -> None:
+    assert tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"] == __version__
+
+
+@pytest.mark.parametrize("commit", RELEASES)
+def test_no_earlier_release_has_this_version(commit: str, tmp_path: Path) -> None:
+    """The version is how pip, doctor and the DNS server's supervisor detect an upgrade."""
+    package = unpacked(commit, tmp_path) / "swarmlet"
+    assert runpy.run_path(str(package / "__init__.py"))["__version__"] != __version__

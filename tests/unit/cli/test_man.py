@@ -5,6 +5,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from swarmlet import __version__
 
 from tests.unit.cli.conftest import Cli
 from tests.unit.cli.test_help import paths
@@ -26,7 +27,7 @@ def test_every_command_has_a_page(pages: Path) -> None:
 def test_a_page_says_what_help_says(pages: Path) -> None:
     source = (pages / "swarmlet-stack-rm.1").read_text()
     assert source.startswith(
-        '.TH SWARMLET-STACK-RM 1 "" "swarmlet 0.1.0" "swarmlet"\n'
+        f'.TH SWARMLET-STACK-RM 1 "" "swarmlet {__version__}" "swarmlet"\n'
         ".SH NAME\n"
         "swarmlet\\-stack\\-rm \\- Remove stacks with all their services, containers and networks\n"
         ".SH SYNOPSIS\n"
