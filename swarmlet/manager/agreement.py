@@ -96,9 +96,11 @@ class Agreement:
         async with trio.open_nursery() as nursery:
             for other in others:
                 nursery.start_soon(self._ask, other, index, digests)
-        if len(digests) == len(others) + 1:
+        verdict = judge(digests, self._me, voters=len(voters))
+        await self._settle(digests, verdict)
+        pending = verdict.sure and verdict.odd - self._renewed
+        if len(digests) == len(others) + 1 and not pending:
             self._compared = index
-        await self._settle(digests, judge(digests, self._me, voters=len(voters)))
 
     async def _ask(self, member: str, index: int, digests: dict[str, bytes]) -> None:
         with trio.move_on_after(ANSWERED_WITHIN):
@@ -119,9 +121,9 @@ class Agreement:
             await self._members.let_another_lead()
             return
         for member in verdict.odd - self._renewed:
-            self._renewed.add(member)  # once: the same defect may return
             with trio.move_on_after(ANSWERED_WITHIN):
                 await self._links.call(member, BeginAnew())
+                self._renewed.add(member)  # once: the same defect may return
 
     async def _note(self, member: str, *, differs: bool) -> None:
         """Write down for operators whether a manager differs, if that is news."""

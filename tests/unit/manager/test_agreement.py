@@ -46,9 +46,13 @@ class Others(Links):
         self.odd: set[str] = set()
         self.asked: list[str] = []
         self.renewed: list[str] = []
+        self.lost_requests = 0
 
     async def call(self, member: str, body: Request) -> Answer:
         if isinstance(body, BeginAnew):
+            if self.lost_requests:
+                self.lost_requests -= 1
+                await trio.sleep_forever()
             self.renewed.append(member)
             return Done()
         assert isinstance(body, AskDigest)
@@ -113,6 +117,15 @@ async def test_a_manager_that_differs_is_named_and_begins_anew(
     others.odd = set()
     await compare(others)
     assert rig.the_node("m3").status.message == ""
+
+
+async def test_a_lost_request_to_begin_anew_is_repeated(
+    others: Others, autojump_clock: object
+) -> None:
+    """Also when nothing else changes in the cluster."""
+    others.odd, others.lost_requests = {"m3"}, 2
+    await compare(others, times=50)
+    assert others.renewed == ["m3"]
 
 
 async def test_a_leader_that_differs_lets_another_lead(
