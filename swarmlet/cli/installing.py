@@ -32,6 +32,7 @@ class Places(NamedTuple):
 
     One of the ``links`` leads to the program. ``manual`` is the first man page, and has the others
     beside it. ``completions`` are by shell. ``settings`` is a file of ``doctor --fix``.
+    ``config`` is the daemon's file of settings, which ``uninstall`` keeps.
     """
 
     unit: Path
@@ -39,6 +40,7 @@ class Places(NamedTuple):
     manual: Path
     completions: Mapping[str, Path]
     settings: Path
+    config: Path
     state: Path
     socket: Path
 
@@ -83,6 +85,7 @@ def here() -> Places:
             "fish": Path("/etc/fish/completions/swarmlet.fish"),
         },
         settings=SYSCTL_FILE,
+        config=config.DEFAULT_FILE,
         state=Path(settings.state_dir),
         socket=Path(settings.socket),
     )
@@ -217,8 +220,14 @@ class Installer:
         )
 
     def _write_unit(self) -> None:
+        from swarmlet.host.mending import detect_engine, engine_unit
+
+        config = self._places.config
+        if not self._places.member.exists() and (socket := detect_engine(config)):
+            self._app.note(f"Docker is not installed: set engine_socket to {socket} in {config}")
         command = shlex.quote(str(self._program)).replace("%", "%%")
         text = (resources.files("swarmlet.cli") / self._places.unit.name).read_text()
+        text = text.replace("@ENGINE@", engine_unit(config, {}))
         self._places.unit.write_text(text.replace("@SWARMLET@", command))
         self._manage("daemon-reload")
         self._app.note(f"installed the service {self._places.unit.stem}, which runs {command}")

@@ -17,6 +17,9 @@ from swarmlet.model.networks import MTU
 
 _BRIDGE_NAME: Final = "com.docker.network.bridge.name"
 
+#: Where Podman's unit listens.
+PODMAN_SOCKET: Final = "/run/podman/podman.sock"
+
 #: Podman notes the start of a container after it: a short run may have ended by then. No host boots
 #: within this time.
 _LATE_START: Final = 2 * SECOND

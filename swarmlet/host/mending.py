@@ -4,6 +4,7 @@ Nothing here stops anything, and all of it can be undone by whoever reads what w
 """
 
 import os
+import shutil
 import subprocess
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -47,8 +48,35 @@ def _clock() -> str:
     return "systemd now synchronises the clock; this may take a minute"
 
 
+def detect_engine(config_file: Path) -> str:
+    """Write Podman's socket into the settings if they name no engine and there is no Docker.
+
+    Returns the socket that it wrote, or "". It is a setting and not a default, so that a node keeps
+    its engine when Docker is installed later. Raises OSError.
+    """
+    settings = load({}, {}, config_file)
+    if (
+        settings.sources["engine_socket"] != "default"
+        or os.path.lexists(settings.config.engine_socket)
+        or shutil.which("dockerd")
+        or not shutil.which("podman")
+    ):
+        return ""
+    previous = config_file.read_text() if config_file.exists() else ""
+    config_file.parent.mkdir(parents=True, exist_ok=True)
+    config_file.write_text(f'engine_socket = "{dialect.PODMAN_SOCKET}"\n{previous}')
+    return dialect.PODMAN_SOCKET
+
+
+def engine_unit(config_file: Path, environ: Mapping[str, str]) -> str:
+    """The full name of the systemd unit that serves the engine's socket."""
+    # The package podman-docker makes Docker's socket a link to Podman's.
+    name = dialect.unit(Path(load({}, environ, config_file).config.engine_socket).resolve())
+    return name if "." in name else f"{name}.service"
+
+
 def _engine() -> str:
-    engine = dialect.unit(Path(load({}, os.environ, DEFAULT_FILE).config.engine_socket))
+    engine = engine_unit(DEFAULT_FILE, os.environ).removesuffix(".service")
     _run("systemctl", "enable", "--now", engine)
     return f"{engine} was started and will start at each boot"
 

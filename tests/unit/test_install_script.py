@@ -99,6 +99,7 @@ class Machine:
         # Root's programs of this machine are not the other one's.
         text = SCRIPT.read_text()
         assert "PATH=$PATH:/usr/sbin:/sbin\n" in text
+        text = text.replace("/etc/swarmlet/", f"{root}/")
         self.script = root / "checkout/scripts/install"
         self.script.write_text(text.replace("PATH=$PATH:/usr/sbin:/sbin\n", ""))
         for lock in ("requirements.lock", "pyproject.toml"):
@@ -198,6 +199,13 @@ def test_an_engine_that_is_there_is_left_alone(tmp_path: Path) -> None:
         machine.program(program)
     assert machine.install().returncode == 0
     assert not [one for one in machine.installed if "docker" in one or "containerd" in one]
+
+
+def test_a_node_on_podman_gets_no_docker(tmp_path: Path) -> None:
+    machine = Machine(tmp_path, DEBIAN_13, "podman")
+    (tmp_path / "swarmletd.toml").write_text('engine_socket = "/run/podman/podman.sock"\n')
+    assert machine.install().returncode == 0
+    assert machine.installed & {"podman", "docker.io", "docker-cli"} == {"podman"}
 
 
 def test_rocky_has_no_docker_of_its_own(tmp_path: Path) -> None:

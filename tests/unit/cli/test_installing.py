@@ -4,7 +4,7 @@ import os
 from pathlib import Path
 
 import pytest
-from swarmlet import unit
+from swarmlet import config, unit
 from swarmlet.cli import installing
 from swarmlet.cli.problems import CliError
 
@@ -20,6 +20,13 @@ def booted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         (tmp_path / program).touch(mode=0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{tmp_path / 'root'}")
     return tmp_path
+
+
+@pytest.fixture
+def no_docker_socket(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hide the Docker Engine of the machine that runs the tests."""
+    socket, lexists = config.DaemonConfig().engine_socket, os.path.lexists
+    monkeypatch.setattr(os.path, "lexists", lambda path: path != socket and lexists(path))
 
 
 def test_uninstall_takes_away_what_install_has_made(cli: Cli, machine: Machine) -> None:
@@ -51,6 +58,43 @@ def test_an_upgrade_restarts_no_daemon(cli: Cli, machine: Machine) -> None:
     assert "sudo systemctl restart swarmletd" in again.err
     assert machine.managed == ["daemon-reload", "enable swarmletd.service"]
     assert not old.exists()
+
+
+@pytest.mark.parametrize(
+    ("programs", "settings", "engine"),
+    [
+        ("podman", "", "podman"),
+        ("podman", 'log_level = "debug"', "podman"),
+        ("podman", 'engine_socket = "/srv/docker.sock"', "docker"),
+        ("podman dockerd", 'engine_socket = "/run/podman/podman.sock"', "podman"),
+        ("podman dockerd", "", "docker"),
+        ("", "", "docker"),
+    ],
+)
+@pytest.mark.usefixtures("no_docker_socket")
+def test_the_service_uses_and_starts_the_engine_of_the_machine(
+    cli: Cli, machine: Machine, booted: Path, *, programs: str, settings: str, engine: str
+) -> None:
+    places = machine.places
+    for program in programs.split():
+        (booted / program).touch(mode=0o755)
+    if settings:
+        places.config.parent.mkdir()
+        places.config.write_text(settings)
+    assert cli("install").status == 0
+    assert config.load({}, {}, places.config).config.engine_socket.endswith(f"/{engine}.sock")
+    wanted = {"podman": "podman.socket", "docker": "docker.service"}[engine]
+    assert f"Wants=network-online.target {wanted}\n" in places.unit.read_text()
+    assert not settings or settings in places.config.read_text()
+
+
+@pytest.mark.usefixtures("no_docker_socket")
+def test_a_member_keeps_its_engine(cli: Cli, machine: Machine, booted: Path) -> None:
+    """Also while its Docker is being replaced."""
+    (booted / "podman").touch(mode=0o755)
+    machine.install(member=True, running=False)
+    assert cli("install").status == 0
+    assert not machine.places.config.exists()
 
 
 def test_a_program_of_that_name_is_not_replaced(cli: Cli, machine: Machine) -> None:
