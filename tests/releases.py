@@ -19,7 +19,8 @@ TODAY: Final = Path(__file__).parents[1]
 def unpacked(commit: str, folder: Path) -> Path:
     """Write the package of a release below a folder; returns what to set PYTHONPATH to.
 
-    It runs with the libraries of this environment. Skips where the history is missing.
+    It runs with the libraries of this environment, so the extra ``dev`` keeps those that only a
+    release needs. Skips where the history is missing.
     """
     if shutil.which("git") is None or _git("cat-file", "-e", f"{commit}^{{commit}}").returncode:
         pytest.skip(

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from swarmlet import __version__
 from swarmlet.playground.playground import Wish
 from swarmlet.state.commands import FORMAT
 
@@ -71,7 +72,9 @@ class Mixed(NamedTuple):
 
     def swarmlet(self, host: str, *words: str) -> str:
         """Run the command line of the release."""
-        argv = ["env", f"PYTHONPATH={self.released}", sys.executable, "-m", "swarmlet", *words]
+        # Without -P the working directory, which has today's code, would come first.
+        python = ("env", f"PYTHONPATH={self.released}", sys.executable, "-P")
+        argv = [*python, "-m", "swarmlet", *words]
         return self.cluster.playground.run(host, *argv).stdout
 
 
@@ -130,6 +133,7 @@ def test_hosts_are_upgraded_in_any_order_and_taken_back(mixed: Mixed) -> None:
         mixed.install("m1", TODAY)
         for host in ("m1", "w1"):
             mixed.install(host, mixed.released)
+        assert __version__ not in mixed.swarmlet("m1", "version")  # neither client nor daemon
         assert "c0" in mixed.swarmlet("m2", "config", "ls")
         for host in ("m3", "m1"):
             mixed.install(host, TODAY)
