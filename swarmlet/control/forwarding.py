@@ -5,7 +5,6 @@ that is published (any node takes a client's packet to any published service). A
 networks are told to all: there are few, and they change seldom.
 """
 
-from collections.abc import Iterator
 from typing import Final
 
 from swarmlet.model.expansion import Facts, fill
@@ -35,6 +34,10 @@ from swarmlet.model.objects import (
 from swarmlet.model.specs import Platform
 from swarmlet.model.templates import BadTemplate, Scope, is_template
 from swarmlet.state.store import View
+
+#: The topics that all nodes subscribe to. Every other topic is the identifier of a network.
+TOPOLOGY: Final = "*topology"
+PUBLISHED: Final = "*published"
 
 _REACH: Final = {NodeState.DOWN: Reach.LOST, NodeState.DISCONNECTED: Reach.SUSPECT}
 
@@ -161,6 +164,12 @@ def serves(of: Task) -> bool:
     return runs and of.desired <= TaskState.RUNNING
 
 
+def is_stopping(of: Task) -> bool:
+    """Whether a task is to stop and still answers connections."""
+    runs = of.status.state is TaskState.RUNNING and not of.status.halted
+    return runs and of.desired > TaskState.RUNNING
+
+
 def _weight(of: Task) -> int:
     text = of.spec.container.labels.get(WEIGHT_LABEL, "1")
     return min(int(text), MAX_WEIGHT) if text.isascii() and text.isdigit() else 1
@@ -183,36 +192,29 @@ def is_published(of: Service | None) -> bool:
     return of is not None and any(port.publish_mode != "host" for port in of.ports)
 
 
-def record(view: View, ident: str, networks: frozenset[str]) -> Record | None:
-    """The record of an object, if there is one and a node in these networks needs it."""
-    found_task = view.task(ident)
-    if found_task is not None:
-        known = is_published(view.service(found_task.service_id))
-        needed = known or any(a.network_id in networks for a in found_task.attachments)
-        return task(view, found_task) if needed else None
-    found_container = view.container(ident)
-    if found_container is not None:
-        near = any(a.network_id in networks for a in found_container.attachments)
-        return container(view, found_container) if near else None
-    found_service = view.service(ident)
-    if found_service is not None:
-        near = any(a.network_id in networks for a in found_service.attachments)
-        return service(found_service) if near or is_published(found_service) else None
-    found_node = view.node(ident)
-    if found_node is not None:
-        return peer(found_node)
-    found_network = view.network(ident)
-    return network(found_network) if found_network is not None else None
+def record(view: View, ident: str) -> Record | None:
+    """The record of an object of any kind, if it has one."""
+    if stored_task := view.task(ident):
+        return task(view, stored_task)
+    if attached := view.container(ident):
+        return container(view, attached)
+    if stored_service := view.service(ident):
+        return service(stored_service)
+    if node := view.node(ident):
+        return peer(node)
+    overlay = view.network(ident)
+    return network(overlay) if overlay else None
 
 
-def everything(view: View, networks: frozenset[str]) -> Iterator[str]:
-    """Identifiers of all that a node in these networks may need a record of; some come twice."""
-    for one in (*view.nodes(), *view.networks()):
-        yield one.id
-    for network_id in sorted(networks):
-        yield from view.address_owners(network_id).values()
-        yield from (of.id for of in view.services_in(network_id))
-    for of in view.services():
-        if is_published(of):
-            yield of.id
-            yield from (t.id for t in view.tasks_of_service(of.id) if not t.status.state.ended)
+def topics(view: View, of: Record) -> tuple[str, ...]:
+    """A node needs a record if it subscribes to one of these."""
+    if not isinstance(of, TaskRecord | ServiceRecord):
+        return (TOPOLOGY,)
+    if is_published(view.service(of.service_id if isinstance(of, TaskRecord) else of.id)):
+        return (PUBLISHED,)
+    return tuple(attachment.network_id for attachment in of.attachments)
+
+
+def subscriptions(view: View, node_id: str) -> frozenset[str]:
+    """The topics that a node needs."""
+    return networks_on(view, node_id) | {TOPOLOGY, PUBLISHED}

@@ -6,7 +6,7 @@ acknowledged. See docs/architecture.md, steps 5 and 6.
 """
 
 import datetime as dt
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, Protocol
 
@@ -19,16 +19,14 @@ from swarmlet.control import lost_nodes, roles
 from swarmlet.errors import IdentityInUse, Unavailable
 from swarmlet.manager import briefing, hearing
 from swarmlet.manager.committer import Committer
+from swarmlet.manager.fanout import Fanout
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.session import Session
-from swarmlet.manager.withdrawals import Withdrawals
 from swarmlet.model.objects import (
     Credentials,
     NodeDescription,
     NodeState,
     NodeStatus,
-    Task,
-    TaskState,
 )
 from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.frames import RemoteProtocolError
@@ -51,7 +49,7 @@ from swarmlet.rpc.messages import (
     Welcome,
 )
 from swarmlet.state.commands import ChangeNodes, ChangeTasks, NodeChange
-from swarmlet.state.store import Change, everything
+from swarmlet.state.store import Change
 
 log = structlog.get_logger()
 
@@ -111,8 +109,7 @@ class Dispatcher:
         self._barrier = barrier
         self._reaches = reaches
         self._ears = ears
-        self._withdrawals = Withdrawals()
-        self._expiry = trio.Event()
+        self._fanout = Fanout(replica)
         #: Where the daemons of nodes that said hello listen.
         self.ports: dict[str, int] = {}
         #: Where other nodes reach them. The state may not have it yet.
@@ -127,10 +124,8 @@ class Dispatcher:
         """Pass changes of the state on to the sessions, until cancelled (all sessions end then)."""
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._end_withdrawals)
+                await nursery.start(self._fanout.run)
                 with self._replica.watch() as watch:
-                    # What an earlier leader ordered may not be known everywhere.
-                    self._withdraw(self._replica.view.tasks())
                     self._begun.set()
                     while True:
                         await watch.wait()
@@ -143,13 +138,6 @@ class Dispatcher:
 
     def _spread(self, change: Change, *, reset: bool) -> None:
         view = self._replica.view
-        if reset:
-            change = everything(view)
-        self._spread_records(change)
-        for task in change.tasks.values():
-            session = self.sessions.get(task.node_id)
-            if session is not None:
-                session.touch(task.id)
         if reset or change.nodes or change.cluster:
             settings = briefing.settings_of(view)
             for session in self.sessions.values():
@@ -158,72 +146,6 @@ class Dispatcher:
                     session.scope.cancel()  # removed: its next connection is told so
                 else:
                     session.set_settings(settings[roles.acting_role(node)])
-
-    def _spread_records(self, change: Change) -> None:
-        """What nodes forward by, before the tasks: a stop waits for it."""
-        placed = [task for task in change.tasks.values() if task.attachments]
-        others = (change.networks, change.services, change.nodes, change.containers)
-        touched = {t.id for t in placed}.union(*others)
-        if not touched:
-            return
-        self._do_not_wait_for_lost(change.nodes)
-        self._withdraw(placed)
-        for session in self.sessions.values():
-            session.touch_records(touched)
-
-    def _withdraw(self, tasks: Iterable[Task]) -> None:
-        """Hold the tasks that are to stop while a node may send connections to them."""
-        view, now = self._replica.view, trio.current_time()
-        leaving = [
-            task
-            for task in tasks
-            if task.attachments
-            and task.desired > TaskState.RUNNING
-            and task.status.state is TaskState.RUNNING
-            and not task.status.halted
-        ]
-        if not leaving:
-            return
-        # A node that is not lost forwards by what it was told, whether it is connected or not.
-        silent = dict.fromkeys(
-            node.id
-            for node in view.nodes()
-            if node.status.state is NodeState.READY and node.id not in self.sessions
-        )
-        for task in leaving:
-            told = {
-                node_id: session.feed.told_by(task.id)
-                for node_id, session in self.sessions.items()
-                if session.feed.may_send_to(task.id)
-            }
-            self._withdrawals.begin(task.id, silent | told, now)
-        self._expiry.set()
-
-    def _do_not_wait_for_lost(self, node_ids: Iterable[str]) -> None:
-        """No clients come by nodes that are lost, or were removed."""
-        for node_id in node_ids:
-            node = self._replica.view.node(node_id)
-            if node is None or node.status.state is not NodeState.READY:
-                self._withdrawals.down(node_id, trio.current_time())
-                self._expiry.set()
-
-    async def _end_withdrawals(self) -> None:
-        """Stop tasks that no node sends connections to, or that waited long enough for that."""
-        while True:
-            with trio.move_on_at(self._withdrawals.wake_at):
-                await self._expiry.wait()
-            self._expiry = trio.Event()
-            self._stop(self._withdrawals.expired(trio.current_time()))
-
-    def _stop(self, unconfirmed: Mapping[str, Collection[str]]) -> None:
-        """Stop tasks, although these nodes may send connections to them still."""
-        for task_id, node_ids in unconfirmed.items():
-            if node_ids:
-                log.warning("stopped-while-in-use", task=task_id, by_nodes=sorted(node_ids))
-            task = self._replica.view.task(task_id)
-            session = self.sessions.get(task.node_id) if task else None
-            if session is not None:
-                session.touch(task_id)
 
     async def serve(
         self, stream: trio.abc.Stream, node_id: str, host: str, *, caller: str = ""
@@ -251,7 +173,7 @@ class Dispatcher:
             await channel.send(_REMOVED)
             return
         with trio.CancelScope() as scope:
-            session = Session(node_id, channel, scope, self._withdrawals, hello=hello, host=caller)
+            session = Session(node_id, channel, scope, hello=hello, host=caller)
             if not await self._take_place(session):
                 return
             try:
@@ -355,8 +277,7 @@ class Dispatcher:
     async def _inform(self, session: Session, settings: Settings) -> None:
         """Send all that a node works by, then each change. Raises ConnectionLost."""
         try:
-            await session.send_all(self._replica.view)
-            await session.send_changes(lambda: self._replica.view, settings)
+            await self._fanout.serve(session, settings)
         except ConnectionLost:
             await trio.sleep(LAST_WORDS)
             raise
@@ -461,10 +382,7 @@ class Dispatcher:
                 case ProbeAnswer():
                     self._hear_answer(session, message)
                 case Forwarded():
-                    session.feed.confirm(message.seq)
-                    now = trio.current_time()
-                    self._withdrawals.confirmed(session.node_id, message.seq, now)
-                    self._expiry.set()
+                    self._fanout.confirm(session, message.seq)
                 case Hello():
                     return
 

@@ -1,11 +1,15 @@
-"""What one node was told to forward by, and what it has to be told next.
+"""The records that nodes forward by: encoded once, and published to the nodes that need them.
 
-A feed remembers the records that were sent; it compares only what was touched. When the node enters
-or leaves a network, everything is compared: when a first task comes, or a last one goes.
+Each record belongs to topics (:func:`swarmlet.control.forwarding.topics`). A node's feed subscribes
+to topics and keeps no copy of what it sent, only references to the changes that it has yet to send.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Final
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Any, Final, TypeVar
+
+import msgspec
+from msgspec.structs import replace
 
 from swarmlet.control import forwarding
 from swarmlet.model.forwarding import (
@@ -19,113 +23,178 @@ from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.rpc.messages import Forwarding
 from swarmlet.state.store import View
 
-#: Records in one message; a few hundred bytes each, far below a frame's limit.
-MAX_RECORDS: Final = 2_000
+T = TypeVar("T")
+
+#: Records in one message, about 200 bytes each. A TLS connection keeps a buffer of that size.
+MAX_RECORDS: Final = 400
+
+#: The number of a session's first message, which replaces all that the node knew.
+FIRST_SEQ: Final = 1
+
+
+class EncodedRecord(msgspec.Struct, frozen=True, gc=False):
+    """A record as it is sent. ``exposure`` is every topic that it has ever been in."""
+
+    id: str
+    kind: type[Record]
+    data: msgspec.Raw
+    topics: tuple[str, ...]
+    exposure: tuple[str, ...]
+
+
+class RecordTable:
+    """All records of the cluster, and the feeds that follow them."""
+
+    def __init__(self) -> None:
+        self.records: dict[str, EncodedRecord] = {}
+        #: By topic: its records, its feeds, and the feeds with a change that is not confirmed.
+        self.members: dict[str, set[str]] = {}
+        self.subscribers: dict[str, set[Feed]] = {}
+        self.lagging: dict[str, set[Feed]] = {}
+        self._changed: defaultdict[str, list[str]] = defaultdict(list)
+
+    def refresh(self, view: View, ident: str) -> bool:
+        """Bring the record of an object up to date; return whether it changed."""
+        old = self.records.get(ident)
+        new = _encode(view, ident, old.exposure if old else ())
+        if new == old:
+            return False
+        before, after = old.topics if old else (), new.topics if new else ()
+        if new is None:
+            del self.records[ident]
+        else:
+            self.records[ident] = new
+        for topic in {*before, *after}:
+            self._changed[topic].append(ident)
+            if topic in after:
+                self.members.setdefault(topic, set()).add(ident)
+            else:
+                _discard(self.members, topic, ident)
+        return True
+
+    def is_published(self, ident: str) -> bool:
+        """Whether a record goes to all nodes because of a published port."""
+        return ident in self.members.get(forwarding.PUBLISHED, ())
+
+    def publish(self) -> "set[Feed]":
+        """Hand the changes since the last call to their subscribers, and return those."""
+        notified: set[Feed] = set()
+        while self._changed:
+            topic, idents = self._changed.popitem()
+            for feed in self.subscribers.get(topic, ()):
+                feed.enqueue(topic, idents)
+                notified.add(feed)
+        return notified
+
+    def unconfirmed(self, topics: Collection[str]) -> dict[str, int]:
+        """The nodes that are behind in these topics, with the message that each must confirm."""
+        required: dict[str, int] = {}
+        for topic in topics:
+            for feed in self.lagging.get(topic, ()):
+                required[feed.node_id] = max(required.get(feed.node_id, 0), feed.unconfirmed[topic])
+        return required
 
 
 class Feed:
-    """The records of one session."""
+    """One session's subscription to the table."""
 
-    def __init__(self, node_id: str) -> None:
-        self._node_id = node_id
-        self._sent: dict[str, Record] = {}
-        self._networks: frozenset[str] | None = None  # None: nothing was sent yet
+    def __init__(self, node_id: str, table: RecordTable) -> None:
+        self.node_id = node_id
+        self._table = table
+        self._topics: frozenset[str] = frozenset()
+        self._pending: list[Collection[str]] = []
         self._seq = 0
-        self._confirmed = 0
-        self._withdrawn: dict[str, int] = {}
+        #: False while the node may still forward by the records of an earlier session.
+        self.synced = False
+        #: By topic: the number of the message with its latest change, until the node confirms it.
+        self.unconfirmed: dict[str, int] = {}
 
-    @property
-    def seq(self) -> int:
-        """Number of the last message."""
-        return self._seq
-
-    @property
-    def withdrawn(self) -> Mapping[str, int]:
-        """Tasks that take no connections any more, with the messages that say so, unconfirmed."""
-        return self._withdrawn
-
-    def serves(self, task_id: str) -> bool:
-        """Whether the node was told that new connections may go to a task."""
-        return _serves(self._sent.get(task_id))
-
-    def may_send_to(self, task_id: str) -> bool:
-        """Whether the node's kernel may send new connections to a task, by all that is known.
-
-        By what it was told, unless it has confirmed something newer; and by anything that it was
-        told in an earlier session, until it has confirmed the first message of this one.
-        """
-        return self._confirmed == 0 or self.serves(task_id) or task_id in self._withdrawn
-
-    def told_by(self, task_id: str) -> int | None:
-        """Number of the message that says that a task takes no connections; None: none yet."""
-        if self.serves(task_id) or self._networks is None:
-            return None
-        return self._withdrawn.get(task_id, 1)
+    def enqueue(self, topic: str, idents: Collection[str]) -> None:
+        """Include these records of a topic in the next message."""
+        self._pending.append(idents)
+        if topic not in self.unconfirmed:
+            self._table.lagging.setdefault(topic, set()).add(self)
+        self.unconfirmed[topic] = self._seq + 1
 
     def confirm(self, seq: int) -> None:
         """The node forwards by a message, and by all before it."""
-        self._confirmed = max(self._confirmed, seq)
-        self._withdrawn = {t: n for t, n in self._withdrawn.items() if n > seq}
+        self.synced = True
+        for topic in [topic for topic, needed in self.unconfirmed.items() if needed <= seq]:
+            del self.unconfirmed[topic]
+            _discard(self._table.lagging, topic, self)
 
-    def next(self, view: View, touched: Iterable[str]) -> list[Forwarding]:
-        """What to send now that these objects were touched; nothing when nothing concerns it."""
-        networks = forwarding.networks_on(view, self._node_id)
-        full = self._networks is None
-        if networks != self._networks:
-            self._networks = networks
-            touched = {*forwarding.everything(view, networks), *self._sent}
-        changed, gone = self._compare(view, touched, networks)
-        if not (full or changed or gone):
-            return []
-        return list(self._messages(view, changed, gone, full=full))
+    def close(self) -> None:
+        """Leave the table."""
+        for topic in self._topics:
+            _discard(self._table.subscribers, topic, self)
+        for topic in self.unconfirmed:
+            _discard(self._table.lagging, topic, self)
 
-    def _compare(
-        self, view: View, touched: Iterable[str], networks: frozenset[str]
-    ) -> tuple[list[Record], list[str]]:
-        changed: list[Record] = []
-        gone: list[str] = []
-        for ident in sorted(set(touched)):
-            record = forwarding.record(view, ident, networks)
-            self._note(ident, record)
-            if record is None:
-                if self._sent.pop(ident, None) is not None:
-                    gone.append(ident)
-            elif self._sent.get(ident) != record:
-                self._sent[ident] = record
-                changed.append(record)
-        return changed, gone
-
-    def _note(self, ident: str, record: Record | None) -> None:
-        """Keep in mind what the next message withdraws, until it is confirmed."""
-        if _serves(record):
-            self._withdrawn.pop(ident, None)
-        elif self.serves(ident):
-            self._withdrawn[ident] = self._seq + 1
-
-    def _messages(
-        self, view: View, changed: list[Record], gone: list[str], *, full: bool
-    ) -> Iterator[Forwarding]:
+    def next(self, view: View) -> Iterable[Forwarding]:
+        """The messages that bring the node up to date. Later changes do not affect them."""
+        self._subscribe(forwarding.subscriptions(view, self.node_id))
+        if not self._pending:
+            return ()
+        idents = set[str]().union(*self._pending)
+        self._pending = []
         self._seq += 1
-        me, cluster = view.node(self._node_id), view.cluster
-        pieces = [
-            changed[start : start + MAX_RECORDS]
-            for start in range(0, max(len(changed), 1), MAX_RECORDS)
-        ]
-        for number, piece in enumerate(pieces, start=1):
-            first = number == 1
-            yield Forwarding(
-                seq=self._seq,
-                full=full and first,
-                last=number == len(pieces),
-                me=me.number if me else 0,
-                data_port=cluster.data_port if cluster else DEFAULT_DATA_PORT,
-                peers=tuple(r for r in piece if isinstance(r, PeerRecord)),
-                networks=tuple(r for r in piece if isinstance(r, NetworkRecord)),
-                services=tuple(r for r in piece if isinstance(r, ServiceRecord)),
-                tasks=tuple(r for r in piece if isinstance(r, TaskRecord)),
-                gone=tuple(gone) if first else (),
-            )
+        node, cluster = view.node(self.node_id), view.cluster
+        header = Forwarding(
+            seq=self._seq,
+            me=node.number if node else 0,
+            data_port=cluster.data_port if cluster else DEFAULT_DATA_PORT,
+        )
+        records = self._table.records
+        return _messages(header, [records.get(ident, ident) for ident in idents], self._topics)
+
+    def _subscribe(self, topics: frozenset[str]) -> None:
+        for topic in topics ^ self._topics:
+            self.enqueue(topic, self._table.members.get(topic, ()))
+            if topic in topics:
+                self._table.subscribers.setdefault(topic, set()).add(self)
+            else:
+                _discard(self._table.subscribers, topic, self)
+        self._topics = topics
 
 
-def _serves(record: Record | None) -> bool:
-    return isinstance(record, TaskRecord) and record.serving
+def _encode(view: View, ident: str, exposure: tuple[str, ...]) -> EncodedRecord | None:
+    record = forwarding.record(view, ident)
+    if record is None:
+        return None
+    topics = forwarding.topics(view, record)
+    exposure = tuple(dict.fromkeys(exposure + topics)) if exposure else topics
+    data = msgspec.Raw(msgspec.msgpack.encode(record))
+    return EncodedRecord(ident, type(record), data, topics, exposure)
+
+
+def _messages(
+    header: Forwarding, changes: Sequence[EncodedRecord | str], topics: frozenset[str]
+) -> Iterator[Forwarding]:
+    """Cut changes into messages. A bare identifier stands for a record that was deleted."""
+    for start in range(0, max(len(changes), 1), MAX_RECORDS):
+        # The encoder copies Raw values as they are, so they can stand in for records.
+        by_kind: defaultdict[type[Record], list[Any]] = defaultdict(list)
+        gone: list[str] = []
+        for change in changes[start : start + MAX_RECORDS]:
+            if isinstance(change, str):
+                gone.append(change)
+            elif topics.isdisjoint(change.topics):
+                gone.append(change.id)
+            else:
+                by_kind[change.kind].append(change.data)
+        yield replace(
+            header,
+            full=header.seq == FIRST_SEQ and start == 0,
+            last=start + MAX_RECORDS >= len(changes),
+            peers=tuple(by_kind[PeerRecord]),
+            networks=tuple(by_kind[NetworkRecord]),
+            services=tuple(by_kind[ServiceRecord]),
+            tasks=tuple(by_kind[TaskRecord]),
+            gone=tuple(gone),
+        )
+
+
+def _discard(index: dict[str, set[T]], topic: str, member: T) -> None:
+    index[topic].remove(member)
+    if not index[topic]:
+        del index[topic]

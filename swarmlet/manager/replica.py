@@ -29,6 +29,11 @@ class Watch:
         """Wake the watcher although nothing changed."""
         self._event.set()
 
+    @property
+    def pending(self) -> bool:
+        """Whether :meth:`wait` would return at once."""
+        return self._event.is_set()
+
     async def wait(self) -> None:
         """Return when something changed or :meth:`wake` was called since the last :meth:`take`."""
         await self._event.wait()

@@ -4,8 +4,10 @@ What its node forwards by goes out before the tasks that need it, and so do secr
 task is told to stop only when no node sends it new connections (:mod:`.withdrawals`).
 """
 
+import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from itertools import chain
 from typing import Final
 
 import trio
@@ -13,7 +15,6 @@ import trio
 from swarmlet.manager import briefing
 from swarmlet.manager.feed import Feed
 from swarmlet.manager.payloads import PayloadFeed
-from swarmlet.manager.withdrawals import Withdrawals
 from swarmlet.model.objects import NodeDescription, Task, TaskState
 from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.messages import (
@@ -22,6 +23,7 @@ from swarmlet.rpc.messages import (
     FromAgent,
     GoodbyeReason,
     Hello,
+    Message,
     ProbeAnswer,
     ProbeRequest,
     Settings,
@@ -43,7 +45,6 @@ class Session:
         node_id: str,
         channel: Channel[FromAgent],
         scope: trio.CancelScope,
-        withdrawals: Withdrawals,
         *,
         hello: Hello,
         host: str,
@@ -53,10 +54,7 @@ class Session:
         self.host = host
         self.channel = channel
         self.scope = scope
-        self.feed = Feed(node_id)
         self._payloads = PayloadFeed()
-        self._withdrawals = withdrawals
-        self._touched: dict[str, None] = {}
         self.goodbye: GoodbyeReason | None = None
         #: What the node said of itself last, until it is recorded, and whether it is being so.
         self.described: NodeDescription | None = None
@@ -64,7 +62,9 @@ class Session:
         self._sent: dict[str, TaskState] = {}
         self._dirty: dict[str, None] = {}
         self._settings: Settings | None = None
-        self._wake = trio.Event()
+        #: When tasks or settings are due to be sent, and when records are.
+        self._work_due = self._records_due = math.inf
+        self._timer = trio.CancelScope()
         self._answered = trio.Event()
 
     async def answers(self, *, within: float) -> bool:
@@ -85,74 +85,81 @@ class Session:
             self._answered.set()
         return answer.seq == _NOWHERE
 
+    def knows(self, task: Task) -> bool:
+        """Whether the node needs no message about a task: most changes are its own reports."""
+        return self._sent.get(task.id) is task.desired and not task.status.state.ended
+
     def touch(self, task_id: str) -> None:
         """Note a task of this node that changed or went."""
         self._dirty[task_id] = None
-        self._wake.set()
-
-    def touch_records(self, idents: Iterable[str]) -> None:
-        """Note objects of the cluster that changed or went: the node may forward by them."""
-        self._touched.update(dict.fromkeys(idents))
-        self._wake.set()
+        self._wake()
 
     def set_settings(self, settings: Settings) -> None:
         """Send these if they differ from what the agent knows."""
         if self._settings != settings:
             self._settings = settings
-            self._wake.set()
+            self._wake()
 
-    async def send_all(self, view: View) -> None:
-        """Send all that the node forwards by, and the full assignment set."""
-        await self._send_records(view)
+    def _wake(self) -> None:
+        if self._work_due == math.inf:
+            self._work_due = trio.current_time() + FLUSH_DELAY
+            self._timer.deadline = min(self._work_due, self._records_due)
+
+    @property
+    def flush_scheduled(self) -> bool:
+        """Whether a time is set to send the records that changed."""
+        return self._records_due < math.inf
+
+    def flush_records(self, *, at: float) -> None:
+        """Send the records that changed at this time, unless a task needs them earlier."""
+        self._records_due = min(self._records_due, max(at, trio.current_time() + FLUSH_DELAY))
+        self._timer.deadline = min(self._work_due, self._records_due)
+
+    async def wait_changed(self) -> None:
+        """Return when something is due to be sent."""
+        with trio.move_on_at(min(self._work_due, self._records_due)) as self._timer:
+            await trio.sleep_forever()
+
+    def snapshot(self, view: View, feed: Feed, holds: Callable[[str], bool]) -> Iterable[Message]:
+        """All that the node forwards by, and the full assignment set.
+
+        ``holds`` says whether the node must not learn yet that a task is to stop.
+        """
         known = [t for t in view.tasks_on_node(self.node_id) if briefing.sendable(t)]
-        held = [task.id for task in known if self._is_held(task)]
-        tasks = [task for task in known if not self._is_held(task)]
-        self._sent = {task.id: task.desired for task in tasks}
-        self._dirty.update(dict.fromkeys(held))
-        pieces = list(briefing.pieces([briefing.assignment(view, task) for task in tasks]))
-        others = (*held, *(task.task_id for piece in pieces[1:] for task in piece))
-        for message in self._payloads.next(view, [task.id for task in known]):
-            await self.channel.send(message)
-        given = self._payloads.given
-        await self.channel.send(
-            Assignments(full=True, tasks=pieces[0], others=others, payloads=given)
+        held = [task.id for task in known if holds(task.id)]
+        tasks = [task for task in known if not holds(task.id)]
+        self._sent = dict.fromkeys(held, TaskState.RUNNING) | {t.id: t.desired for t in tasks}
+        first, *rest = briefing.pieces([briefing.assignment(view, task) for task in tasks])
+        others = (*held, *(task.task_id for piece in rest for task in piece))
+        payloads = self._payloads.next(view, [task.id for task in known])
+        return chain(
+            feed.next(view),
+            payloads,
+            [Assignments(full=True, tasks=first, others=others, payloads=self._payloads.given)],
+            [Assignments(full=False, tasks=piece) for piece in rest],
         )
-        for piece in pieces[1:]:
-            await self.channel.send(Assignments(full=False, tasks=piece))
 
-    async def send_changes(self, view: Callable[[], View], known: Settings) -> None:
-        """Send differences as they come; ``known`` was told already. Raises ConnectionLost."""
-        while True:
-            await self._wake.wait()
-            await trio.sleep(FLUSH_DELAY)
-            self._wake = trio.Event()
-            await self._send_records(view())
-            dirty, self._dirty = self._dirty, {}
-            payloads = self._payloads.next(view(), dirty)
-            update = self._difference(view(), dirty)
-            for message in payloads:
-                await self.channel.send(message)
-            if update.gone:
-                await self.channel.send(Assignments(full=False, gone=update.gone))
-            for piece in briefing.pieces(update.tasks):
-                if piece:
-                    await self.channel.send(Assignments(full=False, tasks=piece))
-            if self._settings is not None and self._settings != known:
-                known = self._settings
-                await self.channel.send(known)
+    def changes(self, view: View, feed: Feed, holds: Callable[[str], bool]) -> Iterable[Message]:
+        """What is due since the last call, or since :meth:`snapshot`."""
+        dirty, self._dirty, self._work_due = self._dirty, {}, math.inf
+        messages: list[Message] = [*self._payloads.next(view, dirty)]
+        update = self._difference(view, [t for t in dirty if not (holds(t) and view.task(t))])
+        if update.gone:
+            messages.append(Assignments(full=False, gone=update.gone))
+        if update.tasks:
+            messages += [Assignments(full=False, tasks=p) for p in briefing.pieces(update.tasks)]
+        if self._records_due <= trio.current_time():
+            self._records_due = math.inf
+        elif not any(task.attachments for task in update.tasks):
+            return messages
+        return chain(feed.next(view), messages)
 
-    async def _send_records(self, view: View) -> None:
-        touched, self._touched = self._touched, {}
-        messages = self.feed.next(view, touched)
-        self._withdrawals.told(self.node_id, self.feed.withdrawn)
-        if messages and messages[0].full:
-            self._withdrawals.told_all(self.node_id, self.feed.seq)
-        for message in messages:
-            await self.channel.send(message)
-
-    def _is_held(self, task: Task) -> bool:
-        """Whether the node must not be told yet that a task is to stop."""
-        return task.desired > TaskState.RUNNING and self._withdrawals.holds(task.id)
+    async def send_settings(self, known: Settings) -> Settings:
+        """Send the settings unless they are ``known``, and return them. Raises ConnectionLost."""
+        settings = self._settings or known
+        if settings != known:
+            await self.channel.send(settings)
+        return settings
 
     def _difference(self, view: View, dirty: Iterable[str]) -> Assignments:
         tasks: list[Assignment] = []
@@ -162,8 +169,6 @@ class Session:
             if task is None:
                 if self._sent.pop(task_id, None) is not None:
                     gone.append(task_id)
-            elif self._is_held(task):
-                self._dirty[task_id] = None  # the dispatcher wakes this session in time
             elif briefing.sendable(task) and self._sent.get(task_id) is not task.desired:
                 self._sent[task_id] = task.desired
                 tasks.append(briefing.assignment(view, task))

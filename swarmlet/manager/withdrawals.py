@@ -6,8 +6,11 @@ later (:data:`LINGER`); or after :data:`PATIENCE`, since a node that does not an
 task alive. Pure: time is an argument.
 """
 
-from collections.abc import Collection, Mapping
+import math
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
+
+import msgspec
 
 from swarmlet.clock import Seconds
 
@@ -20,72 +23,62 @@ PATIENCE: Final = Seconds(10.0)
 LINGER: Final = Seconds(0.5)
 
 
+class _Batch(msgspec.Struct):
+    """Tasks that were withdrawn together, and the message that each node has yet to confirm."""
+
+    task_ids: list[str]
+    unconfirmed: dict[str, int]
+    deadline: float
+
+
 class Withdrawals:
     """Who still has to confirm what."""
 
     def __init__(self) -> None:
-        # By task: the nodes that have not confirmed, with the number of the message that told
-        # them; None before it was sent.
-        self._open: dict[str, dict[str, int | None]] = {}
-        self._deadlines: dict[str, float] = {}
+        self._batches: list[_Batch] = []
+        self._held: set[str] = set()
+        #: When the next batch expires.
+        self.wake_at = math.inf
 
-    def begin(self, task_id: str, nodes: Mapping[str, int | None], now: float) -> None:
-        """A task shall stop; these nodes send connections to it.
-
-        With the number of the message that told them not to, where one was sent already.
-        """
-        if nodes and task_id not in self._open:
-            self._open[task_id] = dict(nodes)
-            self._deadlines[task_id] = now + PATIENCE
+    def begin(self, task_ids: Iterable[str], nodes: Mapping[str, int], now: float) -> None:
+        """Hold tasks until each of these nodes has confirmed the message of that number."""
+        new = [task_id for task_id in task_ids if task_id not in self._held]
+        if nodes and new:
+            self._held.update(new)
+            self._batches.append(_Batch(new, dict(nodes), now + PATIENCE))
+            self.wake_at = min(self.wake_at, now + PATIENCE)
 
     def holds(self, task_id: str) -> bool:
         """Whether a task must not be stopped yet."""
-        return task_id in self._open
+        return task_id in self._held
 
-    def told(self, node_id: str, messages: Mapping[str, int]) -> None:
-        """A node was told, by these messages, that tasks take no connections any more."""
-        for task_id, seq in messages.items():
-            waiting = self._open.get(task_id, {})
-            if node_id in waiting:
-                waiting[node_id] = seq
+    def reconnected(self, node_id: str, seq: int) -> None:
+        """A node has a new session, in which this message replaces all earlier ones."""
+        for batch in self._batches:
+            if node_id in batch.unconfirmed:
+                batch.unconfirmed[node_id] = seq
 
-    def told_all(self, node_id: str, seq: int) -> None:
-        """A node is told everything anew, by this message: it may have missed what was before."""
-        for waiting in self._open.values():
-            if node_id in waiting:
-                waiting[node_id] = seq
-
-    def confirmed(self, node_id: str, seq: int, now: float) -> None:
+    def confirmed(self, node_id: str, seq: float, now: float) -> None:
         """A node forwards by a message. What nobody waits for any more ends soon."""
-        self._strike(node_id, seq, now)
+        for batch in self._batches:
+            if node_id in batch.unconfirmed and batch.unconfirmed[node_id] <= seq:
+                del batch.unconfirmed[node_id]
+                if not batch.unconfirmed:
+                    batch.deadline = min(batch.deadline, now + LINGER)
+                    self.wake_at = min(self.wake_at, batch.deadline)
 
     def down(self, node_id: str, now: float) -> None:
         """A node is lost or gone: nobody waits for it.
 
         Not so when only its session ended: its kernel goes on to forward.
         """
-        self._strike(node_id, None, now)
+        self.confirmed(node_id, math.inf, now)
 
-    def expired(self, now: float) -> dict[str, Collection[str]]:
-        """Tasks that waited long enough, with the nodes that never confirmed; held no more."""
-        done = [task_id for task_id, at in self._deadlines.items() if at <= now]
-        return {task_id: self._end(task_id) for task_id in done}
-
-    @property
-    def wake_at(self) -> float:
-        """When the next one expires."""
-        return min(self._deadlines.values(), default=float("inf"))
-
-    def _strike(self, node_id: str, seq: int | None, now: float) -> None:
-        for task_id, waiting in self._open.items():
-            if node_id not in waiting:
-                continue
-            told = waiting[node_id]
-            if seq is None or (told is not None and told <= seq):
-                del waiting[node_id]
-                if not waiting:
-                    self._deadlines[task_id] = min(self._deadlines[task_id], now + LINGER)
-
-    def _end(self, task_id: str) -> Collection[str]:
-        del self._deadlines[task_id]
-        return self._open.pop(task_id).keys()
+    def expired(self, now: float) -> list[tuple[list[str], Collection[str]]]:
+        """Release the tasks that waited long enough; with them, the nodes that never confirmed."""
+        due = [batch for batch in self._batches if batch.deadline <= now]
+        self._batches = [batch for batch in self._batches if batch.deadline > now]
+        self.wake_at = min((batch.deadline for batch in self._batches), default=math.inf)
+        for batch in due:
+            self._held.difference_update(batch.task_ids)
+        return [(batch.task_ids, batch.unconfirmed.keys()) for batch in due]

@@ -5,8 +5,8 @@ import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.control.forwarding import peer
+from swarmlet.manager.fanout import Fanout
 from swarmlet.manager.hearing import MAX_TEXT
-from swarmlet.manager.session import Session
 from swarmlet.model.objects import (
     ContainerStatus,
     Credentials,
@@ -342,11 +342,11 @@ async def test_a_goodbye_is_read_though_who_said_it_has_hung_up(
     """A leader that restarts says it to the next one while that still tells it what to run."""
     hung_up = trio.Event()
 
-    async def send_all(session: Session, view: object) -> None:
+    async def serve(*_: object) -> None:
         await hung_up.wait()
         raise ConnectionLost("broken pipe")
 
-    monkeypatch.setattr(Session, "send_all", send_all)
+    monkeypatch.setattr(Fanout, "serve", serve)
     async with rig.running() as nursery:
         agent = await rig.agent(nursery)
         assert isinstance(await agent.hear(), Welcome)

@@ -2,7 +2,7 @@
 
 import pytest
 import trio
-from swarmlet.manager.feed import Feed
+from swarmlet.manager.feed import Feed, RecordTable
 from swarmlet.model.forwarding import TaskRecord
 from swarmlet.model.networks import Ipam, IpamConfig, NetworkSpec
 from swarmlet.model.objects import (
@@ -250,26 +250,25 @@ async def test_a_task_that_a_reboot_ended_is_stopped_at_once(rig: Rig) -> None:
 
 
 async def test_a_node_is_not_known_to_have_stopped_before_it_says_so(rig: Rig) -> None:
-    """Whatever the reason was to tell it: here, that it comes into another network."""
+    """Whatever the reason was to tell it: here, that it leaves the task's network."""
     await rig.task("t1", "w1", slot=1)
-    await runs(rig, "t1", "w1")
-    feed = Feed("w1")
-    feed.next(rig.replica.view, [])
-    assert feed.may_send_to("nobody knows")
-    feed.confirm(feed.seq)
-    assert not feed.may_send_to("nobody knows")
-    assert (feed.may_send_to("t1"), feed.told_by("t1")) == (True, None)
-    await shut_down(rig, "t1")
-    spec = NetworkSpec(name="late", ipam=Ipam(config=(IpamConfig(subnet="10.8.0.0/24"),)))
-    await rig.proposer.propose(PutNetwork(network=Network(id="late", spec=spec)))
-    await put_service(rig, "net", "late")
-    await rig.task("t2", "w1", slot=2)
-    feed.next(rig.replica.view, ["t2"])
-    assert (feed.may_send_to("t1"), feed.told_by("t1")) == (True, 2)
+    await rig.task("t2", "w2", slot=2)
+    table = RecordTable()
+    table.refresh(rig.replica.view, "t1")
+    feed = Feed("w2", table)
+    feed.next(rig.replica.view)
     feed.confirm(1)
-    assert feed.may_send_to("t1")
+    assert table.unconfirmed(["net"]) == {}
+    report = TaskReport("t2", TaskStatus(state=TaskState.FAILED, at=NOW))
+    await rig.proposer.propose(ReportTasks(node_id="w2", reports=(report,)))
+    assert [message.gone for message in feed.next(rig.replica.view)] == [("t1",)]
+    feed.confirm(1)
+    assert table.unconfirmed(["net"]) == {"w2": 2}
+    assert table.unconfirmed(["another"]) == {}
     feed.confirm(2)
-    assert not feed.may_send_to("t1")
+    assert table.unconfirmed(["net"]) == {}
+    feed.close()
+    assert (table.subscribers, table.lagging) == ({}, {})
 
 
 async def test_an_ended_task_is_gone(rig: Rig) -> None:

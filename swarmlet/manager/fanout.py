@@ -1,0 +1,241 @@
+"""Passes changes of the state on to all sessions, without stalling the leader's loop.
+
+Changes wait in a backlog and become records and withdrawals in time slices. A session reads the
+state only while that backlog is empty. So a node never gets half a change, a task before its
+records, or an order to stop a task whose withdrawal has not begun.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from typing import Final
+
+import structlog
+import trio
+
+from swarmlet.control import forwarding
+from swarmlet.manager.feed import FIRST_SEQ, Feed, RecordTable
+from swarmlet.manager.replica import Replica, Watch
+from swarmlet.manager.session import Session
+from swarmlet.manager.withdrawals import Withdrawals
+from swarmlet.model.objects import NodeState, Task
+from swarmlet.pacing import Pacer
+from swarmlet.rpc.messages import Message, Settings
+from swarmlet.state.store import View, everything
+
+log = structlog.get_logger()
+
+#: Messages a second, to all nodes together, that carry only records; and how many may go at once
+#: after a quiet time. Beyond that, changes gather: a message costs far more than a record in it.
+RECORD_RATE: Final = 400
+RECORD_BURST: Final = 400
+
+#: Seconds that records wait at most. The rate rises if a cluster is too large for that.
+MAX_RECORD_DELAY: Final = 2.0
+
+#: Sessions that begin to send in one round of the loop.
+_SENDERS: Final = 16
+
+#: Objects of the backlog in one step, which takes about a millisecond.
+_STEP: Final = 50
+
+#: Identifiers in one line of the log.
+_LOGGED: Final = 10
+
+
+class Fanout:
+    """Sends tasks and records to the sessions of one leadership."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._watch = Watch()
+        self._table = RecordTable()
+        self._sessions: dict[str, tuple[Session, Feed]] = {}
+        self._task_backlog: dict[str, Task] = {}
+        self._other_backlog: set[str] = set()
+        self._withdrawals = Withdrawals()
+        #: Tasks that still run although they are to stop; by topics, those that are not held yet.
+        self._stopping: set[str] = set()
+        self._to_withdraw: defaultdict[tuple[str, ...], list[str]] = defaultdict(list)
+        self._expiry = trio.CancelScope()
+        self._pacer = Pacer()
+        self._readers = trio.Semaphore(_SENDERS)
+        self._writers = trio.Semaphore(_SENDERS)
+        self._last_slot = float("-inf")
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Follow the state until cancelled."""
+        with self._replica.watch() as self._watch:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._end_withdrawals)
+                task_status.started()
+                while True:
+                    await self._watch.wait()
+                    await self._catch_up()
+
+    async def serve(self, session: Session, known: Settings) -> None:
+        """Send all that a node works by, then each change. Raises ConnectionLost.
+
+        ``known`` are the settings that the node was welcomed with.
+        """
+        node_id, holds = session.node_id, self._withdrawals.holds
+        feed = Feed(node_id, self._table)
+        self._disconnect(node_id)
+        self._sessions[node_id] = session, feed
+        self._withdrawals.reconnected(node_id, FIRST_SEQ)
+        try:
+            await self._send(session, lambda view: session.snapshot(view, feed, holds))
+            while True:
+                await session.wait_changed()
+                await self._send(session, lambda view: session.changes(view, feed, holds))
+                known = await session.send_settings(known)
+        finally:
+            if self._feed_of(session):
+                self._disconnect(node_id)
+
+    def confirm(self, session: Session, seq: int) -> None:
+        """A node's kernel forwards by a message, and by all before it."""
+        if feed := self._feed_of(session):
+            feed.confirm(seq)
+            self._withdrawals.confirmed(session.node_id, seq, trio.current_time())
+            self._expiry.deadline = self._withdrawals.wake_at
+
+    def _feed_of(self, session: Session) -> Feed | None:
+        current, feed = self._sessions.get(session.node_id, (None, None))
+        return feed if current is session else None
+
+    def _session_of(self, node_id: str) -> Session | None:
+        return self._sessions[node_id][0] if node_id in self._sessions else None
+
+    def _disconnect(self, node_id: str) -> None:
+        if node_id in self._sessions:
+            _, feed = self._sessions.pop(node_id)
+            feed.close()
+
+    async def _send(self, session: Session, read: Callable[[View], Iterable[Message]]) -> None:
+        def step() -> Iterable[Message] | None:
+            return read(self._replica.view) if self._advance() else None
+
+        messages = None
+        async with self._readers:
+            while messages is None:
+                messages = await self._pacer.call(step)
+        for number, message in enumerate(messages):
+            if number:
+                await self._writers.acquire()
+                self._writers.release()  # before the write: a slow node must not hold up others
+            await session.channel.send(message)
+
+    # --- the backlog ----------------------------------------------------------------------------
+
+    async def _catch_up(self) -> None:
+        done = False
+        while not done:
+            done = await self._pacer.call(self._advance)
+
+    def _advance(self) -> bool:
+        """Work off a part of the backlog; return whether it is empty."""
+        view = self._replica.view
+        self._take_changes(view)
+        for _ in range(_STEP):
+            if self._other_backlog:
+                self._refresh(view, self._other_backlog.pop())
+            elif self._task_backlog:
+                self._refresh_task(view, self._task_backlog.popitem()[1])
+            else:
+                for feed in self._table.publish():
+                    self._schedule(self._sessions[feed.node_id][0])
+                self._begin_withdrawals(view)
+                return True
+        return False
+
+    def _take_changes(self, view: View) -> None:
+        if not self._watch.pending:
+            return
+        change, reset = self._watch.take()
+        if reset:
+            change = everything(view)
+            self._other_backlog.update(self._table.records)
+        self._task_backlog.update(change.tasks)
+        self._other_backlog.update(
+            change.networks, change.services, change.nodes, change.containers
+        )
+        for node_id in change.nodes:
+            node = view.node(node_id)
+            if node is None or node.status.state is not NodeState.READY:
+                self._withdrawals.down(node_id, trio.current_time())
+                self._expiry.deadline = self._withdrawals.wake_at
+
+    def _refresh(self, view: View, ident: str) -> None:
+        """Refresh a record that is not a task's, and queue the records that depend on it."""
+        was_published = self._table.is_published(ident)
+        if not self._table.refresh(view, ident):
+            return
+        if was_published != self._table.is_published(ident):
+            self._task_backlog.update({task.id: task for task in view.tasks_of_service(ident)})
+        self._task_backlog.update({t.id: t for t in view.tasks_on_node(ident) if t.attachments})
+        self._other_backlog.update(container.id for container in view.containers_on_node(ident))
+        container = view.container(ident)
+        if container is not None and (session := self._session_of(container.node_id)):
+            session.flush_records(at=trio.current_time())  # its start waits for the record
+
+    def _refresh_task(self, view: View, task: Task) -> None:
+        session, current = self._session_of(task.node_id), view.task(task.id)
+        if session is not None and not (current and session.knows(current)):
+            session.touch(task.id)
+        if not task.attachments and task.id not in self._table.records:
+            return
+        if self._table.refresh(view, task.id) and session is not None:
+            self._schedule(session)  # the node may have entered a network
+        record = self._table.records.get(task.id)
+        if record is None or not forwarding.is_stopping(task):
+            self._stopping.discard(task.id)
+        elif task.id not in self._stopping:
+            self._stopping.add(task.id)
+            self._to_withdraw[record.exposure].append(task.id)
+
+    def _schedule(self, session: Session) -> None:
+        """Give a session the next free time to send records (a token bucket)."""
+        if not session.flush_scheduled:
+            spacing = min(1 / RECORD_RATE, MAX_RECORD_DELAY / len(self._sessions))
+            now = trio.current_time()
+            slot = max(self._last_slot, now - RECORD_BURST * spacing) + spacing
+            self._last_slot = min(slot, now + MAX_RECORD_DELAY)
+            session.flush_records(at=self._last_slot)
+
+    # --- withdrawals ----------------------------------------------------------------------------
+
+    def _begin_withdrawals(self, view: View) -> None:
+        """Hold the tasks that are to stop while a node may send connections to them."""
+        if not self._to_withdraw:
+            return
+        # A node that is not lost forwards by what it last heard, whether it is connected or not.
+        unsynced = {
+            node.id: FIRST_SEQ
+            for node in view.nodes()
+            if node.id not in self._sessions and node.status.state is NodeState.READY
+        } | {feed.node_id: FIRST_SEQ for _, feed in self._sessions.values() if not feed.synced}
+        while self._to_withdraw:
+            topics, task_ids = self._to_withdraw.popitem()
+            nodes = unsynced | self._table.unconfirmed(topics)
+            self._withdrawals.begin(task_ids, nodes, trio.current_time())
+        self._expiry.deadline = self._withdrawals.wake_at
+
+    async def _end_withdrawals(self) -> None:
+        """Stop tasks that no node sends connections to, or that waited long enough for that."""
+        while True:
+            with trio.move_on_at(self._withdrawals.wake_at) as self._expiry:
+                await trio.sleep_forever()
+            for task_ids, node_ids in self._withdrawals.expired(trio.current_time()):
+                if node_ids:
+                    log.warning(
+                        "stopped-while-in-use",
+                        count=len(task_ids),
+                        tasks=task_ids[:_LOGGED],
+                        by_nodes=sorted(node_ids)[:_LOGGED],
+                    )
+                await self._pacer.collect(map(self._release, task_ids))
+
+    def _release(self, task_id: str) -> None:
+        task = self._replica.view.task(task_id)
+        if task is not None and (session := self._session_of(task.node_id)):
+            session.touch(task_id)

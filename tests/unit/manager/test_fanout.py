@@ -1,0 +1,174 @@
+"""Nodes end up with exactly the records that concern them, however changes are cut and gathered."""
+
+from random import Random
+
+import pytest
+import trio
+from swarmlet.agent.records import Records
+from swarmlet.control import forwarding
+from swarmlet.manager import fanout, feed
+from swarmlet.manager.withdrawals import PATIENCE
+from swarmlet.model.forwarding import Record
+from swarmlet.model.objects import Service, Task, TaskState, TaskStatus
+from swarmlet.model.specs import PortConfig
+from swarmlet.pacing import TIME_SLICE
+from swarmlet.rpc.messages import Assignments, Forwarded, Forwarding
+from swarmlet.state.commands import (
+    ChangeTasks,
+    CreateTasks,
+    NewTask,
+    PutNetwork,
+    PutService,
+    ReportTasks,
+    TaskChange,
+    TaskReport,
+)
+from swarmlet.state.store import View
+from trio.testing import MockClock
+
+from tests.fakes.world import a_network, a_service
+from tests.unit.manager.rig import NOW, Agent, Rig
+
+NODES = ("w1", "w2", "w3", "w4")
+NETWORKS = ("a", "b", "c")
+
+
+class Subscribers:
+    """Agents that apply and confirm records, and check each assignment against them."""
+
+    def __init__(self, rig: Rig) -> None:
+        self.rig = rig
+        self.records = {node_id: Records() for node_id in NODES}
+        self.messages = dict.fromkeys(NODES, 0)
+        self.stopped: set[str] = set()
+
+    async def connect(self, nursery: trio.Nursery) -> None:
+        for node_id in NODES:
+            nursery.start_soon(self._follow, node_id, await self.rig.agent(nursery, node_id))
+        await trio.sleep(PATIENCE)
+
+    async def _follow(self, node_id: str, agent: Agent) -> None:
+        while True:
+            message = await agent.channel.receive()
+            if isinstance(message, Forwarding) and self.records[node_id].take(message):
+                self.messages[node_id] += 1
+                await agent.say(Forwarded(seq=message.seq))
+            for task in message.tasks if isinstance(message, Assignments) else ():
+                if task.state.ended:
+                    continue
+                assert task.task_id in self.records[node_id].tables.tasks
+                if task.desired > TaskState.RUNNING:
+                    self.stopped.add(task.task_id)
+                    copies = (r.tables.tasks.get(task.task_id) for r in self.records.values())
+                    assert not any(copy and copy.serving for copy in copies)
+
+
+@pytest.fixture
+async def rig(autojump_clock: MockClock) -> Rig:
+    rig = Rig()
+    await rig.found()
+    for node_id in NODES:
+        await rig.node(node_id)
+    await rig.proposer.propose(*(PutNetwork(network=a_network(n)) for n in (*NETWORKS, "ingress")))
+    return rig
+
+
+async def deploy(rig: Rig, number: int, *networks: str, published: bool = False) -> None:
+    ports = (PortConfig(target_port=80, published_port=8000 + number),) if published else ()
+    service = a_service(f"s{number}", networks=networks, ports=ports)
+    old = rig.replica.view.service(service.id)
+    await rig.proposer.propose(PutService(service=service, expect=old.version if old else 0))
+
+
+async def start(rig: Rig, number: int, slot: int, node_id: str) -> None:
+    service, task_id = rig.replica.view.service(f"s{number}"), f"t{slot}"
+    assert service is not None
+    new, assigned = NewTask(id=task_id, slot=slot), TaskStatus(state=TaskState.ASSIGNED, at=NOW)
+    await rig.proposer.propose(
+        CreateTasks(service_id=service.id, spec_version=service.spec_version, tasks=(new,)),
+        ChangeTasks(changes=(TaskChange(id=task_id, node_id=node_id, status=assigned),)),
+    )
+    await report(rig, task_id, node_id, TaskState.RUNNING)
+
+
+async def report(rig: Rig, task_id: str, node_id: str, state: TaskState) -> None:
+    reports = (TaskReport(task_id, TaskStatus(state=state, at=NOW)),)
+    await rig.proposer.propose(ReportTasks(node_id=node_id, reports=reports))
+
+
+async def change_something(rig: Rig, rng: Random, slot: int) -> None:
+    living = [task for task in rig.replica.view.tasks() if not task.status.state.ended]
+    match rng.choice(("deploy", "start", "stop", "fail")) if len(living) > 2 else "start":
+        case "deploy":
+            networks = rng.sample(NETWORKS, rng.randint(1, 2))
+            await deploy(rig, rng.randrange(3), *networks, published=rng.random() < 0.4)
+        case "start":
+            await start(rig, rng.randrange(3), slot, rng.choice(NODES))
+        case "stop":
+            stop = TaskChange(id=rng.choice(living).id, desired=TaskState.SHUTDOWN)
+            await rig.proposer.propose(ChangeTasks(changes=(stop,)))
+        case _:
+            task = rng.choice(living)
+            await report(rig, task.id, task.node_id, TaskState.FAILED)
+
+
+def expected(view: View, node_id: str) -> dict[str, Record]:
+    networks = forwarding.networks_on(view, node_id)
+
+    def concerns(member: Task | Service, service_id: str) -> bool:
+        near = any(attachment.network_id in networks for attachment in member.attachments)
+        return near or forwarding.is_published(view.service(service_id))
+
+    records = [
+        *(forwarding.service(s) for s in view.services() if concerns(s, s.id)),
+        *(forwarding.task(view, t) for t in view.tasks() if concerns(t, t.service_id)),
+    ]
+    return {record.id: record for record in records if record}
+
+
+@pytest.mark.parametrize("seed", range(4))
+async def test_nodes_converge_on_their_records(
+    rig: Rig, seed: int, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rng, agents, view, make = Random(seed), Subscribers(rig), rig.replica.view, forwarding.record
+
+    def slow_record(view: View, ident: str) -> Record | None:
+        autojump_clock.jump(TIME_SLICE)
+        return make(view, ident)
+
+    monkeypatch.setattr(forwarding, "record", slow_record)
+    monkeypatch.setattr(feed, "MAX_RECORDS", 2)
+    for name in ("RECORD_RATE", "RECORD_BURST", "_STEP"):
+        monkeypatch.setattr(fanout, name, 1)
+    for number, network in enumerate(NETWORKS):
+        await deploy(rig, number, network)
+    async with rig.running() as nursery:
+        await agents.connect(nursery)
+        for slot in range(1, 81):
+            await change_something(rig, rng, slot)
+            await trio.sleep(rng.choice((0, 0.004, 0.3)))
+            if slot % 8:
+                continue
+            await trio.sleep(PATIENCE / 2)
+            assert {t.id for t in view.tasks() if forwarding.is_stopping(t)} <= agents.stopped
+            for node_id, records in agents.records.items():
+                assert records.tables.services | records.tables.tasks == expected(view, node_id)
+
+
+async def test_changes_gather_and_go_only_to_their_network(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fanout, "RECORD_RATE", 2)
+    monkeypatch.setattr(fanout, "RECORD_BURST", 0)
+    agents = Subscribers(rig)
+    await deploy(rig, 0, "a")
+    await start(rig, 0, 1, "w2")
+    async with rig.running() as nursery:
+        await agents.connect(nursery)
+        agents.messages = dict.fromkeys(NODES, 0)
+        for slot in range(2, 12):
+            await start(rig, 0, slot, "w1")
+            await trio.sleep(0.02)
+        await trio.sleep(PATIENCE)
+    assert agents.messages == {"w1": 10, "w2": 1, "w3": 0, "w4": 0}
+    assert len(agents.records["w2"].tables.tasks) == 11

@@ -1,0 +1,33 @@
+"""Tasks that share a pacer do a bounded amount of work in each round of the loop."""
+
+from itertools import pairwise
+
+import trio
+from swarmlet.pacing import TIME_SLICE, Pacer
+from trio.testing import MockClock, assert_no_checkpoints
+
+
+async def test_work_within_a_slice_does_not_yield(mock_clock: MockClock) -> None:
+    with assert_no_checkpoints():
+        assert await Pacer().collect([0, None, 2]) == [0, 2]
+
+
+async def test_many_tasks_share_one_slice_a_round(mock_clock: MockClock) -> None:
+    pacer, results, rounds = Pacer(), list[list[int]](), [0.0]
+
+    def step(number: int) -> int:
+        mock_clock.jump(TIME_SLICE / 4)
+        return number
+
+    async def work() -> None:
+        results.append(await pacer.collect(map(step, range(10))))
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(50):
+            nursery.start_soon(work)
+        while len(results) < 50:
+            await trio.lowlevel.checkpoint()
+            rounds.append(trio.current_time())
+    assert results == [list(range(10))] * 50
+    # This task may run first in one round and last in the next.
+    assert max(after - before for before, after in pairwise(rounds)) < 3 * TIME_SLICE
