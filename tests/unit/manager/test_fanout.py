@@ -64,7 +64,7 @@ class Subscribers:
 
 
 @pytest.fixture
-async def rig(autojump_clock: MockClock) -> Rig:
+async def rig() -> Rig:
     rig = Rig()
     await rig.found()
     for node_id in NODES:
@@ -156,7 +156,7 @@ async def test_nodes_converge_on_their_records(
 
 
 async def test_changes_gather_and_go_only_to_their_network(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch
+    rig: Rig, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(fanout, "RECORD_RATE", 2)
     monkeypatch.setattr(fanout, "RECORD_BURST", 0)

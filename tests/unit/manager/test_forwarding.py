@@ -38,7 +38,7 @@ from tests.unit.manager.rig import NOW, Agent, Rig
 
 
 @pytest.fixture
-async def rig(autojump_clock: object) -> Rig:
+async def rig() -> Rig:
     """A manager that leads, workers ``w1`` and ``w2``, and service ``s1`` in network ``net``."""
     rig = Rig()
     await rig.found()
@@ -95,7 +95,7 @@ async def told_to_stop(agent: Agent) -> list[tuple[str, TaskState]]:
     return [(t.task_id, t.desired) for t in order.tasks]
 
 
-async def test_a_node_in_a_network_is_told_all_of_it(rig: Rig) -> None:
+async def test_a_node_in_a_network_is_told_all_of_it(rig: Rig, autojump_clock: object) -> None:
     """And one that is in none only of nodes and networks."""
     await rig.task("t1", "w1", slot=1)
     async with rig.running() as nursery:
@@ -116,7 +116,9 @@ async def test_a_node_in_a_network_is_told_all_of_it(rig: Rig) -> None:
     assert len(little.networks) == 1
 
 
-async def test_a_task_is_known_by_the_host_name_that_its_container_has(rig: Rig) -> None:
+async def test_a_task_is_known_by_the_host_name_that_its_container_has(
+    rig: Rig, autojump_clock: object
+) -> None:
     """The beginning of its identifier, unless the service names one."""
     await rig.task("t1", "w1", slot=1)
     container = ContainerStatus(container_id="0123456789abcdef")
@@ -130,7 +132,9 @@ async def test_a_task_is_known_by_the_host_name_that_its_container_has(rig: Rig)
     assert told.hostname == "0123456789ab"
 
 
-async def test_the_first_task_in_a_network_brings_the_rest_of_it(rig: Rig) -> None:
+async def test_the_first_task_in_a_network_brings_the_rest_of_it(
+    rig: Rig, autojump_clock: object
+) -> None:
     await rig.task("t1", "w1", slot=1)
     async with rig.running() as nursery:
         far = await rig.agent(nursery, "w2")
@@ -142,7 +146,7 @@ async def test_the_first_task_in_a_network_brings_the_rest_of_it(rig: Rig) -> No
         assert [service.id for service in told.services] == ["s1"]
 
 
-async def test_every_node_is_told_what_is_published(rig: Rig) -> None:
+async def test_every_node_is_told_what_is_published(rig: Rig, autojump_clock: object) -> None:
     service = rig.replica.view.service("s1")
     assert service is not None
     ports = EndpointSpec(ports=(PortConfig(target_port=80, published_port=8080),))
@@ -165,7 +169,9 @@ async def test_every_node_is_told_what_is_published(rig: Rig) -> None:
         assert record.serving
 
 
-async def test_a_task_is_stopped_when_no_node_sends_it_clients_any_more(rig: Rig) -> None:
+async def test_a_task_is_stopped_when_no_node_sends_it_clients_any_more(
+    rig: Rig, autojump_clock: object
+) -> None:
     """Its own node hears of it only when every other has confirmed."""
     await rig.task("t1", "w1", slot=1)
     await rig.task("t2", "w2", slot=2)
@@ -187,7 +193,9 @@ async def test_a_task_is_stopped_when_no_node_sends_it_clients_any_more(rig: Rig
         assert trio.current_time() - before < 1  # of the mock clock: nothing had to expire
 
 
-async def test_a_node_that_does_not_confirm_keeps_no_task_alive(rig: Rig) -> None:
+async def test_a_node_that_does_not_confirm_keeps_no_task_alive(
+    rig: Rig, autojump_clock: object
+) -> None:
     await rig.task("t1", "w1", slot=1)
     async with rig.running() as nursery:
         near = await rig.agent(nursery, "w1")
@@ -198,7 +206,9 @@ async def test_a_node_that_does_not_confirm_keeps_no_task_alive(rig: Rig) -> Non
         assert await told_to_stop(near) == [("t1", TaskState.SHUTDOWN)]
 
 
-async def test_a_node_that_is_not_connected_is_waited_for_too(rig: Rig) -> None:
+async def test_a_node_that_is_not_connected_is_waited_for_too(
+    rig: Rig, autojump_clock: object
+) -> None:
     """As when a leader begins: a kernel forwards by what it was told before."""
     await rig.task("t1", "w1", slot=1)
     await rig.task("t2", "w2", slot=2)
@@ -217,7 +227,7 @@ async def test_a_node_that_is_not_connected_is_waited_for_too(rig: Rig) -> None:
         assert trio.current_time() - before < 1
 
 
-async def test_a_node_that_is_lost_is_not_waited_for(rig: Rig) -> None:
+async def test_a_node_that_is_lost_is_not_waited_for(rig: Rig, autojump_clock: object) -> None:
     await rig.task("t1", "w1", slot=1)
     await runs(rig, "t1", "w1")
     async with rig.running() as nursery:
@@ -234,7 +244,9 @@ async def test_a_node_that_is_lost_is_not_waited_for(rig: Rig) -> None:
         assert trio.current_time() - before < 1
 
 
-async def test_a_task_that_a_reboot_ended_is_stopped_at_once(rig: Rig) -> None:
+async def test_a_task_that_a_reboot_ended_is_stopped_at_once(
+    rig: Rig, autojump_clock: object
+) -> None:
     """While others may send clients to it: else its node starts it again, beside its successor."""
     for task_id, node_id in (("t1", "w1"), ("t2", "w2")):
         await rig.task(task_id, node_id, slot=1)
@@ -249,7 +261,9 @@ async def test_a_task_that_a_reboot_ended_is_stopped_at_once(rig: Rig) -> None:
         assert everything.others == ()
 
 
-async def test_a_node_is_not_known_to_have_stopped_before_it_says_so(rig: Rig) -> None:
+async def test_a_node_is_not_known_to_have_stopped_before_it_says_so(
+    rig: Rig, autojump_clock: object
+) -> None:
     """Whatever the reason was to tell it: here, that it leaves the task's network."""
     await rig.task("t1", "w1", slot=1)
     await rig.task("t2", "w2", slot=2)
@@ -271,7 +285,7 @@ async def test_a_node_is_not_known_to_have_stopped_before_it_says_so(rig: Rig) -
     assert (table.subscribers, table.lagging) == ({}, {})
 
 
-async def test_an_ended_task_is_gone(rig: Rig) -> None:
+async def test_an_ended_task_is_gone(rig: Rig, autojump_clock: object) -> None:
     await rig.task("t1", "w1", slot=1)
     await rig.task("t2", "w2", slot=2)
     async with rig.running() as nursery:
@@ -282,7 +296,9 @@ async def test_an_ended_task_is_gone(rig: Rig) -> None:
         assert (await news(far)).gone == ("t1",)
 
 
-async def test_no_node_sends_clients_to_a_task_whose_engine_went_down(rig: Rig) -> None:
+async def test_no_node_sends_clients_to_a_task_whose_engine_went_down(
+    rig: Rig, autojump_clock: object
+) -> None:
     """It is to be started again in place: its record stays."""
     await rig.task("t1", "w1", slot=1)
     await rig.task("t2", "w2", slot=2)
