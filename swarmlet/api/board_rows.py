@@ -2,9 +2,9 @@
 
 from swarmlet.api.backend import ManagerHealth
 from swarmlet.clock import Instant
-from swarmlet.control.health import count, total
+from swarmlet.control.health import judge, total
 from swarmlet.control.template import Template
-from swarmlet.model.board import NetworkRow, NodeRow, ServiceRow, TaskRow
+from swarmlet.model.board import HealthSummary, NetworkRow, NodeRow, ServiceRow, TaskRow
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Network, Node, Service, Task, TaskState
 from swarmlet.model.specs import PortConfig, Resources, Role, ServiceSpec
@@ -36,14 +36,21 @@ def node(of: Node, health: ManagerHealth | None) -> NodeRow:
 def service(of: Service, view: View) -> ServiceRow:
     """A service."""
     spec, before, update = of.spec, of.previous_spec, of.update_status
-    counts = count(view, of)
+    health = judge(view, of)
+    counts, reason = health.counts, health.main_reason
     return ServiceRow(
         id=of.id,
         name=spec.name,
         mode=_mode(spec),
         wanted=total(of, counts) if spec.is_job else counts.wanted,
-        running=counts.running,
-        completed=counts.completed,
+        health=HealthSummary(
+            running=counts.running,
+            completed=counts.completed,
+            ended=health.ended,
+            updated=health.updated,
+            cause=reason.cause if reason else "",
+            reason=reason.message if reason else "",
+        ),
         image=short_image(spec.task_template.container.image),
         version=of.written or of.version,
         created=of.created_at,

@@ -56,7 +56,7 @@ def _reason(of: Reason, view: View, *, detailed: bool) -> Json:
         "TaskID": task.id,
         "TaskState": task.status.state.word,
         "Node": _host(task, view),
-        "Message": task.status.err,
+        "Message": of.message,
         "Times": of.times,
         "Lacking": lacking(view, task) if placeless else (),
     }

@@ -7,7 +7,7 @@ from typing import Any
 
 from swarmlet.cli import ago
 from swarmlet.cli.tasks import ORDER
-from swarmlet.client import Client, segment
+from swarmlet.client import Client, filters, segment
 
 Json = Any
 
@@ -107,11 +107,21 @@ def read(client: Client, name: str, *, detailed: bool = False) -> tuple[Json, St
     """A service and where it stands."""
     wanted = {"health": "why" if detailed else "true"}
     service = client.get(f"/services/{segment(name)}", wanted)
-    if "Health" in service:
-        return service, standing(service)
-    from swarmlet.cli.convergence_by_tasks import read_standing  # an earlier manager
+    if "Health" not in service:
+        service["Health"] = _legacy_health(client, service)
+    return service, standing(service)
 
-    return service, read_standing(client, service)
+
+def _legacy_health(client: Client, service: Json) -> Json:
+    """What a manager of release 0.1 would report if it could."""
+    from swarmlet.api.legacy_health import health_of  # slow to import, and rarely needed
+
+    owned = {"service": [service["ID"]]}
+    # Outdated tasks count only during an update, and after one that failed.
+    completed = service.get("UpdateStatus", {}).get("State", "completed") == "completed"
+    others = () if completed else client.get("/tasks", filters(**owned))
+    up_to_date = client.get("/tasks", filters(**owned, **{"_up-to-date": ["true"]}))
+    return health_of(service, client.get("/nodes"), up_to_date, others)
 
 
 def standing(service: Json) -> Standing:
@@ -130,7 +140,7 @@ def standing(service: Json) -> Standing:
         name=str(spec["Name"]),
         wanted=wanted,
         running=running,
-        others=in_order(health["OtherTasks"]),
+        others=_in_order(health["OtherTasks"]),
         troubles=[_trouble(reason) for reason in reasons if reason["Cause"] != "ended"],
         endings=[_trouble(reason) for reason in reasons if reason["Cause"] == "ended"],
         failed=_paused(service) or _for_good(failed, wanted),
@@ -147,13 +157,13 @@ def standing(service: Json) -> Standing:
     )
 
 
-def in_order(others: Mapping[str, int]) -> dict[str, int]:
+def _in_order(others: Mapping[str, int]) -> dict[str, int]:
     """Numbers of tasks by state, in the order in which a task goes through them."""
     return {state: others[state] for state in (*ORDER, "waiting") if others.get(state)}
 
 
 def _trouble(reason: Json) -> Trouble:
-    ident = reason["TaskID"] if reason["TaskState"] == "failed" else ""
+    ident = reason["TaskID"] if reason["TaskState"] in ("failed", "complete") else ""
     words = reason["Message"] or reason["TaskState"]
     placeless = reason["Cause"] == "no-place"
     lacking = reason.get("Lacking", ())  # earlier managers do not say it

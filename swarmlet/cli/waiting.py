@@ -2,7 +2,7 @@
 
 import datetime as dt
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import replace
 from math import ceil
@@ -30,6 +30,12 @@ SILENCE: Final = 30.0
 SHOWN: Final = 3
 #: A global service for which no node fits never gets a task; after this it counts as converged.
 NO_NODE: Final = 5.0
+#: Without ``--timeout``, the wait ends when a service is stuck for so many seconds.
+PROGRESS_DEADLINE: Final = 120.0
+#: An update gets longer: it passes over tasks without a node while it replaces the others.
+UPDATE_DEADLINE: Final = 600.0
+#: So many ends of the tasks of one slot are a crash loop.
+CRASH_LOOP: Final = 3
 
 
 class View(Protocol):
@@ -188,6 +194,58 @@ class Patience:
         return found
 
 
+class _ProgressDeadline:
+    """Notices a service that gets no further because its tasks find no node or keep ending.
+
+    A service that is only slow (a large image, a long job) never exceeds it.
+    """
+
+    def __init__(self) -> None:
+        #: Seconds without progress, once they are too many; else 0.
+        self.exceeded = 0.0
+        self._best = 0
+        self._troubled_since: float | None = None
+        self._ended: defaultdict[str, set[str]] = defaultdict(set)
+
+    def observe(self, service: Json, standing: Standing, now: float) -> None:
+        """Take one answer of the manager."""
+        if standing.progress > self._best:
+            self._best, self._troubled_since = standing.progress, None
+            self._ended.clear()
+        self.exceeded = 0.0
+        if standing.converged or not standing.troubles:
+            return
+        if self._troubled_since is None:
+            self._troubled_since = now
+        all_wait = standing.others.keys() <= {"pending", "waiting", "complete"}
+        unplaced = all_wait and all(trouble.placeless for trouble in standing.troubles)
+        stuck = self._ended_again(service) or unplaced
+        limit = _update_deadline(service["Spec"]) if standing.updating else PROGRESS_DEADLINE
+        if stuck and now - self._troubled_since > limit:
+            self.exceeded = now - self._troubled_since
+
+    def _ended_again(self, service: Json) -> bool:
+        """Whether a crash loop without a limit has made another round."""
+        policy = service["Spec"]["TaskTemplate"].get("RestartPolicy") or {}
+        if policy.get("MaxAttempts") and not policy.get("Window"):
+            return False
+        again = False
+        for reason in service["Health"]["Reasons"]:
+            ended = self._ended[reason["Task"]]
+            if reason["Cause"] in ("failing", "restarting") and reason["TaskID"] not in ended:
+                ended.add(reason["TaskID"])
+                again |= len(ended) >= CRASH_LOOP
+        return again
+
+
+def _update_deadline(spec: Json) -> float:
+    """Pauses that the service asks for do not count."""
+    configs = (spec.get(key) or {} for key in ("UpdateConfig", "RollbackConfig"))
+    pause: int = max(config.get("Delay", 0) + config.get("Monitor", 0) for config in configs)
+    grace: int = spec["TaskTemplate"]["ContainerSpec"].get("StopGracePeriod", 0)
+    return UPDATE_DEADLINE + (pause + grace) / NANOS
+
+
 class _Watch:
     def __init__(
         self,
@@ -207,6 +265,8 @@ class _Watch:
         self._undone: dict[str, str] = {}
         #: Unchanged ones that have run for as long as anybody would watch them.
         self._proven: set[str] = set()
+        self._lacking: dict[tuple[str, str], Sequence[str]] = {}
+        self._deadlines: defaultdict[str, _ProgressDeadline] = defaultdict(_ProgressDeadline)
 
     def run(self, view: View, timeout: float | None) -> list[Standing]:
         standings: list[Standing] = []
@@ -219,9 +279,21 @@ class _Watch:
                 self._troubles |= {one.name: one.troubles[0] for one in read if one.troubles}
                 if self._settled(standings, now, view):
                     return standings
-            if timeout is not None and now - self._started > timeout:
+            if timeout is None:
+                self._demand_progress(standings)
+            elif now - self._started > timeout:
                 raise _late(standings, timeout, self._troubles)
             self.app.sleep(POLL)
+
+    def _demand_progress(self, standings: Sequence[Standing]) -> None:
+        for standing in standings:
+            if seconds := self._deadlines[standing.name].exceeded:
+                raise DidNotConverge(
+                    f"{standing.name} made no progress for {seconds:.0f} s: {standing.count}",
+                    why=str(standing.troubles[0]),
+                    advice=f"swarmlet service why {standing.name}; the cluster keeps trying, "
+                    "and --timeout waits longer",
+                )
 
     def _settled(self, standings: list[Standing], now: float, view: View) -> bool:
         for one in standings:
@@ -256,17 +328,35 @@ class _Watch:
             return now - self._started >= min(NO_NODE, self.monitor)
         return one.converged
 
+    def _with_lacking(self, service_id: str, standing: Standing) -> Standing:
+        """Name what no node has. The manager checks all nodes for it, so it is asked only once."""
+        troubles = list(standing.troubles)
+        for index, trouble in enumerate(troubles[:SHOWN]):
+            if not trouble.placeless:
+                continue
+            key = (service_id, trouble.words)
+            if key not in self._lacking:
+                detailed = read(self.app.client, service_id, detailed=True)[1].troubles
+                lacking = (other.lacking for other in detailed if other.task == trouble.task)
+                self._lacking[key] = next(lacking, ())
+            troubles[index] = replace(
+                trouble, words="; ".join([trouble.words, *self._lacking[key]])
+            )
+        return replace(standing, troubles=troubles)
+
     def _judge_all(self) -> list[Standing]:
         now = dt.datetime.now(dt.UTC)
         standings, monitors = [], []
         for one in self.ids:
             service, standing = read(self.app.client, one)
+            standing = self._with_lacking(one, standing)
             if one in self._unchanged:
                 # What was rolled back was another's; and more room is not asked for.
                 troubles = () if standing.undone else standing.troubles
                 released = standing.short
                 standing = replace(standing, undone="", troubles=troubles, released=released)
             standings.append(standing)
+            self._deadlines[standing.name].observe(service, standing, self.app.monotonic())
             monitors.append((service["Spec"].get("UpdateConfig") or {}).get("Monitor") or 0)
         self.monitor = max((m / NANOS for m in monitors if m), default=MONITOR)
         self._proven = {

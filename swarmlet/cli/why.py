@@ -77,9 +77,11 @@ def _advice(standing: Standing, found: Json) -> Iterator[str]:
     """What of the spec keeps tasks from finding a place."""
     placement = found["Spec"]["TaskTemplate"].get("Placement") or {}
     constraints = placement.get("Constraints") or ()
-    unmet = [one for one in standing.troubles if "constraints" in one.words and not one.lacking]
+    unmet = [one for one in standing.troubles if one.placeless and not one.lacking]
     if constraints and unmet:
         yield f"Its constraints: {', '.join(constraints)}."
+    if any(reason["Cause"] == "restarting" for reason in found["Health"]["Reasons"]):
+        yield "The command of a service must keep running. To run it once: --mode replicated-job"
     order = (found["Spec"].get("UpdateConfig") or {}).get("Order")
     beside = standing.updating and standing.running >= standing.wanted
     if beside and order == "start-first" and any(one.placeless for one in standing.troubles):

@@ -43,8 +43,10 @@ class Cause(enum.StrEnum):
     NO_PLACE = "no-place"
     #: It is on its way, and has something to say.
     STARTING = "starting"
-    #: It ended by itself, and is started again.
+    #: It failed, and is started again.
     FAILING = "failing"
+    #: It ended with success, and is started again.
+    RESTARTING = "restarting"
     #: It failed, and its restart policy does not start it again.
     FAILED = "failed"
     #: It ended with success, and its restart policy does not start it again.
@@ -57,6 +59,13 @@ class Reason(msgspec.Struct, frozen=True):
     cause: Cause
     task: Task
     times: int = 1
+
+    @property
+    def message(self) -> str:
+        """The reason for a user, in one line."""
+        if self.cause is Cause.RESTARTING:
+            return "ended with exit code 0, and is started again"
+        return " ".join(self.task.status.err.split()) or self.task.status.state.word
 
 
 class Counts(msgspec.Struct, frozen=True):
@@ -87,6 +96,12 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
     since: Instant = Instant(0)
     remarks: Sequence[Task] = ()
     unheard: Sequence[Task] = ()
+
+    @property
+    def main_reason(self) -> Reason | None:
+        """The reason to show if there is room for only one: a failure before a wait."""
+        reasons = (reason for reason in self.reasons if reason.cause is not Cause.ENDED)
+        return max(reasons, key=lambda reason: _is_failure(reason.task), default=None)
 
 
 def count(view: View, service: Service) -> Counts:
@@ -236,18 +251,22 @@ def _word(service: Service, tasks: Sequence[Task]) -> str:
 
 def _reasons(service: Service, tasks: Sequence[Task]) -> Iterator[Reason]:
     """Why a slot, or what shall replace its task, does not run."""
-    coming, last = _coming(tasks), restart.newest(tasks)
-    failures = [t for t in tasks if t.spec_version == service.spec_version and _is_failure(t)]
+    coming = _coming(tasks)
+    if coming is None and any(map(_runs, tasks)) and not service.spec.is_job:
+        return
+    last = restart.newest(tasks)
+    attempts = [task for task in tasks if task.spec_version == service.spec_version]
+    failures = [task for task in attempts if _is_failure(task)]
+    exits = [task for task in attempts if task.status.state is TaskState.COMPLETE]
     if coming is not None and coming.status.err:
         placeless = is_placeless(coming)
         yield Reason(Cause.NO_PLACE if placeless else Cause.STARTING, coming)
-    elif any(map(_runs, tasks)) and coming is None:
-        return
     elif coming is None and last is not None and _is_over(service, tasks):
         failed = last.status.state is not TaskState.COMPLETE
         yield Reason(Cause.FAILED if failed else Cause.ENDED, last, max(1, len(failures)))
-    elif last := restart.newest(failures):
-        yield Reason(Cause.FAILING, last, len(failures))
+    elif last := restart.newest(failures + exits):
+        cause, alike = (Cause.FAILING, failures) if _is_failure(last) else (Cause.RESTARTING, exits)
+        yield Reason(cause, last, len(alike))
 
 
 def _is_failure(task: Task) -> bool:

@@ -38,10 +38,21 @@ class NodeRow(Row, frozen=True):
     labels: dict[str, str] = {}
 
 
+class HealthSummary(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The counts and the main reason of :class:`swarmlet.control.health.Health`."""
+
+    running: int = 0
+    completed: int = 0
+    ended: int = 0
+    updated: int = 0
+    cause: str = ""
+    reason: str = ""
+
+
 class ServiceRow(Row, frozen=True):
     """A service. ``wanted`` is how many tasks shall run (or, of a job, complete).
 
-    ``running`` is how many run; of a job, ``completed`` are done. Earlier managers do not say it.
+    ``health`` says whether it runs as asked. Managers of release 0.1 do not send it.
 
     ``mode`` is replicated, global, replicated-job or global-job; ``update`` and ``message`` are the
     API's ``UpdateStatus``, "" when there was none; ``before`` is the image of the previous spec.
@@ -54,8 +65,7 @@ class ServiceRow(Row, frozen=True):
     image: str
     version: int
     created: Instant
-    running: int | None = None
-    completed: int | None = None
+    health: HealthSummary | None = None
     stack: str = ""
     before: str = ""
     update: str = ""

@@ -112,7 +112,7 @@ def _restarted(cluster: Cluster, rows: Rows) -> list[str]:
 
 
 def _stopped(cluster: Cluster, rows: Rows) -> list[str]:
-    count = sum(services.standing(cluster, row).running for row in rows)
+    count = sum(services.health(cluster, row).running for row in rows)
     return [f"{amounts.count(count, 'running task')} will be stopped. This cannot be undone."]
 
 

@@ -4,7 +4,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from swarmlet.model.board import ServiceRow, Usage
+from swarmlet.model.board import HealthSummary, ServiceRow, Usage
 from swarmlet.tui import amounts
 from swarmlet.tui.cluster import NOTHING, Cluster, trend
 from swarmlet.tui.standings import Standing
@@ -34,47 +34,56 @@ def is_job(row: ServiceRow) -> bool:
     return row.mode.endswith("-job")
 
 
+def health(cluster: Cluster, row: ServiceRow) -> HealthSummary:
+    """What the manager says of it."""
+    return row.health or standing(cluster, row).legacy_health
+
+
 def done(cluster: Cluster, row: ServiceRow) -> int:
-    """How many of the wanted tasks are as they shall be."""
-    now, job = standing(cluster, row), is_job(row)
-    told = row.completed if job else row.running
-    if told is not None:
-        return told
-    return now.completed if job else now.running
+    """How many of the wanted tasks run or, of a job, have completed."""
+    summary = health(cluster, row)
+    return summary.completed if is_job(row) else summary.running
+
+
+def has_all_tasks(cluster: Cluster, row: ServiceRow) -> bool:
+    """Whether each wanted task runs or has done its work."""
+    return done(cluster, row) + health(cluster, row).ended >= row.wanted
 
 
 def level(cluster: Cluster, row: ServiceRow) -> str:
     """``bad`` when something failed, ``warn`` when something waits, "" when all is on its way."""
-    now = standing(cluster, row)
+    summary = health(cluster, row)
     if row.update in HALTED:
         return "bad"
-    if done(cluster, row) >= row.wanted or not now.why:
+    if not summary.reason or (has_all_tasks(cluster, row) and row.update not in UPDATING):
         return ""
-    return "bad" if "pending" not in now.states else "warn"
+    return "bad" if summary.cause in ("failing", "failed") else "warn"
 
 
 def replicas(cluster: Cluster, row: ServiceRow) -> Span:
     """``7/8``."""
-    fine = done(cluster, row) >= row.wanted
+    fine = has_all_tasks(cluster, row)
     style = level(cluster, row) or ("good" if fine else "busy")
     return Span(f"{done(cluster, row)}/{row.wanted}", style)
 
 
 def state(cluster: Cluster, row: ServiceRow) -> Span:
     """What goes on with it; "" when nothing does."""
-    now = standing(cluster, row)
+    summary = health(cluster, row)
     if row.update in UPDATING:
-        share = min(1.0, now.renewed / max(1, row.wanted))
+        share = min(1.0, summary.updated / max(1, row.wanted))
         bar = "━" * int(BAR * share)
         back = "back " if row.update == "rollback_started" else ""
-        return Span(f"{bar:─<{BAR}} {back}{now.renewed}/{row.wanted}", "busy")
+        return Span(f"{bar:─<{BAR}} {back}{summary.updated}/{row.wanted}", "busy")
     if row.update in HALTED:
         return Span("update paused", "bad")
-    if is_job(row) and done(cluster, row) < row.wanted and now.running:
-        return Span(f"{now.running} running", "busy")
-    if done(cluster, row) >= row.wanted:
-        return Span("complete", "dim") if is_job(row) and row.wanted else Span("")
-    return Span("failing", "bad") if level(cluster, row) == "bad" else _on_its_way(cluster, now)
+    if is_job(row) and done(cluster, row) < row.wanted and summary.running:
+        return Span(f"{summary.running} running", "busy")
+    if has_all_tasks(cluster, row):
+        complete = summary.completed or (summary.ended and not summary.running)
+        return Span("complete", "dim") if complete else Span("")
+    failed = level(cluster, row) == "bad"
+    return Span(summary.cause, "bad") if failed else _on_its_way(cluster, standing(cluster, row))
 
 
 def _on_its_way(cluster: Cluster, now: Standing) -> Span:
@@ -136,7 +145,7 @@ def note(cluster: Cluster, row: ServiceRow) -> str:
     """Why it does not run as asked."""
     if not level(cluster, row):
         return ""
-    return row.message if row.update in HALTED else standing(cluster, row).why
+    return row.message if row.update in HALTED else health(cluster, row).reason
 
 
 def _urgency(cluster: Cluster, row: ServiceRow) -> int:

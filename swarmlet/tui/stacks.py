@@ -38,7 +38,7 @@ def level(cluster: Cluster, row: StackRow) -> str:
 
 
 def _services(cluster: Cluster, row: StackRow) -> Span:
-    fine = sum(services.done(cluster, one) >= one.wanted for one in row.services)
+    fine = sum(services.has_all_tasks(cluster, one) for one in row.services)
     style = level(cluster, row) or ("good" if fine == len(row.services) else "busy")
     return Span(f"{fine}/{len(row.services)}", style)
 

@@ -1,4 +1,4 @@
-"""How the tasks of a service are doing: judged whenever one of them changes. Pure."""
+"""The tasks of a service in the order of the tables, sorted when one of them changes. Pure."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.model.board import TaskRow
+from swarmlet.model.board import HealthSummary, TaskRow
 from swarmlet.model.objects import TaskState
 
 #: States in which a task will never run again.
@@ -22,18 +22,14 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     """The tasks of a service, by slot or node, the newest of each first.
 
     ``live`` are those that matter now: what has not ended, and what ended without a successor.
-    ``states`` counts these by state; ``running`` are those that run and shall, ``renewed`` those of
-    them that are of the service's present version. Of a job, ``completed`` are the tasks that are
-    done, and ``live`` the others. ``why`` is what keeps one from running.
+    ``states`` counts these by state. ``legacy_health`` is shown only if the manager sends no health
+    of the service (release 0.1).
     """
 
     tasks: tuple[TaskRow, ...] = ()
     live: tuple[TaskRow, ...] = ()
     states: Mapping[str, int] = {}
-    running: int = 0
-    renewed: int = 0
-    completed: int = 0
-    why: str = ""
+    legacy_health: HealthSummary = HealthSummary()
 
 
 def judge(tasks: Iterable[TaskRow], nodes: Mapping[str, str]) -> Standing:
@@ -58,10 +54,13 @@ def judge(tasks: Iterable[TaskRow], nodes: Mapping[str, str]) -> Standing:
         tasks=ordered,
         live=tuple(live),
         states=Counter(task.state for task in live),
-        running=len(wanted),
-        renewed=sum(task.current for task in wanted),
-        completed=completed,
-        why=why,
+        legacy_health=HealthSummary(
+            running=len(wanted),
+            updated=sum(task.current for task in wanted),
+            completed=completed,
+            cause="no-place" if any(task.state == "pending" for task in live) else "failing",
+            reason=why,
+        ),
     )
 
 

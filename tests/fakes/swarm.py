@@ -95,7 +95,7 @@ def task(
 ) -> Json:  # fmt: skip
     """A task of a service. ``number`` counts the attempts in a slot."""
     return {
-        "ID": f"tsk{number}-{slot}-{owner['Spec']['Name']}".ljust(25, "0"),
+        "ID": f"tsk{number}-{slot or host}-{owner['Spec']['Name']}".ljust(25, "0"),
         "CreatedAt": ago(age + 1),
         "Spec": owner["Spec"]["TaskTemplate"],
         "ServiceID": owner["ID"],

@@ -4,14 +4,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from swarmlet.api import board_rows, service_status, shapes
+from swarmlet.api.legacy_health import health_of
 from swarmlet.cli import services
 from swarmlet.cli.convergence import standing
 from swarmlet.cli.why import told
 from swarmlet.clock import SECOND
 from swarmlet.control import health
 from swarmlet.control.health import State
+from swarmlet.control.template import Template
 from swarmlet.model.objects import NodeState, Service, TaskState
 from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
+from swarmlet.tui import services as dashboard
+from swarmlet.tui.cluster import Cluster
 
 from tests.fakes.world import World, a_job, a_node, a_service
 
@@ -85,6 +89,19 @@ def happen(world: World, wish: Service, number: int, what: object, *more: object
             pass
 
 
+def legacy_health(world: World, shown: dict) -> dict:
+    """What the command line makes of the API's objects."""
+    store = world.store
+    tasks = list(store.tasks())
+    up_to_date = filter(Template(store, world.found()).fits, tasks)
+    return health_of(
+        shown,
+        [shapes.node(node, None, {}) for node in store.nodes()],
+        [shapes.task(task, store) for task in up_to_date],
+        [shapes.task(task, store) for task in tasks],
+    )
+
+
 def compare(world: World) -> None:
     service = world.found()
     shown = shapes.service(service, world.store)
@@ -92,8 +109,15 @@ def compare(world: World) -> None:
     shown["Health"] = service_status.shape(service, world.store)
     now = standing(shown)
     row = board_rows.service(service, world.store)
-    done = row.completed if service.spec.is_job else row.running
-    assert (now.running, now.wanted) == (done, row.wanted)
+    no_tasks = Cluster()  # the dashboard needs none for its answer
+    assert (now.running, now.wanted) == (dashboard.done(no_tasks, row), row.wanted)
+    if not row.update:
+        assert dashboard.has_all_tasks(no_tasks, row) == now.converged or now.failed
+        reasons = [] if now.running >= now.wanted else [trouble.words for trouble in now.troubles]
+        assert dashboard.note(no_tasks, row) in (reasons or [""])
+    legacy = legacy_health(world, shown)
+    for key in ("State", "RunningTasks", "DesiredTasks", "CompletedTasks", "OtherTasks"):
+        assert legacy[key] == shown["Health"][key]
     listed = services.replicas(shown)
     assert f"{now.running}/{now.wanted}" in listed
     lines = told(now, shown)

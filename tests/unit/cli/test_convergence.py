@@ -1,26 +1,30 @@
 """When a service counts as converged, when it never will, and what is said meanwhile."""
 
-import datetime as dt
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from swarmlet.api.legacy_health import health_of
+from swarmlet.cli import convergence, waiting
 from swarmlet.cli.app import App
 from swarmlet.cli.convergence import Standing
-from swarmlet.cli.convergence_by_tasks import judge
 from swarmlet.cli.live import draw
-from swarmlet.cli.tasks import ORDER
 from swarmlet.cli.waiting import Lines
+from swarmlet.model.objects import TaskState
 
 from tests.fakes import swarm
+from tests.fakes.api_server import FakeApi
+from tests.unit.cli.conftest import Cli, Result
 
 Json = Any
 NODES = {n["ID"]: n for n in (swarm.node("mgr-1"), swarm.node("wrk-1"))}
 
 
 def judged(service: Json, tasks: list[Json], nodes: Json = None) -> Standing:
-    return judge(service, tasks, nodes or NODES, dt.datetime.now(dt.UTC))
+    health = health_of(service, (nodes or NODES).values(), tasks)
+    return convergence.standing(service | {"Health": health})
 
 
 def test_all_replicas_running_is_converged() -> None:
@@ -48,7 +52,7 @@ def test_a_global_service_wants_as_many_as_there_are() -> None:
 
 
 def test_a_global_service_that_fails_everywhere_is_not_converged() -> None:
-    """Between two attempts a node has no task; only one that stays without wants none."""
+    """Between two attempts a node has no task; only one that takes no tasks wants none."""
     agent = swarm.service("agent", replicas=None)
     tasks = [
         swarm.task(agent, 0, host="mgr-1"),
@@ -56,8 +60,8 @@ def test_a_global_service_that_fails_everywhere_is_not_converged() -> None:
     ]
     assert judged(agent, tasks).line == "1/2  1 waiting"
     assert not judged(agent, tasks[1:]).converged
-    left = swarm.task(agent, 0, "rejected", desired="shutdown", err="no such path", age=60)
-    assert judged(agent, [tasks[0], left]).converged
+    drained = swarm.node("wrk-1", Availability="drain")
+    assert judged(agent, tasks, NODES | {drained["ID"]: drained}).converged
 
 
 def test_a_task_on_a_node_that_is_down_does_not_count() -> None:
@@ -102,10 +106,9 @@ def test_a_task_that_ends_for_good_ends_the_wait(
 def test_the_last_attempt_ends_the_wait() -> None:
     policy = {"Condition": "any", "MaxAttempts": 2, "Delay": 1_000_000_000}
     web = swarm.service("web", TaskTemplate={"ContainerSpec": {}, "RestartPolicy": policy})
-    late = swarm.task(web, 1, "failed", age=60, desired="shutdown")
-    assert "will not be started again" in judged(web, [late]).failed
-    fresh = swarm.task(web, 1, "failed", age=1, desired="shutdown")
-    assert not judged(web, [fresh]).failed
+    attempts = [swarm.task(web, 1, "failed", desired="shutdown", number=n) for n in range(3)]
+    assert "will not be started again" in judged(web, attempts).failed
+    assert not judged(web, attempts[:2]).failed
 
 
 def test_a_slot_left_by_scaling_down_is_no_failure() -> None:
@@ -123,7 +126,6 @@ def test_a_slot_left_by_scaling_down_is_no_failure() -> None:
         ("paused", "task x failed", "the update was paused: task x failed", False),
         ("rollback_started", "", "", True),
         ("rollback_completed", "rollback completed", "", False),
-        ("rollback_completed", "task x", "the update was rolled back: task x", False),
     ],
 )
 def test_the_update_has_its_say(state: str, message: str, failed: str, *, updating: bool) -> None:
@@ -132,7 +134,13 @@ def test_the_update_has_its_say(state: str, message: str, failed: str, *, updati
     assert (standing.failed, standing.updating) == (failed, updating)
 
 
-_STATES = st.sampled_from([*ORDER, "unheard-of"])
+def test_a_rollback_was_automatic_if_no_previous_spec_is_left() -> None:
+    web = swarm.service("web") | {"UpdateStatus": {"State": "rollback_completed"}}
+    assert judged(web, [swarm.task(web, 1)]).undone == "the update was rolled back"
+    assert not judged(web | {"PreviousSpec": web["Spec"]}, [swarm.task(web, 1)]).undone
+
+
+_STATES = st.sampled_from([state.word for state in TaskState])
 
 
 @given(
@@ -181,3 +189,60 @@ def test_the_live_view_draws_bars_and_reasons() -> None:
 def test_the_live_view_fits_the_screen() -> None:
     standings = [Standing(f"s{i}", 1, i % 2) for i in range(100)]
     assert len(draw(standings, stable_in=3.0, height=24).plain.splitlines()) <= 24
+
+
+# --- waiting without --timeout ------------------------------------------------------------------
+
+WEB = swarm.service("web")
+RUNNING = swarm.health(WEB, "running")
+
+
+@pytest.fixture
+def create(api: FakeApi, cli: Cli, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Result]:
+    """Creates a service that runs after half an hour, and has this reason until then."""
+    monkeypatch.setattr(waiting, "POLL", 50.0)
+
+    def run(reason: Callable[[], Json], state: str, *options: str) -> Result:
+        def answer(request: Json) -> Json:
+            lacking = ["no node meets a==b"] if request.query["health"] == "why" else []
+            detail = reason() | {"Lacking": lacking}
+            stuck = swarm.health(WEB, "starting", detail, running=0, OtherTasks={state: 1})
+            return stuck if cli.now < 1800 else RUNNING
+
+        api.on("POST /services/create", {"ID": WEB["ID"]})
+        api.on(f"GET /services/{WEB['ID']}", answer)
+        return cli("service", "create", "--no-resolve-image", *options, "web")
+
+    return run
+
+
+def no_place() -> Json:
+    return swarm.reason("no-place", "web.1", "no suitable node")
+
+
+def test_a_task_without_a_node_ends_the_wait_and_names_the_constraint(create) -> None:
+    result = create(no_place, "pending")
+    assert result.status == 9
+    assert "web made no progress for 150 s" in result.err
+    assert "web.1: no suitable node; no node meets a==b" in result.err
+
+
+def test_a_timeout_replaces_the_progress_deadline(create) -> None:
+    assert create(no_place, "pending", "--timeout=1h").status == 0
+
+
+@pytest.mark.parametrize("cause", ["failing", "restarting"])
+def test_a_crash_loop_ends_the_wait(create, cli: Cli, cause: str) -> None:
+    result = create(lambda: swarm.reason(cause, "web.1") | {"TaskID": str(cli.now)}, "ready")
+    assert result.status == 9
+    assert "web made no progress for 150 s" in result.err
+
+
+def test_a_slow_start_after_one_failure_is_waited_for(create) -> None:
+    assert create(lambda: swarm.reason("failing", "web.1"), "preparing").status == 0
+
+
+def test_a_command_that_ends_at_once_is_a_reason() -> None:
+    ended = [swarm.task(WEB, 1, "complete", desired="shutdown", number=n) for n in (1, 2)]
+    [trouble] = judged(WEB, [*ended, swarm.task(WEB, 1, "ready", age=1)]).troubles
+    assert str(trouble) == "web.1 on wrk-1: ended with exit code 0, and is started again (2 times)"
