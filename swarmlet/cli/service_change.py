@@ -98,6 +98,8 @@ def _update(context: click.Context, /, service: str, **given: Json) -> None:
     app.quiet = app.quiet or given["quiet"]
     timeout = seconds(given["timeout"])
     if given["rollback"]:
+        if service_edit.anything(given):
+            app.warn("other changes have no effect with --rollback; give them in a second update")
         _roll_back(app, service)
     else:
         if not service_edit.anything(given):
@@ -159,6 +161,8 @@ def change(app: App, name: str, given: Json) -> None:
             if not out_of_sequence(error) or attempt == ATTEMPTS - 1:
                 raise
         else:
+            for warning in service_edit.removal_warnings(found["Spec"], given):
+                app.warn(warning)
             pass_on_warnings(app, answer)
             return
 

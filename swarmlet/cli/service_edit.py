@@ -1,13 +1,14 @@
 """Options of ``service create`` and ``update`` applied to a spec (Docker's ``ServiceSpec``)."""
 
 import copy
-from collections.abc import Mapping, Sequence
+import os
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from swarmlet.cli.problems import BadValue
 from swarmlet.cli.service_flags import CONTAINER, LABELS, MANY, SCALARS, SWITCHES, Many, keyword
-from swarmlet.cli.service_values import env, words
+from swarmlet.cli.service_values import capability, env, words
 from swarmlet.stack import quantities
 
 Json = Any
@@ -54,11 +55,36 @@ def updated(before: Json, given: Given) -> Json:
         container["Args"] = _read("--args", words, given["args"])
     for many in MANY:
         _remove(spec, many, given.get(keyword(many.flag + "-rm")) or ())
+    _remove_superseded(spec, given)
     _apply(spec, given)
     if given.get("force"):
         template = spec["TaskTemplate"]
         template["ForceUpdate"] = int(template.get("ForceUpdate") or 0) + 1
     return spec
+
+
+def _remove_superseded(spec: Json, given: Given) -> None:
+    """Remove old values that would defeat the new ones."""
+    container = _at(spec, CONTAINER)
+    for flag, opposite in (("--cap-add", "CapabilityDrop"), ("--cap-drop", "CapabilityAdd")):
+        names = {_read(flag, capability, text) for text in given.get(keyword(flag)) or ()}
+        if names and container.get(opposite):
+            old = container[opposite]
+            container[opposite] = [n for n in old if _read(flag, capability, n) not in names]
+    logging = spec["TaskTemplate"].get("LogDriver") or {}
+    if logging.get("Name") and given.get(keyword("--log-driver")) not in (None, logging["Name"]):
+        logging.pop("Options", None)  # another driver would refuse them
+
+
+def removal_warnings(spec: Json, given: Given) -> Iterator[str]:
+    """A warning for each ``-rm`` option that names something which the service does not have."""
+    for many in MANY:
+        for text in given.get(keyword(f"{many.flag}-rm")) or ():
+            items = _at(copy.deepcopy(spec), many.path)
+            keys = items if many.is_map else map(many.rm_key or many.key, items)
+            if _read(f"{many.flag}-rm", many.rm, text) not in keys:
+                what = "target" if many.flag in ("--publish", "--mount") else "entry"
+                yield f"{many.flag}-rm {text} has no effect: the service has no such {what}"
 
 
 def anything(given: Given) -> bool:
@@ -196,12 +222,14 @@ def _remove(spec: Json, many: Many, texts: Sequence[str]) -> None:
 
 def _env_file(name: str) -> list[str]:
     try:
-        text = Path(name).read_text(encoding="utf-8")
+        text = Path(name).read_text(encoding="utf-8-sig")
     except (OSError, UnicodeDecodeError) as exc:
         reason = exc.strerror if isinstance(exc, OSError) else "it is not UTF-8 text"
         raise BadValue(f"cannot read {name}", why=str(reason)) from exc
     lines = (line.strip() for line in text.splitlines())
-    return [_read(name, env, line) for line in lines if line and not line.startswith("#")]
+    entries = (line for line in lines if line and not line.startswith("#"))
+    # A name alone that is not set here is left out, as by Docker.
+    return [_read(name, env, e) for e in entries if not e.isidentifier() or e in os.environ]
 
 
 def registry_headers(image: str, *, wanted: bool | None) -> dict[str, str]:

@@ -4,6 +4,7 @@ Ports, mounts, constraints and the like are read by :mod:`swarmlet.stack.values`
 holds them; what is here is what only the command line has.
 """
 
+import csv
 import shlex
 from collections.abc import Callable
 from typing import Any, Final
@@ -17,7 +18,7 @@ constraint: Final = values.constraint
 capability: Final = values.capability
 host: Final = values.extra_host
 
-_SEMI: Final = ("readonly", "ro", "volume-nocopy", "bind-nonrecursive")
+_SEMI: Final = ("readonly", "ro", "volume-nocopy", "bind-nonrecursive", "bind-create-src")
 
 
 class OneOf:
@@ -143,14 +144,23 @@ def mount_target(item: Json) -> str:
     return str(item.get("Target", ""))
 
 
+def _csv_fields(text: str) -> list[tuple[str, str, str]]:
+    """Key, sign and value of each field. As in Docker, a field with commas is in double quotes."""
+    try:
+        fields = next(csv.reader([text], skipinitialspace=True, strict=True))
+    except csv.Error as exc:
+        raise ValueError(f"double quotes must enclose a whole field in {quoted(text)}") from exc
+    parts = (field.strip().partition("=") for field in fields)
+    return [(key.lower(), equals, value) for key, equals, value in parts]
+
+
 def mount(text: str) -> Json:
     """``type=volume,source=data,target=/var/lib/data,readonly``."""
-    fields: dict[str, str] = {}
-    for part in text.split(","):
-        key, equals, value = part.strip().partition("=")
+    fields = []
+    for key, equals, value in _csv_fields(text):
         if not equals and key not in _SEMI:
             raise ValueError(f"expected KEY=VALUE pairs, separated by commas, not {quoted(text)}")
-        fields[key] = value if equals else "true"
+        fields.append((key, value if equals else "true"))
     return values.mount_of_fields(fields)
 
 
@@ -160,7 +170,7 @@ def file_reference(kind: references.Kind) -> Callable[[str], Json]:
     def parse(text: str) -> Json:
         if "=" not in text:
             return references.reference(kind, {"source": text.strip()})
-        pairs = [part.strip().partition("=") for part in text.split(",")]
+        pairs = _csv_fields(text)
         fields = {"source" if key == "src" else key: value for key, _, value in pairs}
         return references.reference(kind, fields)
 
@@ -177,8 +187,7 @@ def port(text: str) -> list[Json]:
     if "=" not in text:
         return values.short_port(text)
     fields: dict[str, str] = {}
-    for part in text.split(","):
-        key, equals, value = part.strip().partition("=")
+    for key, equals, value in _csv_fields(text):
         if not equals:
             raise ValueError(f"expected published=…,target=…,mode=host, not {quoted(text)}")
         fields[key] = value
@@ -197,6 +206,8 @@ def port_target(item: Json) -> str:
 
 def port_rm(text: str) -> str:
     """The key that ``--publish-rm`` names: a target port."""
+    if "=" in text:
+        return port_target(values.port_of_fields({k: v for k, _, v in _csv_fields(text)}))
     number, _, protocol = text.partition("/")
     return f"{quantities.count(number.rpartition(':')[2])}/{protocol or 'tcp'}"
 
@@ -206,8 +217,7 @@ def network(text: str) -> Json:
     if "=" not in text:
         return {"Target": text.strip()}
     found: dict[str, Json] = {}
-    for part in text.split(","):
-        key, equals, value = part.strip().partition("=")
+    for key, equals, value in _csv_fields(text):
         if not equals or key not in ("name", "alias") or not value:
             raise ValueError(f"expected NAME or name=NAME,alias=OTHER, not {quoted(text)}")
         if key == "name":

@@ -16,7 +16,7 @@ _PORTS: Final = "Ports"
 #: Zero is a value here: no replicas, no delay, no grace; a mode has no fields.
 _ZEROS: Final = (
     "Replicas", "MaxConcurrent", "TotalCompletions", "Global", "GlobalJob",
-    "Delay", "StopGracePeriod", "Window", "Init",
+    "Delay", "StopGracePeriod", "Window", "Init", "SwapBytes", "MemorySwappiness",
 )  # fmt: skip
 
 #: Lists whose items are compared one by one: of thirty variables one has changed.

@@ -29,6 +29,7 @@ _KEYS: Final = {
     "ContainerSpec.StopSignal": "stop_signal",
     "ContainerSpec.Dir": "working_dir",
     "ContainerSpec.Hosts": "extra_hosts",
+    "DNSConfig.Nameservers": "dns",
     "ContainerSpec.Isolation": "isolation",
     "ContainerSpec.Secrets": "secrets",
     "ContainerSpec.Configs": "configs",

@@ -48,7 +48,7 @@ class Container:
             | self._host_access()
             | dict(labels)
             | {NAMESPACE_LABEL: self._namespace},
-            "Command": self._words("entrypoint"),
+            "Command": self._entrypoint(),
             "Args": self._words("command"),
             "Hostname": of.text("hostname"),
             "Env": self._environment(),
@@ -84,10 +84,18 @@ class Container:
         """What has no field in the API."""
         found = {host_access.PRIVILEGED: ["true"] if self._of.flag("privileged") else []}
         for key, label in _LABELLED:
-            found[label] = self._of.each(key, partial(host_access.checked, label))
+            if self._of.text(key) != "0":  # the engine's default size
+                found[label] = self._of.each(key, partial(host_access.checked, label))
         found[host_access.DEVICES] = self._of.every("devices", device)
         found[host_access.GPUS] = gpus(self._of)
         return {label: ",".join(texts) for label, texts in found.items() if texts}
+
+    def _entrypoint(self) -> list[str]:
+        words, node = self._words("entrypoint"), self._of.fields.get("entrypoint")
+        if node is not None and node.value in ("", []):
+            message = 'the entry point of the image stays, as in Swarm; [""] removes it'
+            self._of.findings.warn(self._of.mark("entrypoint"), self._of.at("entrypoint"), message)
+        return words
 
     def _words(self, key: str) -> list[str]:
         node = self._of.fields.get(key)
@@ -98,7 +106,7 @@ class Container:
     def _dns(self) -> Json:
         of = self._of
         fields = (("Nameservers", "dns"), ("Search", "dns_search"), ("Options", "dns_opt"))
-        return dropped({name: of.each(key, str) for name, key in fields})
+        return dropped({name: [*filter(None, of.each(key, str))] for name, key in fields})
 
     def _health(self) -> Json:
         of = self._of.sub("healthcheck")
@@ -130,9 +138,15 @@ class Container:
     def _hosts(self) -> list[str]:
         node = self._of.fields.get(HOSTS)
         if node is None or not isinstance(node.value, dict):
-            return self._of.each(HOSTS, values.extra_host)
-        pairs = ((name, one) for name, one in sorted(sound(node.value).items()))
-        return [f"{one.text} {name}" for name, many in pairs for one in many.items or [many]]
+            hosts = [line.rsplit(" ", 1) for line in self._of.each(HOSTS, values.extra_host)]
+        else:
+            pairs = sorted(sound(node.value).items())
+            hosts = [[item.text, name] for name, value in pairs for item in value.items or [value]]
+        return [
+            f"{address.strip('[] ')} {name}"
+            for addresses, name in hosts
+            for address in addresses.split(",")
+        ]
 
     def _ulimits(self) -> list[Json]:
         of = self._of.sub("ulimits")

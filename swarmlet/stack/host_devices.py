@@ -10,13 +10,23 @@ from swarmlet.stack.reading import Reader, own
 #: What GPUs are asked for by, unless only a number is given.
 _GPU: Final = "gpu"
 _ALL: Final = ("", "all", "-1")
+#: How the Container Device Interface names a GPU, before its number or ``all``.
+_CDI_GPU: Final = "nvidia.com/gpu="
+#: What the engine gives every container that has a GPU.
+_DEFAULT_CAPABILITIES: Final = frozenset({_GPU, "nvidia", "compute", "utility"})
 
 
-def device(node: Node) -> str:
-    """One item of ``devices:``, in its short or its long form. Raises ValueError."""
+def device(node: Node) -> str | None:
+    """One item of ``devices:``, in either form; None for a GPU. Raises ValueError."""
+    if _source(node).text.startswith(_CDI_GPU):
+        return None
     fields = own(node)
     parts = [fields[key].text for key in ("source", "target", "permissions") if key in fields]
     return host_access.checked(host_access.DEVICES, ":".join(parts) if fields else node.text)
+
+
+def _source(node: Node) -> Node:
+    return node.fields.get("source", node)
 
 
 def gpus(service: Reader) -> list[str]:
@@ -24,6 +34,9 @@ def gpus(service: Reader) -> list[str]:
     reserved = service.sub("deploy").sub("resources").sub("reservations")
     found = service.every("gpus", lambda node: _number(node, service, asked=True))
     found += reserved.every("devices", lambda node: _number(node, reserved, asked=False))
+    sources = (_source(node) for node, _ in service.items("devices"))
+    if named := [source for source in sources if source.text.startswith(_CDI_GPU)]:
+        found.append(_count_named(named, service))
     if not found:
         return []
     return ["all" if "all" in found else str(sum(map(int, found)))]
@@ -36,13 +49,25 @@ def _number(node: Node, of: Reader, *, asked: bool) -> str:
     fields = own(node)
     wanted = [one.text for one in fields["capabilities"].items] if "capabilities" in fields else []
     driver = fields["driver"].text if "driver" in fields else ""
-    if _GPU not in wanted and (wanted or not asked):
+    ids = fields["device_ids"].items if "device_ids" in fields else []
+    if driver == "cdi" and ids and all(item.text.startswith(_CDI_GPU) for item in ids):
+        driver = "nvidia"
+    if _GPU not in wanted and driver != "nvidia" and (wanted or not asked):
         raise ValueError("only GPUs can be reserved: capabilities: [gpu] is wanted")
     if driver not in ("", "nvidia"):
         raise ValueError(f"only the driver nvidia is known, not {quoted(driver)}")
-    ids = fields["device_ids"].items if "device_ids" in fields else []
-    if ids:
-        message = f"each node chooses which GPUs a task gets; this one gets {len(ids)}"
-        of.findings.warn(fields["device_ids"].mark, of.path, message)
-    count = fields["count"].text if "count" in fields else str(len(ids) or "")
+    for capability in sorted({*wanted} - _DEFAULT_CAPABILITIES):
+        message = f"{capability} has no effect; name it in the variable NVIDIA_DRIVER_CAPABILITIES"
+        of.findings.warn(fields["capabilities"].mark, of.path, message)
+    named = _count_named(ids, of) if ids else ""
+    count = fields["count"].text if "count" in fields else named
     return "all" if count in _ALL else host_access.checked(host_access.GPUS, count)
+
+
+def _count_named(ids: list[Node], section: Reader) -> str:
+    """How many GPUs these identifiers stand for."""
+    if any(item.text.removeprefix(_CDI_GPU) == "all" for item in ids):
+        return "all"
+    message = f"each node chooses which GPUs a task gets; this one gets {len(ids)}"
+    section.findings.warn(ids[0].mark, section.path, message)
+    return str(len(ids))

@@ -2,7 +2,8 @@
 
 ``$NAME`` and ``${NAME}``, and with a word that may hold variables itself: ``${NAME:-word}`` is a
 default, ``${NAME:?word}`` refuses to go on, ``${NAME:+word}`` stands in the place of a value.
-Without the colon an empty value is a value. ``$$`` is a dollar sign.
+Without the colon an empty value is a value. ``$$`` is a dollar sign, and so is a ``$`` that
+neither a name nor a brace follows.
 """
 
 import re
@@ -87,6 +88,8 @@ class _Substitution(NamedTuple):
             return self._braced(text[start + 1 : end - 1], depth), end
         name = _NAME.match(text, start)
         if name is None:
+            if self.odd is None:
+                return "$", start
             raise _malformed(text[start - 1 :])
         if self.odd is not None and name[0] not in self.variables:
             raise NoVariableError(f"the variable {name[0]} is not set")

@@ -211,8 +211,9 @@ def _subnet(node: Node) -> object:
 def _mount(node: Node) -> object:
     """Where it is mounted."""
     if node.fields:
-        return node.fields["target"].text if "target" in node.fields else id(node)
-    return ":".join(node.text.split(":")[:2]).rpartition(":")[2]
+        return node.fields["target"].text.rstrip("/") if "target" in node.fields else id(node)
+    source, target, *_ = *node.text.split(":"), ""
+    return (target if target.startswith("/") else source).rstrip("/")
 
 
 def _file(node: Node) -> object:
@@ -226,6 +227,8 @@ _SAME: Final[dict[str, Callable[[Node], object]]] = {
     _RANGES: _subnet,
     "ports": _port,
     "volumes": _mount,
+    "devices": _mount,
+    "tmpfs": lambda node: node.text.partition(":")[0],
     "secrets": _file,
     "configs": _file,
 }

@@ -22,13 +22,13 @@ class Mounts:
     def of(self, service: Reader) -> list[Json]:
         """The mounts of one service."""
         for node, path in service.items("volumes"):
-            for odd in odd_options(node.text):
-                service.findings.warn(node.mark, path, f"{odd} has no effect: no mount has it")
+            for option, reason in odd_options(node.text).items():
+                service.findings.warn(node.mark, path, f"{option} has no effect: {reason}")
         return service.every("volumes", self._mount) + service.each("tmpfs", tmpfs)
 
     def _mount(self, node: Node) -> Json:
         """Raises ValueError."""
-        mount = values.mount_of_fields(mount_fields(node))
+        mount = values.mount_of_fields(mount_fields(node).items())
         if mount["Type"] == "volume" and mount.get("Source"):
             self._name(mount, mount["Source"])
         return mount

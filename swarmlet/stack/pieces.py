@@ -101,6 +101,7 @@ def restart(text: str) -> Json:
 _MOUNT_OPTIONS: Final = {
     ("bind", "propagation"): "bind-propagation",
     ("bind", "create_host_path"): "bind-create-mountpoint",
+    ("bind", "recursive"): "bind-recursive",
     ("volume", "nocopy"): "volume-nocopy",
     ("volume", "subpath"): "volume-subpath",
     ("tmpfs", "size"): "tmpfs-size",
@@ -111,12 +112,13 @@ _MOUNT_OPTIONS: Final = {
 #: Options of the short form, by what they are in the long one; without effect on Linux, or none.
 _SHORT_OPTIONS: Final = {
     "ro": {"readonly": "true"},
+    "rw": {"readonly": "false"},
     "nocopy": {"volume-nocopy": "true"},
     **{
         word: {"bind-propagation": word}
         for word in ("shared", "slave", "private", "rshared", "rslave", "rprivate")
     },
-    **{word: {} for word in ("rw", "z", "Z", "cached", "delegated", "consistent")},
+    **{word: {} for word in ("cached", "delegated", "consistent")},
 }
 
 
@@ -148,16 +150,29 @@ def short_mount(text: str) -> dict[str, str]:
     if len(parts) == 1:
         return {"type": "volume", "target": parts[0]}
     source, target, *_ = parts
-    kind = "bind" if source.startswith(("/", ".", "~")) else "volume"
-    fields = {"type": kind, "source": source, "target": target}
+    fields = {"type": _mount_type(text), "source": source, "target": target}
+    ignored = odd_options(text)
     for option in _options(text):
-        fields |= _SHORT_OPTIONS.get(option, {})
+        if option not in ignored:
+            fields |= _SHORT_OPTIONS[option]
     return fields
 
 
-def odd_options(text: str) -> list[str]:
-    """What a mount's short form asks for that no mount has."""
-    return [option for option in _options(text) if option not in _SHORT_OPTIONS]
+def _mount_type(text: str) -> str:
+    return "bind" if text.startswith(("/", ".", "~")) else "volume"
+
+
+def odd_options(text: str) -> dict[str, str]:
+    """The options of a mount's short form that have no effect, each with the reason."""
+    kind, reasons = _mount_type(text), {}
+    for option in _options(text):
+        if option in ("z", "Z"):
+            reasons[option] = "label the folder for SELinux on the nodes"
+        elif option not in _SHORT_OPTIONS:
+            reasons[option] = "no mount has it"
+        elif not all(key.startswith((kind, "readonly")) for key in _SHORT_OPTIONS[option]):
+            reasons[option] = f"no {kind} mount has it"
+    return reasons
 
 
 def _options(text: str) -> list[str]:
@@ -189,7 +204,7 @@ def tmpfs(text: str) -> Json:
             fields[f"tmpfs-{key}"] = value
         elif key != "rw":
             raise ValueError(f"a tmpfs has no option {quantities.quoted(option)}")
-    mount = values.mount_of_fields(fields)
+    mount = values.mount_of_fields(fields.items())
     if more:
         mount.setdefault("TmpfsOptions", {})["Options"] = more
     return mount

@@ -17,7 +17,7 @@ from swarmlet.stack.interpolation import interpolated
 from swarmlet.stack.load import MAX_NODES, Node, called, folder_of, load_file
 from swarmlet.stack.merge import laid, merged
 from swarmlet.stack.paths import absolute
-from swarmlet.stack.problems import Findings, Mark, Problem, Source, StackError
+from swarmlet.stack.problems import Findings, Mark, Problem, Source, StackError, meant
 
 #: Files that one stack may be made of; a chain of includes has a few.
 MAX_FILES: Final = 100
@@ -70,6 +70,7 @@ def load_project(
         if services.fields and not chosen.fields:
             _report_none(root, services, findings)
             chosen.bad = True
+        _warn_of_unknown_profiles(root, profiles, findings)
         whole = variables.with_values(chosen, known, findings)
         root = root.with_value({**root.fields, "services": whole})
     if _size(root, {}) > MAX_NODES:
@@ -92,6 +93,14 @@ def _chosen(services: Node, profiles: Collection[str]) -> Node:
             rest = {key: one for key, one in service.fields.items() if key != "profiles"}
             fields[name] = service.with_value(rest)
     return services.with_value(fields)
+
+
+def _warn_of_unknown_profiles(root: Node, profiles: Collection[str], findings: Findings) -> None:
+    services = root.fields["services"].fields.values()
+    known = {name for service in services for name in texts(service.fields.get("profiles"))}
+    for name in sorted({*profiles} - known - {EVERY, ""}):
+        message = f"--profile {name} has no effect: no service has it{meant(name, known)}"
+        findings.warn(root.keys["services"], "services", message)
 
 
 def _report_none(root: Node, services: Node, findings: Findings) -> None:

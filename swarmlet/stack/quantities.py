@@ -29,9 +29,10 @@ _UNITS: Final = {
     "m": 60_000_000_000,
     "h": 3_600_000_000_000,
     "d": 86_400_000_000_000,
+    "w": 604_800_000_000_000,
 }
-_PART: Final = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h|d)", re.ASCII)
-_CPUS: Final = re.compile(r"\d+(?:\.\d+)?|\.\d+", re.ASCII)
+_PART: Final = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h|d|w)", re.ASCII)
+_CPUS: Final = re.compile(r"(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d{1,2})?", re.ASCII)
 _WHOLE: Final = re.compile(r"\d+", re.ASCII)
 
 NANOS: Final = 1_000_000_000
@@ -41,7 +42,7 @@ CPU_WORDS: Final = "a number of CPUs such as 0.5 or 2"
 
 
 def duration(text: str) -> int:
-    """Nanoseconds of ``1m30s``; Go's form, and days as well. A bare ``0`` is no time at all."""
+    """Nanoseconds of ``1m30s``; Go's form, with days and weeks. A bare ``0`` is no time at all."""
     if text == "0":
         return 0
     total, at = 0.0, 0

@@ -76,6 +76,11 @@ class Reader:
         if key in self.fields:
             self.findings.report(self.mark(key), self.at(key), why)
 
+    def ignore(self, key: str, why: str) -> None:
+        """Warn that a field has no effect, if it is there."""
+        if key in self.fields:
+            self.findings.warn(self.mark(key), self.at(key), f"has no effect: {why}")
+
     def text(self, key: str) -> str | None:
         """A scalar as it was written; None for nothing."""
         node = self.fields.get(key)
@@ -108,7 +113,7 @@ class Reader:
         """What the texts of a list stand for, or a single text; without those that are wrong."""
         return self.every(key, lambda node: parse(node.text))
 
-    def every(self, key: str, parse: Callable[[Node], T]) -> list[T]:
+    def every(self, key: str, parse: Callable[[Node], T | None]) -> list[T]:
         """What the items of a list stand for; without those that are wrong."""
         found = [
             self.attempt(node.mark, path, lambda node=node: parse(node))  # type: ignore[misc]
@@ -125,6 +130,9 @@ class Reader:
         for name, mark in mapping.keys.items():
             if not name.strip():
                 self.findings.report(mark, self.at(key), "KEY=VALUE is wanted")
+            elif "${" in name and mapping is node:
+                message = "variables in a key are not filled in; write a list of KEY=VALUE"
+                self.findings.warn(mark, self.at(key), message)
         return {k: None if v.empty else v.text for k, v in sound(mapping.fields).items()}
 
     def pairs(self, key: str) -> dict[str, str]:

@@ -54,12 +54,38 @@ def judge(root: Node, findings: Findings) -> None:
     errors = list(_validator().iter_errors(root.plain()))
     mistyped = {tuple(error.absolute_path) for error in errors if error.validator == "type"}
     for error in errors:
+        _report_slip(root, [*error.absolute_path], findings)
+    for error in errors:
         told = _find(root, [*error.absolute_path]).bad  # before: no alias, say, or no variable
         again = error.validator in ("enum", "const") and tuple(error.absolute_path) in mistyped
         if not told and not again:
             _tell(root, error, findings)
     for error in errors:
         _pass_over(root, error)
+
+
+def _report_slip(root: Node, path: Sequence[str | int], findings: Findings) -> None:
+    """Name the cure for a wrong blank or indentation, in place of the errors that it causes."""
+    node = _find(root, path)
+    entry = next(iter(node.fields.items())) if len(node.fields) == 1 else None
+    match path, entry:
+        case ["services", "volumes" | "networks" | "secrets" | "configs" as key], _ if not (
+            _ONLY_SERVICES & node.fields.keys()
+        ):
+            message = f"{key}: belongs beside services:, not below it"
+        case [*_, "environment" | "labels" | "sysctls", int()], (key, _):
+            message = f"write {key}=VALUE in a list, or leave out the dash"
+            if "=" in key:
+                message = "an item with a colon and a blank in it needs quotes"
+        case [*_, "ports" | "volumes", int()], (key, value) if key.isdigit() or (
+            value.text.startswith("/") and key not in ("source", "target")
+        ):
+            message = f'remove the blank after the colon: "{key}:{value.text}"'
+        case _:
+            return
+    if not node.bad:
+        findings.report(_key_mark(root, path), _dotted(path), message)
+        node.bad = True
 
 
 @cache
@@ -266,6 +292,9 @@ def _extra(
                 continue
             if place := _elsewhere(key, path):
                 findings.report(mark, where, f"unknown key here; {key}: {place}")
+                continue
+            if "image" in node.fields[key].fields:
+                findings.report(mark, where, "a service belongs directly below services:")
                 continue
             told = len(findings.problems) < _HINTED
             hint = meant(key, [*known, *unused, *never]) if told else ""

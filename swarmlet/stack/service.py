@@ -4,6 +4,7 @@ Values that the schema cannot judge (lengths of time, ports, constraints, …) a
 what is wrong with one is reported at its place; the reading goes on, so that all is found at once.
 """
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
@@ -21,6 +22,7 @@ Json = Any
 #: Keys from before ``deploy``, by where they are now; those below ``deploy`` win.
 _LIMITS: Final = {"cpus": "cpus", "memory": "mem_limit", "pids": "pids_limit"}
 _RESERVATIONS: Final = {"memory": "mem_reservation"}
+_CONDITIONS: Final = {"no": "none", "always": "any", "unless-stopped": "any"}
 
 
 class Service:
@@ -84,22 +86,35 @@ class Service:
     def _resources(self) -> Json:
         of = self._deploy.sub("resources")
         reservations = of.sub("reservations")
+        limits = self._amounts(of.sub("limits"), _LIMITS)
         found = {
-            "Limits": self._amounts(of.sub("limits"), _LIMITS),
+            "Limits": limits,
+            "SwapBytes": self._of.read("memswap_limit", partial(_swap, limits.get("MemoryBytes"))),
+            "MemorySwappiness": self._of.read("mem_swappiness", int),
             "Reservations": self._amounts(reservations, _RESERVATIONS)
             | dropped({"GenericResources": _generic(reservations)}),
         }
         return dropped(found)
 
+    def _setting(
+        self, section: Reader, key: str, legacy_key: str, parse: Callable[[str], int | None]
+    ) -> int | None:
+        """A number below ``deploy``, or else that of the service's older key for it."""
+        value = section.read(key, parse)
+        if not section.text(key):
+            return self._of.read(legacy_key, parse)
+        if self._of.read(legacy_key, parse) not in (None, value):
+            self._of.ignore(legacy_key, f"{section.at(key)} counts")
+        return value
+
     def _amounts(self, of: Reader, older: dict[str, str]) -> Json:
-        def read(name: str, parse: Any) -> int | None:  # noqa: ANN401 - a parser of quantities
-            found = of.read(name, parse)
-            return self._of.read(older[name], parse) if found is None and name in older else found
+        def read(name: str, parse: Callable[[str], int | None]) -> int | None:
+            return self._setting(of, name, older.get(name, ""), parse)
 
         return dropped(
             {
                 "NanoCPUs": read("cpus", quantities.cpus),
-                "MemoryBytes": read("memory", quantities.size),
+                "MemoryBytes": read("memory", _memory),
                 "Pids": read("pids", _pids),
             }
         )
@@ -113,6 +128,9 @@ class Service:
                 message = "a service goes on; deploy.restart_policy: {condition: none} runs it once"
                 self._of.findings.warn(self._of.mark("restart"), self._of.at("restart"), message)
             return self._of.read("restart", restart)
+        condition = of.text("condition") or "any"
+        if _CONDITIONS.get(self._of.text("restart") or "", "on-failure") != condition:
+            self._of.ignore("restart", "deploy.restart_policy counts")
         return dropped(
             {
                 "Condition": of.text("condition"),
@@ -166,10 +184,9 @@ class Service:
             of.refuse(
                 "replicas", "a global service has one task on each node, not a number of replicas"
             )
+            self._of.ignore("scale", "a global service has one task on each node")
             return {"GlobalJob" if mode.endswith("job") else "Global": {}}
-        number = of.read("replicas", quantities.count)
-        if number is None:
-            number = self._of.read("scale", quantities.count)
+        number = self._setting(of, "replicas", "scale", quantities.count)
         number = 1 if number is None else number
         if mode.endswith("job"):
             return {"ReplicatedJob": {"MaxConcurrent": number, "TotalCompletions": number}}
@@ -184,7 +201,14 @@ class Service:
                 message = f"{odd} is no mode: it is published on every node (ingress), as in Docker"
                 self._of.findings.warn(node.fields["mode"].mark, f"{path}.mode", message)
         found = [port for ports in self._of.every("ports", ports_of) for port in ports]
-        return sorted(found, key=lambda port: port.spec.get("PublishedPort") or 0)
+        # Ranges may overlap, and a port may be named for 0.0.0.0 and for [::].
+        unique = {
+            (port.address, frozenset(port.spec.items()))
+            if port.spec.get("PublishedPort")
+            else i: port
+            for i, port in enumerate(found)
+        }
+        return sorted(unique.values(), key=lambda port: port.spec.get("PublishedPort") or 0)
 
     def _address(self, ports: list[Port]) -> dict[str, str]:
         """Ports of one address are published there, on the node that has it, and nowhere else.
@@ -203,6 +227,23 @@ class Service:
             return {}
         address = "".join(addresses)
         return {PUBLISH_ADDRESS_LABEL: address} if address else {}
+
+
+def _memory(text: str) -> int | None:
+    """Bytes; None for -1, which is no limit."""
+    return None if text == "-1" else quantities.size(text)
+
+
+def _swap(memory: int | None, text: str) -> int | None:
+    """The swap of a service. ``memswap_limit`` counts memory and swap together; 0 is unset."""
+    total = _memory(text)
+    if total is None:
+        return -1 if memory else None
+    if total == 0:
+        return None
+    if not memory or total < memory:
+        raise ValueError("this limits memory and swap together; set a mem_limit that is not larger")
+    return total - memory
 
 
 def _pids(text: str) -> int | None:

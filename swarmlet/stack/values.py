@@ -4,7 +4,7 @@ Text in, pieces of Docker's ``ServiceSpec`` out. Pure; raises ValueError with wo
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from swarmlet.stack.quantities import count, quoted, size
@@ -24,7 +24,8 @@ _CONSTRAINT_KEYS: Final = (
 _CONSTRAINT_PREFIXES: Final = ("node.labels.", "engine.labels.")
 
 _PORT: Final = re.compile(
-    r"(?:(?:(?P<ip>\[[0-9a-fA-F:]+\]|[0-9.]*):)?(?P<published>\d+(?:-\d+)?)?:)?"
+    r"(?:(?:(?P<ip>\[[0-9a-fA-F:]+\]|[0-9a-fA-F]*:[0-9a-fA-F]*:[0-9a-fA-F:]*|[0-9.]*):)?"
+    r"(?P<published>\d+(?:-\d+)?)?:)?"
     r"(?P<target>\d+(?:-\d+)?)(?:/(?P<protocol>\w*))?",
     re.ASCII,
 )
@@ -224,7 +225,8 @@ def _ports(text: str) -> list[int]:
 
 # --- mounts -------------------------------------------------------------------------------------
 
-_TRUE: Final = ("true", "1", "")
+_TRUE: Final = ("true", "t", "1", "yes", "on", "")
+_FALSE: Final = ("false", "f", "0", "no", "off")
 #: Fields of the command line's ``--mount`` and where they go.
 _ALIASES: Final = {
     "src": "source",
@@ -232,13 +234,20 @@ _ALIASES: Final = {
     "destination": "target",
     "ro": "readonly",
     "read_only": "readonly",
+    "bind-create-src": "bind-create-mountpoint",
 }
 
 
-def mount_of_fields(given: Mapping[str, str]) -> Json:
-    """A mount of ``type``, ``source``, ``target``, ``readonly`` and the options of its type."""
-    fields = {_ALIASES.get(key, key): value for key, value in given.items()}
-    kind = fields.pop("type", "volume")
+def mount_of_fields(given: Iterable[tuple[str, str]]) -> Json:
+    """A mount of ``type``, ``source``, ``target``, ``readonly`` and the options of its type.
+
+    An option may be repeated, as ``volume-opt`` is.
+    """
+    pairs = [(_ALIASES.get(key, key), value) for key, value in given]
+    fields = dict(pairs)
+    kind = fields.pop("type", "volume").lower()
+    if kind == "image":
+        raise ValueError("services cannot mount images; copy the files into the service's image")
     target, source = fields.pop("target", ""), fields.pop("source", "")
     if kind not in ("bind", "volume", "tmpfs", "npipe"):
         raise ValueError(f"type bind, volume or tmpfs is wanted, not {quoted(kind)}")
@@ -249,11 +258,18 @@ def mount_of_fields(given: Mapping[str, str]) -> Json:
         mount["Source"] = _source(kind, source)
     elif kind == "bind":
         raise ValueError("a bind mount needs a source")
-    if fields.pop("readonly", "false").lower() in _TRUE:
+    if _boolean("readonly", fields.pop("readonly", "false")):
         mount["ReadOnly"] = True
-    for key, value in fields.items():
-        _mount_option(mount, kind, key, value)
-    return mount
+    for key, value in pairs:
+        if key in fields:
+            _mount_option(mount, kind, key, value)
+    return {key: value for key, value in mount.items() if value != {}}
+
+
+def _boolean(key: str, text: str) -> bool:
+    if text.lower() not in _TRUE + _FALSE:
+        raise ValueError(f"{key} must be true or false, not {quoted(text)}")
+    return text.lower() in _TRUE
 
 
 def _source(kind: str, source: str) -> str:
@@ -280,7 +296,9 @@ def _mount_option(mount: dict[str, Json], kind: str, key: str, value: str) -> No
     name, _, rest = value.partition("=")
     match key if key.startswith(kind) else "":
         case switch if switch in _SWITCHES:
-            options[_SWITCHES[switch]] = value.lower() in _TRUE
+            options[_SWITCHES[switch]] = _boolean(key, value)
+        case "bind-recursive":
+            options |= _recursion(value)
         case "bind-propagation":
             options["Propagation"] = value
         case "volume-driver":
@@ -297,6 +315,19 @@ def _mount_option(mount: dict[str, Json], kind: str, key: str, value: str) -> No
             options["Mode"] = _octal(value)
         case _:
             raise ValueError(f"a {kind} mount has no {quoted(key)}")
+
+
+def _recursion(text: str) -> dict[str, bool]:
+    """What a bind mount does with the mounts below its source."""
+    choices = {
+        "enabled": {},
+        "disabled": {"NonRecursive": True},
+        "writable": {"ReadOnlyNonRecursive": True},
+        "readonly": {"ReadOnlyForceRecursive": True},
+    }
+    if text not in choices:
+        raise ValueError(f"recursive must be one of {', '.join(choices)}, not {quoted(text)}")
+    return choices[text]
 
 
 def _octal(text: str) -> int:

@@ -14,7 +14,7 @@ services:
       x-swarmlet: {lb: {stick: client-ip}, sparkle: true}
   db:
     extends: {file: common.yml, service: db}
-    image: postgres:$
+    image: postgres:${}
   one:
     extends: two
   two:

@@ -368,7 +368,7 @@ def test_a_rollback_that_nobody_saw_is_none_either(api: FakeApi, cli: Cli) -> No
     """It may be over before the first look; then the task that failed says why."""
     web = _created(api, replicas=2)
     web["UpdateStatus"] = {"State": "rollback_completed", "Message": "rollback completed"}
-    running = [swarm.task(web, 1), swarm.task(web, 2)]
+    running = [swarm.task(web, 1, number=1), swarm.task(web, 2)]
     failed = swarm.task(web, 1, "failed", err="task: non-zero exit (1)", desired="shutdown")
     api.on("GET /tasks", lambda r: running if "_up-to-date" in r.filters else [*running, failed])
     result = cli("service", "update", "--image", "bad", "web")
@@ -596,3 +596,60 @@ def test_a_release_does_not_wait_for_a_replica_without_a_place(
             "service web: 2/3 converged",
             f"warning: web.3: {NO_ROOM}; it starts when a node has room",
         ]
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ('volume-opt=type=nfs,"volume-opt=o=addr=nas,soft",volume-label=a=1,volume-label=b=2',
+         {"VolumeOptions": {"DriverConfig": {"Options": {"type": "nfs", "o": "addr=nas,soft"}},
+                            "Labels": {"a": "1", "b": "2"}}}),
+        ("ReadOnly=yes", {"ReadOnly": True}),
+        ("type=bind,src=/a,bind-recursive=disabled,bind-create-src",
+         {"Type": "bind", "Source": "/a",
+          "BindOptions": {"NonRecursive": True, "CreateMountpoint": True}}),
+    ],
+)  # fmt: skip
+def test_each_field_of_a_mount_counts(api: FakeApi, cli: Cli, options: str, expected: Json) -> None:
+    _created(api)
+    cli("service", "create", "-d", "--mount", f"dst=/data,{options}", "nginx")
+    mounts = _spec(api)["TaskTemplate"]["ContainerSpec"]["Mounts"]
+    assert mounts == [{"Type": "volume", "Target": "/data"} | expected]
+
+
+@pytest.mark.parametrize(("field", "reason"), [("ro=ture", "true or false"), ('"ro', "quotes")])
+def test_a_mistyped_field_of_a_mount_is_refused(cli: Cli, field: str, reason: str) -> None:
+    assert reason in cli("service", "create", "--mount", f"dst=/data,{field}", "nginx").err
+
+
+def test_an_update_removes_old_values_that_defeat_new_ones(api: FakeApi, cli: Cli) -> None:
+    container = {"Image": "nginx", "CapabilityAdd": ["NET_ADMIN", "CAP_SYS_TIME"]}
+    logging = {"Name": "json-file", "Options": {"max-file": "3"}}
+    web = _created(api, TaskTemplate={"ContainerSpec": container, "LogDriver": logging})
+    cli("service", "update", "-d", "--cap-drop=net_admin", "--log-driver=journald", "web")
+    template = api.sent(f"POST /services/{web['ID']}/update")[0].body["TaskTemplate"]
+    assert template["ContainerSpec"]["CapabilityAdd"] == ["CAP_SYS_TIME"]
+    assert template["LogDriver"] == {"Name": "journald"}
+
+
+@pytest.mark.parametrize(
+    ("options", "warned"),
+    [
+        ("--publish-rm=8080", True),
+        ("--publish-rm=published=8080,target=80", False),
+        ("--label-rm=a", True),
+        ("--rollback --replicas=2", True),
+        ("--rollback", False),
+    ],
+)
+def test_an_option_without_effect_is_warned_of(api, cli: Cli, options: str, warned: bool) -> None:
+    _created(api, EndpointSpec={"Ports": [{"PublishedPort": 8080, "TargetPort": 80}]})
+    result = cli("service", "update", "-d", *options.split(), "web")
+    assert ("no effect" in result.err) is warned
+
+
+def test_an_env_file_may_have_a_byte_order_mark_and_unset_names(api, cli: Cli, tmp_path) -> None:
+    _created(api)
+    (tmp_path / "env").write_text("A=1\r\nNOT_SET_HERE\r\n", encoding="utf-8-sig")
+    cli("service", "create", "-d", f"--env-file={tmp_path}/env", "nginx")
+    assert _spec(api)["TaskTemplate"]["ContainerSpec"]["Env"] == ["A=1"]

@@ -10,6 +10,7 @@ import pytest
 import yaml
 from hypothesis import given
 from hypothesis import strategies as st
+from swarmlet.model.differences import comparable
 from swarmlet.stack.check import checked
 from swarmlet.stack.dotenv import variables
 from swarmlet.stack.dump import dumped
@@ -57,6 +58,10 @@ def container(keys: str, more: str = "", **given: Any) -> Json:
          ["10.1.0.1 db", "10.1.0.2 mq"]),
         ("extra_hosts: {db: 10.1.0.1}", "extra_hosts: {db: 10.1.0.2}", "Hosts",
          ["10.1.0.1 db", "10.1.0.2 db"]),
+        ("tmpfs: /t", "tmpfs: ['/t:ro']", "Mounts",
+         [{"Type": "tmpfs", "Target": "/t", "ReadOnly": True}]),
+        ("volumes: ['/a:/t/']", "volumes: ['/b:/t:ro,rw']", "Mounts",
+         [{"Type": "bind", "Source": "/b", "Target": "/t"}]),
         ("hostname: a", "hostname: ", "Hostname", "a"),
         ("secrets: [s]", "secrets: [{source: s, target: /run/secrets/s, mode: 0400}]", "Secrets",
          [{"SecretName": "s",
@@ -368,6 +373,16 @@ secrets: {s: {external: true, x-a: 1}}
         ("hostname: {{.Node.Hostname}}", "a value that begins with {{ needs quotes"),
         ("environment: [{{.Task.Slot}}]", "a value that begins with {{ needs quotes"),
         ("hostname: {{.Service.Name}}-{{.Task.Slot}}", "a value that begins with {{ needs quotes"),
+        ("ports: [80: 81]", 'remove the blank after the colon: "80:81"'),
+        ("volumes: [data: /d]", 'remove the blank after the colon: "data:/d"'),
+        ("environment: [A: b]", "write A=VALUE in a list, or leave out the dash"),
+        ("labels: [a=b: c]", "an item with a colon and a blank in it needs quotes"),
+        ("db: {image: x}", "a service belongs directly below services:"),
+        ("\n  volumes: {data: }", "volumes: belongs beside services:, not below it"),
+        ("volumes: [{type: image, source: a, target: /a, image: {subpath: b}}]",
+         "services cannot mount images; copy the files into the service's image"),
+        ("memswap_limit: 1g",
+         "this limits memory and swap together; set a mem_limit that is not larger"),
         ("replicas: 2", "unknown key here; replicas: belongs below deploy:"),
         ("constraints: [a==b]", "unknown key here; constraints: belongs below deploy.placement:"),
         ("deploy: {ports: ['80:80']}",
@@ -383,6 +398,67 @@ def test_a_common_slip_gets_one_sentence_that_names_the_cure(keys: str, said: st
     with pytest.raises(StackError) as caught:
         service(keys)
     assert [problem.message for problem in caught.value.problems] == [said]
+
+
+@pytest.mark.parametrize(
+    ("keys", "warning"),
+    [
+        ("scale: 3, deploy: {replicas: 2}", "services.a.deploy.replicas counts"),
+        ("scale: 3, deploy: {mode: global}", "one task on each node"),
+        ("cpus: 1, deploy: {resources: {limits: {cpus: 2}}}", "limits.cpus counts"),
+        ("restart: always, deploy: {restart_policy: {condition: none}}", "restart_policy counts"),
+        ("entrypoint: []", '[""] removes it'),
+        ("labels: {'a.${B}': c}", "variables in a key are not filled in"),
+        ("volumes: ['/a:/b:Z']", "SELinux"),
+        ("volumes: ['/a:/b:nocopy']", "no bind mount has it"),
+        ("gpus: [{capabilities: [gpu, video]}]", "video has no effect"),
+    ],
+)
+def test_a_value_without_effect_is_warned_of(keys: str, warning: str) -> None:
+    [problem] = stack_of(f"services: {{a: {{image: x, {keys}}}}}").warnings
+    assert warning in problem.message
+
+
+def test_a_profile_that_no_service_has_is_warned_of() -> None:
+    text = "services: {a: {image: x}, b: {image: x, profiles: [debug]}}"
+    [problem] = stack_of(text, profiles=["debgu"]).warnings
+    assert (
+        problem.message == "--profile debgu has no effect: no service has it; did you mean debug?"
+    )
+
+
+@pytest.mark.parametrize(
+    ("form", "plain"),
+    [
+        ("dns: ['', 10.0.0.1]", "dns: 10.0.0.1"),
+        ("cpus: 1e-1", "cpus: 0.1"),
+        ("stop_grace_period: 1w", "stop_grace_period: 168h"),
+        ("shm_size: 0", ""),
+        ("mem_limit: -1", ""),
+        ("extra_hosts: {a: '[::1]'}", "extra_hosts: ['a=::1']"),
+        ("extra_hosts: ['a=10.0.0.1,10.0.0.2']", "extra_hosts: {a: [10.0.0.1, 10.0.0.2]}"),
+        ("ports: ['::1:81:80']", "ports: ['[::1]:81:80']"),
+        ("ports: ['0.0.0.0:81:80', '[::]:81:80']", "ports: ['81:80']"),
+        ("ports: ['80-81:80-81', {target: 81, published: 81}]", "ports: ['80-81:80-81']"),
+        ("devices: [nvidia.com/gpu=all]", "gpus: all"),
+        ("gpus: [{driver: cdi, device_ids: [nvidia.com/gpu=0]}]", "gpus: 1"),
+        ("gpus: [{driver: nvidia, capabilities: [compute]}]", "gpus: all"),
+    ],
+)
+def test_a_rare_form_means_what_the_plain_one_does(form: str, plain: str) -> None:
+    assert service(form) == service(plain)
+
+
+@pytest.mark.parametrize(("total", "swap"), [("96m", 32 << 20), ("64m", 0), (-1, -1), (0, None)])
+def test_memswap_limit_counts_memory_and_swap_together(total: object, swap: int | None) -> None:
+    spec = service("mem_limit: 64m", f"memswap_limit: {total}, mem_swappiness: 0")
+    resources = comparable(spec)["TaskTemplate"]["Resources"]  # as a second deployment sends it
+    assert (resources.get("SwapBytes"), resources["MemorySwappiness"]) == (swap, 0)
+
+
+def test_a_bind_mount_may_leave_out_the_mounts_below_it() -> None:
+    keys = "volumes: [{type: bind, source: /a, target: /b, bind: {recursive: disabled}}]"
+    assert container(keys)["Mounts"][0]["BindOptions"] == {"NonRecursive": True}
 
 
 def test_a_service_at_the_top_is_told_where_it_belongs() -> None:
