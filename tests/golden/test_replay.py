@@ -178,7 +178,7 @@ def passes_on(engine: FakeEngine) -> None:
     )
     local = [network for network in networks if network["Scope"] == "local"]
     engine.scripts["/version"] = partial(answer, version["resp"])
-    engine.scripts["/info"] = partial(answer, info["resp"])
+    engine.scripts["/v1.41/info"] = partial(answer, info["resp"])
     engine.scripts["/v1.41/networks"] = partial(answer, local)
 
 

@@ -171,7 +171,7 @@ async def test_only_what_changed_is_told_again(
     line = await dashboard.until(lambda line: line.rows.tasks)
     assert [row.id for row in line.rows.tasks] == [first.id]
     assert line.rows == Rows(tasks=line.rows.tasks, services=line.rows.services)
-    assert [row.running for row in line.rows.services] == [2]
+    assert [row.health.running for row in line.rows.services] == [2]
     [event] = line.events
     assert (event.name, event.text, event.bad) == ("web.1", "failed: non-zero exit (7)", True)
     backend.apply(DeleteTasks(ids=(first.id,)))
