@@ -12,7 +12,8 @@ from collections.abc import Callable
 
 import msgspec
 from msgspec.structs import replace
-from swarmlet.api.board_tables import Tables
+from swarmlet.api.board_tables import News, Tables
+from swarmlet.api.streaming import json_array, json_object
 from swarmlet.clock import SECOND, Instant
 from swarmlet.model.board import Board, Sample, Usage
 from swarmlet.model.objects import Node, Service, TaskState, TaskStatus
@@ -85,6 +86,11 @@ def measure(act: Callable[[], bytes], repeat: int) -> tuple[float, int]:
     return statistics.median(times), size
 
 
+def encoded(news: News) -> bytes:
+    """The rows of a line."""
+    return b"".join(json_object({table: json_array(rows) for table, rows in news.rows.items()}))
+
+
 def main() -> None:
     """Print a table."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -93,22 +99,19 @@ def main() -> None:
     options = parser.parse_args()
     cluster = Cluster(options.tasks)
     store, known = cluster.store, Tables()
-    known.news(store, everything(store), {})
+    encoded(known.news(store, everything(store), {}))
     store.take_change()
     [first, *_] = store.tasks()
 
     def whole() -> bytes:
-        rows = Tables().news(store, everything(store), {}).rows
-        return msgspec.json.encode(Board(at=NOW, whole=True, rows=rows))
+        return encoded(Tables().news(store, everything(store), {}))
 
     def change() -> bytes:
         task = store.task(first.id)
         assert task is not None
         status = replace(task.status, err=f"{task.status.err}!")
         cluster.apply(ChangeTasks(changes=(TaskChange(id=task.id, status=status),)))
-        rows = known.news(store, store.take_change(), {}).rows
-        assert len(rows.tasks) == 1
-        return msgspec.json.encode(Board(at=NOW, rows=rows))
+        return encoded(known.news(store, store.take_change(), {}))
 
     def sample() -> bytes:
         used = {task.id: Usage(123_456_789, 1 << 26, 12_345, 6_789, 0, 4_096) for task in tasks}

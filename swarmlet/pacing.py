@@ -37,20 +37,6 @@ class Pacer:
         finally:
             self._remaining -= trio.current_time() - started
 
-    async def take(self, items: Iterator[T]) -> tuple[list[T], bool]:
-        """The items that one time slice produces, and whether more may follow."""
-        return await self.call(lambda: self._take(items))
-
-    def _take(self, items: Iterator[T]) -> tuple[list[T], bool]:
-        now = trio.lowlevel.current_clock().current_time
-        deadline = now() + self._remaining
-        batch: list[T] = []
-        for item in items:
-            batch.append(item)
-            if now() >= deadline:
-                return batch, True
-        return batch, False
-
     async def collect(self, items: Iterable[T | None]) -> list[T]:
         """All items of a lazy iterable. It yields None for a step without a result.
 
@@ -58,6 +44,32 @@ class Pacer:
         """
         iterator, results, more = iter(items), list[T](), True
         while more:
-            batch, more = await self.take(iterator)
-            results += [item for item in batch if item is not None]
+            more = await self.call(lambda: self._extend(results, iterator))
         return results
+
+    def _extend(self, results: list[T], items: Iterator[T | None]) -> bool:
+        """Take items until the time slice ends; return whether more may follow."""
+        now = trio.lowlevel.current_clock().current_time
+        deadline = now() + self._remaining
+        for item in items:
+            if item is not None:
+                results.append(item)
+            if now() >= deadline:
+                return True
+        return False
+
+
+class RateLimiter:
+    """A token bucket, for work whose time is spent in later steps, such as a TLS handshake."""
+
+    def __init__(self, *, rate: float, burst: int) -> None:
+        self._spacing = 1 / rate
+        self._credit = (burst - 1) / rate
+        self._next = float("-inf")
+        self._queue = trio.StrictFIFOLock()
+
+    async def wait(self) -> None:
+        """Take a token. A task that is cancelled while it waits takes none."""
+        async with self._queue:
+            await trio.sleep_until(self._next)
+            self._next = max(self._next, trio.current_time() - self._credit) + self._spacing

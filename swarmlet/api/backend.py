@@ -174,7 +174,7 @@ class Backend(Protocol):
     def changes(self) -> AbstractContextManager[Callable[[], Awaitable[tuple[Change, bool]]]]:
         """Inside, wait for the next change of the view, and whether all before it is void.
 
-        That is so at first, at once: the change is all there is then. Raises NotASwarmManager.
+        That is so at first, at once: anything may have changed then. Raises NotASwarmManager.
         """
         ...
 

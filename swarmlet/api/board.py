@@ -7,33 +7,31 @@ slowly gets fewer lines, and nothing waits for it but the identifiers of what ch
 """
 
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from operator import attrgetter
 from typing import Final
 
 import msgspec
 import trio
 
-from swarmlet.api import happenings
+from swarmlet.api import happenings, streaming
 from swarmlet.api.backend import ClusterUsage
 from swarmlet.api.board_tables import Tables
 from swarmlet.api.calls import Answer, Call
-from swarmlet.api.exchange import AnswerCut
 from swarmlet.api.freshness import cluster_of, doubt, fresh_view, stale_reason
+from swarmlet.api.streaming import json_array, json_object
 from swarmlet.clock import SECOND
 from swarmlet.manager.chronicle import Page
 from swarmlet.model.board import Board, Happening, Raft, Sample
+from swarmlet.model.objects import Task
 from swarmlet.model.usage import LIVE_STEP
-from swarmlet.state.store import Change, View
+from swarmlet.state.store import Change, View, everything
 
 #: Seconds between two lines at most: new samples have come by then.
 TICK: Final = LIVE_STEP / SECOND
 
 #: Seconds between two lines at least. Nobody sees more, and one change is often followed by others.
 PACE: Final = 0.2
-
-#: Seconds for a client to take a line. One that was stopped must not have us remember for ever.
-TAKEN_WITHIN: Final = 30.0
 
 #: Events that a line has at most: the newest. More are no news, but a flood.
 MOST_EVENTS: Final = 200
@@ -52,7 +50,7 @@ class _Telling:
     """One dashboard."""
 
     def __init__(self, call: Call) -> None:
-        self._exchange = call.exchange
+        self._call = call
         self._backend = call.backend
         self._doubt = next(iter(call.doubts), "")
         self._tables = Tables()
@@ -62,7 +60,7 @@ class _Telling:
     async def run(self) -> None:
         """Tell until the client leaves, or this is no manager any more."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._exchange.watch_client)
+            nursery.start_soon(self._call.exchange.watch_client)
             with self._backend.changes() as changed, self._backend.usage() as usage:
                 await usage.ready()
                 await self._tell(changed, usage)
@@ -73,38 +71,53 @@ class _Telling:
             change, void = Change(), False
             with trio.move_on_at(tick) as waited:
                 change, void = await changed()
-            samples: list[Sample] = []
             if waited.cancelled_caught:
                 self._doubt = await doubt(self._backend)
             if void:
                 self._tables, self._place, self._raft = Tables(), 0, None
-                samples += usage.past()
-            if void or waited.cancelled_caught:
-                samples.append(usage.now(self._backend.now()))
+            sampled = void or waited.cancelled_caught
+            if sampled:
                 tick = trio.current_time() + TICK
-            if change or samples:
-                await self._send(self._line(change, samples, whole=void))
+            if change or sampled:
+                line = self._line(change, usage if sampled else None, whole=void)
+                await streaming.send(self._call, line)
             await trio.sleep(PACE)
 
-    def _line(self, change: Change, samples: list[Sample], *, whole: bool) -> Board:
-        """What is news."""
-        view = self._backend.view()
+    def _line(self, change: Change, usage: ClusterUsage | None, *, whole: bool) -> Iterator[bytes]:
+        """What is news, as an encoded :class:`Board`."""
+        view, raft = self._backend.view(), self._backend.raft()
+        change = everything(view) if whole else change
         news = self._tables.news(view, change, self._backend.manager_health())
-        events = [*self._told(view), *(happenings.of_task(task, view) for task in news.troubled)]
-        events.sort(key=attrgetter("at"))
-        raft = self._backend.raft()
         known, self._raft = self._raft, raft
-        return Board(
+        head = Board(
             at=self._backend.now(),
             whole=whole,
             cluster=cluster_of(self._backend).spec.name or "default",
             doubt=stale_reason(self._backend) or self._doubt,
-            rows=news.rows,
-            gone=news.gone,
-            samples=tuple(samples),
-            events=tuple(events[-MOST_EVENTS:]),
             raft=None if raft == known else raft,
         )
+        body = {
+            "rows": json_object({table: json_array(rows) for table, rows in news.rows.items()}),
+            "gone": news.gone,
+            "samples": json_array(self._samples(usage, with_past=whole) if usage else ()),
+            "events": json_array(self._events(view, news.troubled)),
+        }
+        yield from json_object(msgspec.to_builtins(head) | body)
+        yield b"\n"
+
+    def _samples(self, usage: ClusterUsage, *, with_past: bool) -> Iterator[Sample]:
+        if with_past:
+            yield from usage.past()
+        yield usage.now(self._backend.now())
+
+    def _events(self, view: View, troubled: list[Task]) -> Iterator[Happening | None]:
+        events = self._told(view)
+        for task in troubled:
+            events.append(happenings.of_task(task, view))
+            if len(events) > 2 * MOST_EVENTS:
+                events = _newest(events)
+            yield None
+        yield from _newest(events)
 
     def _told(self, view: View) -> list[Happening]:
         """What the chronicle has that is new. Who lost its place has missed what is old by now."""
@@ -113,8 +126,6 @@ class _Telling:
         self._place = page.end
         return [happenings.of_event(event, view) for event in page.events]
 
-    async def _send(self, board: Board) -> None:
-        with trio.move_on_after(TAKEN_WITHIN):
-            await self._exchange.send(msgspec.json.encode(board) + b"\n")
-            return
-        raise AnswerCut(f"a dashboard did not read for {TAKEN_WITHIN:g} s")
+
+def _newest(events: list[Happening]) -> list[Happening]:
+    return sorted(events, key=attrgetter("at"))[-MOST_EVENTS:]

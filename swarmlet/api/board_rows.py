@@ -2,7 +2,7 @@
 
 from swarmlet.api.backend import ManagerHealth
 from swarmlet.clock import Instant
-from swarmlet.control.health import judge, total
+from swarmlet.control.health import Health, total
 from swarmlet.control.template import Template
 from swarmlet.model.board import HealthSummary, NetworkRow, NodeRow, ServiceRow, TaskRow
 from swarmlet.model.naming import STACK_LABEL
@@ -33,10 +33,9 @@ def node(of: Node, health: ManagerHealth | None) -> NodeRow:
     )
 
 
-def service(of: Service, view: View) -> ServiceRow:
+def service(of: Service, health: Health) -> ServiceRow:
     """A service."""
     spec, before, update = of.spec, of.previous_spec, of.update_status
-    health = judge(view, of)
     counts, reason = health.counts, health.main_reason
     return ServiceRow(
         id=of.id,

@@ -1,115 +1,100 @@
 """What a dashboard has been told of the cluster, and so what is news to it. Pure.
 
 Cost grows with the change: rows are made of objects that changed, or of which others say something.
+Rows are produced in steps (see :mod:`.streaming`), and only a hash of each is kept.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Generic, NamedTuple, TypeVar
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cache, partial
 
 import msgspec
 
 from swarmlet.api import board_rows
 from swarmlet.api.backend import ManagerHealth
+from swarmlet.api.filters import template_of
 from swarmlet.control import lost_nodes
-from swarmlet.control.template import Template
-from swarmlet.model.board import Gone, NetworkRow, NodeRow, Row, Rows, ServiceRow, TaskRow
+from swarmlet.control.health import judge
+from swarmlet.model.board import Row, Rows
 from swarmlet.model.objects import Task
 from swarmlet.state.store import Change, View
 
-O = TypeVar("O")  # noqa: E741 - an object of the cluster, of which a row is made
-R = TypeVar("R", bound=Row)
+#: Encoded rows that are new or differ; None is a step without one.
+RowStream = Iterator[msgspec.Raw | None]
 
 
 class News(msgspec.Struct, frozen=True):
-    """What changed. ``troubled`` are tasks that failed, or have begun to wait for a reason."""
+    """What changed, by table. ``gone`` and ``troubled`` fill up while ``rows`` are consumed.
 
-    rows: Rows
-    gone: Gone
-    troubled: list[Task]
+    ``troubled`` are tasks that failed, or have begun to wait for a reason.
+    """
 
-
-class _Merged(NamedTuple, Generic[R]):
-    """Rows that are new or differ, what each was before, and identifiers of those that went."""
-
-    rows: tuple[R, ...]
-    before: tuple[R | None, ...]
-    gone: tuple[str, ...]
-
-
-class _Table(Generic[R]):
-    """The rows of one table that were told."""
-
-    def __init__(self) -> None:
-        self._rows: dict[str, R] = {}
-
-    def merge(self, made: Iterable[tuple[str, R | None]]) -> _Merged[R]:
-        """Take over rows by identifier, None for what is no more."""
-        rows: list[R] = []
-        before: list[R | None] = []
-        gone: list[str] = []
-        for ident, row in made:
-            known = self._rows.get(ident)
-            if row is not None and row != known:
-                self._rows[ident] = row
-                rows.append(row)
-                before.append(known)
-            elif row is None and known is not None:
-                del self._rows[ident]
-                gone.append(ident)
-        return _Merged(tuple(rows), tuple(before), tuple(gone))
+    rows: dict[str, RowStream] = {}
+    gone: dict[str, list[str]] = {}
+    troubled: list[Task] = []
 
 
 class Tables:
     """All that one dashboard was told."""
 
     def __init__(self) -> None:
-        self._nodes: _Table[NodeRow] = _Table()
-        self._services: _Table[ServiceRow] = _Table()
-        self._tasks: _Table[TaskRow] = _Table()
-        self._networks: _Table[NetworkRow] = _Table()
+        self._hashes: dict[str, dict[str, int]] = {table: {} for table in Rows.__struct_fields__}
+        #: The state of each task that was shown with an error.
+        self._errors: dict[str, str] = {}
         #: The template of each service by which its tasks were judged, by version.
         self._judged: dict[str, int] = {}
 
     def news(self, view: View, change: Change, health: Mapping[str, ManagerHealth]) -> News:
         """Take over a change. ``health`` is that of all managers: no change tells of it."""
-        nodes = self._nodes.merge(
-            _made(
-                change.nodes | health.keys(),
-                view.node,
-                lambda one: board_rows.node(one, health.get(one.id)),
-            )
-        )
-        services = self._services.merge(
-            _made(_services(view, change), view.service, lambda one: board_rows.service(one, view))
-        )
-        tasks = self._tasks.merge(
-            _made(self._dirty_tasks(view, change), view.task, _maker_of_tasks(view))
-        )
-        networks = self._networks.merge(
-            _made(_networks(view, change), view.network, lambda one: board_rows.network(one, view))
-        )
-        return News(
-            rows=Rows(
-                nodes=nodes.rows, services=services.rows, tasks=tasks.rows, networks=networks.rows
-            ),
-            gone=Gone(
-                nodes=nodes.gone, services=services.gone, tasks=tasks.gone, networks=networks.gone
-            ),
-            troubled=[
-                task
-                for row, before in zip(tasks.rows, tasks.before, strict=True)
-                if _is_trouble(row, before) and (task := view.task(row.id))
-            ],
-        )
+        news = News()
+        tables = {
+            "nodes": _nodes(view, change, health),
+            "services": _services(view, change),
+            "tasks": self._tasks(view, change, news.troubled),
+            "networks": _networks(view, change),
+        }
+        for table, rows in tables.items():
+            news.rows[table] = self._differing(table, rows, news.gone)
+        return news
 
-    def _dirty_tasks(self, view: View, change: Change) -> set[str]:
-        """Also those of a service that wants something else now: they may not be current.
+    def _differing(
+        self, table: str, rows: Iterable[Row | str | None], gone: dict[str, list[str]]
+    ) -> RowStream:
+        """Compare rows with those that were sent. A bare identifier is of a deleted object."""
+        hashes = self._hashes[table]
+        for row in rows:
+            if isinstance(row, Row):
+                encoded = msgspec.json.encode(row)
+                if hashes.get(row.id) != hash(encoded):
+                    hashes[row.id] = hash(encoded)
+                    yield msgspec.Raw(encoded)
+                    continue
+            elif row is not None and hashes.pop(row, None) is not None:
+                gone.setdefault(table, []).append(row)
+            yield None
 
-        And those of nodes that are down or back: they may run.
-        """
-        dirty = set(change.tasks)
-        for node_id in change.nodes:
-            dirty.update(task.id for task in view.tasks_on_node(node_id))
+    def _tasks(
+        self, view: View, change: Change, troubled: list[Task]
+    ) -> Iterator[Row | str | None]:
+        dirty, template = set(change.tasks), cache(partial(template_of, view))
+        for tasks in self._affected_tasks(view, change):
+            dirty.update(task.id for task in tasks)
+            yield None
+        for ident in dirty:
+            task, before = view.task(ident), self._errors.pop(ident, None)
+            if task is None:
+                yield ident
+                continue
+            row = board_rows.task(lost_nodes.shown(view, task), template(task.service_id))
+            if row.error:
+                self._errors[ident] = row.state
+                # Other words in the same state are no news: nodes come and go while a task waits.
+                if row.state != before:
+                    troubled.append(task)
+            yield row
+
+    def _affected_tasks(self, view: View, change: Change) -> Iterator[Iterable[Task]]:
+        """Tasks of nodes that are down or back, and of services with another template."""
+        yield from map(view.tasks_on_node, change.nodes)
         for ident in change.services:
             service = view.service(ident)
             if service is None:
@@ -118,48 +103,35 @@ class Tables:
                 continue
             else:
                 self._judged[ident] = service.spec_version
-            dirty.update(task.id for task in view.tasks_of_service(ident))
-        return dirty
+            yield view.tasks_of_service(ident)
 
 
-def _made(
-    idents: Iterable[str], find: Callable[[str], O | None], row: Callable[[O], R]
-) -> Iterator[tuple[str, R | None]]:
-    for ident in idents:
-        found = find(ident)
-        yield ident, None if found is None else row(found)
+def _nodes(view: View, change: Change, health: Mapping[str, ManagerHealth]) -> Iterator[Row | str]:
+    for ident in change.nodes | health.keys():
+        node = view.node(ident)
+        yield board_rows.node(node, health.get(ident)) if node else ident
 
 
-def _maker_of_tasks(view: View) -> Callable[[Task], TaskRow]:
-    """Makes rows of tasks; what they are compared with is made once for each service."""
-    templates: dict[str, Template | None] = {}
-
-    def make(task: Task) -> TaskRow:
-        if task.service_id not in templates:
-            service = view.service(task.service_id)
-            templates[task.service_id] = Template(view, service) if service else None
-        return board_rows.task(lost_nodes.shown(view, task), templates[task.service_id])
-
-    return make
-
-
-def _services(view: View, change: Change) -> set[str]:
+def _services(view: View, change: Change) -> Iterator[Row | str | None]:
     """Those that changed, and those whose tasks did: a row says how many of them run."""
-    owners = {task.service_id for task in change.tasks.values()}
+    dirty = change.services | {task.service_id for task in change.tasks.values()}
     for node_id in change.nodes:
-        owners.update(task.service_id for task in view.tasks_on_node(node_id))
-    return change.services | {ident for ident in owners if view.service(ident)}
+        dirty.update(task.service_id for task in view.tasks_on_node(node_id))
+        yield None
+    for ident in dirty:
+        if service := view.service(ident):
+            health = judge(view, service)
+            yield board_rows.service(service, health)
+        else:
+            yield ident
 
 
-def _networks(view: View, change: Change) -> set[str]:
+def _networks(view: View, change: Change) -> Iterator[Row | str]:
     """Networks that changed, or in which addresses may have been taken or given back."""
     if change.services or change.containers:
-        return change.networks | {network.id for network in view.networks()}
-    places = (place for task in change.tasks.values() for place in task.attachments)
-    return change.networks | {place.network_id for place in places}
-
-
-def _is_trouble(now: TaskRow, before: TaskRow | None) -> bool:
-    """A reason that only changes its words is no news: nodes come and go while a task waits."""
-    known = before is not None and before.state == now.state and bool(before.error)
-    return bool(now.error) and not known
+        dirty = {network.id for network in view.networks()}
+    else:
+        dirty = {place.network_id for task in change.tasks.values() for place in task.attachments}
+    for ident in change.networks | dirty:
+        network = view.network(ident)
+        yield board_rows.network(network, view) if network else ident

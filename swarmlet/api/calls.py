@@ -13,6 +13,7 @@ from swarmlet.engine.gate import EngineAnswer, EngineGate
 from swarmlet.engine.tunnel import Headers
 from swarmlet.engine.versions import clamp, dotted
 from swarmlet.errors import InvalidInput, SwarmletError
+from swarmlet.pacing import Pacer
 
 T = TypeVar("T")
 
@@ -60,12 +61,13 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     """One call of a route: who can answer it, and what was asked.
 
     ``metrics`` has the text of all metrics made. ``doubts`` collects why the answer may be behind,
-    for its reader.
+    for its reader. All calls share ``pacer``, for work that grows with the cluster.
     """
 
     backend: Backend
     engine: EngineGate
     exchange: Exchange
+    pacer: Pacer
     metrics: Callable[[], Awaitable[bytes]]
     version: tuple[int, int]
     params: Mapping[str, str]

@@ -1,6 +1,7 @@
 """``/swarmlet/services/ID/connections``: how many clients each task of a service has."""
 
 from collections import defaultdict
+from collections.abc import Iterator
 from typing import Final
 
 import structlog
@@ -18,20 +19,32 @@ log = structlog.get_logger(__name__)
 #: Seconds for each node to answer: counting takes milliseconds.
 ANSWERED_WITHIN: Final = Seconds(3.0)
 
+#: Nodes that are asked at the same time.
+AT_ONCE: Final = 32
+
 
 async def of_service(call: Call) -> Answer:
     """``GET /swarmlet/services/{id}/connections``: ask its nodes, and name the silent ones."""
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
     tasks: defaultdict[str, list[str]] = defaultdict(list)
-    for task in view.tasks_of_service(service.id):
-        if task.node_id and not task.status.state.ended:
-            tasks[task.node_id].append(task.id)
     counted: dict[str, int] = {}
     silent: list[str] = []
+
+    def group() -> Iterator[None]:
+        for task in list(view.tasks_of_service(service.id)):
+            if task.node_id and not task.status.state.ended:
+                tasks[task.node_id].append(task.id)
+            yield
+
+    async def ask_nodes() -> None:
+        while tasks:
+            await _ask(call.backend, *tasks.popitem(), counted, silent)
+
+    await call.pacer.collect(group())
     async with trio.open_nursery() as nursery:
-        for node_id, theirs in tasks.items():
-            nursery.start_soon(_ask, call.backend, node_id, theirs, counted, silent)
+        for _ in range(min(len(tasks), AT_ONCE)):
+            nursery.start_soon(ask_nodes)
     return Answer({"Connections": counted, "Silent": sorted(silent)})
 
 

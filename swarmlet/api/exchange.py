@@ -263,6 +263,14 @@ class Exchange:
         """Send a piece of a streamed answer; waits for a slow reader."""
         await self._wire.send(h11.Data(data=data))
 
+    async def send_promptly(self, data: bytes) -> None:
+        """Send a piece of an answer that holds memory. Raises AnswerCut for a stalled reader."""
+        with trio.move_on_after(self._send_seconds):
+            if data:  # an empty chunk would end the answer
+                await self.send(data)
+            return
+        raise AnswerCut(f"the client did not read for {self._send_seconds:g} s")
+
     async def end(self, trailers: Iterable[tuple[bytes, bytes]] = ()) -> None:
         """End a streamed answer."""
         await self._wire.send(h11.EndOfMessage(headers=list(trailers)))

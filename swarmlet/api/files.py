@@ -14,7 +14,7 @@ from typing import Final, Generic, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.api import bodies, filters, shapes, wording
+from swarmlet.api import bodies, filters, shapes, streaming, wording
 from swarmlet.api.calls import Answer, Call
 from swarmlet.api.freshness import fresh_view
 from swarmlet.errors import InvalidInput, OutOfSequence
@@ -67,8 +67,11 @@ class Files(Generic[_F]):
         """List them."""
         wanted = filters.parse(call.query.get("filters", ""), filters.OBJECT_FILTERS)
         every = self._table(await fresh_view(call)).all()
-        found = (one for one in every if filters.file(one, wanted))
-        return Answer([shapes.file(one) for one in sorted(found, key=lambda one: one.id)])
+        shaped = (
+            shapes.file(file) if file and filters.file(file, wanted) else None
+            for file in streaming.in_order(every)
+        )
+        return await streaming.answer(call, streaming.json_array(shaped))
 
     async def create(self, call: Call) -> Answer:
         """Create one."""

@@ -1,11 +1,14 @@
 """Docker's ``filters`` query parameter, in both encodings, and how each filter matches."""
 
 import datetime as dt
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import cache, partial
+from itertools import chain
 from typing import Any, Final
 
 import msgspec
 
+from swarmlet.api.streaming import in_order
 from swarmlet.clock import SECOND, Instant
 from swarmlet.control import lost_nodes
 from swarmlet.control.template import Template
@@ -124,33 +127,48 @@ def services(view: View, wanted: Filters) -> list[Service]:
     ]
 
 
-def tasks(view: View, wanted: Filters) -> list[Task]:
-    """The tasks that match; ``service`` and ``node`` hold identifiers here (see lookup)."""
+def tasks(view: View, wanted: Filters) -> Iterator[Task | None]:
+    """The tasks that match, by identifier and in steps (see :mod:`.streaming`).
+
+    ``service`` and ``node`` hold identifiers here (see lookup).
+    """
     desired = {_DESIRED[word] for word in _checked(wanted, "desired-state", _DESIRED)}
     runtimes = wanted.get("runtime", ())
     if runtimes and "container" not in runtimes:
-        return []
-    return [
-        task
-        for task in _candidates(view, wanted)
-        if _prefixed(wanted, "id", task.id)
-        and _prefixed(wanted, "name", task.name, task.service_name)
-        and _prefixed(wanted, "service", task.service_id)
-        and _prefixed(wanted, "node", task.node_id)
-        and (not desired or lost_nodes.shown(view, task).goal in desired)
-        and _fits_service(view, wanted, task)
-    ]
+        return iter(())
+    if not wanted:
+        return in_order(view.tasks())
+    node_ids, template = set(wanted.get("node", ())), cache(partial(template_of, view))
+
+    def matches(task: Task) -> bool:
+        return (
+            _prefixed(wanted, "id", task.id)
+            and _prefixed(wanted, "name", task.name, task.service_name)
+            and (not node_ids or task.node_id in node_ids)
+            and (not desired or lost_nodes.shown(view, task).goal in desired)
+            and _fits_service(view, wanted, task, template)
+        )
+
+    return (t if t and matches(t) else None for t in in_order(_candidates(view, wanted)))
 
 
 def _candidates(view: View, wanted: Filters) -> Iterable[Task]:
     """Tasks to look at: clients ask for those of one service five times a second."""
-    named = wanted.get("service", ())
-    if len(named) == 1 and view.service(named[0]) is not None:
-        return view.tasks_of_service(named[0])
+    for name, index in (("service", view.tasks_of_service), ("node", view.tasks_on_node)):
+        if wanted.get(name):
+            return chain.from_iterable(map(index, set(wanted[name])))
     return view.tasks()
 
 
-def _fits_service(view: View, wanted: Filters, task: Task) -> bool:
+def template_of(view: View, service_id: str) -> Template | None:
+    """What the tasks of a service are compared with; None if the service was removed."""
+    service = view.service(service_id)
+    return Template(view, service) if service else None
+
+
+def _fits_service(
+    view: View, wanted: Filters, task: Task, templates: Callable[[str], Template | None]
+) -> bool:
     """Filters that look at the task's service: its labels, and whether the task is current.
 
     Clients wait for the tasks of a removed stack by its label.
@@ -161,7 +179,8 @@ def _fits_service(view: View, wanted: Filters, task: Task) -> bool:
     service = view.service(task.service_id)
     if not _labelled(wanted, "label", service.spec.labels if service else _last_labels(task)):
         return False
-    is_current = "true" if service and Template(view, service).fits(task) else "false"
+    template = templates(task.service_id)
+    is_current = "true" if template and template.fits(task) else "false"
     return not current or is_current in {_word(value) for value in current}
 
 

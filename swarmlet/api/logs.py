@@ -6,7 +6,7 @@ order; those of several come as they come, as in Docker.
 """
 
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator
 from contextlib import aclosing
 from typing import Final
 from urllib.parse import urlencode
@@ -153,35 +153,42 @@ class _Reading:
 
     async def _read_all(self, send: trio.MemorySendChannel[Line]) -> None:
         begun: set[str] = set()
-        limit = trio.CapacityLimiter(AT_ONCE)
+        limit = trio.Semaphore(AT_ONCE)
         backend = self._call.backend
         async with send, trio.open_nursery() as nursery:
             with backend.changes() as changed:
                 while True:
                     await changed()
-                    for task in self._tasks(backend.view()):
-                        if task.id not in begun and task.status.container is not None:
-                            begun.add(task.id)
-                            nursery.start_soon(self._read, task, send.clone(), limit)
-                    if not self._asked.follow or self._over(backend.view()):
+                    over = self._over(backend.view())
+                    for task in await self._call.pacer.collect(self._unread(begun)):
+                        begun.add(task.id)
+                        await limit.acquire()
+                        nursery.start_soon(self._read, task, send.clone(), limit)
+                    if not self._asked.follow or over:
                         break
 
+    def _unread(self, begun: set[str]) -> Iterator[Task | None]:
+        for task in list(self._tasks(self._call.backend.view())):
+            yield task if task.id not in begun and task.status.container is not None else None
+
     async def _read(
-        self, task: Task, send: trio.MemorySendChannel[Line], limit: trio.CapacityLimiter
+        self, task: Task, send: trio.MemorySendChannel[Line], limit: trio.Semaphore
     ) -> None:
         log_of = _Log(self._call, self._asked, task, tty=self._tty)
         async with send:
             if self._asked.follow:
+                limit.release()
                 await self._follow(log_of, task, send)
                 return
-            async with limit:
-                try:
-                    await log_of.read(send)
-                except NotFound:
-                    return  # the container was removed, and its log with it
-                except SwarmletError as exc:
-                    log.info("log-not-read", task=task.id, reason=exc.message)
-                    self._failures[task.id] = f"node {task.node_id}: {exc.message}"
+            try:
+                await log_of.read(send)
+            except NotFound:
+                return  # the container was removed, and its log with it
+            except SwarmletError as exc:
+                log.info("log-not-read", task=task.id, reason=exc.message)
+                self._failures[task.id] = f"node {task.node_id}: {exc.message}"
+            finally:
+                limit.release()
 
     async def _follow(self, log_of: "_Log", task: Task, send: trio.MemorySendChannel[Line]) -> None:
         """Read until the task has ended, whatever happens to the connection."""

@@ -1,9 +1,12 @@
 """Overlay networks in the Engine API's form: the cluster's, and the copies that an engine has."""
 
+from collections.abc import Iterator
 from typing import Any, Final
 
 from swarmlet.api.shapes import ipam_config, rfc3339
+from swarmlet.api.streaming import in_order, json_array, json_object
 from swarmlet.clock import Instant
+from swarmlet.control.forwarding import networks_on
 from swarmlet.engine.networks import NETWORK_LABEL
 from swarmlet.model.objects import AttachedContainer, Network, NodeState, Service, Task
 from swarmlet.state.store import View
@@ -117,50 +120,51 @@ def status(of: Network, view: View, now: Instant) -> Json:
 
 def is_used(of: Network, view: View) -> bool:
     """Whether a service, a task or a container is in a network."""
-    return any(view.services_in(of.id)) or bool(view.address_owners(of.id))
+    return any(view.services_in(of.id)) or view.taken_addresses(of.id) > 0
 
 
-def peers(of: Network, view: View) -> Json:
-    """The nodes that take part in a network: those with a task or a container in it.
+def peers(of: Network, view: View) -> Iterator[Json | None]:
+    """The nodes that take part in a network, in steps: those with a task or a container in it.
 
     Published ports are on every node.
     """
-    ids = {task.node_id for task in _tasks(of, view) if not task.status.state.ended}
-    ids |= {container.node_id for container in _containers(of, view)}
-    if of.spec.ingress:
-        ids = {node.id for node in view.nodes() if node.status.state is not NodeState.DOWN}
-    found = sorted((n for i in ids if (n := view.node(i))), key=lambda n: n.id)
-    shaped = [{"Name": f"{n.hostname}-{n.id[:12]}", "IP": n.status.addr} for n in found]
-    return {"Peers": shaped} if shaped else {}
+    for node in sorted(view.nodes(), key=lambda n: n.id):
+        up = node.status.state is not NodeState.DOWN
+        takes_part = up if of.spec.ingress else of.id in networks_on(view, node.id)
+        name = f"{node.hostname}-{node.id[:12]}"
+        yield {"Name": name, "IP": node.status.addr} if takes_part else None
 
 
-def services(of: Network, view: View) -> Json:
+def services(of: Network, view: View) -> Iterator[bytes]:
     """What ``verbose`` adds: the services of a network, with their addresses and tasks.
 
     Plain containers are those of a service without a name, as in Docker.
     """
-    found = sorted(view.services_in(of.id), key=lambda s: s.spec.name)
-    plain = sorted(_containers(of, view), key=lambda c: (c.name, c.id))
-    shaped = {s.spec.name: _service(of, s, view) for s in found}
-    if plain:
-        tasks = [shape for c in plain for shape in _places(of, c, view)]
+    members = sorted(view.services_in(of.id), key=lambda s: s.spec.name)
+    shaped: Json = {s.spec.name: _service(of, s, view) for s in members}
+    attached = (c for node in view.nodes() for c in view.containers_on_node(node.id))
+    plain = sorted(attached, key=lambda c: (c.name, c.id))
+    if tasks := [shape for c in plain for shape in _places(of, c, view)]:
         shaped[""] = {"VIP": "", "Ports": [], "LocalLBIndex": 0, "Tasks": tasks}
-    return {"Services": shaped}
+    yield from json_object(shaped)
 
 
-def _service(of: Network, service: Service, view: View) -> Json:
-    tasks = sorted(view.tasks_of_service(service.id), key=lambda t: (t.slot, t.id))
+def _service(of: Network, service: Service, view: View) -> Iterator[bytes]:
     ports = (p for p in service.ports if p.publish_mode != "host")
-    return {
+    shaped = {
         "VIP": next((a.address for a in service.attachments if a.network_id == of.id), ""),
         "Ports": [f"Target: {p.target_port}, Publish: {p.published_port}" for p in ports],
         "LocalLBIndex": 0,
-        "Tasks": [shape for task in tasks for shape in _task(of, task, view)],
+        "Tasks": json_array(_tasks(of, service, view)),
     }
+    yield from json_object(shaped)
 
 
-def _task(of: Network, task: Task, view: View) -> list[Json]:
-    return [] if task.status.state.ended else _places(of, task, view)
+def _tasks(of: Network, service: Service, view: View) -> Iterator[Json | None]:
+    for task in in_order(view.tasks_of_service(service.id), key=lambda t: (t.slot, t.id)):
+        yield None
+        if task is not None and not task.status.state.ended:
+            yield from _places(of, task, view)
 
 
 def _places(of: Network, one: Task | AttachedContainer, view: View) -> list[Json]:
@@ -171,13 +175,3 @@ def _places(of: Network, one: Task | AttachedContainer, view: View) -> list[Json
         for a in one.attachments
         if a.network_id == of.id and a.address
     ]
-
-
-def _containers(of: Network, view: View) -> list[AttachedContainer]:
-    owners = view.address_owners(of.id).values()
-    return [one for owner in owners if (one := view.container(owner)) is not None]
-
-
-def _tasks(of: Network, view: View) -> list[Task]:
-    owners = view.address_owners(of.id).values()
-    return [task for owner in owners if (task := view.task(owner)) is not None]

@@ -5,14 +5,15 @@ node are in (:mod:`swarmlet.api.network_shapes`). One network is shown once: the
 wins, and a worker shows a copy as what it stands for. What is the engine's goes there unchanged.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from itertools import chain
 from typing import Final
 
 import msgspec
 import trio
 from msgspec.structs import replace
 
-from swarmlet.api import bodies, filters, pruning, wording
+from swarmlet.api import bodies, filters, pruning, streaming, wording
 from swarmlet.api import network_shapes as shapes
 from swarmlet.api.calls import Answer, Call
 from swarmlet.api.engine_networks import EngineNetworks
@@ -109,21 +110,20 @@ async def listing(call: Call) -> Answer | None:
             f"the local networks of this node's Docker Engine are missing: {exc.message}"
         )
     view = call.backend.view() if view else None
-    ours = [_as_of(call, shape) for shape in _overlays(view, copies, wanted)]
-    return Answer([*ours, *(n for n in own if not shapes.is_copy(n))])
+    ours = (shape and _as_of(call, shape) for shape in _overlays(view, copies, wanted))
+    local = (network for network in own if not shapes.is_copy(network))
+    return await streaming.answer(call, streaming.json_array(chain(ours, local)))
 
 
-def _overlays(view: View | None, copies: list[Json], wanted: filters.Filters) -> list[Json]:
+def _overlays(
+    view: View | None, copies: list[Json], wanted: filters.Filters
+) -> Iterator[Json | None]:
     if view is None:
-        dressed = [shapes.of_copy(copy) for copy in copies]
-        return [n for n in dressed if filters.network(n, wanted, used=True)]
-    return [
-        shape
-        for network in sorted(view.networks(), key=lambda n: n.spec.name)
-        if filters.network(
-            shape := shapes.network(network), wanted, used=shapes.is_used(network, view)
-        )
-    ]
+        yield from (n for n in map(shapes.of_copy, copies) if filters.network(n, wanted, used=True))
+        return
+    for network in sorted(view.networks(), key=lambda n: n.spec.name):
+        shape = shapes.network(network)
+        yield shape if filters.network(shape, wanted, used=shapes.is_used(network, view)) else None
 
 
 def _as_of(call: Call, shape: Json) -> Json:
@@ -145,13 +145,15 @@ async def inspect(call: Call) -> Answer | None:
         return Answer(_as_of(call, shape))
     here = await _copy_here(call, found)
     view = call.backend.view()
-    shape = shapes.network(found) | shapes.peers(found, view)
+    shape = shapes.network(found)
+    if peers := await call.pacer.collect(shapes.peers(found, view)):
+        shape["Peers"] = peers
     if call.version >= _HAS_STATUS:
         shape["Status"] = shapes.status(found, view, call.backend.now())
     shape["Containers"] = shapes.containers(here) if here else None
     if call.checked_flag("verbose"):
-        shape |= shapes.services(found, view)
-    return Answer(_as_of(call, shape))
+        shape["Services"] = shapes.services(found, view)
+    return await streaming.answer(call, streaming.json_object(_as_of(call, shape)))
 
 
 async def _copy_here(call: Call, network: Network) -> Json:

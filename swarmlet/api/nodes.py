@@ -2,7 +2,7 @@
 
 import msgspec
 
-from swarmlet.api import filters, shapes
+from swarmlet.api import filters, shapes, streaming
 from swarmlet.api.calls import Answer, Call
 from swarmlet.api.freshness import demand_unedited, fresh_view
 from swarmlet.errors import FailedPrecondition, InvalidInput
@@ -29,8 +29,10 @@ def _shape(call: Call, node: Node) -> dict[str, object]:
 async def listing(call: Call) -> Answer:
     """``GET /nodes``."""
     wanted = filters.parse(call.query.get("filters", ""), filters.NODE_FILTERS)
-    found = filters.nodes(await fresh_view(call), wanted)
-    return Answer([_shape(call, node) for node in sorted(found, key=lambda n: n.id)])
+    view, health = await fresh_view(call), call.backend.manager_health()
+    nodes = streaming.in_order(await call.pacer.call(lambda: filters.nodes(view, wanted)))
+    shaped = (node and shapes.node(node, view.cluster, health) for node in nodes)
+    return await streaming.answer(call, streaming.json_array(shaped))
 
 
 async def inspect(call: Call) -> Answer:

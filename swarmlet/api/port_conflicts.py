@@ -1,9 +1,10 @@
 """Published ports that programs of the nodes' hosts have: refused, warned of, or not chosen."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
 from msgspec.structs import replace
 
+from swarmlet.api import streaming
 from swarmlet.api.backend import Backend
 from swarmlet.api.calls import Answer, Call
 from swarmlet.api.freshness import fresh_view
@@ -50,16 +51,16 @@ def _refusal(found: Conflict) -> FailedPrecondition:
 async def listing(call: Call) -> Answer:
     """``GET /swarmlet/port-conflicts``: of all services, as it is now."""
     view = await fresh_view(call)
-    services = [one for one in view.services() if OVERRIDE_LABEL not in one.spec.labels]
-    published = {one.id: set(ingress_ports(one.ports)) for one in services}
-    hosts = await _hosts(call.backend) if any(published.values()) else []
-    return Answer(
-        [
-            {"ServiceID": one.id, "Service": one.spec.name, "Conflict": str(conflict)}
-            for one in sorted(services, key=lambda one: one.spec.name)
-            for conflict in _conflicts(one.spec, published[one.id], hosts)
-        ]
-    )
+    services = [s for s in view.services() if s.ports and OVERRIDE_LABEL not in s.spec.labels]
+    hosts = await _hosts(call.backend) if any(ingress_ports(s.ports) for s in services) else []
+    return await streaming.answer(call, streaming.json_array(_listing(services, hosts)))
+
+
+def _listing(services: list[Service], hosts: list[Host]) -> Iterator[dict[str, str] | None]:
+    for service in sorted(services, key=lambda service: service.spec.name):
+        yield None
+        for conflict in _conflicts(service.spec, set(ingress_ports(service.ports)), hosts):
+            yield {"ServiceID": service.id, "Service": service.spec.name, "Conflict": str(conflict)}
 
 
 def _conflicts(

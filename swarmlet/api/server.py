@@ -35,6 +35,7 @@ from swarmlet.engine.gate import EngineGate
 from swarmlet.engine.tunnel import Headers
 from swarmlet.engine.versions import Version, clamp, dotted
 from swarmlet.errors import InvalidInput, NotFound, SwarmletError, Unavailable, first_of
+from swarmlet.pacing import Pacer
 
 #: Seconds for an engine to take down a command: it waits for its locks of one container.
 COMMAND_SECONDS: Final = 30.0
@@ -62,6 +63,7 @@ class Api:
             (b"Server", b"swarmlet/%s (%s)" % (__version__.encode(), system)),
         ]
         self._elsewhere = Elsewhere(backend)
+        self._pacer = Pacer()
         self.http = Server(self, limits=limits)
         self.metrics = Exposition(backend, self.http.statistics)
 
@@ -117,6 +119,7 @@ class Api:
             backend=self._backend,
             engine=self._engine,
             exchange=exchange,
+            pacer=self._pacer,
             metrics=self.metrics.text,
             version=version,
             params=params,

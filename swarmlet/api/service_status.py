@@ -1,9 +1,11 @@
 """Whether services run as asked, as the API shows it: in lists, and for who asks why."""
 
 from collections import Counter
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from swarmlet.api.shapes import rfc3339
+from swarmlet.api.streaming import json_array, json_object
 from swarmlet.control import health
 from swarmlet.control.health import Cause, Reason
 from swarmlet.control.lacking import lacking
@@ -23,13 +25,13 @@ def counts(of: Service, view: View) -> Json:
     }
 
 
-def shape(of: Service, view: View, *, detailed: bool = False) -> Json:
+def document(of: Service, view: View, *, detailed: bool) -> Iterator[bytes]:
     """Where a service stands, and why (``health=true``, which is not Docker's).
 
     ``detailed`` (``health=why``) looks at all nodes for those tasks that have no place.
     """
     found = health.judge(view, of)
-    return {
+    fields = {
         "State": found.state,
         "RunningTasks": found.counts.running,
         "DesiredTasks": found.counts.wanted,
@@ -37,19 +39,30 @@ def shape(of: Service, view: View, *, detailed: bool = False) -> Json:
         "UpdatedTasks": found.updated,
         "EndedTasks": found.ended,
         "OtherTasks": found.others,
-        "Reasons": [_reason(reason, view, detailed=detailed) for reason in found.reasons],
+        "Reasons": json_array(_reasons(found.reasons, view, detailed=detailed)),
         "RolledBackByItself": found.automatic,
         "Since": rfc3339(found.since) if found.since else "",
-        "Remarks": [
+        "Remarks": json_array(
             {"Node": _host(task, view), "Message": task.status.err} for task in found.remarks
-        ],
+        ),
         "UnheardNodes": Counter(_host(task, view) for task in found.unheard),
     }
+    yield from json_object(fields)
 
 
-def _reason(of: Reason, view: View, *, detailed: bool) -> Json:
+def _reasons(reasons: Iterable[Reason], view: View, *, detailed: bool) -> Iterator[Json | None]:
+    """Tasks of one version lack the same, unless each is bound to its own node."""
+    shortages: dict[tuple[int, str], tuple[str, ...]] = {}
+    for reason in reasons:
+        key = reason.task.spec_version, reason.task.node_id
+        placeless = detailed and reason.cause is Cause.NO_PLACE
+        if placeless and key not in shortages:
+            shortages[key] = lacking(view, reason.task)
+        yield _reason(reason, view) | {"Lacking": shortages[key] if placeless else ()}
+
+
+def _reason(of: Reason, view: View) -> Json:
     task = of.task
-    placeless = detailed and of.cause is Cause.NO_PLACE
     return {
         "Cause": of.cause,
         "Task": f"{task.service_name}.{task.number if task.slot else task.node_id}",
@@ -58,7 +71,6 @@ def _reason(of: Reason, view: View, *, detailed: bool) -> Json:
         "Node": _host(task, view),
         "Message": of.message,
         "Times": of.times,
-        "Lacking": lacking(view, task) if placeless else (),
     }
 
 

@@ -1,12 +1,22 @@
 """``/services``."""
 
+from collections.abc import Iterator
+from operator import attrgetter
 from typing import Final
 from weakref import WeakKeyDictionary
 
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.api import callers, filters, history, port_conflicts, service_status, shapes
+from swarmlet.api import (
+    callers,
+    filters,
+    history,
+    port_conflicts,
+    service_status,
+    shapes,
+    streaming,
+)
 from swarmlet.api.attachments import Named, with_changed_networks, with_network_ids
 from swarmlet.api.calls import Answer, Call, Json
 from swarmlet.api.freshness import cluster_of, fresh_view
@@ -43,31 +53,32 @@ _PREVIOUS: Final = "previous"
 _HAS_SWAP: Final = (1, 52)
 
 #: Services as lists show them, encoded: many lists are read between two changes of a service.
-_LISTED: Final = WeakKeyDictionary[Service, Json]()
+_LISTED: Final = WeakKeyDictionary[Service, bytes]()
 
 
 async def listing(call: Call) -> Answer:
     """``GET /services``."""
     wanted = filters.parse(call.query.get("filters", ""), filters.SERVICE_FILTERS)
     view = await fresh_view(call)
-    found = sorted(filters.services(view, wanted), key=lambda s: s.id)
-    shaped = [_listed(service, view) for service in found]
-    if call.checked_flag("status"):
-        shaped = [
-            shape | {"ServiceStatus": service_status.counts(service, view)}
-            for service, shape in zip(found, shaped, strict=True)
-        ]
-    return Answer(shaped)
+    shaped = _listing(view, wanted, with_status=call.checked_flag("status"))
+    return await streaming.answer(call, streaming.json_array(shaped))
 
 
-def _listed(service: Service, view: View) -> Json:
-    """What else there is does not count for it: networks keep their subnets."""
-    shape = _LISTED.get(service)
-    if shape is None:
-        fields = shapes.service(service, view).items()
-        shape = {name: msgspec.Raw(msgspec.json.encode(value)) for name, value in fields}
-        _LISTED[service] = shape
-    return shape
+def _listing(view: View, wanted: filters.Filters, *, with_status: bool) -> Iterator[Json | None]:
+    for service in sorted(filters.services(view, wanted), key=attrgetter("id")):
+        encoded = _listed(service, view)
+        if with_status:
+            status = msgspec.json.encode(service_status.counts(service, view))
+            encoded = b'%s,"ServiceStatus":%s}' % (encoded.removesuffix(b"}"), status)
+        yield msgspec.Raw(encoded)
+
+
+def _listed(service: Service, view: View) -> bytes:
+    """Only the service itself counts: networks keep their subnets."""
+    encoded = _LISTED.get(service)
+    if encoded is None:
+        encoded = _LISTED[service] = msgspec.json.encode(shapes.service(service, view))
+    return encoded
 
 
 async def inspect(call: Call) -> Answer:
@@ -76,9 +87,9 @@ async def inspect(call: Call) -> Answer:
     service = find_service(view, call.params["id"])
     shaped = shapes.service(service, view, with_defaults=call.checked_flag("insertDefaults"))
     if call.flag("health"):
-        shaped["Health"] = service_status.shape(
-            service, view, detailed=call.query["health"] == "why"
-        )
+        detailed = call.query["health"] == "why"
+        shaped["Health"] = service_status.document(service, view, detailed=detailed)
+        return await streaming.answer(call, streaming.json_object(shaped))
     return Answer(shaped)
 
 

@@ -70,9 +70,13 @@ def rfc3339(at: Instant) -> str:
     if not at:
         return "0001-01-01T00:00:00Z"
     seconds, nanos = divmod(at, SECOND)
-    stamp = dt.datetime.fromtimestamp(seconds, dt.UTC).strftime("%Y-%m-%dT%H:%M:%S")
     fraction = f".{nanos:09}".rstrip("0") if nanos else ""
-    return f"{stamp}{fraction}Z"
+    return f"{_whole_seconds(seconds)}{fraction}Z"
+
+
+@functools.lru_cache(maxsize=1024)  # tasks are created and started in bulk
+def _whole_seconds(seconds: int) -> str:
+    return dt.datetime.fromtimestamp(seconds, dt.UTC).strftime("%Y-%m-%dT%H:%M:%S")
 
 
 def _spec(spec: Spec) -> Json:
@@ -308,28 +312,48 @@ def _update_status(of: UpdateStatus) -> Json:
 
 def task(of: Task, view: View) -> Json:
     """A task."""
-    of = lost_nodes.shown(view, of)
-    held = [_spec(one) for one in of.generic_resources]
-    shaped = {
-        **_head(of),
-        "Labels": {},
-        "Spec": _task_spec(of.spec),
-        "ServiceID": of.service_id,
-        **({"Slot": of.number} if of.number else {}),
-        **({"NodeID": of.node_id} if of.node_id else {}),
-        **({"AssignedGenericResources": held} if held else {}),
-        "Status": _task_status(of.status, of.ports),
-        "DesiredState": of.goal.word,
-        **({} if of.job_iteration is None else {"JobIteration": _index(of.job_iteration)}),
-    }
-    attachments = [_attachment(a, view) for a in of.attachments if a.address]
-    return shaped | ({"NetworksAttachments": attachments} if attachments else {})
+    return TaskShaper(view).shape(of)
 
 
-def _attachment(of: Attachment, view: View) -> Json:
-    network = view.network(of.network_id)
-    shaped = {"ID": of.network_id} if network is None else _swarm_network(network)
-    return {"Network": shaped, "Addresses": [_with_length(of, view)]}
+class TaskShaper:
+    """Shapes the tasks of one list. The specs and networks that they share are shaped once."""
+
+    def __init__(self, view: View) -> None:
+        self._view = view
+        self._specs: dict[tuple[str, int], Json] = {}
+        self._networks: dict[str, Json] = {}
+
+    def shape(self, of: Task) -> Json:
+        """A task."""
+        of = lost_nodes.shown(self._view, of)
+        held = [_spec(one) for one in of.generic_resources]
+        shaped = {
+            **_head(of),
+            "Labels": {},
+            "Spec": self._spec(of),
+            "ServiceID": of.service_id,
+            **({"Slot": of.number} if of.number else {}),
+            **({"NodeID": of.node_id} if of.node_id else {}),
+            **({"AssignedGenericResources": held} if held else {}),
+            "Status": _task_status(of.status, of.ports),
+            "DesiredState": of.goal.word,
+            **({} if of.job_iteration is None else {"JobIteration": _index(of.job_iteration)}),
+        }
+        attachments = [self._attachment(a) for a in of.attachments if a.address]
+        return shaped | ({"NetworksAttachments": attachments} if attachments else {})
+
+    def _spec(self, of: Task) -> Json:
+        key = of.service_id, of.spec_version
+        if key not in self._specs:
+            self._specs[key] = _task_spec(of.spec)
+        return self._specs[key]
+
+    def _attachment(self, of: Attachment) -> Json:
+        ident = of.network_id
+        if ident not in self._networks:
+            network = self._view.network(ident)
+            self._networks[ident] = _swarm_network(network) if network else {"ID": ident}
+        return {"Network": self._networks[ident], "Addresses": [_with_length(of, self._view)]}
 
 
 def _swarm_network(of: Network) -> Json:

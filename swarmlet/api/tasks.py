@@ -1,6 +1,6 @@
 """``/tasks``."""
 
-from swarmlet.api import filters, shapes
+from swarmlet.api import filters, shapes, streaming
 from swarmlet.api.calls import Answer, Call
 from swarmlet.api.freshness import fresh_view
 from swarmlet.control.decision import shut_down
@@ -18,8 +18,9 @@ async def listing(call: Call) -> Answer:
         wanted["service"] = tuple(_service_id(view, name) for name in wanted["service"])
     if "node" in wanted:
         wanted["node"] = tuple(find_node(view, name).id for name in wanted["node"])
-    found = filters.tasks(view, wanted)
-    return Answer([shapes.task(task, view) for task in sorted(found, key=lambda t: t.id)])
+    shape = shapes.TaskShaper(view).shape
+    tasks = (task and shape(task) for task in filters.tasks(view, wanted))
+    return await streaming.answer(call, streaming.json_array(tasks))
 
 
 def _service_id(view: View, name: str) -> str:
@@ -47,4 +48,5 @@ async def restart(call: Call) -> Answer:
 async def inspect(call: Call) -> Answer:
     """``GET /tasks/{id}``."""
     view = await fresh_view(call)
-    return Answer(shapes.task(find_task(view, call.params["id"]), view))
+    task = await call.pacer.call(lambda: find_task(view, call.params["id"]))
+    return Answer(shapes.task(task, view))

@@ -6,7 +6,10 @@ What refers to another row is its ``id``; images come without their digests, sta
 words. Times are nanoseconds since the epoch, amounts bytes and billionths of a core.
 """
 
+import operator
+
 import msgspec
+from msgspec.structs import astuple
 
 from swarmlet.clock import Instant
 
@@ -138,8 +141,11 @@ class Usage(msgspec.Struct, frozen=True, array_like=True):
 
     def __add__(self, other: "Usage") -> "Usage":
         """Both together."""
-        mine, others = msgspec.structs.astuple(self), msgspec.structs.astuple(other)
-        return Usage(*(a + b for a, b in zip(mine, others, strict=True)))
+        return Usage(*map(operator.add, astuple(self), astuple(other)))
+
+    def __sub__(self, other: "Usage") -> "Usage":
+        """This without the other."""
+        return Usage(*map(operator.sub, astuple(self), astuple(other)))
 
 
 class Sample(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

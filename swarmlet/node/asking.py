@@ -28,6 +28,7 @@ from swarmlet.node.files import Notes
 from swarmlet.node.managing import Managing
 from swarmlet.node.metering import Metering
 from swarmlet.node.port import NodePort
+from swarmlet.pacing import Pacer, RateLimiter
 from swarmlet.rpc.calls import Answer, ManagersAt, Request, TellAddress
 from swarmlet.rpc.guests import Guests
 from swarmlet.rpc.listener import RemoteNode
@@ -35,6 +36,11 @@ from swarmlet.rpc.messages import Peer
 
 #: Seconds for nodes to say who listens there. A service waits for it, and it takes milliseconds.
 LISTENERS_WITHIN: Final = Seconds(1.5)
+
+#: Connections that are opened to other nodes for API clients: a second, and at once. Each costs a
+#: TLS handshake on the loop that also carries Raft's heartbeats.
+DIAL_RATE: Final = 200
+DIAL_BURST: Final = 8
 
 
 class Asking:
@@ -66,6 +72,8 @@ class Asking:
             {USAGE_PATH: agent.meter.tell, LISTENERS_PATH: listeners.tell},
             api=at_socket(engine.api) if engine.api else None,
         )
+        self._dials = RateLimiter(rate=DIAL_RATE, burst=DIAL_BURST)
+        self._pacer = Pacer()
         self._guests = Guests()
         port.examiner = self._answer_check
         port.door = self._serve_engine
@@ -104,6 +112,7 @@ class Asking:
             nodes = await self._nodes()
             async with trio.open_nursery() as nursery:
                 for node in nodes:
+                    await self._dials.wait()
                     nursery.start_soon(ask, node)
         return found
 
@@ -120,6 +129,7 @@ class Asking:
         return await manager.addresses() if manager else []
 
     async def _other(self, node_id: str) -> Peer:
+        await self._dials.wait()
         return _living(await self._nodes(), node_id)
 
     async def _follow_usage(self, of: Peer, take: Callable[[NodeUsage], None]) -> None:
@@ -132,8 +142,8 @@ class Asking:
         lines = Lines(USAGE_BYTES)
         async with gate.stream(USAGE_PATH) as pieces:
             async for piece in pieces:
-                for line in lines.feed(piece):
-                    take(msgspec.json.decode(line, type=NodeUsage))
+                reports = (msgspec.json.decode(line, type=NodeUsage) for line in lines.feed(piece))
+                await self._pacer.collect(map(take, reports))
 
     def dismiss(self) -> None:
         """Other nodes are managers now: end what is served to those that are none any more."""

@@ -12,6 +12,7 @@ from swarmlet.node.agent import Agent
 from swarmlet.node.membership import Membership
 from swarmlet.obs import metrics
 from swarmlet.obs.metrics import Reading
+from swarmlet.pacing import Pacer
 from swarmlet.state.store import View
 
 
@@ -28,7 +29,7 @@ async def readings(membership: Membership | None) -> list[Reading]:
         found += _of_raft(manager)
         if manager.leader is not None:
             found += _of_leader(manager.leader)
-            found += of_cluster(manager.replica.view)
+            found += await Pacer().collect(of_cluster(manager.replica.view))
     return found
 
 
@@ -76,13 +77,13 @@ def _of_leader(leader: Leader) -> Iterator[Reading]:
     yield Reading(metrics.SESSIONS, len(leader.dispatcher.sessions))
 
 
-def of_cluster(view: View) -> Iterator[Reading]:
-    """Only the leader tells, so that sums over all managers are right."""
+def of_cluster(view: View) -> Iterator[Reading | None]:
+    """Only the leader tells, so that sums over all managers are right. None is a step of work."""
     nodes = Counter(node.status.state.value for node in view.nodes())
-    tasks = Counter(task.status.state.word for task in view.tasks())
+    tasks = Counter(task.status.state for task in view.tasks())
     yield from (Reading(metrics.NODES, count, (state,)) for state, count in nodes.items())
-    yield from (Reading(metrics.TASKS, count, (state,)) for state, count in tasks.items())
-    for service in view.services():
+    yield from (Reading(metrics.TASKS, count, (state.word,)) for state, count in tasks.items())
+    for service in list(view.services()):
         if service.spec.is_job:  # it wants to be done, not to run
             continue
         counts = health.count(view, service)

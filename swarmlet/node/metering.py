@@ -4,6 +4,7 @@ Each node is followed once, however many watch. One that does not answer is left
 again a little later.
 """
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
@@ -16,6 +17,7 @@ from swarmlet.clock import Instant
 from swarmlet.errors import SwarmletError
 from swarmlet.model.board import Sample
 from swarmlet.model.usage import PAST_SAMPLES, NodeUsage
+from swarmlet.pacing import RateLimiter
 from swarmlet.rpc.messages import Peer
 
 log = structlog.get_logger(__name__)
@@ -30,6 +32,10 @@ SILENCE: Final = 20.0
 #: Seconds that who begins to watch waits for the first word of all nodes.
 FIRST_WORD: Final = 1.0
 
+#: Nodes that are newly followed in a second, and at once: each costs a TLS handshake.
+FOLLOW_RATE: Final = 100
+FOLLOW_BURST: Final = 8
+
 #: Follows a node until the connection breaks, and hands on what it says. Raises SwarmletError, and
 #: MsgspecError for what is not understood.
 Follow = Callable[[Peer, Callable[[NodeUsage], None]], Awaitable[None]]
@@ -40,12 +46,18 @@ class Sums:
 
     def __init__(self) -> None:
         self._now: dict[str, Sample] = {}
+        #: The sum of those, and how many nodes add to each of its services.
+        self._total = _nothing(Instant(0))
+        self._reporters = Counter[str]()
         self._past: dict[Instant, Sample] = {}
         self._until: dict[str, Instant] = {}
 
     def take(self, node_id: str, said: NodeUsage) -> None:
         """Add what a node says; a part of its past that it says again counts once."""
+        self.lose(node_id)
         self._now[node_id] = said.now
+        _add(self._total, said.now)
+        self._reporters.update(said.now.services.keys())
         until = self._until.get(node_id, 0)
         for sample in said.past:
             if sample.at > until:
@@ -57,7 +69,18 @@ class Sums:
 
     def lose(self, node_id: str) -> None:
         """A node does not answer: what it uses now is not known."""
-        self._now.pop(node_id, None)
+        sample = self._now.pop(node_id, None)
+        if sample is None:
+            return
+        for ident in sample.nodes:
+            self._total.nodes.pop(ident, None)
+        for ident in sample.tasks:
+            self._total.tasks.pop(ident, None)
+        for ident, usage in sample.services.items():
+            self._total.services[ident] -= usage
+            self._reporters[ident] -= 1
+            if not self._reporters[ident]:
+                del self._reporters[ident], self._total.services[ident]
 
     def past(self) -> list[Sample]:
         """The last minutes, by time."""
@@ -66,8 +89,7 @@ class Sums:
     def now(self, at: Instant) -> Sample:
         """What all nodes use that answer."""
         total = _nothing(at)
-        for sample in self._now.values():
-            _add(total, sample)
+        _add(total, self._total)
         return total
 
 
@@ -95,6 +117,7 @@ class Following:
         self._nodes = nodes
         self._follow = follow
         self._sums = Sums()
+        self._dials = RateLimiter(rate=FOLLOW_RATE, burst=FOLLOW_BURST)
         self._followed: set[str] = set()
         #: Of the first nodes, those of which nothing was heard yet; None: they are not known.
         self._silent: set[str] | None = None
@@ -114,6 +137,7 @@ class Following:
             self._silent = {peer.id for peer in nodes}
         for peer in nodes:
             if peer.id not in self._followed:
+                await self._dials.wait()
                 self._followed.add(peer.id)
                 nursery.start_soon(self._follow_one, peer)
 

@@ -47,7 +47,7 @@ from swarmlet.node.standing import Standing
 from swarmlet.obs.metrics import Reading
 from swarmlet.rpc.messages import GoodbyeReason
 from swarmlet.state.commands import AnyCommand
-from swarmlet.state.store import Change, View, everything
+from swarmlet.state.store import Change, View
 
 
 class Node:
@@ -159,7 +159,7 @@ class Node:
                 change, reset = watch.take()
                 if self._standing.manager() is not manager:
                     raise NotASwarmManager(wording.WORKER_ONLY)
-                return (everything(manager.replica.view) if reset else change), reset
+                return change, reset
 
             yield changed
 

@@ -52,7 +52,11 @@ def network_of_prefix(view: View, wanted: str) -> Network | None:
 
 def find_task(view: View, wanted: str) -> Task:
     """The task of that identifier, full name or unique prefix of an identifier."""
-    return view.task(wanted) or _find("task", view.tasks(), wanted, lambda t: t.name)
+    task = view.task(wanted.rpartition(".")[2])  # a task's name ends with its identifier
+    if task is not None and wanted in {task.id, task.name}:
+        return task
+    prefixed = [task for task in view.tasks() if task.id.startswith(wanted)]
+    return _find("task", prefixed, wanted, lambda t: t.name)
 
 
 def _find(kind: str, objects: Iterable[S], wanted: str, name: Callable[[S], str]) -> S:

@@ -93,7 +93,7 @@ from swarmlet.state.commands import (
     encode,
 )
 from swarmlet.state.lookup import find_network
-from swarmlet.state.store import Change, Store, everything
+from swarmlet.state.store import Change, Store
 
 START = Instant(1_763_814_522_422_455_520)
 
@@ -274,8 +274,8 @@ class FakeBackend:
         async def changed() -> tuple[Change, bool]:
             await watch.wait()
             change, reset = watch.take()
-            view = self.view()
-            return (everything(view) if reset else change), reset
+            self.view()  # raises on a node that is no manager any more
+            return change, reset
 
         self._watches.add(watch)
         try:

@@ -3,7 +3,7 @@
 from itertools import pairwise
 
 import trio
-from swarmlet.pacing import TIME_SLICE, Pacer
+from swarmlet.pacing import TIME_SLICE, Pacer, RateLimiter
 from trio.testing import MockClock, assert_no_checkpoints
 
 
@@ -31,3 +31,11 @@ async def test_many_tasks_share_one_slice_a_round(mock_clock: MockClock) -> None
     assert results == [list(range(10))] * 50
     # This task may run first in one round and last in the next.
     assert max(after - before for before, after in pairwise(rounds)) < 3 * TIME_SLICE
+
+
+async def test_a_burst_passes_at_once_and_the_rest_at_the_rate(autojump_clock: MockClock) -> None:
+    limiter, times = RateLimiter(rate=2, burst=3), list[float]()
+    for _ in range(5):
+        await limiter.wait()
+        times.append(trio.current_time())
+    assert times == [0, 0, 0, 0.5, 1]

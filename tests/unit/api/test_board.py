@@ -10,6 +10,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.api import board, happenings
+from swarmlet.api.http1 import Limits
 from swarmlet.api.server import Api
 from swarmlet.clock import SECOND, Instant
 from swarmlet.model.board import Board, Happening, Rows, Sample, Usage
@@ -272,7 +273,7 @@ async def test_a_client_that_does_not_read_is_cut_off(
         began = trio.current_time()
         await eventually(lambda: backend.used.watchers, patience=math.inf)
         await eventually(lambda: not backend.used.watchers, patience=math.inf)
-        assert trio.current_time() - began < board.TAKEN_WITHIN + 5
+        assert trio.current_time() - began < Limits().send_seconds + 5
         nursery.cancel_scope.cancel()
 
 

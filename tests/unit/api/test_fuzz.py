@@ -169,4 +169,4 @@ def test_any_filter_is_understood_or_refused(text: str) -> None:
         (filters.TASK_FILTERS, filters.tasks),
     ):
         with suppress(InvalidInput):
-            matching(view, filters.parse(text, known))
+            list(matching(view, filters.parse(text, known)))

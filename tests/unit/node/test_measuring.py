@@ -35,7 +35,8 @@ def test_the_leader_tells_what_is_missing() -> None:
     backend.start(web, 1)
     backend.end(backend.start(web, 2), TaskState.FAILED)
     found = {
-        (metric, *labels): value for metric, value, labels in measuring.of_cluster(backend.store)
+        (metric, *labels): value
+        for metric, value, labels in filter(None, measuring.of_cluster(backend.store))
     }
     assert found == {
         (metrics.NODES, "ready"): 1,

@@ -1,0 +1,92 @@
+"""JSON that is built and sent in time slices, so that its size costs neither memory nor latency.
+
+A document is an iterator of fragments. Each fragment takes little time to make; an empty one marks
+a step of work without output. The state may change between two fragments, so a producer copies a
+table (``list(view.tasks())``) before it iterates over it. The objects themselves are immutable.
+"""
+
+import heapq
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import chain
+from operator import attrgetter
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from swarmlet.api.calls import Answer, Call, Json
+
+T = TypeVar("T")
+
+#: An answer of up to this many bytes is sent whole, with its length; a longer one in such chunks.
+CHUNK_BYTES: Final = 128 * 1024
+
+#: Objects that are sorted in one step.
+SORT_RUN: Final = 2_000
+
+_encode: Final = msgspec.json.Encoder().encode
+
+
+def json_array(items: Iterable[Json | None]) -> Iterator[bytes]:
+    """An array. None stands for a step without an item."""
+    yield b"["
+    separator = b""
+    for item in items:
+        if item is None:
+            yield b""
+        else:
+            yield separator + _encode(item)
+            separator = b","
+    yield b"]"
+
+
+def json_object(fields: Mapping[str, Json | Iterator[bytes]]) -> Iterator[bytes]:
+    """An object. A value that is an iterator is a document; values are encoded in their order."""
+    yield b"{"
+    for number, (name, value) in enumerate(fields.items()):
+        yield (b"," if number else b"") + _encode(name) + b":"
+        yield from value if isinstance(value, Iterator) else (_encode(value),)
+    yield b"}"
+
+
+def in_order(
+    objects: Iterable[T], key: Callable[[T], Any] = attrgetter("id")
+) -> Iterator[T | None]:
+    """Copy objects in one step and sort them in many; None stands for such a step."""
+    unsorted, runs = list(objects), list[list[T]]()
+    while unsorted:
+        runs.append(sorted(unsorted[-SORT_RUN:], key=key))
+        del unsorted[-SORT_RUN:]
+        yield None
+    yield from heapq.merge(*runs, key=key)
+
+
+async def answer(call: Call, document: Iterable[bytes]) -> Answer:
+    """Answer with a document. It ends with a newline, as those of Go's encoder do."""
+    fragments = chain(document, (b"\n",))
+    first, more = await _next_chunk(call, fragments)
+    if not more:
+        return Answer(first)
+    headers = [(b"Content-Type", b"application/json")]
+    return Answer(headers=headers, stream=lambda: send(call, chain((first,), fragments)))
+
+
+async def send(call: Call, fragments: Iterator[bytes]) -> None:
+    """Send fragments in an answer that has begun. Raises AnswerCut if the client stops reading."""
+    more = True
+    while more:
+        chunk, more = await _next_chunk(call, fragments)
+        await call.exchange.send_promptly(chunk)
+
+
+async def _next_chunk(call: Call, fragments: Iterator[bytes]) -> tuple[bytes, bool]:
+    """The next chunk, and whether more may follow."""
+    chunk = b"".join(await call.pacer.collect(_up_to(CHUNK_BYTES, fragments)))
+    return chunk, len(chunk) >= CHUNK_BYTES
+
+
+def _up_to(size: int, fragments: Iterator[bytes]) -> Iterator[bytes | None]:
+    for fragment in fragments:
+        yield fragment or None
+        size -= len(fragment)
+        if size <= 0:
+            return
