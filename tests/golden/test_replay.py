@@ -40,6 +40,7 @@ ELSEWHERE: Final = {
 DEVIATIONS: Final = {
     r"/version \.Components: 5 not 4": "swarmlet is one more component",
     r"/swarm/join: 200 not 503": "the fake cluster lets everybody in",
+    r"/swarm/leave .*this message\.. not .*this message\. .$": "Docker ends it with a blank",
     r"\+(code|advice)$": "errors also have a code, and say how to go on",
     r"\.TLSInfo -": "the fake cluster has no real certificate (test_api_shapes compares one)",
     r"\.Description\b": "the fake node says little of itself (test_api_shapes compares it)",
