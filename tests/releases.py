@@ -1,5 +1,6 @@
 """Earlier releases of swarmlet, taken from git: tests run them beside today's code."""
 
+import compileall
 import shutil
 import subprocess
 import zipfile
@@ -32,6 +33,8 @@ def unpacked(commit: str, folder: Path) -> Path:
     place = folder / commit[:7]
     with zipfile.ZipFile(BytesIO(archive.stdout)) as packed:
         packed.extractall(place)
+    # Where Python writes no bytecode by itself, each start of a daemon would compile it all.
+    compileall.compile_dir(place, quiet=1)
     return place
 
 

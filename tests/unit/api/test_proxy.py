@@ -226,14 +226,14 @@ async def test_a_refused_upgrade_is_an_ordinary_answer(api: Api, engine: FakeEng
 async def test_a_client_that_leaves_ends_the_engines_stream(api: Api, engine: FakeEngine) -> None:
     ended = trio.Event()
 
-    async def events(visit: Visit) -> None:
+    async def silent(visit: Visit) -> None:
         await visit.send(h11.Response(status_code=200, headers=[]))
         assert await visit.stream.receive_some(1) == b""
         ended.set()
 
-    engine.scripts["/v1.41/events"] = events
+    engine.scripts["/v1.41/images/get"] = silent
     async with connected(api.http) as client:
-        await client.send(h11.Request(method="GET", target="/events", headers=[("Host", "x")]))
+        await client.send(h11.Request(method="GET", target="/images/get", headers=[("Host", "x")]))
         await client.send(h11.EndOfMessage())
         await client.event()
         await client.stream.aclose()

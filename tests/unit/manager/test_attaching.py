@@ -31,7 +31,7 @@ def who(node_id: str) -> RemoteNode:
 
 
 @pytest.fixture
-async def rig(autojump_clock: object) -> Rig:
+async def rig() -> Rig:
     """A manager that leads, workers ``w1`` and ``w2``, and an attachable network ``net``."""
     rig = Rig()
     await rig.found()
@@ -63,7 +63,9 @@ async def attach(attaching: Attaching, by: str = "w1", **fields: object) -> str:
     return answer.containers[0].attachments[0].address
 
 
-async def test_a_node_gets_an_address_that_is_committed(rig: Rig, attaching: Attaching) -> None:
+async def test_a_node_gets_an_address_that_is_committed(
+    rig: Rig, attaching: Attaching, autojump_clock
+) -> None:
     assert await attach(attaching) == "10.9.0.2"
     assert rig.replica.view.address_owners("net") == {"10.9.0.2": IDENT}
     own = await attaching.answer(AskContainers(), who("w1"))
@@ -73,7 +75,9 @@ async def test_a_node_gets_an_address_that_is_committed(rig: Rig, attaching: Att
     assert others == ContainersAre(containers=())
 
 
-async def test_a_node_asks_for_itself_whatever_it_says(rig: Rig, attaching: Attaching) -> None:
+async def test_a_node_asks_for_itself_whatever_it_says(
+    rig: Rig, attaching: Attaching, autojump_clock
+) -> None:
     """Neither can it say that a container runs with the attachment, nor when it was made."""
     await attach(attaching, "w2", node_id="w1", running=True, version=99)
     found = rig.replica.view.container(IDENT)
@@ -87,7 +91,9 @@ async def test_a_node_asks_for_itself_whatever_it_says(rig: Rig, attaching: Atta
     assert rig.replica.view.container(IDENT) is found
 
 
-async def test_a_node_that_was_removed_asks_in_vain(rig: Rig, attaching: Attaching) -> None:
+async def test_a_node_that_was_removed_asks_in_vain(
+    rig: Rig, attaching: Attaching, autojump_clock
+) -> None:
     await rig.proposer.propose(DeleteNode(id="w1", expect=rig.the_node("w1").version))
     for request in (AskAttach(container=a_container()), AskContainers()):
         with pytest.raises(NotAllowed, match="removed"):
@@ -140,7 +146,9 @@ async def tasks_told(agent: Agent) -> tuple[TaskRecord, ...]:
     return message.tasks
 
 
-async def test_nodes_in_the_network_are_told_of_a_container(rig: Rig, attaching: Attaching) -> None:
+async def test_nodes_in_the_network_are_told_of_a_container(
+    rig: Rig, attaching: Attaching, autojump_clock
+) -> None:
     """Its own too, which takes part in the network with it; one in no network is not."""
     async with rig.running() as nursery:
         near = await rig.agent(nursery, "w1")

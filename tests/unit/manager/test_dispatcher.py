@@ -50,7 +50,7 @@ from tests.unit.manager.rig import DESCRIPTION, NOW, Rig
 
 
 @pytest.fixture
-async def rig(autojump_clock: object) -> Rig:
+async def rig() -> Rig:
     """A manager that leads, and a node ``w1`` that has not come yet."""
     rig = Rig()
     await rig.found()
@@ -66,7 +66,7 @@ async def greeted(port: int = 2377) -> trio.abc.Stream:
     return ours
 
 
-async def test_agent_gets_everything_of_its_node_and_nothing_else(rig: Rig) -> None:
+async def test_agent_gets_everything_of_its_node_and_nothing_else(rig: Rig, autojump_clock) -> None:
     """The first assignment set is full, and holds only tasks of that node."""
     await rig.task("t1", "w1", slot=1)
     await rig.task("t2", "m1", slot=2)
@@ -76,7 +76,7 @@ async def test_agent_gets_everything_of_its_node_and_nothing_else(rig: Rig) -> N
         assert [task.task_id for task in full.tasks] == ["t1"]
 
 
-async def test_changes_follow_as_differences(rig: Rig) -> None:
+async def test_changes_follow_as_differences(rig: Rig, autojump_clock) -> None:
     """A new task, a changed desired state and a deleted task each arrive once."""
     async with rig.welcomed() as agent:
         await rig.task("t1", "w1")
@@ -94,7 +94,7 @@ async def test_changes_follow_as_differences(rig: Rig) -> None:
         assert third.gone == ("t1",)
 
 
-async def test_report_is_acknowledged_only_when_it_is_committed(rig: Rig) -> None:
+async def test_report_is_acknowledged_only_when_it_is_committed(rig: Rig, autojump_clock) -> None:
     """At the acknowledgement, the store already has the status."""
     await rig.task("t1", "w1")
     async with rig.welcomed() as agent:
@@ -104,7 +104,7 @@ async def test_report_is_acknowledged_only_when_it_is_committed(rig: Rig) -> Non
         assert rig.status_of("t1").state is TaskState.RUNNING
 
 
-async def test_agent_cannot_report_the_task_of_another_node(rig: Rig) -> None:
+async def test_agent_cannot_report_the_task_of_another_node(rig: Rig, autojump_clock) -> None:
     """A worker that lies about others changes nothing."""
     await rig.task("t1", "m1")
     async with rig.welcomed() as agent:
@@ -114,7 +114,9 @@ async def test_agent_cannot_report_the_task_of_another_node(rig: Rig) -> None:
         assert rig.status_of("t1").state is TaskState.ASSIGNED
 
 
-async def test_a_worker_cannot_have_the_container_of_another_ones_task(rig: Rig) -> None:
+async def test_a_worker_cannot_have_the_container_of_another_ones_task(
+    rig: Rig, autojump_clock
+) -> None:
     """What users ask of that container would go to it."""
     await rig.task("t1", "w1", slot=1)
     await rig.task("t2", "m1", slot=2)
@@ -136,7 +138,9 @@ async def test_a_worker_cannot_have_the_container_of_another_ones_task(rig: Rig)
         assert found.id == "t2"
 
 
-async def test_hello_makes_a_node_ready_at_the_address_it_calls_from(rig: Rig) -> None:
+async def test_hello_makes_a_node_ready_at_the_address_it_calls_from(
+    rig: Rig, autojump_clock
+) -> None:
     """State, address and description of a node come from its session."""
     async with rig.running() as nursery:
         await (await rig.agent(nursery)).welcomed()
@@ -150,7 +154,7 @@ async def test_hello_makes_a_node_ready_at_the_address_it_calls_from(rig: Rig) -
 
 @pytest.mark.parametrize("runs", [True, False])
 async def test_a_node_that_is_back_does_not_start_again_what_others_do(
-    rig: Rig, *, runs: bool
+    rig: Rig, *, runs: bool, autojump_clock
 ) -> None:
     """A reboot ended it, and its successor runs. What only stood still goes on."""
     up = TaskStatus(state=TaskState.RUNNING, at=NOW)
@@ -166,7 +170,7 @@ async def test_a_node_that_is_back_does_not_start_again_what_others_do(
         assert task.desired is (TaskState.RUNNING if runs else TaskState.SHUTDOWN)
 
 
-async def test_what_a_node_says_of_itself_may_change(rig: Rig) -> None:
+async def test_what_a_node_says_of_itself_may_change(rig: Rig, autojump_clock) -> None:
     """Its keys, say; others are told, and it stays what it was besides."""
     tunnel = TunnelKeys(lanes=("key", ""))
     async with rig.welcomed() as agent:
@@ -181,7 +185,7 @@ async def test_what_a_node_says_of_itself_may_change(rig: Rig) -> None:
         assert record.tunnel == tunnel
 
 
-async def test_a_node_cannot_have_the_key_of_another_one(rig: Rig) -> None:
+async def test_a_node_cannot_have_the_key_of_another_one(rig: Rig, autojump_clock) -> None:
     """It would be sent that node's packets. What the other one has let go of is free."""
     first, second = TunnelKeys(lanes=("key1", "key2")), TunnelKeys(lanes=("key3", "key1"))
     own = TunnelKeys(lanes=("key2", "key4"), lane=1)
@@ -203,7 +207,7 @@ async def test_a_node_cannot_have_the_key_of_another_one(rig: Rig) -> None:
             assert description.tunnel == kept, name
 
 
-async def test_of_many_descriptions_the_last_one_counts(rig: Rig) -> None:
+async def test_of_many_descriptions_the_last_one_counts(rig: Rig, autojump_clock) -> None:
     """The log gets few of them, however fast they come."""
     async with rig.welcomed() as agent:
         before = rig.replica.view.index
@@ -217,7 +221,7 @@ async def test_of_many_descriptions_the_last_one_counts(rig: Rig) -> None:
         assert rig.replica.view.index - before < 10
 
 
-async def test_a_node_cannot_fill_the_log_with_its_description(rig: Rig) -> None:
+async def test_a_node_cannot_fill_the_log_with_its_description(rig: Rig, autojump_clock) -> None:
     async with rig.welcomed() as agent:
         await agent.say(Described(description=replace(DESCRIPTION, subnets=("x" * 70_000,))))
         with pytest.raises(ConnectionLost):
@@ -225,7 +229,7 @@ async def test_a_node_cannot_fill_the_log_with_its_description(rig: Rig) -> None
         assert rig.the_node("w1").description == DESCRIPTION
 
 
-async def test_beats_are_heard_and_answered(rig: Rig) -> None:
+async def test_beats_are_heard_and_answered(rig: Rig, autojump_clock) -> None:
     """Each side learns from a beat that the other lives."""
     async with rig.welcomed() as agent:
         before = len(rig.ears.nodes)
@@ -234,7 +238,7 @@ async def test_beats_are_heard_and_answered(rig: Rig) -> None:
         assert len(rig.ears.nodes) == before + 1
 
 
-async def test_unknown_node_is_refused(rig: Rig) -> None:
+async def test_unknown_node_is_refused(rig: Rig, autojump_clock) -> None:
     """A node that was removed is told so, not ignored."""
     async with rig.running() as nursery:
         agent = await rig.agent(nursery, "gone")
@@ -243,7 +247,7 @@ async def test_unknown_node_is_refused(rig: Rig) -> None:
         assert answer.code == "node-removed"
 
 
-async def test_session_of_a_removed_node_ends(rig: Rig) -> None:
+async def test_session_of_a_removed_node_ends(rig: Rig, autojump_clock) -> None:
     """Removing a node ends its session at once."""
     async with rig.welcomed() as agent:
         node = rig.the_node("w1")
@@ -252,7 +256,7 @@ async def test_session_of_a_removed_node_ends(rig: Rig) -> None:
             await agent.hear()
 
 
-async def test_newer_session_of_a_node_replaces_the_older(rig: Rig) -> None:
+async def test_newer_session_of_a_node_replaces_the_older(rig: Rig, autojump_clock) -> None:
     """A connection that is dead without knowing it does not keep its node out."""
     async with rig.running() as nursery:
         old = await rig.agent(nursery)
@@ -270,7 +274,7 @@ async def test_newer_session_of_a_node_replaces_the_older(rig: Rig) -> None:
     ("instance", "resumed", "wins"), [("b", False, False), ("b", True, True), ("a", True, False)]
 )
 async def test_of_two_machines_with_one_identity_the_first_keeps_its_place(
-    instance: str, resumed: bool, wins: bool, rig: Rig
+    instance: str, resumed: bool, wins: bool, rig: Rig, autojump_clock
 ) -> None:
     """A copy is told the way out, and operators where it is.
 
@@ -299,7 +303,9 @@ async def test_of_two_machines_with_one_identity_the_first_keeps_its_place(
 
 
 @pytest.mark.parametrize("reason", GoodbyeReason)
-async def test_only_who_leaves_has_no_certificate_any_more(reason: GoodbyeReason, rig: Rig) -> None:
+async def test_only_who_leaves_has_no_certificate_any_more(
+    reason: GoodbyeReason, rig: Rig, autojump_clock
+) -> None:
     """A rotation of the CA waits for all others."""
     has = Credentials("root")
     async with rig.welcomed() as agent:
@@ -314,7 +320,9 @@ async def test_only_who_leaves_has_no_certificate_any_more(reason: GoodbyeReason
 
 
 @pytest.mark.parametrize("reason", GoodbyeReason)
-async def test_goodbye_tells_why_a_session_ends(reason: GoodbyeReason, rig: Rig) -> None:
+async def test_goodbye_tells_why_a_session_ends(
+    reason: GoodbyeReason, rig: Rig, autojump_clock
+) -> None:
     """The failure detector learns whether the host, or only the daemon, went away."""
     async with rig.welcomed() as agent:
         await agent.say(Goodbye(reason=reason))
@@ -322,7 +330,9 @@ async def test_goodbye_tells_why_a_session_ends(reason: GoodbyeReason, rig: Rig)
         assert rig.ears.goodbyes == [("w1", reason)]
 
 
-async def test_a_state_of_a_later_release_keeps_no_other_report_back(rig: Rig) -> None:
+async def test_a_state_of_a_later_release_keeps_no_other_report_back(
+    rig: Rig, autojump_clock
+) -> None:
     """It is passed over and acknowledged: an agent would repeat it for ever, with all others."""
     for task_id, slot in (("t1", 1), ("t2", 2)):
         await rig.task(task_id, "w1", slot=slot)
@@ -337,7 +347,7 @@ async def test_a_state_of_a_later_release_keeps_no_other_report_back(rig: Rig) -
 
 
 async def test_a_goodbye_is_read_though_who_said_it_has_hung_up(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, autojump_clock
 ) -> None:
     """A leader that restarts says it to the next one while that still tells it what to run."""
     hung_up = trio.Event()
@@ -356,7 +366,7 @@ async def test_a_goodbye_is_read_though_who_said_it_has_hung_up(
         assert rig.ears.goodbyes == [("w1", GoodbyeReason.RESTART)]
 
 
-async def test_new_manager_is_made_known_to_agents(rig: Rig) -> None:
+async def test_new_manager_is_made_known_to_agents(rig: Rig, autojump_clock) -> None:
     """Agents always know where all managers are."""
     async with rig.welcomed() as agent:
         manager = rig.the_node("m1")
@@ -369,7 +379,7 @@ async def test_new_manager_is_made_known_to_agents(rig: Rig) -> None:
         assert [peer.addr for peer in news.managers] == ["10.0.0.1:2377", "10.0.0.2:2377"]
 
 
-async def test_worker_cannot_fill_the_log_with_words(rig: Rig) -> None:
+async def test_worker_cannot_fill_the_log_with_words(rig: Rig, autojump_clock) -> None:
     """A status of megabytes is cut before it is replicated, and still acknowledged."""
     await rig.task("t1", "w1")
     async with rig.welcomed() as agent:
@@ -380,7 +390,9 @@ async def test_worker_cannot_fill_the_log_with_words(rig: Rig) -> None:
         assert len(rig.status_of("t1").err) <= MAX_TEXT
 
 
-async def test_report_of_thousands_of_tasks_is_committed_in_pieces(rig: Rig) -> None:
+async def test_report_of_thousands_of_tasks_is_committed_in_pieces(
+    rig: Rig, autojump_clock
+) -> None:
     """However much an agent reports at once, each Raft entry stays small."""
     await rig.task("t1", "w1")
     async with rig.welcomed() as agent:
@@ -391,7 +403,9 @@ async def test_report_of_thousands_of_tasks_is_committed_in_pieces(rig: Rig) -> 
         assert rig.status_of("t1").state is TaskState.RUNNING
 
 
-async def test_what_a_worker_says_of_foreign_tasks_never_reaches_the_log(rig: Rig) -> None:
+async def test_what_a_worker_says_of_foreign_tasks_never_reaches_the_log(
+    rig: Rig, autojump_clock
+) -> None:
     """Not even as something to skip: identifiers of megabytes would kill the leader."""
     async with rig.welcomed() as agent:
         before = rig.consensus.applied
@@ -402,7 +416,9 @@ async def test_what_a_worker_says_of_foreign_tasks_never_reaches_the_log(rig: Ri
 
 
 @pytest.mark.parametrize("port", [0, -1, 65_536, 2**63 - 1])
-async def test_agent_that_listens_on_no_port_gets_no_session(port: int, rig: Rig) -> None:
+async def test_agent_that_listens_on_no_port_gets_no_session(
+    port: int, rig: Rig, autojump_clock
+) -> None:
     """Others will be asked to probe that port; it must be one."""
     async with rig.running():
         stream = await greeted(port)
@@ -410,7 +426,9 @@ async def test_agent_that_listens_on_no_port_gets_no_session(port: int, rig: Rig
             await rig.dispatcher.serve(stream, "w1", "10.0.0.9")
 
 
-async def test_hello_that_arrives_after_the_leadership_gets_no_session(rig: Rig) -> None:
+async def test_hello_that_arrives_after_the_leadership_gets_no_session(
+    rig: Rig, autojump_clock
+) -> None:
     """A dispatcher whose leadership ended must not keep an agent from the real leader."""
     async with rig.running():
         pass
@@ -419,7 +437,7 @@ async def test_hello_that_arrives_after_the_leadership_gets_no_session(rig: Rig)
         await rig.dispatcher.serve(stream, "w1", "10.0.0.9")
 
 
-async def test_only_a_quorum_may_say_that_a_node_was_removed(rig: Rig) -> None:
+async def test_only_a_quorum_may_say_that_a_node_was_removed(rig: Rig, autojump_clock) -> None:
     """A leader that was deposed without noticing does not know who joined since."""
     async with rig.running():
         rig.consensus.lose_leadership()
@@ -428,7 +446,7 @@ async def test_only_a_quorum_may_say_that_a_node_was_removed(rig: Rig) -> None:
             await rig.dispatcher.serve(stream, "w9", "10.0.0.9")
 
 
-async def test_promotion_during_the_greeting_is_told(rig: Rig) -> None:
+async def test_promotion_during_the_greeting_is_told(rig: Rig, autojump_clock) -> None:
     """What changes while an agent is greeted is not taken for told."""
     async with rig.running() as nursery:
         agent = await rig.agent(nursery)
@@ -442,7 +460,7 @@ async def test_promotion_during_the_greeting_is_told(rig: Rig) -> None:
 
 
 async def test_large_assignment_set_comes_in_pieces_that_fit(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, autojump_clock
 ) -> None:
     """However much is assigned to a node, each message fits in a frame, and the first names all."""
     monkeypatch.setattr("swarmlet.manager.briefing.MAX_ASSIGNMENTS", 300)
@@ -464,7 +482,7 @@ async def test_large_assignment_set_comes_in_pieces_that_fit(
 
 @pytest.mark.parametrize("leads_there", [True, False])
 async def test_packets_for_a_node_go_to_the_address_that_it_advertises(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch, *, leads_there: bool
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, *, leads_there: bool, autojump_clock
 ) -> None:
     """Not to the one that the present leader sees, unless the other leads nowhere."""
 

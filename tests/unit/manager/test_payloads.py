@@ -120,7 +120,7 @@ def test_no_text_of_a_message_shows_data() -> None:
 
 
 @pytest.fixture
-async def rig(autojump_clock: object) -> Rig:
+async def rig() -> Rig:
     """A manager that leads, two nodes, and a service whose tasks need a secret."""
     rig = Rig()
     await rig.found()
@@ -136,7 +136,7 @@ async def heard(agent: Agent, count: int) -> list[object]:
     return [await agent.hear() for _ in range(count)]
 
 
-async def test_data_comes_before_the_task_and_to_its_node_only(rig: Rig) -> None:
+async def test_data_comes_before_the_task_and_to_its_node_only(rig: Rig, autojump_clock) -> None:
     async with rig.running() as nursery:
         one, other = await rig.agent(nursery, "w1"), await rig.agent(nursery, "w2")
         for agent in (one, other):
@@ -159,7 +159,7 @@ async def test_data_comes_before_the_task_and_to_its_node_only(rig: Rig) -> None
         assert await other.hear() == Payloads(data={"id-key": b"k"})  # the first that it heard
 
 
-async def test_a_new_session_says_what_may_be_kept(rig: Rig) -> None:
+async def test_a_new_session_says_what_may_be_kept(rig: Rig, autojump_clock) -> None:
     await rig.task("t1", "w1")
     async with rig.running() as nursery:
         for _ in range(2):

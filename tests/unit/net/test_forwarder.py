@@ -408,7 +408,7 @@ class Host:
 
 
 @pytest.fixture
-async def host(rig: Rig, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock) -> Host:
+async def host(rig: Rig, nursery: trio.Nursery) -> Host:
     host = Host(rig)
     await nursery.start(rig.forwarder.run)
     there = tables()
@@ -419,7 +419,7 @@ async def host(rig: Rig, nursery: trio.Nursery, autojump_clock: trio.testing.Moc
     return host
 
 
-async def test_what_comes_and_goes_with_tasks_is_no_damage(host: Host) -> None:
+async def test_what_comes_and_goes_with_tasks_is_no_damage(host: Host, autojump_clock) -> None:
     """A bridge that the engine has just made, a container that was plugged in, or that ended."""
     host.kernel.bridges = frozenset({host.bridge})
     host.kernel.others_set(host.setting, "1")
@@ -432,7 +432,7 @@ async def test_what_comes_and_goes_with_tasks_is_no_damage(host: Host) -> None:
     assert await host.repairs() == 0
 
 
-async def test_what_others_did_to_bridges_and_ports_is_damage(host: Host) -> None:
+async def test_what_others_did_to_bridges_and_ports_is_damage(host: Host, autojump_clock) -> None:
     host.kernel.bridges = frozenset({host.bridge})
     host.ports("veth1")
     await host.repairs()
@@ -443,7 +443,7 @@ async def test_what_others_did_to_bridges_and_ports_is_damage(host: Host) -> Non
     assert await host.repairs() == 1
 
 
-async def test_a_bridge_that_was_set_up_is_nobodys_to_change(host: Host) -> None:
+async def test_a_bridge_that_was_set_up_is_nobodys_to_change(host: Host, autojump_clock) -> None:
     """Before any look at it: who had it made sets it up at once."""
     host.kernel.bridges = frozenset({host.bridge})
     await host.forwarder.adopt(network(1))
@@ -452,7 +452,7 @@ async def test_a_bridge_that_was_set_up_is_nobodys_to_change(host: Host) -> None
 
 
 async def test_an_engine_whose_rules_were_flushed_is_said_once(
-    host: Host, capsys: pytest.CaptureFixture[str]
+    host: Host, capsys: pytest.CaptureFixture[str], autojump_clock
 ) -> None:
     """Until it has made them anew; one that never had any is no news."""
     capsys.readouterr()
@@ -478,7 +478,9 @@ def plugged(kernel: FakeKernel, **ports: Port) -> None:
     kernel.facts = replace(kernel.facts, ports=ports)
 
 
-async def test_a_container_that_is_named_is_pinned_at_once(host: Host, rig: Rig) -> None:
+async def test_a_container_that_is_named_is_pinned_at_once(
+    host: Host, rig: Rig, autojump_clock
+) -> None:
     """At the port that leads to its namespace, in that network; and gets what is its."""
     plugged(rig.kernel, veth1=Port(BRIDGE, 7, 1), veth2=Port(BRIDGE, 8, 2))
     scripts = len(rig.nft.scripts)
@@ -498,7 +500,7 @@ async def test_a_container_that_is_named_is_pinned_at_once(host: Host, rig: Rig)
     assert rig.kernel.seated == [OWNER, OWNER]
 
 
-async def test_an_owner_goes_with_its_port(host: Host, rig: Rig) -> None:
+async def test_an_owner_goes_with_its_port(host: Host, rig: Rig, autojump_clock) -> None:
     """A number of a namespace is used again; who has it next is somebody else."""
     plugged(rig.kernel, veth1=Port(BRIDGE, 7, 1))
     await host.forwarder.identify([Guest(1, {BRIDGE: OWNER})])

@@ -43,6 +43,12 @@ class Host:
         monkeypatch.setattr(interfaces, "has", lambda host: host in self.addresses)
         monkeypatch.setattr(interfaces, "sources", lambda _: set(self.addresses[:1]))
         monkeypatch.setattr(interfaces, "interfaces", self._interfaces)
+        monkeypatch.setattr(trio.to_thread, "run_sync", self._inline)
+
+    async def _inline(self, call, *args, **_):
+        """The mock clock would not wait for a thread."""
+        await trio.lowlevel.checkpoint()
+        return call(*args)
 
     async def _interfaces(self, *_: object, **__: object) -> list[Interface]:
         await trio.lowlevel.checkpoint()
@@ -62,11 +68,13 @@ class Host:
 
 
 @pytest.fixture
-def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object) -> Host:
+def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
     return Host(tmp_path, monkeypatch)
 
 
-async def test_an_address_that_is_gone_is_replaced_by_the_only_other(host: Host) -> None:
+async def test_an_address_that_is_gone_is_replaced_by_the_only_other(
+    host: Host, autojump_clock
+) -> None:
     host.addresses = ["10.0.0.13"]
     file, trouble = await host.looks()
     assert (file.advertise_addr, trouble, host.changes) == ("10.0.0.13:2377", "", 1)
@@ -75,7 +83,7 @@ async def test_an_address_that_is_gone_is_replaced_by_the_only_other(host: Host)
 
 @pytest.mark.parametrize("left", [["10.0.0.13", "10.0.0.14"], []])
 async def test_where_there_is_a_choice_or_none_an_operator_is_asked(
-    host: Host, left: list[str]
+    host: Host, autojump_clock, left: list[str]
 ) -> None:
     host.addresses = left
     file, trouble = await host.looks()
@@ -84,7 +92,9 @@ async def test_where_there_is_a_choice_or_none_an_operator_is_asked(
     assert all(address in trouble for address in left)
 
 
-async def test_the_address_of_an_address_translation_is_not_missed(host: Host) -> None:
+async def test_the_address_of_an_address_translation_is_not_missed(
+    host: Host, autojump_clock
+) -> None:
     """This machine never had it."""
     outside = replace(FILE, advertise_addr="203.0.113.7:2377", had_addr=False)
     assert await host.looks(outside) == (outside, "")
@@ -92,7 +102,7 @@ async def test_the_address_of_an_address_translation_is_not_missed(host: Host) -
 
 @pytest.mark.parametrize("setting", ["10.0.0.13", "203.0.113.7:7946", "lo"])
 async def test_a_daemon_that_is_started_with_another_address_has_that(
-    host: Host, setting: str
+    host: Host, autojump_clock, setting: str
 ) -> None:
     file, trouble = await host.looks(setting=setting)
     expected = {"10.0.0.13": "10.0.0.13:2377", "lo": "127.0.0.1:2377"}.get(setting, setting)
@@ -107,13 +117,15 @@ async def test_a_daemon_that_is_started_with_another_address_has_that(
     assert after.advertise_addr == FILE.advertise_addr
 
 
-async def test_a_setting_that_is_no_address_changes_nothing_and_is_named(host: Host) -> None:
+async def test_a_setting_that_is_no_address_changes_nothing_and_is_named(
+    host: Host, autojump_clock
+) -> None:
     file, trouble = await host.looks(setting="0.0.0.0")
     assert file == FILE
     assert "0.0.0.0" in trouble
 
 
-async def test_a_chosen_address_is_taken_again_when_it_is_back(host: Host) -> None:
+async def test_a_chosen_address_is_taken_again_when_it_is_back(host: Host, autojump_clock) -> None:
     chosen = replace(FILE, asked_addr=f"{OLD}:2377", advertise_addr="10.0.0.13:2377")
     host.addresses = [OLD, "10.0.0.13"]
     file, _ = await host.looks(chosen)
