@@ -177,16 +177,16 @@ def _fits_service(
     if not labels and not current:
         return True
     service = view.service(task.service_id)
-    if not _labelled(wanted, "label", service.spec.labels if service else _last_labels(task)):
+    if not _labelled(wanted, "label", service.spec.labels if service else _last_labels(view, task)):
         return False
     template = templates(task.service_id)
     is_current = "true" if template and template.fits(task) else "false"
     return not current or is_current in {_word(value) for value in current}
 
 
-def _last_labels(task: Task) -> Mapping[str, str]:
+def _last_labels(view: View, task: Task) -> Mapping[str, str]:
     """Those of its removed service; where nobody kept them, its own, which name the stack too."""
-    kept = task.service_labels
+    kept = view.removed_labels(task.service_id)
     return task.spec.container.labels if kept is None else kept
 
 

@@ -32,7 +32,7 @@ from swarmlet.errors import (
 )
 from swarmlet.model import defaults
 from swarmlet.model.networks import NODE_LOCAL, NetworkSpec
-from swarmlet.model.objects import Network, Task, TaskState
+from swarmlet.model.objects import Network, Task
 from swarmlet.model.problems import NOT_YET, Problem
 from swarmlet.model.validate import refuse
 from swarmlet.model.validate_network import PREDEFINED, network_problems, network_warnings
@@ -312,14 +312,14 @@ def _stopping(view: View, network_id: str) -> list[Task]:
     """The tasks that are still in a network and stop; none when something else uses it too."""
     if any(view.services_in(network_id)):
         return []
-    owners = view.address_owners(network_id).values()
+    owners = view.address_holders(network_id)
     tasks = [task for owner in owners if (task := view.task(owner)) is not None]
-    stop = all(task.desired > TaskState.RUNNING for task in tasks)
+    stop = all(not task.wanted or view.service(task.service_id) is None for task in tasks)
     return tasks if stop and len(tasks) == len(owners) else []
 
 
 def _has_containers_only(view: View, network_id: str) -> bool:
-    owners = view.address_owners(network_id).values()
+    owners = view.address_holders(network_id)
     return bool(owners) and all(view.container(owner) is not None for owner in owners)
 
 

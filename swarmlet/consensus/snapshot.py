@@ -15,7 +15,7 @@ import msgpack
 
 from swarmlet.consensus.disk import Disk
 from swarmlet.consensus.entries import TooNew
-from swarmlet.consensus.packing import pack
+from swarmlet.consensus.packing import concatenate, pack_with_blob
 from swarmlet.consensus.sessions import Frozen
 from swarmlet.consensus.wal import Configuration, Mark
 from swarmlet.errors import JOIN_ANEW, Damaged
@@ -39,17 +39,10 @@ class Snapshot(NamedTuple):
 
 def encode_snapshot(snapshot: Snapshot) -> bytes:
     """Return the form that travels."""
-    body = pack(
-        [
-            snapshot.mark.index,
-            snapshot.mark.term,
-            snapshot.configuration.index,
-            snapshot.configuration.members,
-            snapshot.sessions,
-            snapshot.state,
-        ]
-    )
-    return _HEADER.pack(_MAGIC, FORMAT, zlib.crc32(body)) + bytes(body)
+    mark, configuration = snapshot.mark, snapshot.configuration
+    fields = [mark.index, mark.term, configuration.index, configuration.members, snapshot.sessions]
+    body = pack_with_blob(fields, snapshot.state)
+    return concatenate(_HEADER.pack(_MAGIC, FORMAT, zlib.crc32(body)), body)
 
 
 def decode_snapshot(blob: bytes) -> Snapshot:
@@ -115,7 +108,7 @@ class SnapshotStore:
         """Write a snapshot and drop older ones. Blocks; runs in a worker thread."""
         name = f"snapshot-{mark.index:016d}"
         header = _HEADER.pack(_MAGIC, FORMAT, 0)
-        self._disk.replace(name, header + seal_blob(self.key, blob, context=header))
+        self._disk.replace(name, concatenate(header, seal_blob(self.key, blob, context=header)))
         for old in self._disk.names():
             if _NAME.fullmatch(old) and old < name:
                 self._disk.remove(old)

@@ -13,7 +13,7 @@ from swarmlet.control import restart
 from swarmlet.control.draft import Draft
 from swarmlet.control.filters import belongs
 from swarmlet.model.defaults import restart_policy
-from swarmlet.state.slots import JobSlots
+from swarmlet.state.slots import JobSlots, is_done
 from swarmlet.state.store import SlotKey
 
 
@@ -27,7 +27,7 @@ class _Job(Draft):
     def make(self) -> None:
         """See :class:`.draft.Draft`."""
         slots = JobSlots(self.view, self.service)
-        self._clear(slots)
+        self._clear()
         policy = restart_policy(self.service.spec.task_template)
         version = self.service.spec_version
         for key in self.slots():
@@ -45,7 +45,7 @@ class _Job(Draft):
             elif start is not None:
                 self.look_again(start)
 
-    def _clear(self, slots: JobSlots) -> None:
+    def _clear(self) -> None:
         """Stop what nobody needs: earlier executions, and further tries of what is done.
 
         There are those when a node was lost, and comes back with its task completed. Ended tasks of
@@ -54,7 +54,7 @@ class _Job(Draft):
         for task in self.view.wanted_tasks(self.service.id):
             if task.spec_version != self.service.spec_version:
                 self.forget(task)
-            elif task.slot_key in slots.done:
+            elif any(is_done(self.service, t) for t in self.view.tasks_in_slot(task.slot_key)):
                 self.stop(task)
 
 

@@ -1,5 +1,6 @@
 """This manager's copy of the cluster state: what consensus drives, and whom it wakes."""
 
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -64,7 +65,7 @@ class Replica:
         batch = commands.decode(command)
         outcomes = fsm.apply(self._store, batch, index)
         if not batch.commands:
-            self._marked = index, snapshot.digest(self._store)
+            self._marked = index, snapshot.digest(self._store, _release_gil)
         for before, after in self._store.take_written():
             self.chronicle.tell(events.of(before, after, batch.at))
         change = self._store.take_change()
@@ -75,7 +76,7 @@ class Replica:
 
     def snapshot(self) -> Callable[[], bytes]:
         """Freeze the state; the result encodes it."""
-        return snapshot.freeze(self._store)
+        return snapshot.freeze(self._store, _release_gil)
 
     def take_marked(self) -> tuple[int, Callable[[], bytes]] | None:
         """The last entry without commands, and what computes a digest of the state there; once."""
@@ -108,3 +109,8 @@ class Replica:
             yield watch
         finally:
             self._watches.discard(watch)
+
+
+def _release_gil() -> None:
+    """Let the event loop run. Otherwise it waits 5 ms for a busy thread after each system call."""
+    time.sleep(0)

@@ -63,12 +63,16 @@ class TaskState(enum.IntEnum):
     @property
     def ended(self) -> bool:
         """Whether the task will never run again."""
-        return self > TaskState.RUNNING
+        return self > _RUNNING
 
     @property
     def word(self) -> str:
         """The API's word for it."""
         return self.name.lower()
+
+
+#: For the properties that are read most often: a look-up in an enum is slow in Python 3.11.
+_RUNNING: Final = TaskState.RUNNING
 
 
 def slot_number(slot: int, *, job: bool) -> int:
@@ -113,7 +117,6 @@ class Task(Stored, frozen=True, kw_only=True, gc=False):
     ``running_at`` and ``ended_at`` are when the managers first heard so; ``late_at`` is when an
     update gives up waiting for it, unless there is news of it before. 0 is not yet.
     ``job_iteration`` is the execution of a job that it belongs to; None for no job.
-    ``service_labels`` are those that its service had when it was removed; None while it is there.
     """
 
     service_id: str
@@ -132,7 +135,6 @@ class Task(Stored, frozen=True, kw_only=True, gc=False):
     ended_at: Instant = Instant(0)
     late_at: Instant = Instant(0)
     job_iteration: int | None = None
-    service_labels: Labels | None = None
 
     @property
     def number(self) -> int:
@@ -168,7 +170,7 @@ class Task(Stored, frozen=True, kw_only=True, gc=False):
     @property
     def wanted(self) -> bool:
         """Whether it fills its slot: it has not ended and nobody asked it to."""
-        return self.desired <= TaskState.RUNNING and not self.status.state.ended
+        return self.desired <= _RUNNING and self.status.state <= _RUNNING
 
 
 class UpdateState(enum.StrEnum):

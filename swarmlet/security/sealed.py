@@ -6,9 +6,11 @@ into another one, fails its check. See docs/design/consensus.md.
 """
 
 import os
+from collections.abc import Iterator
 from typing import Final
 
 from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
@@ -17,6 +19,7 @@ from swarmlet.errors import Damaged
 
 KEY_BYTES: Final = 32
 SALT_BYTES: Final = 16
+CHUNK_BYTES: Final = 1 << 18
 
 #: Said whenever sealed data does not open: the two causes cannot be told apart, by design.
 CANNOT_OPEN: Final = "the key is not the one it was sealed with, or the data was changed"
@@ -34,12 +37,22 @@ class RecordSealer:
         if len(key) != KEY_BYTES:
             raise ValueError(f"a sealing key has {KEY_BYTES} bytes, not {len(key)}")
         derived = HKDF(algorithm=SHA256(), length=KEY_BYTES, salt=salt, info=context).derive(key)
+        self._key = derived
         self._aead = AESGCM(derived)
         self._context = context
 
     def seal(self, ordinal: int, plain: bytes) -> bytes:
         """Return ``plain`` encrypted as record number ``ordinal``."""
         return self._aead.encrypt(ordinal.to_bytes(12, "big"), plain, self._context)
+
+    def seal_chunks(self, ordinal: int, plain: bytes) -> Iterator[bytes]:
+        """Yield what :meth:`seal` returns, in chunks between which other threads can run."""
+        nonce = ordinal.to_bytes(12, "big")
+        encryptor = Cipher(algorithms.AES(self._key), modes.GCM(nonce)).encryptor()
+        encryptor.authenticate_additional_data(self._context)
+        for start in range(0, len(plain), CHUNK_BYTES):
+            yield encryptor.update(plain[start : start + CHUNK_BYTES])
+        yield encryptor.finalize() + encryptor.tag
 
     def open(self, ordinal: int, sealed: bytes) -> bytes:
         """Return what was sealed as record ``ordinal``; raise Damaged when it was not."""
@@ -52,7 +65,7 @@ class RecordSealer:
 def seal_blob(key: bytes, plain: bytes, *, context: bytes) -> bytes:
     """Return a whole file's content sealed: a fresh salt, then the ciphertext."""
     salt = new_salt()
-    return salt + RecordSealer(key, salt=salt, context=context).seal(0, plain)
+    return b"".join([salt, *RecordSealer(key, salt=salt, context=context).seal_chunks(0, plain)])
 
 
 def open_blob(key: bytes, sealed: bytes, *, context: bytes) -> bytes:

@@ -8,7 +8,11 @@ the log's entries.
 """
 
 import ipaddress
+from bisect import bisect_right, insort
+from collections import Counter, OrderedDict
 from collections.abc import Collection
+from functools import lru_cache
+from itertools import chain, filterfalse
 from typing import Final
 
 import msgspec
@@ -40,13 +44,23 @@ class Pool:
         self._hosts = network.num_addresses - 2
         self._reserved = {int(ipaddress.IPv4Address(a)) - self._base for a in reserved if a}
         self._owners: dict[int, str] = {}
-        self._resting: dict[int, Instant] = {}  # in the order of their release
+        self._resting: OrderedDict[int, Instant] = OrderedDict()  # in the order of their release
+        #: When the resting addresses of the ring were released, sorted: clocks may step back.
+        self._release_times: list[Instant] = []
         self._cursor = self._first
+        reserved_here = sum(self._first <= offset <= self._last for offset in self._reserved)
+        #: Addresses of the ring that have no owner, resting ones included.
+        self.unowned = self._last - self._first + 1 - reserved_here
 
     @property
     def owners(self) -> dict[str, str]:
         """Who has which address."""
         return {self._text(offset): owner for offset, owner in self._owners.items()}
+
+    @property
+    def holders(self) -> Collection[str]:
+        """The owners alone, once for each address."""
+        return self._owners.values()
 
     @property
     def taken(self) -> int:
@@ -55,18 +69,17 @@ class Pool:
 
     def free(self, now: Instant) -> int:
         """How many addresses could be given now. Changes nothing: a leader's loops ask it."""
-        resting = {offset for offset, since in self._resting.items() if _rests(since, now)}
-        taken = self._owners.keys() | resting | self._reserved
-        return self._last - self._first + 1 - sum(self._first <= o <= self._last for o in taken)
+        times = self._release_times
+        return self.unowned - (bisect_right(times, now) - bisect_right(times, now - REST))
 
     def take(self, owner: str, now: Instant) -> str:
         """Give the next free address to ``owner``; "" when there is none."""
         self._forget_rested(now)
-        count = self._last - self._first + 1
-        for step in range(count):
-            offset = self._first + (self._cursor - self._first + step) % count
-            if self._is_free(offset):
+        ring = chain(range(self._cursor, self._last + 1), range(self._first, self._cursor))
+        for offset in filterfalse(self._owners.__contains__, ring):
+            if offset not in self._resting and offset not in self._reserved:
                 self._owners[offset] = owner
+                self.unowned -= 1
                 self._cursor = offset + 1
                 return self._text(offset)
         return ""
@@ -83,8 +96,12 @@ class Pool:
     def hold(self, owner: str, address: str) -> None:
         """Note that ``owner`` has an address."""
         offset = self._offset(address)
+        since = self._resting.pop(offset, None)
+        if offset not in self._owners and self._in_ring(offset):
+            self.unowned -= 1
+            if since is not None:
+                self._release_times.remove(since)
         self._owners[offset] = owner
-        self._resting.pop(offset, None)
 
     def release(self, owner: str, address: str, now: Instant) -> None:
         """Take an address back, unless somebody else has it."""
@@ -92,6 +109,9 @@ class Pool:
         if self._owners.get(offset) == owner:
             del self._owners[offset]
             self._resting[offset] = now
+            if self._in_ring(offset):
+                self.unowned += 1
+                insort(self._release_times, now)
 
     def freeze(self, network_id: str) -> Rested:
         """What :meth:`thaw` needs."""
@@ -100,16 +120,21 @@ class Pool:
     def thaw(self, rested: Rested) -> None:
         """Undo :meth:`freeze`; the owners come from their own objects."""
         self._cursor = rested.cursor
-        self._resting = dict(rested.resting)
+        self._resting = OrderedDict(rested.resting)
+        self._release_times = sorted(at for offset, at in rested.resting if self._in_ring(offset))
 
-    def _is_free(self, offset: int) -> bool:
-        return not (offset in self._owners or offset in self._resting or offset in self._reserved)
+    def _in_ring(self, offset: int) -> bool:
+        return self._first <= offset <= self._last and offset not in self._reserved
 
     def _forget_rested(self, now: Instant) -> None:
-        for offset, since in list(self._resting.items()):
-            if _rests(since, now):
-                break
-            del self._resting[offset]
+        expired: list[Instant] = []
+        while self._resting and not _rests(next(iter(self._resting.values())), now):
+            offset, since = self._resting.popitem(last=False)
+            if self._in_ring(offset):
+                expired.append(since)
+        for since, count in Counter(expired).items():
+            end = bisect_right(self._release_times, since)
+            del self._release_times[end - count : end]
 
     def _offset(self, address: str) -> int:
         return int(ipaddress.IPv4Address(address)) - self._base
@@ -125,20 +150,22 @@ def _rests(since: Instant, now: Instant) -> bool:
 
 def first_free_subnet(pools: tuple[str, ...], size: int, taken: list[str]) -> str:
     """The first subnet of ``size`` bits in the pools that overlaps none of ``taken``, or ""."""
-    others = sorted(map(ipaddress.IPv4Network, taken))
-    for pool in map(ipaddress.IPv4Network, pools):
-        if pool.prefixlen > size:
-            continue
-        step, at = 1 << (32 - size), int(pool.network_address)
-        while at + step - 1 <= int(pool.broadcast_address):
-            candidate = ipaddress.IPv4Network((at, size))
-            hit = next((other for other in others if other.overlaps(candidate)), None)
-            if hit is None:
-                return str(candidate)
-            # Past all of what is in the way: a pool may have 65,536 subnets, a route covers many.
-            end = max(int(hit.broadcast_address), at + step - 1) + 1
-            at = -(-(end - int(pool.network_address)) // step) * step + int(pool.network_address)
+    others, step = sorted(map(_bounds, taken)), 1 << (32 - size)
+    for start, end in map(_bounds, pools):
+        candidate = start
+        for other_start, other_end in others:
+            if other_start < candidate + step and candidate < other_end:
+                candidate = -(-other_end // step) * step
+        if candidate + step <= end:
+            return str(ipaddress.IPv4Network((candidate, size)))
     return ""
+
+
+@lru_cache(maxsize=1 << 14)
+def _bounds(subnet: str) -> tuple[int, int]:
+    """The first address of a subnet, and the first one after it."""
+    network = ipaddress.IPv4Network(subnet)
+    return int(network.network_address), int(network.broadcast_address) + 1
 
 
 def kept_clear(

@@ -108,7 +108,7 @@ def _full(store: Store, network: Network) -> str:
     """That a network is full, and which node's containers have most of it."""
     counts = Counter(
         container.node_id
-        for owner in store.address_owners(network.id).values()
+        for owner in store.address_holders(network.id)
         if (container := store.container(owner)) is not None
     )
     text = no_address(network)

@@ -39,7 +39,7 @@ from swarmlet.state import formats
 #: service ask for; managers may need an unlock key; a service knows when it was written as a whole,
 #: and by whom. This is the format of the first release. 6: published ports have more networks than
 #: one; any update of a job runs it again; names that differ only in letter case are the same;
-#: tasks of a removed service keep its labels.
+#: a removed service leaves its labels while it has tasks, and many tasks to the reaper.
 FORMAT: Final = 6
 
 
@@ -111,7 +111,7 @@ class SetUpdateStatus(Command, frozen=True, kw_only=True, gc=False, tag="SetUpda
 
 
 class DeleteService(Command, frozen=True, kw_only=True, gc=False, tag="DeleteService"):
-    """Remove a service; its tasks are asked to go."""
+    """Remove a service; its tasks are asked to go, by the reaper if they are many."""
 
     id: str
 

@@ -97,7 +97,7 @@ def network_in_use(store: Store, network_id: str) -> Refusal | None:
     if network is None:
         return Refusal(NotFound.code, f"network {network_id} not found")
     services = sorted(service.spec.name for service in store.services_in(network_id))
-    owners = store.address_owners(network_id).values()
+    owners = () if services else store.address_holders(network_id)
     tasks = sorted(task.name for owner in owners if (task := store.task(owner)) is not None)
     containers = sorted(
         f"{container.name} on node {hostname(store, container.node_id)}"

@@ -5,11 +5,12 @@ log holds. So at any moment all of them hold the same bytes, in whatever order t
 """
 
 from collections.abc import Iterable, Mapping
+from functools import cache
 from typing import Any, Final
 
 import msgspec
 
-from swarmlet.model.objects import Node, Task
+from swarmlet.model.objects import Node
 from swarmlet.model.problems import api_name
 from swarmlet.model.specs import ResourceRequirements, Role
 
@@ -19,8 +20,10 @@ FIRST: Final = 5
 #: Fields of stored objects that are not in the first release: the format that each came with.
 SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     ResourceRequirements: {"swap_bytes": 6, "memory_swappiness": 6},
-    Task: {"service_labels": 6},
 }
+
+#: msgspec evaluates the annotations at each call, which costs more than all else here.
+_fields: Final = cache(msgspec.structs.fields)
 
 
 def readable(nodes: Iterable[Node], reads: Mapping[str, int]) -> int:
@@ -46,7 +49,7 @@ def as_of(value: Any, level: int) -> Any:  # noqa: ANN401 - whatever commands ho
         field.name: _default(field)
         if since.get(field.name, FIRST) > level
         else as_of(getattr(value, field.name), level)
-        for field in msgspec.structs.fields(value)
+        for field in _fields(type(value))
     }
     return type(value)(**fields)
 
@@ -58,7 +61,7 @@ def lost(value: Any, level: int) -> list[str]:  # noqa: ANN401 - whatever comman
     if not isinstance(value, msgspec.Struct):
         return []
     found: list[str] = []
-    for field in msgspec.structs.fields(value):
+    for field in _fields(type(value)):
         held = getattr(value, field.name)
         if SINCE.get(type(value), {}).get(field.name, FIRST) <= level:
             found += lost(held, level)

@@ -64,6 +64,9 @@ _O = TypeVar("_O", Task, AttachedContainer)
 
 _STALE: Final = Refusal(OutOfSequence.code, OutOfSequence().message)
 
+#: If a removed service has more tasks, the reaper asks them to go, in batches. Part of format 6.
+REMOVED_AT_ONCE: Final = 500
+
 
 def apply(store: Store, batch: Batch, index: int) -> list[Outcome]:
     """Apply the commands of one log entry in order. Returns an outcome for each.
@@ -220,9 +223,13 @@ def _delete_service(store: Store, command: DeleteService, at: Instant) -> Outcom
     if old is None:
         return Refusal(NotFound.code, f"service {command.id} not found")
     store.delete_service(command.id)
-    labels = old.spec.labels if store.meaning > 5 else None
-    for task in list(store.tasks_of_service(command.id)):
-        _set(store, task, at, desired=TaskState.REMOVE, service_labels=labels)
+    tasks = store.tasks_of_service(command.id)
+    if store.meaning > 5 and tasks:
+        store.tombstones[command.id] = old.spec.labels
+        if len(tasks) > REMOVED_AT_ONCE:
+            return None
+    for task in list(tasks):
+        _set(store, task, at, desired=TaskState.REMOVE)
     return None
 
 

@@ -29,8 +29,7 @@ _PLENTY: Final = 1 << 16
 
 def networks(view: View) -> list[Network]:
     """All of them, the first one first."""
-    found = (network for network in view.networks() if network.spec.ingress)
-    return sorted(found, key=lambda network: (network.version, network.id))
+    return list(view.ingress_networks())
 
 
 def together(view: View, network_id: str) -> list[str]:
@@ -44,11 +43,7 @@ def of_service(view: View, old: Service | None, now: Instant) -> Network | None:
     every = networks(view)
     had = {place.network_id for place in old.attachments} if old else set[str]()
     mine = next((network for network in every if network.id in had), None)
-    return mine or _roomy(view, every, now) or next(iter(every), None)
-
-
-def _roomy(view: View, every: list[Network], now: Instant) -> Network | None:
-    return next((network for network in every if view.free_addresses(network.id, now)), None)
+    return mine or view.ingress_with_room(now) or next(iter(every), None)
 
 
 def room(view: View, network_id: str, now: Instant) -> int:
@@ -66,14 +61,14 @@ def is_full(view: View, network_id: str, now: Instant) -> bool:
         return False
     if not _is_one_of_several(view, network_id):
         return True
-    return _roomy(view, networks(view), now) is None and not _next_subnet(view)
+    return view.ingress_with_room(now) is None and not _next_subnet(view)
 
 
 def with_room(store: Store, network_id: str) -> str:
     """Where somebody who is to join a network gets an address; there, if nowhere."""
     if not _is_one_of_several(store, network_id) or store.free_addresses(network_id, store.at):
         return network_id
-    roomy = _roomy(store, networks(store), store.at)
+    roomy = store.ingress_with_room(store.at)
     if roomy is not None:
         return roomy.id
     subnet = _next_subnet(store)

@@ -29,6 +29,12 @@ def is_done(service: Service, task: Task) -> bool:
     return mine and service.spec.is_job and task.status.state is TaskState.COMPLETE
 
 
+def is_open(view: View, service: Service, key: SlotKey) -> bool:
+    """Whether a slot of a job is neither done nor taken."""
+    tasks = view.tasks_in_slot(key)
+    return not any(task.wanted or may_run(view, task) or is_done(service, task) for task in tasks)
+
+
 class JobSlots:
     """The slots of a job's present execution: done, taken or open.
 
@@ -37,17 +43,13 @@ class JobSlots:
     """
 
     def __init__(self, view: View, service: Service) -> None:
-        self.done: set[SlotKey] = set()
+        self._view = view
+        self._service = service
         self._taken: set[SlotKey] = set()
         job = service.spec.mode.replicated_job
         self.room = _NO_LIMIT if job is None else job.max_concurrent or 0
-        version = service.spec_version
-        for task in view.tasks_of_service(service.id):
-            if task.status.state is TaskState.COMPLETE:
-                if task.spec_version == version:
-                    self.done.add(task.slot_key)
-            elif task.wanted or may_run(view, task):
-                self.take(task.slot_key)
+        self.room -= len(view.wanted_tasks(service.id))
+        self.room -= sum(may_run(view, task) for task in view.stopping_tasks(service.id))
 
     def take(self, key: SlotKey) -> None:
         """A task is there for a slot, or will be."""
@@ -56,4 +58,4 @@ class JobSlots:
 
     def takes(self, key: SlotKey) -> bool:
         """Whether a task may be added for a slot."""
-        return self.room > 0 and key not in self.done and key not in self._taken
+        return self.room > 0 and key not in self._taken and is_open(self._view, self._service, key)

@@ -1,10 +1,15 @@
 """The whole store as bytes: one versioned msgpack array. Checksums and encryption are below it."""
 
 import hashlib
+import heapq
+import sys
 from collections.abc import Callable, Iterator
-from typing import Final
+from operator import attrgetter
+from typing import Final, Generic, TypeVar
 
+import msgpack
 import msgspec
+from msgspec.structs import replace
 
 from swarmlet.errors import Damaged
 from swarmlet.model.objects import (
@@ -18,13 +23,16 @@ from swarmlet.model.objects import (
     Task,
 )
 from swarmlet.model.revisions import Revision
+from swarmlet.model.specs import Labels
 from swarmlet.state import formats
 from swarmlet.state.addresses import Rested
 from swarmlet.state.commands import FORMAT
 from swarmlet.state.store import Store
 
+_T = TypeVar("_T")
 
-class Snapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):
+
+class Snapshot(msgspec.Struct, Generic[_T], frozen=True, array_like=True, gc=False):
     """Everything that is replicated. ``format`` is the highest of the log so far.
 
     So whoever could read the log can read it, and knows in what the cluster writes.
@@ -35,7 +43,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):
     cluster: Cluster | None
     nodes: list[Node]
     services: list[Service]
-    tasks: list[Task]
+    tasks: list[_T]
     networks: list[Network] = msgspec.field(default_factory=list[Network])
     rested: list[Rested] = msgspec.field(default_factory=list[Rested])
     containers: list[AttachedContainer] = msgspec.field(default_factory=list[AttachedContainer])
@@ -44,23 +52,44 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):
     histories: dict[str, tuple[Revision, ...]] = msgspec.field(
         default_factory=dict[str, tuple[Revision, ...]]
     )
+    tombstones: dict[str, Labels] = msgspec.field(default_factory=dict[str, Labels])
 
 
-_decoder: Final = msgspec.msgpack.Decoder(Snapshot)
+#: Tables that are not in the first release: the format that each came with.
+TABLES_SINCE: Final = {"tombstones": 6}
 
+#: Tasks are decoded one by one: each comes with a copy of its spec, which is dropped at once.
+_decoder: Final = msgspec.msgpack.Decoder(Snapshot[msgspec.Raw])
+_task_decoder: Final = msgspec.msgpack.Decoder(Task)
 
-#: Objects that are encoded at once for a digest: an encoder keeps all other threads waiting.
+#: Objects that are encoded at once, and tasks that are sorted at once: no other thread runs then.
 _PIECE: Final = 20
+_SORTED_AT_ONCE: Final = 1_000
 
 
-def freeze(store: Store) -> Callable[[], bytes]:
-    """Copy the tables (objects are immutable); the result encodes them, in any thread."""
+def freeze(store: Store, pause: Callable[[], None] = lambda: None) -> Callable[[], bytes]:
+    """Copy the tables (objects are immutable); the result encodes them, in any thread.
+
+    It calls ``pause`` between small pieces of its work, so that other threads can run.
+    """
     snapshot = _copied(store)
-    return lambda: msgspec.msgpack.encode(snapshot)
+
+    def encode() -> bytes:
+        tables = _tables(snapshot, pause)
+        chunks = [_header(tables)]
+        for table in tables:
+            chunks.append(_header(table))
+            chunks.extend(
+                msgspec.msgpack.encode(piece).removeprefix(_header(piece))
+                for piece in _pieces(table, pause)
+            )
+        return b"".join(chunks)
+
+    return encode
 
 
-def digest(store: Store) -> Callable[[], bytes]:
-    """Copy the tables; the result is a digest of them, made in any thread.
+def digest(store: Store, pause: Callable[[], None] = lambda: None) -> Callable[[], bytes]:
+    """As :func:`freeze`, but the result is a digest of the tables.
 
     It is the same on all managers that have applied the same log. An empty table counts for
     nothing: a later release may have more of them.
@@ -68,24 +97,52 @@ def digest(store: Store) -> Callable[[], bytes]:
     snapshot = _copied(store)
 
     def compute() -> bytes:
-        found = hashlib.sha256()
-        for piece in _pieces(snapshot):
-            found.update(msgspec.msgpack.encode(piece))
-        return found.digest()
+        checksum = hashlib.sha256()
+        for table in _tables(snapshot, pause):
+            for piece in _pieces(table, pause):
+                checksum.update(msgspec.msgpack.encode(piece))
+        return checksum.digest()
 
     return compute
 
 
-def _pieces(snapshot: Snapshot) -> Iterator[object]:
-    for table in msgspec.structs.astuple(snapshot):
-        items = list(table.items()) if isinstance(table, dict) else table
-        if isinstance(items, list):
-            yield from (items[start : start + _PIECE] for start in range(0, len(items), _PIECE))
-        else:
-            yield items
+def _tables(snapshot: Snapshot[Task], pause: Callable[[], None]) -> list[object]:
+    """The fields that the format of a snapshot has, with the tasks sorted."""
+    by_id = attrgetter("id")
+    runs: list[list[Task]] = []
+    for start in range(0, len(snapshot.tasks), _SORTED_AT_ONCE):
+        runs.append(sorted(snapshot.tasks[start : start + _SORTED_AT_ONCE], key=by_id))
+        pause()
+    tasks: list[Task] = []
+    for task in heapq.merge(*runs, key=by_id):
+        tasks.append(task)
+        if len(tasks) % _PIECE == 0:
+            pause()
+    tables = msgspec.structs.asdict(replace(snapshot, tasks=tasks))
+    return [table for name, table in tables.items() if TABLES_SINCE.get(name, 0) <= snapshot.format]
 
 
-def _copied(store: Store) -> Snapshot:
+def _pieces(table: object, pause: Callable[[], None]) -> Iterator[object]:
+    """A list or a dict as short ones; any other value as it is."""
+    if not isinstance(table, list | dict):
+        yield table
+        return
+    items = list(table.items()) if isinstance(table, dict) else table
+    for start in range(0, len(items), _PIECE):
+        yield type(table)(items[start : start + _PIECE])
+        pause()
+
+
+def _header(value: object) -> bytes:
+    """What msgpack writes before the items of a list or a dict."""
+    if not isinstance(value, list | dict):
+        return b""
+    packer = msgpack.Packer(buf_size=16)
+    pack = packer.pack_array_header if isinstance(value, list) else packer.pack_map_header
+    return bytes(pack(len(value)))
+
+
+def _copied(store: Store) -> Snapshot[Task]:
     return Snapshot(
         store.format,
         store.index,
@@ -96,12 +153,14 @@ def _copied(store: Store) -> Snapshot:
         store.secrets.ordered(),
         store.configs.ordered(),
         store.histories(),
+        dict(sorted(store.tombstones.items())),
     )
 
 
-def _decode(data: bytes) -> Snapshot:
+def _decode(data: bytes) -> tuple[Snapshot[msgspec.Raw], list[Task]]:
     try:
         snapshot = _decoder.decode(data)
+        tasks = list(_deduplicated(map(_task_decoder.decode, snapshot.tasks)))
     except msgspec.DecodeError as exc:
         raise Damaged(f"the state in a snapshot cannot be read: {exc}") from exc
     if snapshot.format > FORMAT:
@@ -109,12 +168,30 @@ def _decode(data: bytes) -> Snapshot:
             f"the snapshot has format {snapshot.format}, this version reads up to {FORMAT}",
             advice="upgrade this manager to the version that wrote it",
         )
-    return snapshot
+    return snapshot, tasks
+
+
+def _deduplicated(tasks: Iterator[Task]) -> Iterator[Task]:
+    """The same tasks, with one object for what they have in common."""
+    # By the encoded form: equal labels may differ in order, and all managers hold the same bytes.
+    templates: dict[bytes, Task] = {}
+    for task in tasks:
+        common = (task.service_id, task.service_name, task.spec, task.spec_version, task.ports)
+        first = templates.setdefault(msgspec.msgpack.encode(common), task)
+        yield replace(
+            task,
+            service_id=first.service_id,
+            service_name=first.service_name,
+            spec=first.spec,
+            spec_version=first.spec_version,
+            ports=first.ports,
+            node_id=sys.intern(task.node_id),
+        )
 
 
 def thaw(data: bytes) -> Store:
     """Build a store from a snapshot. Raises Damaged when it cannot be read."""
-    snapshot = _decode(data)
+    snapshot, tasks = _decode(data)
     store = Store()
     store.index = snapshot.index
     store.format = store.meaning = max(snapshot.format, formats.FIRST)
@@ -132,7 +209,8 @@ def thaw(data: bytes) -> Store:
     for service in snapshot.services:
         store.put_service(service)
     store.remember(snapshot.histories)
-    for task in snapshot.tasks:
+    store.tombstones.update(snapshot.tombstones)
+    for task in tasks:
         store.put_task(task)
     for container in snapshot.containers:
         store.put_container(container)

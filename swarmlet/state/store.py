@@ -6,7 +6,8 @@ its reader's next ``await``. Cost grows with the change: every look-up that a lo
 index here, kept up to date by the two methods that write each table.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Set as AbstractSet
 from typing import Final, Protocol, TypeAlias, TypeVar
 
 from swarmlet.clock import Instant
@@ -18,17 +19,19 @@ from swarmlet.model.objects import (
     Config,
     Network,
     Node,
+    NodeState,
     Secret,
     Service,
     Task,
     TaskState,
 )
 from swarmlet.model.revisions import Revision
-from swarmlet.model.specs import PortConfig
+from swarmlet.model.specs import Labels, PortConfig
 from swarmlet.state import edits, formats
 from swarmlet.state.addresses import Pool, Rested
 from swarmlet.state.tables import Lookup, Named, Names
 
+_I = TypeVar("_I")
 _K = TypeVar("_K")
 _V = TypeVar("_V")
 
@@ -80,8 +83,12 @@ class View(Protocol):
         """The node of that identifier."""
         ...
 
-    def nodes(self) -> Iterable[Node]:
+    def nodes(self) -> Collection[Node]:
         """All nodes."""
+        ...
+
+    def down_nodes(self) -> AbstractSet[str]:
+        """Identifiers of the nodes that are down."""
         ...
 
     def service(self, service_id: str) -> Service | None:
@@ -104,6 +111,10 @@ class View(Protocol):
         """The latest changes of a service's spec, the oldest first; see state.history."""
         ...
 
+    def removed_labels(self, service_id: str) -> Labels | None:
+        """The labels of a removed service, while it has tasks. Format 5 keeps none."""
+        ...
+
     def network(self, network_id: str) -> Network | None:
         """The network of that identifier."""
         ...
@@ -116,12 +127,24 @@ class View(Protocol):
         """All networks."""
         ...
 
+    def ingress_networks(self) -> Iterable[Network]:
+        """The networks of published ports, the oldest first."""
+        ...
+
+    def ingress_with_room(self, now: Instant) -> Network | None:
+        """The first of them that has a free address."""
+        ...
+
     def services_in(self, network_id: str) -> Iterable[Service]:
         """Services whose tasks join a network."""
         ...
 
     def address_owners(self, network_id: str) -> dict[str, str]:
         """Who has which address of a network: identifiers of services, tasks and containers."""
+        ...
+
+    def address_holders(self, network_id: str) -> Collection[str]:
+        """The same identifiers without their addresses, at no cost."""
         ...
 
     def taken_addresses(self, network_id: str) -> int:
@@ -166,19 +189,31 @@ class View(Protocol):
         """All tasks."""
         ...
 
-    def tasks_of_service(self, service_id: str) -> Iterable[Task]:
+    def tasks_of_service(self, service_id: str) -> Collection[Task]:
         """Tasks of a service, ended ones included; also of a service that was removed."""
         ...
 
-    def wanted_tasks(self, service_id: str) -> Iterable[Task]:
+    def wanted_tasks(self, service_id: str) -> Collection[Task]:
         """Those tasks of a service that fill its slots, see :attr:`Task.wanted`."""
         ...
 
-    def tasks_on_node(self, node_id: str) -> Iterable[Task]:
+    def stopping_tasks(self, service_id: str) -> Collection[Task]:
+        """Tasks of a service that are not wanted and have not ended yet."""
+        ...
+
+    def steady_slots(self, service_id: str) -> Mapping[SlotKey, Task]:
+        """Slots whose only living task is wanted, runs and reports no error; with that task."""
+        ...
+
+    def unsteady_slots(self, service_id: str) -> Collection[SlotKey]:
+        """All other slots of a service that have tasks."""
+        ...
+
+    def tasks_on_node(self, node_id: str) -> Collection[Task]:
         """Tasks assigned to a node, ended ones included."""
         ...
 
-    def tasks_in_slot(self, key: SlotKey) -> Iterable[Task]:
+    def tasks_in_slot(self, key: SlotKey) -> Collection[Task]:
         """All attempts at one slot, see :attr:`Task.slot_key`."""
         ...
 
@@ -226,6 +261,11 @@ def everything(view: View) -> Change:
     return change
 
 
+def slots_of(view: View, service_id: str) -> set[SlotKey]:
+    """All slots of a service that have tasks."""
+    return {*view.steady_slots(service_id), *view.unsteady_slots(service_id)}
+
+
 class Store:
     """The tables. Only :mod:`swarmlet.state.fsm` and snapshots call the writing methods."""
 
@@ -242,18 +282,25 @@ class Store:
         self._networks: dict[str, Network] = {}
         self.network_names = Names()
         self._pools: dict[str, Pool] = {}
+        self._ingress: list[tuple[Network, Pool]] = []
         self._members: dict[str, dict[str, Service]] = {}
         self._published: dict[PortKey, str] = {}
         self._containers: dict[str, AttachedContainer] = {}
         self._containers_by_node: dict[str, dict[str, AttachedContainer]] = {}
         self._nodes: dict[str, Node] = {}
+        self._down: set[str] = set()
         self._services: dict[str, Service] = {}
+        #: Labels of removed services; an entry goes with the last task of its service.
+        self.tombstones: dict[str, Labels] = {}
         self._histories: dict[str, tuple[Revision, ...]] = {}
         self._tasks: dict[str, Task] = {}
         self.service_names = Names()
         self._by_service: dict[str, dict[str, Task]] = {}
         self._globals: dict[str, Service] = {}
         self._wanted: dict[str, dict[str, Task]] = {}
+        self._stopping: dict[str, dict[str, Task]] = {}
+        self._steady: dict[str, dict[SlotKey, Task]] = {}
+        self._unsteady: dict[str, dict[SlotKey, None]] = {}
         self._by_node: dict[str, dict[str, Task]] = {}
         self._by_slot: dict[SlotKey, dict[str, Task]] = {}
         self._unassigned: dict[str, Task] = {}
@@ -270,9 +317,13 @@ class Store:
         """See :class:`View`."""
         return self._nodes.get(node_id)
 
-    def nodes(self) -> Iterable[Node]:
+    def nodes(self) -> Collection[Node]:
         """See :class:`View`."""
         return self._nodes.values()
+
+    def down_nodes(self) -> AbstractSet[str]:
+        """See :class:`View`."""
+        return self._down
 
     def service(self, service_id: str) -> Service | None:
         """See :class:`View`."""
@@ -295,6 +346,10 @@ class Store:
         """See :class:`View`."""
         return self._histories.get(service_id, ())
 
+    def removed_labels(self, service_id: str) -> Labels | None:
+        """See :class:`View`."""
+        return self.tombstones.get(service_id)
+
     def network(self, network_id: str) -> Network | None:
         """See :class:`View`."""
         return self._networks.get(network_id)
@@ -308,6 +363,14 @@ class Store:
         """See :class:`View`."""
         return self._networks.values()
 
+    def ingress_networks(self) -> Iterable[Network]:
+        """See :class:`View`."""
+        return (network for network, _ in self._ingress)
+
+    def ingress_with_room(self, now: Instant) -> Network | None:
+        """See :class:`View`."""
+        return next((net for net, pool in self._ingress if pool.unowned and pool.free(now)), None)
+
     def services_in(self, network_id: str) -> Iterable[Service]:
         """See :class:`View`."""
         return self._members.get(network_id, {}).values()
@@ -316,6 +379,11 @@ class Store:
         """See :class:`View`."""
         pool = self._pools.get(network_id)
         return {} if pool is None else pool.owners
+
+    def address_holders(self, network_id: str) -> Collection[str]:
+        """See :class:`View`."""
+        pool = self._pools.get(network_id)
+        return () if pool is None else pool.holders
 
     def taken_addresses(self, network_id: str) -> int:
         """See :class:`View`."""
@@ -353,19 +421,31 @@ class Store:
         """See :class:`View`."""
         return self._tasks.values()
 
-    def tasks_of_service(self, service_id: str) -> Iterable[Task]:
+    def tasks_of_service(self, service_id: str) -> Collection[Task]:
         """See :class:`View`."""
         return self._by_service.get(service_id, _NONE).values()
 
-    def wanted_tasks(self, service_id: str) -> Iterable[Task]:
+    def wanted_tasks(self, service_id: str) -> Collection[Task]:
         """See :class:`View`."""
         return self._wanted.get(service_id, _NONE).values()
 
-    def tasks_on_node(self, node_id: str) -> Iterable[Task]:
+    def stopping_tasks(self, service_id: str) -> Collection[Task]:
+        """See :class:`View`."""
+        return self._stopping.get(service_id, _NONE).values()
+
+    def steady_slots(self, service_id: str) -> Mapping[SlotKey, Task]:
+        """See :class:`View`."""
+        return self._steady.get(service_id, {})
+
+    def unsteady_slots(self, service_id: str) -> Collection[SlotKey]:
+        """See :class:`View`."""
+        return self._unsteady.get(service_id, {})
+
+    def tasks_on_node(self, node_id: str) -> Collection[Task]:
         """See :class:`View`."""
         return self._by_node.get(node_id, _NONE).values()
 
-    def tasks_in_slot(self, key: SlotKey) -> Iterable[Task]:
+    def tasks_in_slot(self, key: SlotKey) -> Collection[Task]:
         """See :class:`View`."""
         return self._by_slot.get(key, _NONE).values()
 
@@ -387,12 +467,16 @@ class Store:
         if edits.is_edit(old, node):
             self._edited[node.id] = node.version
         self._nodes[node.id] = node
+        self._down.discard(node.id)
+        if node.status.state is NodeState.DOWN:
+            self._down.add(node.id)
         self.change.nodes.add(node.id)
 
     def delete_node(self, node_id: str) -> None:
         """Remove a node; its tasks stay."""
         self._wrote(self._nodes.pop(node_id), None)
         self._edited.pop(node_id, None)
+        self._down.discard(node_id)
         self.change.nodes.add(node_id)
 
     def put_network(self, network: Network) -> None:
@@ -402,6 +486,9 @@ class Store:
         self.network_names.give(network.spec.name, network.id)
         reserved = (network.gateway, *network.spec.addresses.auxiliary_addresses.values())
         self._pools[network.id] = Pool(network.subnet, network.pool, reserved)
+        if network.spec.ingress:
+            self._ingress.append((network, self._pools[network.id]))
+            self._ingress.sort(key=lambda entry: (entry[0].version, entry[0].id))
         self.change.networks.add(network.id)
 
     def delete_network(self, network_id: str) -> None:
@@ -410,6 +497,7 @@ class Store:
         self._wrote(old, None)
         self.network_names.free(old.spec.name)
         del self._pools[network_id]
+        self._ingress = [entry for entry in self._ingress if entry[0] is not old]
         self.change.networks.add(network_id)
 
     def take_address(self, network_id: str, owner: str) -> str:
@@ -501,7 +589,11 @@ class Store:
             self.give_back(task.id, old.attachments)
         self._tasks[task.id] = task
         self._by_service.setdefault(task.service_id, {})[task.id] = task
-        self._by_slot.setdefault(task.slot_key, {})[task.id] = task
+        key = task.slot_key
+        self._by_slot.setdefault(key, {})[task.id] = task
+        self._index_slot(key)
+        if old is not None and old.slot_key != key:
+            self._index_slot(old.slot_key)
         if task.node_id:
             self._by_node.setdefault(task.node_id, {})[task.id] = task
         if task.container_id:
@@ -510,12 +602,17 @@ class Store:
             self._wanted.setdefault(task.service_id, {})[task.id] = task
             if task.status.state <= TaskState.PENDING:
                 self._unassigned[task.id] = task
+        elif not task.status.state.ended:
+            self._stopping.setdefault(task.service_id, {})[task.id] = task
         self.change.tasks[task.id] = task
 
     def delete_task(self, task_id: str) -> None:
         """Remove a task."""
         old = self._tasks.pop(task_id)
         self._unindex(old)
+        self._index_slot(old.slot_key)
+        if old.service_id not in self._by_service:
+            self.tombstones.pop(old.service_id, None)
         if not old.status.state.ended:
             self.give_back(task_id, old.attachments)
         self.change.tasks[task_id] = old
@@ -557,7 +654,18 @@ class Store:
         _discard(self._by_node, task.node_id, task.id)
         _discard(self._by_container, task.container_id[:SHORT_ID], task.id)
         _discard(self._wanted, task.service_id, task.id)
+        _discard(self._stopping, task.service_id, task.id)
         self._unassigned.pop(task.id, None)
+
+    def _index_slot(self, key: SlotKey) -> None:
+        service_id, tasks = key[0], self._by_slot.get(key, _NONE)
+        living = [task for task in tasks.values() if not task.status.state.ended]
+        _discard(self._steady, service_id, key)
+        _discard(self._unsteady, service_id, key)
+        if len(living) == 1 and _is_steady(living[0]):
+            self._steady.setdefault(service_id, {})[key] = living[0]
+        elif tasks:
+            self._unsteady.setdefault(service_id, {})[key] = None
 
     def histories(self) -> dict[str, tuple[Revision, ...]]:
         """What is remembered of all services, in the snapshot's order."""
@@ -572,11 +680,11 @@ class Store:
         return [self._containers[k] for k in sorted(self._containers)]
 
     def tables(self) -> tuple[list[Node], list[Service], list[Task], list[Network]]:
-        """Shallow copies of the tables, in a fixed order (the snapshot's)."""
+        """Shallow copies of the tables, sorted but for the tasks, which may be too many."""
         return (
             [self._nodes[k] for k in sorted(self._nodes)],
             [self._services[k] for k in sorted(self._services)],
-            [self._tasks[k] for k in sorted(self._tasks)],
+            list(self._tasks.values()),
             [self._networks[k] for k in sorted(self._networks)],
         )
 
@@ -590,11 +698,15 @@ def ingress_ports(ports: tuple[PortConfig, ...]) -> list[PortKey]:
     ]
 
 
-def _discard(index: dict[_K, dict[str, _V]], key: _K, task_id: str) -> None:
+def _is_steady(task: Task) -> bool:
+    return task.status.state is TaskState.RUNNING and task.wanted and not task.status.err
+
+
+def _discard(index: dict[_K, dict[_I, _V]], key: _K, ident: _I) -> None:
     """Take an object out of an index; an empty entry goes too: indexes must not grow for ever."""
     entry = index.get(key)
     if entry is None:
         return
-    entry.pop(task_id, None)
+    entry.pop(ident, None)
     if not entry:
         del index[key]

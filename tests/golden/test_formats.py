@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 from msgspec import inspect
+from swarmlet.model.objects import Task
 from swarmlet.state import fsm, snapshot
 from swarmlet.state.commands import FORMAT, Batch, decode
 from swarmlet.state.formats import FIRST, SINCE
@@ -53,8 +54,8 @@ def structs(info: inspect.Type, found: dict[str, type[msgspec.Struct]]) -> None:
 def test_each_new_field_says_with_which_format_it_came() -> None:
     """Without that, old managers would skip what new ones store: see formats.SINCE."""
     known: dict[str, type[msgspec.Struct]] = {}
-    for root in (Batch, snapshot.Snapshot):
+    for root in (Batch, snapshot.Snapshot, Task):
         structs(inspect.type_info(root), known)
     for name, fields in recorded(FIRST)["fields"].items():
-        new = SINCE.get(known[name], {})
+        new = {**SINCE, snapshot.Snapshot: snapshot.TABLES_SINCE}.get(known[name], {})
         assert set(fields) | set(new) == set(known[name].__struct_fields__), name

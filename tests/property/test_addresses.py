@@ -4,8 +4,10 @@ import ipaddress
 from collections import Counter
 
 from hypothesis import given
+from hypothesis import strategies as st
+from swarmlet.clock import SECOND, Instant
 from swarmlet.state import fsm, snapshot
-from swarmlet.state.addresses import REST
+from swarmlet.state.addresses import REST, Pool
 from swarmlet.state.commands import AttachContainer, DeleteNode, decode, encode
 from swarmlet.state.store import Store, ingress_ports
 
@@ -106,3 +108,28 @@ def test_whatever_is_removed_gives_everything_back(log: Log) -> None:
     for network in store.networks():
         assert store.address_owners(network.id) == {}
         assert not list(store.services_in(network.id))
+
+
+@given(
+    st.lists(
+        st.tuples(
+            st.sampled_from(["take", "hold", "release"]), st.integers(1, 9), st.integers(0, 25)
+        ),
+        min_size=10,
+    )
+)
+def test_a_pool_counts_its_free_addresses_whatever_the_clock_does(
+    steps: list[tuple[str, int, int]],
+) -> None:
+    pool = Pool("10.0.0.0/28", "10.0.0.0/29", ("10.0.0.1",))
+    for action, host, second in steps:
+        now = Instant(second * SECOND)
+        if action == "take":
+            pool.take("owner", now)
+        elif action == "hold":
+            pool.hold("owner", f"10.0.0.{host}")
+        else:
+            pool.release("owner", f"10.0.0.{host}", now)
+        resting = {offset for offset, at in pool.freeze("").resting if at <= now < at + REST}
+        unowned = {offset for offset in range(2, 8) if not pool.owner(f"10.0.0.{offset}")}
+        assert pool.free(now) == len(unowned - resting)
