@@ -56,6 +56,13 @@ COLLECTORS: Final = 16
 #: the daemon leaves little that reference counts do not take away.
 GARBAGE_AFTER: Final = 10_000
 
+#: A full collection stops the daemon, for some tenths of a second with a thousand sessions. Python
+#: starts one when many objects are new, which is when a leader is busiest. So the daemon decides:
+#: it looks every so many seconds whether its heap grew by this factor since the last one.
+FULL_COLLECTION_CHECK: Final = 600.0
+FULL_COLLECTION_GROWTH: Final = 1.25
+_NEVER: Final = (1 << 31) - 1
+
 #: A daemon that ran for so many seconds has started; one that ended before may not be able to.
 STARTED_AFTER: Final = 60.0
 
@@ -93,6 +100,16 @@ async def _watchdog() -> None:
     while period is not None:
         notify("WATCHDOG=1")
         await trio.sleep(period)
+
+
+async def collect_garbage() -> None:
+    """Collect old garbage whenever the heap has grown, until cancelled."""
+    baseline = sys.getallocatedblocks()
+    while True:
+        await trio.sleep(FULL_COLLECTION_CHECK)
+        if sys.getallocatedblocks() > baseline * FULL_COLLECTION_GROWTH:
+            gc.collect()
+            baseline = sys.getallocatedblocks()
 
 
 def raise_descriptors() -> int:
@@ -206,6 +223,7 @@ async def run(config: DaemonConfig) -> None:
                 for one in await listen_for_metrics(config):
                     await nursery.start(collectors.serve, one)
             nursery.start_soon(_watchdog)
+            nursery.start_soon(collect_garbage)
             notify("READY=1")
             log.info("ready", socket=config.socket)
             await _until_stopped()
@@ -279,7 +297,7 @@ def command(config: str, **flags: str | None) -> None:
     logs.configure(form=settings.log_format, level=settings.log_level)
     log_settings(configured)
     gc.freeze()  # what was imported stays
-    gc.set_threshold(GARBAGE_AFTER)
+    gc.set_threshold(GARBAGE_AFTER, 0, _NEVER)
     # systemd names the directory, and starts again what ended. Elsewhere nobody does.
     directory = os.environ.get("RUNTIME_DIRECTORY")
     starts = Starts(Path(directory)) if directory else None

@@ -156,8 +156,8 @@ class Backend(Protocol):
         """This manager's replica, perhaps behind. Raises NotASwarmManager."""
         ...
 
-    def state(self) -> bytes:
-        """All that is replicated, as this manager has it now. Raises NotASwarmManager."""
+    def state(self) -> Callable[[], bytes]:
+        """What encodes the present replicated state, in any thread. Raises NotASwarmManager."""
         ...
 
     def stale(self) -> str:

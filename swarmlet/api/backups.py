@@ -4,9 +4,11 @@ It travels in plain, secrets and the CA's key included: who may use the API rule
 The command line seals it before it lies on a disk (:mod:`swarmlet.security.backups`).
 """
 
+import base64
 from typing import Final
 
 import msgspec
+import trio
 
 from swarmlet.api import bodies
 from swarmlet.api.backend import RestoreRequest
@@ -20,11 +22,22 @@ STATE_BYTES: Final = 512 * 1024 * 1024
 #: Seconds for it to arrive.
 _STATE_SECONDS: Final = 300.0
 
+#: Bytes of the state that are sent at once. base64 pads no multiple of three.
+_CHUNK_BYTES: Final = 3 << 16
+
 
 async def take(call: Call) -> Answer:
     """``GET /swarmlet/backup``: without a quorum too, as far as this manager knows."""
     await fresh_view(call)
-    return Answer({"State": call.backend.state()})
+    state = await trio.to_thread.run_sync(call.backend.state())
+
+    async def send() -> None:
+        await call.exchange.send(b'{"State":"')
+        for start in range(0, len(state), _CHUNK_BYTES):
+            await call.exchange.send(base64.b64encode(state[start : start + _CHUNK_BYTES]))
+        await call.exchange.send(b'"}\n')
+
+    return Answer(headers=[(b"Content-Type", b"application/json")], stream=send)
 
 
 class RestoreBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):

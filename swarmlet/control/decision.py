@@ -5,6 +5,7 @@ became dirty, and the time. It is idempotent: when its commands have been applie
 returns nothing. See docs/design/reconciling.md.
 """
 
+from bisect import bisect_left, insort
 from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
@@ -22,12 +23,14 @@ class Decision(msgspec.Struct, frozen=True):
     """Commands in the order in which they must be applied, in one proposal.
 
     ``wake_at`` is the earliest of ``again``: when which of the dirty ids must be looked at again
-    though nothing changes (see :class:`Alarms`).
+    though nothing changes (see :class:`Alarms`). ``deferred`` ids were not decided, because the
+    step was long enough: they stay dirty.
     """
 
     commands: tuple[AnyCommand, ...] = ()
     wake_at: Instant | None = None
     again: Mapping[Id, Instant] = msgspec.field(default_factory=dict)
+    deferred: frozenset[Id] = frozenset()
 
 
 class Alarms:
@@ -35,21 +38,25 @@ class Alarms:
 
     def __init__(self) -> None:
         self._at: dict[Id, Instant] = {}
+        self._sorted: list[tuple[Instant, Id]] = []
 
     def note(self, decided: Iterable[Id], decision: Decision) -> None:
         """These ids were decided, and the decision says when to look at some of them again."""
-        for one in decided:
-            self._at.pop(one, None)
-        self._at.update(decision.again)
+        for ident in (*decided, *decision.again):
+            if ident in self._at:
+                del self._sorted[bisect_left(self._sorted, (self._at.pop(ident), ident))]
+        for ident, at in decision.again.items():
+            self._at[ident] = at
+            insort(self._sorted, (at, ident))
 
-    def due(self, now: Instant) -> set[Id]:
-        """What must be decided again by now."""
-        return {one for one, at in self._at.items() if at <= now}
+    def due(self, now: Instant, limit: int | None = None) -> set[Id]:
+        """What must be decided again by now; with a limit, the earliest of it."""
+        return {ident for at, ident in self._sorted[:limit] if at <= now}
 
     @property
     def wake_at(self) -> Instant | None:
         """When the next one is due."""
-        return min(self._at.values(), default=None)
+        return self._sorted[0][0] if self._sorted else None
 
 
 def decision(commands: Sequence[AnyCommand], again: Mapping[Id, Instant]) -> Decision:

@@ -1,45 +1,64 @@
 """What each decider must look at again after a change of the store: cost grows with the change."""
 
-from swarmlet.model.objects import TaskState
+from swarmlet.control.enforcer import keeps_tasks
+from swarmlet.control.filters import belongs
+from swarmlet.model.objects import Task, TaskState
 from swarmlet.state.store import Change, SlotKey, View
 
 
-def services(view: View, change: Change) -> set[str]:
-    """Services for :mod:`.orchestrator`."""
-    found = set(change.services)
-    found.update(task.service_id for task in change.tasks.values())
-    if change.nodes:
-        found.update(service.id for service in view.global_services())
+def take_part(view: View, backlog: Change, limit: int) -> Change:
+    """Take out of a change a part that concerns about ``limit`` tasks, or one larger object."""
+    part = Change()
+    part.cluster, backlog.cluster = backlog.cluster, False
+    part.networks, backlog.networks = backlog.networks, set()
+    part.containers, backlog.containers = backlog.containers, set()
+    part.tasks.update(backlog.tasks.popitem() for _ in range(min(limit, len(backlog.tasks))))
+    budget = limit - len(part.tasks)
+    for source, target, tasks_of in (
+        (backlog.nodes, part.nodes, view.tasks_on_node),
+        (backlog.services, part.services, view.tasks_of_service),
+    ):
+        while source and budget > 0:
+            ident = source.pop()
+            target.add(ident)
+            budget -= 1 + len(tasks_of(ident))
+    return part
+
+
+def touched_slots(view: View, change: Change) -> set[SlotKey]:
+    """Slots in which a task changed, or the node of a task."""
+    keys = {task.slot_key for task in change.tasks.values()}
     for node_id in change.nodes:
-        found.update(task.service_id for task in view.tasks_on_node(node_id))
-    return found
+        keys.update(task.slot_key for task in view.tasks_on_node(node_id))
+    return keys
 
 
-def nodes(change: Change) -> set[str]:
-    """Nodes for :mod:`.enforcer`: those that changed, and those that were given a task.
+def nodes(view: View, change: Change) -> set[str]:
+    """Nodes for :mod:`.enforcer`: those that changed, and those that may not suit a new task.
 
     The latter because a node may have changed between a placement and its commit.
     """
     given = {
         task.node_id
         for task in change.tasks.values()
-        if task.node_id and task.wanted and task.status.state <= TaskState.ASSIGNED
+        if task.node_id and task.wanted and not _suits(view, task)
     }
     return change.nodes | given
 
 
+def _suits(view: View, task: Task) -> bool:
+    """Whether the node of a task is known to suit it, without a look at its other tasks."""
+    node, service = view.node(task.node_id), view.service(task.service_id)
+    if node is None or not keeps_tasks(node) or not belongs(task.spec, node):
+        return False
+    is_current = service is None or service.spec_version == task.spec_version
+    return is_current or task.status.state > TaskState.ASSIGNED
+
+
 def slots(view: View, change: Change) -> set[SlotKey]:
-    """Slots for :mod:`.reaper`."""
-    if change.cluster:  # the history limit may have changed
-        return {task.slot_key for task in view.tasks()}
-    found = {task.slot_key for task in change.tasks.values()}
-    for service_id in change.services:
-        found.update(task.slot_key for task in view.tasks_of_service(service_id))
-    for node_id in change.nodes:
-        found.update(task.slot_key for task in view.tasks_on_node(node_id))
-    return found
-
-
-def schedule(change: Change, *, waiting: bool) -> bool:
-    """Whether :mod:`.scheduler` has work: new tasks, or room somewhere while tasks wait."""
-    return waiting and bool(change.nodes or change.tasks)
+    """Slots for :mod:`.reaper`. A change of the cluster may be one of the history limit."""
+    keys = touched_slots(view, change)
+    others = (service.id for service in view.services()) if change.cluster else ()
+    for service_id in change.services.union(others):
+        keys.update(view.steady_slots(service_id), view.unsteady_slots(service_id))
+    return keys

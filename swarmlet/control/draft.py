@@ -1,10 +1,13 @@
 """What is decided of one service, until it is proposed."""
 
 from collections.abc import Callable
+from itertools import islice
 from typing import Final
 
 from swarmlet.clock import Instant
 from swarmlet.control.decision import changing, earlier, shut_down
+from swarmlet.control.slot_index import SlotIndex
+from swarmlet.control.slot_status import SlotCondition, SlotStatus
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, TaskChange
 from swarmlet.state.store import SlotKey, View
@@ -14,15 +17,27 @@ AT_ONCE: Final = Instant(0)
 
 
 class Draft:
-    """Tasks to stop, to forget and to make; ``wake_at`` is when to look again."""
+    """Tasks to stop, to forget and to make; ``wake_at`` is when to look again.
+
+    Each kind of step concerns at most ``limit`` slots. The rest follows when these are applied.
+    """
 
     def __init__(
-        self, view: View, service: Service, now: Instant, new_id: Callable[[], str]
+        self,
+        view: View,
+        service: Service,
+        now: Instant,
+        new_id: Callable[[], str],
+        *,
+        index: SlotIndex,
+        limit: int,
     ) -> None:
+        self.index = index
+        self.limit = limit
         self.view = view
         self.service = service
         self.now = now
-        self.wake_at: Instant | None = None
+        self.wake_at: Instant | None = index.expires_at
         self._new_id = new_id
         self._changes: list[TaskChange] = []
         self._new: list[NewTask] = []
@@ -43,6 +58,15 @@ class Draft:
                 )
             )
         return found
+
+    @property
+    def size(self) -> int:
+        """How many tasks the decision changes or creates."""
+        return len(self._changes) + len(self._new)
+
+    def first(self, condition: SlotCondition) -> list[SlotStatus]:
+        """The slots with a condition, up to the limit."""
+        return list(islice(self.index.slots(condition), self.limit))
 
     def stop(self, task: Task) -> None:
         """Ask a task to stop; its slot is empty or its successor's."""

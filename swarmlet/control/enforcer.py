@@ -28,8 +28,9 @@ def decide(view: View, nodes: Iterable[str], now: Instant) -> Decision:
     """Ask the tasks to stop that must leave these nodes; give up those that cannot be asked."""
     changes: list[TaskChange] = []
     again: dict[Id, Instant] = {}
+    templates: dict[str, Template] = {}
     for node_id in sorted(set(nodes)):
-        changes += [shut_down(task.id) for task in _leaving(view, node_id, now)]
+        changes += [shut_down(task.id) for task in _leaving(view, node_id, now, templates)]
         given_up_at = _given_up_at(view, node_id)
         if given_up_at is None:
             continue
@@ -65,7 +66,7 @@ def keeps_tasks(node: Node | None) -> bool:
     )
 
 
-def _leaving(view: View, node_id: str, now: Instant) -> list[Task]:
+def _leaving(view: View, node_id: str, now: Instant, templates: dict[str, Template]) -> list[Task]:
     """Wanted tasks on a node that must go.
 
     Of resources only those with a name or a number are looked at: the engine may have lost some.
@@ -79,7 +80,7 @@ def _leaving(view: View, node_id: str, now: Instant) -> list[Task]:
         task
         for task in wanted
         if task.id in bereft
-        or not belongs(_placed_by(view, task), node)
+        or not belongs(_placed_by(view, task, templates), node)
         or (lost_nodes.is_down(node) and not lost_nodes.waits_for(node, task, now))
     ]
 
@@ -95,9 +96,11 @@ def _bereft(view: View, node: Node) -> set[str]:
     }
 
 
-def _placed_by(view: View, task: Task) -> TaskSpec:
+def _placed_by(view: View, task: Task, templates: dict[str, Template]) -> TaskSpec:
     """The spec whose constraints count: they may have changed without a need for a new task."""
     service = view.service(task.service_id)
     if service is None or task.spec_version == service.spec_version:
         return task.spec
-    return Template(view, service).placed_by(task)
+    if task.spec.placement == service.spec.task_template.placement:
+        return task.spec
+    return templates.setdefault(service.id, Template(view, service)).placed_by(task)

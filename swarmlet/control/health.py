@@ -2,11 +2,14 @@
 
 A slot (:attr:`.objects.Task.slot_key`) runs if one of its tasks runs and shall. So the two tasks of
 a slot in a start-first update count once, and the old one counts until it is replaced.
+The store knows which slots simply run; only the others are looked at closely.
 """
 
 import enum
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from operator import attrgetter
+from typing import Final
 
 import msgspec
 
@@ -18,6 +21,10 @@ from swarmlet.control.template import Template
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.state.store import SlotKey, View
+
+_FAILURES: Final = frozenset({TaskState.FAILED, TaskState.REJECTED})
+
+_Slots = dict[SlotKey, list[Task]]
 
 
 class State(enum.StrEnum):
@@ -108,11 +115,14 @@ def count(view: View, service: Service) -> Counts:
     """How many tasks of a service run, and how many shall."""
     if service.job_status is not None:
         return _count_job(view, service)
-    slots = _slots(view, service)
-    running = sum(any(map(_runs, tasks)) for tasks in slots.values())
+    return _count(view, service, *_slots(view, service))
+
+
+def _count(view: View, service: Service, steady: Collection[Task], slots: _Slots) -> Counts:
+    running = len(steady) + sum(any(map(_runs, tasks)) for tasks in slots.values())
     wanted = service.spec.replicas
     if service.spec.is_global:
-        wanted = sum(_is_wanted(view, service, tasks) for tasks in slots.values())
+        wanted = len(steady) + sum(_is_wanted(view, service, tasks) for tasks in slots.values())
     return Counts(running, wanted)
 
 
@@ -120,27 +130,28 @@ def judge(view: View, service: Service) -> Health:
     """Where a service stands, and why."""
     if service.job_status is not None:
         return _judge_job(view, service)
-    counts, template = count(view, service), Template(view, service)
-    slots = _filled(view, service)
+    steady, slots = _slots(view, service)
+    counts, template = _count(view, service, steady, slots), Template(view, service)
+    slots = _filled(view, service, slots, service.spec.replicas - len(steady))
     others = Counter(_word(service, tasks) for tasks in slots.values())
     del others["running"]
-    if not service.spec.is_global and counts.wanted > len(slots):
-        others["waiting"] += counts.wanted - len(slots)
+    if not service.spec.is_global and counts.wanted > len(steady) + len(slots):
+        others["waiting"] += counts.wanted - len(steady) - len(slots)
     reasons = [reason for tasks in slots.values() for reason in _reasons(service, tasks)]
     automatic = updater.is_automatic_rollback(service)
     if automatic and not reasons:
-        reasons = list(_last_failure(_tasks(view, service)))
+        reasons = list(_last_failure(view.tasks_of_service(service.id)))
     up = [task for tasks in slots.values() for task in tasks if _runs(task)]
     ended = others["complete"]
     return Health(
         state=_state(service, counts, ended, [reason.cause for reason in reasons]),
         counts=counts,
-        updated=len({task.slot_key for task in up if template.fits(task)}),
+        updated=template.count(steady) + len({task.slot_key for task in up if template.fits(task)}),
         ended=ended,
         others={word: number for word, number in others.items() if number},
         reasons=reasons,
         automatic=automatic,
-        since=max((task.running_at for task in up), default=Instant(0)),
+        since=max(map(attrgetter("running_at"), (*steady, *up)), default=Instant(0)),
         remarks=[task for task in up if task.status.err],
         unheard=_unheard(view, service),
     )
@@ -169,25 +180,31 @@ def _tasks(view: View, service: Service) -> Iterator[Task]:
 
 
 def _unheard(view: View, service: Service) -> list[Task]:
+    down = view.down_nodes()
+    tasks = view.tasks_of_service(service.id) if down else ()
     return [
-        task
-        for task in view.tasks_of_service(service.id)
-        if task.status.state is TaskState.RUNNING and lost_nodes.is_down(view.node(task.node_id))
+        task for task in tasks if task.node_id in down and task.status.state is TaskState.RUNNING
     ]
 
 
-def _slots(view: View, service: Service) -> dict[SlotKey, list[Task]]:
-    """The tasks of a service by slot, without those that are to be forgotten."""
-    found: defaultdict[SlotKey, list[Task]] = defaultdict(list)
-    for task in _tasks(view, service):
-        if task.desired < TaskState.REMOVE:
-            found[task.slot_key].append(task)
-    return found
+def _slots(view: View, service: Service) -> tuple[Collection[Task], _Slots]:
+    """The tasks of slots that simply run; and the other slots, without what is to be forgotten."""
+    steady: Collection[Task] = view.steady_slots(service.id).values()
+    keys = list(view.unsteady_slots(service.id))
+    if down := view.down_nodes():
+        keys += [task.slot_key for task in steady if task.node_id in down]
+        steady = [task for task in steady if task.node_id not in down]
+    slots: _Slots = {}
+    for key in keys:
+        for task in view.tasks_in_slot(key):
+            if task.desired < TaskState.REMOVE:
+                shown = lost_nodes.shown(view, task) if task.node_id in down else task
+                slots.setdefault(key, []).append(shown)
+    return steady, slots
 
 
-def _filled(view: View, service: Service) -> dict[SlotKey, list[Task]]:
+def _filled(view: View, service: Service, slots: _Slots, replicas: int) -> _Slots:
     """The slots that count: those with a wanted task, then those whose task ended by itself."""
-    slots = _slots(view, service)
     live = {key: tasks for key, tasks in slots.items() if any(task.wanted for task in tasks)}
     ended = {
         key: tasks
@@ -197,8 +214,8 @@ def _filled(view: View, service: Service) -> dict[SlotKey, list[Task]]:
     if service.spec.is_global:
         found = live | {k: t for k, t in ended.items() if _may_return(view, service, t)}
     else:
-        room = max(0, service.spec.replicas - len(live))
-        found = live | dict(list(ended.items())[:room])
+        room = max(0, replicas - len(live))
+        found = live | dict(sorted(ended.items())[:room])
     return dict(sorted(found.items()))
 
 
@@ -270,7 +287,7 @@ def _reasons(service: Service, tasks: Sequence[Task]) -> Iterator[Reason]:
 
 
 def _is_failure(task: Task) -> bool:
-    return task.status.state in {TaskState.FAILED, TaskState.REJECTED}
+    return task.status.state in _FAILURES
 
 
 def _last_failure(tasks: Iterable[Task]) -> Iterator[Reason]:

@@ -8,12 +8,11 @@ before: a slot that waits for its restart delay leaves its room to others.
 """
 
 from collections.abc import Iterable
+from itertools import count, islice, takewhile
 
-from swarmlet.control import restart
 from swarmlet.control.draft import Draft
-from swarmlet.control.filters import belongs
-from swarmlet.model.defaults import restart_policy
-from swarmlet.state.slots import JobSlots, is_done
+from swarmlet.control.slot_status import SlotCondition
+from swarmlet.state.slots import JobSlots
 from swarmlet.state.store import SlotKey
 
 
@@ -21,41 +20,16 @@ class _Job(Draft):
     """What one job needs."""
 
     def slots(self) -> Iterable[SlotKey]:
-        """The slots that are to be completed, in the order in which they begin."""
+        """The slots that may get a task now, in the order in which they begin."""
         raise NotImplementedError
 
     def make(self) -> None:
         """See :class:`.draft.Draft`."""
-        slots = JobSlots(self.view, self.service)
-        self._clear()
-        policy = restart_policy(self.service.spec.task_template)
-        version = self.service.spec_version
-        for key in self.slots():
-            if slots.room <= 0:
-                return
-            if not slots.takes(key):
-                continue
-            attempts = self.view.tasks_in_slot(key)
-            start = restart.next_start(
-                policy, attempts, spec_version=version, now=self.now, from_end=True
-            )
-            if start is not None and start <= self.now:
-                slots.take(key)
-                self.add(key)
-            elif start is not None:
-                self.look_again(start)
-
-    def _clear(self) -> None:
-        """Stop what nobody needs: earlier executions, and further tries of what is done.
-
-        There are those when a node was lost, and comes back with its task completed. Ended tasks of
-        earlier executions stay as history.
-        """
-        for task in self.view.wanted_tasks(self.service.id):
-            if task.spec_version != self.service.spec_version:
-                self.forget(task)
-            elif any(is_done(self.service, t) for t in self.view.tasks_in_slot(task.slot_key)):
-                self.stop(task)
+        for slot in self.first(SlotCondition.ACTIONABLE):
+            self._changes += slot.stops
+        room = JobSlots(self.view, self.service).room
+        for key in islice(self.slots(), max(0, min(room, self.limit))):
+            self.add(key)
 
 
 class ReplicatedJob(_Job):
@@ -65,7 +39,8 @@ class ReplicatedJob(_Job):
         """See :class:`_Job`."""
         job = self.service.spec.mode.replicated_job
         total = job.total_completions or 0 if job else 0
-        return ((self.service.id, number, "") for number in range(1, total + 1))
+        numbers = takewhile(lambda number: number <= total, map(self.index.free_number, count()))
+        return ((self.service.id, number, "") for number in numbers)
 
 
 class GlobalJob(_Job):
@@ -73,6 +48,4 @@ class GlobalJob(_Job):
 
     def slots(self) -> Iterable[SlotKey]:
         """See :class:`_Job`."""
-        template = self.service.spec.task_template
-        nodes = (n for n in self.view.nodes() if n.schedulable and belongs(template, n))
-        return sorted((self.service.id, 0, node.id) for node in nodes)
+        return (slot.key for slot in self.index.slots(SlotCondition.STARTABLE))

@@ -8,7 +8,7 @@ from typing import Final
 
 from swarmlet.control.constraints import satisfied
 from swarmlet.control.filters import Needs, Reason
-from swarmlet.control.nodeset import Load, NodeSet
+from swarmlet.control.nodeset import Load, load_of
 from swarmlet.model.generic import amounts
 from swarmlet.model.objects import Task
 from swarmlet.model.sizes import amount
@@ -22,14 +22,16 @@ _PROCESSORS: Final = "processors"
 def lacking(view: View, task: Task) -> tuple[str, ...]:
     """In a line each; nothing where the count of nodes says all."""
     needs = Needs.of(task)
-    loads = [load for load in NodeSet.of(view).loads.values() if load.node.schedulable]
-    if not loads:
+    if not any(node.schedulable for node in view.nodes()):
         return ("no node takes new tasks: see swarmlet node ls",)
-    if task.node_id:  # of a global service
-        loads = [load for load in loads if load.node.id == task.node_id]
+    nodes = [view.node(task.node_id)] if task.node_id else view.nodes()
+    loads = [Load(node) for node in nodes if node is not None and node.schedulable]
     fit = [load for load in loads if satisfied(needs.constraints, load.node)]
     if not fit:
         return tuple(_unmet(needs.constraints, loads))
+    if needs.reservations == Resources():
+        return ()
+    fit = [load_of(view, load.node) for load in fit]
     if all(needs.refusal(load) is Reason.RESOURCES for load in fit):
         return tuple(_missing(needs.reservations, fit))
     return ()

@@ -89,7 +89,7 @@ class Load:
                 _add(self.generic, kind, sign * amount)
             for one in names(task.generic_resources or needed.generic_resources):
                 _add(self.named, one, sign)
-        for port in host_ports(task.ports):
+        for port in host_ports(task.ports) if task.ports else ():
             _add(self.ports, port, sign)
 
     def recent_failures(self, service: str, spec_version: int, since: Instant) -> int:
@@ -157,12 +157,15 @@ class NodeSet:
 def load_without(view: View, task: Task) -> Load | None:
     """The load of a task's node once the task is gone."""
     node = view.node(task.node_id)
-    if node is None:
-        return None
+    return None if node is None else load_of(view, node, without=task.id)
+
+
+def load_of(view: View, node: Node, *, without: str = "") -> Load:
+    """The load of one node; ``without`` names a task that does not count."""
     load = Load(node)
-    for other in view.tasks_on_node(node.id):
-        if other.id != task.id and _counts(other):
-            _apply(load, other, 1)
+    for task in view.tasks_on_node(node.id):
+        if task.id != without and _counts(task):
+            _apply(load, task, 1)
     return load
 
 

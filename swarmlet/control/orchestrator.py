@@ -16,39 +16,89 @@ stopped. Three rules carry the module:
 """
 
 import heapq
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import chain, count, islice
+from typing import Final
+
+from msgspec.structs import replace
 
 from swarmlet.clock import Instant
-from swarmlet.control import restart
+from swarmlet.control import dirty
 from swarmlet.control.decision import Decision, Id, decision
 from swarmlet.control.draft import Draft
-from swarmlet.control.enforcer import keeps_tasks
-from swarmlet.control.filters import belongs
 from swarmlet.control.jobs import GlobalJob, ReplicatedJob
 from swarmlet.control.nodeset import host_ports
-from swarmlet.control.plan import Plan, runs
-from swarmlet.model.objects import Node, Task
-from swarmlet.model.specs import Availability, ServiceSpec
+from swarmlet.control.plan import Plan
+from swarmlet.control.slot_index import SlotIndex, SlotPosition
+from swarmlet.control.slot_status import SlotCondition, SlotRank
+from swarmlet.model.objects import Task
+from swarmlet.model.specs import ServiceSpec
 from swarmlet.state.commands import AnyCommand
-from swarmlet.state.store import View
+from swarmlet.state.store import Change, View
+
+_NO_LIMIT: Final = 1 << 31
 
 
 def decide(
     view: View, services: Iterable[str], now: Instant, new_id: Callable[[], str]
 ) -> Decision:
-    """Bring the tasks of these services closer to their specs."""
-    commands: list[AnyCommand] = []
-    again: dict[Id, Instant] = {}
-    for service_id in sorted(set(services)):
-        service = view.service(service_id)
-        if service is None:
-            continue  # removed: the state machine asked its tasks to go
-        plan = _maker(service.spec)(view, service, now, new_id)
-        plan.make()
-        commands += plan.commands()
-        if plan.wake_at is not None:
-            again[service_id] = plan.wake_at
-    return decision(commands, again)
+    """Bring the tasks of these services closer to their specs, from scratch and in one step."""
+    return Orchestrator(new_id, _NO_LIMIT).decide(view, services, now)
+
+
+class Orchestrator:
+    """Decides like :func:`decide`, in steps of about ``limit`` slots, at the cost of the change."""
+
+    def __init__(self, new_id: Callable[[], str], limit: int) -> None:
+        self._new_id = new_id
+        self._limit = limit
+        self._indexes: dict[str, SlotIndex] = {}
+        self._turns = count(1)
+        self._last_turn: dict[str, int] = {}
+
+    def update(self, view: View, change: Change) -> set[str]:
+        """Follow what an entry touched. Returns the services that need a decision."""
+        keys = dirty.touched_slots(view, change)
+        keys.update((s.id, 0, node_id) for node_id in change.nodes for s in view.global_services())
+        for key in keys:
+            if key[0] in self._indexes:
+                self._indexes[key[0]].stale.add(key)
+        return change.services | {key[0] for key in keys}
+
+    def decide(self, view: View, services: Iterable[str], now: Instant) -> Decision:
+        """Bring the tasks of these services closer to their specs. The services take turns."""
+        commands: list[AnyCommand] = []
+        again: dict[Id, Instant] = {}
+        deferred: set[Id] = set()
+        budget = self._limit
+        for service_id in sorted(set(services), key=self._order):
+            service = view.service(service_id)
+            if service is None:
+                self._indexes.pop(service_id, None)
+                self._last_turn.pop(service_id, None)
+                continue  # removed: its tasks are the reaper's
+            if budget <= 0:
+                deferred.add(service_id)
+                continue
+            self._last_turn[service_id] = next(self._turns)
+            if service_id not in self._indexes:
+                self._indexes[service_id] = SlotIndex(view, service)
+            index = self._indexes[service_id]
+            budget -= index.refresh(view, service, now, self._limit)
+            if index.stale:
+                deferred.add(service_id)
+                continue
+            maker = _maker(service.spec)
+            plan = maker(view, service, now, self._new_id, index=index, limit=self._limit)
+            plan.make()
+            commands += plan.commands()
+            budget -= plan.size
+            if plan.wake_at is not None:
+                again[service_id] = plan.wake_at
+        return replace(decision(commands, again), deferred=frozenset(deferred))
+
+    def _order(self, service_id: str) -> tuple[int, str]:
+        return self._last_turn.get(service_id, 0), service_id
 
 
 def _maker(spec: ServiceSpec) -> type[Draft]:
@@ -61,105 +111,64 @@ def _maker(spec: ServiceSpec) -> type[Draft]:
 class _Replicated(Plan):
     """So many slots, numbered from 1. After scaling down, numbers may have gaps."""
 
-    def shape(self) -> None:
+    def shape(self) -> bool:
         """See :class:`.plan.Plan`."""
-        missing = self.service.spec.replicas - len(self.tasks)
-        if missing < 0:
-            for task in _surplus(self.tasks.values(), -missing):
-                self.remove(task.slot_key)
-        slots = self._empty_slots(missing) if missing > 0 else []
-        empty = [(self.service.id, slot, "") for slot in slots]
-        for key in empty:
+        index = self.index
+        filled = index.count(SlotCondition.RUNNING) + index.count(SlotCondition.STARTING)
+        missing = self.service.spec.replicas - filled
+        self.cutoff = (SlotRank.DISPLACED, 0, "")
+        if missing > 0:
+            self._fill_empty(missing)
+        # What does not run goes first, then from the fullest nodes.
+        order = chain(
+            reversed(index.positions(SlotCondition.STARTING)), _from_fullest(index.running)
+        )
+        surplus = list(islice(order, max(0, min(-missing, self.limit))))
+        # A lost slot beyond the cutoff would be one too many when its node is back.
+        kept = index.count(SlotCondition.LOST, self.cutoff)
+        surplus += index.positions(SlotCondition.LOST)[kept : kept + self.limit]
+        for position in surplus:
+            self.remove(index.at(position).key)
+        return -missing <= self.limit
+
+    def _fill_empty(self, missing: int) -> None:
+        """Take so many empty slots into the service, by rank and number."""
+        index = self.index
+        free = missing - index.count(SlotCondition.EMPTY, (SlotRank.FREE, 0, ""))
+        if free < 0:
+            self.cutoff = index.positions(SlotCondition.EMPTY)[missing]
+        else:
+            self.cutoff = (SlotRank.FREE, index.free_number(free), "")
+        self.new_slots = missing - index.count(SlotCondition.EMPTY, self.cutoff)
+        keys = chain(
+            (slot.key for slot in index.slots(SlotCondition.STARTABLE, self.cutoff)),
+            ((self.service.id, index.free_number(nth), "") for nth in range(free)),
+        )
+        for key in islice(keys, self.limit):
             self.fill(key)
-        for key in self.lost.keys() - self.tasks.keys() - set(empty):
-            self.remove(key)  # it would be one too many when its node is back
-
-    def _empty_slots(self, count: int) -> list[int]:
-        """So many slots to fill.
-
-        First those whose task had to leave its node, then those whose task ended by itself (their
-        restart policy decides), then the lowest free numbers.
-        """
-        left, ended = self._histories()
-        replicas = self.service.spec.replicas
-        order = [*sorted(left), *sorted(slot for slot in ended if slot <= replicas)]
-        taken = {key[1] for key in self.tasks} | set(order)
-        number = 0
-        while len(order) < count:
-            number += 1
-            if number not in taken:
-                order.append(number)
-        return order[:count]
-
-    def _histories(self) -> tuple[set[int], set[int]]:
-        """Empty slots whose latest task (had to leave its node, ended by itself)."""
-        latest: dict[int, Task] = {}
-        for task in self.view.tasks_of_service(self.service.id):
-            if task.slot_key not in self.tasks:
-                other = latest.get(task.slot, task)
-                latest[task.slot] = restart.newest((other, task)) or task
-        left = {
-            slot
-            for slot, task in latest.items()
-            if not task.status.state.ended and not keeps_tasks(self.view.node(task.node_id))
-        }
-        ended = {slot for slot, task in latest.items() if restart.ended_by_itself(task)}
-        return left, ended
 
 
 class _Global(Plan):
     """One slot on each node that fits, number 0. A paused node keeps its task and gets no new."""
 
-    def shape(self) -> None:
+    def shape(self) -> bool:
         """See :class:`.plan.Plan`."""
-        for task in list(self.tasks.values()):
-            node = self.view.node(task.node_id)
-            if node is None or not keeps_tasks(node) or not self._suits(node):
-                self.drop(task.slot_key)
-        for node in sorted(self.view.nodes(), key=lambda node: node.id):
-            key = (self.service.id, 0, node.id)
-            if key not in self.tasks and node.schedulable and self._suits(node):
-                self.fill(key)
-
-    def updatable(self, task: Task) -> bool:
-        """See :class:`.plan.Plan`. A paused node is left out of the update, as in swarmkit."""
-        node = self.view.node(task.node_id)
-        return node is not None and node.spec.availability is Availability.ACTIVE
-
-    def replaceable(self, task: Task) -> bool:
-        """See :class:`.plan.Plan`."""
-        node = self.view.node(task.node_id)
-        return node is not None and node.schedulable
+        for slot in self.first(SlotCondition.STARTABLE):
+            self.fill(slot.key)
+        return True
 
     def keeps_running(self, task: Task) -> bool:
         """See :class:`.plan.Plan`. Two tasks on one node cannot bind the same port of it."""
         return not set(host_ports(task.ports)) & set(host_ports(self.service.spec.ports))
 
-    def _suits(self, node: Node) -> bool:
-        return belongs(self.service.spec.task_template, node)
 
-
-def _surplus(tasks: Iterable[Task], count: int) -> list[Task]:
-    """Tasks to stop when scaling down: what does not run, then from the fullest nodes."""
-    ordered = sorted(tasks, key=lambda task: task.slot, reverse=True)
-    idle = [task for task in ordered if not runs(task)][:count]
-    return idle + _from_fullest([task for task in ordered if runs(task)], count - len(idle))
-
-
-def _from_fullest(tasks: list[Task], count: int) -> list[Task]:
-    """So many of these tasks (highest slots first), each from the node that has most of them."""
-    by_node: dict[str, list[Task]] = {}
-    for task in reversed(tasks):
-        by_node.setdefault(task.node_id, []).append(task)
-    heap = [(-len(mine), -mine[-1].slot, node_id) for node_id, mine in by_node.items()]
+def _from_fullest(running: Mapping[str, list[SlotPosition]]) -> Iterator[SlotPosition]:
+    """The slots of these nodes: each time the highest one of the node that has most left."""
+    heap = [(-len(slots), -slots[-1][1], node_id) for node_id, slots in running.items() if slots]
     heapq.heapify(heap)
-    chosen = []
-    for _ in range(min(count, len(tasks))):
-        node_id = heap[0][2]
-        mine = by_node[node_id]
-        chosen.append(mine.pop())
-        if mine:
-            heapq.heapreplace(heap, (-len(mine), -mine[-1].slot, node_id))
-        else:
-            heapq.heappop(heap)
-    return chosen
+    while heap:
+        negated, _, node_id = heapq.heappop(heap)
+        slots, left = running[node_id], -negated - 1
+        yield slots[left]
+        if left:
+            heapq.heappush(heap, (-left, -slots[left - 1][1], node_id))

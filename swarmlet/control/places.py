@@ -47,11 +47,11 @@ def precedence(view: View, task: Task) -> tuple[bool, int]:
     return (True, 0) if last is None else (False, -last.version)
 
 
-def loses_nothing(view: View, task: Task, running: Iterable[Task]) -> bool:
+def loses_nothing(view: View, task: Task) -> bool | None:
     """Whether a task has no place, and the present update is not the reason.
 
-    After an earlier update others may have taken the room. Then it must be known that this version
-    fits at all: where the first of the ``running`` tasks is, those first that are to be replaced.
+    After an earlier update others may have taken the room. Then the answer is None: it depends on
+    whether this version fits at all (:func:`fits_instead`).
     """
     if not is_placeless(task):
         return False
@@ -62,6 +62,10 @@ def loses_nothing(view: View, task: Task, running: Iterable[Task]) -> bool:
     between = any(last.spec_version < one.spec_version < task.spec_version for one in attempts)
     if not between or not 0 < last.ended_at <= task.status.at:
         return False
-    other = next(iter(running), None)
-    load = None if other is None else load_without(view, other)
+    return None
+
+
+def fits_instead(view: View, task: Task, other: Task) -> bool:
+    """Whether a task would fit on the node of another one, once that is gone."""
+    load = load_without(view, other)
     return load is not None and Needs.of(task).refusal(load) is None

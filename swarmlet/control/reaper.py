@@ -34,6 +34,8 @@ def decide(view: View, slots: Iterable[SlotKey], now: Instant) -> Decision:
             ]
             gone += [task.id for task in tasks if _may_go(view, task)]
             continue
+        if all(task.wanted for task in tasks):
+            continue
         surplus, later = _history(view, service, tasks, limit, now)
         gone += surplus
         if later is not None:

@@ -38,6 +38,9 @@ _MASK: Final = 0xFFFF_FFFF
 ASSIGNED_MESSAGE: Final = "scheduler assigned task to node"
 PENDING_MESSAGE: Final = "pending task scheduling"
 
+#: The last item is the identifier of the task.
+Priority = tuple[bool, int, Instant, str, int, str]
+
 
 def decide(
     view: View, now: Instant, *, tasks: Iterable[str] | None = None, nodes: NodeSet | None = None
@@ -64,16 +67,12 @@ def _waiting(view: View, tasks: Iterable[str] | None) -> list[Task]:
     else:
         named = (view.task(task_id) for task_id in set(tasks))
         found = [t for t in named if t and t.wanted and t.status.state <= TaskState.PENDING]
-    return sorted(
-        found,
-        key=lambda task: (
-            precedence(view, task),
-            task.created_at,
-            task.service_id,
-            task.slot,
-            task.id,
-        ),
-    )
+    return sorted(found, key=lambda task: priority(view, task))
+
+
+def priority(view: View, task: Task) -> Priority:
+    """The lower, the sooner a task is placed."""
+    return (*precedence(view, task), task.created_at, task.service_id, task.slot, task.id)
 
 
 def _running_beside(view: View, waiting: Iterable[Task]) -> list[Task]:

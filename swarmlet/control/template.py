@@ -9,6 +9,9 @@ that say nothing (``Resources: {}``): each client leaves out what it likes. The 
 no address, as older releases accepted, so the next change of the service loses it.
 """
 
+from collections import defaultdict
+from collections.abc import Iterable
+
 import msgspec
 from msgspec.structs import replace
 
@@ -41,6 +44,17 @@ class Template:
             return False
         node = self._view.node(task.node_id)
         return node is not None and belongs(self._service.spec.task_template, node)
+
+    def count(self, tasks: Iterable[Task]) -> int:
+        """How many of these tasks are up to date. For most versions one task tells."""
+        versions: defaultdict[int, list[Task]] = defaultdict(list)
+        for task in tasks:
+            versions[task.spec_version].append(task)
+        total = len(versions.pop(self._service.spec_version, ()))
+        for group in versions.values():
+            by_node = not self._is_same(group[0]) and self._is_alike(group[0])
+            total += sum(map(self.fits, group)) if by_node else len(group) * self.fits(group[0])
+        return total
 
     def placed_by(self, task: Task) -> TaskSpec:
         """The spec whose placement counts for a task: the service's, if that alone changed."""

@@ -1,4 +1,4 @@
-"""Updates and rollbacks: how one begins, how far it is, whether it failed, which slots are next.
+"""Updates and rollbacks: how one begins, whether a slot is through or failed, and how it ends.
 
 An update replaces the tasks that are not up to date (:mod:`.template`), slot by slot; its own tasks
 carry the service's ``spec_version``. In each slot one of those is the *proof* of the new template:
@@ -7,15 +7,15 @@ and when the slot was through, from where the delay and the monitor count. The r
 long as the update runs, so what there is to remember is in the store (docs/design/reconciling.md).
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
+from itertools import islice
 from typing import Final
 
 from msgspec.structs import replace
 
 from swarmlet.clock import Instant
 from swarmlet.control import restart
-from swarmlet.control.decision import earlier
-from swarmlet.control.places import is_placeless, replaced
+from swarmlet.control.places import replaced
 from swarmlet.control.template import Template
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.defaults import Terms, come_up_limit, restart_policy, update_terms
@@ -24,7 +24,7 @@ from swarmlet.model.revisions import THE_CLUSTER
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state import endpoints
 from swarmlet.state.commands import AnyCommand, PutService, SetUpdateStatus
-from swarmlet.state.store import SlotKey, View
+from swarmlet.state.store import View
 
 #: Separates Docker's message of an update from what the update waits for.
 _WAITING: Final = "; waiting for "
@@ -72,10 +72,10 @@ def _status_of_update(
     old = service.spec
     changed = (old.template, old.ports) != (spec.template, spec.ports)
     template = Template(view, replace(service, spec=spec, spec_version=_NO_VERSION))
-    wanted = list(view.wanted_tasks(service.id))
+    wanted = view.wanted_tasks(service.id)
     # What ports the service will have is only known once the change is written.
     moved = old.ports != spec.ports
-    outdated = bool(wanted) and (moved or not all(template.fits(task) for task in wanted))
+    outdated = bool(wanted) and (moved or template.count(wanted) < len(wanted))
     running = service.update_status if in_progress(service) else None
     if outdated and (changed or running is None):
         return UpdateStatus(
@@ -163,14 +163,16 @@ def is_late(task: Task, now: Instant) -> bool:
     return 0 < task.late_at <= now
 
 
-def proof(attempts: Iterable[Task], now: Instant) -> Task | None:
+def proof(attempts: Sequence[Task], now: Instant) -> Task | None:
     """The attempt of a slot that shows what the new template is worth; see above."""
+    if len(attempts) < 2:
+        return next(iter(attempts), None)
     found = sorted(attempts, key=lambda task: (task.created_at, task.id))
-    decided = (task for task in found if _through(task, now) is not None)
+    decided = (task for task in found if through(task, now) is not None)
     return next(decided, found[-1] if found else None)
 
 
-def _through(task: Task, now: Instant) -> Instant | None:
+def through(task: Task, now: Instant) -> Instant | None:
     """When it was decided what an attempt is worth."""
     times = [task.late_at] if is_late(task, now) else []
     if task.running_at or task.status.state is TaskState.RUNNING:
@@ -180,68 +182,37 @@ def _through(task: Task, now: Instant) -> Instant | None:
     return min(times, default=None)
 
 
+def has_failed(service: Service, task: Task, now: Instant) -> bool:
+    """Whether the proof of a slot counts as a failure of the update."""
+    if is_late(task, now):
+        return True
+    if not restart.ended_by_itself(task):
+        return False
+    policy = restart_policy(service.spec.task_template)
+    if task.status.state is TaskState.COMPLETE and not restart.wants_another(policy, task):
+        return False  # it was to end like this
+    ended_at = task.ended_at or task.status.at
+    return not task.running_at or ended_at - task.running_at <= terms_of(service).monitor
+
+
 class Round:
-    """One look at an update.
+    """The next status of an update that is in progress."""
 
-    ``attempts`` are its own tasks, by slot; ``concerned`` are the slots that it must reach, if it
-    has not yet: those with an old task, and those whose new one is about to be made. ``idle`` are
-    tasks that no node has room for, in slots from which the update took nothing.
-    """
-
-    def __init__(
-        self,
-        service: Service,
-        now: Instant,
-        *,
-        view: View,
-        attempts: Mapping[SlotKey, Sequence[Task]],
-        concerned: Collection[SlotKey],
-        idle: Mapping[SlotKey, Task],
-    ) -> None:
+    def __init__(self, service: Service, now: Instant, *, view: View) -> None:
         self.service = service
         self.terms = terms_of(service)
-        self.active = in_progress(service)
-        self.wake_at: Instant | None = None
         self._now = now
         self._view = view
-        self._policy = restart_policy(service.spec.task_template)
-        self._concerned = set(concerned)
-        self._idle = idle
-        self._proofs = {
-            key: found for key, tasks in attempts.items() if (found := proof(tasks, now))
-        }
-        self._through = {key: _through(task, now) for key, task in self._proofs.items()}
-        self._failed = {key: task for key, task in self._proofs.items() if self._is_failed(task)}
 
-    def reached(self, key: SlotKey) -> bool:
-        """Whether the update has made a task in a slot."""
-        return key in self._proofs
+    def is_failed(self, failed: int, total: int) -> bool:
+        """Whether the update stops if so many of its slots have failed."""
+        if not failed or self.terms.failure_action == "continue":
+            return False
+        return failed / total > self.terms.max_failure_ratio
 
-    def busy(self, below: Iterable[SlotKey], beside: Iterable[SlotKey]) -> set[SlotKey]:
-        """Slots that take part of the parallelism: they do not run, have two tasks, or rest.
-
-        A slot that failed is given up for the update: it must not hold up the others for ever. Nor
-        does one that is idle: it loses nothing by the update, whatever becomes of the others.
-        """
-        given_up = self._failed.keys() if self.active else set[SlotKey]()
-        found = {key for key in below if key not in given_up and key not in self._idle}
-        found.update(beside)
-        for key, at in self._through.items():
-            if at is not None and self._lasts(at + self.terms.delay):
-                found.add(key)
-        return found
-
-    def verdict(self) -> AnyCommand | None:
-        """Pause or roll back, when too many slots failed."""
-        failed, total = len(self._failed), len(self._proofs.keys() | self._concerned)
+    def verdict(self, last: Task) -> AnyCommand:
+        """Pause or roll back, after the failure of this task."""
         action = self.terms.failure_action
-        if not self.active or not failed or action == "continue":
-            return None
-        if failed / total <= self.terms.max_failure_ratio:
-            return None
-        last = max(
-            self._failed.values(), key=lambda task: (_through(task, self._now) or 0, task.id)
-        )
         why = f"due to failure or early termination of task {last.id}{self._why(last)}"
         status = self._status
         if action == "rollback" and status.state is UpdateState.UPDATING and self._has_way_back():
@@ -254,44 +225,31 @@ class Round:
         state, words = _PAUSES[status.state]
         return self._say(replace(status, state=state, message=f"{words} {why}"))
 
-    def completed(self) -> AnyCommand | None:
-        """The update is over when every slot was reached, and watched for long enough.
-
-        Idle ones are not waited for: the message of an update names them.
-        """
-        if not self.active:
-            return None
-        times = [at for at in self._through.values() if at is not None]
-        coming = {key for key, at in self._through.items() if at is None} - self._idle.keys()
-        open_ = coming or not self._concerned <= self._proofs.keys()
-        if open_ or self._lasts(max(times, default=Instant(0)) + self.terms.monitor):
-            return None
+    def completed(self, skipped: Iterable[Task], count: int) -> AnyCommand:
+        """End the update. Its message names the first of ``count`` tasks that it passed over."""
         status = ended(self._status, self._now)
-        if self._idle and status.state is UpdateState.COMPLETED:
-            status = replace(status, message=f"{status.message}; {self._without_place()}")
+        if count and status.state is UpdateState.COMPLETED:
+            message = f"{status.message}; {self._without_place(skipped, count)}"
+            status = replace(status, message=message)
         return self._say(status)
 
-    def _without_place(self) -> str:
+    def _without_place(self, skipped: Iterable[Task], count: int) -> str:
         """``web.4, web.5 had no place: no suitable node (…)``."""
-        tasks = [task for _, task in sorted(self._idle.items())]
-        names = [self._name(task) for task in tasks[:_NAMED]]
-        if len(tasks) > _NAMED:
-            names.append(f"{len(tasks) - _NAMED} more")
+        tasks = list(islice(skipped, _NAMED))
+        names = [self._name(task) for task in tasks]
+        if count > _NAMED:
+            names.append(f"{count - _NAMED} more")
         return f"{', '.join(names)} had no place: {tasks[0].status.err}"
 
     def _name(self, task: Task) -> str:
         node = self._view.node(task.node_id)
         return f"{task.service_name}.{task.slot or (node.hostname if node else task.node_id)}"
 
-    def waiting(self, tasks: Iterable[Task]) -> AnyCommand | None:
-        """Say in the update's message for what it waits: a task of these that finds no place."""
-        if not self.active:
-            return None
+    def waiting(self, task: Task | None) -> AnyCommand | None:
+        """Say in the update's message for which task without a place it waits, if for any."""
         told = self._status.message.partition(_WAITING)[0]
-        for task in sorted(tasks, key=lambda task: task.slot_key):
-            if is_placeless(task) and self._idle.get(task.slot_key) is not task:
-                told += f"{_WAITING}task {task.id}: {task.status.err}"
-                break
+        if task is not None:
+            told += f"{_WAITING}task {task.id}: {task.status.err}"
         return (
             None if told == self._status.message else self._say(replace(self._status, message=told))
         )
@@ -300,25 +258,6 @@ class Round:
     def _status(self) -> UpdateStatus:
         assert self.service.update_status is not None
         return self.service.update_status
-
-    def _lasts(self, until: int) -> bool:
-        """Whether a time is yet to come; then it is looked at again."""
-        if until <= self._now:
-            return False
-        self.wake_at = earlier(self.wake_at, Instant(until))
-        return True
-
-    def _is_failed(self, task: Task) -> bool:
-        if is_late(task, self._now):
-            return True
-        if not restart.ended_by_itself(task):
-            return False
-        if task.status.state is TaskState.COMPLETE and not restart.wants_another(
-            self._policy, task
-        ):
-            return False  # it was to end like this
-        ended_at = task.ended_at or task.status.at
-        return not task.running_at or ended_at - task.running_at <= self.terms.monitor
 
     def _why(self, task: Task) -> str:
         if is_late(task, self._now):
@@ -354,6 +293,6 @@ def needed(view: View, service: Service, tasks: Sequence[Task], now: Instant) ->
     """Tasks of one slot that updates still count with, by identifier."""
     found = [replaced(view, tasks)]
     if in_progress(service):
-        mine = (task for task in tasks if task.spec_version == service.spec_version)
+        mine = [task for task in tasks if task.spec_version == service.spec_version]
         found.append(proof(mine, now))
     return {task.id for task in found if task is not None}

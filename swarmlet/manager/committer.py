@@ -18,8 +18,8 @@ from swarmlet.state.commands import AnyCommand
 log = structlog.get_logger()
 
 #: Bytes of commands in one proposal (or one command, if it alone is larger): far below the 1 MiB
-#: that a Raft entry may have, and small enough not to delay heartbeats.
-MAX_BATCH: Final = 256 << 10
+#: that a Raft entry may have, and some hundred statuses, which are applied in one step.
+MAX_BATCH: Final = 64 << 10
 
 
 class Committer:

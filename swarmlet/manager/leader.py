@@ -19,15 +19,14 @@ from swarmlet.control import (
     enforcer,
     orchestrator,
     reaper,
-    scheduler,
 )
 from swarmlet.control.decision import Decision
 from swarmlet.control.liveness import Detector, Judgement, Settings, has_newer_certificate
-from swarmlet.control.nodeset import NodeSet
+from swarmlet.control.task_queue import TaskQueue
 from swarmlet.errors import JOIN_ANEW, IdentityInUse, NotAllowed, SwarmletError
 from swarmlet.manager.committer import Committer
 from swarmlet.manager.dispatcher import ANSWER, Dispatcher
-from swarmlet.manager.loops import Loop, Rule
+from swarmlet.manager.loops import NODES_PER_STEP, SERVICES_PER_STEP, STEP_ITEMS, Loop, Rule
 from swarmlet.manager.members import Members, Probe
 from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.reach import Reach
@@ -35,6 +34,7 @@ from swarmlet.manager.replica import Replica
 from swarmlet.model import ids
 from swarmlet.model.objects import NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
+from swarmlet.pacing import Pacer
 from swarmlet.rpc.messages import GoodbyeReason
 from swarmlet.security import ca_rotation
 from swarmlet.state import formats
@@ -79,8 +79,10 @@ class Leader:
         self._recorded: dict[str, trio.Event] = {}
         self._probes: dict[int, str] = {}
         self._probe_numbers = itertools.count(1)
+        pacer = Pacer()
         self.loops = [
-            Loop(rule, replica=replica, proposer=proposer, now=now) for rule in self._rules()
+            Loop(rule, replica=replica, proposer=proposer, now=now, pacer=pacer)
+            for rule in self._rules()
         ]
         self.dispatcher = Dispatcher(
             replica,
@@ -117,15 +119,13 @@ class Leader:
                 nursery.start_soon(loop.run)
 
     def _rules(self) -> list[Rule]:
-        def orchestrate(view: View, services: AbstractSet[str], now: Instant) -> Decision:
-            return orchestrator.decide(view, services, now, lambda: ids.new_id(self._rng))
-
+        services = orchestrator.Orchestrator(lambda: ids.new_id(self._rng), STEP_ITEMS)
         return [
-            Rule("orchestrator", dirty.services, orchestrate),
-            Rule("enforcer", lambda _, change: dirty.nodes(change), enforcer.decide),
+            Rule("orchestrator", services.update, services.decide, batch=SERVICES_PER_STEP),
+            Rule("enforcer", dirty.nodes, enforcer.decide, batch=NODES_PER_STEP),
             Rule("reaper", dirty.slots, reaper.decide),
             _succession(self._rng),
-            _scheduling(NodeSet()),
+            _scheduling(TaskQueue()),
         ]
 
     async def _raise_format(self) -> None:
@@ -260,21 +260,22 @@ class Leader:
             await self.dispatcher.ask_probe(other, number, node_id)
 
 
-def _scheduling(nodes: NodeSet) -> Rule:
-    """The scheduler looks at all that waits, with what it remembers of the nodes' load."""
+def _scheduling(queue: TaskQueue) -> Rule:
+    """The scheduler has a queue of its own, which knows what is next."""
 
     def note(view: View, change: Change) -> set[str]:
-        nodes.update(view, change)
-        waiting = any(True for _ in view.unassigned())
-        return {_WAITING} if dirty.schedule(change, waiting=waiting) else set()
+        queue.update(view, change)
+        return {_WAITING} if queue.has_work else set()
 
     def decide(view: View, wanted: AbstractSet[str], now: Instant) -> Decision:
-        decided = scheduler.decide(view, now, nodes=nodes) if wanted else Decision()
-        if decided.wake_at is None:
-            return decided
-        return replace(decided, again={_WAITING: decided.wake_at})
+        decided = queue.decide(view, now, STEP_ITEMS) if wanted else Decision()
+        return replace(
+            decided,
+            again={_WAITING: decided.wake_at} if decided.wake_at else {},
+            deferred=frozenset({_WAITING} if queue.has_work else ()),
+        )
 
-    return Rule("scheduler", note, decide)
+    return Rule("scheduler", note, decide, on_refusal=queue.retry)
 
 
 def _succession(rng: Rng) -> Rule:

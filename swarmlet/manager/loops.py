@@ -2,6 +2,9 @@
 
 A loop holds no state but what is dirty. When a proposal is refused, because the state moved on,
 everything stays dirty and the next decision is made on the new state.
+
+A loop works in short steps, and all loops share one time slice: whatever the size of a change, the
+event loop keeps running.
 """
 
 import math
@@ -14,17 +17,24 @@ from msgspec.structs import replace
 
 from swarmlet.clock import Instant, WallClock
 from swarmlet.control.decision import Alarms, Decision, Id
+from swarmlet.control.dirty import take_part
 from swarmlet.errors import NoQuorum, SwarmletError
 from swarmlet.manager.proposer import Proposer
-from swarmlet.manager.replica import Replica
+from swarmlet.manager.replica import Replica, Watch
+from swarmlet.pacing import Pacer
 from swarmlet.state.commands import AnyCommand, ChangeTasks, CreateTasks, DeleteTasks
 from swarmlet.state.store import Change, View, everything
 
 log = structlog.get_logger()
 
 
-#: Items in one proposal, so that a Raft entry stays far below its limit of 1 MiB.
-MAX_ITEMS: Final = 1_000
+#: Tasks or slots, services, and nodes in one step: some milliseconds of work.
+STEP_ITEMS: Final = 200
+SERVICES_PER_STEP: Final = 50
+NODES_PER_STEP: Final = 8
+
+#: Items in one proposal, which is applied in one step: a stop and a new task for each slot.
+MAX_ITEMS: Final = 2 * STEP_ITEMS
 
 #: Seconds before a refused decision is made again: the reason is usually applied within one round.
 CONFLICT_PAUSE: Final = 0.02
@@ -38,18 +48,28 @@ class Rule(NamedTuple):
     """What makes one loop: which identifiers a change makes dirty, and what is decided of them.
 
     The identifiers of one rule are of one kind (services, nodes, slots), which the types leave
-    open: the loop only keeps them.
+    open: the loop only keeps them. One decision gets at most ``batch`` of them.
     """
 
     name: str
     dirty: Callable[[View, Change], set[Any]]
     decide: Callable[[View, set[Any], Instant], Decision]
+    batch: int = STEP_ITEMS
+    on_refusal: Callable[[], None] = lambda: None
 
 
 class Loop:
     """One reconcile loop. It counts what it decides, what was refused of that, and its seconds."""
 
-    def __init__(self, rule: Rule, *, replica: Replica, proposer: Proposer, now: WallClock) -> None:
+    def __init__(
+        self,
+        rule: Rule,
+        *,
+        replica: Replica,
+        proposer: Proposer,
+        now: WallClock,
+        pacer: Pacer | None = None,
+    ) -> None:
         self.name = rule.name
         self.decisions = self.refusals = 0
         self.seconds = 0.0
@@ -57,6 +77,7 @@ class Loop:
         self._replica = replica
         self._proposer = proposer
         self._now = now
+        self._pacer = pacer or Pacer()
 
     async def run(self) -> None:
         """Reconcile until cancelled."""
@@ -67,24 +88,48 @@ class Loop:
             while True:
                 with trio.move_on_after(self._until(alarms.wake_at)):
                     await watch.wait()
-                view, now, began = self._replica.view, self._now(), trio.current_time()
-                change, reset = watch.take()
-                dirty |= self._rule.dirty(view, everything(view) if reset else change)
-                dirty |= alarms.due(now)
-                decision = self._rule.decide(view, dirty, now)
+                decided, decision = await self._decide(watch, dirty, alarms)
                 self.decisions += 1
-                self.seconds += trio.current_time() - began
                 if await self._propose(decision.commands):
-                    alarms.note(dirty, decision)
-                    dirty = set()
+                    alarms.note(decided, decision)
+                    dirty |= decision.deferred
                     pause = CONFLICT_PAUSE
+                    if dirty:
+                        watch.wake()
+                    else:
+                        dirty = set()  # a set that was large stays so
                 else:
+                    dirty |= decided
+                    self._rule.on_refusal()
                     self.refusals += 1
                     await trio.sleep(CONFLICT_PAUSE)
                     with trio.move_on_after(pause - CONFLICT_PAUSE):
                         await watch.wait()
                     watch.wake()
                     pause = min(2 * pause, CONFLICT_PAUSE_MOST)
+
+    async def _decide(
+        self, watch: Watch, dirty: set[Id], alarms: Alarms
+    ) -> tuple[set[Id], Decision]:
+        """Catch up with all changes, then take a batch out of ``dirty`` and decide on it."""
+        backlog, rule = Change(), self._rule
+
+        def step() -> tuple[set[Id], Decision] | None:
+            view, now, began = self._replica.view, self._now(), trio.current_time()
+            change, reset = watch.take()
+            backlog.merge(everything(view) if reset else change)
+            dirty.update(rule.dirty(view, take_part(view, backlog, MAX_ITEMS)))
+            result = None
+            if not backlog:
+                dirty.update(alarms.due(now, rule.batch))
+                batch = {dirty.pop() for _ in range(min(rule.batch, len(dirty)))}
+                result = batch, rule.decide(view, batch, now)
+            self.seconds += trio.current_time() - began
+            return result
+
+        while True:
+            if decided := await self._pacer.call(step):
+                return decided
 
     def _until(self, wake_at: Instant | None) -> float:
         return math.inf if wake_at is None else max(0.0, (wake_at - self._now()) / 1e9)

@@ -127,10 +127,10 @@ class Node:
             raise Unavailable("this manager does not have the cluster's state yet; try again")
         return manager.replica.view
 
-    def state(self) -> bytes:
-        """All that is replicated. Raises NotASwarmManager, Unavailable."""
+    def state(self) -> Callable[[], bytes]:
+        """What encodes all that is replicated. Raises NotASwarmManager, Unavailable."""
         self.view()
-        return self._standing.manager().replica.snapshot()()
+        return self._standing.manager().replica.snapshot()
 
     def stale(self) -> str:
         """Why the replica may be behind, or nothing."""

@@ -261,11 +261,6 @@ def everything(view: View) -> Change:
     return change
 
 
-def slots_of(view: View, service_id: str) -> set[SlotKey]:
-    """All slots of a service that have tasks."""
-    return {*view.steady_slots(service_id), *view.unsteady_slots(service_id)}
-
-
 class Store:
     """The tables. Only :mod:`swarmlet.state.fsm` and snapshots call the writing methods."""
 

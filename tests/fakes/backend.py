@@ -256,8 +256,8 @@ class FakeBackend:
         word = wording.NOT_A_MANAGER if self._local.role is None else wording.WORKER_ONLY
         raise NotASwarmManager(word)
 
-    def state(self) -> bytes:
-        return snapshot.freeze(self.view())()
+    def state(self) -> Callable[[], bytes]:
+        return snapshot.freeze(self.view())
 
     def stale(self) -> str:
         return self.behind

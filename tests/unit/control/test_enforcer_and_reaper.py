@@ -4,6 +4,7 @@ import pytest
 from swarmlet.clock import SECOND, Instant
 from swarmlet.control import dirty, enforcer
 from swarmlet.control.decision import Alarms, Decision
+from swarmlet.control.orchestrator import Orchestrator
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import (
     Availability,
@@ -224,29 +225,31 @@ def test_a_node_makes_dirty_what_depends_on_it(world: World) -> None:
     world.store.take_change()
     world.node_state("n0", NodeState.DOWN)
     change = world.store.take_change()
-    assert dirty.services(world.store, change) == {"web", "everywhere"}
-    assert dirty.nodes(change) == {"n0"}
+    assert Orchestrator(world.new_id, 1).update(world.store, change) == {"web", "everywhere"}
+    assert dirty.nodes(world.store, change) == {"n0"}
     assert len(dirty.slots(world.store, change)) == 1
-    assert dirty.schedule(change, waiting=True)
-    assert not dirty.schedule(change, waiting=False)
 
 
-def test_a_placement_makes_its_node_dirty_a_report_does_not(world: World) -> None:
-    """The node may have been drained between the decision and its commit."""
+@pytest.mark.parametrize("availability", [Availability.ACTIVE, Availability.DRAIN])
+def test_a_placement_makes_its_node_dirty_if_that_was_drained_meanwhile(
+    world: World, availability: Availability
+) -> None:
     world.service(a_service("more", replicas=1))
+    world.ok(*world.orchestrate().commands)
+    placement = world.schedule()
+    world.nodes(*(a_node(node.id, availability=availability) for node in world.store.nodes()))
     world.store.take_change()
-    world.settle()
+    world.ok(*placement.commands)
     (placed,) = world.wanted("more")
-    assert dirty.nodes(world.store.take_change()) == {placed.node_id}
-    world.obey()
-    assert dirty.nodes(world.store.take_change()) == set()
+    expected = {placed.node_id} if availability is Availability.DRAIN else set()
+    assert dirty.nodes(world.store, world.store.take_change()) == expected
 
 
 def test_a_service_makes_its_slots_dirty(world: World) -> None:
     world.store.take_change()
     world.service(a_service(replicas=2, image="app:2"))
     change = world.store.take_change()
-    assert dirty.services(world.store, change) == {"web"}
+    assert Orchestrator(world.new_id, 1).update(world.store, change) == {"web"}
     assert dirty.slots(world.store, change) == {("web", 1, ""), ("web", 2, "")}
 
 

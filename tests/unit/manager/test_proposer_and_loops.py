@@ -388,3 +388,28 @@ async def test_loop_sees_every_change_that_came_while_it_was_busy(
     await trio.testing.wait_all_tasks_blocked()
     assert seen == {f"s{number}" for number in range(20)}
     nursery.cancel_scope.cancel()
+
+
+async def test_loop_catches_up_in_parts_before_it_decides_in_batches(
+    autojump_clock: object, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A cache that has seen only a part of a change must not be asked."""
+    monkeypatch.setattr("swarmlet.manager.loops.MAX_ITEMS", 3)
+    rig = Rig()
+    await rig.proposer.propose(*(_service(f"web{number}", f"s{number}") for number in range(5)))
+    parts: list[int] = []
+    decided: list[tuple[int, int]] = []
+
+    def dirty(_view: View, change: Change) -> set[str]:
+        parts.append(len(change.services))
+        return change.services
+
+    def decide(_view: View, batch: set[str], _at: Instant) -> Decision:
+        decided.append((sum(parts), len(batch)))
+        return Decision(deferred=frozenset(batch if len(decided) == 1 else ()))
+
+    rule = Rule("test", dirty, decide, batch=2)
+    nursery.start_soon(Loop(rule, replica=rig.replica, proposer=rig.proposer, now=now).run)
+    await trio.sleep(1)
+    assert max(parts) <= 3
+    assert decided == [(5, 2), (5, 2), (5, 2), (5, 1)]

@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 from swarmlet.consensus.packing import pack, pack_with_blob
+from swarmlet.model.objects import Task
 from swarmlet.security import sealed
 from swarmlet.state import fsm, snapshot
 from swarmlet.state.commands import DeleteService
@@ -21,7 +22,9 @@ def world() -> World:
 
 def test_pieces_make_the_bytes_of_the_whole(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     data = snapshot.freeze(world.store)()
-    assert msgspec.msgpack.encode(msgspec.msgpack.decode(data)) == data
+    assert (
+        msgspec.msgpack.encode(msgspec.msgpack.decode(data, type=snapshot.Snapshot[Task])) == data
+    )
     monkeypatch.setattr(snapshot, "_SORTED_AT_ONCE", 7)
     for task in reversed(world.wanted()):
         world.store.delete_task(task.id)

@@ -1,0 +1,140 @@
+"""The slots of one service, sorted by what is true of them: a plan reads only those that it needs.
+
+Like the scheduler's :class:`.nodeset.NodeSet`, a :class:`SlotIndex` is a cache. Built anew or led
+along by changes, it gives the same decisions (tests/property), so a new leader builds its own.
+"""
+
+from bisect import bisect_left, bisect_right, insort
+from collections import defaultdict
+from collections.abc import Iterator
+from itertools import takewhile
+from typing import Any, Final
+
+from swarmlet.clock import Instant
+from swarmlet.control import updater
+from swarmlet.control.slot_status import SlotCondition, SlotEvaluator, SlotRank, SlotStatus
+from swarmlet.model.objects import Service
+from swarmlet.state.store import SlotKey, View
+
+#: Where a slot stands in all lists: rank, number, node.
+SlotPosition = tuple[int, int, str]
+
+_END: Final[SlotPosition] = (SlotRank.UNUSED + 1, 0, "")
+
+
+class SlotIndex:
+    """The status of each slot. Its owner adds to ``stale`` the slots that a change touched."""
+
+    def __init__(self, view: View, service: Service) -> None:
+        self.stale = {*view.steady_slots(service.id), *view.unsteady_slots(service.id)}
+        if service.spec.is_global:
+            self.stale.update((service.id, 0, node.id) for node in view.nodes())
+        #: Slots whose task runs, by node. This and all other lists are sorted.
+        self.running: defaultdict[str, list[SlotPosition]] = defaultdict(list)
+        self._service = service
+        self._slots: dict[SlotKey, SlotStatus] = {}
+        self._by_condition: defaultdict[SlotCondition, list[SlotPosition]] = defaultdict(list)
+        self._used_numbers: list[int] = []
+        self._through: list[tuple[Instant, SlotPosition]] = []
+        self._expiries: list[tuple[Instant, SlotKey]] = []
+
+    def refresh(self, view: View, service: Service, now: Instant, limit: int) -> int:
+        """Evaluate up to ``limit`` stale slots; returns how many. It is valid when none is left."""
+        if service is not self._service:
+            self._follow(view, service)
+        expired = takewhile(lambda entry: entry[0] <= now, self._expiries[: limit + 1])
+        self.stale.update(key for _, key in expired)
+        evaluator, count = SlotEvaluator(view, service, now), min(limit, len(self.stale))
+        for _ in range(count):
+            key = self.stale.pop()
+            self._put(key, evaluator.evaluate(key))
+        if not self.stale:
+            self.stale.clear()  # frees the table of a set that was large
+        return count
+
+    def assume(self, key: SlotKey, slot: SlotStatus | None) -> None:
+        """Give a slot another status, or none, until the next refresh."""
+        self._put(key, slot)
+        self.stale.add(key)
+
+    def at(self, position: SlotPosition) -> SlotStatus:
+        """The slot at a position."""
+        return self._slots[self._service.id, position[1], position[2]]
+
+    def positions(self, condition: SlotCondition) -> list[SlotPosition]:
+        """Where the slots with a condition stand. The list must not be changed."""
+        return self._by_condition[condition]
+
+    def count(self, condition: SlotCondition, before: SlotPosition = _END) -> int:
+        """How many slots have a condition."""
+        return bisect_left(self._by_condition[condition], before)
+
+    def slots(self, condition: SlotCondition, before: SlotPosition = _END) -> Iterator[SlotStatus]:
+        """The slots that have a condition, in order."""
+        return map(self.at, takewhile(before.__gt__, self._by_condition[condition]))
+
+    def free_number(self, nth: int) -> int:
+        """The ``nth`` lowest slot number that is free, counted from 0."""
+        used = self._used_numbers
+        # Below used[i] there are used[i] - 1 - i free numbers.
+        return nth + 1 + bisect_right(range(len(used)), nth, key=lambda i: used[i] - 1 - i)
+
+    def last_through(self, before: SlotPosition) -> Instant:
+        """When the last proof came up or failed."""
+        times = (at for at, position in reversed(self._through) if position < before)
+        return next(times, Instant(0))
+
+    @property
+    def expires_at(self) -> Instant | None:
+        """When the next status changes by time alone."""
+        return self._expiries[0][0] if self._expiries else None
+
+    def _follow(self, view: View, service: Service) -> None:
+        """Note what a change of the service makes stale."""
+        old, self._service = self._service, service
+        if _inputs(old) != _inputs(service):
+            self.stale.update(self._slots)
+            if service.spec.is_global:
+                self.stale.update((service.id, 0, node.id) for node in view.nodes())
+        elif old.spec.replicas != service.spec.replicas:
+            self.stale.update(view.unsteady_slots(service.id))
+
+    def _put(self, key: SlotKey, slot: SlotStatus | None) -> None:
+        old = self._entries(self._slots.pop(key, None))
+        new = self._entries(slot)
+        if slot is not None:
+            self._slots[key] = slot
+        for name, (entries, entry) in old.items():
+            if name in new and new[name][1] == entry:
+                del new[name]
+            else:
+                del entries[bisect_left(entries, entry)]
+        for entries, entry in new.values():
+            insort(entries, entry)
+
+    def _entries(self, slot: SlotStatus | None) -> dict[int, tuple[list[Any], Any]]:
+        """Each list that a slot is in, with its entry there, by the identity of the list."""
+        if slot is None:
+            return {}
+        _, number, node_id = slot.key
+        position = (int(slot.rank), number, node_id)
+        pairs: list[tuple[list[Any], Any]] = [
+            (self._by_condition[condition], position) for condition in slot.conditions
+        ]
+        if number and slot.rank < SlotRank.FREE:
+            pairs.append((self._used_numbers, number))
+        if slot.task is not None and SlotCondition.RUNNING in slot.conditions:
+            pairs.append((self.running[slot.task.node_id], position))
+        if slot.through is not None:
+            pairs.append((self._through, (slot.through, position)))
+        if slot.expires_at is not None:
+            pairs.append((self._expiries, (slot.expires_at, slot.key)))
+        return {id(pair[0]): pair for pair in pairs}
+
+
+def _inputs(service: Service) -> object:
+    """All that a :class:`SlotEvaluator` reads of a service, but for the number of replicas."""
+    spec = service.spec
+    template = (service.spec_version, spec.template, service.ports, service.attachments)
+    update = (updater.terms_of(service), updater.in_progress(service))
+    return template, update, spec.is_global, spec.is_job

@@ -1,0 +1,355 @@
+"""Where one slot stands: what fills it, what it needs, and what it counts for in an update.
+
+A :class:`SlotStatus` follows from the tasks of the slot, their nodes, the service and the time.
+It depends on no other slot, so it stays valid until one of these changes (:mod:`.slot_index`).
+"""
+
+import enum
+from collections.abc import Iterable, Iterator
+from functools import cache
+
+import msgspec
+
+from swarmlet.clock import Instant
+from swarmlet.control import lost_nodes, restart, updater
+from swarmlet.control.decision import earlier, shut_down
+from swarmlet.control.enforcer import keeps_tasks
+from swarmlet.control.filters import belongs
+from swarmlet.control.places import is_placeless, loses_nothing
+from swarmlet.control.template import Template
+from swarmlet.model.defaults import LAST_GRACE, restart_policy
+from swarmlet.model.objects import Service, Task, TaskState
+from swarmlet.model.specs import Availability
+from swarmlet.state.commands import TaskChange
+from swarmlet.state.slots import is_done, is_open, may_run
+from swarmlet.state.store import SlotKey, View
+
+
+class SlotRank(enum.IntEnum):
+    """The order in which slots count towards the replicas of their service."""
+
+    #: It has a wanted task. In a job: it cannot get one now.
+    FILLED = enum.auto()
+    #: Its task had to leave its node. In a global service: its node fits.
+    DISPLACED = enum.auto()
+    #: Its task ended by itself, so the restart policy decides.
+    ENDED = enum.auto()
+    #: Its number is as good as any unused one.
+    FREE = enum.auto()
+    #: It gets no task.
+    UNUSED = enum.auto()
+
+
+class SlotCondition(enum.IntEnum):
+    """What can be true of a slot."""
+
+    #: Its task runs; it has a task that does not; it has no task.
+    RUNNING = enum.auto()
+    STARTING = enum.auto()
+    EMPTY = enum.auto()
+    #: Its next task may be created now. Free slots of a replicated service go by number instead.
+    STARTABLE = enum.auto()
+    #: All of its wanted tasks are on nodes that are down.
+    LOST = enum.auto()
+    #: It has stops or follow-ups.
+    ACTIONABLE = enum.auto()
+
+    #: Its task runs and is not up to date.
+    OUTDATED = enum.auto()
+    #: An outdated slot that waits for its first turn; for another turn; for room beside its task.
+    QUEUED = enum.auto()
+    RETRY = enum.auto()
+    BLOCKED = enum.auto()
+    #: Its task is not up to date and does not run, so it is replaced at once.
+    EXPENDABLE = enum.auto()
+
+    #: The update has reached it, or must.
+    IN_SCOPE = enum.auto()
+    #: The update cannot complete before it.
+    UNFINISHED = enum.auto()
+    #: It takes part of the parallelism: it does not run, has two tasks, or rests after its turn.
+    BUSY = enum.auto()
+    FAILED = enum.auto()
+    #: Its task has no place, and the update waits for it; passes over it; passes over it if the
+    #: new version fits anywhere (:mod:`.places`).
+    WAITING = enum.auto()
+    SKIPPED = enum.auto()
+    SKIPPED_IF_FEASIBLE = enum.auto()
+
+
+class SlotStatus(msgspec.Struct, gc=False):
+    """The result of :meth:`SlotEvaluator.evaluate`."""
+
+    key: SlotKey
+    rank: SlotRank = SlotRank.FILLED
+    conditions: frozenset[SlotCondition] = frozenset()
+    #: The task that fills the slot, and its replacement that starts while it still runs.
+    task: Task | None = None
+    beside: Task | None = None
+    #: The proof of the update (:mod:`.updater`), and when it came up or failed.
+    proof: Task | None = None
+    through: Instant | None = None
+    #: Changes that are due in any case, and those that are due unless ``task`` is replaced.
+    stops: tuple[TaskChange, ...] = ()
+    followups: tuple[TaskChange, ...] = ()
+    #: When the status changes by time alone.
+    expires_at: Instant | None = None
+
+
+class SlotEvaluator:
+    """Evaluates the slots of one service at one time."""
+
+    def __init__(self, view: View, service: Service, now: Instant) -> None:
+        self._view = view
+        self._service = service
+        self._now = now
+        self._global = service.spec.is_global
+        self._policy = restart_policy(service.spec.task_template)
+        self._template = Template(view, service)
+        self._terms = updater.terms_of(service)
+        self._updating = updater.in_progress(service)
+
+    def evaluate(self, key: SlotKey, *, feasible: bool = False) -> SlotStatus | None:
+        """The status of a slot; None if it has no tasks and is no node that needs one.
+
+        ``feasible``: the version of its task is known to fit on some node.
+        """
+        tasks = list(self._view.tasks_in_slot(key))
+        if not tasks and not (self._global and self._takes_tasks(key)):
+            return None
+        slot = SlotStatus(key)
+        if self._service.spec.is_job:
+            conditions = set(self._of_job(slot, tasks))
+        else:
+            conditions = set(self._of_service(slot, tasks, feasible=feasible))
+        if slot.stops or slot.followups:
+            conditions.add(SlotCondition.ACTIONABLE)
+        slot.conditions = _interned(frozenset(conditions))
+        return slot
+
+    def next_start(self, key: SlotKey, *, from_end: bool = False) -> Instant | None:
+        """When the restart policy allows the next task of a slot; None is never."""
+        tasks, version = self._view.tasks_in_slot(key), self._service.spec_version
+        return restart.next_start(
+            self._policy, tasks, spec_version=version, now=self._now, from_end=from_end
+        )
+
+    def _is_due(self, slot: SlotStatus, at: int | None) -> bool:
+        """Whether a time has come. If it is yet to come, the status expires then."""
+        if at is not None and at > self._now:
+            slot.expires_at = earlier(slot.expires_at, Instant(at))
+        return at is not None and at <= self._now
+
+    def _takes_tasks(self, key: SlotKey) -> bool:
+        """Whether the service may create a task in a slot. A paused node gets no new one."""
+        if not self._global:
+            return key[1] > 0
+        node = self._view.node(key[2])
+        return node is not None and node.schedulable and self._suits(node.id)
+
+    def _suits(self, node_id: str) -> bool:
+        node, template = self._view.node(node_id), self._service.spec.task_template
+        return node is not None and keeps_tasks(node) and belongs(template, node)
+
+    def _of_job(self, slot: SlotStatus, tasks: list[Task]) -> Iterator[SlotCondition]:
+        """Earlier executions go, and so do further tries of what a lost node has completed."""
+        done = any(is_done(self._service, task) for task in tasks)
+        for task in tasks:
+            if task.wanted and task.spec_version != self._service.spec_version:
+                slot.stops += (TaskChange(id=task.id, desired=TaskState.REMOVE),)
+            elif task.wanted and done:
+                slot.stops += (shut_down(task.id),)
+        if (
+            self._takes_tasks(slot.key)
+            and is_open(self._view, self._service, slot.key)
+            and self._is_due(slot, self.next_start(slot.key, from_end=True))
+        ):
+            slot.rank = SlotRank.FREE
+            yield SlotCondition.STARTABLE
+
+    def _of_service(
+        self, slot: SlotStatus, tasks: list[Task], *, feasible: bool
+    ) -> Iterator[SlotCondition]:
+        wanted: list[Task] = []
+        lost: list[Task] = []
+        for task in tasks:
+            self._is_due(slot, task.late_at)
+            if task.wanted:
+                is_lost = lost_nodes.may_go_on(self._view.node(task.node_id), task)
+                (lost if is_lost else wanted).append(task)
+        self._choose(slot, wanted)
+        attempts = [task for task in tasks if task.spec_version == self._service.spec_version]
+        if slot.task is None:
+            yield from self._of_empty(slot, restart.newest(tasks), attempts)
+            if lost:
+                yield SlotCondition.LOST
+        else:
+            yield SlotCondition.RUNNING if runs(slot.task) else SlotCondition.STARTING
+            yield from self._of_filled(slot, slot.task, attempts, feasible=feasible)
+            slot.followups = tuple(self._followups(slot, slot.task, lost))
+
+    def _choose(self, slot: SlotStatus, wanted: list[Task]) -> None:
+        """Keep the best task, and its replacement while that starts; stop the others.
+
+        There are more when a node is back whose tasks were replaced, or by mistake (two leaders).
+        """
+        slot.task = next(iter(wanted), None)
+        if len(wanted) > 1:
+            groups: tuple[list[Task], list[Task]] = ([], [])
+            for task in wanted:
+                groups[self._template.fits(task)].append(task)
+            old, new = (max(group, key=lost_nodes.merit, default=None) for group in groups)
+            slot.task = new or old
+            if old is not None and new is not None and runs(old) and not runs(new):
+                slot.task = old  # its turn in the update comes
+                slot.beside = new if self._terms.start_first else None
+        if self._global and slot.task is not None and not self._suits(slot.task.node_id):
+            slot.task = slot.beside = None
+        slot.stops = tuple(shut_down(t.id) for t in wanted if t not in (slot.task, slot.beside))
+
+    def _followups(
+        self, slot: SlotStatus, task: Task, lost: Iterable[Task]
+    ) -> Iterator[TaskChange]:
+        """Release tasks that are held at READY; stop lost ones whose successor has settled."""
+        for held in filter(None, (task, slot.beside)):
+            if (
+                held.desired is TaskState.READY
+                and self._is_due(slot, held.not_before)
+                and not is_occupied(self._view, slot.key, task, slot.beside)
+            ):
+                yield TaskChange(id=held.id, desired=TaskState.RUNNING)
+        for predecessor in lost:
+            if self._is_due(slot, lost_nodes.settled_at(predecessor, task)):
+                yield shut_down(predecessor.id)
+
+    def _of_empty(
+        self, slot: SlotStatus, last: Task | None, attempts: list[Task]
+    ) -> Iterator[SlotCondition]:
+        yield SlotCondition.EMPTY
+        slot.rank = self._rank(slot.key, last)
+        start = self.next_start(slot.key)
+        if start is None and last is not None and last.status.state is TaskState.COMPLETE:
+            return  # its work is done
+        # The successor of a rejected task would be rejected while it waits.
+        rejected = last is not None and restart.rejected(last)
+        restarts = start is not None and slot.rank < SlotRank.FREE
+        if restarts and (not rejected or self._is_due(slot, start)):
+            yield SlotCondition.STARTABLE
+        yield from self._progress(slot, attempts, required=True, down=True, skipped=False)
+
+    def _rank(self, key: SlotKey, last: Task | None) -> SlotRank:
+        if not self._takes_tasks(key):
+            return SlotRank.UNUSED
+        if self._global or last is None:
+            return SlotRank.DISPLACED
+        if not last.status.state.ended and not keeps_tasks(self._view.node(last.node_id)):
+            return SlotRank.DISPLACED
+        if restart.ended_by_itself(last) and key[1] <= self._service.spec.replicas:
+            return SlotRank.ENDED
+        return SlotRank.FREE
+
+    def _of_filled(
+        self, slot: SlotStatus, task: Task, attempts: list[Task], *, feasible: bool
+    ) -> Iterator[SlotCondition]:
+        updatable = self._is_updatable(task)
+        outdated = updatable and self._is_outdated(task)
+        down = updatable and not runs(task)
+        lossless = down and loses_nothing(self._view, task)
+        skipped = feasible if lossless is None else lossless
+        if skipped:
+            yield SlotCondition.SKIPPED
+        elif lossless is None:
+            yield SlotCondition.SKIPPED_IF_FEASIBLE
+        coming = task if down and not outdated else slot.beside
+        if coming is not None and self._keeps_waiting(slot, coming):
+            if is_placeless(coming) and not skipped:
+                yield SlotCondition.WAITING
+            if coming.spec_version != self._service.spec_version:
+                attempts = [*attempts, coming]
+        yield from self._progress(slot, attempts, required=outdated, down=down, skipped=skipped)
+        if outdated:
+            yield from self._turn(slot, task)
+
+    def _is_updatable(self, task: Task) -> bool:
+        """A paused node is left out of the update of a global service, as in swarmkit."""
+        node = self._view.node(task.node_id) if self._global else None
+        return node is None or node.spec.availability is Availability.ACTIVE
+
+    def _is_outdated(self, task: Task) -> bool:
+        """Whether the update replaces a task; also one that an earlier update gave up."""
+        if task.spec_version == self._service.spec_version:
+            return False
+        given_up = updater.is_late(task, self._now) and not runs(task)
+        return given_up or not self._template.fits(task)
+
+    def _keeps_waiting(self, slot: SlotStatus, coming: Task) -> bool:
+        """Whether a task that does not run yet stays. No update waits for one for ever.
+
+        After a long time without news it has a last grace, then it counts as failed. It stays all
+        the same, unless the old task of its slot runs.
+        """
+        if not self._updating:
+            return True
+        if updater.is_late(coming, self._now) and coming is slot.beside:
+            slot.stops += (shut_down(coming.id),)
+            slot.beside = None
+            return False
+        if not coming.late_at and self._is_due(slot, updater.overdue(self._service, coming)):
+            late_at = Instant(self._now + LAST_GRACE)
+            slot.stops += (TaskChange(id=coming.id, late_at=late_at),)
+            slot.expires_at = earlier(slot.expires_at, late_at)
+        return True
+
+    def _progress(
+        self, slot: SlotStatus, attempts: list[Task], *, required: bool, down: bool, skipped: bool
+    ) -> Iterator[SlotCondition]:
+        """What a slot counts for in the update; ``required`` if that must reach it.
+
+        A slot that failed is given up, or it would hold up the others for ever.
+        """
+        proof = slot.proof = updater.proof(attempts, self._now)
+        slot.through = updater.through(proof, self._now) if proof else None
+        if proof or required:
+            yield SlotCondition.IN_SCOPE
+            if slot.through is None and not (proof and skipped):
+                yield SlotCondition.UNFINISHED
+        failed = self._updating and proof and updater.has_failed(self._service, proof, self._now)
+        if failed:
+            yield SlotCondition.FAILED
+        rests = slot.through is not None and not self._is_due(
+            slot, slot.through + self._terms.delay
+        )
+        if rests or slot.beside or (down and not failed and not skipped):
+            yield SlotCondition.BUSY
+
+    def _turn(self, slot: SlotStatus, task: Task) -> Iterator[SlotCondition]:
+        """When the update replaces an outdated task."""
+        if runs(task):
+            yield SlotCondition.OUTDATED
+        if slot.beside is not None:
+            if is_placeless(slot.beside):
+                yield SlotCondition.BLOCKED
+        elif self._global and not self._takes_tasks(slot.key):
+            return
+        elif not runs(task):
+            yield SlotCondition.EXPENDABLE
+        elif slot.proof is None:
+            yield SlotCondition.QUEUED
+        elif self._is_due(slot, self.next_start(slot.key, from_end=True)):
+            yield SlotCondition.RETRY
+
+
+def is_occupied(view: View, key: SlotKey, *kept: Task | None) -> bool:
+    """Whether another task than these may still run in a slot. A dead node does not block."""
+    return any(task not in kept and may_run(view, task) for task in view.tasks_in_slot(key))
+
+
+def runs(task: Task) -> bool:
+    """Whether a task is up."""
+    return task.status.state is TaskState.RUNNING
+
+
+@cache
+def _interned(conditions: frozenset[SlotCondition]) -> frozenset[SlotCondition]:
+    """One object for equal sets: a set is larger than the rest of a status."""
+    return conditions

@@ -1,0 +1,133 @@
+"""The leader's caches decide like a look at everything, in bounded steps, at the change's cost."""
+
+from collections.abc import Callable
+from unittest.mock import patch
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from swarmlet.control import dirty, orchestrator, scheduler
+from swarmlet.control.decision import Decision
+from swarmlet.control.task_queue import TaskQueue
+from swarmlet.model.objects import NodeState, TaskState, UpdateState
+from swarmlet.model.specs import Availability, Placement, UpdateConfig
+from swarmlet.state.store import Change
+
+from tests.fakes.world import World, a_job, a_node, a_service
+
+LIMIT = 2
+
+
+class SteppedWorld(World):
+    """A world whose orchestrator and scheduler follow changes, as those of a leader do."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.services = orchestrator.Orchestrator(self.new_id, LIMIT)
+        self.unlimited = orchestrator.Orchestrator(str, 1_000)
+        self.queue = TaskQueue()
+        self.nodes(*(a_node(f"n{number}") for number in range(3)))
+
+    def catch_up(self) -> None:
+        backlog: Change = self.store.take_change()
+        while part := dirty.take_part(self.store, backlog, LIMIT):
+            for cache in (self.services, self.unlimited, self.queue):
+                cache.update(self.store, part)
+
+    def orchestrate(self) -> Decision:
+        self.catch_up()
+        while (decision := self.services.decide(self.store, ["web"], self.now)).deferred:
+            assert not decision.commands
+        return decision
+
+    def schedule(self) -> Decision:
+        self.catch_up()
+        decision = Decision()
+        while self.queue.has_work and not decision.commands:
+            decision = self.queue.decide(self.store, self.now, LIMIT)
+        return decision
+
+    def check(self) -> None:
+        self.catch_up()
+        expected = orchestrator.decide(self.store, ["web"], self.now, str)
+        assert self.unlimited.decide(self.store, ["web"], self.now) == expected
+
+    def end_task(self, number: int, state: TaskState) -> None:
+        if tasks := self.running():
+            self.report(tasks[number % len(tasks)].id, state)
+
+
+configs = st.builds(
+    UpdateConfig,
+    parallelism=st.integers(0, 3),
+    delay=st.sampled_from([0, 2 * 10**9]),
+    order=st.sampled_from(["stop-first", "start-first"]),
+    failure_action=st.sampled_from(["pause", "continue", "rollback"]),
+)
+steps = st.lists(st.tuples(st.integers(0, 9), st.integers(0, 8)), min_size=8, max_size=16)
+
+
+@given(st.sampled_from(["replicated", "global", "job"]), configs, steps)
+def test_caches_decide_like_a_look_at_everything(
+    mode: str, config: UpdateConfig, steps: list[tuple[int, int]]
+) -> None:
+    world = SteppedWorld()
+    world.fates = {"app:1": TaskState.REJECTED, "app:2": TaskState.PREPARING}
+
+    def deploy(replicas: int, image: str) -> None:
+        size, room = None if mode == "global" else replicas, Placement(max_replicas=2)
+        service = a_service(replicas=size, image=image, update=config, placement=room)
+        if mode == "job":
+            service = a_job("web", total=replicas, at_a_time=3, image=image)
+        (world.update if world.store.service("web") else world.service)(service)
+
+    actions: list[Callable[[int], None]] = [
+        lambda _: world.obey(),
+        lambda _: world.obey(),
+        lambda n: deploy(n, world.found().spec.task_template.container.image),
+        lambda n: deploy(5, f"app:{n}"),
+        lambda n: world.pass_time(3**n),
+        lambda n: world.end_task(n, TaskState.FAILED),
+        lambda n: world.end_task(n, TaskState.COMPLETE),
+        lambda n: world.node_state(f"n{n % 3}", NodeState.DOWN),
+        lambda n: world.nodes(a_node(f"n{n % 4}")),
+        lambda n: world.nodes(a_node(f"n{n % 4}", availability=list(Availability)[n % 3])),
+    ]
+    deploy(5, "app:0")
+    world.run()
+    for action, number in steps:
+        actions[action](number)
+        world.check()
+        world.settle()
+        assert not orchestrator.decide(world.store, ["web"], world.now, str).commands
+        assert not scheduler.decide(world.store, world.now).commands
+
+
+@pytest.mark.parametrize("most", [0, 2], ids=["all placed", "most without a place"])
+def test_the_cost_of_a_restart_does_not_grow_with_the_service(most: int) -> None:
+    def slots_read(replicas: int) -> int:
+        world = SteppedWorld()
+        world.service(a_service(replicas=replicas, placement=Placement(max_replicas=most)))
+        world.run()
+        world.end_task(0, TaskState.FAILED)
+        with patch.object(world.store, "tasks_in_slot", wraps=world.store.tasks_in_slot) as spy:
+            for decide in (world.orchestrate, world.schedule):
+                commands = decide().commands
+                assert commands
+                world.ok(*commands)
+        return spy.call_count
+
+    assert slots_read(12) == slots_read(48)
+
+
+@pytest.mark.parametrize("parallelism", [0, 5])
+def test_small_steps_reach_the_parallelism_and_do_not_exceed_it(parallelism: int) -> None:
+    world = SteppedWorld()
+    world.service(a_service(replicas=9))
+    world.run()
+    world.update(a_service(replicas=9, image="app:2", update=UpdateConfig(parallelism=parallelism)))
+    world.ok(*world.orchestrate().commands)
+    assert len(world.store.stopping_tasks("web")) == LIMIT
+    world.settle()
+    assert len(world.store.stopping_tasks("web")) == (parallelism or 9)
+    assert world.finish().state is UpdateState.COMPLETED
