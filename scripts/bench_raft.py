@@ -25,6 +25,8 @@ from typing import Any
 
 import trio
 import trustme
+from cryptography import x509
+from swarmlet.rpc.tls_stream import TlsStream
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
@@ -80,7 +82,7 @@ async def member(me: str, directory: Path, port: int, mode: str, seconds: float)
     async def dial(peer: str) -> trio.abc.Stream:
         raw = await trio.open_tcp_stream("127.0.0.1", ports[peer])
         raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        stream = trio.SSLStream(raw, client, server_hostname=peer, https_compatible=True)
+        stream = TlsStream(raw, client, server_name=peer)
         await stream.do_handshake()
         return stream
 
@@ -96,13 +98,15 @@ async def member(me: str, directory: Path, port: int, mode: str, seconds: float)
 
     async def accept(raw: trio.SocketStream) -> None:
         raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        stream = trio.SSLStream(raw, server, server_side=True, https_compatible=True)
+        stream = TlsStream(raw, server)
         try:
             await stream.do_handshake()
         except (OSError, trio.BrokenResourceError):
             return
-        subject = dict(field[0] for field in stream.getpeercert()["subject"])
-        await node.serve_peer(subject["commonName"], stream)
+        subject = x509.load_der_x509_certificate(stream.peer_certificate).subject
+        await node.serve_peer(
+            str(subject.get_attributes_for_oid(x509.OID_COMMON_NAME)[0].value), stream
+        )
 
     async with trio.open_nursery() as nursery:
         await nursery.start(node.run)

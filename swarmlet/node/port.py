@@ -31,6 +31,7 @@ from swarmlet.rpc.frames import RemoteProtocolError
 from swarmlet.rpc.halves import Halves
 from swarmlet.rpc.listener import Handler, RemoteNode, dial, serve
 from swarmlet.rpc.messages import Peer
+from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.security.ca import MANAGER_NAME
 from swarmlet.security.identity import IdentityFiles
 from swarmlet.security.tls import Protocol, client_context, server_context
@@ -201,9 +202,7 @@ class NodePort:
             self._clients[protocol] = client_context(self._files, protocol)
         return self._clients[protocol]
 
-    async def _dial(
-        self, addr: str, protocol: Protocol, name: str
-    ) -> trio.SSLStream[trio.SocketStream]:
+    async def _dial(self, addr: str, protocol: Protocol, name: str) -> TlsStream:
         """Connect to a node of this cluster. Raises ConnectionLost."""
         context = self._client_context(protocol)
         return await dial(addr, context, name=name, cluster_id=self._cluster_id)

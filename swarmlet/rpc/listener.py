@@ -3,7 +3,7 @@
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 import structlog
@@ -14,6 +14,7 @@ from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.model.specs import Role
 from swarmlet.rpc.admission import Handshakes, client_hello
 from swarmlet.rpc.channel import ConnectionLost, PeerUntrusted, stream_errors
+from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.security.ca import end_of, subject_of
 from swarmlet.security.tls import Protocol
 
@@ -33,7 +34,7 @@ MAX_CONNECTIONS: Final = 16_384
 
 log = structlog.get_logger()
 
-T = TypeVar("T", bound=trio.abc.Stream)
+T = TypeVar("T", bound=TlsStream | trio.SSLStream[Any])
 
 
 class RemoteNode(msgspec.Struct, frozen=True):
@@ -64,15 +65,16 @@ async def serve(
     limit = trio.CapacityLimiter(MAX_CONNECTIONS)
     handshakes = Handshakes()
 
-    def secured(raw: trio.SocketStream) -> trio.SSLStream[trio.SocketStream]:
+    def secured(raw: trio.SocketStream) -> TlsStream:
         _bound_silence(raw)
-        return trio.SSLStream(raw, context(), server_side=True, https_compatible=True)
+        return TlsStream(raw, context())
 
     async def one(raw: trio.SocketStream) -> None:
         async with limit:
             try:
                 stream, host = await shake_hands(raw, secured, handshakes)
-                await _serve_one(stream, host, handlers)
+                async with stream:
+                    await _serve_one(stream, host, handlers)
             except* SwarmletError as group:
                 log.debug("connection-ended", reason=[str(e) for e in group.exceptions])
             except* Exception:
@@ -86,9 +88,9 @@ async def serve(
 
 async def shake_hands(
     raw: trio.SocketStream,
-    secured: Callable[[trio.SocketStream], trio.SSLStream[T]],
+    secured: Callable[[trio.SocketStream], T],
     handshakes: Handshakes,
-) -> tuple[trio.SSLStream[T], str]:
+) -> tuple[T, str]:
     """Find out who calls, and from where. Raises ConnectionLost.
 
     ``secured`` is called when the caller may have TLS state.
@@ -104,17 +106,15 @@ async def shake_hands(
     raise ConnectionLost("the caller did not finish its handshake")
 
 
-async def _serve_one(
-    stream: trio.SSLStream[trio.SocketStream], host: str, handlers: Mapping[Protocol, Handler]
-) -> None:
-    handler = handlers.get(stream.selected_alpn_protocol())
+async def _serve_one(stream: TlsStream, host: str, handlers: Mapping[Protocol, Handler]) -> None:
+    handler = handlers.get(Protocol(stream.protocol)) if stream.protocol else None
     if handler is None:
         raise InvalidInput(f"{host} asked for a protocol that this node does not speak")
     await handler(stream, _subject(stream, host))
 
 
-def _subject(stream: trio.SSLStream[trio.SocketStream], host: str) -> RemoteNode:
-    der = stream.getpeercert(binary_form=True)
+def _subject(stream: TlsStream, host: str) -> RemoteNode:
+    der = stream.peer_certificate
     if not der:
         return RemoteNode("", None, "", host)
     subject, end = subject_of(der), end_of(der)
@@ -122,9 +122,7 @@ def _subject(stream: trio.SSLStream[trio.SocketStream], host: str) -> RemoteNode
     return RemoteNode(subject.node_id, subject.role, subject.cluster_id, host, expired)
 
 
-async def dial(
-    addr: str, context: ssl.SSLContext, *, name: str, cluster_id: str = ""
-) -> trio.SSLStream[trio.SocketStream]:
+async def dial(addr: str, context: ssl.SSLContext, *, name: str, cluster_id: str = "") -> TlsStream:
     """Connect to ``host:port`` and shake hands; ``name`` is what its certificate must say.
 
     So is ``cluster_id``, if given: two clusters have one CA where one was made of the other's
@@ -137,14 +135,11 @@ async def dial(
         raise ConnectionLost(f"{addr} is not a valid address")
     with stream_errors(addr), trio.fail_after(HANDSHAKE_TIMEOUT):
         raw = await trio.open_tcp_stream(host.strip("[]"), int(port))
-        _bound_silence(raw)
-        stream = trio.SSLStream(raw, context, server_hostname=name, https_compatible=True)
-        try:
-            await stream.do_handshake()
-        except BaseException:
-            await trio.aclose_forcefully(raw)
-            raise
-    if stream.selected_alpn_protocol() is None:
+        with raw.socket:
+            _bound_silence(raw)
+            stream = TlsStream(raw, context, server_name=name)
+        await stream.do_handshake()
+    if not stream.protocol:
         await trio.aclose_forcefully(stream)
         raise ConnectionLost(
             f"{addr} does not speak this version of the protocol",

@@ -1,0 +1,113 @@
+"""A trio stream on the standard library's TLS socket, for connections between nodes.
+
+``trio.SSLStream`` works on any transport, and pays with three turns of the event loop for each
+message and with buffers that never shrink. Heartbeats are most of what an idle manager does, so
+this stream takes one turn. It needs TLS 1.3, where sending never has to read.
+"""
+
+import socket
+import ssl
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+import trio
+from trio.lowlevel import cancel_shielded_checkpoint, checkpoint_if_cancelled
+
+T = TypeVar("T")
+
+#: Bytes in one TLS record at most.
+_RECORD: Final = 16_384
+
+
+class TlsStream(trio.abc.Stream):
+    """Takes over the socket of ``raw``. Without ``server_name`` this is the server's side.
+
+    One task may send while another one receives. Closing sends no close_notify, and none is
+    expected: all protocols on top have frames, so they notice a message that was cut.
+    """
+
+    def __init__(
+        self, raw: trio.SocketStream, context: ssl.SSLContext, *, server_name: str | None = None
+    ) -> None:
+        raw.socket.getpeername()  # raises for a broken connection, which wrap_socket would leak
+        with socket.socket(fileno=raw.socket.detach()) as plain:
+            plain.settimeout(0)
+            self._socket = context.wrap_socket(
+                plain,
+                server_side=server_name is None,
+                server_hostname=server_name,
+                do_handshake_on_connect=False,
+            )
+        self._is_sending = False
+        #: Known after the handshake: what ALPN chose, and the peer's certificate (DER), if any.
+        self.protocol = ""
+        self.peer_certificate = b""
+
+    async def do_handshake(self) -> None:
+        """Shake hands; the stream is closed if that fails. Raises trio.BrokenResourceError."""
+        try:
+            await self._retry(self._socket.do_handshake)
+            self.protocol = self._socket.selected_alpn_protocol() or ""
+            self.peer_certificate = self._socket.getpeercert(binary_form=True) or b""
+        except BaseException:
+            self._close()
+            raise
+
+    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
+        """See trio.abc.SendStream. No send can follow one that was cancelled half-way."""
+        await checkpoint_if_cancelled()
+        self._check_open()
+        if self._is_sending:
+            raise trio.BrokenResourceError("an earlier message was not sent completely")
+        self._is_sending = True
+        unsent = memoryview(data)
+        while unsent:
+            unsent = unsent[await self._retry(self._socket.send, unsent) :]
+        self._is_sending = False
+        await cancel_shielded_checkpoint()
+
+    async def wait_send_all_might_not_block(self) -> None:
+        """See trio.abc.SendStream."""
+        self._check_open()
+        await trio.lowlevel.wait_writable(self._socket)
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes:
+        """See trio.abc.ReceiveStream."""
+        self._check_open()
+        # OpenSSL reads one record at a time: all bytes that are not pending are in the kernel.
+        if self._socket.pending():
+            await trio.lowlevel.checkpoint()
+        else:
+            await trio.lowlevel.wait_readable(self._socket)
+        return await self._retry(self._socket.recv, min(max_bytes or _RECORD, _RECORD))
+
+    async def aclose(self) -> None:
+        """See trio.abc.AsyncResource."""
+        self._close()
+        await trio.lowlevel.checkpoint()
+
+    async def _retry(self, operation: Callable[..., T], *arguments: object) -> T:
+        while True:
+            self._check_open()
+            try:
+                return operation(*arguments)
+            except ssl.SSLWantReadError:
+                wait = trio.lowlevel.wait_readable
+            except ssl.SSLWantWriteError:
+                wait = trio.lowlevel.wait_writable
+            except OSError as exc:
+                raise trio.BrokenResourceError from exc
+            try:
+                await wait(self._socket)
+            except trio.BusyResourceError as exc:
+                # A receive has to send (an alert) while the peer takes nothing.
+                raise trio.BrokenResourceError from exc
+
+    def _check_open(self) -> None:
+        if self._socket.fileno() < 0:
+            raise trio.ClosedResourceError("the connection was closed")
+
+    def _close(self) -> None:
+        if self._socket.fileno() >= 0:
+            trio.lowlevel.notify_closing(self._socket)
+            self._socket.close()

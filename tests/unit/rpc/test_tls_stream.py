@@ -1,0 +1,107 @@
+"""The stream between nodes, on real sockets."""
+
+import socket
+import ssl
+from random import Random
+
+import pytest
+import trio
+import trustme
+from swarmlet.rpc.tls_stream import TlsStream
+from trio.testing import assert_checkpoints, wait_all_tasks_blocked
+
+CA = trustme.CA()
+
+
+def ends(name="node"):
+    server, client = (
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
+    )
+    CA.issue_cert("node").configure_cert(server)
+    CA.configure_trust(client)
+    near, far = (trio.SocketStream(trio.socket.from_stdlib_socket(s)) for s in socket.socketpair())
+    return TlsStream(near, client, server_name=name), TlsStream(far, server)
+
+
+@pytest.fixture
+async def pair():
+    client, server = ends()
+    async with client, server:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(client.do_handshake)
+            nursery.start_soon(server.do_handshake)
+        yield client, server
+
+
+async def test_both_sides_send_more_than_buffers_hold_at_once(pair):
+    data = Random(1).randbytes(2 << 20)
+
+    async def expect(stream, size):
+        received = bytearray()
+        while len(received) < len(data):
+            with assert_checkpoints():
+                piece = await stream.receive_some(size)
+            assert 0 < len(piece) <= size
+            received += piece
+        assert received == data
+
+    async with trio.open_nursery() as nursery:
+        for stream, size in zip(pair, (5000, 1 << 20), strict=True):
+            nursery.start_soon(stream.send_all, data)
+            nursery.start_soon(expect, stream, size)
+
+
+async def test_what_was_sent_before_the_end_is_read(pair):
+    client, server = pair
+    await server.send_all(b"bye")
+    await server.aclose()
+    assert [await client.receive_some(2) for _ in range(3)] == [b"by", b"e", b""]
+    with pytest.raises(trio.BrokenResourceError):
+        await client.send_all(b"x")
+
+
+async def test_a_cancelled_receive_loses_nothing(pair):
+    client, server = pair
+    await server.send_all(b"ab")
+    for expected in (b"a", b"b"):
+        with trio.CancelScope() as scope:
+            scope.cancel()
+            await client.receive_some(1)
+        assert await client.receive_some(1) == expected
+
+
+async def test_nothing_follows_half_a_message(pair):
+    client, _ = pair
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(client.send_all, bytes(8 << 20))
+        await wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()
+    with pytest.raises(trio.BrokenResourceError, match="not sent completely"):
+        await client.send_all(b"x")
+
+
+async def test_closing_wakes_who_waits(pair):
+    client, _ = pair
+
+    async def is_woken(call, argument):
+        with pytest.raises(trio.ClosedResourceError):
+            await call(argument)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(is_woken, client.receive_some, 1)
+        nursery.start_soon(is_woken, client.send_all, bytes(8 << 20))
+        await wait_all_tasks_blocked()
+        await client.aclose()
+
+
+async def test_a_certificate_for_another_name_closes_both_sides():
+    async def fails(stream):
+        with pytest.raises(trio.BrokenResourceError):
+            await stream.do_handshake()
+        with pytest.raises(trio.ClosedResourceError):
+            await stream.send_all(b"x")
+
+    async with trio.open_nursery() as nursery:
+        for stream in ends("another"):
+            nursery.start_soon(fails, stream)
