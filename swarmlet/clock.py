@@ -48,3 +48,12 @@ def wall_clock() -> Instant:
 def system_rng() -> Rng:
     """Return randomness from the operating system, good enough for identifiers and tokens."""
     return random.SystemRandom()
+
+
+def next_tick(now: float, period: float) -> float:
+    """The multiple of ``period`` after ``now``.
+
+    Periodic checks sleep until then, so that they share a wake-up: it costs more than they do.
+    """
+    tick = (now // period + 1) * period
+    return tick if tick > now else tick + period  # rounding may give now itself

@@ -13,7 +13,7 @@ from typing import Final
 import trio
 from trio.abc import Stream
 
-from swarmlet.clock import Rng
+from swarmlet.clock import Rng, next_tick
 from swarmlet.consensus.messages import (
     FrameReader,
     Message,
@@ -194,4 +194,4 @@ async def _write(stream: Stream, conversation: _Conversation) -> None:
 async def _ping(conversation: _Conversation) -> None:
     while True:
         conversation.put(encode_frame(Ping()))
-        await trio.sleep(PING_EVERY)
+        await trio.sleep_until(next_tick(trio.current_time(), PING_EVERY))

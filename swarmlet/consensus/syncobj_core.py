@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from swarmlet.clock import Rng
+from swarmlet.clock import Rng, next_tick
 from swarmlet.consensus.disk import Disk
 from swarmlet.consensus.entries import (
     MEMBERSHIP,
@@ -499,7 +499,7 @@ class RaftCore(SeamedSyncObj):
 
     def replicate_all(self) -> None:
         """Heartbeat: everybody gets something."""
-        self.heartbeat_due = self.now + self.settings.heartbeat
+        self.heartbeat_due = next_tick(self.now, self.settings.heartbeat)
         self._asking, self._first_to_answer = False, []
         for progress in self._progress.values():
             if progress.transfer is not None:

@@ -11,6 +11,7 @@ from typing import Final
 import structlog
 import trio
 
+from swarmlet.clock import next_tick
 from swarmlet.consensus.port import Consensus
 from swarmlet.errors import LET_THROUGH, SwarmletError
 from swarmlet.manager.replica import Replica
@@ -128,4 +129,4 @@ class Reach:
             elif told and not missed:
                 log.info("manager-reached-again", addr=told)
             told = missed
-            await trio.sleep(LOOK_EVERY)
+            await trio.sleep_until(next_tick(trio.current_time(), LOOK_EVERY))

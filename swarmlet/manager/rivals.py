@@ -13,6 +13,7 @@ from typing import Final, Protocol
 import structlog
 import trio
 
+from swarmlet.clock import next_tick
 from swarmlet.errors import NotAllowed
 from swarmlet.manager.replica import Replica
 from swarmlet.rpc.guests import Guests
@@ -102,4 +103,4 @@ class Rivals:
                 log.error("two-clusters", reason=self.describe())
                 told = True
             self._agents.keep(self._is_ours)
-            await trio.sleep(LOOK_EVERY)
+            await trio.sleep_until(next_tick(trio.current_time(), LOOK_EVERY))

@@ -17,6 +17,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from swarmlet.clock import next_tick
 from swarmlet.errors import FailedPrecondition, ForwardingFailed
 from swarmlet.model.checks import Refusal
 from swarmlet.model.forwarding import NetworkRecord, Tables
@@ -365,7 +366,7 @@ class Forwarder:
 
     async def _mind_settings(self) -> None:
         while True:
-            await trio.sleep(MIND_SETTINGS)
+            await trio.sleep_until(next_tick(trio.current_time(), MIND_SETTINGS))
             async with self._lock:
                 wanted = self._plan.links.sysctls if self._sure else {}
                 found = self._kernel.settings(wanted)

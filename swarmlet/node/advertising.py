@@ -12,6 +12,7 @@ import structlog
 import trio
 
 from swarmlet import unit
+from swarmlet.clock import next_tick
 from swarmlet.errors import DiskFailed, ForwardingFailed, InvalidInput
 from swarmlet.host.checks import say_address
 from swarmlet.net.commands import Commands
@@ -95,7 +96,7 @@ class Advertising:
                 await self._look()
             except (DiskFailed, ForwardingFailed) as exc:
                 self._complain(exc.message)
-            await trio.sleep(LOOK_EVERY)
+            await trio.sleep_until(next_tick(trio.current_time(), LOOK_EVERY))
 
     async def _look(self) -> None:
         file = self._notes.file

@@ -11,7 +11,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.api.backend import ManagerHealth
-from swarmlet.clock import Rng, WallClock
+from swarmlet.clock import Rng, WallClock, next_tick
 from swarmlet.consensus.driver import SyncObjConsensus
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.manager.manager import Manager
@@ -352,7 +352,7 @@ class Managing:
     async def _announce(self, manager: Manager) -> None:
         """Tell the others when this manager has another address than they know."""
         while self.manager is manager:
-            await trio.sleep(ANNOUNCE_CHECK)
+            await trio.sleep_until(next_tick(trio.current_time(), ANNOUNCE_CHECK))
             addr = self._own_addr
             if self._known_addr(manager) in ("", addr) or not manager.is_voter():
                 self.address_trouble = ""
@@ -419,7 +419,7 @@ class Managing:
 
         pause, before, led = FIRST_FIND, ("", list[Peer]()), trio.current_time()
         while self.manager is manager:
-            await trio.sleep(pause)
+            await trio.sleep_until(next_tick(trio.current_time(), pause))
             if manager.member.leadership.leader is not None:
                 led = trio.current_time()
             elif trio.current_time() < led + ELECTED_WITHIN:
@@ -428,6 +428,8 @@ class Managing:
             again = bool(nodes) and before == (self._own_addr, nodes)
             pause = min(2 * pause, LAST_FIND) if again else FIRST_FIND
             before = (self._own_addr, nodes)
+            if not nodes:
+                continue
             async with trio.open_nursery() as nursery:
                 for node in nodes:
                     nursery.start_soon(tell, node)
