@@ -45,7 +45,7 @@ def health_of(
     for version, tasks in ((_OUTDATED, others), (_CURRENT, up_to_date)):
         for task in tasks:
             store.put_task(_task(task, owner, version))
-    return service_status.shape(owner, store)
+    return msgspec.json.decode(b"".join(service_status.document(owner, store, detailed=False)))
 
 
 def _service(service: Json) -> Service:

@@ -1,5 +1,6 @@
 """Whoever counts the tasks of a service says the same, whatever they have been through."""
 
+import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -106,9 +107,10 @@ def compare(world: World) -> None:
     service = world.found()
     shown = shapes.service(service, world.store)
     shown["ServiceStatus"] = service_status.counts(service, world.store)
-    shown["Health"] = service_status.shape(service, world.store)
+    document = service_status.document(service, world.store, detailed=False)
+    shown["Health"] = msgspec.json.decode(b"".join(document))
     now = standing(shown)
-    row = board_rows.service(service, world.store)
+    row = board_rows.service(service, health.judge(world.store, service))
     no_tasks = Cluster()  # the dashboard needs none for its answer
     assert (now.running, now.wanted) == (dashboard.done(no_tasks, row), row.wanted)
     if not row.update:
