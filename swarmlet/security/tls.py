@@ -35,19 +35,29 @@ def server_context(files: IdentityFiles) -> ssl.SSLContext:
     context.load_cert_chain(files.node, password=files.password)
     context.load_verify_locations(files.ca)
     context.verify_mode = ssl.CERT_OPTIONAL
+    context.num_tickets = 0  # no node resumes a session, and tickets take a millisecond
     context.verify_flags |= _AT_ANY_TIME
     context.set_alpn_protocols(list(Protocol))
     return context
 
 
-def client_context(files: IdentityFiles, protocol: Protocol) -> ssl.SSLContext:
-    """Context of a node that dials another: shows its certificate, checks name and CA."""
+def _dialling_context(protocol: Protocol) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.set_alpn_protocols([protocol])
+    # With OpenSSL 3.0 a handshake costs both sides less than half if the client offers one group.
+    # Every TLS 1.3 server has this one. From 3.5 on the default stays, because it is post-quantum.
+    if ssl.OPENSSL_VERSION_INFO < (3, 5):
+        context.set_ecdh_curve("prime256v1")
+    return context
+
+
+def client_context(files: IdentityFiles, protocol: Protocol) -> ssl.SSLContext:
+    """Context of a node that dials another: shows its certificate, checks name and CA."""
+    context = _dialling_context(protocol)
     context.load_cert_chain(files.node, password=files.password)
     context.load_verify_locations(files.ca)
     context.verify_flags |= _AT_ANY_TIME
-    context.set_alpn_protocols([protocol])
     return context
 
 
@@ -57,9 +67,7 @@ def joining_context(ca_pem: str | None) -> ssl.SSLContext:
     With ``ca_pem`` None nothing is verified: good only for asking for the CA, whose digest is then
     compared with the token's.
     """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.set_alpn_protocols([Protocol.JOIN])
+    context = _dialling_context(Protocol.JOIN)
     if ca_pem is None:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
