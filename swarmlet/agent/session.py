@@ -4,7 +4,7 @@ A session that ends is followed by the next one; nothing that happens here touch
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Final, Protocol
 
@@ -15,7 +15,8 @@ from swarmlet import __version__
 from swarmlet.clock import Nanos, Rng, Seconds
 from swarmlet.errors import EngineUnavailable, IdentityInUse, SwarmletError
 from swarmlet.model.defaults import HEARTBEAT
-from swarmlet.model.objects import NodeDescription, TaskStatus
+from swarmlet.model.objects import NodeDescription, TaskState, TaskStatus
+from swarmlet.model.specs import Role
 from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.frames import RemoteProtocolError
 from swarmlet.rpc.messages import (
@@ -51,6 +52,21 @@ SILENCE: Final = 2.2
 #: Seconds between two rounds of tries, jittered: a whole cluster must not knock at once.
 RETRY: Final = 0.25
 
+#: Seconds that each node of a large cluster adds to that time. A new session costs the leader
+#: about as much, so agents arrive at the rate at which it can take them.
+SPREAD_PER_NODE: Final = 0.004
+
+#: The longest spread in heartbeats: the last agent must be back before a new leader misses it.
+MAX_SPREAD: Final = 0.8
+
+#: Seconds, for each node of a large cluster and at most, that a report waits while it has only
+#: tasks that are on their way. The leader's cost follows messages, not statuses.
+GATHER_PER_NODE: Final = 0.001
+MAX_GATHER: Final = 0.5
+
+#: No decision of the leader waits for one of these states.
+_TRANSIENT: Final = frozenset({TaskState.ACCEPTED, TaskState.PREPARING, TaskState.STARTING})
+
 #: Seconds that a goodbye waits for a leader to say it to, and then for that to hang up.
 GOODBYE_WAIT: Final = 1.5
 
@@ -83,6 +99,9 @@ class Reporter:
         self._pending: dict[str, TaskStatus] = {}
         self._sent: dict[int, dict[str, TaskStatus]] = {}
         self._seq = 0
+        #: Seconds for which transient statuses wait for others.
+        self.delay = 0.0
+        self._urgent = trio.Event()
         self._wake = trio.Event()
         self._room = trio.Event()
 
@@ -90,6 +109,8 @@ class Reporter:
         """Queue a status."""
         self._pending[task_id] = status
         self._wake.set()
+        if status.state not in _TRANSIENT:
+            self._urgent.set()
 
     def restart(self) -> None:
         """A new session: what was not acknowledged is sent again."""
@@ -112,11 +133,14 @@ class Reporter:
         while len(self._sent) >= REPORT_WINDOW:
             await self._room.wait()
         await self._wake.wait()
+        if self.delay:
+            with trio.move_on_after(self.delay):
+                await self._urgent.wait()
         chosen = dict(list(self._pending.items())[:MAX_REPORT])
         for task_id in chosen:
             del self._pending[task_id]
         if not self._pending:
-            self._wake = trio.Event()
+            self._wake, self._urgent = trio.Event(), trio.Event()
         self._seq += 1
         self._sent[self._seq] = chosen
         return Report(seq=self._seq, statuses=tuple(chosen.items()))
@@ -204,6 +228,11 @@ class AgentSession:
         self._channel: Channel[FromManager] | None = None
         self._hint: str | None = None
         self._period = HEARTBEAT
+        self._beat_timer = trio.CancelScope()
+        self._cluster_size = 0
+        self._role = Role.WORKER
+        self._leaving = False
+        self._backoff_timer = trio.CancelScope()
         self._patience = DIAL_FIRST
         self._connected = trio.Event()
         self._parted = trio.Event()
@@ -236,6 +265,7 @@ class AgentSession:
             log.info("manager-found", node=manager.id, address=manager.addr)
             self._told[manager.id] = self._hint = manager.addr
             self._dialling.cancel()  # an address of before
+            self._backoff_timer.cancel()
         return tuple(Peer(*one) for one in self._told.items())
 
     def say_hello_again(self) -> None:
@@ -257,6 +287,8 @@ class AgentSession:
         session follows: it would take it back. The leader hangs up when it has read the goodbye:
         who does so before may leave it unread.
         """
+        self._leaving = True
+        self._backoff_timer.cancel()
         with trio.move_on_after(GOODBYE_WAIT):
             await self._connected.wait()
         self._over = True
@@ -282,27 +314,60 @@ class AgentSession:
         """Hold sessions until cancelled or goodbye was said. Raises NodeRemoved."""
         failed: set[str] = set()
         while not self._over:
-            for addr in self._candidates():
-                refused = ""
-                try:
-                    await self._hold(addr)
-                except* NodeRemoved as group:
-                    refused = str(group.exceptions[0])
-                except* SwarmletError as group:
-                    # The connection broke, the manager talks rubbish, or the local engine does not
-                    # answer: none of it ends the agent.
-                    self.awaits_leader = False
-                    self._tell_end(addr, str(group.exceptions[0]))
-                if refused:
-                    raise NodeRemoved(refused)
+            for addr in self._candidates(last=failed):
+                if await self._attempt(addr) and self._spread():
+                    await self._resume(addr)
+                    failed = {addr}
+                    break
                 failed.add(addr)
                 if self._hint in failed:
                     self._hint = None  # a follower that still believes in a dead leader
                 if self._hint is not None or self._over:
                     break
-            if self._hint is None:
+            else:
                 failed.clear()
-                await trio.sleep(RETRY * (0.5 + self._rng.random()))
+                await self._back_off(trio.current_time())
+
+    async def _attempt(self, addr: str) -> bool:
+        """Hold a session if this manager gives one, and say whether it did. Raises NodeRemoved."""
+        parted, refused = self._parted, ""
+        try:
+            await self._hold(addr)
+        except* NodeRemoved as group:
+            refused = str(group.exceptions[0])
+        except* SwarmletError as group:
+            # The connection broke, the manager talks rubbish, or the local engine does not
+            # answer: none of it ends the agent.
+            self.awaits_leader = False
+            self._tell_end(addr, str(group.exceptions[0]))
+        if refused:
+            raise NodeRemoved(refused)
+        return self._parted is not parted
+
+    async def _resume(self, addr: str) -> None:
+        """Stay with the leader of a large cluster while it leads, then wait for this node's turn.
+
+        If only the connection broke, the leader counts the silence, and the node must hurry.
+        Otherwise all agents look for the next leader. Raises NodeRemoved.
+        """
+        while True:
+            await self._sleep_until(trio.current_time() + self._spread() * self._rng.random() / 2)
+            if self._over or not await self._attempt(addr):
+                break
+        await self._back_off(self._alone_since)
+
+    def _spread(self) -> float:
+        """Seconds over which agents spread their tries. Managers are few, and do not wait."""
+        if self._role is Role.MANAGER or self._leaving:
+            return 0.0
+        return min(SPREAD_PER_NODE * self._cluster_size, MAX_SPREAD * _seconds(self._period))
+
+    async def _back_off(self, since: float) -> None:
+        await self._sleep_until(since + max(RETRY, self._spread()) * (0.5 + self._rng.random()))
+
+    async def _sleep_until(self, deadline: float) -> None:
+        with trio.move_on_at(deadline) as self._backoff_timer:
+            await trio.sleep_forever()
 
     def _tell_end(self, addr: str, reason: str) -> None:
         """Log it once: a night without an engine must not bury what came before it."""
@@ -310,12 +375,13 @@ class AgentSession:
             self._ended.add((addr, reason))
             log.info("session-ended", manager=addr, reason=reason)
 
-    def _candidates(self) -> list[str]:
+    def _candidates(self, *, last: Collection[str]) -> list[str]:
         """Addresses to try: the hinted leader first, the others in an order of their own."""
         addresses = [peer.addr for peer in self._managers]
         start = int(self._rng.random() * len(addresses)) if addresses else 0
         known = addresses[start:] + addresses[:start]
         order = list(dict.fromkeys((*self._told.values(), *known, *self._noted())))
+        order.sort(key=lambda addr: addr in last)
         hint, self._hint = self._hint, None
         return [hint, *(a for a in order if a != hint)] if hint else order
 
@@ -353,11 +419,12 @@ class AgentSession:
                 self._channel = None
                 self._alone_since = trio.current_time()
                 self._parted.set()
-            self._connected = trio.Event()
+                self._connected = trio.Event()
             await channel.aclose()
 
     async def _dial(self, addr: str) -> trio.abc.Stream:
-        with trio.move_on_after(self._patience) as self._dialling:
+        # A handshake that is given up has cost a busy manager as much as one that succeeds.
+        with trio.move_on_after(max(self._patience, self._spread())) as self._dialling:
             return await self._node.dial(addr)
         self._patience = min(self._patience * 1.5, DIAL_MOST)
         raise ConnectionLost(f"{addr} does not answer")
@@ -379,10 +446,12 @@ class AgentSession:
                         managers=answer.managers,
                         role=answer.role,
                         credentials=answer.credentials,
+                        cluster_size=answer.cluster_size,
                     )
                 )
                 return True
             case Redirect():
+                self._cluster_size = answer.cluster_size
                 self._managers = list(answer.managers) or self._managers
                 self._hint = answer.leader.addr if answer.leader else None
                 self.awaits_leader = self._hint is not None
@@ -436,7 +505,13 @@ class AgentSession:
 
     def _learn(self, settings: Settings) -> None:
         self._managers = list(settings.managers) or self._managers
+        if settings.heartbeat < self._period:
+            # The leader judges by the new period from now on. All agents hear of it at once.
+            soon = trio.current_time() + _seconds(settings.heartbeat) * self._rng.random()
+            self._beat_timer.deadline = min(self._beat_timer.deadline, soon)
         self._period = settings.heartbeat
+        self._role, self._cluster_size = settings.role, settings.cluster_size
+        self._reporter.delay = min(GATHER_PER_NODE * settings.cluster_size, MAX_GATHER)
         self._node.on_settings(settings)
 
     async def _confirm(self, channel: Channel[FromManager], seq: int) -> None:
@@ -446,7 +521,8 @@ class AgentSession:
     async def _beat(self, channel: Channel[FromManager]) -> None:
         while True:
             await channel.send(Beat())
-            await trio.sleep(_seconds(self._period))
+            with trio.move_on_at(trio.current_time() + _seconds(self._period)) as self._beat_timer:
+                await trio.sleep_forever()
 
     async def _end_without_engine(self) -> None:
         """A node that can run nothing must fall silent, or tasks would wait on it for ever."""

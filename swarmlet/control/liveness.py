@@ -8,7 +8,10 @@ judged states are in the store. Rules (docs/design/nodes.md):
   never noticed.
 * A goodbye before a restart gives a longer time; one before a shutdown is believed at once.
 * While a peer still hears the node (asked when it becomes suspect), it has twice the time.
-* A new leader gives every node it has not heard twice the time, counted from its own start.
+* A new leader gives every node it has not heard twice the time, counted from its own start. While
+  other nodes still arrive, such a node may be waiting for its turn: it has the usual time from the
+  last arrival on.
+* When the times become shorter, silence counts from the change.
 * When the detector itself was late (the leader was frozen), everybody's time is moved by as much.
 * Where most of the others are silent and live all the same, it is the leader that is not reached:
   no node that answers its peers is down then. Nor is any while the leader has no link itself, or
@@ -22,7 +25,7 @@ from typing import Final
 import msgspec
 
 from swarmlet.clock import SECOND, Instant, Seconds
-from swarmlet.model.defaults import failure_times
+from swarmlet.model.defaults import HEARTBEAT, failure_times, heartbeat
 from swarmlet.model.objects import HEARD_BY_OTHERS, NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
 
@@ -46,16 +49,20 @@ UNHEARD: Final = "not heard since this manager began to lead"
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """Silence in seconds after which a node is suspect, and down."""
+    """Silence in seconds after which a node is suspect, and down.
+
+    ``stretch`` is the factor by which the cluster's size slows heartbeats and probes down.
+    """
 
     suspect_after: float
     down_after: float
+    stretch: float = 1.0
 
     @classmethod
     def of(cls, spec: ClusterSpec, nodes: int = 0) -> "Settings":
         """Those of a cluster with so many nodes."""
         suspect, down = failure_times(spec, nodes)
-        return cls(suspect / SECOND, down / SECOND)
+        return cls(suspect / SECOND, down / SECOND, heartbeat(ClusterSpec(), nodes) / HEARTBEAT)
 
 
 class Session(enum.Enum):
@@ -91,13 +98,14 @@ class Judgement(msgspec.Struct, frozen=True):
 class _Record:
     """What is known of one node."""
 
-    __slots__ = ("answered_at", "asked_at", "heard_at", "session", "silent")
+    __slots__ = ("answered_until", "asked_at", "heard_at", "session", "silent")
 
     def __init__(self, heard_at: float) -> None:
         self.heard_at = heard_at
         self.session = Session.NONE
         self.silent = False  # found suspect or down since it was last heard
-        self.asked_at = self.answered_at = float("-inf")  # when peers were, and one heard it
+        self.asked_at = float("-inf")  # when peers were asked about it
+        self.answered_until = float("-inf")  # until when it counts that one of them heard it
 
 
 class Detector:
@@ -110,15 +118,29 @@ class Detector:
         self.settings = settings
         self._me = me
         self._records: dict[str, _Record] = {}
-        self._last_tick = started_at
         self._expected = started_at + TICK
+        #: Nodes of the first tick that have not been heard since, and when the last one arrived.
+        self._awaited: set[str] | None = None
+        self._last_arrival = float("-inf")
+
+    def configure(self, settings: Settings, now: float) -> None:
+        """Judge by other times. Agents have kept to the old ones until now."""
+        if settings.suspect_after < self.settings.suspect_after:
+            for record in self._records.values():
+                if not record.silent:
+                    record.heard_at = now
+        self.settings = settings
 
     def beat(self, node_id: str, now: float) -> None:
         """The node was heard: whatever was suspected is over."""
         record = self._record(node_id, now)
+        if self._awaited and node_id in self._awaited:
+            self._awaited.remove(node_id)
+            self._last_arrival = max(self._last_arrival, now)
         record.heard_at = max(record.heard_at, now)
         record.session = Session.CONNECTED
-        record.silent, record.asked_at, record.answered_at = False, float("-inf"), float("-inf")
+        record.silent = False
+        record.asked_at = record.answered_until = float("-inf")
 
     def lost(self, node_id: str, now: float) -> None:
         """The connection broke without a goodbye. Nothing but silence follows from that."""
@@ -136,13 +158,14 @@ class Detector:
         record = self._record(node_id, now)
         record.heard_at = max(record.heard_at, now)
         record.session = Session.RESTARTING if restart else Session.GONE
-        record.silent, record.asked_at, record.answered_at = False, float("-inf"), float("-inf")
+        record.silent = False
+        record.asked_at = record.answered_until = float("-inf")
 
     def probed(self, node_id: str, now: float, *, heard: bool) -> None:
         """A peer answered whether it hears the node. One that does outweighs any that do not."""
         record = self._records.get(node_id)
         if record is not None and record.silent and heard:
-            record.answered_at = now
+            record.answered_until = now + ANSWER_COUNTS * self.settings.stretch
 
     def is_silent(self, node_id: str) -> bool:
         """Whether a node was found suspect or down since it was last heard."""
@@ -160,6 +183,8 @@ class Detector:
         ``linked``: the leader's own network interface has a link.
         """
         self._forgive(now)
+        if self._awaited is None:
+            self._awaited = {node_id for node_id in nodes if not self.has_heard(node_id)}
         for gone in self._records.keys() - nodes.keys():
             del self._records[gone]
         if self._is_overloaded(now):
@@ -168,19 +193,33 @@ class Detector:
             _begin_anew(self._others(), now)
         unreached = self._spare_the_living(now)
         transitions, probes = [], []
-        wake_at = now + TICK
-        for node_id in sorted(nodes):
+        wake_at, ask_again = now + TICK, ASK_AGAIN * self.settings.stretch
+        for node_id in sorted(self._in_doubt(nodes, wake_at)):
             record = self._record(node_id, now)
             state, deadline = self._judge(record, now)
             wake_at = min(wake_at, deadline)
-            if state is NodeState.DISCONNECTED and now - record.asked_at >= ASK_AGAIN:
+            if state is NodeState.DISCONNECTED and now - record.asked_at >= ask_again:
                 record.asked_at = now
                 probes.append(node_id)
             record.silent |= state is not NodeState.READY
             if _differs(record, nodes[node_id], state):
                 transitions.append(Transition(node_id, state, _message(record, state, now)))
-        self._last_tick, self._expected = now, wake_at
+        self._expected = wake_at
         return Judgement(tuple(transitions), tuple(probes), Seconds(wake_at), unreached)
+
+    def _in_doubt(self, nodes: Mapping[str, NodeState], until: float) -> list[str]:
+        """All nodes but those that are connected, ready, and stay so until then: usually none."""
+        recent, ready, connected = (
+            until - self.settings.suspect_after,
+            NodeState.READY,
+            Session.CONNECTED,
+        )
+        return [
+            node_id
+            for node_id, state in nodes.items()
+            if (record := self._records.get(node_id)) is None
+            or not (state is ready and record.session is connected and record.heard_at > recent)
+        ]
 
     def _others(self) -> list[_Record]:
         return [record for node_id, record in self._records.items() if node_id != self._me]
@@ -202,9 +241,11 @@ class Detector:
         ever, or nobody would run their tasks.
         """
         others = self._others()
-        alive = sum(one.silent and _is_answered(one, now) for one in others)
+        alive = sum(_is_answered(one, now) for one in others if one.silent)
+        if not alive:
+            return False
         heard = sum(map(_is_heard, others))
-        if not alive or (heard and alive < max(heard, 2)):
+        if heard and alive < max(heard, 2):
             return False
         answered = [one for one in self._records.values() if _is_answered(one, now)]
         self._keep_suspect(answered, now)
@@ -249,7 +290,9 @@ class Detector:
                 max(suspect, RESTART_GRACE) + down - suspect,
             )
         elif record.session is Session.NONE:
-            suspect, down = 2 * suspect, 2 * down
+            queued = self._last_arrival - record.heard_at
+            suspect += suspect if record.silent else max(suspect, queued)
+            down += max(down, queued)
         if _is_answered(record, now):
             down = max(down, 2 * self.settings.down_after)
         return record.heard_at + suspect, record.heard_at + down
@@ -264,7 +307,7 @@ def _begin_anew(records: Iterable[_Record], now: float) -> None:
 
 def _is_answered(record: _Record, now: float) -> bool:
     """Whether a peer has heard a node that the leader does not hear."""
-    return now - record.answered_at < ANSWER_COUNTS
+    return now < record.answered_until
 
 
 def _is_heard(record: _Record) -> bool:

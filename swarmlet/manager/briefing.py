@@ -19,21 +19,21 @@ MAX_ASSIGNMENTS: Final = 4 << 20
 
 def managers(view: View) -> tuple[Peer, ...]:
     """The managers that agents may turn to."""
-    return tuple(
-        Peer(node.id, node.manager_addr)
-        for node in sorted(view.nodes(), key=lambda n: n.id)
-        if node.manager_addr
-    )
+    peers = [Peer(node.id, node.manager_addr) for node in view.nodes() if node.manager_addr]
+    return tuple(sorted(peers, key=lambda peer: peer.id))
 
 
 def settings_of(view: View) -> dict[Role, Settings]:
     """What agents are told, by the role that their node shall act in."""
     spec = view.cluster.spec if view.cluster else ClusterSpec()
-    heartbeat = defaults.heartbeat(spec, sum(1 for _ in view.nodes()))
+    size = defaults.cluster_size(len(view.nodes()))
+    heartbeat = defaults.heartbeat(spec, size)
     peers = managers(view)
     due = ca_rotation.due(view.cluster) if view.cluster else None
     return {
-        role: Settings(heartbeat=heartbeat, managers=peers, role=role, credentials=due)
+        role: Settings(
+            heartbeat=heartbeat, managers=peers, role=role, credentials=due, cluster_size=size
+        )
         for role in Role
     }
 

@@ -28,7 +28,8 @@ from swarmlet.model.objects import (
     NodeState,
     NodeStatus,
 )
-from swarmlet.rpc.channel import Channel, ConnectionLost
+from swarmlet.model.specs import Role
+from swarmlet.rpc.channel import SEND_TIMEOUT, Channel, ConnectionLost
 from swarmlet.rpc.frames import RemoteProtocolError
 from swarmlet.rpc.messages import (
     REPORT_WINDOW,
@@ -48,6 +49,7 @@ from swarmlet.rpc.messages import (
     Settings,
     Welcome,
 )
+from swarmlet.state import formats
 from swarmlet.state.commands import ChangeNodes, ChangeTasks, NodeChange
 from swarmlet.state.store import Change
 
@@ -116,6 +118,9 @@ class Dispatcher:
         self.hosts: dict[str, str] = {}
         self._begun = trio.Event()
         self._over = False
+        self._settings = briefing.settings_of(replica.view)
+        #: The commit of each node's newest report.
+        self._last_report: dict[str, trio.Event] = {}
         self.sessions: dict[str, Session] = {}
         #: What was said of copies of nodes that were refused: by node, and by the copy's host.
         self._copies: dict[str, dict[str, str]] = {}
@@ -130,7 +135,10 @@ class Dispatcher:
                     while True:
                         await watch.wait()
                         change, reset = watch.take()
+                        period = self._period()
                         self._spread(change, reset=reset)
+                        if self._period() < period:
+                            nursery.start_soon(self._poll_old_agents, period)
         finally:
             self._over = True
             for session in self.sessions.values():
@@ -139,8 +147,10 @@ class Dispatcher:
     def _spread(self, change: Change, *, reset: bool) -> None:
         view = self._replica.view
         if reset or change.nodes or change.cluster:
-            settings = briefing.settings_of(view)
-            for session in self.sessions.values():
+            before = self._settings
+            settings = self._settings = briefing.settings_of(view)
+            affected = self.sessions if reset or settings != before else change.nodes
+            for session in filter(None, map(self.sessions.get, affected)):
                 node = view.node(session.node_id)
                 if node is None:
                     session.scope.cancel()  # removed: its next connection is told so
@@ -266,6 +276,7 @@ class Dispatcher:
                 managers=settings.managers,
                 role=settings.role,
                 credentials=settings.credentials,
+                cluster_size=settings.cluster_size,
             )
         )
         log.info("session-started", node=session.node_id, host=host)
@@ -391,10 +402,38 @@ class Dispatcher:
             self._ears.probed(answer.seq, heard=answer.heard)
 
     async def _report(self, session: Session, report: Report, open_reports: set[int]) -> None:
-        for command in hearing.commands(self._replica.view, session.node_id, report):
-            await self._committer.submit(command).wait()
+        view, node_id = self._replica.view, session.node_id
+        previous = self._last_report.get(node_id)
+        if previous is None or previous.is_set():  # otherwise the state is about to change
+            report = hearing.without_recorded(view, report)
+        commits = [self._committer.submit(c) for c in hearing.commands(view, node_id, report)]
+        if commits:
+            self._last_report[node_id] = commits[-1]
+            await commits[-1].wait()
         open_reports.discard(report.seq)
         await session.channel.send(Acknowledged(seq=report.seq))
+
+    def _period(self) -> float:
+        return self._settings[Role.WORKER].heartbeat / SECOND
+
+    async def _poll_old_agents(self, old_period: float) -> None:
+        """Keep the sessions of the first release alive after the heartbeat became shorter.
+
+        Such an agent sleeps out the old period, but expects to hear from the leader within the new
+        one. A question and its answer stand in for the heartbeat in both directions.
+        """
+        until = trio.current_time() + old_period
+
+        async def poll(session: Session, phase: float) -> None:
+            await trio.sleep(phase * self._period())
+            while self.sessions.get(session.node_id) is session and trio.current_time() < until:
+                await session.answers(within=SEND_TIMEOUT)
+                await trio.sleep(self._period())
+
+        sessions = [s for s in self.sessions.values() if s.hello.reads == formats.FIRST]
+        async with trio.open_nursery() as nursery:
+            for position, session in enumerate(sessions, start=1):
+                nursery.start_soon(poll, session, position / len(sessions))
 
     async def ask_probe(self, via: str, seq: int, node_id: str) -> None:
         """Ask an agent to find out whether another node answers it."""

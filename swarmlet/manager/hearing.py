@@ -74,6 +74,9 @@ def with_own_keys(view: View, node_id: str, description: NodeDescription) -> Nod
     tunnel = description.tunnel
     if tunnel is None:
         return description
+    known = view.node(node_id)
+    if known and known.description and known.description.tunnel == tunnel:
+        return description
     ours = set(filter(None, tunnel.lanes))
     for node in view.nodes():
         theirs = node.description.tunnel if node.description else None
@@ -107,6 +110,16 @@ def _status(message: msgspec.Raw) -> TaskStatus | None:
         return msgspec.msgpack.decode(message, type=TaskStatus)
     except UNREADABLE:
         return None
+
+
+def without_recorded(view: View, report: Report) -> Report:
+    """A report without the statuses that the state has: each session begins with all of them."""
+    news = (
+        (task_id, status)
+        for task_id, status in dict(report.statuses).items()
+        if (task := view.task(task_id)) is not None and task.status != status
+    )
+    return replace(report, statuses=tuple(news))
 
 
 def commands(view: View, node_id: str, report: Report) -> list[ReportTasks]:

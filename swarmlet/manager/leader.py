@@ -5,6 +5,7 @@ would need, but for who was heard when, which it learns anew (with doubled patie
 """
 
 import itertools
+from collections.abc import Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from typing import Final
@@ -31,7 +32,7 @@ from swarmlet.manager.members import Members, Probe
 from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.reach import Reach
 from swarmlet.manager.replica import Replica
-from swarmlet.model import ids
+from swarmlet.model import defaults, ids
 from swarmlet.model.objects import NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
 from swarmlet.pacing import Pacer
@@ -48,6 +49,12 @@ FORMAT_CHECK: Final = 1.0
 
 #: How many others are asked whether they hear a silent node: one may be in the same trouble.
 PROBES: Final = 3
+
+#: Silent nodes that the leader probes itself at the same time: each costs it a handshake.
+PARALLEL_PROBES: Final = 16
+
+#: Seconds for each node that the detector rests between two ticks: a tick looks at all of them.
+TICK_PAUSE_PER_NODE: Final = 0.0001
 
 #: Seconds for a previous leader that lives to follow the new one.
 FOLLOWS_WITHIN: Final = 0.5
@@ -78,6 +85,8 @@ class Leader:
         self._warned: set[str] = set()
         self._recorded: dict[str, trio.Event] = {}
         self._probes: dict[int, str] = {}
+        self._queued_probes: set[str] = set()
+        self._probe_limit = trio.CapacityLimiter(PARALLEL_PROBES)
         self._probe_numbers = itertools.count(1)
         pacer = Pacer()
         self.loops = [
@@ -113,6 +122,7 @@ class Leader:
             nursery.start_soon(self._committer.run)
             nursery.start_soon(self.dispatcher.run)
             nursery.start_soon(self._members.reconcile)
+            nursery.start_soon(self._members.expire_joins)
             nursery.start_soon(self._detect_failures)
             nursery.start_soon(self._raise_format)
             for loop in self.loops:
@@ -170,7 +180,7 @@ class Leader:
     def _settings(self) -> Settings:
         view = self._replica.view
         spec = view.cluster.spec if view.cluster else ClusterSpec()
-        return Settings.of(spec, sum(1 for _ in view.nodes()))
+        return Settings.of(spec, len(view.nodes()))
 
     def heard(self, node_id: str) -> None:
         """See :class:`.dispatcher.Ears`."""
@@ -196,7 +206,7 @@ class Leader:
         async with trio.open_nursery() as nursery:
             while True:
                 self._judge = trio.Event()
-                self._detector.settings = self._settings()
+                self._detector.configure(self._settings(), trio.current_time())
                 states = {node.id: node.status.state for node in self._replica.view.nodes()}
                 linked = not self._detector.hears_nobody() or self._reach.linked()
                 judgement = self._detector.tick(trio.current_time(), states, linked=linked)
@@ -205,10 +215,10 @@ class Leader:
                 if self._reach.note(unreached=judgement.unreached):
                     nursery.start_soon(self._reach.give_way)
                 self._warn_of_lost_logs()
-                for node_id in judgement.probes:
+                if judgement.probes:
                     # Beside: a send that is stuck must not make the detector late.
-                    nursery.start_soon(self._ask_others, node_id)
-                    nursery.start_soon(self._try_myself, node_id)
+                    nursery.start_soon(self._probe, judgement.probes)
+                await trio.sleep(TICK_PAUSE_PER_NODE * defaults.cluster_size(len(states)))
                 with trio.move_on_at(judgement.wake_at):
                     await self._judge.wait()
 
@@ -241,18 +251,32 @@ class Leader:
 
     async def _try_myself(self, node_id: str) -> None:
         """Find out whether a silent node answers: there may be nobody left to ask."""
-        heard = await self._reach.lives(node_id, self.dispatcher.probe_addr(node_id))
-        self._detector.probed(node_id, trio.current_time(), heard=heard)
+        if node_id in self._queued_probes:
+            return
+        self._queued_probes.add(node_id)
+        async with self._probe_limit:
+            self._queued_probes.remove(node_id)
+            if self._detector.is_silent(node_id):
+                heard = await self._reach.lives(node_id, self.dispatcher.probe_addr(node_id))
+                self._detector.probed(node_id, trio.current_time(), heard=heard)
 
-    async def _ask_others(self, node_id: str) -> None:
-        self._probes = {n: asked for n, asked in self._probes.items() if asked != node_id}
+    async def _probe(self, suspects: Sequence[str]) -> None:
+        renewed = set(suspects)
+        self._probes = {n: asked for n, asked in self._probes.items() if asked not in renewed}
         nodes = self._replica.view.nodes()
         ready = {node.id for node in nodes if node.status.state is NodeState.READY}
         others = sorted(
             other
-            for other in ready.intersection(self.dispatcher.sessions) - {node_id}
+            for other in ready.intersection(self.dispatcher.sessions) - renewed
             if not self._detector.is_silent(other)
         )
+        async with trio.open_nursery() as nursery:
+            for node_id in suspects:
+                nursery.start_soon(self._ask_others, node_id, others)
+                nursery.start_soon(self._try_myself, node_id)
+                await trio.lowlevel.checkpoint()
+
+    async def _ask_others(self, node_id: str, others: list[str]) -> None:
         first = int(self._rng.random() * len(others)) if others else 0
         for other in (others[first:] + others[:first])[:PROBES]:
             number = next(self._probe_numbers)

@@ -22,6 +22,7 @@ from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.reach import FindsFit, Reach
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.rivals import Rivals, Witness
+from swarmlet.model import defaults
 from swarmlet.model.objects import Node, NodeState
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import (
@@ -122,6 +123,7 @@ class Manager:
         async with trio.open_nursery() as nursery:
             await nursery.start(self._links.run)
             nursery.start_soon(self._cut_off_strangers)
+            nursery.start_soon(self.members.undo_failed_joins)
             nursery.start_soon(self.rivals.watch)
             nursery.start_soon(self.reach.watch)
             await nursery.start(self.member.run)
@@ -188,11 +190,13 @@ class Manager:
         While this manager leads those are the ones that it does not hear. While nobody does they
         are the same few for each manager, of those that were well.
         """
-        nodes = sorted(self.replica.view.nodes(), key=lambda n: n.id)
+        nodes = self.replica.view.nodes()
         if self._leader is not None:
             found = [node for node in nodes if node.status.state is not NodeState.READY]
+            found.sort(key=lambda n: n.id)
         elif self.member.leadership.leader is None:
-            found = sorted(nodes, key=lambda n: n.status.state is NodeState.DOWN)[:MEETING_PLACES]
+            found = sorted(nodes, key=lambda n: (n.status.state is NodeState.DOWN, n.id))
+            del found[MEETING_PLACES:]
         else:
             found = []
         return self._where(node for node in found if node.id != self.node_id)
@@ -310,7 +314,8 @@ class Manager:
         known = self.member.leadership.leader
         leader = next((peer for peer in peers if peer.id == known), None)
         own = leader is not None and leader.id == self.node_id
-        return Redirect(leader=None if own else leader, managers=peers)
+        size = defaults.cluster_size(len(view.nodes()))
+        return Redirect(leader=None if own else leader, managers=peers, cluster_size=size)
 
     async def serve_manager(self, stream: trio.abc.Stream, who: RemoteNode) -> None:
         """Answer a node's calls."""

@@ -6,7 +6,7 @@ out of Raft first and only then becomes a worker. The store's nodes are the only
 """
 
 import ipaddress
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Final
 
@@ -64,6 +64,7 @@ from swarmlet.state.commands import (
     decode,
     encode,
 )
+from swarmlet.state.endpoints import LAST_NUMBER
 
 log = structlog.get_logger()
 
@@ -72,6 +73,10 @@ MEMBERSHIP_TIMEOUT: Final = 30.0
 
 #: Seconds that a stranger waits for the answer who has a wrong token, or a wrong name.
 WRONG_TOKEN_PAUSE: Final = 0.5
+
+#: Seconds that a node has at least from its join to its first session, and half of what it has at
+#: most. The machine of a node that takes longer has not received its certificate, or refused it.
+JOIN_EXPIRY: Final = 600.0
 
 #: Seconds between two tries to bring Raft's members in line with the nodes' roles.
 RECONCILE_RETRY: Final = 1.0
@@ -100,6 +105,9 @@ class Members:
         self.probe = probe
         self._now = now
         self._rng = rng
+        #: Nodes whose machines got no answer, and until when their creation may still commit.
+        self._failed_joins: dict[str, float] = {}
+        self._join_failed = trio.Event()
 
     # What strangers may ask (JOIN).
 
@@ -120,7 +128,17 @@ class Members:
         if role is Role.MANAGER:
             self._demand_readable(request.reads)
         ca.load_request(request.csr)  # whoever sends rubbish leaves no node behind
+        if len(self._replica.view.nodes()) >= LAST_NUMBER:
+            raise _cluster_full()
         node_id = ids.new_id(self._rng)
+        try:
+            return await self._admit(node_id, role, request, who)
+        except BaseException:  # a caller that hangs up cancels this
+            self._failed_joins[node_id] = trio.current_time() + JOIN_EXPIRY
+            self._join_failed.set()
+            raise
+
+    async def _admit(self, node_id: str, role: Role, request: AskJoin, who: RemoteNode) -> Joined:
         node = Node(
             id=node_id,
             spec=NodeSpec(role=role, availability=request.availability),
@@ -132,6 +150,8 @@ class Members:
         await self._proposer.propose(PutNode(node=node, expect=0))
         # Only now, by what a quorum knows: a rotation of the CA waits for the nodes there are.
         await self._proposer.barrier()
+        if not self._node(node_id).number:  # another join has taken the last one
+            raise _cluster_full()
         cluster = self._cluster()
         cert = self._issue(cluster, request.csr, node_id, role)
         log.info("node-joined", node=node_id, role=role, host=who.host)
@@ -143,6 +163,36 @@ class Members:
             ca=cluster.root_ca.cert,
             managers=managers(self._replica.view),
         )
+
+    async def undo_failed_joins(self) -> None:
+        """Remove the nodes of joins that this manager did not complete, until cancelled."""
+        while True:
+            await self._join_failed.wait()
+            for node_id, deadline in list(self._failed_joins.items()):
+                if await self._remove_unused(node_id) or trio.current_time() > deadline:
+                    del self._failed_joins[node_id]
+            if not self._failed_joins:
+                self._join_failed = trio.Event()
+            await trio.sleep(RECONCILE_RETRY)
+
+    async def expire_joins(self) -> None:
+        """Remove nodes that never get to a session, until cancelled. The leader runs it."""
+        while True:
+            unused = [node.id for node in self._replica.view.nodes() if _is_unused(node)]
+            await trio.sleep(JOIN_EXPIRY)
+            for node_id in unused:
+                await self._remove_unused(node_id)
+
+    async def _remove_unused(self, node_id: str) -> bool:
+        node = self._replica.view.node(node_id)
+        if node is None or not _is_unused(node):
+            return False
+        try:
+            await self._proposer.propose(DeleteNode(id=node_id, expect=node.version))
+        except SwarmletError:
+            return False
+        log.info("unfinished-join-removed", node=node_id, host=node.status.addr)
+        return True
 
     async def _is_known(self, node_id: str) -> bool:
         """Whether a quorum knows this node. Strangers may ask as often as they like: see below."""
@@ -349,18 +399,21 @@ class Members:
 
     async def reconcile(self) -> None:
         """Take demoted managers out of Raft, until cancelled."""
+        demoted: list[str] = []
         with self._replica.watch() as watch:
             while True:
                 await watch.wait()
-                watch.take()
-                for node_id in self._demoted():
+                change, reset = watch.take()
+                changed = {n.id for n in self._replica.view.nodes()} if reset else change.nodes
+                demoted = self._demoted(changed.union(demoted))
+                for node_id in demoted:
                     await self._let_go(node_id, watch.wake)
 
-    def _demoted(self) -> list[str]:
+    def _demoted(self, node_ids: Iterable[str]) -> list[str]:
         return [
             node.id
-            for node in self._replica.view.nodes()
-            if node.spec.role is Role.WORKER and node.role is Role.MANAGER
+            for node in map(self._replica.view.node, sorted(node_ids))
+            if node and node.spec.role is Role.WORKER and node.role is Role.MANAGER
         ]
 
     async def _let_go(self, node_id: str, again: Callable[[], None]) -> None:
@@ -384,6 +437,18 @@ class Members:
         if node is None:
             raise NotFound(f"node {node_id} not found")
         return node
+
+
+def _is_unused(node: Node) -> bool:
+    """Whether no machine has ever acted as this node."""
+    return node.description is None and not node.manager_addr
+
+
+def _cluster_full() -> FailedPrecondition:
+    return FailedPrecondition(
+        f"the cluster is full: its networks can tell {LAST_NUMBER} nodes apart, and no more",
+        advice="remove nodes that are down (swarmlet node rm NODE), or form a second cluster",
+    )
 
 
 def _no_manager(node_id: str) -> NodeChange:

@@ -47,6 +47,9 @@ LEAST_SILENCE: Final = 1.5
 #: Above this many nodes the heartbeat stretches in proportion: 1,000 nodes beat every 5 s.
 NODES_PER_HEARTBEAT: Final = 200
 
+#: The size of a cluster counts in whole steps, because every agent is told when it changes.
+SIZE_STEP: Final = 100
+
 SUSPECT_LABEL: Final = "swarmlet.failure.suspect-after"
 DOWN_LABEL: Final = "swarmlet.failure.down-after"
 
@@ -145,13 +148,19 @@ def history_limit(cluster: ClusterSpec) -> int:
     return HISTORY_LIMIT if given is None else given
 
 
+def cluster_size(nodes: int) -> int:
+    """The number of nodes that timings go by; 0 for a small cluster."""
+    return nodes - nodes % SIZE_STEP
+
+
 def heartbeat(cluster: ClusterSpec, nodes: int = 0) -> Nanos:
     """Time between two heartbeats of an agent; stretched in large clusters.
 
     Beats must not drown the leader.
     """
     given = cluster.dispatcher and cluster.dispatcher.heartbeat_period
-    return Nanos((given or HEARTBEAT) * max(nodes, NODES_PER_HEARTBEAT) // NODES_PER_HEARTBEAT)
+    size = max(cluster_size(nodes), NODES_PER_HEARTBEAT)
+    return Nanos((given or HEARTBEAT) * size // NODES_PER_HEARTBEAT)
 
 
 def cert_expiry(cluster: ClusterSpec) -> Nanos:

@@ -118,6 +118,7 @@ class Redirect(Message, frozen=True, kw_only=True, tag="Redirect"):
 
     leader: Peer | None
     managers: tuple[Peer, ...]
+    cluster_size: int = 0
 
 
 class Refused(Message, frozen=True, kw_only=True, tag="Refused"):
@@ -134,18 +135,22 @@ class Welcome(Message, frozen=True, kw_only=True, tag="Welcome"):
     managers: tuple[Peer, ...]
     role: Role
     credentials: Credentials | None = None
+    cluster_size: int = 0
 
 
 class Settings(Message, frozen=True, kw_only=True, tag="Settings"):
     """Something that :class:`Welcome` said has changed.
 
     ``role`` is what the node shall become, ``credentials`` are what it shall have.
+    ``cluster_size`` is the number of nodes, rounded down: agents of a large cluster spread their
+    reconnections and gather their reports.
     """
 
     heartbeat: Nanos
     managers: tuple[Peer, ...]
     role: Role
     credentials: Credentials | None = None
+    cluster_size: int = 0
 
 
 class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -9,11 +9,11 @@ import pytest
 import trio
 import trio.testing
 from structlog.testing import capture_logs
-from swarmlet.agent.session import AgentSession, NodeRemoved
+from swarmlet.agent.session import AgentSession, NodeRemoved, Reporter
 from swarmlet.errors import EngineUnavailable, IdentityInUse
-from swarmlet.model.defaults import HEARTBEAT
-from swarmlet.model.objects import NodeDescription, TaskStatus
-from swarmlet.model.specs import Platform, Resources, Role
+from swarmlet.model.defaults import HEARTBEAT, failure_times, heartbeat
+from swarmlet.model.objects import NodeDescription, TaskState, TaskStatus
+from swarmlet.model.specs import ClusterSpec, Platform, Resources, Role
 from swarmlet.model.tunnels import TunnelKeys
 from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.messages import (
@@ -349,3 +349,75 @@ async def test_a_copy_of_a_node_does_not_ask_again() -> None:
         nursery.start_soon(refuse)
         with pytest.raises(NodeRemoved, match="another machine is it"):
             await session.run()
+
+
+async def test_a_shorter_heartbeat_counts_at_once(autojump_clock: object) -> None:
+    async with connected() as (_, _, manager):
+        await manager.receive()
+        await manager.send(Welcome(heartbeat=60 * HEARTBEAT, managers=(), role=Role.WORKER))
+        assert await manager.receive() == Beat()
+        await manager.send(Settings(heartbeat=HEARTBEAT, managers=(), role=Role.WORKER))
+        with trio.fail_after(1):
+            assert await manager.receive() == Beat()
+
+
+async def reconnection(seed: int, size: int, role: Role, *, leader_lives: bool = False) -> float:
+    """Seconds from the end of a session until the agent calls a manager that lives."""
+    side, peers = Side(), (MANAGER, Peer("n", "next:2377"))
+    session = AgentSession(side, managers=peers, rng=random.Random(seed))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(session.run)
+        leader = await side.calls.receive()
+        period = heartbeat(ClusterSpec(), size)
+        await leader.send(Welcome(heartbeat=period, managers=peers, role=role, cluster_size=size))
+        await trio.sleep(1)
+        await leader.aclose()
+        lost_at = trio.current_time()
+        while (call := await side.calls.receive()).peer == leader.peer and not leader_lives:
+            await call.aclose()
+        assert (call.peer == leader.peer) is leader_lives
+        nursery.cancel_scope.cancel()
+    return trio.current_time() - lost_at
+
+
+async def test_workers_of_a_large_cluster_reach_a_new_leader_one_after_the_other(
+    autojump_clock: object,
+) -> None:
+    delays = [await reconnection(seed, 1000, Role.WORKER) for seed in range(20)]
+    assert {int(delay) for delay in delays} == {2, 3, 4, 5}
+
+
+async def test_a_broken_connection_is_replaced_before_the_node_is_suspect(
+    autojump_clock: object,
+) -> None:
+    margin = failure_times(ClusterSpec(), 1000)[0] - heartbeat(ClusterSpec(), 1000)
+    for seed in range(10):
+        assert await reconnection(seed, 1000, Role.WORKER, leader_lives=True) < margin / 1e9
+
+
+@pytest.mark.parametrize(("size", "role"), [(0, Role.WORKER), (1000, Role.MANAGER)])
+async def test_managers_and_small_clusters_do_not_wait(
+    size: int, role: Role, autojump_clock: object
+) -> None:
+    assert await reconnection(1, size, role) == 0
+
+
+@pytest.mark.parametrize(
+    ("state", "sent_after"),
+    [(TaskState.STARTING, 0.5), (TaskState.RUNNING, 0.1), (TaskState.FAILED, 0.1)],
+)
+async def test_only_transient_statuses_are_gathered(
+    state: TaskState, sent_after: float, autojump_clock: object
+) -> None:
+    reporter, status = Reporter(), TaskStatus(state=state, at=0)
+    reporter.delay = 0.5
+
+    async def progress() -> None:
+        reporter.put("t", TaskStatus(state=TaskState.PREPARING, at=0))
+        await trio.sleep(0.1)
+        reporter.put("t", status)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(progress)
+        assert (await reporter.next()).statuses == (("t", status),)
+        assert trio.current_time() == pytest.approx(sent_after)

@@ -16,6 +16,7 @@ from swarmlet.control.liveness import (
     has_newer_certificate,
 )
 from swarmlet.model.objects import NodeState, NodeStatus
+from swarmlet.model.specs import ClusterSpec
 
 SETTINGS = Settings(suspect_after=1.7, down_after=3.3)
 READY, SUSPECT, DOWN = NodeState.READY, NodeState.DISCONNECTED, NodeState.DOWN
@@ -385,3 +386,45 @@ def test_of_a_node_that_was_silent_from_the_beginning_that_is_said() -> None:
     judged = [detector.tick(tick * TICK, known) for tick in range(20)]
     said = {one.node_id: one.message == UNHEARD for one in judged[-1].transitions}
     assert said == {"heard": False, "silent": True}
+
+
+def test_nodes_that_wait_for_their_turn_at_a_new_leader_are_not_silent() -> None:
+    """The one that never comes has the usual time from the last arrival on."""
+    names = [f"n{number}" for number in range(20)]
+    bench = Bench(*names, "dead")
+    for arrived in range(1, len(names) + 1):
+        bench.advance(1)
+        for name in names[:arrived]:
+            bench.beat(name)
+    last_arrival = bench.now
+    assert not bench.history
+    bench.live(seconds=5, dead=["dead"])
+    assert {name for _, name, _ in bench.history} == {"dead"}
+    assert bench.when(DOWN, "dead") == pytest.approx(last_arrival + SETTINGS.down_after)
+
+
+def test_nodes_that_join_do_not_keep_a_dead_one_alive() -> None:
+    bench = Bench("dead")
+    start = bench.now
+    for number in range(10):
+        bench.states[f"new{number}"] = READY
+        bench.live(seconds=1, dead=["dead"])
+    assert bench.when(DOWN, "dead") == pytest.approx(start + 2 * SETTINGS.down_after)
+
+
+def test_shorter_times_count_from_their_change(bench: Bench) -> None:
+    bench.detector.configure(Settings(suspect_after=17, down_after=33), bench.now)
+    bench.advance(9)
+    changed = bench.now
+    bench.detector.configure(SETTINGS, changed)
+    bench.advance(5)
+    assert bench.when(SUSPECT) == pytest.approx(changed + SETTINGS.suspect_after)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "suspect", "down"),
+    [(3, 1.7, 3.3), (299, 1.7, 3.3), (503, 4.25, 8.25), (1003, 8.5, 16.5), (4095, 34, 66)],
+)
+def test_the_documented_times_at_each_size(nodes: int, suspect: float, down: float) -> None:
+    settings = Settings.of(ClusterSpec(), nodes)
+    assert (settings.suspect_after, settings.down_after) == pytest.approx((suspect, down))

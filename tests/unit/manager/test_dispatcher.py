@@ -15,7 +15,7 @@ from swarmlet.model.objects import (
     TaskState,
     TaskStatus,
 )
-from swarmlet.model.specs import Role
+from swarmlet.model.specs import DispatcherConfig, Role
 from swarmlet.model.tunnels import TunnelKeys
 from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.frames import RemoteProtocolError, frame
@@ -40,6 +40,7 @@ from swarmlet.state.commands import (
     DeleteNode,
     DeleteTasks,
     NodeChange,
+    PutCluster,
     PutNode,
     ReportTasks,
     TaskChange,
@@ -504,3 +505,35 @@ async def test_packets_for_a_node_go_to_the_address_that_it_advertises(
     record = peer(rig.the_node("w1"))
     assert record is not None
     assert record.addr == ("192.168.50.7" if leads_there else "10.0.0.9")
+
+
+async def test_a_status_that_the_state_has_costs_no_entry(rig: Rig) -> None:
+    await rig.task("t1", "w1")
+    statuses = (("t1", TaskStatus(state=TaskState.RUNNING, at=NOW)),)
+    async with rig.welcomed() as agent:
+        await agent.say(Report(seq=1, statuses=statuses))
+        await agent.acknowledged(1)
+        index = rig.replica.view.index
+        await agent.say(Report(seq=2, statuses=statuses))
+        await agent.acknowledged(2)
+        assert rig.replica.view.index == index
+
+
+async def test_a_released_agent_is_polled_while_it_sleeps_out_a_longer_heartbeat(rig: Rig) -> None:
+    async def set_heartbeat(seconds: float) -> None:
+        cluster = rig.replica.view.cluster
+        spec = replace(
+            cluster.spec, dispatcher=DispatcherConfig(heartbeat_period=int(seconds * 1e9))
+        )
+        changed = replace(cluster, spec=spec)
+        await rig.proposer.propose(PutCluster(cluster=changed, expect=cluster.version))
+
+    await set_heartbeat(4.5)
+    async with rig.welcomed() as agent:
+        await set_heartbeat(1)
+        start, polls = trio.current_time(), []
+        with trio.move_on_after(10):
+            while True:
+                await agent.live()
+                polls.append(round(trio.current_time() - start))
+        assert polls == [1, 2, 3, 4]

@@ -2,6 +2,7 @@
 
 import msgspec
 import pytest
+import trio
 from msgspec.structs import replace
 from swarmlet.errors import (
     FailedPrecondition,
@@ -10,6 +11,7 @@ from swarmlet.errors import (
     NotFound,
     OutOfSequence,
 )
+from swarmlet.manager import members
 from swarmlet.manager.members import complete_addr
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Availability, Role
@@ -27,6 +29,7 @@ from swarmlet.rpc.calls import (
 )
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.security import ca, ca_rotation, tokens
+from swarmlet.state import endpoints
 from swarmlet.state.commands import FORMAT, PutCluster
 
 from tests.unit.manager.rig import NOW, Rig
@@ -273,3 +276,57 @@ async def test_who_joins_while_the_ca_is_replaced_trusts_the_old_and_is_certifie
     with pytest.raises(InvalidInput):
         await rig.members.answer_stranger(replace(_ask(cluster.tokens.worker), csr=b""), STRANGER)
     assert len(list(rig.replica.view.nodes())) == before
+
+
+async def join(rig: Rig) -> Joined:
+    return await rig.members.answer_stranger(_ask(rig.replica.view.cluster.tokens.worker), STRANGER)
+
+
+def node_ids(rig: Rig) -> set[str]:
+    return {node.id for node in rig.replica.view.nodes()}
+
+
+async def test_a_join_that_commits_after_its_caller_gave_up_is_undone(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    complete, delayed = await join(rig), []
+
+    async def stall(command: object) -> None:
+        delayed.append(command)
+        await trio.sleep_forever()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(rig.members.undo_failed_joins)
+        with monkeypatch.context() as patch, trio.move_on_after(10):
+            patch.setattr(rig.proposer, "propose", stall)
+            await join(rig)
+        await trio.sleep(5.5)
+        await rig.proposer.propose(*delayed)
+        assert len(node_ids(rig)) == 3
+        await trio.sleep(2)
+        assert node_ids(rig) == {"m1", complete.node_id}
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_node_that_never_connects_expires(rig: Rig, autojump_clock: object) -> None:
+    _, slow = await join(rig), await join(rig)
+    async with rig.running() as nursery:
+        nursery.start_soon(rig.members.expire_joins)
+        await trio.sleep(members.JOIN_EXPIRY - 1)
+        await (await rig.agent(nursery, slow.node_id)).welcomed()
+        recent = await join(rig)
+        await trio.sleep(2)
+        assert node_ids(rig) == {"m1", slow.node_id, recent.node_id}
+
+
+@pytest.mark.parametrize("noticed_by", [members, endpoints], ids=["before", "at the commit"])
+async def test_a_full_cluster_refuses_a_join(
+    noticed_by: object, rig: Rig, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    monkeypatch.setattr(noticed_by, "LAST_NUMBER", 2)
+    last = await join(rig)
+    with pytest.raises(FailedPrecondition, match="the cluster is full"):
+        await join(rig)
+    with trio.move_on_after(2):
+        await rig.members.undo_failed_joins()
+    assert node_ids(rig) == {"m1", last.node_id}
