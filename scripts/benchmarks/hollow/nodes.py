@@ -215,12 +215,20 @@ class HollowNodes:
     async def _run(self, addr: str, managers: Sequence[str], token: str) -> None:
         _source_address.set(addr)
         async with self._joins:
-            admission = await joining.join(
-                managers, token, addr="", availability=Availability.ACTIVE, now=clock.wall_clock
-            )
+            admission = await self._join(managers, token)
             node = HollowNode(addr, admission, self._folder / addr, self._counters)
         self._nodes.append(node)
         await node.run()
+
+    async def _join(self, managers: Sequence[str], token: str) -> joining.Admission:
+        while True:
+            try:
+                return await joining.join(
+                    managers, token, addr="", availability=Availability.ACTIVE, now=clock.wall_clock
+                )
+            except joining.JoinUnreachable:
+                self._counters["failed joins"] += 1
+                await trio.sleep(1)
 
 
 async def main(folder: str) -> None:

@@ -27,7 +27,12 @@ class ChildProcess:
         self.log = log
         with log.open("wb") as stderr:
             self._process = subprocess.Popen(
-                argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr, cwd=_ROOT
+                argv,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=stderr,
+                cwd=_ROOT,
+                start_new_session=True,  # like a daemon: no Ctrl-C, and a scheduling group of its own
             )
         self.pid = self._process.pid
 
