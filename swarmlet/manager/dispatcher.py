@@ -279,6 +279,7 @@ class Dispatcher:
                 cluster_size=settings.cluster_size,
             )
         )
+        session.welcomed = True
         log.info("session-started", node=session.node_id, host=host)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._inform, session, settings)
@@ -427,7 +428,8 @@ class Dispatcher:
         async def poll(session: Session, phase: float) -> None:
             await trio.sleep(phase * self._period())
             while self.sessions.get(session.node_id) is session and trio.current_time() < until:
-                await session.answers(within=SEND_TIMEOUT)
+                if session.welcomed:
+                    await session.answers(within=SEND_TIMEOUT)
                 await trio.sleep(self._period())
 
         sessions = [s for s in self.sessions.values() if s.hello.reads == formats.FIRST]
@@ -438,7 +440,7 @@ class Dispatcher:
     async def ask_probe(self, via: str, seq: int, node_id: str) -> None:
         """Ask an agent to find out whether another node answers it."""
         session = self.sessions.get(via)
-        if session is None:
+        if session is None or not session.welcomed:
             return
         try:
             await session.channel.send(

@@ -270,15 +270,18 @@ class Leader:
             for other in ready.intersection(self.dispatcher.sessions) - renewed
             if not self._detector.is_silent(other)
         )
+        # Probes cost handshakes. If overload is why many are silent, they must not add much to it.
+        silent = sum(node.status.state is NodeState.DISCONNECTED for node in nodes)
+        count = PROBES if max(silent, len(suspects)) <= PARALLEL_PROBES else 1
         async with trio.open_nursery() as nursery:
             for node_id in suspects:
-                nursery.start_soon(self._ask_others, node_id, others)
+                nursery.start_soon(self._ask_others, node_id, others, count)
                 nursery.start_soon(self._try_myself, node_id)
                 await trio.lowlevel.checkpoint()
 
-    async def _ask_others(self, node_id: str, others: list[str]) -> None:
+    async def _ask_others(self, node_id: str, others: list[str], count: int) -> None:
         first = int(self._rng.random() * len(others)) if others else 0
-        for other in (others[first:] + others[:first])[:PROBES]:
+        for other in (others[first:] + others[:first])[:count]:
             number = next(self._probe_numbers)
             self._probes[number] = node_id
             await self.dispatcher.ask_probe(other, number, node_id)

@@ -59,6 +59,8 @@ class Session:
         #: What the node said of itself last, until it is recorded, and whether it is being so.
         self.described: NodeDescription | None = None
         self.describing = False
+        #: An agent takes any message before the welcome for a protocol error.
+        self.welcomed = False
         self._sent: dict[str, TaskState] = {}
         self._dirty: dict[str, None] = {}
         self._settings: Settings | None = None
