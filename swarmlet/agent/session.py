@@ -488,7 +488,7 @@ class AgentSession:
                 self._node.on_work(message)
             case Forwarding():
                 self._node.on_forwarding(message)
-                if message.last:
+                if message.last and message.confirm:
                     nursery.start_soon(self._confirm, channel, message.seq)
             case Acknowledged():
                 self._reporter.acknowledged(message.seq)

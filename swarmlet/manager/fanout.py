@@ -7,6 +7,7 @@ records, or an order to stop a task whose withdrawal has not begun.
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import Final
 
 import structlog
@@ -26,7 +27,7 @@ log = structlog.get_logger()
 
 #: Messages a second, to all nodes together, that carry only records; and how many may go at once
 #: after a quiet time. Beyond that, changes gather: a message costs far more than a record in it.
-RECORD_RATE: Final = 400
+RECORD_RATE: Final = 100
 RECORD_BURST: Final = 400
 
 #: Seconds that records wait at most. The rate rises if a cluster is too large for that.
@@ -34,6 +35,9 @@ MAX_RECORD_DELAY: Final = 2.0
 
 #: Sessions that begin to send in one round of the loop.
 _SENDERS: Final = 16
+
+#: Messages in the first write: the usual update is tasks with their records.
+_FIRST_WRITE: Final = 2
 
 #: Objects of the backlog in one step, which takes about a millisecond.
 _STEP: Final = 50
@@ -119,11 +123,13 @@ class Fanout:
         async with self._readers:
             while messages is None:
                 messages = await self._pacer.call(step)
-        for number, message in enumerate(messages):
-            if number:
+        remaining = iter(messages)
+        batch = list(islice(remaining, _FIRST_WRITE))
+        while batch:
+            await session.channel.send(*batch)
+            if batch := list(islice(remaining, 1)):
                 await self._writers.acquire()
                 self._writers.release()  # before the write: a slow node must not hold up others
-            await session.channel.send(message)
 
     # --- the backlog ----------------------------------------------------------------------------
 
@@ -199,7 +205,7 @@ class Fanout:
             spacing = min(1 / RECORD_RATE, MAX_RECORD_DELAY / len(self._sessions))
             now = trio.current_time()
             slot = max(self._last_slot, now - RECORD_BURST * spacing) + spacing
-            self._last_slot = min(slot, now + MAX_RECORD_DELAY)
+            self._last_slot = min(slot, now + spacing * len(self._sessions))
             session.flush_records(at=self._last_slot)
 
     # --- withdrawals ----------------------------------------------------------------------------
@@ -216,8 +222,12 @@ class Fanout:
         } | {feed.node_id: FIRST_SEQ for _, feed in self._sessions.values() if not feed.synced}
         while self._to_withdraw:
             topics, task_ids = self._to_withdraw.popitem()
-            nodes = unsynced | self._table.unconfirmed(topics)
-            self._withdrawals.begin(task_ids, nodes, trio.current_time())
+            lagging = self._table.unconfirmed(topics)
+            for node_id, seq in lagging.items():
+                session, feed = self._sessions[node_id]
+                if feed.request_confirmation(seq):
+                    self._schedule(session)
+            self._withdrawals.begin(task_ids, unsynced | lagging, trio.current_time())
         self._expiry.deadline = self._withdrawals.wake_at
 
     async def _end_withdrawals(self) -> None:

@@ -104,6 +104,7 @@ class Feed:
         self._topics: frozenset[str] = frozenset()
         self._pending: list[Collection[str]] = []
         self._seq = 0
+        self._confirmation_seq = 0  # of the latest message that asks for a confirmation
         #: False while the node may still forward by the records of an earlier session.
         self.synced = False
         #: By topic: the number of the message with its latest change, until the node confirms it.
@@ -115,6 +116,14 @@ class Feed:
         if topic not in self.unconfirmed:
             self._table.lagging.setdefault(topic, set()).add(self)
         self.unconfirmed[topic] = self._seq + 1
+
+    def request_confirmation(self, seq: int) -> bool:
+        """Have the node confirm a message or a later one; return whether that needs a new one."""
+        if seq <= self._confirmation_seq:
+            return False
+        self._confirmation_seq = self._seq + 1
+        self._pending.append(())
+        return True
 
     def confirm(self, seq: int) -> None:
         """The node forwards by a message, and by all before it."""
@@ -141,6 +150,7 @@ class Feed:
         node, cluster = view.node(self.node_id), view.cluster
         header = Forwarding(
             seq=self._seq,
+            confirm=self._seq == self._confirmation_seq,
             me=node.number if node else 0,
             data_port=cluster.data_port if cluster else DEFAULT_DATA_PORT,
         )
@@ -149,6 +159,7 @@ class Feed:
 
     def _subscribe(self, topics: frozenset[str]) -> None:
         for topic in topics ^ self._topics:
+            self._confirmation_seq = self._seq + 1  # so that old topics are forgotten
             self.enqueue(topic, self._table.members.get(topic, ()))
             if topic in topics:
                 self._table.subscribers.setdefault(topic, set()).add(self)

@@ -150,10 +150,10 @@ class Session:
             messages.append(Assignments(full=False, gone=update.gone))
         if update.tasks:
             messages += [Assignments(full=False, tasks=p) for p in briefing.pieces(update.tasks)]
-        if self._records_due <= trio.current_time():
-            self._records_due = math.inf
-        elif not any(task.attachments for task in update.tasks):
+        needed = any(task.attachments for task in update.tasks)
+        if not needed and self._records_due > trio.current_time():
             return messages
+        self._records_due = math.inf
         return chain(feed.next(view), messages)
 
     async def send_settings(self, known: Settings) -> Settings:

@@ -133,9 +133,9 @@ class Channel(Generic[_In]):
         self._skipped = Skipped(peer)
         self._salvage = salvage
 
-    async def send(self, message: msgspec.Struct) -> None:
-        """Send one message. Raises ConnectionLost."""
-        data = frame(msgspec.msgpack.encode(message))
+    async def send(self, *messages: msgspec.Struct) -> None:
+        """Send messages, in one write. Raises ConnectionLost."""
+        data = b"".join([frame(msgspec.msgpack.encode(message)) for message in messages])
         with stream_errors(self.peer), trio.fail_after(SEND_TIMEOUT):
             async with self._lock:
                 await self.stream.send_all(data)

@@ -216,12 +216,13 @@ class Forwarding(Message, frozen=True, kw_only=True, tag="Forwarding"):
     """What the node forwards by. ``full``: forget all that was said before; else it is a change.
 
     ``gone`` names records of any kind. What belongs together may come in pieces: only when ``last``
-    is set it counts.
+    is set it counts. Without ``confirm`` the leader needs no :class:`Forwarded` for it.
     """
 
     seq: int
     full: bool = False
     last: bool = True
+    confirm: bool = True
     me: int = 0
     data_port: int = DEFAULT_DATA_PORT
     peers: tuple[PeerRecord, ...] = ()

@@ -298,6 +298,10 @@ async def test_what_the_kernel_forwards_by_is_confirmed(autojump_clock: object) 
         assert [(m.full, m.last) for m in side.forwarding] == [(True, False), (False, True)]
         side.kernel.set()
         assert await said(manager) == Forwarded(seq=1)
+        await manager.send(Forwarding(seq=2, confirm=False))
+        await trio.testing.wait_all_tasks_blocked()
+        await manager.send(Forwarding(seq=3))
+        assert await said(manager) == Forwarded(seq=3)
 
 
 async def test_a_node_finds_a_manager_that_says_where_it_is(

@@ -52,7 +52,8 @@ class Subscribers:
             message = await agent.channel.receive()
             if isinstance(message, Forwarding) and self.records[node_id].take(message):
                 self.messages[node_id] += 1
-                await agent.say(Forwarded(seq=message.seq))
+                if message.confirm:
+                    await agent.say(Forwarded(seq=message.seq))
             for task in message.tasks if isinstance(message, Assignments) else ():
                 if task.state.ended:
                     continue
@@ -172,3 +173,21 @@ async def test_changes_gather_and_go_only_to_their_network(
         await trio.sleep(PATIENCE)
     assert agents.messages == {"w1": 10, "w2": 1, "w3": 0, "w4": 0}
     assert len(agents.records["w2"].tables.tasks) == 11
+
+
+async def test_a_stop_asks_again_a_node_that_was_not_asked_to_confirm(
+    rig: Rig, autojump_clock: MockClock
+) -> None:
+    """Nodes outside the network hear nothing of the stop itself once the port is unpublished."""
+    agents = Subscribers(rig)
+    await deploy(rig, 0, "a", published=True)
+    await start(rig, 0, 1, "w1")
+    async with rig.running() as nursery:
+        await agents.connect(nursery)
+        await deploy(rig, 0, "a")
+        await trio.sleep(1)
+        before = agents.messages["w2"]
+        stop = TaskChange(id="t1", desired=TaskState.SHUTDOWN)
+        await rig.proposer.propose(ChangeTasks(changes=(stop,)))
+        await trio.sleep(1)
+    assert (agents.messages["w2"], agents.stopped) == (before + 1, {"t1"})
