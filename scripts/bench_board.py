@@ -13,7 +13,7 @@ from collections.abc import Callable
 import msgspec
 from msgspec.structs import replace
 from swarmlet.api.board_tables import News, Tables
-from swarmlet.api.streaming import json_array, json_object
+from swarmlet.api.streaming import joined, json_array, json_object
 from swarmlet.clock import SECOND, Instant
 from swarmlet.model.board import Board, Sample, Usage
 from swarmlet.model.objects import Node, Service, TaskState, TaskStatus
@@ -88,7 +88,7 @@ def measure(act: Callable[[], bytes], repeat: int) -> tuple[float, int]:
 
 def encoded(news: News) -> bytes:
     """The rows of a line."""
-    return b"".join(json_object({table: json_array(rows) for table, rows in news.rows.items()}))
+    return joined(json_object({table: json_array(rows) for table, rows in news.rows.items()}))
 
 
 def main() -> None:

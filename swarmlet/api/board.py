@@ -19,7 +19,7 @@ from swarmlet.api.backend import ClusterUsage
 from swarmlet.api.board_tables import Tables
 from swarmlet.api.calls import Answer, Call
 from swarmlet.api.freshness import cluster_of, doubt, fresh_view, stale_reason
-from swarmlet.api.streaming import json_array, json_object
+from swarmlet.api.streaming import Fragments, json_array, json_object
 from swarmlet.clock import SECOND
 from swarmlet.manager.chronicle import Page
 from swarmlet.model.board import Board, Happening, Raft, Sample
@@ -83,7 +83,7 @@ class _Telling:
                 await streaming.send(self._call, line)
             await trio.sleep(PACE)
 
-    def _line(self, change: Change, usage: ClusterUsage | None, *, whole: bool) -> Iterator[bytes]:
+    def _line(self, change: Change, usage: ClusterUsage | None, *, whole: bool) -> Fragments:
         """What is news, as an encoded :class:`Board`."""
         view, raft = self._backend.view(), self._backend.raft()
         change = everything(view) if whole else change

@@ -120,7 +120,7 @@ def _services(view: View, change: Change) -> Iterator[Row | str | None]:
         yield None
     for ident in dirty:
         if service := view.service(ident):
-            health = judge(view, service)
+            health = yield from judge(view, service)
             yield board_rows.service(service, health)
         else:
             yield ident

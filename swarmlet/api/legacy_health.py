@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from swarmlet.api import service_status
+from swarmlet.api.streaming import joined
 from swarmlet.clock import SECOND, Instant
 from swarmlet.model.objects import (
     JobStatus,
@@ -45,7 +46,7 @@ def health_of(
     for version, tasks in ((_OUTDATED, others), (_CURRENT, up_to_date)):
         for task in tasks:
             store.put_task(_task(task, owner, version))
-    return msgspec.json.decode(b"".join(service_status.document(owner, store, detailed=False)))
+    return msgspec.json.decode(joined(service_status.document(owner, store, detailed=False)))
 
 
 def _service(service: Json) -> Service:

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from swarmlet.api.shapes import ipam_config, rfc3339
-from swarmlet.api.streaming import in_order, json_array, json_object
+from swarmlet.api.streaming import Fragments, in_order, json_array, json_object
 from swarmlet.clock import Instant
 from swarmlet.control.forwarding import networks_on
 from swarmlet.engine.networks import NETWORK_LABEL
@@ -135,7 +135,7 @@ def peers(of: Network, view: View) -> Iterator[Json | None]:
         yield {"Name": name, "IP": node.status.addr} if takes_part else None
 
 
-def services(of: Network, view: View) -> Iterator[bytes]:
+def services(of: Network, view: View) -> Fragments:
     """What ``verbose`` adds: the services of a network, with their addresses and tasks.
 
     Plain containers are those of a service without a name, as in Docker.
@@ -149,7 +149,7 @@ def services(of: Network, view: View) -> Iterator[bytes]:
     yield from json_object(shaped)
 
 
-def _service(of: Network, service: Service, view: View) -> Iterator[bytes]:
+def _service(of: Network, service: Service, view: View) -> Fragments:
     ports = (p for p in service.ports if p.publish_mode != "host")
     shaped = {
         "VIP": next((a.address for a in service.attachments if a.network_id == of.id), ""),

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from swarmlet.api.shapes import rfc3339
-from swarmlet.api.streaming import json_array, json_object
+from swarmlet.api.streaming import Fragments, json_array, json_object
 from swarmlet.control import health
 from swarmlet.control.health import Cause, Reason
 from swarmlet.control.lacking import lacking
@@ -15,9 +15,9 @@ from swarmlet.state.store import View
 Json = dict[str, Any]
 
 
-def counts(of: Service, view: View) -> Json:
+def counts(of: Service, view: View) -> health.Steps[Json]:
     """How many tasks a service has and wants (``status=true``)."""
-    found = health.count(view, of)
+    found = yield from health.count(view, of)
     return {
         "RunningTasks": found.running,
         "DesiredTasks": found.wanted,
@@ -25,12 +25,12 @@ def counts(of: Service, view: View) -> Json:
     }
 
 
-def document(of: Service, view: View, *, detailed: bool) -> Iterator[bytes]:
+def document(of: Service, view: View, *, detailed: bool) -> Fragments:
     """Where a service stands, and why (``health=true``, which is not Docker's).
 
     ``detailed`` (``health=why``) looks at all nodes for those tasks that have no place.
     """
-    found = health.judge(view, of)
+    found = yield from health.judge(view, of)
     fields = {
         "State": found.state,
         "RunningTasks": found.counts.running,
@@ -57,7 +57,7 @@ def _reasons(reasons: Iterable[Reason], view: View, *, detailed: bool) -> Iterat
         key = reason.task.spec_version, reason.task.node_id
         placeless = detailed and reason.cause is Cause.NO_PLACE
         if placeless and key not in shortages:
-            shortages[key] = lacking(view, reason.task)
+            shortages[key] = yield from lacking(view, reason.task)
         yield _reason(reason, view) | {"Lacking": shortages[key] if placeless else ()}
 
 

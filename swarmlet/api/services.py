@@ -68,7 +68,7 @@ def _listing(view: View, wanted: filters.Filters, *, with_status: bool) -> Itera
     for service in sorted(filters.services(view, wanted), key=attrgetter("id")):
         encoded = _listed(service, view)
         if with_status:
-            status = msgspec.json.encode(service_status.counts(service, view))
+            status = msgspec.json.encode((yield from service_status.counts(service, view)))
             encoded = b'%s,"ServiceStatus":%s}' % (encoded.removesuffix(b"}"), status)
         yield msgspec.Raw(encoded)
 

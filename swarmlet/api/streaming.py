@@ -1,6 +1,6 @@
 """JSON that is built and sent in time slices, so that its size costs neither memory nor latency.
 
-A document is an iterator of fragments. Each fragment takes little time to make; an empty one marks
+A document is an iterator of fragments. Each fragment takes little time to make; None marks
 a step of work without output. The state may change between two fragments, so a producer copies a
 table (``list(view.tasks())``) before it iterates over it. The objects themselves are immutable.
 """
@@ -17,6 +17,8 @@ from swarmlet.api.calls import Answer, Call, Json
 
 T = TypeVar("T")
 
+Fragments = Iterator[bytes | None]
+
 #: An answer of up to this many bytes is sent whole, with its length; a longer one in such chunks.
 CHUNK_BYTES: Final = 128 * 1024
 
@@ -26,20 +28,20 @@ SORT_RUN: Final = 2_000
 _encode: Final = msgspec.json.Encoder().encode
 
 
-def json_array(items: Iterable[Json | None]) -> Iterator[bytes]:
+def json_array(items: Iterable[Json | None]) -> Fragments:
     """An array. None stands for a step without an item."""
     yield b"["
     separator = b""
     for item in items:
         if item is None:
-            yield b""
+            yield None
         else:
             yield separator + _encode(item)
             separator = b","
     yield b"]"
 
 
-def json_object(fields: Mapping[str, Json | Iterator[bytes]]) -> Iterator[bytes]:
+def json_object(fields: Mapping[str, Json | Fragments]) -> Fragments:
     """An object. A value that is an iterator is a document; values are encoded in their order."""
     yield b"{"
     for number, (name, value) in enumerate(fields.items()):
@@ -60,7 +62,12 @@ def in_order(
     yield from heapq.merge(*runs, key=key)
 
 
-async def answer(call: Call, document: Iterable[bytes]) -> Answer:
+def joined(document: Fragments) -> bytes:
+    """A whole document at once, for a caller without an event loop."""
+    return b"".join(filter(None, document))
+
+
+async def answer(call: Call, document: Fragments) -> Answer:
     """Answer with a document. It ends with a newline, as those of Go's encoder do."""
     fragments = chain(document, (b"\n",))
     first, more = await _next_chunk(call, fragments)
@@ -70,7 +77,7 @@ async def answer(call: Call, document: Iterable[bytes]) -> Answer:
     return Answer(headers=headers, stream=lambda: send(call, chain((first,), fragments)))
 
 
-async def send(call: Call, fragments: Iterator[bytes]) -> None:
+async def send(call: Call, fragments: Fragments) -> None:
     """Send fragments in an answer that has begun. Raises AnswerCut if the client stops reading."""
     more = True
     while more:
@@ -78,15 +85,15 @@ async def send(call: Call, fragments: Iterator[bytes]) -> None:
         await call.exchange.send_promptly(chunk)
 
 
-async def _next_chunk(call: Call, fragments: Iterator[bytes]) -> tuple[bytes, bool]:
+async def _next_chunk(call: Call, fragments: Fragments) -> tuple[bytes, bool]:
     """The next chunk, and whether more may follow."""
     chunk = b"".join(await call.pacer.collect(_up_to(CHUNK_BYTES, fragments)))
     return chunk, len(chunk) >= CHUNK_BYTES
 
 
-def _up_to(size: int, fragments: Iterator[bytes]) -> Iterator[bytes | None]:
+def _up_to(size: int, fragments: Fragments) -> Fragments:
     for fragment in fragments:
-        yield fragment or None
-        size -= len(fragment)
+        yield fragment
+        size -= len(fragment or b"")
         if size <= 0:
             return

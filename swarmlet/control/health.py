@@ -6,10 +6,10 @@ The store knows which slots simply run; only the others are looked at closely.
 """
 
 import enum
-from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from operator import attrgetter
-from typing import Final
+from collections import Counter
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from operator import attrgetter, itemgetter
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -24,7 +24,17 @@ from swarmlet.state.store import SlotKey, View
 
 _FAILURES: Final = frozenset({TaskState.FAILED, TaskState.REJECTED})
 
-_Slots = dict[SlotKey, list[Task]]
+#: Tasks that simply run are looked at in batches of this size.
+_BATCH: Final = 2_000
+
+_T = TypeVar("_T")
+
+#: A computation that yields between short steps. The state may change there, so each slot is read
+#: in one step, and only once.
+Steps = Generator[None, None, _T]
+
+#: The tasks of each slot, in the order of the slots.
+_Slots = list[list[Task]]
 
 
 class State(enum.StrEnum):
@@ -111,50 +121,82 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
         return max(reasons, key=lambda reason: _is_failure(reason.task), default=None)
 
 
-def count(view: View, service: Service) -> Counts:
+def count(view: View, service: Service) -> Steps[Counts]:
     """How many tasks of a service run, and how many shall."""
     if service.job_status is not None:
-        return _count_job(view, service)
-    return _count(view, service, *_slots(view, service))
+        counts, _ = yield from _execution(view, service)
+        return counts
+    steady, slots = yield from _slots(view, service)
+    return (yield from _count(view, service, len(steady), slots))
 
 
-def _count(view: View, service: Service, steady: Collection[Task], slots: _Slots) -> Counts:
-    running = len(steady) + sum(any(map(_runs, tasks)) for tasks in slots.values())
-    wanted = service.spec.replicas
-    if service.spec.is_global:
-        wanted = len(steady) + sum(_is_wanted(view, service, tasks) for tasks in slots.values())
+def _count(view: View, service: Service, steady: int, slots: _Slots) -> Steps[Counts]:
+    running, is_global = steady, service.spec.is_global
+    wanted = steady if is_global else service.spec.replicas
+    for tasks in slots:
+        running += any(map(_runs, tasks))
+        wanted += is_global and _is_wanted(view, service, tasks)
+        yield
     return Counts(running, wanted)
 
 
-def judge(view: View, service: Service) -> Health:
+def judge(view: View, service: Service) -> Steps[Health]:
     """Where a service stands, and why."""
     if service.job_status is not None:
-        return _judge_job(view, service)
-    steady, slots = _slots(view, service)
-    counts, template = _count(view, service, steady, slots), Template(view, service)
-    slots = _filled(view, service, slots, service.spec.replicas - len(steady))
-    others = Counter(_word(service, tasks) for tasks in slots.values())
+        return (yield from _judge_job(view, service))
+    steady, slots = yield from _slots(view, service)
+    counts = yield from _count(view, service, len(steady), slots)
+    slots = yield from _filled(view, service, slots, service.spec.replicas - len(steady))
+    others, reasons = yield from _explain(service, slots)
     del others["running"]
     if not service.spec.is_global and counts.wanted > len(steady) + len(slots):
         others["waiting"] += counts.wanted - len(steady) - len(slots)
-    reasons = [reason for tasks in slots.values() for reason in _reasons(service, tasks)]
     automatic = updater.is_automatic_rollback(service)
     if automatic and not reasons:
         reasons = list(_last_failure(view.tasks_of_service(service.id)))
-    up = [task for tasks in slots.values() for task in tasks if _runs(task)]
+    updated, since, remarks = yield from _survey(Template(view, service), steady, slots)
     ended = others["complete"]
     return Health(
         state=_state(service, counts, ended, [reason.cause for reason in reasons]),
         counts=counts,
-        updated=template.count(steady) + len({task.slot_key for task in up if template.fits(task)}),
+        updated=updated,
         ended=ended,
         others={word: number for word, number in others.items() if number},
         reasons=reasons,
         automatic=automatic,
-        since=max(map(attrgetter("running_at"), (*steady, *up)), default=Instant(0)),
-        remarks=[task for task in up if task.status.err],
+        since=since,
+        remarks=remarks,
         unheard=_unheard(view, service),
     )
+
+
+def _explain(service: Service, slots: _Slots) -> Steps[tuple[Counter[str], list[Reason]]]:
+    """Count slots by what they do, and say why they do not run."""
+    words, reasons = Counter[str](), list[Reason]()
+    for tasks in slots:
+        words[_word(service, tasks)] += 1
+        reasons += _reasons(service, tasks)
+        yield
+    return words, reasons
+
+
+def _survey(
+    template: Template, steady: list[Task], slots: _Slots
+) -> Steps[tuple[int, Instant, list[Task]]]:
+    """Of what runs: the slots that are up to date, the latest start, the tasks with a remark."""
+    updated, since, remarks = 0, Instant(0), list[Task]()
+    for start in range(0, len(steady), _BATCH):
+        batch = steady[start : start + _BATCH]
+        updated += template.count(batch)
+        since = max(since, *map(attrgetter("running_at"), batch))
+        yield
+    for tasks in slots:
+        if running := [task for task in tasks if _runs(task)]:
+            updated += any(map(template.fits, running))
+            since = max(since, *map(attrgetter("running_at"), running))
+            remarks += [task for task in running if task.status.err]
+        yield
+    return updated, since, remarks
 
 
 def _state(service: Service, counts: Counts, ended: int, causes: Sequence[Cause]) -> State:
@@ -174,11 +216,6 @@ def _state(service: Service, counts: Counts, ended: int, causes: Sequence[Cause]
 # --- slots --------------------------------------------------------------------------------------
 
 
-def _tasks(view: View, service: Service) -> Iterator[Task]:
-    """The tasks of a service. One on a node that is down does not count as wanted."""
-    return (lost_nodes.shown(view, task) for task in view.tasks_of_service(service.id))
-
-
 def _unheard(view: View, service: Service) -> list[Task]:
     down = view.down_nodes()
     tasks = view.tasks_of_service(service.id) if down else ()
@@ -187,36 +224,50 @@ def _unheard(view: View, service: Service) -> list[Task]:
     ]
 
 
-def _slots(view: View, service: Service) -> tuple[Collection[Task], _Slots]:
+def _slots(view: View, service: Service) -> Steps[tuple[list[Task], _Slots]]:
     """The tasks of slots that simply run; and the other slots, without what is to be forgotten."""
-    steady: Collection[Task] = view.steady_slots(service.id).values()
+    steady = list(view.steady_slots(service.id).values())
     keys = list(view.unsteady_slots(service.id))
     if down := view.down_nodes():
         keys += [task.slot_key for task in steady if task.node_id in down]
         steady = [task for task in steady if task.node_id not in down]
-    slots: _Slots = {}
-    for key in keys:
-        for task in view.tasks_in_slot(key):
-            if task.desired < TaskState.REMOVE:
-                shown = lost_nodes.shown(view, task) if task.node_id in down else task
-                slots.setdefault(key, []).append(shown)
+    yield
+    slots: _Slots = []
+    for key in _in_order(service, keys):
+        if tasks := [task for task in _shown(view, key) if task.desired < TaskState.REMOVE]:
+            slots.append(tasks)
+        yield
     return steady, slots
 
 
-def _filled(view: View, service: Service, slots: _Slots, replicas: int) -> _Slots:
+def _in_order(service: Service, keys: Iterable[SlotKey]) -> list[SlotKey]:
+    """By node or by number, which is several times quicker than by the whole key."""
+    return sorted(keys, key=itemgetter(2 if service.spec.is_global else 1))
+
+
+def _shown(view: View, key: SlotKey) -> list[Task]:
+    """The tasks of a slot. One on a node that is down does not count as wanted."""
+    down = view.down_nodes()
+    return [lost_nodes.shown(view, t) if t.node_id in down else t for t in view.tasks_in_slot(key)]
+
+
+def _filled(view: View, service: Service, slots: _Slots, replicas: int) -> Steps[_Slots]:
     """The slots that count: those with a wanted task, then those whose task ended by itself."""
-    live = {key: tasks for key, tasks in slots.items() if any(task.wanted for task in tasks)}
-    ended = {
-        key: tasks
-        for key, tasks in slots.items()
-        if key not in live and (last := restart.newest(tasks)) and restart.ended_by_itself(last)
-    }
-    if service.spec.is_global:
-        found = live | {k: t for k, t in ended.items() if _may_return(view, service, t)}
-    else:
-        room = max(0, replicas - len(live))
-        found = live | dict(sorted(ended.items())[:room])
-    return dict(sorted(found.items()))
+    live: list[bool] = []
+    for tasks in slots:
+        live.append(any(task.wanted for task in tasks))
+        yield
+    room = replicas - sum(live)
+    filled: _Slots = []
+    for tasks, is_live in zip(slots, live, strict=True):
+        if is_live:
+            filled.append(tasks)
+        elif (last := restart.newest(tasks)) and restart.ended_by_itself(last):
+            if _may_return(view, service, tasks) if service.spec.is_global else room > 0:
+                filled.append(tasks)
+            room -= 1
+        yield
+    return filled
 
 
 def _runs(task: Task) -> bool:
@@ -299,21 +350,25 @@ def _last_failure(tasks: Iterable[Task]) -> Iterator[Reason]:
 # --- jobs ---------------------------------------------------------------------------------------
 
 
-def _execution(view: View, service: Service) -> list[Task]:
-    """The tasks of a job's present execution."""
-    status = service.job_status
-    tasks = _tasks(view, service)
-    return [task for task in tasks if status and task.job_iteration == status.iteration]
+def _execution(view: View, service: Service) -> Steps[tuple[Counts, _Slots]]:
+    """The counts of a job's present execution, and its slots that have not completed.
 
-
-def _count_job(view: View, service: Service) -> Counts:
-    """Wanted are the tasks at a time; of a global job, the nodes that have yet to complete one."""
-    tasks = _execution(view, service)
-    done = {task.slot_key for task in tasks if task.status.state is TaskState.COMPLETE}
-    tried = {task.slot_key for task in tasks if task.wanted or restart.ended_by_itself(task)}
-    job = service.spec.mode.replicated_job
-    wanted = len(tried - done) if job is None else job.max_concurrent or 0
-    return Counts(sum(map(_runs, tasks)), wanted, len(done))
+    Wanted are the tasks at a time; of a global job, the nodes that have yet to complete one.
+    """
+    status, job = service.job_status, service.spec.mode.replicated_job
+    running = tried = completed = 0
+    open_: _Slots = []
+    keys = [*view.steady_slots(service.id), *view.unsteady_slots(service.id)]
+    for key in _in_order(service, keys):
+        tasks = [t for t in _shown(view, key) if status and t.job_iteration == status.iteration]
+        running += sum(map(_runs, tasks))
+        if any(task.status.state is TaskState.COMPLETE for task in tasks):
+            completed += 1
+        elif tasks:
+            tried += any(task.wanted or restart.ended_by_itself(task) for task in tasks)
+            open_.append(tasks)
+        yield
+    return Counts(running, tried if job is None else job.max_concurrent or 0, completed), open_
 
 
 def total(service: Service, counts: Counts) -> int:
@@ -322,20 +377,11 @@ def total(service: Service, counts: Counts) -> int:
     return counts.wanted + counts.completed if job is None else job.total_completions or 0
 
 
-def _judge_job(view: View, service: Service) -> Health:
+def _judge_job(view: View, service: Service) -> Steps[Health]:
     """A job is where it shall be when a task of each slot has completed."""
-    counts = _count_job(view, service)
-    slots: defaultdict[SlotKey, list[Task]] = defaultdict(list)
-    for task in _execution(view, service):
-        slots[task.slot_key].append(task)
-    open_ = [
-        tasks
-        for _, tasks in sorted(slots.items())
-        if not any(task.status.state is TaskState.COMPLETE for task in tasks)
-    ]
-    others = Counter(_word(service, tasks) for tasks in open_)
+    counts, open_ = yield from _execution(view, service)
+    others, reasons = yield from _explain(service, open_)
     others["waiting"] += max(0, total(service, counts) - counts.completed - len(open_))
-    reasons = [reason for tasks in open_ for reason in _reasons(service, tasks)]
     causes = [reason.cause for reason in reasons]
     state = State.STARTING
     if counts.completed >= total(service, counts):

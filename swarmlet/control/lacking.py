@@ -8,6 +8,7 @@ from typing import Final
 
 from swarmlet.control.constraints import satisfied
 from swarmlet.control.filters import Needs, Reason
+from swarmlet.control.health import Steps
 from swarmlet.control.nodeset import Load, load_of
 from swarmlet.model.generic import amounts
 from swarmlet.model.objects import Task
@@ -19,7 +20,7 @@ _MEMORY: Final = "memory"
 _PROCESSORS: Final = "processors"
 
 
-def lacking(view: View, task: Task) -> tuple[str, ...]:
+def lacking(view: View, task: Task) -> Steps[tuple[str, ...]]:
     """In a line each; nothing where the count of nodes says all."""
     needs = Needs.of(task)
     if not any(node.schedulable for node in view.nodes()):
@@ -31,7 +32,9 @@ def lacking(view: View, task: Task) -> tuple[str, ...]:
         return tuple(_unmet(needs.constraints, loads))
     if needs.reservations == Resources():
         return ()
-    fit = [load_of(view, load.node) for load in fit]
+    for index, load in enumerate(fit):
+        fit[index] = load_of(view, load.node)
+        yield
     if all(needs.refusal(load) is Reason.RESOURCES for load in fit):
         return tuple(_missing(needs.reservations, fit))
     return ()

@@ -86,7 +86,7 @@ def of_cluster(view: View) -> Iterator[Reading | None]:
     for service in list(view.services()):
         if service.spec.is_job:  # it wants to be done, not to run
             continue
-        counts = health.count(view, service)
+        counts = yield from health.count(view, service)
         name = (service.spec.name,)
         yield Reading(metrics.SERVICE_WANTED, counts.wanted, name)
         yield Reading(metrics.SERVICE_RUNNING, counts.running, name)

@@ -2,12 +2,13 @@
 
 from collections.abc import Callable, Iterable
 from itertools import count
-from typing import Literal
+from typing import Literal, TypeVar
 
 from msgspec.structs import replace
 from swarmlet.clock import SECOND, Instant
 from swarmlet.control import enforcer, orchestrator, reaper, scheduler
 from swarmlet.control.decision import Decision
+from swarmlet.control.health import Steps
 from swarmlet.control.updater import rolled_back, updated
 from swarmlet.model.networks import Ipam, IpamConfig, NetworkSpec
 from swarmlet.model.objects import (
@@ -82,6 +83,19 @@ from swarmlet.state.store import Store
 
 LINUX = Platform(architecture="x86_64", os="linux")
 START = Instant(1_700_000_000 * SECOND)
+
+
+T = TypeVar("T")
+
+
+def result_of(steps: Steps[T]) -> T:
+    """Run all steps of a computation."""
+    try:
+        while True:
+            next(steps)
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
 
 
 def a_node(

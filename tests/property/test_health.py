@@ -6,6 +6,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from swarmlet.api import board_rows, service_status, shapes
 from swarmlet.api.legacy_health import health_of
+from swarmlet.api.streaming import joined
 from swarmlet.cli import services
 from swarmlet.cli.convergence import standing
 from swarmlet.cli.why import told
@@ -18,7 +19,7 @@ from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
 from swarmlet.tui import services as dashboard
 from swarmlet.tui.cluster import Cluster
 
-from tests.fakes.world import World, a_job, a_node, a_service
+from tests.fakes.world import World, a_job, a_node, a_service, result_of
 
 NODES = ("n0", "n1", "n2")
 ENDS = (TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED, TaskState.SHUTDOWN)
@@ -106,11 +107,11 @@ def legacy_health(world: World, shown: dict) -> dict:
 def compare(world: World) -> None:
     service = world.found()
     shown = shapes.service(service, world.store)
-    shown["ServiceStatus"] = service_status.counts(service, world.store)
+    shown["ServiceStatus"] = result_of(service_status.counts(service, world.store))
     document = service_status.document(service, world.store, detailed=False)
-    shown["Health"] = msgspec.json.decode(b"".join(document))
+    shown["Health"] = msgspec.json.decode(joined(document))
     now = standing(shown)
-    row = board_rows.service(service, health.judge(world.store, service))
+    row = board_rows.service(service, result_of(health.judge(world.store, service)))
     no_tasks = Cluster()  # the dashboard needs none for its answer
     assert (now.running, now.wanted) == (dashboard.done(no_tasks, row), row.wanted)
     if not row.update:
@@ -124,7 +125,7 @@ def compare(world: World) -> None:
     assert f"{now.running}/{now.wanted}" in listed
     lines = told(now, shown)
     assert now.count in lines[0] or (now.wanted == 0 and not now.endings)
-    state = health.judge(world.store, service).state
+    state = result_of(health.judge(world.store, service)).state
     if state is State.RUNNING and not service.spec.is_job:
         assert now.converged
         assert now.running == now.wanted

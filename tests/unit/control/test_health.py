@@ -7,7 +7,7 @@ from swarmlet.control.health import Cause, Counts, Health, State
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import Placement, PortConfig, RestartPolicy, UpdateConfig
 
-from tests.fakes.world import World, a_job, a_node, a_service
+from tests.fakes.world import World, a_job, a_node, a_service, result_of
 
 PORT = PortConfig(target_port=80, published_port=8080, publish_mode="host", protocol="tcp")
 
@@ -21,7 +21,7 @@ def world() -> World:
 
 
 def judged(world: World) -> Health:
-    return health.judge(world.store, world.found())
+    return result_of(health.judge(world.store, world.found()))
 
 
 def causes(world: World) -> list[Cause]:

@@ -6,7 +6,7 @@ import pytest
 from swarmlet.control.lacking import lacking
 from swarmlet.model.specs import Placement
 
-from tests.fakes.world import World, a_node, a_service, counted, named
+from tests.fakes.world import World, a_node, a_service, counted, named, result_of
 
 GIB = 1 << 30
 
@@ -17,7 +17,7 @@ def told(world: World) -> tuple[str, ...]:
     """Of the one task that has no place."""
     world.run()
     [task] = [task for task in world.store.tasks() if task.status.err]
-    return lacking(world.store, task)
+    return result_of(lacking(world.store, task))
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ from swarmlet.state.commands import (
     TaskReport,
 )
 
-from tests.fakes.world import World, a_node, a_service
+from tests.fakes.world import World, a_node, a_service, result_of
 
 SETTLED = lost_nodes.SETTLED_AFTER / SECOND
 
@@ -220,6 +220,6 @@ def test_users_see_one_task_in_a_slot(world: World) -> None:
     assert (shown.desired, shown.status.err) == (TaskState.SHUTDOWN, lost_nodes.MAY_RUN)
     assert lost_nodes.shown(world.store, world.task(second.id)) is world.task(second.id)
     asked = {"service": ("web",), "desired-state": ("running",)}
-    assert [task.id for task in filters.tasks(world.store, asked)] == [second.id]
-    counted = service_status.counts(world.found(), world.store)
+    assert [task.id for task in filters.tasks(world.store, asked) if task] == [second.id]
+    counted = result_of(service_status.counts(world.found(), world.store))
     assert (counted["RunningTasks"], counted["DesiredTasks"]) == (1, 1)
