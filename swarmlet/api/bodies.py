@@ -7,7 +7,8 @@ with the path of the value.
 
 import functools
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from itertools import islice
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -30,6 +31,8 @@ _OTHERWISE: Final = {"PublishMode": "ingress"}
 _SMALLEST: Final = -(2**63)
 _LARGEST: Final = 2**63 - 1
 
+_MAX_WARNINGS: Final = 10
+
 
 def decode(data: bytes, kind: type[T]) -> T:
     """Decode a body. Raises InvalidInput."""
@@ -46,6 +49,29 @@ def decode(data: bytes, kind: type[T]) -> T:
         return msgspec.convert(_fitted(raw, shape, 0), kind)
     except msgspec.ValidationError as exc:
         raise InvalidInput(_with_path(str(exc))) from exc
+
+
+def ignored_values(data: bytes, kind: type) -> list[str]:
+    """Warnings of the values that :func:`decode` passed over in a body that it accepted."""
+    return list(islice(_ignored(msgspec.json.decode(data), _type_of(kind), ""), _MAX_WARNINGS))
+
+
+def _ignored(raw: Json, kind: inspect.Type, path: str) -> Iterator[str]:
+    if isinstance(raw, list) and _struct(items := _item_type(kind)):
+        for index, item in enumerate(raw):
+            yield from _ignored(item, items, f"{path}[{index}]")
+    elif isinstance(raw, dict) and (struct := _struct(kind)):
+        fields, folded = _fields(struct)
+        for key, value in raw.items():
+            name, place = folded.get(key.casefold()), f"{path}.{key[:80]}".removeprefix(".")
+            if not value:
+                continue
+            if name is None:
+                yield f"{place} has no effect: there is no such field"
+            elif name in _OTHERWISE and str(value).lower() not in _words(fields[name]):
+                yield f"{place}: the value is unknown and counts as {_OTHERWISE[name]}"
+            else:
+                yield from _ignored(value, fields[name], place)
 
 
 @functools.cache

@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.api import (
+    bodies,
     callers,
     filters,
     history,
@@ -108,7 +109,7 @@ async def create(call: Call) -> Answer:
     spec, taken = await port_conflicts.settled(backend, spec)
     service = Service(id=ident, spec=shapes.accepted(spec), registry_auth=_registry_auth(call))
     await backend.propose(PutService(service=service, expect=0, author=await callers.author(call)))
-    warnings = [*_warnings(spec), *taken]
+    warnings = [*_warnings(spec, await call.raw_body()), *taken]
     extra = {"Warnings": warnings} if warnings else {}
     return Answer({"ID": service.id, **extra}, 201)
 
@@ -162,7 +163,7 @@ async def _write(call: Call, version: int, given: ServiceSpec, author: Author, b
     await call.backend.propose(
         PutService(service=changed, expect=service.version, author=author, reason=reason)
     )
-    return Answer({"Warnings": [*_warnings(spec), *taken] or None})
+    return Answer({"Warnings": [*_warnings(spec, await call.raw_body()), *taken] or None})
 
 
 def _with_swap(given: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
@@ -197,9 +198,10 @@ def problems(spec: ServiceSpec) -> list[Problem]:
     ]
 
 
-def _warnings(spec: ServiceSpec) -> list[str]:
+def _warnings(spec: ServiceSpec, body: bytes) -> list[str]:
     where = spec.task_template.where
-    return service_warnings(spec) + constraints.preference_warnings(where)
+    ignored = bodies.ignored_values(body, ServiceSpec)
+    return service_warnings(spec) + constraints.preference_warnings(where) + ignored
 
 
 async def _demand_allowance(call: Call, spec: ServiceSpec) -> None:

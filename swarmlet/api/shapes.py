@@ -447,6 +447,15 @@ def cluster_spec(of: ClusterSpec) -> Json:
     }
 
 
+def raft_warnings(spec: ClusterSpec) -> list[str]:
+    """For ``/info``: the answer to an update of the cluster has no place for a warning."""
+    return [
+        f"WARNING: the swarm's setting Raft.{name} has no effect in swarmlet"
+        for name, value in cluster_spec(spec)["Raft"].items()
+        if value != _RAFT[name]
+    ]
+
+
 def cluster(of: Cluster) -> Json:
     """The cluster, without its secrets (``/info``)."""
     return {

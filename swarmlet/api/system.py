@@ -97,6 +97,8 @@ async def info(call: Call) -> Answer:
         body = _bare_info(exc.message)
     view = manager_view(call)
     body["Swarm"] = shapes.swarm_info(call.backend.local(), view)
+    if view is not None and view.cluster and (warnings := shapes.raft_warnings(view.cluster.spec)):
+        body["Warnings"] = [*(body.get("Warnings") or ()), *warnings]
     return Answer(body)
 
 

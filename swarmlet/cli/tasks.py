@@ -156,7 +156,7 @@ def print_tasks(
     """Print tasks as a list command prints them."""
     names = Names(app, resolve=not no_resolve)
     if no_trunc and not quiet:
-        tasks = _with_last_words(app, tasks, names)
+        tasks = _with_lacking(app, _with_last_words(app, tasks, names))
     cells = rows(tasks, names, no_trunc=no_trunc)
     ids = [row["ID"] for row in cells] if quiet or app.quiet else None
     columns = COLUMNS if any(row["Ports"] for row in cells) else COLUMNS[:-1]
@@ -177,6 +177,23 @@ def _with_last_words(app: App, tasks: Sequence[Json], names: Names) -> list[Json
             task = task | {"Status": task["Status"] | {"Err": words}}  # noqa: PLW2901
         found.append(task)
     return found
+
+
+def _with_lacking(app: App, tasks: Sequence[Json]) -> list[Json]:
+    """The tasks; those without a node name the constraint or the resource that no node has."""
+    pending = {t["ServiceID"] for t in tasks if error_of(t) and t["Status"]["State"] == "pending"}
+    errors: dict[str, str] = {}
+    for service_id in sorted(pending)[:ASKED]:
+        service = app.client.find(f"/services/{service_id}", {"health": "why"}) or {}
+        for reason in service.get("Health", {}).get("Reasons", ()):
+            if reason["Lacking"]:
+                errors[reason["TaskID"]] = "; ".join([reason["Message"], *reason["Lacking"]])
+    return [
+        task | {"Status": task["Status"] | {"Err": errors[task["ID"]]}}
+        if task["ID"] in errors
+        else task
+        for task in tasks
+    ]
 
 
 def _has_failed(task: Json) -> bool:

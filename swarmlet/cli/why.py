@@ -24,6 +24,8 @@ def service(app: App, name: str) -> None:
     found, standing = read(app.client, name, detailed=True)
     for line in [*told(standing, found), *last_words(app, standing.troubles)]:
         app.out(plain(line))
+    if any(reason["Cause"] == "restarting" for reason in found["Health"]["Reasons"]):
+        app.out("The command of a service must keep running. To run it once: --mode replicated-job")
     for one in services.port_conflicts(app):
         if one["ServiceID"] == found["ID"]:
             app.out(plain(f"Its {one['Conflict']}."))
@@ -80,8 +82,6 @@ def _advice(standing: Standing, found: Json) -> Iterator[str]:
     unmet = [one for one in standing.troubles if one.placeless and not one.lacking]
     if constraints and unmet:
         yield f"Its constraints: {', '.join(constraints)}."
-    if any(reason["Cause"] == "restarting" for reason in found["Health"]["Reasons"]):
-        yield "The command of a service must keep running. To run it once: --mode replicated-job"
     order = (found["Spec"].get("UpdateConfig") or {}).get("Order")
     beside = standing.updating and standing.running >= standing.wanted
     if beside and order == "start-first" and any(one.placeless for one in standing.troubles):

@@ -182,13 +182,11 @@ def without_effect(body: Mapping[str, Json], api: Version, client: Version) -> l
 
 
 def of_connect(config: Json) -> list[Wish]:
-    """What a container asks for that joins one more network; the answer can warn of nothing."""
-    mac = field(_object(config), "MacAddress")
-    return [
-        *_needed(config),
-        *_wished(config),
-        *([Wish((1, 54), "a MAC address in one more network")] if mac else []),
-    ]
+    """What a container asks for that joins one more network; the answer can warn of nothing.
+
+    A MAC address is not among it: clients have sent one since API 1.25, and engines accept it.
+    """
+    return [*_needed(config), *_wished(config)]
 
 
 def of_update(body: Mapping[str, Json]) -> list[Wish]:

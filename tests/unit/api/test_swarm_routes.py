@@ -1157,3 +1157,13 @@ async def test_a_node_that_is_down_is_shown_so(api: Api, backend: FakeBackend) -
         "Message": "heartbeat failure",
         "Addr": "10.0.0.1",
     }
+
+
+async def test_values_that_the_decoder_passes_over_are_warned_of(api: Api) -> None:
+    container = {"image": "x", "Labels": {"own": "key"}, "Privileged": True, "Devices": []}
+    ports = [{"TargetPort": 80, "PublishMode": "Host"}, {"TargetPort": 81, "PublishMode": "hots"}]
+    body = {"TaskTemplate": {"ContainerSpec": container}, "EndpointSpec": {"Ports": ports}}
+    assert (await ask(api, "POST", "/services/create", body)).json["Warnings"] == [
+        "TaskTemplate.ContainerSpec.Privileged has no effect: there is no such field",
+        "EndpointSpec.Ports[1].PublishMode: the value is unknown and counts as ingress",
+    ]

@@ -220,3 +220,12 @@ async def test_an_answer_that_is_cancelled_has_nobody_left_to_fail_for() -> None
             scope.cancel()
             raise AnswerCut("too slow")
     assert scope.cancelled_caught
+
+
+async def test_info_names_settings_of_raft_that_have_no_effect(api: Api) -> None:
+    assert not (await ask(api, "GET", "/info")).json.get("Warnings")
+    swarm = (await ask(api, "GET", "/swarm")).json
+    swarm["Spec"]["Raft"]["SnapshotInterval"] = 5
+    await ask(api, "POST", f"/swarm/update?version={swarm['Version']['Index']}", swarm["Spec"])
+    [warning] = (await ask(api, "GET", "/info")).json["Warnings"]
+    assert "Raft.SnapshotInterval has no effect" in warning

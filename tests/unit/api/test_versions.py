@@ -113,7 +113,6 @@ def mounted(**mount: Json) -> Json:
         ("1.48", "/networks/n/connect", {"EndpointConfig": IFNAME}, "the name of an interface"),
         ("1.48", "/networks/n/connect", {"EndpointConfig": {"GwPriority": 1}}, "gw-priority"),
         ("1.46", "/networks/n/connect", {"EndpointConfig": SYSCTLS}, "a sysctl of one interface"),
-        ("1.54", "/networks/n/connect", {"EndpointConfig": {"MacAddress": "a"}}, "a MAC address"),
         ("1.48", "/networks/create", {"Name": "n", "EnableIPv4": False}, "a network without IPv4"),
         ("1.55", "/containers/c/update", {"BlkioDeviceReadBps": [{}]}, "a limit for a block dev"),
     ],
@@ -313,3 +312,11 @@ async def test_swap_is_refused_while_a_manager_cannot_store_it(
         "SwapBytes, MemorySwappiness: a manager with an older release"
     )
     assert (await ask(api, "POST", "/services/create", service(**LIMITS))).status == 201
+
+
+async def test_a_connect_with_a_mac_address_reaches_every_engine(
+    engine: FakeEngine, backend: FakeBackend
+) -> None:
+    body = {"EndpointConfig": {"MacAddress": "02:00:00:00:00:01"}}
+    reply = await Spoken(engine, backend, "1.41").ask("POST /networks/n/connect", body)
+    assert reply.status == 200

@@ -246,3 +246,12 @@ def test_a_command_that_ends_at_once_is_a_reason() -> None:
     ended = [swarm.task(WEB, 1, "complete", desired="shutdown", number=n) for n in (1, 2)]
     [trouble] = judged(WEB, [*ended, swarm.task(WEB, 1, "ready", age=1)]).troubles
     assert str(trouble) == "web.1 on wrk-1: ended with exit code 0, and is started again (2 times)"
+
+
+def test_the_whole_list_of_tasks_names_the_constraint(api: FakeApi, cli: Cli) -> None:
+    task = swarm.task(WEB, 1, "pending", host="", err="no suitable node")
+    reason = no_place() | {"TaskID": task["ID"], "Lacking": ["no node meets a==b"]}
+    api.on("GET /services/web", WEB)
+    api.on(f"GET /services/{WEB['ID']}", swarm.health(WEB, "waiting", reason))
+    api.on("GET /tasks", [task])
+    assert '"no suitable node; no node meets a==b"' in cli("service", "ps", "--no-trunc", "web").out
