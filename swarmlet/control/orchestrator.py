@@ -72,15 +72,15 @@ class Orchestrator:
         deferred: set[Id] = set()
         budget = self._limit
         for service_id in sorted(set(services), key=self._order):
-            service = view.service(service_id)
-            if service is None:
-                self._indexes.pop(service_id, None)
-                self._last_turn.pop(service_id, None)
-                continue  # removed: its tasks are the reaper's
             if budget <= 0:
                 deferred.add(service_id)
                 continue
             self._last_turn[service_id] = next(self._turns)
+            service = view.service(service_id)
+            if service is None:  # removed: its tasks are the reaper's
+                budget -= self._forget(service_id)
+                deferred |= {service_id} & self._indexes.keys()
+                continue
             if service_id not in self._indexes:
                 self._indexes[service_id] = SlotIndex(view, service)
             index = self._indexes[service_id]
@@ -96,6 +96,15 @@ class Orchestrator:
             if plan.wake_at is not None:
                 again[service_id] = plan.wake_at
         return replace(decision(commands, again), deferred=frozenset(deferred))
+
+    def _forget(self, service_id: str) -> int:
+        """Free a part of the index of a service; returns how many slots that were."""
+        index = self._indexes.get(service_id)
+        freed = index.shrink(self._limit) if index else 0
+        if freed < self._limit:
+            self._indexes.pop(service_id, None)
+            del self._last_turn[service_id]
+        return freed
 
     def _order(self, service_id: str) -> tuple[int, str]:
         return self._last_turn.get(service_id, 0), service_id

@@ -34,8 +34,8 @@ def decide(view: View, slots: Iterable[SlotKey], now: Instant) -> Decision:
             ]
             gone += [task.id for task in tasks if _may_go(view, task)]
             continue
-        if all(task.wanted for task in tasks):
-            continue
+        if len(tasks) < limit and all(_is_kept(view, task) for task in tasks):
+            continue  # most slots: the history has room
         surplus, later = _history(view, service, tasks, limit, now)
         gone += surplus
         if later is not None:
@@ -46,6 +46,11 @@ def decide(view: View, slots: Iterable[SlotKey], now: Instant) -> Decision:
     if gone:
         commands.append(DeleteTasks(ids=tuple(gone)))
     return decision(commands, again)
+
+
+def _is_kept(view: View, task: Task) -> bool:
+    """Whether only the history limit could remove a task."""
+    return task.wanted or (task.desired < TaskState.REMOVE and view.node(task.node_id) is not None)
 
 
 def _may_go(view: View, task: Task) -> bool:

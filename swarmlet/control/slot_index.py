@@ -7,7 +7,7 @@ along by changes, it gives the same decisions (tests/property), so a new leader 
 from bisect import bisect_left, bisect_right, insort
 from collections import defaultdict
 from collections.abc import Iterator
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import Any, Final
 
 from swarmlet.clock import Instant
@@ -20,6 +20,7 @@ from swarmlet.state.store import SlotKey, View
 SlotPosition = tuple[int, int, str]
 
 _END: Final[SlotPosition] = (SlotRank.UNUSED + 1, 0, "")
+_NO_STATUS: Final = SlotStatus(("", 0, ""))
 
 
 class SlotIndex:
@@ -56,6 +57,13 @@ class SlotIndex:
         """Give a slot another status, or none, until the next refresh."""
         self._put(key, slot)
         self.stale.add(key)
+
+    def shrink(self, limit: int) -> int:
+        """Forget up to ``limit`` slots; returns how many. A large index takes long to free."""
+        keys = list(islice(reversed(self._slots), limit))
+        for key in keys:
+            self._put(key, None)
+        return len(keys)
 
     def at(self, position: SlotPosition) -> SlotStatus:
         """The slot at a position."""
@@ -100,36 +108,35 @@ class SlotIndex:
             self.stale.update(view.unsteady_slots(service.id))
 
     def _put(self, key: SlotKey, slot: SlotStatus | None) -> None:
-        old = self._entries(self._slots.pop(key, None))
-        new = self._entries(slot)
-        if slot is not None:
+        old = self._slots.get(key)
+        if slot is None:
+            self._slots.pop(key, None)
+        else:
             self._slots[key] = slot
-        for name, (entries, entry) in old.items():
-            if name in new and new[name][1] == entry:
-                del new[name]
-            else:
-                del entries[bisect_left(entries, entry)]
-        for entries, entry in new.values():
+        for entries, entry in self._entries(old, unless=slot):
+            del entries[bisect_left(entries, entry)]
+        for entries, entry in self._entries(slot, unless=old):
             insort(entries, entry)
 
-    def _entries(self, slot: SlotStatus | None) -> dict[int, tuple[list[Any], Any]]:
-        """Each list that a slot is in, with its entry there, by the identity of the list."""
+    def _entries(
+        self, slot: SlotStatus | None, *, unless: SlotStatus | None
+    ) -> Iterator[tuple[list[Any], Any]]:
+        """The entries of a status with their lists, unless another status has the same ones."""
         if slot is None:
-            return {}
+            return
+        other = unless if unless is not None and unless.rank is slot.rank else _NO_STATUS
         _, number, node_id = slot.key
         position = (int(slot.rank), number, node_id)
-        pairs: list[tuple[list[Any], Any]] = [
-            (self._by_condition[condition], position) for condition in slot.conditions
-        ]
-        if number and slot.rank < SlotRank.FREE:
-            pairs.append((self._used_numbers, number))
-        if slot.task is not None and SlotCondition.RUNNING in slot.conditions:
-            pairs.append((self.running[slot.task.node_id], position))
-        if slot.through is not None:
-            pairs.append((self._through, (slot.through, position)))
-        if slot.expires_at is not None:
-            pairs.append((self._expiries, (slot.expires_at, slot.key)))
-        return {id(pair[0]): pair for pair in pairs}
+        for condition in slot.conditions - other.conditions:
+            yield self._by_condition[condition], position
+        if other is _NO_STATUS and number and slot.rank < SlotRank.FREE:
+            yield self._used_numbers, number
+        if slot.runs_on not in ("", other.runs_on):
+            yield self.running[slot.runs_on], position
+        if slot.through not in (None, other.through):
+            yield self._through, (slot.through, position)
+        if slot.expires_at not in (None, other.expires_at):
+            yield self._expiries, (slot.expires_at, slot.key)
 
 
 def _inputs(service: Service) -> object:

@@ -86,6 +86,8 @@ class SlotStatus(msgspec.Struct, gc=False):
     #: The task that fills the slot, and its replacement that starts while it still runs.
     task: Task | None = None
     beside: Task | None = None
+    #: The node of ``task``, if that runs.
+    runs_on: str = ""
     #: The proof of the update (:mod:`.updater`), and when it came up or failed.
     proof: Task | None = None
     through: Instant | None = None
@@ -103,6 +105,7 @@ class SlotEvaluator:
         self._view = view
         self._service = service
         self._now = now
+        self._down = view.down_nodes()
         self._global = service.spec.is_global
         self._policy = restart_policy(service.spec.task_template)
         self._template = Template(view, service)
@@ -173,9 +176,12 @@ class SlotEvaluator:
         wanted: list[Task] = []
         lost: list[Task] = []
         for task in tasks:
-            self._is_due(slot, task.late_at)
+            if task.late_at:
+                self._is_due(slot, task.late_at)
             if task.wanted:
-                is_lost = lost_nodes.may_go_on(self._view.node(task.node_id), task)
+                is_lost = task.node_id in self._down and lost_nodes.may_go_on(
+                    self._view.node(task.node_id), task
+                )
                 (lost if is_lost else wanted).append(task)
         self._choose(slot, wanted)
         attempts = [task for task in tasks if task.spec_version == self._service.spec_version]
@@ -184,7 +190,8 @@ class SlotEvaluator:
             if lost:
                 yield SlotCondition.LOST
         else:
-            yield SlotCondition.RUNNING if runs(slot.task) else SlotCondition.STARTING
+            slot.runs_on = slot.task.node_id if runs(slot.task) else ""
+            yield SlotCondition.RUNNING if slot.runs_on else SlotCondition.STARTING
             yield from self._of_filled(slot, slot.task, attempts, feasible=feasible)
             slot.followups = tuple(self._followups(slot, slot.task, lost))
 
@@ -205,7 +212,8 @@ class SlotEvaluator:
                 slot.beside = new if self._terms.start_first else None
         if self._global and slot.task is not None and not self._suits(slot.task.node_id):
             slot.task = slot.beside = None
-        slot.stops = tuple(shut_down(t.id) for t in wanted if t not in (slot.task, slot.beside))
+        if len(wanted) > 1 or slot.task is None:
+            slot.stops = tuple(shut_down(t.id) for t in wanted if t not in (slot.task, slot.beside))
 
     def _followups(
         self, slot: SlotStatus, task: Task, lost: Iterable[Task]

@@ -21,6 +21,7 @@ from swarmlet.control.dirty import take_part
 from swarmlet.errors import NoQuorum, SwarmletError
 from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica, Watch
+from swarmlet.model.objects import Task
 from swarmlet.pacing import Pacer
 from swarmlet.state.commands import AnyCommand, ChangeTasks, CreateTasks, DeleteTasks
 from swarmlet.state.store import Change, View, everything
@@ -113,14 +114,20 @@ class Loop:
     ) -> tuple[set[Id], Decision]:
         """Catch up with all changes, then take a batch out of ``dirty`` and decide on it."""
         backlog, rule = Change(), self._rule
+        unseen: list[Task] = []  # of a first pass
 
         def step() -> tuple[set[Id], Decision] | None:
             view, now, began = self._replica.view, self._now(), trio.current_time()
             change, reset = watch.take()
-            backlog.merge(everything(view) if reset else change)
+            backlog.merge(change)
+            if reset:
+                backlog.merge(everything(view, tasks=False))
+                unseen[:] = view.tasks()
+            backlog.tasks.update((task.id, task) for task in unseen[-MAX_ITEMS:])
+            del unseen[-MAX_ITEMS:]
             dirty.update(rule.dirty(view, take_part(view, backlog, MAX_ITEMS)))
             result = None
-            if not backlog:
+            if not backlog and not unseen:
                 dirty.update(alarms.due(now, rule.batch))
                 batch = {dirty.pop() for _ in range(min(rule.batch, len(dirty)))}
                 result = batch, rule.decide(view, batch, now)

@@ -248,8 +248,8 @@ class Change:
         return any(getattr(self, table) for table in self.__slots__)
 
 
-def everything(view: View) -> Change:
-    """A change that touches all there is: where a loop begins."""
+def everything(view: View, *, tasks: bool = True) -> Change:
+    """A change that touches all there is, with or without the tasks: where a loop begins."""
     change = Change()
     change.cluster = True
     change.networks.update(network.id for network in view.networks())
@@ -257,7 +257,8 @@ def everything(view: View) -> Change:
         change.nodes.add(node.id)
         change.containers.update(one.id for one in view.containers_on_node(node.id))
     change.services.update(service.id for service in view.services())
-    change.tasks.update((task.id, task) for task in view.tasks())
+    if tasks:
+        change.tasks.update((task.id, task) for task in view.tasks())
     return change
 
 
@@ -577,7 +578,7 @@ class Store:
         """Insert or replace a task. It has its addresses until it has ended."""
         old = self._tasks.get(task.id)
         if old is not None:
-            self._unindex(old)
+            self._unindex(old, task)
         if not task.status.state.ended:
             self._hold(task.id, task.attachments)
         elif old is not None and not old.status.state.ended:
@@ -643,12 +644,16 @@ class Store:
         written, self._written = self._written, []
         return written
 
-    def _unindex(self, task: Task) -> None:
+    def _unindex(self, task: Task, new: Task | None = None) -> None:
+        """Entries that ``new`` overwrites stay, unless format 5 depends on their order."""
         _discard(self._by_service, task.service_id, task.id)
-        _discard(self._by_slot, task.slot_key, task.id)
         _discard(self._by_node, task.node_id, task.id)
-        _discard(self._by_container, task.container_id[:SHORT_ID], task.id)
-        _discard(self._wanted, task.service_id, task.id)
+        if new is None or new.slot_key != task.slot_key:
+            _discard(self._by_slot, task.slot_key, task.id)
+        if new is None or new.container_id != task.container_id:
+            _discard(self._by_container, task.container_id[:SHORT_ID], task.id)
+        if new is None or not new.wanted:
+            _discard(self._wanted, task.service_id, task.id)
         _discard(self._stopping, task.service_id, task.id)
         self._unassigned.pop(task.id, None)
 
