@@ -192,7 +192,8 @@ class Manager:
         """
         nodes = self.replica.view.nodes()
         if self._leader is not None:
-            found = [node for node in nodes if node.status.state is not NodeState.READY]
+            silent = (NodeState.DISCONNECTED, NodeState.DOWN)
+            found = [node for node in nodes if node.status.state in silent]
             found.sort(key=lambda n: n.id)
         elif self.member.leadership.leader is None:
             found = sorted(nodes, key=lambda n: (n.status.state is NodeState.DOWN, n.id))

@@ -102,5 +102,6 @@ class Rivals:
             if self._member.rivals() and not told:
                 log.error("two-clusters", reason=self.describe())
                 told = True
-            self._agents.keep(self._is_ours)
+            if told:
+                self._agents.keep(self._is_ours)
             await trio.sleep_until(next_tick(trio.current_time(), LOOK_EVERY))

@@ -1,7 +1,6 @@
 """One stream between two nodes: typed messages out and in, and the errors that streams have."""
 
 import os
-import ssl
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -39,22 +38,29 @@ class PeerUntrusted(ConnectionLost):
 _OF_ANOTHER_CA: Final = frozenset({19, 20})
 
 
+_BROKEN: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
+
+
 @contextmanager
 def stream_errors(peer: str) -> Iterator[None]:
     """Map what streams raise to :class:`ConnectionLost`, or :class:`PeerUntrusted`."""
     try:
         yield
-    except (OSError, ssl.SSLError, trio.BrokenResourceError, trio.ClosedResourceError) as exc:
-        cause = exc.__cause__ or exc  # trio's own say nothing
-        of_another = getattr(cause, "verify_code", 0) in _OF_ANOTHER_CA
-        kind = PeerUntrusted if of_another else ConnectionLost
-        reason = str(exc) or str(cause) or type(exc).__name__
-        if isinstance(cause, ExceptionGroup):  # one for each address that was tried
-            tried = first_of(cause, OSError)
-            reason = os.strerror(tried.errno) if tried and tried.errno else reason
-        raise kind(f"connection to {peer}: {reason}") from exc
+    except _BROKEN as exc:
+        raise _connection_lost(peer, exc) from exc
     except trio.TooSlowError as exc:
         raise ConnectionLost(f"connection to {peer}: timed out") from exc
+
+
+def _connection_lost(peer: str, exc: Exception) -> ConnectionLost:
+    cause = exc.__cause__ or exc  # trio's own say nothing
+    of_another = getattr(cause, "verify_code", 0) in _OF_ANOTHER_CA
+    kind = PeerUntrusted if of_another else ConnectionLost
+    reason = str(exc) or str(cause) or type(exc).__name__
+    if isinstance(cause, ExceptionGroup):  # one for each address that was tried
+        tried = first_of(cause, OSError)
+        reason = os.strerror(tried.errno) if tried and tried.errno else reason
+    return kind(f"connection to {peer}: {reason}")
 
 
 #: Kinds of skipped messages that are told apart, and characters of what is said of one: a peer may
@@ -136,9 +142,20 @@ class Channel(Generic[_In]):
     async def send(self, *messages: msgspec.Struct) -> None:
         """Send messages, in one write. Raises ConnectionLost."""
         data = b"".join([frame(msgspec.msgpack.encode(message)) for message in messages])
-        with stream_errors(self.peer), trio.fail_after(SEND_TIMEOUT):
-            async with self._lock:
-                await self.stream.send_all(data)
+        # Every heartbeat comes here. Generator-based context managers and the turn of the loop
+        # that taking a free lock costs would together take longer than the write.
+        with trio.CancelScope(deadline=trio.current_time() + SEND_TIMEOUT):
+            if self._lock.locked():
+                await self._lock.acquire()
+            else:
+                self._lock.acquire_nowait()
+            try:
+                return await self.stream.send_all(data)
+            except _BROKEN as exc:
+                raise _connection_lost(self.peer, exc) from exc
+            finally:
+                self._lock.release()
+        raise ConnectionLost(f"connection to {self.peer}: timed out")
 
     async def receive(self) -> _In:
         """Wait for a message. Raises ConnectionLost at the end, RemoteProtocolError for rubbish."""
@@ -155,8 +172,10 @@ class Channel(Generic[_In]):
 
     async def _payload(self) -> bytes:
         while not self._ready:
-            with stream_errors(self.peer):
+            try:
                 data = await self.stream.receive_some(_READ_SIZE)
+            except _BROKEN as exc:
+                raise _connection_lost(self.peer, exc) from exc
             if not data:
                 raise ConnectionLost(f"{self.peer} closed the connection")
             self._ready.extend(self._frames.feed(bytes(data)))

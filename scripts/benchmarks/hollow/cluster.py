@@ -205,11 +205,13 @@ class HollowCluster:
         return int(re.findall(rf"{'VmHWM' if peak else 'VmRSS'}:\s+(\d+)", status)[0]) / 1024
 
     @contextmanager
-    def measure(self, name: str) -> Iterator[LeaderUsage]:
+    def measure(self, name: str, *, stalls: bool = True) -> Iterator[LeaderUsage]:
         """Measure the manager that leads at the end of the block. The result is complete then."""
         self.find_leader()
         for process in self._managers.values():
             process.call("start", self._profiles is not None)
+            if not stalls:
+                process.call("detach")
             Path(f"/proc/{process.pid}/clear_refs").write_text("5")  # resets the peak, see proc(5)
         usage, counters, before, start = (
             LeaderUsage(),

@@ -54,8 +54,20 @@ class LoopMonitor(trio.abc.Instrument):
             frame = frame.f_back
         self._samples.append(tuple(stack))
 
+    def before_run(self) -> None:
+        self._token = trio.lowlevel.current_trio_token()
+
+    def detach(self) -> None:
+        """Find no stalls this time: the monitor would add to the cost of an idle daemon."""
+        trio.from_thread.run_sync(trio.lowlevel.remove_instrument, self, trio_token=self._token)
+
+    def _attach(self) -> None:
+        self._wall, self._cpu = time.monotonic(), time.process_time()
+        trio.lowlevel.add_instrument(self)
+
     def start(self, profile: bool) -> None:  # noqa: FBT001 - calls have no keywords
         """Begin a measurement."""
+        trio.from_thread.run_sync(self._attach, trio_token=self._token)
         self._stall, self._samples, self._stall_samples = 0.0, [], []
         if profile:
             signal.setitimer(signal.ITIMER_PROF, SAMPLE_INTERVAL, SAMPLE_INTERVAL)

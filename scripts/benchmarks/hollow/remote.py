@@ -32,7 +32,7 @@ class ChildProcess:
                 stdout=subprocess.PIPE,
                 stderr=stderr,
                 cwd=_ROOT,
-                start_new_session=True,  # like a daemon: no Ctrl-C, and a scheduling group of its own
+                start_new_session=True,  # no Ctrl-C, and a scheduling group of its own
             )
         self.pid = self._process.pid
 

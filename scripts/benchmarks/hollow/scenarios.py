@@ -63,7 +63,7 @@ def start(cluster: HollowCluster, size: ClusterSize, *, overlay: bool = False) -
 
 def idle(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
     """Nothing happens."""
-    with cluster.measure("idle") as usage:
+    with cluster.measure("idle", stalls=False) as usage:
         time.sleep(IDLE_SECONDS)
     yield _figure("leader's processor", 100 * usage.cpu / usage.wall, "%", at_most(5))
     yield _figure(
