@@ -18,6 +18,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from swarmlet import unit
 from swarmlet.client import Client
 from swarmlet.errors import AlreadyExists, FailedPrecondition, InvalidInput, NotFound
 from swarmlet.playground import (
@@ -367,6 +368,8 @@ class Playground:
         socket = spot.engine_socket if self.record.daemon is None else spot.socket
         address = f"unix://{socket}"
         environ = {**os.environ, "DOCKER_HOST": address, "SWARMLET_HOST": address}
+        # sudo leaves a virtual environment out of the PATH.
+        environ["PATH"] = os.pathsep.join([*os.get_exec_path(), str(unit.program().parent)])
         return commands.inside(self.site, spot, command, procs=procs), environ
 
     def run(self, name: str, *command: str, check: bool = True) -> subprocess.CompletedProcess[str]:

@@ -265,6 +265,13 @@ def test_exec_hands_over_status_and_terminal(lab: Playground) -> None:
     assert done.stdout.decode().strip() == f"unix://{lab.host('m1').engine_socket}"
 
 
+def test_a_host_finds_swarmlet_without_an_installation(
+    lab: Playground, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
+    assert lab.run("m1", "swarmlet", "--version").stdout.startswith("swarmlet ")
+
+
 def test_a_name_in_use_is_refused_and_what_has_it_is_left_alone(lab: Playground) -> None:
     with pytest.raises(AlreadyExists, match="already exists"):
         Playground.create(lab.site.name, managers=1, workers=0, wish=ENGINES_ONLY)
