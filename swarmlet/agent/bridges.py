@@ -108,7 +108,10 @@ class Bridges:
             if other is None or other is record:
                 # Of a network that was removed: a new one may have its name and its addresses.
                 await self._remove(found)
-        await self._build(record)
+        if not (await self._engine.dialect()).makes_bridges:
+            # An engine may refuse a subnet that the host has, so the bridge comes after the copy.
+            # There is a bridge here if a user has removed the copy.
+            await self._discard(record.id)
         try:
             made = await self._engine.create_copy(record, bridge=bridge.name, mtu=bridge.mtu)
         except EngineRulesGone:
@@ -117,8 +120,6 @@ class Bridges:
             await self._discard(record.id)
             raise
         except EngineError as exc:
-            if not (await self._engine.dialect()).makes_bridges:
-                await self._discard(record.id)
             said = f"network {record.name} ({record.subnet}) cannot be made on this node"
             self._unmade[record.id] = f"{said}: {exc.message}"
             raise EngineError(self._unmade[record.id], status=exc.status) from exc

@@ -80,7 +80,8 @@ class Engine:
 
     async def info(self) -> Json:
         """``GET /info``."""
-        return await self.gate.call(Request("GET", "/info"))
+        info = await self.gate.call(Request("GET", "/info"))
+        return self.gate.dialect.info(info)
 
     async def incarnation(self) -> Incarnation:
         """Which life of the engine this is; see :mod:`swarmlet.engine.incarnation`."""
@@ -285,11 +286,15 @@ class Engine:
     ) -> AsyncIterator[AsyncIterator[Event]]:
         """Stream events of containers. Nothing that happens after entering is missed.
 
+        Their containers have all ``labels``, with any value.
         Iteration ends by EngineUnavailable when the engine goes away.
         """
-        words = (await self.dialect()).events
+        dialect = await self.dialect()
+        words = dialect.events
         named = [words.get(action, action) for action in actions]
-        wanted = {"type": ["container"], "label": list(labels), "event": named}
+        wanted = {"type": ["container"], "event": named}
+        if dialect.filters_label_names:
+            wanted["label"] = list(labels)
         async with (
             self.gate.objects(
                 Request(
@@ -299,23 +304,26 @@ class Engine:
                     silence=FOREVER,
                 )
             ) as messages,
-            contextlib.aclosing(_events(messages, words)) as events,
+            contextlib.aclosing(_events(messages, words, labels)) as events,
         ):
             yield events
 
 
 async def _events(
-    messages: AsyncIterator[Json], words: Mapping[str, str]
+    messages: AsyncIterator[Json], words: Mapping[str, str], labels: Sequence[str]
 ) -> AsyncGenerator[Event, None]:
     """``words`` are the engine's own for Docker's."""
     actions = {own: action for action, own in words.items()}
     async for message in messages:
         actor = message.get("Actor") or {}
         action = str(message.get("Action", ""))
+        attributes = actor.get("Attributes") or {}
+        if not all(label in attributes for label in labels):
+            continue
         yield Event(
             action=actions.get(action, action),
             container_id=str(actor.get("ID", "")),
-            attributes=actor.get("Attributes") or {},
+            attributes=attributes,
         )
     raise EngineUnavailable("the Docker Engine ended its stream of events")
 

@@ -48,6 +48,9 @@ class Dialect:
     #: Its own words for what happens to containers, by Docker's words.
     events: ClassVar[Mapping[str, str]] = {}
 
+    #: Whether it can filter events by the name of a label, without a value.
+    filters_label_names: ClassVar[bool] = True
+
     #: Whether it knows itself when to check the health of a container. Else systemd tells it.
     times_checks: ClassVar[bool] = True
 
@@ -58,6 +61,10 @@ class Dialect:
     def check_health(self, container: str) -> Request:
         """Ask it to check the health of a container now, as such a timer does."""
         raise NotImplementedError
+
+    def info(self, info: Json) -> Json:
+        """Its answer to ``GET /info``, as Docker gives it."""
+        return info
 
     def container(self, inspected: Json) -> Json:
         """A container of its answers, as Docker shows one."""
@@ -87,6 +94,7 @@ class Podman(Dialect):
     holds_containers = False
     times_checks = False
     details_logs = False
+    filters_label_names = False  # 5.4 takes a name alone for a label with an empty value
     events: ClassVar[Mapping[str, str]] = {"destroy": "remove"}
 
     def knows_systemd(self, info: Json) -> bool:
@@ -96,6 +104,12 @@ class Podman(Dialect):
     def check_health(self, container: str) -> Request:
         """Docker's API cannot say that."""
         return _own("GET", f"/containers/{container}/healthcheck")
+
+    def info(self, info: Json) -> Json:
+        """It accepts the log driver json-file as a name of k8s-file, but does not list it."""
+        plugins = info.get("Plugins") or {}
+        drivers = sorted({"json-file", *(plugins.get("Log") or ())})
+        return info | {"Plugins": plugins | {"Log": drivers}}
 
     def container(self, inspected: Json) -> Json:
         """One that went down with its host: Docker shows that it failed, with the exit code 255.

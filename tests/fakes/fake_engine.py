@@ -222,10 +222,13 @@ class FakeEngine:
         await stream.send_all(wire.send(h11.Response(status_code=200, headers=headers)) or b"")
         with contextlib.suppress(trio.BrokenResourceError):
             async for event in receive:
-                action = event["Action"].partition(":")[0]
-                if action in wanted.get("event", [action]):
+                if self._matches(event, wanted):
                     line = json.dumps(event).encode() + b"\n"
                     await stream.send_all(wire.send(h11.Data(data=line)) or b"")
+
+    def _matches(self, event: Json, filters: Json) -> bool:
+        action = event["Action"].partition(":")[0]
+        return action in filters.get("event", [action])
 
     # --- what an engine does --------------------------------------------------------------------
 

@@ -1,6 +1,7 @@
 """A stand-in for Podman: the fake engine with what Podman does in another way."""
 
 import json
+from collections.abc import Collection
 from typing import Any
 
 from tests.fakes.fake_engine import FakeEngine, Json, Refusal
@@ -14,8 +15,10 @@ class FakePodman(FakeEngine):
     ``healthy`` is what it finds then. A network has what its own API says of it under ``own``.
     """
 
-    server = "Libpod/5.8.2 (linux)"
+    server = "Libpod/5.4.2 (linux)"
     healthy = True
+    #: Networks of the cluster whose bridges, and so whose subnets, the host has.
+    bridged: Collection[str] = ()
 
     def _handle(self, method: str, path: str, query: Json, body: Json) -> Any:
         if path == "/info":
@@ -35,6 +38,8 @@ class FakePodman(FakeEngine):
             case "POST", ["networks", "create"]:
                 if any(n["Name"] == body["name"] for n in self.networks.values()):
                     raise Refusal(409, f"network name {body['name']} already used")
+                if any(network in self.bridged for network in body["labels"].values()):
+                    raise Refusal(500, "subnet is already used on the host")
                 own = body | {"id": f"{next(self._ids):064x}"}
                 docker = {"Id": own["id"], "Name": own["name"], "Labels": own["labels"]}
                 self.networks[own["id"]] = docker | {"own": own}
@@ -45,6 +50,12 @@ class FakePodman(FakeEngine):
                 self.health(ident, "healthy" if self.healthy else "unhealthy")
                 return {"Status": "healthy" if self.healthy else "unhealthy"}
         raise Refusal(404, f"{method} {path}")
+
+    def _matches(self, event: Json, filters: Json) -> bool:
+        labels = (label.partition("=") for label in filters.get("label", ()))
+        return super()._matches(event, filters) and all(
+            event["Actor"]["Attributes"].get(name) == value for name, _, value in labels
+        )
 
     def _emit(self, action: str, container: Json, **attributes: str) -> None:
         named = {"destroy": "remove"}.get(action, action.partition(":")[0])

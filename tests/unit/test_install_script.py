@@ -202,7 +202,7 @@ def test_an_engine_that_is_there_is_left_alone(tmp_path: Path) -> None:
 
 
 def test_a_node_on_podman_gets_no_docker(tmp_path: Path) -> None:
-    machine = Machine(tmp_path, DEBIAN_13, "podman")
+    machine = Machine(tmp_path, DEBIAN_13, "podman", "catatonit")
     (tmp_path / "swarmletd.toml").write_text('engine_socket = "/run/podman/podman.sock"\n')
     assert machine.install().returncode == 0
     assert machine.installed & {"podman", "docker.io", "docker-cli"} == {"podman"}

@@ -395,6 +395,18 @@ async def test_an_engine_that_makes_no_bridges_gets_them(directory: Path) -> Non
         await eventually(lambda: not podman.networks and not node.forwarder.built)
 
 
+async def test_podman_gets_a_network_while_the_host_has_no_bridge_of_it(directory: Path) -> None:
+    """Podman 5.4 refuses a subnet of the host. A user's prune leaves the bridge behind."""
+    podman = FakePodman(directory / "podman.sock")
+    async with podman.serve(), a_node(podman, directory) as node:
+        podman.bridged = node.forwarder.built
+        node.tell(FRONT)
+        for _ in range(2):
+            (place,) = await node.networking.prepare(attached((FRONT, "10.9.1.5")))
+            assert node.forwarder.built == {FRONT.id}
+            del podman.networks[place.network]
+
+
 async def test_a_bridge_that_a_boot_took_is_made_anew(directory: Path) -> None:
     """For the next task, and for a container that somebody may start."""
     podman = FakePodman(directory / "podman.sock")

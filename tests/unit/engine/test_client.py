@@ -176,6 +176,22 @@ async def test_many_calls_at_once_ask_once_for_versions(engine: Engine, fake: Fa
     assert fake.count("GET /version") == 1
 
 
+async def test_podman_reports_events_by_the_name_of_a_label(socket_path: Path) -> None:
+    async with FakePodman(socket_path).serve():
+        engine = Engine(socket_path)
+        async with engine.events(labels=("task",), actions=("destroy",)) as events:
+            for label in ("other", "task"):
+                body = {"Image": "busybox:lab", "Labels": {label: "1"}}
+                await engine.remove(await engine.create(label, body))
+            assert (await anext(events)).attributes == {"task": "1"}
+
+
+async def test_podman_offers_the_default_log_driver_of_docker(socket_path: Path) -> None:
+    """The scheduler looks for it when a service names it."""
+    async with FakePodman(socket_path).serve():
+        assert "json-file" in (await Engine(socket_path).info())["Plugins"]["Log"]
+
+
 async def test_podman_is_asked_and_understood_like_docker(socket_path: Path) -> None:
     async with FakePodman(socket_path).serve() as podman:
         engine = Engine(socket_path)
