@@ -7,7 +7,7 @@ it gave, and which process is the container's; the kernel knows which namespace 
 import math
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from typing import Any, Final, NoReturn, Protocol
 
@@ -21,7 +21,7 @@ from swarmlet.engine.client import Engine
 from swarmlet.engine.networks import NETWORK_LABEL
 from swarmlet.errors import SwarmletError
 from swarmlet.model.networks import is_address
-from swarmlet.net.facts import Owner, Port
+from swarmlet.net.facts import Owner, Port, PortMapping
 from swarmlet.net.numbers import bridge_name
 from swarmlet.net.owners import Guest, strangers
 
@@ -31,6 +31,8 @@ Json = dict[str, Any]
 
 #: Containers that are inspected at once.
 AT_ONCE: Final = 8
+
+_ANY_ADDRESS: Final = "0.0.0.0"  # noqa: S104 - compared, not listened on
 
 _MAC: Final = re.compile(r"[0-9a-f]{2}(:[0-9a-f]{2}){5}")
 
@@ -149,7 +151,9 @@ class Identification:
                 # Another process may have had that number by then.
                 again = await self._engine.inspect(container)
                 if networks.process(again) == process:
-                    guests.append(Guest(namespace, _places(again, copies)))
+                    forwarded = (await self._engine.dialect()).forwards_ports
+                    mappings = () if forwarded else tuple(_port_mappings(again))
+                    guests.append(Guest(namespace, _places(again, copies, mappings)))
 
 
 def _open(process: int) -> int | None:
@@ -159,10 +163,23 @@ def _open(process: int) -> int | None:
         return None  # it has ended
 
 
-def _places(container: Json, copies: Mapping[str, str]) -> dict[str, Owner]:
+def _port_mappings(inspected: Json) -> Iterator[PortMapping]:
+    """The ports that a container publishes at IPv4 addresses."""
+    for target, bindings in (inspected["NetworkSettings"].get("Ports") or {}).items():
+        port, _, protocol = target.partition("/")
+        for binding in bindings or ():
+            address = binding.get("HostIp") or _ANY_ADDRESS
+            if protocol in {"tcp", "udp", "sctp"} and is_address(address):
+                host_address = "" if address == _ANY_ADDRESS else address
+                yield PortMapping(protocol, host_address, int(binding["HostPort"]), int(port))
+
+
+def _places(
+    container: Json, copies: Mapping[str, str], mappings: tuple[PortMapping, ...] = ()
+) -> dict[str, Owner]:
     """What a container was given at the bridges of these networks of the engine."""
     return {
-        copies[network]: Owner(address, mac)
+        copies[network]: Owner(address, mac, mappings)
         for network, (address, mac) in networks.plugged(container).items()
         if network in copies and is_address(address) and _MAC.fullmatch(mac)
     }

@@ -39,6 +39,9 @@ class Dialect:
     #: Whether it makes the bridge of a network, at each of its starts too, and removes it.
     makes_bridges: ClassVar[bool] = True
 
+    #: Whether it forwards ports of the host to containers in the cluster's networks.
+    forwards_ports: ClassVar[bool] = True
+
     #: Whether its containers end when its process ends (unless it was told to leave them).
     holds_containers: ClassVar[bool] = True
 
@@ -91,6 +94,7 @@ class Podman(Dialect):
     #: ``GET /version`` starts programs, which may take seconds.
     oldest_api: ClassVar[Version | None] = (1, 24)
     makes_bridges = False
+    forwards_ports = False  # it only reserves them: an unmanaged bridge gets no firewall rules
     holds_containers = False
     times_checks = False
     details_logs = False

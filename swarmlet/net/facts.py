@@ -10,11 +10,24 @@ from swarmlet.model.tunnels import TunnelKeys
 DEFAULT_MTU: Final = 1500
 
 
+class PortMapping(msgspec.Struct, frozen=True):
+    """A port of this host that leads to a container. ``host_address`` is "" for all addresses."""
+
+    protocol: str
+    host_address: str
+    host_port: int
+    container_port: int
+
+
 class Owner(msgspec.Struct, frozen=True):
-    """What an engine gave a container at one of its networks: an IPv4 and a hardware address."""
+    """What an engine gave a container at one of its networks: an IPv4 and a hardware address.
+
+    ``mappings`` are its published ports, if the engine does not forward them.
+    """
 
     address: str
     mac: str
+    mappings: tuple[PortMapping, ...] = ()
 
 
 class Port(msgspec.Struct, frozen=True):

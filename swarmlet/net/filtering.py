@@ -4,9 +4,11 @@ They name sets and maps only; :mod:`swarmlet.net.plan` fills those. So they chan
 peers does or an option of the host, and not when tasks come and go.
 """
 
+from collections.abc import Iterable
 from typing import Final
 
 from swarmlet.model.tunnels import lane_ports
+from swarmlet.net.facts import Port
 from swarmlet.net.numbers import (
     ACCEPTED,
     DEVICE,
@@ -58,13 +60,27 @@ FROM_PLAIN: Final = "from_plain"
 FROM_TUNNEL: Final = "from_tunnel"
 FROM_TASK: Final = "from_task"
 
-#: Connections to an address of this host.
-_PUBLISHED: Final = Chain(
-    (
-        f"{_PROTOCOLS} ip daddr . meta l4proto . th dport vmap @pub_at",
-        f"{_PROTOCOLS} meta l4proto . th dport vmap @pub",
+
+def published(ports: Iterable[Port]) -> Chain:
+    """Connections to an address of this host: to services, then to the containers at these ports.
+
+    The newest container comes first, because the port of its predecessor may still be listed.
+    """
+    mappings = (
+        (f"ip daddr {mapping.host_address} " if mapping.host_address else "")
+        + f"{mapping.protocol} dport {mapping.host_port} "
+        + f"dnat to {port.owner.address}:{mapping.container_port}"
+        for port in sorted(ports, key=lambda port: -port.number)
+        if port.owner
+        for mapping in port.owner.mappings
     )
-)
+    return Chain(
+        (
+            f"{_PROTOCOLS} ip daddr . meta l4proto . th dport vmap @pub_at",
+            f"{_PROTOCOLS} meta l4proto . th dport vmap @pub",
+            *mappings,
+        )
+    )
 
 
 def ip_chains(
@@ -87,7 +103,7 @@ def ip_chains(
     chains = {
         "refuse": REFUSE,
         "let": LET,
-        "published": _PUBLISHED,
+        "published": published(()),
         "tunnel": _tunnel(underlay),
         FROM_PEER: _FROM_PEERS,
         FROM_TASK: _FROM_TASKS,

@@ -134,7 +134,8 @@ def _frame(basis: Basis) -> Frame:
                     node_address(topology.me, Place.ENCRYPTED) if topology.encrypted else ""
                 ),
                 bridge_nf=host.bridge_nf,
-            ),
+            )
+            | {"published": filtering.published(host.ports.values())},
         ),
         bridge=Table(
             family="bridge",
@@ -174,11 +175,25 @@ def forgotten(old: Plan, new: Plan) -> set[str]:
     return gone
 
 
+def udp_mappings(plan: Plan) -> set[tuple[str, int]]:
+    """UDP ports that lead to a container of this host: each with its address, or "" for all."""
+    ports = plan.frame.basis.host.ports.values() if plan.frame.basis else ()
+    return {
+        (mapping.host_address, mapping.host_port)
+        for port in ports
+        if port.owner
+        for mapping in port.owner.mappings
+        if mapping.protocol == "udp"
+    }
+
+
 def opened(old: Plan, new: Plan) -> bool:
     """Whether there may be UDP flows to this host that now belong to a service.
 
     A port was published, leads to another port of the backends, or has its first backend.
     """
+    if old.frame is not new.frame and udp_mappings(new):
+        return True
     was, now = (one.parts.whole.frontends.udp_targets for one in (old, new))
     if was is now and old.balanced is new.balanced:
         return False

@@ -15,7 +15,7 @@ from swarmlet.net.commands import Commands
 from swarmlet.net.flows import Flow, datagrams, forget
 from swarmlet.net.nft import Nft
 from swarmlet.net.numbers import PUBLISHED, TABLE
-from swarmlet.net.plan import Plan, died, forgotten, opened
+from swarmlet.net.plan import Plan, died, forgotten, opened, udp_mappings
 from swarmlet.net.route_messages import Destination
 from swarmlet.net.route_socket import destination_of
 
@@ -76,6 +76,7 @@ class Ways:
         #: The addresses of all backends.
         self.backends = set[str]().union(*self._backends.values())
         self._live = plan.live
+        self._mapped = udp_mappings(plan)
         self._own_ports = {plan.tables.data_port, *lane_ports(plan.tables.data_port)}
         self._destination = functools.cache(destination_of)
         #: Whether an address is one of the cluster's networks.
@@ -93,6 +94,9 @@ class Ways:
             return inside or bool(flow.mark & PUBLISHED) or flow.answers not in self._live
         if flow.redirected or inside:
             return inside and flow.server not in self._live
+        mapped = ("", flow.port) in self._mapped or (flow.server, flow.port) in self._mapped
+        if mapped and self._is(flow.server, Destination.LOCAL):
+            return True  # it began before the container had its rule
         # A container's way out, from before there were rules that gave it this node's address.
         bare = flow.client == flow.seen_client and self.overlay(flow.client)
         return bare and self._is(flow.server, Destination.ELSEWHERE)

@@ -72,6 +72,29 @@ def test_tasks_on_both_engines_are_one_service(web: Cluster) -> None:
     )
 
 
+def test_ports_of_the_host_lead_into_an_overlay_network(web: Cluster) -> None:
+    """Those of a task with mode=host, and that of a plain container at one address only."""
+
+    def fetch(host: str, address: str) -> str:
+        wget = ("timeout", "5", "busybox", "wget", "-qO-", f"http://{address}/hostname")
+        return web.playground.run(host, *wget, check=False).stdout.strip()
+
+    web.create(
+        *("edge", AT_ONCE, "--constraint=node.hostname==w1", "--network=front", "--hostname=edge"),
+        "--publish=mode=host,published=8090,target=80",
+        command=SERVER,
+    )
+    options = ("--name=plain", "--hostname=plain", "--network=front", "-p", "127.0.0.1:8091:80")
+    web.docker("w1", "run", "-d", "--stop-timeout=0", *options, IMAGE, *SERVER)
+    eventually(lambda: fetch("m1", f"{web.address('w1')}:8090") == "edge", "the task answers")
+    eventually(lambda: fetch("w1", "127.0.0.1:8091") == "plain", "the container answers")
+    assert fetch("m1", f"{web.address('w1')}:8091") == ""
+    web.docker("w1", "rm", "-f", "plain")
+    web.remove("edge")
+    rules = ("nft", "list", "chain", "ip", "swarmlet", "published")
+    eventually(lambda: "dnat" not in web.playground.run("w1", *rules).stdout, "the rules are gone")
+
+
 def test_managers_see_what_podman_runs(cluster: Cluster) -> None:
     """Its health, its files, its output with all words, and commands in it."""
     cluster.docker("m1", "secret", "create", "key", "-", stdin="swordfish")

@@ -12,7 +12,7 @@ from swarmlet.model.forwarding import (
     Tables,
     TaskRecord,
 )
-from swarmlet.net.facts import HostFacts
+from swarmlet.net.facts import HostFacts, Owner, Port, PortMapping
 from swarmlet.net.flows import Flow
 from swarmlet.net.numbers import PUBLISHED
 from swarmlet.net.plan import opened, plan
@@ -104,6 +104,20 @@ def flow(server: str, port: int, answers: str = "", answers_from: int = 0, **mor
 )
 def test_a_flow_goes_where_a_new_one_would(found: Flow, differs: bool) -> None:
     assert Ways(plan(TABLES, HostFacts()), destination).differ(found) is differs
+
+
+@pytest.mark.parametrize("address", ["", HOST])
+def test_a_flow_to_the_host_ends_when_a_container_gets_its_port(address: str) -> None:
+    owner = Owner(TASK, "02:42:0a:01:00:09", (PortMapping("udp", address, 515, 5150),))
+    before = plan(TABLES, HostFacts())
+    after = plan(TABLES, HostFacts(ports={"veth1": Port("sl-net1", owner=owner)}), before)
+    assert after.rules["ip"].chains["published"].rules[-1].endswith(f"515 dnat to {TASK}:5150")
+    assert opened(before, after)
+    ways = Ways(after, destination)
+    assert ways.differ(flow(HOST, 515))
+    assert ways.differ(flow(GATEWAY, 515)) is (address == "")
+    assert not ways.differ(flow(HOST, 515, TASK, 5150))
+    assert not ways.differ(flow(OUTSIDE, 515, client=HOST))
 
 
 def test_flows_of_the_host_are_looked_for_when_a_udp_port_opens() -> None:
