@@ -42,6 +42,9 @@ _TO_ENCRYPTED: Final = f"meta mark set meta mark or {ENCRYPTED:#x}"
 _NO_ENTRY: Final = f"meta mark set meta mark and {0xFFFF_FFFF ^ (ENTRY | ENCRYPTED):#x}"
 _QUESTIONS: Final = "meta l4proto { tcp, udp } th dport 53"
 
+#: From a task that is in internal networks only.
+_ISOLATED: Final = "ip saddr @internal ip saddr != @egress"
+
 _DEAD: Final = "ip daddr @overlay ip daddr != @live"
 
 #: In this direction only: the refusal itself passes the same hooks.
@@ -352,7 +355,7 @@ def _forward(data_port: int, *, encrypted: bool) -> Chain:
             "ip saddr . ip daddr @pairs goto let",
             # The peer looked at it as we do. It may be of another network, to a published port.
             f"iifname {_devices(encrypted=encrypted)} goto let",
-            "ip saddr @internal reject with icmp admin-prohibited",
+            f"{_ISOLATED} reject with icmp admin-prohibited",
             f"ct mark and {PUBLISHED:#x} != 0 goto let",
             # To a port that the engine published for what is plugged in here (mode=host, -p).
             "ip daddr @overlay ct status dnat ct original ip daddr != @overlay goto let",
@@ -370,7 +373,7 @@ _INPUT: Final = Chain(
         _NO_BACKEND,
         # Gateways answer names. The rest of this host is outside, its own resolvers too.
         f"ct state new ip saddr @overlay ip daddr @overlay {_QUESTIONS} goto let",
-        'ct state new ip saddr @internal iifname != "lo" goto refuse',
+        f'ct state new {_ISOLATED} iifname != "lo" goto refuse',
     ),
     "type filter hook input priority filter - 5",
 )

@@ -54,6 +54,7 @@ def ip_sets(topology: Topology, bridges: Iterable[Bridge], local: Local) -> dict
         # Filled by the rules: where UDP flows go. Most backends have none.
         "datagrams": Elements("type ipv4_addr; size 65535; flags dynamic", {}),
         "sources": _set("ifname . ipv4_addr", _sources(local)),
+        "egress": _set("ipv4_addr", _egress(topology, local)),
     }
     if topology.encrypted:
         # By which links may leave what is encrypted.
@@ -105,6 +106,17 @@ def _doors(topology: Topology) -> dict[str, str]:
         f'"{DEVICE}"': f"goto {FROM_PLAIN}",
         f'"{ENCRYPTED_DEVICE}"': f"goto {FROM_PEER}",
     }
+
+
+def _egress(topology: Topology, local: Local) -> Iterator[str]:
+    """Addresses in internal networks whose tasks have a way out, by another network.
+
+    The engine may lead the default route of such a task through the internal one.
+    """
+    for places in local.values():
+        internal = [places[network] for network in places if topology.networks[network].internal]
+        if len(internal) < len(places):
+            yield from internal
 
 
 def _sources(local: Local) -> Iterator[str]:

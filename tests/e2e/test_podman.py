@@ -95,6 +95,17 @@ def test_ports_of_the_host_lead_into_an_overlay_network(web: Cluster) -> None:
     eventually(lambda: "dnat" not in web.playground.run("w1", *rules).stdout, "the rules are gone")
 
 
+def test_a_second_network_that_is_internal_leaves_the_way_out_open(cluster: Cluster) -> None:
+    """Docker routes by the network whose name comes first, Podman by any."""
+    cluster.docker("m1", "network", "create", "-d", "overlay", "--internal", "back")
+    cluster.docker("m1", "network", "create", "-d", "overlay", "front")
+    cluster.create("app", "--mode=global", "--network=front", "--network=back", AT_ONCE)
+    cluster.wait_running("app", 2)
+    probe = f"for i in 1 2 3 4; do nc -w 5 {cluster.address('m1')} 2377 -e true; echo $?; done"
+    for host in cluster.hosts:
+        assert run_in(cluster, host, "app", "sh", "-c", probe).split() == ["0"] * 4, host
+
+
 def test_managers_see_what_podman_runs(cluster: Cluster) -> None:
     """Its health, its files, its output with all words, and commands in it."""
     cluster.docker("m1", "secret", "create", "key", "-", stdin="swordfish")
