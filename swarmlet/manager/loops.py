@@ -44,6 +44,11 @@ CONFLICT_PAUSE: Final = 0.02
 #: ours, which must not keep the leader busy besides.
 CONFLICT_PAUSE_MOST: Final = 1.28
 
+#: With this many nodes, a loop that has caught up lets changes gather for so many seconds. A commit
+#: costs far more than a task in it.
+DEBOUNCE_NODES: Final = 50
+DEBOUNCE: Final = 0.1
+
 
 class Rule(NamedTuple):
     """What makes one loop: which identifiers a change makes dirty, and what is decided of them.
@@ -99,6 +104,7 @@ class Loop:
                         watch.wake()
                     else:
                         dirty = set()  # a set that was large stays so
+                        await self._debounce()
                 else:
                     dirty |= decided
                     self._rule.on_refusal()
@@ -108,6 +114,10 @@ class Loop:
                         await watch.wait()
                     watch.wake()
                     pause = min(2 * pause, CONFLICT_PAUSE_MOST)
+
+    async def _debounce(self) -> None:
+        if len(self._replica.view.nodes()) >= DEBOUNCE_NODES:
+            await trio.sleep(DEBOUNCE)
 
     async def _decide(
         self, watch: Watch, dirty: set[Id], alarms: Alarms

@@ -413,3 +413,30 @@ async def test_loop_catches_up_in_parts_before_it_decides_in_batches(
     await trio.sleep(1)
     assert max(parts) <= 3
     assert decided == [(5, 2), (5, 2), (5, 2), (5, 1)]
+
+
+@pytest.mark.parametrize(("nodes", "expected"), [(1, [1, 1, 1]), (2, [1, 2])])
+async def test_changes_gather_only_in_a_large_cluster(
+    nodes: int,
+    expected: list[int],
+    autojump_clock: object,
+    nursery: trio.Nursery,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("swarmlet.manager.loops.DEBOUNCE_NODES", 2)
+    rig, sizes = Rig(), list[int]()
+    for number in range(nodes):
+        await rig.node(f"w{number}")
+
+    def decide(_view: View, batch: set[str], _at: Instant) -> Decision:
+        sizes.append(len(batch))
+        return Decision()
+
+    rule = Rule("test", lambda _view, change: change.services, decide)
+    nursery.start_soon(Loop(rule, replica=rig.replica, proposer=rig.proposer, now=now).run)
+    await trio.sleep(1)
+    for number in range(3):
+        await rig.proposer.propose(_service(f"web{number}", f"s{number}"))
+        await trio.testing.wait_all_tasks_blocked()
+    await trio.sleep(1)
+    assert sizes[1:] == expected
