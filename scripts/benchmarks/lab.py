@@ -154,7 +154,10 @@ class Lab:
 
         def look() -> bool:
             (found,) = self.client(host).get("/services", query)
-            return bool(found["ServiceStatus"]["RunningTasks"] == count)
+            missing: int = count - found["ServiceStatus"]["RunningTasks"]
+            # Each look takes processor time from the engines. Only the last ones have to be prompt.
+            time.sleep(POLL * max(0, min(missing, 10) - 2))
+            return missing == 0
 
         until(look, f"{count} tasks of {service} run")
 

@@ -34,6 +34,10 @@ AT_ONCE: Final = 8
 
 _ANY_ADDRESS: Final = "0.0.0.0"  # noqa: S104 - compared, not listened on
 
+#: Seconds between two searches for the owner of a port, at least. A port is there before its
+#: container runs, and the start is announced: searching meanwhile would only slow the engine down.
+SEARCH_INTERVAL: Final = 1.0
+
 _MAC: Final = re.compile(r"[0-9a-f]{2}(:[0-9a-f]{2}){5}")
 
 
@@ -92,34 +96,39 @@ class Identification:
 
     async def _identify_all(self) -> NoReturn:
         """One that is not found is asked for again: a port may be there before its process is."""
-        retry, tried = Backoff(self._rng), frozenset[int]()
+        retry, tried, search_at = Backoff(self._rng), frozenset[int](), -math.inf
         while True:
             self._news = trio.Event()
             unknown = self._unknown()
             if unknown - tried:
                 retry.reset()
+                search_at = -math.inf
             tried = unknown
             started, self._started = self._started, set()
-            if unknown or started:
-                try:
-                    await self._identify(started)
-                except SwarmletError as exc:
-                    log.info("ports-not-identified", reason=exc.message)
-            left = self._unknown()
-            with trio.move_on_after(retry.delay() if left else math.inf):
+            search = bool(unknown) and trio.current_time() >= search_at
+            try:
+                if search or started:
+                    await self._identify(started, search=search)
+                if search:
+                    search_at = trio.current_time() + SEARCH_INTERVAL + retry.delay()
+            except SwarmletError as exc:
+                log.info("ports-not-identified", reason=exc.message)
+                search_at = trio.current_time() + retry.delay()
+            with trio.move_on_at(search_at if self._unknown() else math.inf):
                 await self._news.wait()
 
     def _unknown(self) -> frozenset[int]:
         return frozenset(port.number for port in strangers(self._kernel.ports).values())
 
-    async def _identify(self, started: set[str]) -> None:
-        """Find the containers that started or are not known yet, and say who they are."""
+    async def _identify(self, started: set[str], *, search: bool) -> None:
+        """Identify the containers that started and, with ``search``, all that are not known."""
         found = await self._engine.copies()
         copies = {str(n["Id"]): bridge_name(n["Labels"][NETWORK_LABEL]) for n in found}
+        containers = started | await self._missing(copies) if search else started
         with ExitStack() as files:
             guests: list[Guest] = []
             async with trio.open_nursery() as nursery:
-                for container in started | await self._missing(copies):
+                for container in containers:
                     nursery.start_soon(self._meet, container, copies, files, guests)
             if guests:
                 await self._kernel.identify(guests)

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import trio
+from swarmlet.agent import identification
 from swarmlet.agent.identification import Identification
 from swarmlet.engine.client import Engine
 from swarmlet.engine.networks import NETWORK_LABEL
@@ -87,8 +88,11 @@ async def test_a_container_is_named_when_it_starts(rig: Rig) -> None:
     await eventually(lambda: rig.kernel.met == [(here(), {"sl-net1": OWNER})])
 
 
-async def test_a_port_that_nobody_named_has_the_engine_asked_until_it_is_known(rig: Rig) -> None:
+async def test_a_port_that_nobody_named_has_the_engine_asked_until_it_is_known(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """For those of whom it is not known; in the beginning a process may not be there yet."""
+    monkeypatch.setattr(identification, "SEARCH_INTERVAL", 0)
     rig.container("known")
     made = rig.container("late", IPAddress="10.9.1.6")
     state = made["State"] | {}
@@ -140,3 +144,15 @@ async def test_an_engine_that_fails_is_asked_again(rig: Rig) -> None:
     with rig.fake.fault("GET /networks", fail):
         rig.kernel.plug(Port("sl-net1", 8, 2))
         await eventually(lambda: bool(rig.kernel.met))
+
+
+async def test_a_start_does_not_repeat_the_search(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(identification, "SEARCH_INTERVAL", 1000)
+    rig.container("first")
+    rig.kernel.plug(Port("sl-net1", 8, 2))
+    await eventually(lambda: len(rig.kernel.met) == 1)
+    rig.fake._emit("start", rig.container("second"))
+    await eventually(lambda: len(rig.kernel.met) >= 2)
+    assert rig.fake.count("GET /containers/json") == 1
