@@ -4,8 +4,10 @@ Each record belongs to topics (:func:`swarmlet.control.forwarding.topics`). A no
 to topics and keeps no copy of what it sent, only references to the changes that it has yet to send.
 """
 
+import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import chain
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -31,15 +33,45 @@ MAX_RECORDS: Final = 400
 #: The number of a session's first message, which replaces all that the node knew.
 FIRST_SEQ: Final = 1
 
+_FIELDS: Final[dict[type[Record], str]] = {
+    PeerRecord: "peers",
+    NetworkRecord: "networks",
+    ServiceRecord: "services",
+    TaskRecord: "tasks",
+}
+
+#: Fields of one message. The encoder copies Raw values as they are, so they stand in for records.
+_Page = dict[str, Any]
+
 
 class EncodedRecord(msgspec.Struct, frozen=True, gc=False):
     """A record as it is sent. ``exposure`` is every topic that it has ever been in."""
 
     id: str
-    kind: type[Record]
+    field: str
     data: msgspec.Raw
     topics: tuple[str, ...]
     exposure: tuple[str, ...]
+
+
+class TopicSnapshot:
+    """The records of a large topic at one moment, as messages that all new subscribers share.
+
+    ``stale`` names the records that changed since. Subscribers get those after the snapshot.
+    """
+
+    def __init__(self, topic: str, records: list[EncodedRecord]) -> None:
+        self.size = len(records)
+        self.stale: set[str] = set()
+        self._source = _pages(records, frozenset({topic}))
+        self._pages: list[_Page] = []
+
+    def __iter__(self) -> Iterator[_Page]:
+        """Each page is encoded when it is first needed."""
+        for number in range(math.ceil(self.size / MAX_RECORDS)):
+            if number == len(self._pages):
+                self._pages.append({name: _raw(rows) for name, rows in next(self._source).items()})
+            yield self._pages[number]
 
 
 class RecordTable:
@@ -52,6 +84,7 @@ class RecordTable:
         self.subscribers: dict[str, set[Feed]] = {}
         self.lagging: dict[str, set[Feed]] = {}
         self._changed: defaultdict[str, list[str]] = defaultdict(list)
+        self._snapshots: dict[str, TopicSnapshot] = {}
 
     def refresh(self, view: View, ident: str) -> bool:
         """Bring the record of an object up to date; return whether it changed."""
@@ -70,7 +103,18 @@ class RecordTable:
                 self.members.setdefault(topic, set()).add(ident)
             else:
                 _discard(self.members, topic, ident)
+            if snapshot := self._snapshots.get(topic):
+                snapshot.stale.add(ident)
+                if len(snapshot.stale) > min(snapshot.size // 2, MAX_RECORDS):
+                    del self._snapshots[topic]
         return True
+
+    def snapshot(self, topic: str) -> TopicSnapshot | None:
+        """A recent snapshot of a topic; None if the topic fits in one message."""
+        members = self.members.get(topic, ())
+        if len(members) > MAX_RECORDS and topic not in self._snapshots:
+            self._snapshots[topic] = TopicSnapshot(topic, [self.records[i] for i in members])
+        return self._snapshots.get(topic)
 
     def is_published(self, ident: str) -> bool:
         """Whether a record goes to all nodes because of a published port."""
@@ -141,7 +185,7 @@ class Feed:
 
     def next(self, view: View) -> Iterable[Forwarding]:
         """The messages that bring the node up to date. Later changes do not affect them."""
-        self._subscribe(forwarding.subscriptions(view, self.node_id))
+        snapshots = self._subscribe(forwarding.subscriptions(view, self.node_id))
         if not self._pending:
             return ()
         idents = set[str]().union(*self._pending)
@@ -155,17 +199,25 @@ class Feed:
             data_port=cluster.data_port if cluster else DEFAULT_DATA_PORT,
         )
         records = self._table.records
-        return _messages(header, [records.get(ident, ident) for ident in idents], self._topics)
+        changes = [records.get(ident, ident) for ident in idents]
+        return _messages(header, chain(*snapshots, _pages(changes, self._topics)))
 
-    def _subscribe(self, topics: frozenset[str]) -> None:
+    def _subscribe(self, topics: frozenset[str]) -> list[TopicSnapshot]:
+        """Enter and leave topics; return the snapshots to send before the pending changes."""
+        snapshots: list[TopicSnapshot] = []
         for topic in topics ^ self._topics:
             self._confirmation_seq = self._seq + 1  # so that old topics are forgotten
-            self.enqueue(topic, self._table.members.get(topic, ()))
+            if topic in topics and (snapshot := self._table.snapshot(topic)):
+                snapshots.append(snapshot)
+                self.enqueue(topic, snapshot.stale)
+            else:
+                self.enqueue(topic, self._table.members.get(topic, ()))
             if topic in topics:
                 self._table.subscribers.setdefault(topic, set()).add(self)
             else:
                 _discard(self._table.subscribers, topic, self)
         self._topics = topics
+        return snapshots
 
 
 def _encode(view: View, ident: str, exposure: tuple[str, ...]) -> EncodedRecord | None:
@@ -174,35 +226,33 @@ def _encode(view: View, ident: str, exposure: tuple[str, ...]) -> EncodedRecord 
         return None
     topics = forwarding.topics(view, record)
     exposure = tuple(dict.fromkeys(exposure + topics)) if exposure else topics
-    data = msgspec.Raw(msgspec.msgpack.encode(record))
-    return EncodedRecord(ident, type(record), data, topics, exposure)
+    return EncodedRecord(ident, _FIELDS[type(record)], _raw(record), topics, exposure)
 
 
-def _messages(
-    header: Forwarding, changes: Sequence[EncodedRecord | str], topics: frozenset[str]
-) -> Iterator[Forwarding]:
-    """Cut changes into messages. A bare identifier stands for a record that was deleted."""
+def _raw(value: object) -> msgspec.Raw:
+    return msgspec.Raw(msgspec.msgpack.encode(value))
+
+
+def _pages(changes: Sequence[EncodedRecord | str], topics: frozenset[str]) -> Iterator[_Page]:
+    """Cut changes into one page or more. A bare identifier stands for a deleted record."""
     for start in range(0, max(len(changes), 1), MAX_RECORDS):
-        # The encoder copies Raw values as they are, so they can stand in for records.
-        by_kind: defaultdict[type[Record], list[Any]] = defaultdict(list)
-        gone: list[str] = []
+        page: defaultdict[str, list[msgspec.Raw | str]] = defaultdict(list)
         for change in changes[start : start + MAX_RECORDS]:
             if isinstance(change, str):
-                gone.append(change)
+                page["gone"].append(change)
             elif topics.isdisjoint(change.topics):
-                gone.append(change.id)
+                page["gone"].append(change.id)
             else:
-                by_kind[change.kind].append(change.data)
-        yield replace(
-            header,
-            full=header.seq == FIRST_SEQ and start == 0,
-            last=start + MAX_RECORDS >= len(changes),
-            peers=tuple(by_kind[PeerRecord]),
-            networks=tuple(by_kind[NetworkRecord]),
-            services=tuple(by_kind[ServiceRecord]),
-            tasks=tuple(by_kind[TaskRecord]),
-            gone=tuple(gone),
-        )
+                page[change.field].append(change.data)
+        yield {name: tuple(rows) for name, rows in page.items()}
+
+
+def _messages(header: Forwarding, pages: Iterator[_Page]) -> Iterator[Forwarding]:
+    page, full = next(pages), header.seq == FIRST_SEQ
+    for following in pages:
+        yield replace(header, full=full, last=False, **page)
+        page, full = following, False
+    yield replace(header, full=full, **page)
 
 
 def _discard(index: dict[str, set[T]], topic: str, member: T) -> None:

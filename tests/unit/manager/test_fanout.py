@@ -191,3 +191,19 @@ async def test_a_stop_asks_again_a_node_that_was_not_asked_to_confirm(
         await rig.proposer.propose(ChangeTasks(changes=(stop,)))
         await trio.sleep(1)
     assert (agents.messages["w2"], agents.stopped) == (before + 1, {"t1"})
+
+
+async def test_a_late_subscriber_gets_what_changed_since_the_shared_snapshot(
+    rig: Rig, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(feed, "MAX_RECORDS", 3)
+    agents = Subscribers(rig)
+    await deploy(rig, 0, "a")
+    for slot in range(1, 9):
+        await start(rig, 0, slot, "w1")
+    async with rig.running() as nursery:
+        await agents.connect(nursery)
+        await report(rig, "t1", "w1", TaskState.FAILED)
+        await start(rig, 0, 9, "w2")
+        await trio.sleep(1)
+    assert agents.records["w2"].tables.tasks.keys() == {f"t{slot}" for slot in range(2, 10)}
