@@ -14,6 +14,7 @@ from swarmlet.api.http1 import Statistics
 from swarmlet.errors import NotFound
 from swarmlet.obs import metrics
 from swarmlet.obs.metrics import Metrics, Reading
+from swarmlet.pacing import Pacer
 
 #: Seconds that the same text is shown. On a port that anybody may reach, asking must cost little.
 MADE_EVERY: Final = 1.0
@@ -36,7 +37,7 @@ class Exposition:
             at, text = self._made
             if trio.current_time() - at >= MADE_EVERY:
                 found = [*await self._backend.measurements(), *_of_server(self._served())]
-                text = self._metrics.text(found)
+                text = b"".join(await Pacer().collect(self._metrics.text(found)))
                 self._made = (trio.current_time(), text)
             return text
 

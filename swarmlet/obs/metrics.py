@@ -112,23 +112,22 @@ _ANSWERS: Final = Metric(
 #: Reads take about a millisecond, writes some more, and no write more than two seconds.
 _BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
 
+#: Readings that are formatted in one step.
+_PART: Final = 200
+
 
 class _Readings(Collector):
-    """Hands readings to the library, a family each."""
+    """Hands readings of one metric to the library."""
 
-    def __init__(self) -> None:
-        self.now: Iterable[Reading] = ()
+    def __init__(self, metric: Metric, readings: Iterable[Reading]) -> None:
+        kind = CounterMetricFamily if metric.name.endswith("_total") else GaugeMetricFamily
+        self._family = kind(metric.name, metric.help, labels=metric.labels)
+        for _, value, labels in readings:
+            self._family.add_metric(labels, value)
 
     def collect(self) -> Iterator[CounterMetricFamily | GaugeMetricFamily]:
         """See :class:`prometheus_client.registry.Collector`."""
-        found: dict[Metric, CounterMetricFamily | GaugeMetricFamily] = {}
-        for metric, value, labels in self.now:
-            if metric not in found:
-                grows = metric.name.endswith("_total")
-                family = CounterMetricFamily if grows else GaugeMetricFamily
-                found[metric] = family(metric.name, metric.help, labels=metric.labels)
-            found[metric].add_metric(labels, value)
-        yield from found.values()
+        yield self._family
 
 
 class Metrics:
@@ -136,8 +135,6 @@ class Metrics:
 
     def __init__(self) -> None:
         self._registry = CollectorRegistry(auto_describe=False)
-        self._readings = _Readings()
-        self._registry.register(self._readings)
         ProcessCollector(registry=self._registry)
         self._answers = Histogram(
             *_ANSWERS[:2], labelnames=_ANSWERS.labels, buckets=_BUCKETS, registry=self._registry
@@ -147,10 +144,13 @@ class Metrics:
         """Note how long an answer took. ``resource`` is what it was about, of a few words."""
         self._answers.labels(resource).observe(seconds)
 
-    def text(self, readings: Iterable[Reading]) -> bytes:
-        """Everything, as Prometheus reads it."""
-        self._readings.now = readings
-        try:
-            return generate_latest(self._registry)
-        finally:
-            self._readings.now = ()
+    def text(self, readings: Iterable[Reading]) -> Iterator[bytes]:
+        """Everything, as Prometheus reads it, in parts that are quick to make."""
+        families: dict[Metric, list[Reading]] = {}
+        for reading in readings:
+            families.setdefault(reading.metric, []).append(reading)
+        for metric, family in families.items():
+            for start in range(0, len(family), _PART):
+                part = generate_latest(_Readings(metric, family[start : start + _PART]))
+                yield part.split(b"\n", 2)[2] if start else part  # HELP and TYPE come only once
+        yield generate_latest(self._registry)

@@ -92,3 +92,10 @@ def test_examples_name_metrics_that_exist(file: str) -> None:
     known = set(KNOWN) | {f"{name}_{part}" for name in KNOWN for part in ("bucket", "sum", "count")}
     assert named
     assert named - known == set()
+
+
+def test_a_metric_with_many_readings_has_one_header() -> None:
+    readings = [metrics.Reading(metrics.SERVICE_WANTED, n, (f"s{n}",)) for n in range(450)]
+    text = b"".join(metrics.Metrics().text(readings)).decode()
+    lines = [line for line in text.splitlines() if metrics.SERVICE_WANTED.name in line]
+    assert [line.split()[1] for line in lines] == ["HELP", "TYPE", *(f"{n}.0" for n in range(450))]
