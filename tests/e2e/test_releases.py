@@ -125,7 +125,9 @@ def test_hosts_are_upgraded_in_any_order_and_taken_back(mixed: Mixed) -> None:
     cluster = mixed.cluster
     before = cluster.started("web")
     places = [f"{cluster.address(host)}:8080" for host in HOSTS]
-    with Writer(cluster, 1, most=8, replicas=2) as writer, Visitors([], *places) as visitors:
+    # Removed services count towards ``most``: with a low limit, the writes would soon end.
+    writer = Writer(cluster, 1, most=1000, replicas=2, pause=0.2)
+    with writer, Visitors([], *places) as visitors:
         for host in ("w1", "m2"):
             mixed.install(host, TODAY)
         # Leaders of the release take one another's restart for a loss, and replace its tasks.
@@ -142,11 +144,12 @@ def test_hosts_are_upgraded_in_any_order_and_taken_back(mixed: Mixed) -> None:
             "the managers write the new format",
         )
         mixed.install("m2", TODAY)  # the leader restarts
+        acknowledged = writer.acknowledged
+        eventually(lambda: writer.acknowledged > acknowledged, "the client still writes")
     assert visitors.failures == []
     eventually(lambda: cluster.started("web") == before, "the same containers run as before")
     for host in cluster.managers:
         assert writer.wrong(cluster.client(host).get("/services")) == {}
-    assert writer.acknowledged
     for path in ("/services", "/tasks", "/nodes", "/networks", "/configs", "/secrets"):
         eventually(partial(audit.agree, cluster, path), f"managers agree on {path}")
 
