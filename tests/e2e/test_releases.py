@@ -125,8 +125,7 @@ def test_hosts_are_upgraded_in_any_order_and_taken_back(mixed: Mixed) -> None:
     cluster = mixed.cluster
     before = cluster.started("web")
     places = [f"{cluster.address(host)}:8080" for host in HOSTS]
-    # Removed services count towards ``most``: with a low limit, the writes would soon end.
-    writer = Writer(cluster, 1, most=1000, replicas=2, pause=0.2)
+    writer = Writer(cluster, 1, replicas=2)
     with writer, Visitors([], *places) as visitors:
         for host in ("w1", "m2"):
             mixed.install(host, TODAY)

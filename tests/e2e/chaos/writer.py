@@ -33,7 +33,7 @@ class Writer:
         most: int = 40,
         replicas: int = 5,
         network: str = "",
-        pause: float = 0.05,
+        pause: float = 0.3,
     ) -> None:
         self.may_be: dict[str, set[int]] = {}
         self.acknowledged = 0
@@ -46,6 +46,8 @@ class Writer:
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run)
         self._number = 0
+        #: Services that are gone or were never made. Others take their place.
+        self._retired: set[str] = set()
 
     def __enter__(self) -> Self:
         self._stop.clear()
@@ -72,7 +74,7 @@ class Writer:
         while not self._stop.wait(self._pause):
             self._number += 1
             client = self._rng.choice(self._clients)
-            known = sorted(self.may_be)
+            known = sorted(self.may_be.keys() - self._retired)
             replicas = self._rng.randrange(self._replicas)
             if len(known) < 4 or (len(known) < self._most and self._rng.random() < 0.15):
                 name = f"{PREFIX}{self._number}"
@@ -87,6 +89,8 @@ class Writer:
         try:
             tried = act(name, replicas)
         except RemoteError as exc:
+            if exc.status == 404:
+                self._retired.add(name)
             if exc.status < 500:
                 return  # refused: nothing changed
             self.may_be[name] = before | {replicas}
@@ -96,6 +100,8 @@ class Writer:
             if tried:
                 self.may_be[name] = {replicas}
                 self.acknowledged += 1
+                if replicas == ABSENT:
+                    self._retired.add(name)
 
     def _create(self, client: Client, name: str, replicas: int) -> bool:
         client.post("/services/create", self._spec(name, replicas))
