@@ -24,6 +24,9 @@ ROUND: Final = Seconds(1.0)
 FIRST_IDLE_ROUND: Final = Seconds(2.0)
 IDLE_ROUND: Final = Seconds(30.0)
 
+#: With more peers than this, those pauses grow in proportion: every node asks every other one.
+PEERS_PER_IDLE_ROUND: Final = 60
+
 #: Rounds in a row without an answer. Each is a few questions already.
 MISSES: Final = 2
 
@@ -74,8 +77,9 @@ class Lookout:
             if not alone:
                 self._tell(frozenset())
             if alone or trio.current_time() >= again:
-                silent = answers.take(await self._ask())
-                again = trio.current_time() + pause
+                replies = await self._ask()
+                silent = answers.take(replies)
+                again = trio.current_time() + pause * max(1, len(replies) / PEERS_PER_IDLE_ROUND)
                 pause = Seconds(min(2 * pause, IDLE_ROUND))
                 if alone:
                     self._tell(silent)

@@ -39,7 +39,8 @@ _WIDEST: Final = 8
 _LINES: Final = 4096
 _MOST: Final = 1000
 
-_NEVER: Final = (ipaddress.IPv4Network("127.0.0.0/8"), ipaddress.IPv4Network(NODE_POOL))
+_NODES: Final = ipaddress.IPv4Network(NODE_POOL)
+_NEVER: Final = (ipaddress.IPv4Network("127.0.0.0/8"), _NODES)
 
 
 def own_subnets() -> tuple[str, ...]:
@@ -128,6 +129,8 @@ def _routes(
         fields = line.split()
         if len(fields) < 8 or fields[0] in {"lo", "*"}:
             continue
+        if fields[0] in OUR_DEVICES and _address(fields[1]) in _NODES:
+            continue  # one for each node of the cluster, and never a subnet of this machine
         mask = _address(fields[7])
         network = ipaddress.IPv4Network((int(_address(fields[1])), int(mask).bit_count()))
         yield fields[0], network, _address(fields[2])

@@ -33,6 +33,10 @@ RECORD_BURST: Final = 400
 #: Seconds that records wait at most. The rate rises if a cluster is too large for that.
 MAX_RECORD_DELAY: Final = 2.0
 
+#: Times that new nodes are announced without delay. While joins go on after that, their records
+#: gather for as long as RECORD_RATE needs to reach all nodes, or until any other record changes.
+JOIN_BURST: Final = 8
+
 #: Sessions that begin to send in one round of the loop.
 _SENDERS: Final = 16
 
@@ -65,6 +69,10 @@ class Fanout:
         self._readers = trio.Semaphore(_SENDERS)
         self._writers = trio.Semaphore(_SENDERS)
         self._last_slot = float("-inf")
+        #: Nodes before their first session, and whether a record of one is not published yet.
+        self._joining: set[str] = set()
+        self._unannounced = False
+        self._next_announcement = float("-inf")
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Follow the state until cancelled."""
@@ -73,7 +81,9 @@ class Fanout:
                 nursery.start_soon(self._end_withdrawals)
                 task_status.started()
                 while True:
-                    await self._watch.wait()
+                    due = self._next_announcement if self._unannounced else float("inf")
+                    with trio.move_on_at(due):
+                        await self._watch.wait()
                     await self._catch_up()
 
     async def serve(self, session: Session, known: Settings) -> None:
@@ -148,11 +158,21 @@ class Fanout:
             elif self._task_backlog:
                 self._refresh_task(view, self._task_backlog.popitem()[1])
             else:
-                for feed in self._table.publish():
-                    self._schedule(self._sessions[feed.node_id][0])
+                self._publish()
                 self._begin_withdrawals(view)
                 return True
         return False
+
+    def _publish(self) -> None:
+        if self._unannounced and not self._table.urgent:
+            now, interval = trio.current_time(), len(self._sessions) / RECORD_RATE
+            if now < self._next_announcement:
+                return
+            earliest = now - (JOIN_BURST - 1) * interval
+            self._next_announcement = max(self._next_announcement, earliest) + interval
+        self._unannounced = False
+        for feed in self._table.publish():
+            self._schedule(self._sessions[feed.node_id][0])
 
     def _take_changes(self, view: View) -> None:
         if not self._watch.pending:
@@ -174,8 +194,14 @@ class Fanout:
     def _refresh(self, view: View, ident: str) -> None:
         """Refresh a record that is not a task's, and queue the records that depend on it."""
         was_published = self._table.is_published(ident)
-        if not self._table.refresh(view, ident):
+        node, joins = view.node(ident), ident in self._joining
+        self._joining.discard(ident)
+        if node is not None and node.description is None:
+            self._joining.add(ident)
+            joins = True
+        if not self._table.refresh(view, ident, urgent=not joins):
             return
+        self._unannounced |= joins
         if was_published != self._table.is_published(ident):
             self._task_backlog.update({task.id: task for task in view.tasks_of_service(ident)})
         self._task_backlog.update({t.id: t for t in view.tasks_on_node(ident) if t.attachments})

@@ -85,13 +85,16 @@ class RecordTable:
         self.lagging: dict[str, set[Feed]] = {}
         self._changed: defaultdict[str, list[str]] = defaultdict(list)
         self._snapshots: dict[str, TopicSnapshot] = {}
+        #: Whether a change that is not published yet must not wait.
+        self.urgent = False
 
-    def refresh(self, view: View, ident: str) -> bool:
+    def refresh(self, view: View, ident: str, *, urgent: bool = True) -> bool:
         """Bring the record of an object up to date; return whether it changed."""
         old = self.records.get(ident)
         new = _encode(view, ident, old.exposure if old else ())
         if new == old:
             return False
+        self.urgent |= urgent
         before, after = old.topics if old else (), new.topics if new else ()
         if new is None:
             del self.records[ident]
@@ -123,6 +126,7 @@ class RecordTable:
     def publish(self) -> "set[Feed]":
         """Hand the changes since the last call to their subscribers, and return those."""
         notified: set[Feed] = set()
+        self.urgent = False
         while self._changed:
             topic, idents = self._changed.popitem()
             for feed in self.subscribers.get(topic, ()):

@@ -1,8 +1,10 @@
 """The port of a node: accepts TLS, learns who calls and what they want to speak, hands over."""
 
+import os
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -31,6 +33,10 @@ ASKED_AFTER: Final = 10
 
 #: Connections at once: a session for each node, Raft, and callers. Thousands of nodes fit.
 MAX_CONNECTIONS: Final = 16_384
+
+#: New connections in one turn of the loop; the others wait in the kernel. So their handshakes
+#: neither stall the loop nor starve while a new leader's other work makes its turns long.
+ACCEPT_BATCH: Final = 3
 
 log = structlog.get_logger()
 
@@ -83,7 +89,29 @@ async def serve(
             finally:
                 await trio.aclose_forcefully(raw)
 
-    await trio.serve_listeners(one, [listener])
+    await trio.serve_listeners(one, [_BatchListener(listener)])
+
+
+class _BatchListener(trio.abc.Listener[trio.SocketStream]):
+    """Accepts up to :data:`ACCEPT_BATCH` connections in one turn of the loop, not trio's one."""
+
+    def __init__(self, listener: trio.SocketListener) -> None:
+        self._listener = listener
+        self._socket = socket.socket(fileno=os.dup(listener.socket.fileno()))
+        self._socket.settimeout(0)
+        self._remaining = 0
+
+    async def accept(self) -> trio.SocketStream:
+        if self._remaining:
+            self._remaining -= 1
+            with suppress(OSError):  # nobody waits, or an error that trio's listener deals with
+                return trio.SocketStream(trio.socket.from_stdlib_socket(self._socket.accept()[0]))
+        self._remaining = ACCEPT_BATCH - 1
+        return await self._listener.accept()
+
+    async def aclose(self) -> None:
+        self._socket.close()
+        await self._listener.aclose()
 
 
 async def shake_hands(

@@ -96,3 +96,18 @@ async def test_who_answers_is_known_soon_after_the_start(
     nursery.start_soon(node.lookout.run)
     await trio.sleep(10)
     assert node.asked >= 3
+
+
+async def test_idle_questions_do_not_grow_with_the_cluster(autojump_clock: object) -> None:
+    async def questions(peers: int) -> int:
+        rounds = []
+
+        async def ask() -> dict[int, bool]:
+            rounds.append(peers)
+            return dict.fromkeys(range(peers), True)
+
+        with trio.move_on_after(1200):
+            await Lookout(lambda: Seconds(0), ask, lambda _: None).run()
+        return sum(rounds[5:])  # the first rounds come sooner
+
+    assert 0 < await questions(600) <= await questions(60)

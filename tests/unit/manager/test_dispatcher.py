@@ -5,6 +5,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.control.forwarding import peer
+from swarmlet.manager import fanout
 from swarmlet.manager.fanout import Fanout
 from swarmlet.manager.hearing import MAX_TEXT
 from swarmlet.model.objects import (
@@ -519,7 +520,9 @@ async def test_a_status_that_the_state_has_costs_no_entry(rig: Rig) -> None:
         assert rig.replica.view.index == index
 
 
-async def test_a_released_agent_is_polled_while_it_sleeps_out_a_longer_heartbeat(rig: Rig) -> None:
+async def test_a_released_agent_is_polled_while_it_sleeps_out_a_longer_heartbeat(
+    rig: Rig, autojump_clock: object
+) -> None:
     async def set_heartbeat(seconds: float) -> None:
         cluster = rig.replica.view.cluster
         spec = replace(
@@ -537,3 +540,30 @@ async def test_a_released_agent_is_polled_while_it_sleeps_out_a_longer_heartbeat
                 await agent.live()
                 polls.append(round(trio.current_time() - start))
         assert polls == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("other_change", [False, True])
+async def test_many_joins_are_announced_together(
+    other_change: bool, rig: Rig, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
+) -> None:
+    """The first ones do not wait, and no other change does."""
+    monkeypatch.setattr(fanout, "RECORD_RATE", 0.1)
+    joiners = [f"new{number}" for number in range(20)]
+    async with rig.running() as nursery:
+        agent = await rig.agent(nursery)
+        await agent.welcomed()
+        nursery.start_soon(agent.hear)
+
+        def announced() -> list[int]:
+            return [sum(p.id in joiners for p in update.peers) for update in agent.forwarding[1:]]
+
+        await trio.sleep(100)
+        for node_id in joiners:
+            node = replace(rig.the_node("w1"), id=node_id, description=None)
+            await rig.proposer.propose(PutNode(node=node, expect=0))
+            await trio.sleep(0.1)
+        assert announced() == [1] * fanout.JOIN_BURST
+        if other_change:
+            await agent.say(Described(description=replace(DESCRIPTION, hostname="renamed")))
+        await trio.sleep(0.1 if other_change else 10)
+        assert announced()[fanout.JOIN_BURST :] == [len(joiners) - fanout.JOIN_BURST]
