@@ -567,3 +567,15 @@ async def test_many_joins_are_announced_together(
             await agent.say(Described(description=replace(DESCRIPTION, hostname="renamed")))
         await trio.sleep(0.1 if other_change else 10)
         assert announced()[fanout.JOIN_BURST :] == [len(joiners) - fanout.JOIN_BURST]
+
+
+async def test_no_probe_comes_before_the_welcome(rig: Rig) -> None:
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(rig.dispatcher.run)
+        agent = await rig.agent(nursery)
+        await trio.testing.wait_all_tasks_blocked()
+        assert "w1" in rig.dispatcher.sessions
+        await rig.dispatcher.ask_probe("w1", 1, "m1")
+        nursery.start_soon(rig.committer.run)
+        assert isinstance(await agent.hear(), Welcome)
+        nursery.cancel_scope.cancel()

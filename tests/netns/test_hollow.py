@@ -1,0 +1,34 @@
+"""A small cluster of hollow nodes goes through the benchmark's scenarios. Times do not count."""
+
+import pytest
+from scripts.benchmarks.hollow import scenarios
+from scripts.benchmarks.hollow.cluster import HollowCluster
+from swarmlet.client import filters
+from swarmlet.model.defaults import DOWN_LABEL
+
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
+
+SIZE = scenarios.ClusterSize(nodes=12, tasks=24)
+
+
+def running_tasks(cluster: HollowCluster) -> set[str]:
+    tasks = cluster.api.get("/tasks", filters(**{"desired-state": ["running"]}))
+    return {task["ID"] for task in tasks if task["Status"]["State"] == "running"}
+
+
+def test_tasks_are_replaced_by_an_update_and_survive_the_leader() -> None:
+    with HollowCluster.up() as cluster:
+        swarm = cluster.api.get("/swarm")
+        patient = swarm["Spec"] | {"Labels": {DOWN_LABEL: "6"}}  # for a busy test machine
+        cluster.api.post("/swarm/update", patient, {"version": str(swarm["Version"]["Index"])})
+        figures = [*scenarios.join(cluster, SIZE), *scenarios.start(cluster, SIZE, overlay=True)]
+        started = running_tasks(cluster)
+        figures += scenarios.update(cluster, SIZE)
+        updated = running_tasks(cluster)
+        figures += scenarios.failover(cluster, SIZE)
+
+        assert len(started) == len(updated) == SIZE.tasks
+        assert started.isdisjoint(updated)
+        assert running_tasks(cluster) == updated
+    values = {figure.name: figure.median for figure in figures}
+    assert values["surplus entries"] == values["wrongly declared down"] == 0
