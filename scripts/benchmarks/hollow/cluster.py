@@ -165,6 +165,10 @@ class HollowCluster:
         self._nodes.call("join", count, _NODE_SUBNET, managers, self._token("Worker"))
         self.wait_for("connected", count)
 
+    def kill_nodes(self, count: int) -> None:
+        """End hollow nodes; their tasks no longer count as running."""
+        self._nodes.call("kill", count)
+
     def counters(self) -> Counter[str]:
         """What the nodes have counted."""
         return Counter(self._nodes.call("counters", _addr(self.leader)))

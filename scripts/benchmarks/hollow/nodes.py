@@ -97,6 +97,7 @@ class HollowNode:
         self.committed: set[str] = set()
         #: The manager that sent the last full set of assignments.
         self.synced_with = ""
+        self.scope = trio.CancelScope()
         self.session = AgentSession(self, managers=admission.managers, rng=self._rng)
         self.session._reporter = ObservedReporter(self._on_commit)  # noqa: SLF001
 
@@ -204,6 +205,11 @@ class HollowNodes:
         for index in range(1, count + 1):
             self._nursery.start_soon(self._run, str(IPv4Network(subnet)[index]), managers, token)
 
+    def kill(self, count: int) -> None:
+        """End nodes without a goodbye."""
+        for _ in range(count):
+            self._nodes.pop().scope.cancel()
+
     def counters(self, leader: str) -> dict[str, int]:
         """Totals of messages, the nodes that are connected to a leader, and the running tasks."""
         return {
@@ -218,7 +224,8 @@ class HollowNodes:
             admission = await self._join(managers, token)
             node = HollowNode(addr, admission, self._folder / addr, self._counters)
         self._nodes.append(node)
-        await node.run()
+        with node.scope:
+            await node.run()
 
     async def _join(self, managers: Sequence[str], token: str) -> joining.Admission:
         while True:

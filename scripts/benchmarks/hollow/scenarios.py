@@ -160,6 +160,36 @@ def _lose_leader(
     yield _stall(usage)
 
 
+def backup(cluster: HollowCluster, _size: ClusterSize) -> Iterator[Figure]:
+    """A client takes a backup."""
+    with cluster.measure("backup") as usage:
+        length = sum(map(len, cluster.api.stream("/swarmlet/backup")))
+    yield _figure("answer", length / 2**20, "MB")
+    yield _stall(usage)
+
+
+def node_loss(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
+    """A tenth of the nodes is lost, and their tasks start elsewhere."""
+    with cluster.measure("node-loss") as usage:
+        cluster.kill_nodes(size.nodes // 10)
+        cluster.wait_for("running", size.tasks)
+    yield _figure("duration", usage.wall, "s")
+    yield _stall(usage)
+    yield _lost_sessions(usage)
+
+
+def remove(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
+    """The service is scaled down by a fifth, and then removed."""
+    replicas = size.tasks * 4 // 5
+    with cluster.measure("remove") as usage:
+        _change(cluster, f"/services/{SERVICE}", Mode={"Replicated": {"Replicas": replicas}})
+        cluster.wait_for("running", replicas)
+        cluster.api.delete(f"/services/{SERVICE}")
+        cluster.wait_for("running", 0)
+        cluster.settle()
+    yield from _task_costs(usage, size.tasks, 1.2)
+
+
 def services(cluster: HollowCluster, size: ClusterSize, *, networks: int) -> Iterator[Figure]:
     """Services of five tasks start in so many overlay networks."""
     names = [_network(cluster, number) for number in range(networks)]
@@ -215,9 +245,12 @@ SCENARIOS: Final = (
     START,
     HollowScenario("idle", idle, (MEDIUM,)),
     HollowScenario("list", lists, (LARGE,)),
+    HollowScenario("backup", backup, (LARGE,)),
     HollowScenario("heartbeat", heartbeat, (MEDIUM,)),
     HollowScenario("update", update, (MEDIUM,)),
     HollowScenario("failover", failover, (MEDIUM, LARGE)),
+    HollowScenario("node-loss", node_loss, (LARGE,)),
+    HollowScenario("remove", remove, (LARGE,)),
     HollowScenario("power-loss", power_loss, (MEDIUM,), "power-loss"),
     HollowScenario(
         "networks-1", partial(services, networks=1), _SERVICES, "networks-1", started=False
