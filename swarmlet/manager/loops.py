@@ -34,8 +34,12 @@ STEP_ITEMS: Final = 200
 SERVICES_PER_STEP: Final = 50
 NODES_PER_STEP: Final = 8
 
-#: Items in one proposal, which is applied in one step: a stop and a new task for each slot.
-MAX_ITEMS: Final = 2 * STEP_ITEMS
+#: Tasks of a change that a loop reads in one step; that is cheaper than to decide on them.
+PART_ITEMS: Final = 2 * STEP_ITEMS
+
+#: Items in one proposal, so that a Raft entry stays far below its limit of 1 MiB. A step of an
+#: update fits into one: between a stop and its successor, another task could take the place.
+MAX_ITEMS: Final = 1_000
 
 #: Seconds before a refused decision is made again: the reason is usually applied within one round.
 CONFLICT_PAUSE: Final = 0.02
@@ -133,9 +137,9 @@ class Loop:
             if reset:
                 backlog.merge(everything(view, tasks=False))
                 unseen[:] = view.tasks()
-            backlog.tasks.update((task.id, task) for task in unseen[-MAX_ITEMS:])
-            del unseen[-MAX_ITEMS:]
-            dirty.update(rule.dirty(view, take_part(view, backlog, MAX_ITEMS)))
+            backlog.tasks.update((task.id, task) for task in unseen[-PART_ITEMS:])
+            del unseen[-PART_ITEMS:]
+            dirty.update(rule.dirty(view, take_part(view, backlog, PART_ITEMS)))
             result = None
             if not backlog and not unseen:
                 dirty.update(alarms.due(now, rule.batch))

@@ -394,7 +394,7 @@ async def test_loop_catches_up_in_parts_before_it_decides_in_batches(
     autojump_clock: object, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A cache that has seen only a part of a change must not be asked."""
-    monkeypatch.setattr("swarmlet.manager.loops.MAX_ITEMS", 3)
+    monkeypatch.setattr("swarmlet.manager.loops.PART_ITEMS", 3)
     rig = Rig()
     await rig.proposer.propose(*(_service(f"web{number}", f"s{number}") for number in range(5)))
     parts: list[int] = []
