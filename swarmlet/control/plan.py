@@ -4,8 +4,9 @@
 there are.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import chain, islice
+from typing import Final
 
 from swarmlet.clock import Instant
 from swarmlet.control import updater
@@ -22,6 +23,12 @@ from swarmlet.control.slot_status import (
 from swarmlet.model.objects import Service, Task
 from swarmlet.state.commands import AnyCommand, PutService
 from swarmlet.state.store import SlotKey, View
+
+#: A wide update takes several tasks of a node together, because a message to a node costs the
+#: leader more than a task in it. It takes at most so many, and only if its parallelism is enough
+#: for so many such batches.
+MAX_NODE_BATCH: Final = 8
+MIN_BATCHES: Final = 25
 
 
 class Plan(Draft):
@@ -148,7 +155,7 @@ class Plan(Draft):
             self._replace(_task(slot))
         terms = updater.terms_of(self.service)
         busy = self._count(SlotCondition.BUSY) + self.new_slots
-        queue = chain(self.index.slots(SlotCondition.QUEUED), self.index.slots(SlotCondition.RETRY))
+        queue = chain(self._queued(terms.parallelism), self.index.slots(SlotCondition.RETRY))
         for slot in islice(queue, self.limit):
             if 0 < terms.parallelism <= busy:
                 break
@@ -157,6 +164,18 @@ class Plan(Draft):
                 self._create(slot.key, self.now, beside=slot.task)
             else:
                 self._replace(_task(slot))
+
+    def _queued(self, parallelism: int) -> Iterator[SlotStatus]:
+        """Slots that wait for their first turn: the lowest, then its batch, and so on."""
+        size = max(1, min(parallelism // MIN_BATCHES, MAX_NODE_BATCH))
+        taken: set[SlotKey] = set()
+        for lowest in self.index.slots(SlotCondition.QUEUED):
+            if lowest.key in taken:
+                continue
+            on_node = self.index.running_from(lowest)
+            for slot in islice((s for s in on_node if SlotCondition.QUEUED in s.conditions), size):
+                taken.add(slot.key)
+                yield slot
 
     def _give_way(self) -> None:
         """Stop old tasks whose replacements have no room, if they are too many on their node.

@@ -81,6 +81,12 @@ class SlotIndex:
         """The slots that have a condition, in order."""
         return map(self.at, takewhile(before.__gt__, self._by_condition[condition]))
 
+    def running_from(self, slot: SlotStatus) -> Iterator[SlotStatus]:
+        """A slot that runs, and the higher ones that run on the same node."""
+        positions = self.running[slot.runs_on]
+        start = bisect_left(positions, (slot.rank, slot.key[1], slot.key[2]))
+        return map(self.at, positions[start:])
+
     def free_number(self, nth: int) -> int:
         """The ``nth`` lowest slot number that is free, counted from 0."""
         used = self._used_numbers

@@ -912,3 +912,18 @@ def test_versions_that_need_more_than_is_left_take_no_more_than_one_replica(worl
     world.update(a_service(image=NEW, cpus=6))
     assert world.finish().message == "update completed"
     assert images(world) == [NEW] * 3
+
+
+@pytest.mark.parametrize(("parallelism", "nodes"), [(49, 49), (50, 25), (75, 25)])
+def test_a_wide_update_takes_tasks_of_one_node_together(parallelism: int, nodes: int) -> None:
+    world = World()
+    world.nodes(*(a_node(f"n{number}") for number in range(50)))
+    world.service(a_service(replicas=150))
+    world.run()
+    world.update(
+        a_service(replicas=150, image="app:2", update=UpdateConfig(parallelism=parallelism))
+    )
+    world.settle()
+    stopping = world.store.stopping_tasks("web")
+    assert len(stopping) == parallelism
+    assert len({task.node_id for task in stopping}) == nodes
