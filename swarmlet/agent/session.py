@@ -497,7 +497,7 @@ class AgentSession:
             case ProbeRequest():
                 nursery.start_soon(self._answer_probe, channel, message)
             case Pulse():
-                pass
+                self._beat_timer.deadline += message.shift
             case Refused():
                 raise _refusal(message)
             case Redirect() | Welcome():
@@ -520,8 +520,9 @@ class AgentSession:
 
     async def _beat(self, channel: Channel[FromManager]) -> None:
         while True:
+            self._beat_timer = trio.move_on_at(trio.current_time() + _seconds(self._period))
             await channel.send(Beat())
-            with trio.move_on_at(trio.current_time() + _seconds(self._period)) as self._beat_timer:
+            with self._beat_timer:
                 await trio.sleep_forever()
 
     async def _end_without_engine(self) -> None:

@@ -6,6 +6,7 @@ acknowledged. See docs/architecture.md, steps 5 and 6.
 """
 
 import datetime as dt
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, Protocol
@@ -71,6 +72,9 @@ LAST_WORDS: Final = 0.1
 #: before it begins the next: only a copy of the whole running machine makes it answer.
 ANSWER: Final = 1.0
 OWN_ANSWER: Final = 0.25
+
+#: Heartbeats that arrive together in a large cluster: a wake-up costs more than a heartbeat does.
+BEAT_GROUP: Final = 20
 
 #: Where a daemon listens unless it says otherwise.
 DEFAULT_PORT: Final = 2377
@@ -378,7 +382,7 @@ class Dispatcher:
             self._ears.heard(session.node_id)
             match message:
                 case Beat():
-                    await session.channel.send(Pulse())
+                    await session.channel.send(Pulse(shift=self._beat_shift()))
                 case Report():
                     # Agents keep a window far below this: to stop reading here would be to stop
                     # hearing their beats.
@@ -416,6 +420,13 @@ class Dispatcher:
 
     def _period(self) -> float:
         return self._settings[Role.WORKER].heartbeat / SECOND
+
+    def _beat_shift(self) -> float:
+        """Seconds from now to the nearest time at which a group of heartbeats shall arrive."""
+        size = self._settings[Role.WORKER].cluster_size
+        if not size:
+            return 0.0
+        return -math.remainder(trio.current_time(), self._period() * BEAT_GROUP / size)
 
     async def _poll_old_agents(self, old_period: float) -> None:
         """Keep the sessions of the first release alive after the heartbeat became shorter.

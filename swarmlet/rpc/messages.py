@@ -239,7 +239,12 @@ class Acknowledged(Message, frozen=True, kw_only=True, tag="Acknowledged"):
 
 
 class Pulse(Message, frozen=True, kw_only=True, tag="Pulse"):
-    """Answer to :class:`Beat`, so that an agent notices a manager that is gone."""
+    """Answer to :class:`Beat`, so that an agent notices a manager that is gone.
+
+    The next beat shall come ``shift`` seconds later than usual, or earlier if that is negative.
+    """
+
+    shift: float = 0.0
 
 
 class ProbeRequest(Message, frozen=True, kw_only=True, tag="ProbeRequest"):

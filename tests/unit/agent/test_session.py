@@ -425,3 +425,14 @@ async def test_only_transient_statuses_are_gathered(
         nursery.start_soon(progress)
         assert (await reporter.next()).statuses == (("t", status),)
         assert trio.current_time() == pytest.approx(sent_after)
+
+
+async def test_the_leader_moves_the_next_heartbeat(autojump_clock: object) -> None:
+    async with connected() as (_, _, manager):
+        await welcome(manager)
+        beats = []
+        for shift in (0.04, 0, -0.03, 0):
+            assert await manager.receive() == Beat()
+            beats.append(trio.current_time())
+            await manager.send(Pulse(shift=shift))
+        assert beats == pytest.approx([0, 1.04, 2.04, 3.01])

@@ -579,3 +579,13 @@ async def test_no_probe_comes_before_the_welcome(rig: Rig) -> None:
         nursery.start_soon(rig.committer.run)
         assert isinstance(await agent.hear(), Welcome)
         nursery.cancel_scope.cancel()
+
+
+async def test_heartbeats_of_a_large_cluster_are_grouped(rig: Rig, autojump_clock: object) -> None:
+    for number in range(200):
+        await rig.node(f"n{number}")
+    async with rig.welcomed() as agent:
+        for arrival, shift in ((1.02, -0.02), (2.17, 0.03)):
+            await trio.sleep_until(arrival)
+            await agent.say(Beat())
+            assert (await agent.hear()).shift == pytest.approx(shift)
