@@ -212,8 +212,11 @@ class Fanout:
 
     def _refresh_task(self, view: View, task: Task) -> None:
         session, current = self._session_of(task.node_id), view.task(task.id)
-        if session is not None and not (current and session.knows(current)):
-            session.touch(task.id)
+        if session is not None:
+            if current is None:
+                session.touch(task.id)
+            elif not session.knows(current):
+                session.assign(view, current)
         if not task.attachments and task.id not in self._table.records:
             return
         if self._table.refresh(view, task.id) and session is not None:

@@ -33,6 +33,11 @@ from swarmlet.state.store import View
 #: Changes that follow each other within this time (seconds) go out together (swarmkit: 100 ms).
 FLUSH_DELAY: Final = 0.005
 
+#: Seconds, for each node of a large cluster and at most, that new tasks wait after the node's last
+#: ones. The scheduler goes round the nodes: without this, each task would take its own messages.
+START_SPACING: Final = 0.003
+MAX_START_SPACING: Final = 2.0
+
 #: The number of probes that only ask whether the agent is there.
 _NOWHERE: Final = 0
 
@@ -66,6 +71,7 @@ class Session:
         self._settings: Settings | None = None
         #: When tasks or settings are due to be sent, and when records are.
         self._work_due = self._records_due = math.inf
+        self._assigned_at = -math.inf
         self._timer = trio.CancelScope()
         self._answered = trio.Event()
 
@@ -96,15 +102,26 @@ class Session:
         self._dirty[task_id] = None
         self._wake()
 
+    def assign(self, view: View, task: Task) -> None:
+        """Note a task that the node needs a message about. Those of new slots may wait."""
+        replaces = len(view.tasks_in_slot(task.slot_key)) > 1
+        if replaces or task.id in self._sent or task.desired is not TaskState.RUNNING:
+            self.touch(task.id)
+        elif briefing.sendable(task):
+            self._dirty[task.id] = None
+            size = self._settings.cluster_size if self._settings else 0
+            self._wake(self._assigned_at + min(START_SPACING * size, MAX_START_SPACING))
+
     def set_settings(self, settings: Settings) -> None:
         """Send these if they differ from what the agent knows."""
         if self._settings != settings:
             self._settings = settings
             self._wake()
 
-    def _wake(self) -> None:
-        if self._work_due == math.inf:
-            self._work_due = trio.current_time() + FLUSH_DELAY
+    def _wake(self, earliest: float = -math.inf) -> None:
+        due = max(earliest, trio.current_time() + FLUSH_DELAY)
+        if due < self._work_due:
+            self._work_due = due
             self._timer.deadline = min(self._work_due, self._records_due)
 
     @property
@@ -149,6 +166,7 @@ class Session:
         if update.gone:
             messages.append(Assignments(full=False, gone=update.gone))
         if update.tasks:
+            self._assigned_at = trio.current_time()
             messages += [Assignments(full=False, tasks=p) for p in briefing.pieces(update.tasks)]
         needed = any(task.attachments for task in update.tasks)
         if not needed and self._records_due > trio.current_time():

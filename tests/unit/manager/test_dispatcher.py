@@ -589,3 +589,24 @@ async def test_heartbeats_of_a_large_cluster_are_grouped(rig: Rig, autojump_cloc
             await trio.sleep_until(arrival)
             await agent.say(Beat())
             assert (await agent.hear()).shift == pytest.approx(shift)
+
+
+async def test_new_tasks_gather_in_a_large_cluster_but_stops_do_not(
+    rig: Rig, autojump_clock: object
+) -> None:
+    async def received() -> tuple[float, list[str]]:
+        tasks = (await agent.hear()).tasks
+        return round(trio.current_time(), 1), sorted(task.task_id for task in tasks)
+
+    for number in range(200):
+        await rig.node(f"n{number}")
+    async with rig.welcomed() as agent:
+        await rig.task("t1", "w1", slot=1)
+        assert await received() == (0, ["t1"])
+        for slot in (2, 3):
+            await rig.task(f"t{slot}", "w1", slot=slot)
+            await trio.sleep(0.1)
+        assert await received() == (0.6, ["t2", "t3"])
+        stop = TaskChange(id="t1", desired=TaskState.SHUTDOWN)
+        await rig.proposer.propose(ChangeTasks(changes=(stop,)))
+        assert await received() == (0.6, ["t1"])
