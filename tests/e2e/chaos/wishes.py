@@ -96,6 +96,8 @@ def leave(cluster: Cluster, host: str, rng: random.Random) -> Broken:
         at = _client(cluster, via)
         known = {one["ID"] for one in at.get("/nodes")}
         if node in known and client.get("/info")["Swarm"]["NodeID"] != node:
+            # Another fault may have promoted it meanwhile.
+            _change(at, f"/nodes/{node}", lambda spec: spec.update(Role="worker"))
             at.delete(f"/nodes/{node}", {"force": "1"})
 
     return Broken(said, partial(asked, join), asks=True)
