@@ -5,6 +5,7 @@ import signal
 from pathlib import Path
 
 import pytest
+import trio
 from hypothesis import HealthCheck, settings
 
 _QUIET = (HealthCheck.too_slow, HealthCheck.data_too_large, HealthCheck.filter_too_much)
@@ -28,3 +29,16 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 def unreadable() -> Path:
     """A file of which the kernel says EIO, as it does of one on a disk that fails."""
     return Path("/proc/self/mem")
+
+
+@pytest.fixture(scope="module")
+def inline_threads():
+    """Run blocking calls on the event loop: a mock clock does not wait for a thread."""
+
+    async def run_sync(call, *args, **_):
+        await trio.lowlevel.checkpoint()
+        return call(*args)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(trio.to_thread, "run_sync", run_sync)
+        yield

@@ -43,12 +43,6 @@ class Host:
         monkeypatch.setattr(interfaces, "has", lambda host: host in self.addresses)
         monkeypatch.setattr(interfaces, "sources", lambda _: set(self.addresses[:1]))
         monkeypatch.setattr(interfaces, "interfaces", self._interfaces)
-        monkeypatch.setattr(trio.to_thread, "run_sync", self._inline)
-
-    async def _inline(self, call, *args, **_):
-        """The mock clock would not wait for a thread."""
-        await trio.lowlevel.checkpoint()
-        return call(*args)
 
     async def _interfaces(self, *_: object, **__: object) -> list[Interface]:
         await trio.lowlevel.checkpoint()
@@ -68,7 +62,7 @@ class Host:
 
 
 @pytest.fixture
-def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
+def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, inline_threads) -> Host:
     return Host(tmp_path, monkeypatch)
 
 
