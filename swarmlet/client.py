@@ -229,14 +229,14 @@ class Client:
             with self.reached():
                 connection.sock.settimeout(self.timeout)
                 # Said, it saves the daemon the wait for another request.
-                ending = {} if keep else {"Connection": "close"}
-                sent = {"User-Agent": _PROGRAM, **ending, **headers}
+                close_header = {} if keep else {"Connection": "close"}
+                sent = {"User-Agent": _PROGRAM, **close_header, **headers}
                 connection.request(method, target, body=data, headers=sent)
                 response = connection.getresponse()
                 self._node_id = response.headers.get(NODE_HEADER, self._node_id)
                 if self.on_error is not None and ERROR_HEADER in response.headers:
                     self.on_error(response.headers[ERROR_HEADER])
-                told = response.status, response.headers.get(STALE_HEADER, ""), response.read()
+                summary = response.status, response.headers.get(STALE_HEADER, ""), response.read()
         except BaseException:
             hang_up(connection)
             raise
@@ -244,7 +244,7 @@ class Client:
             self._idle.append(connection)
         else:
             hang_up(connection)
-        return told
+        return summary
 
     def _kept(self) -> http.client.HTTPConnection | None:
         """A connection of an earlier call that is still good."""
@@ -259,20 +259,20 @@ class Client:
     def _anywhere(self, way: Callable[[Place, float], T]) -> T:
         """Go to the first daemon that answers. Raises the error of the only one, or of all."""
         failed: dict[Place, DaemonUnreachable] = {}
-        places = dict.fromkeys((self.path, *self.others))
-        for place in places:
-            patience = PATIENCE_SSH if isinstance(place, Ssh) else PATIENCE
-            last = len(failed) == len(places) - 1
+        addresses = dict.fromkeys((self.path, *self.others))
+        for address in addresses:
+            dial_timeout = PATIENCE_SSH if isinstance(address, Ssh) else PATIENCE
+            last = len(failed) == len(addresses) - 1
             try:
-                found = way(place, self.timeout if last else min(self.timeout, patience))
+                connection = way(address, self.timeout if last else min(self.timeout, dial_timeout))
             except DaemonUnreachable as error:
-                failed[place] = error
-                if len(places) == 1:
+                failed[address] = error
+                if len(addresses) == 1:
                     raise
                 continue
-            self.others = tuple(places)
-            self.path = place
-            return found
+            self.others = tuple(addresses)
+            self.path = address
+            return connection
         raise NoneReachable(failed)
 
     def reached(self) -> AbstractContextManager[None]:
@@ -291,10 +291,10 @@ def filters(**wanted: list[str]) -> dict[str, str]:
 
 
 def _by_code(cls: type[SwarmletError]) -> dict[str, type[SwarmletError]]:
-    found = {cls.code: cls}
+    classes = {cls.code: cls}
     for sub in cls.__subclasses__():
-        found |= _by_code(sub)
-    return found
+        classes |= _by_code(sub)
+    return classes
 
 
 def _refusal(status: int, raw: bytes) -> RemoteError:

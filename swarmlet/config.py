@@ -58,14 +58,14 @@ def load(flags: Mapping[str, str | None], env: Mapping[str, str], file: Path) ->
 
     Raises InvalidInput for an unknown key or word, or a file that cannot be read.
     """
-    known = DaemonConfig.__struct_fields__
+    fields = DaemonConfig.__struct_fields__
     values: dict[str, str] = {}
-    sources = dict.fromkeys(known, "default")
+    sources = dict.fromkeys(fields, "default")
     layers = (
-        (str(file), _read(file, known)),
+        (str(file), _read(file, fields)),
         (
             "environment",
-            {k: v for k in known if (v := env.get(ENV_PREFIX + k.upper())) is not None},
+            {k: v for k in fields if (v := env.get(ENV_PREFIX + k.upper())) is not None},
         ),
         ("flag", {k: v for k, v in flags.items() if v is not None}),
     )
@@ -73,10 +73,10 @@ def load(flags: Mapping[str, str | None], env: Mapping[str, str], file: Path) ->
         for key, value in layer.items():
             values[key] = value
             sources[key] = source
-    for key, words in _WORDS.items():
-        if key in values and values[key] not in words:
-            listed = f"{', '.join(words[:-1])} and {words[-1]}"
-            raise InvalidInput(f"{key} is {values[key]!r}; {listed} are known")
+    for key, choices in _WORDS.items():
+        if key in values and values[key] not in choices:
+            choice_list = f"{', '.join(choices[:-1])} and {choices[-1]}"
+            raise InvalidInput(f"{key} is {values[key]!r}; {choice_list} are known")
     return Configured(DaemonConfig(**values), sources)
 
 

@@ -115,11 +115,11 @@ async def collect_garbage() -> None:
 def raise_descriptors() -> int:
     """Take as many file descriptors as the hard limit and :data:`DESCRIPTORS` allow."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = DESCRIPTORS if hard == resource.RLIM_INFINITY else min(DESCRIPTORS, hard)
-    if soft >= wanted:
+    limit = DESCRIPTORS if hard == resource.RLIM_INFINITY else min(DESCRIPTORS, hard)
+    if soft >= limit:
         return soft
-    resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-    return wanted
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+    return limit
 
 
 def host_is_stopping() -> bool:
@@ -160,8 +160,12 @@ class Starts:
         """Note a start (``now`` counts from the boot). Return how many before it failed."""
         failed = 0
         with suppress(OSError, ValueError):  # there is none, or it is of no use
-            before, at = self._file.read_text().split()
-            failed = int(before) + 1 if now - float(at) < STARTED_AFTER + pause(int(before)) else 0
+            before, timestamp = self._file.read_text().split()
+            failed = (
+                int(before) + 1
+                if now - float(timestamp) < STARTED_AFTER + pause(int(before))
+                else 0
+            )
         with suppress(OSError):  # a disk that is full shall not keep the daemon from saying so
             self._file.write_text(f"{failed} {now}")
         return failed
@@ -190,11 +194,11 @@ def hold_back(starts: Starts) -> None:
         starts.forget()
         sys.exit()
 
-    former = signal.signal(signal.SIGTERM, stop)
+    previous_handler = signal.signal(signal.SIGTERM, stop)
     try:
         time.sleep(seconds)
     finally:
-        signal.signal(signal.SIGTERM, former)
+        signal.signal(signal.SIGTERM, previous_handler)
     notify("STATUS=")
 
 
@@ -220,8 +224,8 @@ async def run(config: DaemonConfig) -> None:
                 await nursery.start(remote.serve, await listen_for_clients(config))
             if config.metrics_addr:
                 collectors = Server(api.metrics, limits=Limits(connections=COLLECTORS))
-                for one in await listen_for_metrics(config):
-                    await nursery.start(collectors.serve, one)
+                for metrics_listener in await listen_for_metrics(config):
+                    await nursery.start(collectors.serve, metrics_listener)
             nursery.start_soon(_watchdog)
             nursery.start_soon(collect_garbage)
             notify("READY=1")
@@ -237,8 +241,8 @@ async def run(config: DaemonConfig) -> None:
 async def listen_for_clients(config: DaemonConfig) -> list[trio.SocketListener]:
     """Bind where clients from elsewhere find the API. Raises InvalidInput."""
     addresses.api_hosts(config.api_names)  # now, not when the first client comes
-    given = config.api_addr.removeprefix("tcp://")
-    host, number = addresses.split(given, default=addresses.API_PORT)
+    addr = config.api_addr.removeprefix("tcp://")
+    host, number = addresses.split(addr, default=addresses.API_PORT)
     return await port.bind(host, number, option="--api-addr")
 
 
@@ -318,17 +322,17 @@ def command(config: str, **flags: str | None) -> None:
 
 def shortage(group: BaseExceptionGroup[BaseException]) -> SwarmletError | None:
     """What this machine had no more of, if the daemon ended for that: no defect, and no crash."""
-    lack = ""
+    exhausted = ""
     if (error := first_of(group, RuntimeError)) and "new thread" in str(error):
-        lack = "threads"
+        exhausted = "threads"
     elif first_of(group, MemoryError):
-        lack = "memory"
-    elif (refused := first_of(group, OSError)) and refused.errno in {errno.EMFILE, errno.ENFILE}:
-        lack = "open files"
-    if not lack:
+        exhausted = "memory"
+    elif (os_error := first_of(group, OSError)) and os_error.errno in {errno.EMFILE, errno.ENFILE}:
+        exhausted = "open files"
+    if not exhausted:
         return None
     return Unavailable(
-        f"this machine has no more {lack} for the daemon",
+        f"this machine has no more {exhausted} for the daemon",
         advice="top and ps -eLf show which programs use them; a service starts again by itself",
     )
 

@@ -61,17 +61,28 @@ class Ssh(NamedTuple):
     path: Path = DEFAULT_SOCKET
 
     def __str__(self) -> str:
-        user, at, host = self.destination.rpartition("@")
+        user, at_sign, host = self.destination.rpartition("@")
         port = f":{self.port}" if self.port else ""
         path = "" if self.path == DEFAULT_SOCKET else self.path
-        return f"ssh://{user}{at}{_bracketed(host)}{port}{path}"
+        return f"ssh://{user}{at_sign}{_bracketed(host)}{port}{path}"
 
     def command(self) -> list[str]:
         """What is run here; the last part is for the shell over there."""
         port = ["-p", str(self.port)] if self.port else []
-        at = "" if self.path == DEFAULT_SOCKET else f"-H {shlex.quote(f'unix://{self.path}')} "
-        far = f"swarmlet {at}{FAR_SIDE}"
-        return ["ssh", "-T", "-o", "ConnectTimeout=30", *port, "--", self.destination, far]
+        host_option = (
+            "" if self.path == DEFAULT_SOCKET else f"-H {shlex.quote(f'unix://{self.path}')} "
+        )
+        remote_command = f"swarmlet {host_option}{FAR_SIDE}"
+        return [
+            "ssh",
+            "-T",
+            "-o",
+            "ConnectTimeout=30",
+            *port,
+            "--",
+            self.destination,
+            remote_command,
+        ]
 
 
 def _bracketed(host: str) -> str:
@@ -131,9 +142,9 @@ class NoneReachable(DaemonUnreachable):
     """None of several managers answers."""
 
     def __init__(self, failed: dict[Place, DaemonUnreachable]) -> None:
-        places, errors = list(failed), list(failed.values())
-        super().__init__(places[0], "; ".join(f"{p}: {e.why}" for p, e in failed.items()))
-        self.message = f"cannot reach any of {len(places)} managers"
+        addresses, errors = list(failed), list(failed.values())
+        super().__init__(addresses[0], "; ".join(f"{p}: {e.why}" for p, e in failed.items()))
+        self.message = f"cannot reach any of {len(addresses)} managers"
         self.advice = errors[0].advice
 
 
@@ -182,15 +193,15 @@ class _SshConnection(http.client.HTTPConnection):
         import subprocess  # noqa: PLC0415 - dear, and most calls need none
         import tempfile  # noqa: PLC0415
 
-        self.sock, far = socket.socketpair()
+        self.sock, child_end = socket.socketpair()
         self.sock.settimeout(self.timeout)
         # A pipe could fill up: nobody reads it meanwhile.
         self._said = tempfile.TemporaryFile()  # noqa: SIM115 - end() closes it
-        with far:
+        with child_end:
             self._ssh = subprocess.Popen(  # noqa: S603 - the user's own host, after "--"
                 self._place.command(),
-                stdin=far.fileno(),
-                stdout=far.fileno(),
+                stdin=child_end.fileno(),
+                stdout=child_end.fileno(),
                 stderr=self._said,
                 start_new_session=True,
             )
@@ -202,18 +213,18 @@ class _SshConnection(http.client.HTTPConnection):
         except http.client.HTTPException as exc:
             raise DaemonUnreachable(self._place, self._complaint() or _reason(exc)) from exc
         except OSError as exc:
-            if not (why := self._complaint()):
+            if not (reason := self._complaint()):
                 raise
-            raise DaemonUnreachable(self._place, why) from exc
+            raise DaemonUnreachable(self._place, reason) from exc
 
     def _complaint(self) -> str:
         """What ssh said last; of an error of the swarmlet over there, the reason."""
         if self._said is None:
             return ""
         self._said.seek(0)
-        said = [line.strip() for line in self._said.read().decode(errors="replace").splitlines()]
-        reasons = [line.removeprefix("why:").strip() for line in said if line.startswith("why:")]
-        return next(filter(None, reversed(reasons or said)), "")
+        lines = [line.strip() for line in self._said.read().decode(errors="replace").splitlines()]
+        reasons = [line.removeprefix("why:").strip() for line in lines if line.startswith("why:")]
+        return next(filter(None, reversed(reasons or lines)), "")
 
     def end(self) -> None:
         """End the process. ``close`` cannot: ``http.client`` calls it before an answer is read."""
@@ -349,7 +360,7 @@ def _refused(place: Place) -> str:
 
 def _hung_up(place: Place) -> str:
     """Why a daemon ends a connection without an answer."""
-    stranger = "your certificate is not valid for its cluster, or it is not a manager"
-    gone = "it was stopped, or it crashed"
-    why = stranger if isinstance(place, Remote) else gone
-    return f"it closed the connection without an answer: {why}"
+    rejected = "your certificate is not valid for its cluster, or it is not a manager"
+    stopped = "it was stopped, or it crashed"
+    reason = rejected if isinstance(place, Remote) else stopped
+    return f"it closed the connection without an answer: {reason}"

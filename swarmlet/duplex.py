@@ -51,9 +51,9 @@ class Duplex:
 
     def take(self) -> bytes:
         """What has been received and not taken yet."""
-        taken = bytes(self._received)
+        data = bytes(self._received)
         self._received.clear()
-        return taken
+        return data
 
     def receive(self) -> None:
         """Wait for the network. What comes need not be anything to take."""

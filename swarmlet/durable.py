@@ -25,18 +25,20 @@ OWNER_ONLY: Final = 0o600
 
 def replace_file(path: Path, data: bytes, *, mode: int = OWNER_ONLY) -> None:
     """Write aside, sync, rename, sync the directory. Raises OSError."""
-    aside = path.parent / (path.name + TEMPORARY)
+    temporary = path.parent / (path.name + TEMPORARY)
     # A leftover is removed, not reused: its mode may be another.
-    aside.unlink(missing_ok=True)
+    temporary.unlink(missing_ok=True)
     try:
-        with os.fdopen(os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+        with os.fdopen(
+            os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb"
+        ) as file:
             file.write(data)
             file.flush()
             os.fsync(file.fileno())
-        aside.rename(path)
+        temporary.rename(path)
     except BaseException:
         with suppress(OSError):  # what went wrong is told, and this may go wrong in the same way
-            aside.unlink()
+            temporary.unlink()
         raise
     sync_directory(path.parent)
 

@@ -277,7 +277,7 @@ def first_error(group: BaseExceptionGroup[BaseException]) -> SwarmletError | Non
 def first_of(group: BaseExceptionGroup[BaseException], kind: type[_E]) -> _E | None:
     """The first error of a kind in a group, or None."""
     for exc in group.exceptions:
-        found = first_of(exc, kind) if isinstance(exc, BaseExceptionGroup) else exc
-        if isinstance(found, kind):
-            return found
+        match = first_of(exc, kind) if isinstance(exc, BaseExceptionGroup) else exc
+        if isinstance(match, kind):
+            return match
     return None

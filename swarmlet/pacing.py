@@ -42,9 +42,9 @@ class Pacer:
 
         Other tasks run in between, so it must not iterate over a table that they change.
         """
-        iterator, results, more = iter(items), list[T](), True
-        while more:
-            more = await self.call(lambda: self._extend(results, iterator))
+        iterator, results, has_more = iter(items), list[T](), True
+        while has_more:
+            has_more = await self.call(lambda: self._extend(results, iterator))
         return results
 
     def _extend(self, results: list[T], items: Iterator[T | None]) -> bool:

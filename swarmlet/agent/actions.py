@@ -103,13 +103,13 @@ class Actions:
 
     async def _create(self, unit: Unit) -> None:
         async with self._creates:
-            if lacking := convert.too_new(unit.task, parse_version(self._engine.api_version)):
-                raise PreparationFailed(lacking)
+            if unsupported := convert.too_new(unit.task, parse_version(self._engine.api_version)):
+                raise PreparationFailed(unsupported)
             self._will_run(unit)  # so that it is on disk when the container is made
             task = await self._filled_in(unit.task)
             endpoints = await self._places.prepare(task)
             mounted = await self._files.prepare(unit.task, self._facts.of)
-            files = [(one.source, one.target) for one in mounted]
+            files = [(mount.source, mount.target) for mount in mounted]
             body = convert.create_body(task, endpoints, files, api=str(self._engine.api or ""))
             container_id = await self._engine.create(unit.task.name, body)
         task_id = unit.task.task_id
@@ -143,17 +143,19 @@ class Actions:
         """
         await self._files.prepare(unit.task, self._facts.of)
         if len(unit.task.attachments) > 1 or not (await self._engine.dialect()).makes_bridges:
-            has = convert.networks_of(await self._engine.inspect(unit.container_ref))
-            for place in await self._places.prepare(unit.task):
-                if place.network not in has:
-                    await self._engine.connect(place.network, unit.container_ref, place.address)
+            connected = convert.networks_of(await self._engine.inspect(unit.container_ref))
+            for endpoint in await self._places.prepare(unit.task):
+                if endpoint.network not in connected:
+                    await self._engine.connect(
+                        endpoint.network, unit.container_ref, endpoint.address
+                    )
         await self._engine.start(unit.container_ref)
 
     async def _stop(self, unit: Unit) -> None:
         # Not under the limit: a stop waits for the grace period, not for the engine.
-        known = unit.task.spec.container_spec is not None  # else a stranger: the engine knows
-        grace = convert.stop_seconds(unit.task.spec) if known else None
-        if known and _may_have_clients(unit):
+        has_spec = unit.task.spec.container_spec is not None  # else a stranger: the engine knows
+        grace = convert.stop_seconds(unit.task.spec) if has_spec else None
+        if has_spec and _may_have_clients(unit):
             with trio.CancelScope() as scope:
                 unit.relieving = scope
                 await self._places.relieve(unit.task)
@@ -184,16 +186,16 @@ class Actions:
     async def _adopt_by_name(self, unit: Unit, conflict: EngineError) -> None:
         """The name is taken: by this task, when a create was cut off before its answer came."""
         try:
-            found = convert.container(await self._engine.inspect(unit.task.name))
+            container = convert.container(await self._engine.inspect(unit.task.name))
         except NotFound:
             return  # it went away meanwhile: create again
-        if found.task_id == unit.task.task_id:
-            self._watch.see(unit, found)
+        if container.task_id == unit.task.task_id:
+            self._watch.see(unit, container)
         else:
             unit.learn(failure=Failure(action=Action.CREATE, message=conflict.message))
 
 
 def _may_have_clients(unit: Unit) -> bool:
     """Whether a manager took a task out of service; one that failed has nothing to answer with."""
-    told = unit.task.desired > TaskState.RUNNING and not unit.gone
-    return told and not unit.known.state(unit.task).ended
+    stop_requested = unit.task.desired > TaskState.RUNNING and not unit.gone
+    return stop_requested and not unit.known.state(unit.task).ended

@@ -28,10 +28,10 @@ async def renew(engine: Engine, socket: Path, retry: Backoff) -> None:
     Waits for an engine that does not answer. A container where it fails keeps what it has, which
     is logged.
     """
-    for one in await _containers(engine, retry):
-        targets = [m["Destination"] for m in one["Mounts"] if m.get("Source") == str(socket)]
-        if targets and one["State"] in {"running", "paused"}:
-            await _renew_in(engine, one["Id"], socket, targets)
+    for container in await _containers(engine, retry):
+        targets = [m["Destination"] for m in container["Mounts"] if m.get("Source") == str(socket)]
+        if targets and container["State"] in {"running", "paused"}:
+            await _renew_in(engine, container["Id"], socket, targets)
 
 
 async def _containers(engine: Engine, retry: Backoff) -> list[dict[str, Any]]:
@@ -46,12 +46,12 @@ async def _renew_in(engine: Engine, container: str, socket: Path, targets: list[
     try:
         pid = (await engine.inspect(container))["State"]["Pid"]
     except SwarmletError as exc:
-        trouble = str(exc)
+        error = str(exc)
     else:
         argv = [*_PROGRAM, str(pid), str(socket), *targets]
         done = await trio.run_process(argv, check=False, capture_stderr=True)
         if done.returncode == 0:
             return
-        trouble = done.stderr.decode(errors="replace").strip()
-    log.warning("container-keeps-dead-socket", container=container, error=trouble,
+        error = done.stderr.decode(errors="replace").strip()
+    log.warning("container-keeps-dead-socket", container=container, error=error,
                 advice="restart the container: Docker's API does not answer in it")  # fmt: skip

@@ -119,9 +119,9 @@ class Attachments:
 
     def told(self) -> None:
         """Managers have said what to forward by; the tables are whole."""
-        known = self._attached()
-        if not self._told or known != self._known:
-            self._told, self._known = True, known
+        records = self._attached()
+        if not self._told or records != self._known:
+            self._told, self._known = True, records
             self._look()
         self._news.set()
         self._news = trio.Event()
@@ -204,10 +204,10 @@ class Attachments:
         """Ask for an answer of this kind. Raises Unavailable when it is another."""
         answer = await self._ask(request)
         if not isinstance(answer, kind):
-            asked, got = type(request).__name__, type(answer).__name__
+            request_type, response_type = type(request).__name__, type(answer).__name__
             raise Unavailable(
-                f"a manager answered {asked} with {got}: its version of swarmlet may not match "
-                "this one"
+                f"a manager answered {request_type} with {response_type}: its version of swarmlet "
+                "may not match this one"
             )
         return answer
 
@@ -225,13 +225,13 @@ class Attachments:
         """
         ident = container.id
         self._busy[ident] = self._busy.get(ident, 0) + 1
-        turn = self._turns.setdefault(ident, trio.Lock())
+        lock = self._turns.setdefault(ident, trio.Lock())
         try:
-            async with turn:
+            async with lock:
                 before = self._networks_of(ident)
-                given = await self._attach(container)
+                allocated = await self._attach(container)
                 try:
-                    yield await self._places(given, container, nameservers)
+                    yield await self._places(allocated, container, nameservers)
                 except (EngineError, NotFound):
                     with trio.CancelScope(
                         shield=True, deadline=trio.current_time() + GIVE_BACK_WITHIN
@@ -277,11 +277,11 @@ class Attachments:
     ) -> list[Endpoint]:
         """The places that were asked for, once this node knows of them and is ready."""
         addresses = {a.network_id: a for a in given.attachments}
-        wanted = [addresses[a.network_id] for a in asked.attachments]
+        attachments = [addresses[a.network_id] for a in asked.attachments]
         with trio.move_on_after(NEWS_WITHIN):
-            while not self._knows(given.id, wanted):
+            while not self._knows(given.id, attachments):
                 await self._news.wait()
-            return await self._networks.places(given.id, wanted, nameservers)
+            return await self._networks.places(given.id, attachments, nameservers)
         raise Unavailable(
             "the managers gave the container an address, but this node did not receive it in time",
             advice="try again; swarmlet node ls shows whether this node is Ready",
@@ -318,17 +318,26 @@ class Attachments:
         self._touched = set(self._busy)
         networks = await self._engine.copies()
         copies = {str(n["Name"]): str(n["Labels"][NETWORK_LABEL]) for n in networks}
-        found = await self._found()
-        here = self._attached()
+        containers = await self._found()
+        local_records = self._attached()
         self._networks.know_nameservers(
-            {identify(here, one.label, one.container_id): one.nameservers for one in found}
+            {
+                identify(
+                    local_records, container.label, container.container_id
+                ): container.nameservers
+                for container in containers
+            }
         )
-        known = differences(here, found, copies, busy=self._touched | self._busy.keys())
-        await self._tell(known)
-        if known.intruders:
-            sure = await self._by_quorum()
-            again = differences(sure, found, copies, busy=self._touched | self._busy.keys())
-            await self._expel(again.intruders)
+        local_diff = differences(
+            local_records, containers, copies, busy=self._touched | self._busy.keys()
+        )
+        await self._tell(local_diff)
+        if local_diff.intruders:
+            quorum_records = await self._by_quorum()
+            quorum_diff = differences(
+                quorum_records, containers, copies, busy=self._touched | self._busy.keys()
+            )
+            await self._expel(quorum_diff.intruders)
 
     async def _found(self) -> list[Found]:
         """The engine's plain containers.
@@ -336,9 +345,14 @@ class Attachments:
         It tells of an end before its list shows it; who inspects a container waits for that.
         """
         stale, self._stale = self._stale, set()
-        listed = await self._engine.containers()
-        found = [one for entry in listed if (one := attached.found(entry)) is not None]
-        return [await self._inspected(one) if one.container_id in stale else one for one in found]
+        entries = await self._engine.containers()
+        containers = [
+            container for entry in entries if (container := attached.found(entry)) is not None
+        ]
+        return [
+            await self._inspected(container) if container.container_id in stale else container
+            for container in containers
+        ]
 
     async def _inspected(self, one: Found) -> Found:
         try:
@@ -349,22 +363,24 @@ class Attachments:
     async def _by_quorum(self) -> dict[str, TaskRecord]:
         """This node's attached containers: what was said last may be an old leader's word."""
         answer = await self._answer(AskContainers(), ContainersAre)
-        me = self._networks.tables.me
-        return {one.id: container_on(one, me) for one in answer.containers}
+        own_number = self._networks.tables.me
+        return {
+            container.id: container_on(container, own_number) for container in answer.containers
+        }
 
     async def _expel(self, intruders: Sequence[Intruder]) -> None:
         """Disconnect containers; one that the engine keeps does not keep the others."""
         failures: list[EngineError] = []
-        for intruder in intruders:
+        for attachment in intruders:
             log.warning(
                 "container-disconnected",
-                container=intruder.name,
-                network=intruder.network,
-                address=intruder.address,
+                container=attachment.name,
+                network=attachment.network,
+                address=attachment.address,
                 reason="the cluster did not assign this address to the container",
             )
             try:
-                await self._engine.disconnect(intruder.network, intruder.container_id)
+                await self._engine.disconnect(attachment.network, attachment.container_id)
             except EngineError as exc:
                 failures.append(exc)
         if failures:
@@ -397,7 +413,7 @@ class Attachments:
 
     async def _let_go(self) -> None:
         networks = await self._engine.copies()
-        for one in await self._found():
+        for container in await self._found():
             for network in networks:
-                if network["Name"] in one.places:
-                    await self._engine.disconnect(network["Id"], one.container_id)
+                if network["Name"] in container.places:
+                    await self._engine.disconnect(network["Id"], container.container_id)

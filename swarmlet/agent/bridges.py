@@ -97,38 +97,38 @@ class Bridges:
         self, record: NetworkRecord, known: Callable[[], Mapping[str, NetworkRecord]]
     ) -> str:
         bridge = self._kernel.bridge(record)
-        for found in await self._engine.copies():
-            if networks.fits(found, record, bridge.name):
-                if await self._is_outdated(found, record, bridge):
-                    await self._remove(found)
+        for network in await self._engine.copies():
+            if networks.fits(network, record, bridge.name):
+                if await self._is_outdated(network, record, bridge):
+                    await self._remove(network)
                     continue
                 await self._equip(record)
-                return str(found["Id"])
-            other = known().get(found["Labels"][NETWORK_LABEL])
+                return str(network["Id"])
+            other = known().get(network["Labels"][NETWORK_LABEL])
             if other is None or other is record:
                 # Of a network that was removed: a new one may have its name and its addresses.
-                await self._remove(found)
+                await self._remove(network)
         if not (await self._engine.dialect()).makes_bridges:
             # An engine may refuse a subnet that the host has, so the bridge comes after the copy.
             # There is a bridge here if a user has removed the copy.
             await self._discard(record.id)
         try:
-            made = await self._engine.create_copy(record, bridge=bridge.name, mtu=bridge.mtu)
+            created = await self._engine.create_copy(record, bridge=bridge.name, mtu=bridge.mtu)
         except EngineRulesGone:
             self._refused = True
             # The engine would leave it here, and take it for somebody else's from now on.
             await self._discard(record.id)
             raise
         except EngineError as exc:
-            said = f"network {record.name} ({record.subnet}) cannot be made on this node"
-            self._unmade[record.id] = f"{said}: {exc.message}"
+            summary = f"network {record.name} ({record.subnet}) cannot be made on this node"
+            self._unmade[record.id] = f"{summary}: {exc.message}"
             raise EngineError(self._unmade[record.id], status=exc.status) from exc
         self._unmade.pop(record.id, None)
         self._refused = False
         log.info("network-made", network=record.name, bridge=bridge.name)
         self._bare.add(record.id)
         await self._equip(record)
-        return made
+        return created
 
     async def _is_outdated(self, found: Json, record: NetworkRecord, bridge: Bridge) -> bool:
         """Whether a copy has another MTU than its network asks for, and no container is in it.
@@ -164,9 +164,9 @@ class Bridges:
 
     async def _restore(self, record: NetworkRecord) -> None:
         """Give a copy its bridge back if a boot took it: a user may start a container there."""
-        making = self._making[record.id]
-        if not (await self._engine.dialect()).makes_bridges and not making.locked():
-            async with making:
+        lock = self._making[record.id]
+        if not (await self._engine.dialect()).makes_bridges and not lock.locked():
+            async with lock:
                 await self._equip(record)
 
     async def sweep(self, kept: Callable[[], Mapping[str, NetworkRecord]]) -> bool:
@@ -175,32 +175,32 @@ class Bridges:
         A task's container may outlive the records of its network. ``kept`` is asked after the
         engine: what has been made meanwhile stays.
         """
-        used = False
-        for found in await self._engine.copies():
-            if record := kept().get(found["Labels"][NETWORK_LABEL]):
+        in_use = False
+        for network in await self._engine.copies():
+            if record := kept().get(network["Labels"][NETWORK_LABEL]):
                 await self._restore(record)
                 continue
             try:
-                await self._remove(found)
+                await self._remove(network)
             except (EngineError, EngineRulesGone) as exc:
-                log.info("network-not-removed", network=found["Name"], reason=exc.message)
-                used = True
+                log.info("network-not-removed", network=network["Name"], reason=exc.message)
+                in_use = True
         self._forget(kept())
-        return used
+        return in_use
 
     def _forget(self, kept: Collection[str]) -> None:
         """What was known of networks that are gone; but not who waits for one at this moment."""
         for ident in [i for i, lock in self._making.items() if not lock.locked()]:
             if ident not in kept:
                 del self._making[ident]
-        self._unmade = {ident: why for ident, why in self._unmade.items() if ident in kept}
+        self._unmade = {ident: reason for ident, reason in self._unmade.items() if ident in kept}
         self._bare.intersection_update(kept)
 
     def ailment(self) -> str:
         """What ails the engine's own firewall rules, or nothing."""
-        refused = self._refused and not self._kernel.engine_has_rules
-        return RULES_GONE if refused or self._kernel.engine_rules_gone else ""
+        rules_missing = self._refused and not self._kernel.engine_has_rules
+        return RULES_GONE if rules_missing or self._kernel.engine_rules_gone else ""
 
     def unmade(self, known: Collection[str]) -> tuple[str, ...]:
         """The networks, of these, that the engine would not make, and why."""
-        return tuple(why for ident, why in self._unmade.items() if ident in known)
+        return tuple(reason for ident, reason in self._unmade.items() if ident in known)

@@ -20,15 +20,15 @@ Count = Callable[[Collection[str]], Awaitable[Mapping[str, Connections]]]
 
 async def drain(task: Assignment, *, tables: Callable[[], Tables], count: Count) -> None:
     """Return when they went elsewhere, or cannot; ``tables`` are those of any moment."""
-    addresses = [place.address for place in task.attachments if place.address]
+    addresses = [attachment.address for attachment in task.attachments if attachment.address]
     with trio.move_on_after(relief.patience(task)):
         while addresses and relief.others_serve(tables(), task):
-            began = trio.current_time()
+            started_at = trio.current_time()
             try:
-                found = await count(addresses)
+                counts = await count(addresses)
             except ForwardingFailed as exc:
                 log.warning("connections-not-known", task=task.name, reason=exc.message)
                 return
-            if not any(one.busy for one in found.values()):
+            if not any(connections.busy for connections in counts.values()):
                 return
-            await trio.sleep(relief.pause(Seconds(trio.current_time() - began)))
+            await trio.sleep(relief.pause(Seconds(trio.current_time() - started_at)))

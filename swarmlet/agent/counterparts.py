@@ -50,29 +50,32 @@ def differences(
     ``networks`` are the engine's copies: the cluster's identifier by name. Whoever is ``busy`` is
     being attached at this moment, and left alone.
     """
-    gone = {ident for ident in attached if ident not in busy}
-    left: list[tuple[str, str]] = []
-    news: list[ContainerReport] = []
-    intruders: list[Intruder] = []
-    for one in found:
-        ident = identify(attached, one.label, one.container_id)
-        gone.discard(ident)
+    removed = {ident for ident in attached if ident not in busy}
+    detached: list[tuple[str, str]] = []
+    reports: list[ContainerReport] = []
+    unauthorized: list[Intruder] = []
+    for container in found:
+        ident = identify(attached, container.label, container.container_id)
+        removed.discard(ident)
         if ident in busy:
             continue
         record = attached.get(ident)
-        wanted = {a.network_id: a.address for a in record.attachments} if record else {}
-        for name, address in one.places.items():
-            if name in networks and (not address or wanted.get(networks[name]) != address):
-                intruders.append(Intruder(one.container_id, one.name, name, address))
+        desired = {a.network_id: a.address for a in record.attachments} if record else {}
+        for name, address in container.places.items():
+            if name in networks and (not address or desired.get(networks[name]) != address):
+                unauthorized.append(Intruder(container.container_id, container.name, name, address))
         if record is None:
             continue
-        has = {networks[name] for name in one.places if name in networks}
-        left += [(ident, network_id) for network_id in wanted if network_id not in has]
-        report = ContainerReport(ident, one.container_id, one.name, one.running)
+        actual = {networks[name] for name in container.places if name in networks}
+        detached += [(ident, network_id) for network_id in desired if network_id not in actual]
+        report = ContainerReport(ident, container.container_id, container.name, container.running)
         if report != _known(record):
-            news.append(report)
+            reports.append(report)
     return Differences(
-        gone=tuple(sorted(gone)), left=tuple(left), news=tuple(news), intruders=tuple(intruders)
+        gone=tuple(sorted(removed)),
+        left=tuple(detached),
+        news=tuple(reports),
+        intruders=tuple(unauthorized),
     )
 
 
@@ -81,10 +84,10 @@ def identify(attached: Mapping[str, TaskRecord], label: str, container_id: str) 
 
     A label does not prove it: an image that was committed of a container passes its labels on.
     """
-    own, record = container_id[:_IDENT], attached.get(label)
-    if not label or own in attached:
-        return own
-    return label if record is None or record.container_id in {"", container_id} else own
+    short_id, record = container_id[:_IDENT], attached.get(label)
+    if not label or short_id in attached:
+        return short_id
+    return label if record is None or record.container_id in {"", container_id} else short_id
 
 
 def _known(record: TaskRecord) -> ContainerReport:

@@ -81,25 +81,25 @@ def group(text: str, container_id: str) -> Group | None:
     What the container has made of it, for its own processes, counts too. None: the process is of
     something else, or cannot be told to be the container's.
     """
-    found: dict[str, str] = {}
+    paths: dict[str, str] = {}
     for line in text.splitlines():
         _, controllers, path = line.split(":", 2)
-        before, named, after = path.partition(container_id)
-        if named:
-            whole = before + named + after.partition("/")[0]
-            found |= dict.fromkeys(controllers.split(","), whole)
-    if {"cpuacct", "memory", "blkio"} <= found.keys():
-        memory = f"memory{found['memory']}/memory"
+        before, matched_id, after = path.partition(container_id)
+        if matched_id:
+            group_path = before + matched_id + after.partition("/")[0]
+            paths |= dict.fromkeys(controllers.split(","), group_path)
+    if {"cpuacct", "memory", "blkio"} <= paths.keys():
+        memory = f"memory{paths['memory']}/memory"
         return Group(
-            cpu=f"cpuacct{found['cpuacct']}/cpuacct.usage",
+            cpu=f"cpuacct{paths['cpuacct']}/cpuacct.usage",
             memory=f"{memory}.usage_in_bytes",
             memory_parts=f"{memory}.stat",
-            blocks=f"blkio{found['blkio']}/blkio.throttle.io_service_bytes_recursive",
+            blocks=f"blkio{paths['blkio']}/blkio.throttle.io_service_bytes_recursive",
             unified=False,
         )
-    if "" not in found:
+    if "" not in paths:
         return None
-    folder = found[""].lstrip("/")
+    folder = paths[""].lstrip("/")
     return Group(
         cpu=f"{folder}/cpu.stat",
         memory=f"{folder}/memory.current",
@@ -148,21 +148,21 @@ def blocks(text: str, *, unified: bool) -> tuple[int, int]:
 
 def traffic(text: str) -> dict[str, tuple[int, int]]:
     """Bytes received and sent by each device of a network namespace but loopback (net/dev)."""
-    found: dict[str, tuple[int, int]] = {}
+    by_interface: dict[str, tuple[int, int]] = {}
     for line in text.splitlines()[2:]:
         name, _, numbers = line.partition(":")
         if name.strip() != "lo":
             values = numbers.split()
-            found[name.strip()] = (int(values[0]), int(values[8]))
-    return found
+            by_interface[name.strip()] = (int(values[0]), int(values[8]))
+    return by_interface
 
 
 def total(pairs: Iterable[tuple[int, int]]) -> tuple[int, int]:
     """The sums of both."""
     first = second = 0
-    for one, other in pairs:
-        first += one
-        second += other
+    for left, right in pairs:
+        first += left
+        second += right
     return first, second
 
 
@@ -196,16 +196,16 @@ def of_engine(stats: Json, at: Seconds) -> Counters:
     parts = memory.get("stats") or {}
     dropped = parts.get("total_inactive_file", parts.get("inactive_file", 0))
     networks = (stats.get("networks") or {}).values()
-    received, sent = total((one["rx_bytes"], one["tx_bytes"]) for one in networks)
-    moved: Counter[str] = Counter()
-    for one in (stats.get("blkio_stats") or {}).get("io_service_bytes_recursive") or ():
-        moved[_MOVED.get(one["op"], "")] += one["value"]
+    received, sent = total((network["rx_bytes"], network["tx_bytes"]) for network in networks)
+    io_bytes: Counter[str] = Counter()
+    for entry in (stats.get("blkio_stats") or {}).get("io_service_bytes_recursive") or ():
+        io_bytes[_MOVED.get(entry["op"], "")] += entry["value"]
     return Counters(
         at=at,
         cpu=stats["cpu_stats"]["cpu_usage"]["total_usage"],
         memory=max(0, memory.get("usage", 0) - dropped),
         received=received,
         sent=sent,
-        read=moved["read"],
-        written=moved["written"],
+        read=io_bytes["read"],
+        written=io_bytes["written"],
     )

@@ -63,27 +63,29 @@ async def examine(
     """Look at the kernel; with ``fix`` have it repaired first. ``resolver``: what ails names."""
     if not tables.me:
         return NodeCheck(failure=_UNTOLD, resolver=resolver)
-    failure, found, left = "", list[str](), list[str]()
+    failure, drift, remaining = "", list[str](), list[str]()
     refusals, suspects = tuple[Refusal, ...](), tuple[str, ...]()
     with trio.move_on_after(SETTLED_WITHIN):
         await forwarder.applied()
     try:
         if fix:
-            found = await forwarder.differences()
+            drift = await forwarder.differences()
             with trio.move_on_after(REPAIRED_WITHIN):
                 await forwarder.repair()
-        left = await _lasting_differences(forwarder)
+        remaining = await _lasting_differences(forwarder)
         refusals, suspects = await forwarder.firewalls()
     except ForwardingFailed as exc:
         failure = exc.message
-    wanted = forwarder.planned()
-    device, sealed = map(wanted.links.devices.get, (DEVICE, ENCRYPTED_DEVICE))
+    plan = forwarder.planned()
+    device, sealed = map(plan.links.devices.get, (DEVICE, ENCRYPTED_DEVICE))
     return NodeCheck(
-        differences=tuple(left[:NAMED]),
-        more=max(0, len(left) - NAMED),
-        repaired=tuple(one for one in found if one not in set(left))[:NAMED],
+        differences=tuple(remaining[:NAMED]),
+        more=max(0, len(remaining) - NAMED),
+        repaired=tuple(difference for difference in drift if difference not in set(remaining))[
+            :NAMED
+        ],
         failure=failure or forwarder.failure,
-        problems=wanted.problems[:NAMED],
+        problems=plan.problems[:NAMED],
         resolver=resolver,
         refusals=refusals,
         suspects=suspects,
@@ -95,11 +97,11 @@ async def examine(
 
 
 async def _lasting_differences(forwarder: Forwarding) -> list[str]:
-    found = await forwarder.differences()
+    differences = await forwarder.differences()
     for _ in range(LOOKS - 1):
-        if not found:
+        if not differences:
             break
         await trio.sleep(BETWEEN_LOOKS)
-        again = set(await forwarder.differences())
-        found = [one for one in found if one in again]
-    return found
+        rechecked = set(await forwarder.differences())
+        differences = [difference for difference in differences if difference in rechecked]
+    return differences

@@ -106,19 +106,19 @@ class Files:
 
     def release(self, task_id: str) -> None:
         """Remove the files of a task, if it has any."""
-        own = self._directory / task_id
+        task_dir = self._directory / task_id
         with suppress(FileNotFoundError):
-            for link in list(own.iterdir()):
+            for link in list(task_dir.iterdir()):
                 link.unlink()
                 self._unshare(self._shared / link.name)
-            own.rmdir()
+            task_dir.rmdir()
 
     def sweep(self, task_ids: Iterable[str]) -> None:
         """Remove what belongs to none of these tasks: a daemon was cut off between two steps."""
-        kept = {*task_ids, _SHARED}
+        retained = {*task_ids, _SHARED}
         with suppress(FileNotFoundError):
             for entry in list(self._directory.iterdir()):
-                if entry.name not in kept:
+                if entry.name not in retained:
                     self.release(entry.name)
             for file in list(self._shared.iterdir()):
                 self._unshare(file)
@@ -155,18 +155,22 @@ class Files:
         """A template, filled in. Raises PreparationFailed."""
         try:
             template = Template(_text(self._data[file.ident]), LOOKUPS)
-            filled = template.fill(Scope(facts.fields, self._lookups(task.spec.container)))
+            rendered = template.fill(Scope(facts.fields, self._lookups(task.spec.container)))
         except BadTemplate as exc:
             self.release(task.task_id)
             raise PreparationFailed(f"{file.kind} {file.name}: {exc}") from exc
-        return filled.encode(errors="surrogateescape")
+        return rendered.encode(errors="surrogateescape")
 
     def _lookups(self, container: ContainerSpec) -> dict[str, Lookup]:
         """What a template can ask for: variables, and the task's other files, as they are."""
         split = (entry.partition("=") for entry in reversed(container.env))
         variables = {name: value for name, _, value in split}
-        secrets = {one.file.name: one.secret_id for one in container.secrets if one.file}
-        configs = {one.file.name: one.config_id for one in container.configs if one.file}
+        secrets = {
+            secret.file.name: secret.secret_id for secret in container.secrets if secret.file
+        }
+        configs = {
+            config.file.name: config.config_id for config in container.configs if config.file
+        }
         return {
             "env": lambda name: variables.get(name, ""),
             "secret": lambda target: self._found(secrets.get(target)),

@@ -96,14 +96,14 @@ class Identification:
 
     async def _identify_all(self) -> NoReturn:
         """One that is not found is asked for again: a port may be there before its process is."""
-        retry, tried, search_at = Backoff(self._rng), frozenset[int](), -math.inf
+        retry, attempted, search_at = Backoff(self._rng), frozenset[int](), -math.inf
         while True:
             self._news = trio.Event()
             unknown = self._unknown()
-            if unknown - tried:
+            if unknown - attempted:
                 retry.reset()
                 search_at = -math.inf
-            tried = unknown
+            attempted = unknown
             started, self._started = self._started, set()
             search = bool(unknown) and trio.current_time() >= search_at
             try:
@@ -122,28 +122,31 @@ class Identification:
 
     async def _identify(self, started: set[str], *, search: bool) -> None:
         """Identify the containers that started and, with ``search``, all that are not known."""
-        found = await self._engine.copies()
-        copies = {str(n["Id"]): bridge_name(n["Labels"][NETWORK_LABEL]) for n in found}
+        local_networks = await self._engine.copies()
+        copies = {str(n["Id"]): bridge_name(n["Labels"][NETWORK_LABEL]) for n in local_networks}
         containers = started | await self._missing(copies) if search else started
         with ExitStack() as files:
-            guests: list[Guest] = []
+            namespaces: list[Guest] = []
             async with trio.open_nursery() as nursery:
                 for container in containers:
-                    nursery.start_soon(self._meet, container, copies, files, guests)
-            if guests:
-                await self._kernel.identify(guests)
+                    nursery.start_soon(self._meet, container, copies, files, namespaces)
+            if namespaces:
+                await self._kernel.identify(namespaces)
 
     async def _missing(self, copies: Mapping[str, str]) -> set[str]:
         """Containers of which a port is not known, if there is such a port."""
         if not self._unknown():
             return set()
-        listed = await self._engine.containers()
+        containers = await self._engine.containers()
         ports = self._kernel.ports.values()
-        known = {(port.bridge, port.owner.address) for port in ports if port.owner}
+        identified = {(port.bridge, port.owner.address) for port in ports if port.owner}
         return {
-            str(one["Id"])
-            for one in listed
-            if any((b, owner.address) not in known for b, owner in _places(one, copies).items())
+            str(container["Id"])
+            for container in containers
+            if any(
+                (b, owner.address) not in identified
+                for b, owner in _places(container, copies).items()
+            )
         }
 
     async def _meet(
@@ -152,17 +155,17 @@ class Identification:
         """Open a container's network namespace, if it is sure to be its."""
         async with self._calls:
             with suppress(SwarmletError):  # it is asked for again
-                seen = await self._engine.inspect(container)
-                process = networks.process(seen)
-                if not _places(seen, copies) or (namespace := _open(process)) is None:
+                details = await self._engine.inspect(container)
+                process = networks.process(details)
+                if not _places(details, copies) or (namespace := _open(process)) is None:
                     return
                 files.callback(os.close, namespace)
                 # Another process may have had that number by then.
-                again = await self._engine.inspect(container)
-                if networks.process(again) == process:
+                rechecked = await self._engine.inspect(container)
+                if networks.process(rechecked) == process:
                     forwarded = (await self._engine.dialect()).forwards_ports
-                    mappings = () if forwarded else tuple(_port_mappings(again))
-                    guests.append(Guest(namespace, _places(again, copies, mappings)))
+                    mappings = () if forwarded else tuple(_port_mappings(rechecked))
+                    guests.append(Guest(namespace, _places(rechecked, copies, mappings)))
 
 
 def _open(process: int) -> int | None:

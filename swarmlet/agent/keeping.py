@@ -57,15 +57,15 @@ class Keeper:
 
         What many wait for is written at once.
         """
-        wanted = _OnDisk(unit.task.desired, unit.seen_in)
-        if self._holds(unit, wanted):
+        expected = _OnDisk(unit.task.desired, unit.seen_in)
+        if self._holds(unit, expected):
             return
         self._dirty.set()
         self._hurry.set()
         with trio.move_on_after(KEPT_WITHIN):
             for _ in range(2):  # the write that is under way may have begun before
                 await self._tried.wait()
-                if self._holds(unit, wanted):
+                if self._holds(unit, expected):
                     return
         log.warning("task-starts-unkept", task=unit.task.task_id)
 
@@ -83,15 +83,15 @@ class Keeper:
     async def save(self) -> bool:
         """Write now. False if the disk did not take it, and it is still to be written."""
         self._dirty, self._hurry = trio.Event(), trio.Event()
-        kept, saved = self._kept(), False
+        records, saved = self._kept(), False
         try:
-            await trio.to_thread.run_sync(self._storage.save, kept)
+            await trio.to_thread.run_sync(self._storage.save, records)
         except DiskFailed as exc:
             # Running tasks matter more than the memory of them.
             log.warning("assignments-not-kept", reason=exc.message)
             self._dirty.set()
         else:
-            self._on_disk = {k.task.task_id: _OnDisk(k.task.desired, k.seen_in) for k in kept}
+            self._on_disk = {k.task.task_id: _OnDisk(k.task.desired, k.seen_in) for k in records}
             saved = True
         self._tried.set()
         self._tried = trio.Event()

@@ -45,11 +45,17 @@ class KernelCounters:
 
     def read(self, wanted: Mapping[str, Process]) -> tuple[Counters, dict[str, Counters]]:
         """The host's, and the containers' by whatever names them; of some there may be none."""
-        known = self._places  # two threads may read at once
-        self._places = {one: known[one] for one in wanted.values() if one in known}
-        own = self._namespace("self")
-        found = {name: self._container(process, own) for name, process in wanted.items()}
-        return self._host(), {name: one for name, one in found.items() if one is not None}
+        cached = self._places  # two threads may read at once
+        self._places = {
+            process: cached[process] for process in wanted.values() if process in cached
+        }
+        host_namespace = self._namespace("self")
+        samples = {
+            name: self._container(process, host_namespace) for name, process in wanted.items()
+        }
+        return self._host(), {
+            name: sample for name, sample in samples.items() if sample is not None
+        }
 
     def _container(self, process: Process, own: int) -> Counters | None:
         """None: it has ended, or its control group is not to be seen from here."""
@@ -57,7 +63,7 @@ class KernelCounters:
             group = self._place(process)
             if group is None:
                 return None
-            at, cpu = Seconds(self._clock()), self._group(group.cpu)
+            timestamp, cpu = Seconds(self._clock()), self._group(group.cpu)
             memory, parts = self._group(group.memory), self._group(group.memory_parts)
             # One in its host's network has no traffic of its own.
             shared = self._namespace(process.pid) == own
@@ -67,7 +73,7 @@ class KernelCounters:
         received, sent = counters.total(devices.values())
         read, written = self._blocks(group)
         return Counters(
-            at=at,
+            at=timestamp,
             cpu=counters.cpu(cpu, unified=group.unified),
             memory=max(0, int(memory) - counters.cache(parts, unified=group.unified)),
             received=received,
@@ -78,12 +84,12 @@ class KernelCounters:
 
     def _place(self, process: Process) -> Group | None:
         """A container stays in its group."""
-        found = self._places.get(process)
-        if found is None:
-            found = counters.group(self._of(process.pid, "cgroup"), process.container_id)
-            if found is not None:
-                self._places[process] = found
-        return found
+        group = self._places.get(process)
+        if group is None:
+            group = counters.group(self._of(process.pid, "cgroup"), process.container_id)
+            if group is not None:
+                self._places[process] = group
+        return group
 
     def _blocks(self, group: Group) -> tuple[int, int]:
         """Not every host counts them by group."""
@@ -93,11 +99,11 @@ class KernelCounters:
             return 0, 0
 
     def _host(self) -> Counters:
-        at, processors = Seconds(self._clock()), _text(f"{self._proc}/stat")
+        timestamp, processors = Seconds(self._clock()), _text(f"{self._proc}/stat")
         received, sent = self._sum("class/net", counters.traffic(self._of("self", "net/dev")))
         read, written = self._sum("block", counters.disks(_text(f"{self._proc}/diskstats")))
         return Counters(
-            at=at,
+            at=timestamp,
             cpu=counters.busy(processors, _TICK),
             memory=counters.taken(_text(f"{self._proc}/meminfo")),
             received=received,

@@ -92,8 +92,8 @@ def forgot(ring: Ring) -> Ring:
 
 
 def _lanes(ring: Ring, key: str) -> tuple[str, str]:
-    own = ring.lanes[ring.lane]
-    return (own, key) if ring.lane == 0 else (key, own)
+    active_key = ring.lanes[ring.lane]
+    return (active_key, key) if ring.lane == 0 else (key, active_key)
 
 
 def _passed(since: Instant, now: Instant, span: Nanos) -> bool:
@@ -103,9 +103,13 @@ def _passed(since: Instant, now: Instant, span: Nanos) -> bool:
 def _known(ring: Ring, handshakes: Handshakes, now: Instant) -> bool:
     """Whether every node that packets are exchanged with has shown that it has the new key."""
     busy = _in_use(handshakes[ring.lane], now)
-    return busy <= {n for n, at in handshakes[ring.idle].items() if (at + 1) * SECOND > ring.made}
+    return busy <= {
+        n
+        for n, handshake_at in handshakes[ring.idle].items()
+        if (handshake_at + 1) * SECOND > ring.made
+    }
 
 
 def _in_use(lane: Mapping[int, int], now: Instant) -> set[int]:
     """The nodes that still use a lane."""
-    return {n for n, at in lane.items() if now - at * SECOND < SESSION}
+    return {n for n, handshake_at in lane.items() if now - handshake_at * SECOND < SESSION}

@@ -118,16 +118,16 @@ class KeyKeeper:
         self._file.unlink(missing_ok=True)
 
     async def _try_to_begin(self) -> None:
-        unable = await self._tunnels.cannot_encrypt()
-        if not unable:
+        error = await self._tunnels.cannot_encrypt()
+        if not error:
             try:
                 await self._use(self._load() or self._fresh())
             except DiskFailed as exc:
-                unable = exc.message
-        if unable and unable != self._unable:
-            log.info("no-encrypted-networks", reason=unable)
-            self._tunnels.set_tunnel(None, {}, unable)
-        self._unable = unable
+                error = exc.message
+        if error and error != self._unable:
+            log.info("no-encrypted-networks", reason=error)
+            self._tunnels.set_tunnel(None, {}, error)
+        self._unable = error
 
     def _fresh(self) -> Ring:
         return Ring(lanes=(tunnel_keys.new_key(), ""), since=self._clock())

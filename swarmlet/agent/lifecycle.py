@@ -73,14 +73,14 @@ def step(task: Assignment, known: Known, now: Instant) -> Step:
         return _ended(task, known)
     if task.desired > TaskState.RUNNING:
         return _stopping(known, now)
-    found = known.container
-    if found is None:
+    container = known.container
+    if container is None:
         return _absent(task, known, now)
-    if found.running:
+    if container.running:
         return _running(task, known, now)
-    if found.created or (known.failure is not None and known.failure.action is Action.START):
+    if container.created or (known.failure is not None and known.failure.action is Action.START):
         return _created(task, known, now)
-    return _exited(task, known, found, now)
+    return _exited(task, known, container, now)
 
 
 def settled(task: Assignment, known: Known) -> bool:
@@ -89,10 +89,10 @@ def settled(task: Assignment, known: Known) -> bool:
 
 
 def _ended(task: Assignment, known: Known) -> Step:
-    found = known.container
-    if found is None:
+    container = known.container
+    if container is None:
         return Step(Action.WAIT)
-    if found.running:
+    if container.running:
         return Step(Action.STOP)
     # Ended containers stay while their task is kept: its logs can still be read.
     return Step(Action.REMOVE if task.desired >= TaskState.REMOVE else Action.WAIT)
@@ -139,8 +139,8 @@ def _created(task: Assignment, known: Known, now: Instant) -> Step:
 
 def _running(task: Assignment, known: Known, now: Instant) -> Step:
     """A container with a process: running, unless its health check has yet to say so."""
-    found = known.container
-    match found and found.health:
+    container = known.container
+    match container and container.health:
         case "unhealthy":
             return Step(Action.STOP)
         case "starting" if known.state(task) > TaskState.STARTING:
@@ -155,8 +155,8 @@ def _exited(task: Assignment, known: Known, found: Container, now: Instant) -> S
     succeeded = found.exit_code == 0 and not found.error and not found.oom_killed
     # What completed a job is never started again, not even if its engine stopped at that time.
     if known.host_ended and found.health != "unhealthy" and not (task.job and succeeded):
-        wanted = task.desired is TaskState.RUNNING and not (known.hold or known.slot_busy)
-        return Step(Action.START if wanted else Action.WAIT)
+        should_run = task.desired is TaskState.RUNNING and not (known.hold or known.slot_busy)
+        return Step(Action.START if should_run else Action.WAIT)
     if found.health == "unhealthy":
         return _fail(known, now, UNHEALTHY)
     if succeeded:
@@ -166,13 +166,13 @@ def _exited(task: Assignment, known: Known, found: Container, now: Instant) -> S
 
 def _cause(found: Container) -> str:
     """Why a container failed, as Docker words it and a little more."""
-    words = f"task: non-zero exit ({found.exit_code})"
+    message = f"task: non-zero exit ({found.exit_code})"
     if found.error:
-        words += f": {found.error}"
+        message += f": {found.error}"
     if found.oom_killed:
         limit = f" of {found.memory_limit} bytes" if found.memory_limit else ""
-        words += f": out of memory, its limit{limit} was reached"
-    return words
+        message += f": out of memory, its limit{limit} was reached"
+    return message
 
 
 def _fail(known: Known, now: Instant, err: str) -> Step:
@@ -183,11 +183,16 @@ def _report(
     known: Known, now: Instant, state: TaskState, message: str, action: Action, *, err: str = ""
 ) -> Step:
     """Act, and report unless the managers were told: forward only, or the container changed."""
-    told = known.status
-    found = known.container.status if known.container is not None else None
-    if told is not None and (
-        told.state > state or (told.state is state and told.container == found and not told.halted)
+    last_status = known.status
+    container_status = known.container.status if known.container is not None else None
+    if last_status is not None and (
+        last_status.state > state
+        or (
+            last_status.state is state
+            and last_status.container == container_status
+            and not last_status.halted
+        )
     ):
         return Step(action)
-    status = TaskStatus(state=state, at=now, message=message, err=err, container=found)
+    status = TaskStatus(state=state, at=now, message=message, err=err, container=container_status)
     return Step(action, status)

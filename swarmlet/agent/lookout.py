@@ -43,8 +43,8 @@ class Answers:
         Who was never heard may have a firewall that lets other packets pass.
         """
         missed: dict[int, int] = {}
-        for number, heard in answered.items():
-            if heard:
+        for number, reachable in answered.items():
+            if reachable:
                 missed[number] = 0
             elif number in self._missed:
                 missed[number] = self._missed[number] + 1
@@ -71,16 +71,18 @@ class Lookout:
 
     async def run(self) -> NoReturn:
         """Look out until cancelled."""
-        answers, again, pause = Answers(), trio.current_time(), FIRST_IDLE_ROUND
+        answers, next_round, pause = Answers(), trio.current_time(), FIRST_IDLE_ROUND
         while True:
-            alone = self._alone() >= ALONE_AFTER
-            if not alone:
+            is_disconnected = self._alone() >= ALONE_AFTER
+            if not is_disconnected:
                 self._tell(frozenset())
-            if alone or trio.current_time() >= again:
+            if is_disconnected or trio.current_time() >= next_round:
                 replies = await self._ask()
                 silent = answers.take(replies)
-                again = trio.current_time() + pause * max(1, len(replies) / PEERS_PER_IDLE_ROUND)
+                next_round = trio.current_time() + pause * max(
+                    1, len(replies) / PEERS_PER_IDLE_ROUND
+                )
                 pause = Seconds(min(2 * pause, IDLE_ROUND))
-                if alone:
+                if is_disconnected:
                     self._tell(silent)
             await trio.sleep(ROUND)

@@ -20,10 +20,10 @@ _MOUNT: Final = ("mount", "-t", "tmpfs", "-o", "nodev,nosuid,noexec,mode=0700", 
 def is_in_memory(path: Path) -> bool:
     """Whether what is written at a path, which is there, reaches no disk."""
     device = path.stat().st_dev
-    wanted = f"{os.major(device)}:{os.minor(device)}"
+    device_number = f"{os.major(device)}:{os.minor(device)}"
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
         fields, _, rest = line.partition(" - ")
-        if fields.split()[2] == wanted:
+        if fields.split()[2] == device_number:
             return rest.split()[0] in _IN_MEMORY
     return False
 

@@ -87,35 +87,38 @@ class Meter:
 
     async def run(self) -> None:
         """Look again and again, until cancelled."""
-        complained = False
+        warned = False
         while True:
-            began = trio.current_time()
+            started_at = trio.current_time()
             try:
                 await self.look()
             except Exception:  # what a host's files say ends no agent
-                if not complained:
+                if not warned:
                     log.exception("usage-not-counted")
-                complained = True
-            least = Nanos(round((trio.current_time() - began) * PAUSE_TO_LOOK * SECOND))
+                warned = True
+            min_interval = Nanos(round((trio.current_time() - started_at) * PAUSE_TO_LOOK * SECOND))
             step = LIVE_STEP if self._watchers else PAST_STEP
-            with trio.move_on_after(pause(self._clock(), step, least)):
+            with trio.move_on_after(pause(self._clock(), step, min_interval)):
                 if self._watchers:
                     await trio.sleep_forever()
                 await self._wanted.wait()
 
     async def look(self) -> None:
         """See what is used now."""
-        running, look = await self._count()
-        self._note(look, {ident: task.service_id for ident, (task, _) in running.items()})
+        running, reading = await self._count()
+        self._note(reading, {ident: task.service_id for ident, (task, _) in running.items()})
 
     async def totals(self) -> dict[str, Counters]:
         """What tasks that run have used so far, by their names without identifiers.
 
         While a task is replaced, two may have a name: the one that began last counts.
         """
-        running, look = await self._count()
-        began = sorted(look.tasks, key=lambda ident: running[ident][1].started_at)
-        return {running[ident][0].name.rpartition(".")[0]: look.tasks[ident] for ident in began}
+        running, reading = await self._count()
+        by_start_time = sorted(reading.tasks, key=lambda ident: running[ident][1].started_at)
+        return {
+            running[ident][0].name.rpartition(".")[0]: reading.tasks[ident]
+            for ident in by_start_time
+        }
 
     async def _count(self) -> tuple[dict[str, Running], Look]:
         running = {task.task_id: (task, container) for task, container in self._running()}
@@ -127,20 +130,20 @@ class Meter:
 
     async def _ask_engine(self, unseen: Mapping[str, Process], at: Seconds) -> dict[str, Counters]:
         """What the engine says of containers whose files are not to be seen from here."""
-        found: dict[str, Counters] = {}
+        by_task: dict[str, Counters] = {}
         with trio.move_on_after(ENGINE_WITHIN), suppress(EngineUnavailable):
             for ident, process in unseen.items():
                 with suppress(NotFound, EngineError):  # it has ended meanwhile
                     stats = await self._engine.stats(process.container_id)
-                    found[ident] = counters.of_engine(stats, at)
-        return found
+                    by_task[ident] = counters.of_engine(stats, at)
+        return by_task
 
     def _note(self, look: Look, owners: Mapping[str, str]) -> None:
-        at = self._clock()
-        self._now = self._sample(at, self._last, look, owners)
+        timestamp = self._clock()
+        self._now = self._sample(timestamp, self._last, look, owners)
         self._last = look
         self._marked = self._marked or look
-        step = Instant(at - at % PAST_STEP)
+        step = Instant(timestamp - timestamp % PAST_STEP)
         if self._marked is not look and step != self._step:
             past = self._sample(step, self._marked, look, owners)
             self._past.append(msgspec.structs.replace(past, tasks={}))
@@ -155,8 +158,8 @@ class Meter:
         self, at: Instant, before: Look | None, after: Look, owners: Mapping[str, str]
     ) -> Sample:
         tasks = {
-            ident: counters.between(before.tasks.get(ident) if before else None, counted)
-            for ident, counted in after.tasks.items()
+            ident: counters.between(before.tasks.get(ident) if before else None, task_counters)
+            for ident, task_counters in after.tasks.items()
         }
         services: dict[str, Usage] = {}
         for ident, usage in tasks.items():
@@ -167,21 +170,21 @@ class Meter:
     @contextmanager
     def watching(self) -> Iterator[Callable[[], Awaitable[NodeUsage]]]:
         """Have it look often; the result waits for what is new. The past comes first."""
-        looks = samples = 0
+        seen_count = samples = 0
 
-        async def news() -> NodeUsage:
-            nonlocal looks, samples
-            while self._now is None or looks == self._looks:
+        async def next_usage() -> NodeUsage:
+            nonlocal seen_count, samples
+            while self._now is None or seen_count == self._looks:
                 await self._news.wait()
             missed = min(self._samples - samples, len(self._past))
             past = tuple(islice(self._past, len(self._past) - missed, None))
-            looks, samples = self._looks, self._samples
+            seen_count, samples = self._looks, self._samples
             return NodeUsage(past=past, now=self._now)
 
         self._watchers += 1
         self._wanted.set()
         try:
-            yield news
+            yield next_usage
         finally:
             self._watchers -= 1
             if not self._watchers:
@@ -189,9 +192,9 @@ class Meter:
 
     async def tell(self, stream: trio.abc.SendStream) -> None:
         """Say what is new, a JSON line each, until the stream breaks."""
-        with self.watching() as news:
+        with self.watching() as next_usage:
             while True:
-                await stream.send_all(msgspec.json.encode(await news()) + b"\n")
+                await stream.send_all(msgspec.json.encode(await next_usage()) + b"\n")
 
 
 def _in_thread(kernel: KernelCounters) -> Read:

@@ -63,35 +63,35 @@ class Naming:
     def know_nameservers(self, nameservers: Mapping[str, tuple[str, ...]]) -> None:
         """Ask these for what is not the cluster's, for those of the tasks and containers there."""
         tasks = self._tables().tasks
-        news = {
+        changed = {
             k: v
             for k, v in nameservers.items()
             if v and k in tasks and self._nameservers.get(k) != v
         }
-        if news:
-            self._nameservers |= news
+        if changed:
+            self._nameservers |= changed
             self.changed()
 
     async def published(self) -> None:
         """Return once names are answered by all that was said so far."""
-        wanted = self._version
-        while self._published < wanted:
+        target_version = self._version
+        while self._published < target_version:
             await self._turn.wait()
 
     async def follow(self) -> None:
         """Publish what changed, until cancelled."""
-        refused = False
+        failed = False
         while True:
-            with trio.move_on_after(TRY_AGAIN if refused else math.inf):
+            with trio.move_on_after(TRY_AGAIN if failed else math.inf):
                 while self._published == self._version:
                     await self._turn.wait()
             version = self._version
             try:
                 await self._publish()
-                refused = False
+                failed = False
             except DiskFailed as exc:
                 log.warning("names-not-published", reason=exc.message)
-                refused = True
+                failed = True
             self._published = version  # failed or not: a container that starts matters more
             self._wake()
 
@@ -102,8 +102,8 @@ class Naming:
     async def _publish(self) -> None:
         tables = self._tables()
         local = [task for task in tables.tasks.values() if task.node == tables.me]
-        here = {place.network_id for task in local for place in task.attachments}
-        listen = sorted(n.gateway for n in tables.networks.values() if n.id in here)
-        known = {task.id for task in local}
-        self._nameservers = {k: v for k, v in self._nameservers.items() if k in known}
+        network_ids = {attachment.network_id for task in local for attachment in task.attachments}
+        listen = sorted(n.gateway for n in tables.networks.values() if n.id in network_ids)
+        task_ids = {task.id for task in local}
+        self._nameservers = {k: v for k, v in self._nameservers.items() if k in task_ids}
         await self._names.publish(tables, listen, self._nameservers)

@@ -190,32 +190,32 @@ class Networking:
 
     async def examine(self, *, fix: bool = False) -> NodeCheck:
         """Compare kernel and names with what they should be; ``fix`` has it repaired first."""
-        trouble = await self._names.trouble()
-        if fix and trouble:
+        dns_error = await self._names.trouble()
+        if fix and dns_error:
             await self._names.renew()
-            trouble = await self._names.trouble()
-        found = await examination.examine(
-            self._forwarder, self._own_tables(), resolver=trouble, fix=fix
+            dns_error = await self._names.trouble()
+        report = await examination.examine(
+            self._forwarder, self._own_tables(), resolver=dns_error, fix=fix
         )
         return replace(
-            found,
+            report,
             engine=self._bridges.ailment(),
             unmade=self._bridges.unmade(self.tables.networks),
         )
 
     async def connections(self, tasks: Collection[str]) -> dict[str, int]:
         """How many TCP connections tasks of this node have. Raises ForwardingFailed."""
-        places = {
-            place.address: task.id
+        task_by_address = {
+            attachment.address: task.id
             for task in map(self.tables.tasks.get, tasks)
             if task is not None and task.node == self.tables.me
-            for place in task.attachments
-            if place.address
+            for attachment in task.attachments
+            if attachment.address
         }
-        counted: Counter[str] = Counter()
-        for address, found in (await self._forwarder.connections(places)).items():
-            counted[places[address]] += found.open
-        return dict(counted)
+        counts: Counter[str] = Counter()
+        for address, connections in (await self._forwarder.connections(task_by_address)).items():
+            counts[task_by_address[address]] += connections.open
+        return dict(counts)
 
     # --- places for tasks -----------------------------------------------------------------------
 
@@ -290,32 +290,32 @@ class Networking:
 
     def _demand_tunnel(self, record: NetworkRecord) -> None:
         """Raises EngineError if this node cannot encrypt, EngineUnavailable if it cannot now."""
-        said = f"this node cannot encrypt packets of network {record.name}"
-        if why := self._forwarder.cannot_tunnel():
-            raise EngineError(f"{said}: {why}", status=503)  # another node may be able to
-        if why := self._forwarder.tunnel_trouble():
-            raise EngineUnavailable(f"{said} at the moment: {why}")
+        summary = f"this node cannot encrypt packets of network {record.name}"
+        if reason := self._forwarder.cannot_tunnel():
+            raise EngineError(f"{summary}: {reason}", status=503)  # another node may be able to
+        if reason := self._forwarder.tunnel_trouble():
+            raise EngineUnavailable(f"{summary} at the moment: {reason}")
 
     # --- what follows a change ------------------------------------------------------------------
 
     async def _follow_disk(self) -> None:
-        retry, kept, used, told = Backoff(self._rng), 0, False, ""
+        retry, saved_version, in_use, last_error = Backoff(self._rng), 0, False, ""
         while True:
-            with trio.move_on_after(SWEEP_EVERY if used else math.inf):
-                while kept == self._version:
+            with trio.move_on_after(SWEEP_EVERY if in_use else math.inf):
+                while saved_version == self._version:
                     await self._turn.wait()
             version = self._version
             try:
-                if kept != version:
+                if saved_version != version:
                     await self._file.save(self.tables)
-                used = await self._bridges.sweep(lambda: self.tables.networks)
+                in_use = await self._bridges.sweep(lambda: self.tables.networks)
             except SwarmletError as exc:
-                if exc.message != told:  # an engine may be away for a night
+                if exc.message != last_error:  # an engine may be away for a night
                     log.warning("networks-not-kept", reason=exc.message)
-                told = exc.message
+                last_error = exc.message
                 await retry.wait()
             else:
-                kept, told = version, ""
+                saved_version, last_error = version, ""
                 retry.reset()
                 await trio.sleep(SAVE_EVERY)
 

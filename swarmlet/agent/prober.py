@@ -71,46 +71,46 @@ class Prober:
 
     def seen(self, found: Container) -> Container:
         """A container that the engine showed, with the health that it really has."""
-        checked = self._checked.get(found.id)
-        if checked is None or not checked.is_same(found):
+        probe = self._checked.get(found.id)
+        if probe is None or not probe.is_same(found):
             return found
-        return replace(found, health=checked.health.status)
+        return replace(found, health=probe.health.status)
 
     async def run(self, containers: Iterable[Container]) -> None:
         """Check these until they end or are started anew, and no others any more."""
         before = self._checked
         self._checked = {}
-        for one in containers:
-            known = before.get(one.id)
-            again = known is not None and known.is_same(one)
-            self._checked[one.id] = known if known and again else _Checked(one)
+        for container in containers:
+            previous = before.get(container.id)
+            is_same = previous is not None and previous.is_same(container)
+            self._checked[container.id] = previous if previous and is_same else _Checked(container)
         async with trio.open_nursery() as nursery:
-            for checked in self._checked.values():
+            for probe in self._checked.values():
                 log.info(
                     "health-checked-by-agent",
-                    task=checked.container.task_id,
-                    container=checked.container.id,
+                    task=probe.container.task_id,
+                    container=probe.container.id,
                     reason="Docker Engine before 23.0 does not check the health of containers "
                     "that live-restore kept running",
                 )
-                nursery.start_soon(self._check, checked)
+                nursery.start_soon(self._check, probe)
 
     async def _check(self, checked: "_Checked") -> None:
-        one, check = checked.container, checked.container.check
+        container, check = checked.container, checked.container.check
         assert check is not None
         running: str | None = None  # a check that did not end in time, and may still run
         with suppress(NotFound):  # it is gone
             while True:
                 await trio.sleep(check.interval / SECOND)
                 try:
-                    passed, running = await self._passes(one.id, check, running)
+                    passed, running = await self._passes(container.id, check, running)
                 except (EngineError, EngineUnavailable):
                     continue  # it is paused, or about to end, or the engine is slow
-                age = Nanos(self._clock() - one.started_at)
+                age = Nanos(self._clock() - container.started_at)
                 health = after(checked.health, check, passed=passed, age=age)
-                news, checked.health = health.status != checked.health.status, health
-                if news:
-                    self._changed(one)
+                changed, checked.health = health.status != checked.health.status, health
+                if changed:
+                    self._changed(container)
 
     async def _passes(
         self, container: str, check: Check, running: str | None

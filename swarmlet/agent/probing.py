@@ -35,11 +35,11 @@ def forgotten(
     if api >= MENDED or not engine.started_at:
         return []
     return [
-        one
-        for one in containers
-        if one.running
-        and one.check is not None
-        and max(one.started_at, one.checked_at) < engine.started_at
+        container
+        for container in containers
+        if container.running
+        and container.check is not None
+        and max(container.started_at, container.checked_at) < engine.started_at
     ]
 
 

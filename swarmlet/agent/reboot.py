@@ -53,12 +53,12 @@ def ended_by_host(deaths: Sequence[Death], engine: Incarnation) -> frozenset[str
 
 
 def _across(deaths: Sequence[Death], engine: Incarnation) -> frozenset[str]:
-    across = [death for death in deaths if death.seen_in and death.seen_in != engine.name]
-    found_dead = {death.task_id for death in across if _found_dead(death, engine)}
-    if found_dead or not across:
-        return frozenset(found_dead)
-    last = max(death.finished_at for death in across)
-    return frozenset(d.task_id for d in across if last - d.finished_at <= SHUTDOWN_SPAN)
+    earlier_deaths = [death for death in deaths if death.seen_in and death.seen_in != engine.name]
+    discovered_ids = {death.task_id for death in earlier_deaths if _found_dead(death, engine)}
+    if discovered_ids or not earlier_deaths:
+        return frozenset(discovered_ids)
+    last = max(death.finished_at for death in earlier_deaths)
+    return frozenset(d.task_id for d in earlier_deaths if last - d.finished_at <= SHUTDOWN_SPAN)
 
 
 def _found_dead(death: Death, engine: Incarnation) -> bool:

@@ -28,15 +28,15 @@ class Records:
 
 def merged(tables: Tables, message: Forwarding) -> Tables:
     """The tables with a message's changes."""
-    gone = message.gone
+    removed = message.gone
     return replace(
         tables,
         me=message.me,
         data_port=message.data_port,
-        peers=_merged(tables.peers, message.peers, gone),
-        networks=_merged(tables.networks, message.networks, gone),
-        services=_merged(tables.services, message.services, gone),
-        tasks=_merged(tables.tasks, message.tasks, gone),
+        peers=_merged(tables.peers, message.peers, removed),
+        networks=_merged(tables.networks, message.networks, removed),
+        services=_merged(tables.services, message.services, removed),
+        tasks=_merged(tables.tasks, message.tasks, removed),
     )
 
 

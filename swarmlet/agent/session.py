@@ -136,14 +136,14 @@ class Reporter:
         if self.delay:
             with trio.move_on_after(self.delay):
                 await self._urgent.wait()
-        chosen = dict(list(self._pending.items())[:MAX_REPORT])
-        for task_id in chosen:
+        batch = dict(list(self._pending.items())[:MAX_REPORT])
+        for task_id in batch:
             del self._pending[task_id]
         if not self._pending:
             self._wake, self._urgent = trio.Event(), trio.Event()
         self._seq += 1
-        self._sent[self._seq] = chosen
-        return Report(seq=self._seq, statuses=tuple(chosen.items()))
+        self._sent[self._seq] = batch
+        return Report(seq=self._seq, statuses=tuple(batch.items()))
 
 
 class NodeSide(Protocol):
@@ -266,7 +266,7 @@ class AgentSession:
             self._told[manager.id] = self._hint = manager.addr
             self._dialling.cancel()  # an address of before
             self._backoff_timer.cancel()
-        return tuple(Peer(*one) for one in self._told.items())
+        return tuple(Peer(*entry) for entry in self._told.items())
 
     def say_hello_again(self) -> None:
         """This node is reached at another address: a session that there is began with the old."""
@@ -330,18 +330,18 @@ class AgentSession:
 
     async def _attempt(self, addr: str) -> bool:
         """Hold a session if this manager gives one, and say whether it did. Raises NodeRemoved."""
-        parted, refused = self._parted, ""
+        parted, refusal = self._parted, ""
         try:
             await self._hold(addr)
         except* NodeRemoved as group:
-            refused = str(group.exceptions[0])
+            refusal = str(group.exceptions[0])
         except* SwarmletError as group:
             # The connection broke, the manager talks rubbish, or the local engine does not
             # answer: none of it ends the agent.
             self.awaits_leader = False
             self._tell_end(addr, str(group.exceptions[0]))
-        if refused:
-            raise NodeRemoved(refused)
+        if refusal:
+            raise NodeRemoved(refusal)
         return self._parted is not parted
 
     async def _resume(self, addr: str) -> None:
@@ -379,8 +379,8 @@ class AgentSession:
         """Addresses to try: the hinted leader first, the others in an order of their own."""
         addresses = [peer.addr for peer in self._managers]
         start = int(self._rng.random() * len(addresses)) if addresses else 0
-        known = addresses[start:] + addresses[:start]
-        order = list(dict.fromkeys((*self._told.values(), *known, *self._noted())))
+        rotated = addresses[start:] + addresses[:start]
+        order = list(dict.fromkeys((*self._told.values(), *rotated, *self._noted())))
         order.sort(key=lambda addr: addr in last)
         hint, self._hint = self._hint, None
         return [hint, *(a for a in order if a != hint)] if hint else order
@@ -545,14 +545,14 @@ class AgentSession:
             with trio.move_on_after(DESCRIBE_AGAIN):
                 await self._changed.wait()
             self._changed = trio.Event()
-            found = await self._node.describe()
-            if found != known:
-                await channel.send(Described(description=found))
-                known = found
+            description = await self._node.describe()
+            if description != known:
+                await channel.send(Described(description=description))
+                known = description
 
     async def _answer_probe(self, channel: Channel[FromManager], request: ProbeRequest) -> None:
-        heard = await self._node.finds_fit(request.node_id, request.addr)
-        await channel.send(ProbeAnswer(seq=request.seq, heard=heard))
+        healthy = await self._node.finds_fit(request.node_id, request.addr)
+        await channel.send(ProbeAnswer(seq=request.seq, heard=healthy))
 
 
 async def _answer(channel: Channel[FromManager]) -> FromManager:

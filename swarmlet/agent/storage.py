@@ -50,20 +50,20 @@ class Storage:
         except FileNotFoundError:
             return []
         except (OSError, ValueError, msgspec.MsgspecError) as exc:
-            aside = self.path.with_suffix(".damaged")
+            damaged_path = self.path.with_suffix(".damaged")
             with suppress(OSError):  # what the disk says at the next write, if it takes nothing
-                self.path.replace(aside)
+                self.path.replace(damaged_path)
             log.warning(
                 "assignments-damaged",
                 reason=str(exc),
-                set_aside=str(aside),
+                set_aside=str(damaged_path),
                 consequence="the tasks of this node start when a manager answers",
             )
             return []
 
     def save(self, kept: list[Kept]) -> None:
         """Replace the file atomically; it is on disk when this returns. Raises DiskFailed."""
-        public = [replace(one, task=replace(one.task, registry_auth="")) for one in kept]
+        public = [replace(record, task=replace(record.task, registry_auth="")) for record in kept]
         durable.keep_file(self.path, bytes([VERSION]) + _ENCODER.encode(public))
 
 

@@ -56,14 +56,14 @@ def own_subnets() -> tuple[str, ...]:
 
 def _own_bridges() -> set[ipaddress.IPv4Address]:
     """The addresses of the bridges of overlay networks."""
-    found = set[ipaddress.IPv4Address]()
+    bridge_addresses = set[ipaddress.IPv4Address]()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
             if name.startswith(BRIDGE_PREFIX):
                 with suppress(OSError):
                     answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("16s24x", name.encode()))
-                    found.add(ipaddress.IPv4Address(answer[20:24]))
-    return found
+                    bridge_addresses.add(ipaddress.IPv4Address(answer[20:24]))
+    return bridge_addresses
 
 
 def own_addresses() -> frozenset[str]:
@@ -86,13 +86,13 @@ def node_like_addresses() -> tuple[str, ...]:
 
 def addresses(trie: str) -> set[ipaddress.IPv4Address]:
     """Read the addresses of ``/proc/net/fib_trie``."""
-    return {one.network_address for one in _local_addresses(trie.splitlines())}
+    return {address.network_address for address in _local_addresses(trie.splitlines())}
 
 
 def among_nodes(trie: str) -> tuple[str, ...]:
     """Those of ``/proc/net/fib_trie`` that a node may have inside the overlay."""
     nodes = ipaddress.IPv4Network(NODE_ADDRESSES)
-    return tuple(str(one) for one in sorted(addresses(trie)) if one in nodes)
+    return tuple(str(address) for address in sorted(addresses(trie)) if address in nodes)
 
 
 def subnets(
@@ -100,19 +100,19 @@ def subnets(
 ) -> tuple[str, ...]:
     """Read ``/proc/net/route`` and ``/proc/net/fib_trie``. ``ours`` are addresses of overlays."""
     overlays = [ipaddress.IPv4Network(address) for address in ours]
-    found: list[ipaddress.IPv4Network] = []
+    networks: list[ipaddress.IPv4Network] = []
     for interface, network, gateway in _routes(routes.splitlines()[1:_LINES]):
         if interface.startswith(_OURS):
             overlays.append(network)
             continue
-        found += [network] if network.prefixlen >= _WIDEST else []
-        found += [ipaddress.IPv4Network(gateway)] if int(gateway) else []
-    found += [
-        own
-        for own in _local_addresses(trie.splitlines())
-        if not any(own.subnet_of(network) for network in overlays)
+        networks += [network] if network.prefixlen >= _WIDEST else []
+        networks += [ipaddress.IPv4Network(gateway)] if int(gateway) else []
+    networks += [
+        local_address
+        for local_address in _local_addresses(trie.splitlines())
+        if not any(local_address.subnet_of(network) for network in overlays)
     ]
-    foreign = [n for n in found if not any(n.overlaps(never) for never in _NEVER)]
+    foreign = [n for n in networks if not any(n.overlaps(excluded) for excluded in _NEVER)]
     wide = {network for network in foreign if network.prefixlen < LAN_LENGTH}
     merged = [
         *ipaddress.collapse_addresses(network for network in foreign if network not in wide),

@@ -52,7 +52,7 @@ class Supervisor:
 
         Returns when a task that is gone has left nothing behind.
         """
-        retry, refused = Backoff(self._rng), ""
+        retry, last_error = Backoff(self._rng), ""
         while not (unit.gone and lifecycle.settled(unit.task, unit.known)):
             unit.wakeup = trio.Event()
             try:
@@ -67,9 +67,9 @@ class Supervisor:
                 await retry.wait()
             except EngineError as exc:
                 # A stop or a removal that it cannot do now: a process may hang in the kernel.
-                if exc.message != refused:
+                if exc.message != last_error:
                     log.warning("engine-refused", task=unit.task.task_id, reason=exc.message)
-                refused, unit.stale = exc.message, True
+                last_error, unit.stale = exc.message, True
                 await retry.wait()
             except Exception:
                 log.exception("task-supervisor-failed", task=unit.task.task_id)
@@ -78,9 +78,9 @@ class Supervisor:
 
     def _complain(self, exc: EngineUnavailable) -> None:
         """Say once in an engine's life what only somebody else can put right."""
-        life = self._watch.incarnation
-        if isinstance(exc, EngineRulesGone) and self._complained_of != life:
-            self._complained_of = life
+        incarnation = self._watch.incarnation
+        if isinstance(exc, EngineRulesGone) and self._complained_of != incarnation:
+            self._complained_of = incarnation
             log.error("engine-rules-gone", reason=exc.message, advice=exc.advice)
 
     async def _advance(self, unit: Unit) -> bool:
@@ -88,8 +88,8 @@ class Supervisor:
         if unit.stale:
             await self._watch.look(unit)
             return True
-        hold = not self._free or self._actions.awaits(unit)
-        unit.learn(hold=hold, slot_busy=self._units.slot_busy(unit))
+        on_hold = not self._free or self._actions.awaits(unit)
+        unit.learn(hold=on_hold, slot_busy=self._units.slot_busy(unit))
         step = lifecycle.step(unit.task, unit.known, self._clock())
         if step.status is not None:
             self._publish(unit, step.status)

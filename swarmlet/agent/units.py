@@ -106,13 +106,13 @@ class Units:
         """
         if task_id in self._by_id or task_id in self.strangers:
             return
-        service_id, service_name, place = origin
+        service_id, service_name, slot = origin
         task = Assignment(
             task_id=task_id,
             service_id=service_id,
             service_name=service_name,
-            slot=int(place) if place.isdigit() else 0,
-            node_id="" if place.isdigit() else place,
+            slot=int(slot) if slot.isdigit() else 0,
+            node_id="" if slot.isdigit() else slot,
             spec=TaskSpec(),
             desired=TaskState.RUNNING,
             state=TaskState.ASSIGNED,
@@ -132,10 +132,12 @@ class Units:
             other.wake()
 
     def _rivals(self, unit: Unit) -> Iterator[Unit]:
-        held = names(unit.task.generic_resources)
-        mates = self._by_slot.get(unit.slot, set())
-        for other in self if held else list(mates):
-            shares = other in mates or not held.isdisjoint(names(other.task.generic_resources))
+        claimed = names(unit.task.generic_resources)
+        same_slot = self._by_slot.get(unit.slot, set())
+        for other in self if claimed else list(same_slot):
+            shares = other in same_slot or not claimed.isdisjoint(
+                names(other.task.generic_resources)
+            )
             if other is not unit and shares:
                 yield other
 

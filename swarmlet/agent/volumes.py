@@ -22,7 +22,7 @@ WITHIN: Final = 2.0
 
 async def remark(engine: Engine, mounts: Iterable[Mount]) -> str:
     """What differs, in a user's words; "" if nothing does, or if the engine does not say."""
-    found = []
+    warnings = []
     with trio.move_on_after(WITHIN):
         for mount in filter(_says_how, mounts):
             try:
@@ -31,15 +31,17 @@ async def remark(engine: Engine, mounts: Iterable[Mount]) -> str:
                 continue
             if different := differences(mount, volume):
                 names = ", ".join(different)
-                found.append(f"volume {mount.source} already exists with other options ({names})")
-    return "; ".join(found)
+                warnings.append(
+                    f"volume {mount.source} already exists with other options ({names})"
+                )
+    return "; ".join(warnings)
 
 
 def _says_how(mount: Mount) -> bool:
     """Whether a mount says how its volume is made."""
-    asked = mount.volume_options
-    named = mount.type == "volume" and mount.source
-    return bool(named and asked and (asked.driver_config or STACK_LABEL in asked.labels))
+    options = mount.volume_options
+    is_named = mount.type == "volume" and mount.source
+    return bool(is_named and options and (options.driver_config or STACK_LABEL in options.labels))
 
 
 def differences(mount: Mount, volume: Json) -> list[str]:
@@ -48,17 +50,17 @@ def differences(mount: Mount, volume: Json) -> list[str]:
     A mount that asks for none takes any volume, unless that is of its own stack: there the file
     says all.
     """
-    asked = mount.volume_options or VolumeOptions()
-    stack = asked.labels.get(STACK_LABEL)
+    options = mount.volume_options or VolumeOptions()
+    stack = options.labels.get(STACK_LABEL)
     is_of_stack = stack and (volume.get("Labels") or {}).get(STACK_LABEL) == stack
-    if asked.driver_config is None and not is_of_stack:
+    if options.driver_config is None and not is_of_stack:
         return []
-    wanted = asked.driver_config or Driver()
-    found = volume.get("Options") or {}
-    different = [] if _driver(wanted.name) == _driver(volume.get("Driver", "")) else ["driver"]
-    names = sorted(wanted.options.keys() | found.keys())
+    driver = options.driver_config or Driver()
+    actual_options = volume.get("Options") or {}
+    different = [] if _driver(driver.name) == _driver(volume.get("Driver", "")) else ["driver"]
+    names = sorted(driver.options.keys() | actual_options.keys())
     return different + [
-        name for name in names if _value(wanted.options, name) != _value(found, name)
+        name for name in names if _value(driver.options, name) != _value(actual_options, name)
     ]
 
 

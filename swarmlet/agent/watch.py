@@ -89,18 +89,18 @@ class EngineWatch:
 
     async def look(self, unit: Unit) -> None:
         """Inspect a unit's container."""
-        turn = self._turn
+        generation = self._turn
         unit.stale = False
-        found: Container | None
+        container: Container | None
         try:
-            found = convert.container(await self._engine.inspect(unit.container_ref))
+            container = convert.container(await self._engine.inspect(unit.container_ref))
         except NotFound:
-            found = None
-        if turn != self._turn or not self._ready.is_set():
+            container = None
+        if generation != self._turn or not self._ready.is_set():
             unit.stale = True  # the engine was replaced meanwhile: whose doing is it?
             return
-        if found is None or found.task_id == unit.task.task_id:
-            self.see(unit, found)
+        if container is None or container.task_id == unit.task.task_id:
+            self.see(unit, container)
 
     def see(self, unit: Unit, found: Container | None) -> None:
         """Take over what the engine showed of a unit's container; None: there is none."""
@@ -156,8 +156,8 @@ class EngineWatch:
         """Have the engine check a container's health as long as it has this process."""
 
         def runs() -> bool:
-            now = unit.known.container
-            return now is not None and now.running and now.pid == found.pid
+            current = unit.known.container
+            return current is not None and current.running and current.pid == found.pid
 
         await check_when_due(self._engine, found, runs=runs)
 
@@ -173,8 +173,8 @@ class EngineWatch:
     async def _hold_streams(self) -> NoReturn:
         retry = Backoff(self._rng)
         while True:
-            began = trio.current_time()
-            self._stream = trio.CancelScope(deadline=began + OPEN_TIMEOUT)
+            started_at = trio.current_time()
+            self._stream = trio.CancelScope(deadline=started_at + OPEN_TIMEOUT)
             reason = "silent"
             try:
                 with self._stream:
@@ -186,7 +186,7 @@ class EngineWatch:
                 self._ready = trio.Event()
                 self._pulse.doubt()
             else:
-                self._pulse.failed(began)
+                self._pulse.failed(started_at)
             await retry.wait()
 
     async def _hold_stream(self, retry: Backoff) -> None:
@@ -226,20 +226,20 @@ class EngineWatch:
         """Learn which containers there are, and who ended those that ended."""
         incarnation = await self._engine.incarnation()
         self._checked_by_engine = await self._engine.checks_health()
-        listed = await self._engine.containers(labels=[convert.TASK_LABEL])
-        found = await self._inspect([entry["Id"] for entry in listed])
-        for entry in listed:
+        entries = await self._engine.containers(labels=[convert.TASK_LABEL])
+        containers = await self._inspect([entry["Id"] for entry in entries])
+        for entry in entries:
             self._units.meet(convert.task_of(entry), convert.stranger(entry))
         self._incarnation = incarnation
-        self._attribute_deaths(found)
+        self._attribute_deaths(containers)
         for unit in [*self._units, *self._units.strangers.values()]:
             unit.stale = False
-            self.see(unit, found.get(unit.task.task_id))
+            self.see(unit, containers.get(unit.task.task_id))
             unit.wake()
         self._turn += 1
         self._resynced()
         self._ready.set()
-        self._check_forgotten(found.values())
+        self._check_forgotten(containers.values())
 
     def _check_forgotten(self, containers: Iterable[Container]) -> None:
         """Have the agent check what the engine does not: see :mod:`.probing`."""
@@ -261,26 +261,26 @@ class EngineWatch:
 
     async def _inspect(self, container_ids: list[str]) -> dict[str, Container]:
         """The containers that are still there, by task."""
-        found: dict[str, Container] = {}
+        containers: dict[str, Container] = {}
         failures: list[EngineUnavailable] = []
 
         async def inspect(container_id: str) -> None:
             async with self._calls:
                 try:
-                    seen = convert.container(await self._engine.inspect(container_id))
+                    container = convert.container(await self._engine.inspect(container_id))
                 except NotFound:
                     return
                 except EngineUnavailable as exc:
                     failures.append(exc)
                     return
-            found[seen.task_id] = seen
+            containers[container.task_id] = container
 
         async with trio.open_nursery() as nursery:
             for container_id in container_ids:
                 nursery.start_soon(inspect, container_id)
         if failures:
             raise failures[0]
-        return found
+        return containers
 
     def _attribute_deaths(self, found: dict[str, Container]) -> None:
         """Note which tasks went down with the host or the engine, and for no fault of their own."""

@@ -109,8 +109,8 @@ class Worker:
 
         Started once the tasks on disk are known.
         """
-        for kept in await self._keeper.load():
-            self._remember(kept)
+        for record in await self._keeper.load():
+            self._remember(record)
         self._files.sweep(unit.task.task_id for unit in self._units if _may_start(unit))
         try:
             async with trio.open_nursery() as nursery:
@@ -161,8 +161,12 @@ class Worker:
 
     def running(self) -> list[tuple[Assignment, Container]]:
         """The tasks that have a process, with their containers."""
-        known = ((unit.task, unit.known.container) for unit in self._units)
-        return [(task, found) for task, found in known if found is not None and found.running]
+        pairs = ((unit.task, unit.known.container) for unit in self._units)
+        return [
+            (task, container)
+            for task, container in pairs
+            if container is not None and container.running
+        ]
 
     @property
     def busy(self) -> bool:
@@ -179,14 +183,14 @@ class Worker:
         """Take over what a manager wants of this node."""
         for task in assignments.tasks:
             self._take(task)
-        gone = set(assignments.gone)
+        removed = set(assignments.gone)
         if assignments.full:
-            named = {task.task_id for task in assignments.tasks} | set(assignments.others)
-            gone |= self._units.ids() - named
+            assigned_ids = {task.task_id for task in assignments.tasks} | set(assignments.others)
+            removed |= self._units.ids() - assigned_ids
             self._files.keep(assignments.payloads)
             self._told.set()
-            self._adopt_strangers(named)
-        for task_id in gone:
+            self._adopt_strangers(assigned_ids)
+        for task_id in removed:
             if unit := self._units.get(task_id):
                 self._dismiss(unit)
         if self._told.is_set():

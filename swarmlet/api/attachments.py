@@ -46,17 +46,26 @@ def with_changed_networks(
     """
     if named.networks is None or named.task_template.networks is None:
         return spec
-    beside, within = _known(view, named.networks), _known(view, named.task_template.networks)
-    moved, changed = beside != _known(view, stored.networks), within != _known(view, stored.joined)
-    if beside == within or (moved and not changed):
+    service_networks, within = (
+        _known(view, named.networks),
+        _known(view, named.task_template.networks),
+    )
+    service_changed, changed = (
+        service_networks != _known(view, stored.networks),
+        within != _known(view, stored.joined),
+    )
+    if service_networks == within or (service_changed and not changed):
         return replace(spec, task_template=replace(spec.task_template, networks=()))
-    return replace(spec, networks=()) if changed and not moved else spec
+    return replace(spec, networks=()) if changed and not service_changed else spec
 
 
 def _known(view: View, attachments: Attachments) -> Attachments:
     """Attachments with identifiers, as far as their networks are the cluster's."""
-    found = ((one, find_network(view, one.target)) for one in attachments)
-    return tuple(replace(one, target=network.id) if network else one for one, network in found)
+    pairs = ((attachment, find_network(view, attachment.target)) for attachment in attachments)
+    return tuple(
+        replace(attachment, target=network.id) if network else attachment
+        for attachment, network in pairs
+    )
 
 
 async def with_network_ids(call: Call, spec: ServiceSpec) -> ServiceSpec:
@@ -66,12 +75,12 @@ async def with_network_ids(call: Call, spec: ServiceSpec) -> ServiceSpec:
     """
     if not spec.joined:
         return spec
-    named = tuple([replace(a, target=await _id_of(call, a.target)) for a in spec.joined])
+    resolved = tuple([replace(a, target=await _id_of(call, a.target)) for a in spec.joined])
     template = spec.task_template
     if template.networks:
-        spec = replace(spec, task_template=replace(template, networks=named))
+        spec = replace(spec, task_template=replace(template, networks=resolved))
     else:
-        spec = replace(spec, networks=named)
+        spec = replace(spec, networks=resolved)
     refuse(list(node_local_problems(spec)))
     return spec
 
@@ -80,17 +89,17 @@ async def _id_of(call: Call, wanted: str) -> str:
     if wanted in NODE_LOCAL:
         return wanted
     view = await fresh_view(call)
-    found = find_network(view, wanted)
-    if found is not None:
-        return found.id
+    network = find_network(view, wanted)
+    if network is not None:
+        return network.id
     try:
-        theirs = await EngineNetworks(call).named(wanted)
+        engine_network = await EngineNetworks(call).named(wanted)
     except EngineUnavailable:
-        theirs = None
-    if theirs is not None and theirs["Name"] in NODE_LOCAL:
-        return str(theirs["Name"])  # some clients send this engine's identifier of it
-    if theirs is not None and not network_shapes.is_copy(theirs):
-        raise NotAllowed(wording.NOT_FOR_SERVICES.format(name=theirs["Name"]))
+        engine_network = None
+    if engine_network is not None and engine_network["Name"] in NODE_LOCAL:
+        return str(engine_network["Name"])  # some clients send this engine's identifier of it
+    if engine_network is not None and not network_shapes.is_copy(engine_network):
+        raise NotAllowed(wording.NOT_FOR_SERVICES.format(name=engine_network["Name"]))
     raise NotFound(
         f"network {wanted} not found",
         advice=f"swarmlet network ls lists the networks; swarmlet network create {wanted} creates "

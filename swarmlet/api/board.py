@@ -68,18 +68,18 @@ class _Telling:
     async def _tell(self, changed: Changed, usage: ClusterUsage) -> None:
         tick = math.inf
         while True:
-            change, void = Change(), False
-            with trio.move_on_at(tick) as waited:
-                change, void = await changed()
-            if waited.cancelled_caught:
+            change, was_reset = Change(), False
+            with trio.move_on_at(tick) as timeout_scope:
+                change, was_reset = await changed()
+            if timeout_scope.cancelled_caught:
                 self._doubt = await doubt(self._backend)
-            if void:
+            if was_reset:
                 self._tables, self._place, self._raft = Tables(), 0, None
-            sampled = void or waited.cancelled_caught
+            sampled = was_reset or timeout_scope.cancelled_caught
             if sampled:
                 tick = trio.current_time() + TICK
             if change or sampled:
-                line = self._line(change, usage if sampled else None, whole=void)
+                line = self._line(change, usage if sampled else None, whole=was_reset)
                 await streaming.send(self._call, line)
             await trio.sleep(PACE)
 
@@ -87,20 +87,20 @@ class _Telling:
         """What is news, as an encoded :class:`Board`."""
         view, raft = self._backend.view(), self._backend.raft()
         change = everything(view) if whole else change
-        news = self._tables.news(view, change, self._backend.manager_health())
-        known, self._raft = self._raft, raft
+        delta = self._tables.news(view, change, self._backend.manager_health())
+        previous_raft, self._raft = self._raft, raft
         head = Board(
             at=self._backend.now(),
             whole=whole,
             cluster=cluster_of(self._backend).spec.name or "default",
             doubt=stale_reason(self._backend) or self._doubt,
-            raft=None if raft == known else raft,
+            raft=None if raft == previous_raft else raft,
         )
         body = {
-            "rows": json_object({table: json_array(rows) for table, rows in news.rows.items()}),
-            "gone": news.gone,
+            "rows": json_object({table: json_array(rows) for table, rows in delta.rows.items()}),
+            "gone": delta.gone,
             "samples": json_array(self._samples(usage, with_past=whole) if usage else ()),
-            "events": json_array(self._events(view, news.troubled)),
+            "events": json_array(self._events(view, delta.troubled)),
         }
         yield from json_object(msgspec.to_builtins(head) | body)
         yield b"\n"
@@ -121,8 +121,8 @@ class _Telling:
 
     def _told(self, view: View) -> list[Happening]:
         """What the chronicle has that is new. Who lost its place has missed what is old by now."""
-        chronicle = self._backend.chronicle()
-        page = chronicle.page(self._place) if chronicle else Page(0, ())
+        event_log = self._backend.chronicle()
+        page = event_log.page(self._place) if event_log else Page(0, ())
         self._place = page.end
         return [happenings.of_event(event, view) for event in page.events]
 

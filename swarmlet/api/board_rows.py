@@ -13,8 +13,8 @@ from swarmlet.state.store import View
 
 def node(of: Node, health: ManagerHealth | None) -> NodeRow:
     """A node; ``health`` is that of a manager, if Raft has it."""
-    told = of.description
-    resources = told.resources if told else Resources()
+    description = of.description
+    resources = description.resources if description else Resources()
     return NodeRow(
         id=of.id,
         name=of.hostname or of.id,
@@ -26,7 +26,7 @@ def node(of: Node, health: ManagerHealth | None) -> NodeRow:
         reachable=health is not None and health.reachable,
         message=of.status.message,
         addr=of.status.addr,
-        engine=told.engine_version if told else "",
+        engine=description.engine_version if description else "",
         nano_cpus=resources.nano_cpus,
         memory=resources.memory_bytes,
         labels=of.spec.labels,
@@ -101,8 +101,8 @@ def task(of: Task, template: Template | None) -> TaskRow:
 def _since(of: Task) -> Instant:
     """When it reached its state: of the two that last, when managers heard of it."""
     state = of.status.state
-    told = of.running_at if state is TaskState.RUNNING else of.ended_at
-    return told or of.status.at
+    timestamp = of.running_at if state is TaskState.RUNNING else of.ended_at
+    return timestamp or of.status.at
 
 
 def network(of: Network, view: View) -> NetworkRow:

@@ -45,16 +45,16 @@ class Tables:
 
     def news(self, view: View, change: Change, health: Mapping[str, ManagerHealth]) -> News:
         """Take over a change. ``health`` is that of all managers: no change tells of it."""
-        news = News()
+        delta = News()
         tables = {
             "nodes": _nodes(view, change, health),
             "services": _services(view, change),
-            "tasks": self._tasks(view, change, news.troubled),
+            "tasks": self._tasks(view, change, delta.troubled),
             "networks": _networks(view, change),
         }
         for table, rows in tables.items():
-            news.rows[table] = self._differing(table, rows, news.gone)
-        return news
+            delta.rows[table] = self._differing(table, rows, delta.gone)
+        return delta
 
     def _differing(
         self, table: str, rows: Iterable[Row | str | None], gone: dict[str, list[str]]
@@ -131,7 +131,11 @@ def _networks(view: View, change: Change) -> Iterator[Row | str]:
     if change.services or change.containers:
         dirty = {network.id for network in view.networks()}
     else:
-        dirty = {place.network_id for task in change.tasks.values() for place in task.attachments}
+        dirty = {
+            attachment.network_id
+            for task in change.tasks.values()
+            for attachment in task.attachments
+        }
     for ident in change.networks | dirty:
         network = view.network(ident)
         yield board_rows.network(network, view) if network else ident

@@ -61,17 +61,20 @@ def _ignored(raw: Json, kind: inspect.Type, path: str) -> Iterator[str]:
         for index, item in enumerate(raw):
             yield from _ignored(item, items, f"{path}[{index}]")
     elif isinstance(raw, dict) and (struct := _struct(kind)):
-        fields, folded = _fields(struct)
+        fields, folded_names = _fields(struct)
         for key, value in raw.items():
-            name, place = folded.get(key.casefold()), f"{path}.{key[:80]}".removeprefix(".")
+            name, key_path = (
+                folded_names.get(key.casefold()),
+                f"{path}.{key[:80]}".removeprefix("."),
+            )
             if not value:
                 continue
             if name is None:
-                yield f"{place} has no effect: there is no such field"
+                yield f"{key_path} has no effect: there is no such field"
             elif name in _OTHERWISE and str(value).lower() not in _words(fields[name]):
-                yield f"{place}: the value is unknown and counts as {_OTHERWISE[name]}"
+                yield f"{key_path}: the value is unknown and counts as {_OTHERWISE[name]}"
             else:
-                yield from _ignored(value, fields[name], place)
+                yield from _ignored(value, fields[name], key_path)
 
 
 @functools.cache
@@ -105,16 +108,16 @@ def _fitted_object(raw: dict[str, Json], kind: inspect.Type, depth: int) -> dict
             _text(key): _fitted(empty if value is None else value, values, depth + 1)
             for key, value in raw.items()
         }
-    fields, folded = _fields(struct)
-    fitted: dict[str, Json] = {}
+    fields, folded_names = _fields(struct)
+    normalized: dict[str, Json] = {}
     for key in sorted(raw, key=lambda key: key in fields):  # the exact spelling comes last and wins
-        name = key if key in fields else folded.get(key.casefold())
+        name = key if key in fields else folded_names.get(key.casefold())
         if name is not None and raw[key] is not None:
             value = _fitted(raw[key], fields[name], depth + 1)
             if name in _OTHERWISE and isinstance(value, str) and value not in _words(fields[name]):
                 value = _OTHERWISE[name]
-            fitted[name] = value
-    return fitted
+            normalized[name] = value
+    return normalized
 
 
 @functools.cache
@@ -138,14 +141,14 @@ def _struct(kind: inspect.Type) -> inspect.StructType | None:
 
 
 def _value_type(kind: inspect.Type) -> inspect.Type:
-    found = (t.value_type for t in _alternatives(kind) if isinstance(t, inspect.DictType))
-    return next(found, inspect.AnyType())
+    value_types = (t.value_type for t in _alternatives(kind) if isinstance(t, inspect.DictType))
+    return next(value_types, inspect.AnyType())
 
 
 def _item_type(kind: inspect.Type) -> inspect.Type:
-    for one in _alternatives(kind):
-        if isinstance(one, inspect.VarTupleType | inspect.ListType):
-            return one.item_type
+    for alternative in _alternatives(kind):
+        if isinstance(alternative, inspect.VarTupleType | inspect.ListType):
+            return alternative.item_type
     return inspect.AnyType()
 
 
@@ -155,8 +158,8 @@ def _words(kind: inspect.Type) -> tuple[object, ...]:
 
 def _word(text: str, kind: inspect.Type) -> str:
     """``text``, or the one of a few words that it is in other letters."""
-    words = _words(kind)
-    return text.lower() if text not in words and text.lower() in words else text
+    literals = _words(kind)
+    return text.lower() if text not in literals and text.lower() in literals else text
 
 
 def _text(text: str) -> str:
@@ -175,9 +178,9 @@ def _with_path(text: str) -> str:
     """The message of msgspec, path first: ``TaskTemplate.Image: expected str, got int``."""
     match = _AT.fullmatch(text)
     assert match is not None
-    what = match["what"].replace("`", "")
+    reason = match["what"].replace("`", "")
     path = (match["path"] or "").removeprefix("$").removeprefix(".")
-    for end, words in UNKNOWN_WORDS.items():
-        if path.endswith(end) and what.startswith("Invalid enum value "):
-            what = words.format(what.removeprefix("Invalid enum value ").strip("'"))
-    return f"{path or 'body'}: {what[:1].lower()}{what[1:]}"
+    for end, wording in UNKNOWN_WORDS.items():
+        if path.endswith(end) and reason.startswith("Invalid enum value "):
+            reason = wording.format(reason.removeprefix("Invalid enum value ").strip("'"))
+    return f"{path or 'body'}: {reason[:1].lower()}{reason[1:]}"

@@ -69,8 +69,8 @@ def _process(stream: trio.abc.Stream) -> _Process | None:
     """The process that opened a unix socket; None for any other stream."""
     if not isinstance(stream, trio.SocketStream) or stream.socket.family != socket.AF_UNIX:
         return None
-    told = stream.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    pid, uid, _ = _CREDENTIALS.unpack(told)
+    credentials = stream.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    pid, uid, _ = _CREDENTIALS.unpack(credentials)
     try:
         login = int(Path(f"/proc/{pid}/loginuid").read_bytes())
     except (OSError, ValueError):  # it has ended, or this kernel keeps no such record

@@ -67,30 +67,34 @@ async def create(call: Call) -> Answer:
 async def _create(call: Call, body: CreateBody) -> Answer:
     await fresh_view(call)
     cluster, now = cluster_of(call.backend), call.backend.now()
-    namesake = [one for one in cluster.api_clients if one.name == body.name]
-    if any(access.counts(one, cluster, now) for one in namesake):
+    same_name = [client for client in cluster.api_clients if client.name == body.name]
+    if any(access.counts(client, cluster, now) for client in same_name):
         raise AlreadyExists(
             f"client {body.name} already exists",
             advice=f"choose another name, or revoke it first: swarmlet client rm {body.name}",
         )
-    kept = [one for one in cluster.api_clients if one.expires_at > now and one not in namesake]
-    if len(kept) >= _MOST:
+    retained = [
+        client
+        for client in cluster.api_clients
+        if client.expires_at > now and client not in same_name
+    ]
+    if len(retained) >= _MOST:
         raise Unavailable(
             f"there are {_MOST} clients already", advice="revoke one first: swarmlet client rm NAME"
         )
-    life = Nanos(body.life or DEFAULT_LIFE)
+    lifetime = Nanos(body.life or DEFAULT_LIFE)
     request = body.signing_request.encode()
-    cert = access.issue_client(cluster, request, body.name, now=now, life=life)
+    cert = access.issue_client(cluster, request, body.name, now=now, life=lifetime)
     client = ApiClient(
         name=body.name,
         serial=access.serial_of_pem(cert),
         created_at=now,
-        expires_at=Instant(now + life),
+        expires_at=Instant(now + lifetime),
         roots=access.roots(cluster),
     )
-    await _put(call, cluster, (*kept, client))
-    told = {"Certificate": cert, "CA": cluster.root_ca.cert}
-    return Answer({**_shape(client, cluster, now), **told}, 201)
+    await _put(call, cluster, (*retained, client))
+    response = {"Certificate": cert, "CA": cluster.root_ca.cert}
+    return Answer({**_shape(client, cluster, now), **response}, 201)
 
 
 async def remove(call: Call) -> Answer:
@@ -101,10 +105,10 @@ async def remove(call: Call) -> Answer:
 async def _remove(call: Call) -> Answer:
     await fresh_view(call)
     cluster, name = cluster_of(call.backend), call.params["id"]
-    kept = tuple(client for client in cluster.api_clients if client.name != name)
-    if len(kept) == len(cluster.api_clients):
+    remaining = tuple(client for client in cluster.api_clients if client.name != name)
+    if len(remaining) == len(cluster.api_clients):
         raise NotFound(f"client {name} not found")
-    await _put(call, cluster, kept)
+    await _put(call, cluster, remaining)
     return Answer(status=204)
 
 

@@ -28,7 +28,7 @@ async def of_service(call: Call) -> Answer:
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
     tasks: defaultdict[str, list[str]] = defaultdict(list)
-    counted: dict[str, int] = {}
+    counts: dict[str, int] = {}
     silent: list[str] = []
 
     def group() -> Iterator[None]:
@@ -39,13 +39,13 @@ async def of_service(call: Call) -> Answer:
 
     async def ask_nodes() -> None:
         while tasks:
-            await _ask(call.backend, *tasks.popitem(), counted, silent)
+            await _ask(call.backend, *tasks.popitem(), counts, silent)
 
     await call.pacer.collect(group())
     async with trio.open_nursery() as nursery:
         for _ in range(min(len(tasks), AT_ONCE)):
             nursery.start_soon(ask_nodes)
-    return Answer({"Connections": counted, "Silent": sorted(silent)})
+    return Answer({"Connections": counts, "Silent": sorted(silent)})
 
 
 async def _ask(

@@ -44,23 +44,27 @@ async def listing(call: Call) -> Answer | None:
     The engine takes only a real Swarm's containers for tasks'. And it names its copies of the
     cluster's networks, which are in no list: Compose would make such containers anew each time.
     """
-    wanted = filters.parse(call.query.get("filters", ""))
-    tasks = filters.flag(wanted, "is-task")
+    criteria = filters.parse(call.query.get("filters", ""))
+    tasks = filters.flag(criteria, "is-task")
     copies = {copy["Id"]: network_shapes.original(copy) for copy in await _copies(call)}
     if tasks is None and not copies:
         return None
     query = dict(call.query)
-    if wanted:
-        query["filters"] = _of_engine(wanted, copies)
+    if criteria:
+        query["filters"] = _of_engine(criteria, copies)
     limit = "" if tasks is None else query.pop("limit", "")
     last = int(limit) if limit.isdecimal() else 0  # of those that are left
     if last:
         query["all"] = "1"
-    found = await pruning.listed(call, "/containers/json", **query)
-    for one in found:
-        for place in _places(one).values():
-            place["NetworkID"] = copies.get(place["NetworkID"], place["NetworkID"])
-    return Answer([one for one in found if tasks in {None, bool(task_of(one))}][: last or None])
+    containers = await pruning.listed(call, "/containers/json", **query)
+    for container in containers:
+        for endpoint in _places(container).values():
+            endpoint["NetworkID"] = copies.get(endpoint["NetworkID"], endpoint["NetworkID"])
+    return Answer(
+        [container for container in containers if tasks in {None, bool(task_of(container))}][
+            : last or None
+        ]
+    )
 
 
 async def with_listed_networks(call: Call, container: Json, task: Task | None) -> Json:
@@ -68,17 +72,17 @@ async def with_listed_networks(call: Call, container: Json, task: Task | None) -
 
     ``task``: it is that task's, on another node, whose engine's copies nobody knows here.
     """
-    places = _places(container)
+    endpoints = _places(container)
     if task is not None:
         view = call.backend.view()
-        joined = (view.network(attachment.network_id) for attachment in task.attachments)
-        for network in filter(None, joined):
-            if network.spec.name in places:
-                places[network.spec.name]["NetworkID"] = network.id
-    elif places.keys() - NODE_LOCAL:
+        task_networks = (view.network(attachment.network_id) for attachment in task.attachments)
+        for network in filter(None, task_networks):
+            if network.spec.name in endpoints:
+                endpoints[network.spec.name]["NetworkID"] = network.id
+    elif endpoints.keys() - NODE_LOCAL:
         copies = {copy["Id"]: network_shapes.original(copy) for copy in await _copies(call)}
-        for place in places.values():
-            place["NetworkID"] = copies.get(place["NetworkID"], place["NetworkID"])
+        for endpoint in endpoints.values():
+            endpoint["NetworkID"] = copies.get(endpoint["NetworkID"], endpoint["NetworkID"])
     return container
 
 
@@ -106,40 +110,44 @@ async def _copies(call: Call) -> list[Json]:
 async def create(call: Call) -> Answer | None:
     """``POST /containers/create``: the engine's, unless it names a network of the cluster."""
     body = await _body(call)
-    speaks = (await call.engine.versions()).newest
-    if why := attached.too_new(body, speaks, call.version):
-        raise InvalidInput(why)
-    warnings = attached.without_effect(body, speaks, call.version)
-    named = attached.named(body)
-    found = {name: await _overlay(call, name) for name in named if not attached.is_mode(name)}
-    ours = {name: record for name, record in found.items() if record is not None}
+    engine_version = (await call.engine.versions()).newest
+    if reason := attached.too_new(body, engine_version, call.version):
+        raise InvalidInput(reason)
+    warnings = attached.without_effect(body, engine_version, call.version)
+    network_names = attached.named(body)
+    resolved = {
+        name: await _overlay(call, name) for name in network_names if not attached.is_mode(name)
+    }
+    overlays = {name: record for name, record in resolved.items() if record is not None}
     mode = attached.network_mode(body)
-    alone = mode in {"host", "none"} or mode.startswith("container:")
-    if not ours:
-        own, further = attached.before_1_44(body)
-        if alone or own == body or speaks >= _BY_NETWORK:
+    is_exclusive = mode in {"host", "none"} or mode.startswith("container:")
+    if not overlays:
+        create_body, extra_endpoints = attached.before_1_44(body)
+        if is_exclusive or create_body == body or engine_version >= _BY_NETWORK:
             return await _create(call, body, {}, warnings) if warnings else None
-        return await _create(call, own, further, warnings)
-    if alone:
+        return await _create(call, create_body, extra_endpoints, warnings)
+    if is_exclusive:
         raise InvalidInput(
-            f"a container with network mode {mode} cannot be in network {next(iter(ours))}"
+            f"a container with network mode {mode} cannot be in network {next(iter(overlays))}"
         )
-    for record in ours.values():
+    for record in overlays.values():
         _demand_attachable(record)
-    places = {r.id: attached.place(body, name) for name, r in ours.items()}
+    requested = {r.id: attached.place(body, name) for name, r in overlays.items()}
     container = AttachedContainer(
         id=call.backend.new_id(),
         node_id=call.backend.local().node_id,
         name=call.query.get("name", "").removeprefix("/"),
         hostname=attached.hostname(body),
-        attachments=tuple(Attachment(i, p.address, p.aliases) for i, p in places.items()),
+        attachments=tuple(Attachment(i, p.address, p.aliases) for i, p in requested.items()),
     )
-    names = {name: ours[name].name if name in ours else name for name in named}
-    records = {record.id: record for record in ours.values()}
+    names = {name: overlays[name].name if name in overlays else name for name in network_names}
+    records = {record.id: record for record in overlays.values()}
     async with call.backend.attaching(container, attached.dns(body)) as endpoints:
-        given = dict(zip([records[i].name for i in places], endpoints, strict=True))
-        own, further = attached.create_body(body, ident=container.id, names=names, endpoints=given)
-        return await _create(call, own, further, warnings)
+        allocated = dict(zip([records[i].name for i in requested], endpoints, strict=True))
+        create_body, extra_endpoints = attached.create_body(
+            body, ident=container.id, names=names, endpoints=allocated
+        )
+        return await _create(call, create_body, extra_endpoints, warnings)
 
 
 async def _create(
@@ -178,19 +186,19 @@ async def start(call: Call) -> Answer | None:
     if not services:
         return None
     try:
-        seen = await _inspect(call, {"Container": call.params["id"]})
+        details = await _inspect(call, {"Container": call.params["id"]})
     except (EngineError, NotFound):
         return None  # it will say so itself
-    taken = host_ports.taken(seen.get("HostConfig") or {}, services)
-    if taken is None:
+    conflict = host_ports.taken(details.get("HostConfig") or {}, services)
+    if conflict is None:
         return None
-    wanted, service = taken
-    if seen["HostConfig"].get("AutoRemove"):
+    port, service = conflict
+    if details["HostConfig"].get("AutoRemove"):
         # A client that ran it waits for its removal, also when it did not start.
-        await call.ask_engine("DELETE", f"/containers/{quote(seen['Id'])}?v=1")
-    name = str(seen["Name"]).removeprefix("/")
+        await call.ask_engine("DELETE", f"/containers/{quote(details['Id'])}?v=1")
+    name = str(details["Name"]).removeprefix("/")
     raise PortTaken(
-        f"{wording.PORT_TAKEN.format(container=name, at=wanted)}: service {service.name} publishes "
+        f"{wording.PORT_TAKEN.format(container=name, at=port)}: service {service.name} publishes "
         f"it on {service.publish_address or 'every node'}",
         advice="publish another port, or the same port at an address that the service does not "
         "use; to take the port from the service, run docker service update --publish-rm "
@@ -207,26 +215,26 @@ async def connect(call: Call) -> Answer | None:
     if record is None:
         return None
     _demand_attachable(record)
-    seen = await _inspect(call, body)
-    labels = seen["Config"].get("Labels") or {}
-    name = str(seen["Name"]).removeprefix("/")
+    details = await _inspect(call, body)
+    labels = details["Config"].get("Labels") or {}
+    name = str(details["Name"]).removeprefix("/")
     if TASK_LABEL in labels:
         raise _of_a_service(name, "--network-add", record.name)
-    if record.name in (seen["NetworkSettings"].get("Networks") or {}):
+    if record.name in (details["NetworkSettings"].get("Networks") or {}):
         raise NotAllowed(wording.ALREADY_IN_NETWORK.format(container=name, network=record.name))
-    place = attached.asked(record.name, config)
-    hostname = str(seen["Config"].get("Hostname") or "")
+    attachment = attached.asked(record.name, config)
+    hostname = str(details["Config"].get("Hostname") or "")
     container = AttachedContainer(
-        id=call.backend.identify(labels, seen["Id"]),
+        id=call.backend.identify(labels, details["Id"]),
         node_id=call.backend.local().node_id,
         name=name,
-        container_id=seen["Id"],
-        hostname="" if seen["Id"].startswith(hostname) else hostname,
-        attachments=(Attachment(record.id, place.address, place.aliases),),
+        container_id=details["Id"],
+        hostname="" if details["Id"].startswith(hostname) else hostname,
+        attachments=(Attachment(record.id, attachment.address, attachment.aliases),),
     )
     async with call.backend.attaching(container, attached.nameservers(labels)) as [endpoint]:
         changed = {
-            "Container": seen["Id"],
+            "Container": details["Id"],
             "EndpointConfig": attached.with_address(config, endpoint.address),
         }
         await call.ask_engine("POST", f"/networks/{endpoint.network}/connect", changed)
@@ -240,21 +248,21 @@ async def disconnect(call: Call) -> Answer | None:
         return None
     body = await _body(call)
     try:
-        seen = await _inspect(call, body)
+        details = await _inspect(call, body)
     except EngineError as exc:
         own_place = attached.field(body, "Container") == network_shapes.own_place(record.name)
         if exc.status == 404 and own_place and attached.field(body, "Force"):
             return Answer()  # it goes with the last container
         raise
-    labels = seen["Config"].get("Labels") or {}
+    labels = details["Config"].get("Labels") or {}
     if TASK_LABEL in labels:
         if attached.field(body, "Force") and _is_leaving(call, labels):
             return Answer()
-        raise _of_a_service(str(seen["Name"]).removeprefix("/"), "--network-rm", record.name)
+        raise _of_a_service(str(details["Name"]).removeprefix("/"), "--network-rm", record.name)
     network = quote(record.name, safe="")
-    changed = attached.replaced(body, Container=seen["Id"])
+    changed = attached.replaced(body, Container=details["Id"])
     await call.ask_engine("POST", f"/networks/{network}/disconnect", changed)
-    await call.backend.detach(call.backend.identify(labels, seen["Id"]), record.id)
+    await call.backend.detach(call.backend.identify(labels, details["Id"]), record.id)
     return Answer()
 
 
@@ -280,9 +288,9 @@ def _demand_attachable(network: NetworkRecord) -> None:
 
 async def _overlay(call: Call, wanted: str) -> NetworkRecord | None:
     """The network of the cluster that a user means; None for one of the engine's."""
-    found = await networks.find(call, wanted)
-    if isinstance(found, Network):
-        return forwarding.network(found)
+    network = await networks.find(call, wanted)
+    if isinstance(network, Network):
+        return forwarding.network(network)
     if call.backend.local().state == "inactive" or await _is_of_engine(call, wanted):
         return None
     # On a worker, which may not have heard of it yet. A copy may be of one that is gone.
@@ -291,18 +299,18 @@ async def _overlay(call: Call, wanted: str) -> NetworkRecord | None:
 
 async def _is_of_engine(call: Call, wanted: str) -> bool:
     try:
-        theirs = await EngineNetworks(call).named(wanted)
+        engine_network = await EngineNetworks(call).named(wanted)
     except EngineUnavailable:
         return True  # it will say so itself
-    return theirs is not None and not network_shapes.is_copy(theirs)
+    return engine_network is not None and not network_shapes.is_copy(engine_network)
 
 
 async def _inspect(call: Call, body: Mapping[str, Json]) -> Json:
     """The container that a body names, as the engine shows it. Raises EngineError."""
-    wanted = str(attached.field(body, "Container") or "")
-    if not wanted:
+    reference = str(attached.field(body, "Container") or "")
+    if not reference:
         raise InvalidInput("Container: the name of a container is needed")
-    answer = await call.ask_engine("GET", f"/containers/{quote(wanted)}/json")
+    answer = await call.ask_engine("GET", f"/containers/{quote(reference)}/json")
     return msgspec.json.decode(answer.body)
 
 

@@ -35,52 +35,56 @@ async def show(call: Call) -> Answer | None:
     query = call.exchange.request.target.partition(b"?")[2].decode("latin-1")
     answer = await call.ask_engine("GET", f"/system/df?{query}")
     disk = msgspec.json.decode(answer.body, type=Json)
-    wanted = parse_qs(query).get("type", list(_KINDS))
-    if unknown := [kind for kind in wanted if kind not in _KINDS]:
+    kinds = parse_qs(query).get("type", list(_KINDS))
+    if unknown := [kind for kind in kinds if kind not in _KINDS]:
         raise InvalidInput(f"unknown object type: {unknown[0]}")
     verbose = call.flag("verbose")
-    shown: Json = {} if verbose else disk
-    for kind in wanted:
+    response: Json = {} if verbose else disk
+    for kind in kinds:
         field, name, sums = _KINDS[kind]
         items = disk.get(field) or []
         total = sums(disk, items)
-        shown[name] = {
+        response[name] = {
             "ActiveCount": total.active,
             "TotalCount": len(items),
             "TotalSize": total.size,
             "Reclaimable": total.free,
             **({"Items": items} if verbose else {}),
         }
-    return Answer(shown)
+    return Answer(response)
 
 
 def _images(disk: Json, images: list[Json]) -> _Sums:
-    unused = [one for one in images if one["Containers"] == 0 and one["SharedSize"] >= 0]
+    unused = [image for image in images if image["Containers"] == 0 and image["SharedSize"] >= 0]
     return _Sums(
-        active=sum(one["Containers"] > 0 for one in images),
+        active=sum(image["Containers"] > 0 for image in images),
         size=disk.get("LayersSize") or 0,
-        free=sum(one["Size"] - one["SharedSize"] for one in unused),
+        free=sum(image["Size"] - image["SharedSize"] for image in unused),
     )
 
 
 def _containers(_: Json, containers: list[Json]) -> _Sums:
-    sizes = [one.get("SizeRw", 0) for one in containers]
-    used = [one.get("SizeRw", 0) for one in containers if one.get("State") in _RUN]
-    return _Sums(len(used), sum(sizes), sum(sizes) - sum(used))
+    sizes = [container.get("SizeRw", 0) for container in containers]
+    active_sizes = [
+        container.get("SizeRw", 0) for container in containers if container.get("State") in _RUN
+    ]
+    return _Sums(len(active_sizes), sum(sizes), sum(sizes) - sum(active_sizes))
 
 
 def _volumes(_: Json, volumes: list[Json]) -> _Sums:
-    usages = [one.get("UsageData") or {"RefCount": 0, "Size": 0} for one in volumes]
-    used = [max(one["Size"], 0) for one in usages if one["RefCount"] > 0]
-    size = sum(max(one["Size"], 0) for one in usages)
-    return _Sums(len(used), size, size - sum(used))
+    usages = [volume.get("UsageData") or {"RefCount": 0, "Size": 0} for volume in volumes]
+    active_sizes = [max(usage["Size"], 0) for usage in usages if usage["RefCount"] > 0]
+    size = sum(max(usage["Size"], 0) for usage in usages)
+    return _Sums(len(active_sizes), size, size - sum(active_sizes))
 
 
 def _cache(_: Json, records: list[Json]) -> _Sums:
     """What others share is counted with them."""
-    used = [0 if one["Shared"] else one["Size"] for one in records if one["InUse"]]
-    size = sum(one["Size"] for one in records if not one["Shared"])
-    return _Sums(len(used), size, size - sum(used))
+    active_sizes = [
+        0 if record["Shared"] else record["Size"] for record in records if record["InUse"]
+    ]
+    size = sum(record["Size"] for record in records if not record["Shared"])
+    return _Sums(len(active_sizes), size, size - sum(active_sizes))
 
 
 #: The words of a query for each kind: its field before, its field since, and its sums.

@@ -13,13 +13,13 @@ Json = dict[str, Any]
 
 async def plan(call: Call) -> Answer:
     """``GET /swarmlet/network/plan``."""
-    found = call.backend.network_plan()
+    network_plan = call.backend.network_plan()
     return Answer(
         {
-            "NodeID": found.node_id,
-            "Failure": found.failure,
-            "Text": found.text,
-            "Plan": found.plan,
+            "NodeID": network_plan.node_id,
+            "Failure": network_plan.failure,
+            "Text": network_plan.text,
+            "Plan": network_plan.plan,
         }
     )
 
@@ -35,10 +35,10 @@ async def repair(call: Call) -> Answer:
 
 
 async def _checked(call: Call, *, fix: bool) -> Answer:
-    wanted, own = call.query.get("node", ""), call.backend.local().node_id
-    node_id = own if wanted in {"", own} else find_node(call.backend.view(), wanted).id
-    found = await call.backend.check_network("" if node_id == own else node_id, fix=fix)
-    return Answer(_shape(node_id, found))
+    reference, own_id = call.query.get("node", ""), call.backend.local().node_id
+    node_id = own_id if reference in {"", own_id} else find_node(call.backend.view(), reference).id
+    check = await call.backend.check_network("" if node_id == own_id else node_id, fix=fix)
+    return Answer(_shape(node_id, check))
 
 
 def _shape(node_id: str, found: NodeCheck) -> Json:

@@ -48,18 +48,18 @@ class Elsewhere:
         """Where a path leads, if it is about a task's container; else None."""
         if len(segments) != 3:
             return None
-        kind, ref, what = segments
-        if what not in MAY_ASK.get(kind, ()):
+        kind, ref, action = segments
+        if action not in MAY_ASK.get(kind, ()):
             return None
         if kind == "exec":
-            known = self._commands.get(ref)
-            return Place(known, f"/exec/{ref}/{what}") if known else None
+            exec_target = self._commands.get(ref)
+            return Place(exec_target, f"/exec/{ref}/{action}") if exec_target else None
         task = self.task(ref)
         if task is None or not ENGINE_ID.fullmatch(task.container_id):
             return None  # it is a path's part
-        here = task.node_id == self._backend.local().node_id
-        path = f"/containers/{task.container_id}/{what}"
-        return Place("" if here else task.node_id, path)
+        is_local = task.node_id == self._backend.local().node_id
+        path = f"/containers/{task.container_id}/{action}"
+        return Place("" if is_local else task.node_id, path)
 
     def of_node(self, method: str, segments: tuple[str, ...]) -> Place | None:
         """Where ``/swarmlet/nodes/{ref}/…`` leads: what a node's own API is asked; else None.
@@ -105,7 +105,7 @@ def is_inspection(segments: tuple[str, ...]) -> bool:
 
 def of_task(view: View, ref: str) -> Task | None:
     """The task that a container's reference means: whole identifier, name, or container."""
-    named = view.task(ref.rpartition(".")[2])  # a task's name ends with its identifier
-    if named is not None and ref in {named.id, named.name}:
-        return named
+    task_by_name = view.task(ref.rpartition(".")[2])  # a task's name ends with its identifier
+    if task_by_name is not None and ref in {task_by_name.id, task_by_name.name}:
+        return task_by_name
     return view.task_in(ref) if len(ref) >= SHORT_ID else None

@@ -52,17 +52,19 @@ class EngineEvents:
     async def _told(self, pieces: AsyncIterator[bytes]) -> AsyncGenerator[Told, None]:
         lines = Lines()
         async for piece in pieces:
-            for told in self._shown(lines.feed(piece)):
-                yield told
+            for event in self._shown(lines.feed(piece)):
+                yield event
 
     def _shown(self, lines: Iterable[bytes]) -> Iterable[Told]:
         for line in filter(None, lines):
-            shown = self._doings.shown(line)
-            if shown is not None:
-                yield Told(msgspec.json.decode(line, type=_Timed).at, shown)
+            visible = self._doings.shown(line)
+            if visible is not None:
+                yield Told(msgspec.json.decode(line, type=_Timed).at, visible)
 
     async def _target(self, **times: Instant) -> str:
-        query = {name: "{}.{:09}".format(*divmod(at, SECOND)) for name, at in times.items()}
+        query = {
+            name: "{}.{:09}".format(*divmod(timestamp, SECOND)) for name, timestamp in times.items()
+        }
         if self._filters:
             query["filters"] = self._filters
         return await self._call.engine_path(f"/events?{urlencode(query)}")

@@ -42,10 +42,10 @@ class EngineNetworks:
         """The overlay that a worker's user means: by its identifier in the cluster, or its name."""
         copies = await self.copies()
         exact = [c for c in copies if wanted in {shapes.original(c), c["Name"], c["Id"]}]
-        found = exact or [c for c in copies if wanted and shapes.original(c).startswith(wanted)]
-        if len(found) > 1:
-            raise InvalidInput(f"network {wanted} is ambiguous ({len(found)} matches found)")
-        return found[0] if found else None
+        matches = exact or [c for c in copies if wanted and shapes.original(c).startswith(wanted)]
+        if len(matches) > 1:
+            raise InvalidInput(f"network {wanted} is ambiguous ({len(matches)} matches found)")
+        return matches[0] if matches else None
 
     async def _ask(self, path: str, wanted: str = "") -> bytes:
         query = f"?filters={quote(wanted)}" if wanted else ""

@@ -63,16 +63,16 @@ def wanted(call: Call, now: Instant) -> Wanted:
     if until and since > until:
         begin, end = since // SECOND, until // SECOND
         raise InvalidInput(f"`since` time ({begin}) cannot be after `until` time ({end})")
-    asked = filters.parse(call.query.get("filters", ""))
-    return Wanted(since=since if since or until else now, until=until, filters=asked)
+    criteria = filters.parse(call.query.get("filters", ""))
+    return Wanted(since=since if since or until else now, until=until, filters=criteria)
 
 
 def _time(text: str) -> Instant:
     """Seconds since the epoch, with up to nine decimals; 0 for nothing."""
-    found = _TIME.fullmatch(text or "0")
-    if found is None:
+    match = _TIME.fullmatch(text or "0")
+    if match is None:
         raise InvalidInput(f'invalid time "{text[:40]}": seconds since 1970 are needed')
-    return Instant(int(found[1]) * SECOND + int((found[2] or "").ljust(9, "0")))
+    return Instant(int(match[1]) * SECOND + int((match[2] or "").ljust(9, "0")))
 
 
 def form(call: Call) -> str:
@@ -84,8 +84,8 @@ def form(call: Call) -> str:
     for name, value in call.exchange.request.headers:
         for part in value.decode("latin-1").split(",") if name == b"accept" else ():
             kind, _, weight = part.partition(";")
-            found = _WEIGHT.fullmatch(weight.strip() or "q=1")
-            accepted[kind.strip().lower()] = float(found[1]) if found else 0.0
+            match = _WEIGHT.fullmatch(weight.strip() or "q=1")
+            accepted[kind.strip().lower()] = float(match[1]) if match else 0.0
     best = max(_FORMS, key=lambda kind: accepted.get(kind, 0.0))
     if accepted.get(best):
         return best
@@ -95,20 +95,20 @@ def form(call: Call) -> str:
 async def stream(call: Call) -> Answer:
     """``GET /events``."""
     now = call.backend.now()
-    asked = wanted(call, now)
-    chronicle = call.backend.chronicle()
-    telling = _Telling(call, asked, chronicle, now)
+    options = wanted(call, now)
+    event_log = call.backend.chronicle()
+    streamer = _Telling(call, options, event_log, now)
     try:
-        past = await telling.engine.past(asked.since, min(asked.until or now, now))
+        past = await streamer.engine.past(options.since, min(options.until or now, now))
     except EngineUnavailable:
-        if chronicle is None:
+        if event_log is None:
             raise
         past = []  # it will tell when it is back
 
-    async def tell() -> None:
-        await telling.run(past)
+    async def send_events() -> None:
+        await streamer.run(past)
 
-    return Answer(headers=[(b"Content-Type", telling.form.encode())], stream=tell)
+    return Answer(headers=[(b"Content-Type", streamer.form.encode())], stream=send_events)
 
 
 class _Telling:
@@ -129,21 +129,21 @@ class _Telling:
 
     async def run(self, past: list[Told]) -> None:
         """Tell what was, and then what happens until the client leaves or its time is up."""
-        asked, known = self._asked, self._known
-        if known is not None:
-            past = past + asked.told([e for e in known.events if e.at >= asked.since])
-        for told in sorted(past, key=attrgetter("at")):
-            await self._send(told)
-        if asked.until and asked.until <= self._now:
+        options, backlog = self._asked, self._known
+        if backlog is not None:
+            past = past + options.told([e for e in backlog.events if e.at >= options.since])
+        for event in sorted(past, key=attrgetter("at")):
+            await self._send(event)
+        if options.until and options.until <= self._now:
             return
         async with trio.open_nursery() as nursery:
-            if asked.until:
-                left = (asked.until - self._call.backend.now()) / SECOND
-                nursery.cancel_scope.deadline = trio.current_time() + left
+            if options.until:
+                remaining = (options.until - self._call.backend.now()) / SECOND
+                nursery.cancel_scope.deadline = trio.current_time() + remaining
             nursery.start_soon(self._call.exchange.watch_client)
             nursery.start_soon(self._follow_engine)
-            if self._chronicle is not None and known is not None:
-                nursery.start_soon(self._follow_cluster, self._chronicle, known.end)
+            if self._chronicle is not None and backlog is not None:
+                nursery.start_soon(self._follow_cluster, self._chronicle, backlog.end)
         if self._half_sent:
             raise AnswerCut("the client's time limit ended before it had read an event")
 
@@ -157,21 +157,21 @@ class _Telling:
     async def _follow_engine(self) -> None:
         """On a manager for good: the engine's end is not that of the cluster's events."""
         since = Instant(self._now + 1)
-        known = ""  # what the log has been told already
+        last_reason = ""  # what the log has been told already
         while True:
             reason = "it closed the stream"
             try:
                 async with self.engine.follow(since) as events:
-                    async for told in events:
-                        since = Instant(told.at + 1)
-                        await self._send(told)
+                    async for event in events:
+                        since = Instant(event.at + 1)
+                        await self._send(event)
             except (EngineUnavailable, EngineError, NotFound) as exc:
                 reason = exc.message
             if self._chronicle is None:
                 raise AnswerCut(f"the Docker Engine sends no more events: {reason}")
-            if reason != known:
+            if reason != last_reason:
                 log.info("engine-events-broken", reason=reason)
-            known = reason
+            last_reason = reason
             await trio.sleep(RETRY)
 
     async def _follow_cluster(self, chronicle: Chronicle, place: int) -> None:
@@ -179,8 +179,8 @@ class _Telling:
             page = chronicle.page(place)
             if page.first != place:
                 raise AnswerCut("the client reads events more slowly than they happen")
-            for told in self._asked.told(page.events):
-                await self._send(told)
+            for event in self._asked.told(page.events):
+                await self._send(event)
             place = page.end
             if not page.events:
                 await chronicle.wait()

@@ -164,12 +164,12 @@ def answer_head(status: int, headers: Headers) -> h11.Response:
 
 def last_head(status: int, headers: Headers, length: int) -> bytes:
     """What h11 writes before the last body of a connection; b"" for what it has to judge."""
-    plain = all(_PLAIN_NAME.fullmatch(k) and _PLAIN_VALUE.fullmatch(v) for k, v in headers)
-    if status in _BODILESS or not plain:
+    is_plain = all(_PLAIN_NAME.fullmatch(k) and _PLAIN_VALUE.fullmatch(v) for k, v in headers)
+    if status in _BODILESS or not is_plain:
         return b""
     lines = b"".join([b"%s: %s\r\n" % header for header in headers])
-    ending = b"content-length: %d\r\nConnection: close\r\n\r\n" % length
-    return b"HTTP/1.1 %d %s\r\n%s%s" % (status, _WORDS.get(status, b""), lines, ending)
+    last_headers = b"content-length: %d\r\nConnection: close\r\n\r\n" % length
+    return b"HTTP/1.1 %d %s\r\n%s%s" % (status, _WORDS.get(status, b""), lines, last_headers)
 
 
 class Exchange:
@@ -234,7 +234,7 @@ class Exchange:
 
     async def respond(self, status: int, headers: Headers, body: bytes = b"") -> None:
         """Answer at once. A client that does not read its answer in time is dropped."""
-        shown = b"" if self.request.method == "HEAD" else body
+        payload = b"" if self.request.method == "HEAD" else body
         with trio.move_on_after(self._send_seconds):
             # Where nothing follows on the connection, h11 has nothing to remember: it would take a
             # tenth of the time of a small request.
@@ -242,11 +242,11 @@ class Exchange:
                 head := last_head(status, headers, len(body))
             ):
                 self.started = True
-                await self._wire.write(head + shown)
+                await self._wire.write(head + payload)
                 return
             length = [] if status in _BODILESS else [(b"content-length", b"%d" % len(body))]
             events: list[h11.Event] = [self._head(status, [*headers, *length])]
-            events += [h11.Data(data=shown)] if shown else []
+            events += [h11.Data(data=payload)] if payload else []
             await self._wire.send(*events, h11.EndOfMessage())
             return
         raise ClientGone

@@ -65,13 +65,13 @@ class Files(Generic[_F]):
 
     async def listing(self, call: Call) -> Answer:
         """List them."""
-        wanted = filters.parse(call.query.get("filters", ""), filters.OBJECT_FILTERS)
-        every = self._table(await fresh_view(call)).all()
-        shaped = (
-            shapes.file(file) if file and filters.file(file, wanted) else None
-            for file in streaming.in_order(every)
+        criteria = filters.parse(call.query.get("filters", ""), filters.OBJECT_FILTERS)
+        objects = self._table(await fresh_view(call)).all()
+        entries = (
+            shapes.file(file) if file and filters.file(file, criteria) else None
+            for file in streaming.in_order(objects)
         )
-        return await streaming.answer(call, streaming.json_array(shaped))
+        return await streaming.answer(call, streaming.json_array(entries))
 
     async def create(self, call: Call) -> Answer:
         """Create one."""
@@ -92,8 +92,8 @@ class Files(Generic[_F]):
         raw = await call.raw_body()
         old = self._find(await fresh_view(call), call.params["id"])
         new = self._read(raw, old.id)
-        same = not new.data or secrets.compare_digest(new.data, old.data)
-        if new.spec.name != old.spec.name or not same:
+        same_data = not new.data or secrets.compare_digest(new.data, old.data)
+        if new.spec.name != old.spec.name or not same_data:
             raise InvalidInput(
                 wording.ONLY_LABELS,
                 advice="create one with another name, and update the services that use it",
@@ -108,27 +108,30 @@ class Files(Generic[_F]):
 
     async def remove(self, call: Call) -> Answer:
         """Remove one."""
-        found = self._find(await fresh_view(call), call.params["id"])
-        await call.backend.propose(self._delete(found.id))
+        stored = self._find(await fresh_view(call), call.params["id"])
+        await call.backend.propose(self._delete(stored.id))
         return Answer(status=204)
 
 
 def _refuse(problems: list[Problem]) -> None:
     if problems:
-        raise InvalidInput(wording.INVALID_ARGUMENT + "; ".join(str(one) for one in problems))
+        raise InvalidInput(
+            wording.INVALID_ARGUMENT + "; ".join(str(problem) for problem in problems)
+        )
 
 
 def _data(raw: bytes) -> bytes:
     """The data of a request, in either alphabet of base64, with its padding or without."""
-    given = bodies.decode(raw, _Data).data.encode()
-    text = given.translate(_URL_SAFE, b"\r\n").rstrip(b"=")
+    encoded = bodies.decode(raw, _Data).data.encode()
+    text = encoded.translate(_URL_SAFE, b"\r\n").rstrip(b"=")
     try:
         return base64.b64decode(text + b"=" * (-len(text) % 4), validate=True)
     except binascii.Error as exc:
-        wrong = _NOT_BASE64.search(given)
-        at = wrong.start() if wrong else len(given)
+        bad_character = _NOT_BASE64.search(encoded)
+        offset = bad_character.start() if bad_character else len(encoded)
         raise InvalidInput(
-            f"Data: illegal base64 data at input byte {at}: base64 is needed (standard or url-safe)"
+            f"Data: illegal base64 data at input byte {offset}: base64 is needed (standard or "
+            "url-safe)"
         ) from exc
 
 
@@ -144,8 +147,8 @@ SECRETS: Final = Files(
     find=find_secret,
     table=lambda view: view.secrets,
     read=_secret,
-    problems=lambda one: secret_problems(one.spec, one.data),
-    put=lambda one, expect: PutSecret(secret=one, expect=expect),
+    problems=lambda secret: secret_problems(secret.spec, secret.data),
+    put=lambda secret, expect: PutSecret(secret=secret, expect=expect),
     delete=lambda ident: DeleteSecret(id=ident),
 )
 
@@ -153,7 +156,7 @@ CONFIGS: Final = Files(
     find=find_config,
     table=lambda view: view.configs,
     read=_config,
-    problems=lambda one: config_problems(one.spec, one.data),
-    put=lambda one, expect: PutConfig(config=one, expect=expect),
+    problems=lambda config: config_problems(config.spec, config.data),
+    put=lambda config, expect: PutConfig(config=config, expect=expect),
     delete=lambda ident: DeleteConfig(id=ident),
 )

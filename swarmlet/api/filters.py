@@ -52,7 +52,7 @@ def parse(text: str, known: frozenset[str] | None = None) -> Filters:
     unknown = sorted(set(raw) - known) if known is not None else ()
     if unknown:
         raise InvalidInput(f"Invalid filter '{unknown[0]}'")
-    return {name: _values(name, given) for name, given in raw.items()}
+    return {name: _values(name, raw_values) for name, raw_values in raw.items()}
 
 
 def _values(name: str, given: object) -> tuple[str, ...]:
@@ -186,8 +186,8 @@ def _fits_service(
 
 def _last_labels(view: View, task: Task) -> Mapping[str, str]:
     """Those of its removed service; where nobody kept them, its own, which name the stack too."""
-    kept = view.removed_labels(task.service_id)
-    return task.spec.container.labels if kept is None else kept
+    saved_labels = view.removed_labels(task.service_id)
+    return task.spec.container.labels if saved_labels is None else saved_labels
 
 
 def _word(flag: str) -> str:
@@ -199,14 +199,14 @@ def _word(flag: str) -> str:
 
 def file(one: Secret | Config, wanted: Filters) -> bool:
     """Whether a secret or a config matches: any of what names it, and all of the labels."""
-    ways = (
+    matchers = (
         ("id", one.id.startswith),
         ("name", one.spec.name.startswith),
         ("names", one.spec.name.__eq__),
     )
-    asked = [(fits, wanted[key]) for key, fits in ways if wanted.get(key)]
-    named = not asked or any(fits(value) for fits, values in asked for value in values)
-    return named and _labelled(wanted, "label", one.spec.labels)
+    active = [(fits, wanted[key]) for key, fits in matchers if wanted.get(key)]
+    name_matches = not active or any(fits(value) for fits, values in active for value in values)
+    return name_matches and _labelled(wanted, "label", one.spec.labels)
 
 
 # --- events -------------------------------------------------------------------------------------

@@ -24,12 +24,12 @@ def of_event(event: Event, view: View) -> Happening:
 
     A node that had just joined had no name yet; by now it has.
     """
-    known = event.attributes
+    attributes = event.attributes
     node = view.node(event.id)
-    name = known["name"] or (node.hostname if node else "") or event.id[:SHORT_ID]
-    text = _DONE.get(event.action) or ", ".join(_changes(known)) or "changed"
-    bad = any(known.get(f"{name}.new") in _BAD for name in ("state", "updatestate"))
-    return Happening(at=event.at, kind=event.kind, name=name, text=text, bad=bad)
+    name = attributes["name"] or (node.hostname if node else "") or event.id[:SHORT_ID]
+    text = _DONE.get(event.action) or ", ".join(_changes(attributes)) or "changed"
+    is_problem = any(attributes.get(f"{name}.new") in _BAD for name in ("state", "updatestate"))
+    return Happening(at=event.at, kind=event.kind, name=name, text=text, bad=is_problem)
 
 
 def _changes(known: Mapping[str, str]) -> Iterator[str]:
@@ -60,11 +60,11 @@ def _updates(state: str) -> str:
 def of_task(task: Task, view: View) -> Happening:
     """Why a task ended, or waits."""
     node = view.node(task.node_id)
-    place = task.number or (node.hostname if node else task.node_id)
+    slot = task.number or (node.hostname if node else task.node_id)
     return Happening(
         at=task.ended_at or task.status.at,
         kind="task",
-        name=f"{task.service_name}.{place}",
+        name=f"{task.service_name}.{slot}",
         text=f"{task.status.state.word}: {task.status.err.removeprefix('task: ')}",
         bad=True,
     )

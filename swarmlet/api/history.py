@@ -25,14 +25,16 @@ async def of_service(call: Call) -> Answer:
 def _shape(step: Step, view: View) -> Json:
     """``Differences`` is null where a spec on either side is not kept any more."""
     revision = step.revision
-    found = _differences(step)
+    changes = _differences(step)
     return {
         "Version": {"Index": revision.version},
         "At": shapes.rfc3339(revision.at),
         "Action": "create" if step.created else "rollback" if revision.reason else "update",
         "Reason": revision.reason,
         "Author": None if revision.author == THE_CLUSTER else _author(revision.author, view),
-        "Differences": None if found is None else [_difference(one) for one in found],
+        "Differences": None
+        if changes is None
+        else [_difference(difference) for difference in changes],
     }
 
 

@@ -138,19 +138,19 @@ class Server:
         :func:`trio.serve_listeners` does so too, but closes each one again by force, which costs a
         tenth of what a small request does.
         """
-        short = False
+        warned = False
         while True:
             try:
                 stream = await listener.accept()
             except OSError as exc:
                 if exc.errno not in _SHORT_OF_MEANS:
                     raise
-                if not short:  # once, however long it lasts: a full log helps nobody
+                if not warned:  # once, however long it lasts: a full log helps nobody
                     _log.error("accept-failed", reason=exc.strerror)
-                short = True
+                warned = True
                 await trio.sleep(_ACCEPT_AGAIN)
             else:
-                short = False
+                warned = False
                 connections.start_soon(connection, stream)
 
     def _drain(self) -> None:

@@ -70,8 +70,8 @@ class TerminalLines:
 
     def rest(self) -> list[Line]:
         """What is left at the end of the stream."""
-        left = self._lines.rest()
-        return [Line(STDOUT, left)] if left else []
+        remainder = self._lines.rest()
+        return [Line(STDOUT, remainder)] if remainder else []
 
 
 def context(pairs: Iterable[tuple[str, str]]) -> list[bytes]:
@@ -90,8 +90,8 @@ def worded(
     time, _, text = line.text.partition(b" ")
     parts = [time] if timestamps else []
     if details:
-        own, _, text = text.partition(b" ") if has_details else (b"", b"", text)
-        parts.append(b",".join(sorted([*of, *filter(None, own.split(b","))])))
+        line_details, _, text = text.partition(b" ") if has_details else (b"", b"", text)
+        parts.append(b",".join(sorted([*of, *filter(None, line_details.split(b","))])))
     return Line(line.stream, b" ".join([*parts, text]))
 
 
@@ -107,10 +107,10 @@ def time_of(line: Line) -> bytes:
 
 def unix(time: bytes) -> str:
     """A timestamp as ``since`` takes it: seconds and nanoseconds. "" for what is no timestamp."""
-    found = _FRACTION.search(time)
-    fraction = found[1].decode().ljust(9, "0") if found else "0" * 9
+    match = _FRACTION.search(time)
+    fraction = match[1].decode().ljust(9, "0") if match else "0" * 9
     try:
-        whole = datetime.fromisoformat(_FRACTION.sub(b"", time).decode("ascii"))
+        moment = datetime.fromisoformat(_FRACTION.sub(b"", time).decode("ascii"))
     except ValueError:
         return ""
-    return f"{int(whole.timestamp())}.{fraction}" if whole.tzinfo else ""
+    return f"{int(moment.timestamp())}.{fraction}" if moment.tzinfo else ""

@@ -55,7 +55,7 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
 
 def wanted(call: Call) -> Wanted:
     """Read a query. Raises InvalidInput, in the words of Docker's daemon/cluster/services.go."""
-    found = Wanted(
+    options = Wanted(
         stdout=call.flag("stdout"),
         stderr=call.flag("stderr"),
         follow=call.flag("follow"),
@@ -64,48 +64,48 @@ def wanted(call: Call) -> Wanted:
         tail=call.query.get("tail") or "all",
         since=call.query.get("since") or "0",
     )
-    if not (found.stdout or found.stderr):
+    if not (options.stdout or options.stderr):
         raise InvalidInput("Bad parameters: you must choose at least one stream")
-    if _NEGATIVE.fullmatch(found.tail):
+    if _NEGATIVE.fullmatch(options.tail):
         raise InvalidInput("negative tail values not supported")
-    if not _TAIL.fullmatch(found.tail):
+    if not _TAIL.fullmatch(options.tail):
         raise InvalidInput('tail value must be a positive integer or "all"')
-    if not _SINCE.fullmatch(found.since):
-        raise InvalidInput(f'could not parse since timestamp: "{found.since}"')
-    return found
+    if not _SINCE.fullmatch(options.since):
+        raise InvalidInput(f'could not parse since timestamp: "{options.since}"')
+    return options
 
 
 async def of_service(call: Call) -> Answer:
     """``GET /services/{id}/logs``: of tasks that have a container; followed, of later ones too."""
-    asked = wanted(call)
+    options = wanted(call)
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
 
     def tasks(view: View) -> Iterable[Task]:
         return view.tasks_of_service(service.id)
 
-    def over(view: View) -> bool:
+    def is_finished(view: View) -> bool:
         return view.service(service.id) is None
 
     tty = service.spec.task_template.container.tty
-    return _answer(call, _Reading(call, asked, tasks, over, tty=tty), tty=tty)
+    return _answer(call, _Reading(call, options, tasks, is_finished, tty=tty), tty=tty)
 
 
 async def of_task(call: Call) -> Answer:
     """``GET /tasks/{id}/logs``."""
-    asked = wanted(call)
+    options = wanted(call)
     task = find_task(await fresh_view(call), call.params["id"])
 
     def tasks(view: View) -> Iterable[Task]:
-        found = view.task(task.id)
-        return [found] if found else []
+        current = view.task(task.id)
+        return [current] if current else []
 
-    def over(view: View) -> bool:
-        found = view.task(task.id)
-        return found is None or found.status.state.ended
+    def is_finished(view: View) -> bool:
+        current = view.task(task.id)
+        return current is None or current.status.state.ended
 
     tty = task.spec.container.tty
-    return _answer(call, _Reading(call, asked, tasks, over, tty=tty), tty=tty)
+    return _answer(call, _Reading(call, options, tasks, is_finished, tty=tty), tty=tty)
 
 
 def _answer(call: Call, reading: "_Reading", *, tty: bool) -> Answer:
@@ -152,19 +152,19 @@ class _Reading:
         await self._call.exchange.send(data)
 
     async def _read_all(self, send: trio.MemorySendChannel[Line]) -> None:
-        begun: set[str] = set()
+        started_ids: set[str] = set()
         limit = trio.Semaphore(AT_ONCE)
         backend = self._call.backend
         async with send, trio.open_nursery() as nursery:
             with backend.changes() as changed:
                 while True:
                     await changed()
-                    over = self._over(backend.view())
-                    for task in await self._call.pacer.collect(self._unread(begun)):
-                        begun.add(task.id)
+                    finished = self._over(backend.view())
+                    for task in await self._call.pacer.collect(self._unread(started_ids)):
+                        started_ids.add(task.id)
                         await limit.acquire()
                         nursery.start_soon(self._read, task, send.clone(), limit)
-                    if not self._asked.follow or over:
+                    if not self._asked.follow or finished:
                         break
 
     def _unread(self, begun: set[str]) -> Iterator[Task | None]:
@@ -193,15 +193,15 @@ class _Reading:
     async def _follow(self, log_of: "_Log", task: Task, send: trio.MemorySendChannel[Line]) -> None:
         """Read until the task has ended, whatever happens to the connection."""
         while True:
-            now = self._call.backend.view().task(task.id)
-            ended = now is None or now.status.state.ended
+            current = self._call.backend.view().task(task.id)
+            has_ended = current is None or current.status.state.ended
             try:
                 await log_of.read(send)
             except NotFound:
                 return
             except SwarmletError as exc:
                 log.info("log-not-read", task=task.id, reason=exc.message)
-            if ended:
+            if has_ended:
                 return
             await trio.sleep(RETRY)
 
@@ -247,27 +247,27 @@ class _Log:
                 )
 
     def _target(self) -> str:
-        asked, container = self._asked, self._task.status.container
+        options, container = self._asked, self._task.status.container
         assert container is not None
         query = {
-            "stdout": int(asked.stdout),
-            "stderr": int(asked.stderr),
-            "follow": int(asked.follow),
-            "details": int(asked.details),
+            "stdout": int(options.stdout),
+            "stderr": int(options.stderr),
+            "follow": int(options.follow),
+            "details": int(options.details),
             "timestamps": 1,
-            "since": log_lines.unix(self._last) or asked.since,
-            "tail": "all" if self._last else asked.tail,
+            "since": log_lines.unix(self._last) or options.since,
+            "tail": "all" if self._last else options.tail,
         }
         return f"/containers/{container.container_id}/logs?{urlencode(query)}"
 
 
 async def _lines(pieces: AsyncIterator[bytes], *, tty: bool) -> AsyncGenerator[Line, None]:
     """Cut a log into lines."""
-    cutter = log_lines.TerminalLines() if tty else log_lines.Frames()
+    splitter = log_lines.TerminalLines() if tty else log_lines.Frames()
     async for piece in pieces:
-        for line in cutter.feed(piece):
+        for line in splitter.feed(piece):
             yield line
-    for line in cutter.rest():
+    for line in splitter.rest():
         yield line
 
 

@@ -34,10 +34,10 @@ class Exposition:
     async def text(self) -> bytes:
         """Everything, as Prometheus reads it; made once a second at most, whoever asks."""
         async with self._making:
-            at, text = self._made
-            if trio.current_time() - at >= MADE_EVERY:
-                found = [*await self._backend.measurements(), *_of_server(self._served())]
-                text = b"".join(await Pacer().collect(self._metrics.text(found)))
+            rendered_at, text = self._made
+            if trio.current_time() - rendered_at >= MADE_EVERY:
+                readings = [*await self._backend.measurements(), *_of_server(self._served())]
+                text = b"".join(await Pacer().collect(self._metrics.text(readings)))
                 self._made = (trio.current_time(), text)
             return text
 

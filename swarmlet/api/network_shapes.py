@@ -95,14 +95,14 @@ def containers(copy: Json) -> Json:
         return {}
     [pool] = copy["IPAM"]["Config"]
     length = pool["Subnet"].partition("/")[2]
-    place = {
+    endpoint = {
         "Name": own_place(copy["Name"]),
         "EndpointID": "",
         "MacAddress": "",
         "IPv4Address": f"{pool['Gateway']}/{length}",
         "IPv6Address": "",
     }
-    return {**copy["Containers"], f"lb-{copy['Name']}": place}
+    return {**copy["Containers"], f"lb-{copy['Name']}": endpoint}
 
 
 def status(of: Network, view: View, now: Instant) -> Json:
@@ -130,9 +130,9 @@ def peers(of: Network, view: View) -> Iterator[Json | None]:
     """
     for node in sorted(view.nodes(), key=lambda n: n.id):
         up = node.status.state is not NodeState.DOWN
-        takes_part = up if of.spec.ingress else of.id in networks_on(view, node.id)
+        is_peer = up if of.spec.ingress else of.id in networks_on(view, node.id)
         name = f"{node.hostname}-{node.id[:12]}"
-        yield {"Name": name, "IP": node.status.addr} if takes_part else None
+        yield {"Name": name, "IP": node.status.addr} if is_peer else None
 
 
 def services(of: Network, view: View) -> Fragments:
@@ -141,23 +141,23 @@ def services(of: Network, view: View) -> Fragments:
     Plain containers are those of a service without a name, as in Docker.
     """
     members = sorted(view.services_in(of.id), key=lambda s: s.spec.name)
-    shaped: Json = {s.spec.name: _service(of, s, view) for s in members}
+    entries: Json = {s.spec.name: _service(of, s, view) for s in members}
     attached = (c for node in view.nodes() for c in view.containers_on_node(node.id))
-    plain = sorted(attached, key=lambda c: (c.name, c.id))
-    if tasks := [shape for c in plain for shape in _places(of, c, view)]:
-        shaped[""] = {"VIP": "", "Ports": [], "LocalLBIndex": 0, "Tasks": tasks}
-    yield from json_object(shaped)
+    standalone = sorted(attached, key=lambda c: (c.name, c.id))
+    if tasks := [shape for c in standalone for shape in _places(of, c, view)]:
+        entries[""] = {"VIP": "", "Ports": [], "LocalLBIndex": 0, "Tasks": tasks}
+    yield from json_object(entries)
 
 
 def _service(of: Network, service: Service, view: View) -> Fragments:
     ports = (p for p in service.ports if p.publish_mode != "host")
-    shaped = {
+    document = {
         "VIP": next((a.address for a in service.attachments if a.network_id == of.id), ""),
         "Ports": [f"Target: {p.target_port}, Publish: {p.published_port}" for p in ports],
         "LocalLBIndex": 0,
         "Tasks": json_array(_tasks(of, service, view)),
     }
-    yield from json_object(shaped)
+    yield from json_object(document)
 
 
 def _tasks(of: Network, service: Service, view: View) -> Iterator[Json | None]:

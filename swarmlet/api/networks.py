@@ -95,13 +95,13 @@ async def listing(call: Call) -> Answer | None:
     """``GET /networks``."""
     if call.backend.local().state == "inactive":
         return None
-    wanted = filters.parse(call.query.get("filters", ""), filters.NETWORK_FILTERS)
+    criteria = filters.parse(call.query.get("filters", ""), filters.NETWORK_FILTERS)
     view = await _known(call)
     engine = EngineNetworks(call)
-    own: list[Json] = []
+    engine_networks: list[Json] = []
     copies: list[Json] = []
     try:
-        own = await engine.listing(call.query.get("filters", ""))
+        engine_networks = await engine.listing(call.query.get("filters", ""))
         copies = [] if view else await engine.copies()
     except EngineUnavailable as exc:
         if view is None:
@@ -110,9 +110,9 @@ async def listing(call: Call) -> Answer | None:
             f"the local networks of this node's Docker Engine are missing: {exc.message}"
         )
     view = call.backend.view() if view else None
-    ours = (shape and _as_of(call, shape) for shape in _overlays(view, copies, wanted))
-    local = (network for network in own if not shapes.is_copy(network))
-    return await streaming.answer(call, streaming.json_array(chain(ours, local)))
+    overlays = (shape and _as_of(call, shape) for shape in _overlays(view, copies, criteria))
+    local = (network for network in engine_networks if not shapes.is_copy(network))
+    return await streaming.answer(call, streaming.json_array(chain(overlays, local)))
 
 
 def _overlays(
@@ -133,26 +133,26 @@ def _as_of(call: Call, shape: Json) -> Json:
 
 async def inspect(call: Call) -> Answer | None:
     """``GET /networks/{id}``, with ``verbose`` and ``scope``."""
-    wanted, scope = call.params["id"], call.query.get("scope", "")
-    if wanted in NODE_LOCAL and scope == "swarm" and call.backend.local().state != "inactive":
-        return Answer(shapes.node_local(wanted))
-    found = await find(call, wanted, scope=scope)
-    if found is None:
+    reference, scope = call.params["id"], call.query.get("scope", "")
+    if reference in NODE_LOCAL and scope == "swarm" and call.backend.local().state != "inactive":
+        return Answer(shapes.node_local(reference))
+    network = await find(call, reference, scope=scope)
+    if network is None:
         return None
-    if not isinstance(found, Network):
-        shape = shapes.of_copy(found) | {"Containers": shapes.containers(found)}
+    if not isinstance(network, Network):
+        shape = shapes.of_copy(network) | {"Containers": shapes.containers(network)}
         shape.pop("Status", None)  # this engine knows only its own part of the addresses
         return Answer(_as_of(call, shape))
-    here = await _copy_here(call, found)
+    local = await _copy_here(call, network)
     view = call.backend.view()
-    shape = shapes.network(found)
-    if peers := await call.pacer.collect(shapes.peers(found, view)):
+    shape = shapes.network(network)
+    if peers := await call.pacer.collect(shapes.peers(network, view)):
         shape["Peers"] = peers
     if call.version >= _HAS_STATUS:
-        shape["Status"] = shapes.status(found, view, call.backend.now())
-    shape["Containers"] = shapes.containers(here) if here else None
+        shape["Status"] = shapes.status(network, view, call.backend.now())
+    shape["Containers"] = shapes.containers(local) if local else None
     if call.checked_flag("verbose"):
-        shape["Services"] = shapes.services(found, view)
+        shape["Services"] = shapes.services(network, view)
     return await streaming.answer(call, streaming.json_object(_as_of(call, shape)))
 
 
@@ -194,14 +194,14 @@ async def find(call: Call, wanted: str, *, scope: str = "") -> Network | Json | 
     exact = network_named(view, wanted)
     if exact is not None:
         return exact
-    theirs = None if scope else await _of_engine(call, wanted)
+    engine_network = None if scope else await _of_engine(call, wanted)
     view = call.backend.view()
-    if theirs is not None:
-        return view.network(shapes.original(theirs))
-    found = network_of_prefix(view, wanted)
-    if found is None and scope:
+    if engine_network is not None:
+        return view.network(shapes.original(engine_network))
+    network = network_of_prefix(view, wanted)
+    if network is None and scope:
         raise NotFound(f"network {wanted} not found")
-    return found
+    return network
 
 
 async def _of_engine(call: Call, wanted: str) -> Json | None:
@@ -217,19 +217,19 @@ async def _of_engine(call: Call, wanted: str) -> Json | None:
 async def create(call: Call) -> Answer | None:
     """``POST /networks/create``; None passes one of the engine's own on to it."""
     raw = await call.raw_body()
-    wanted = bodies.decode(raw, NetworkRequest)
-    if not wanted.is_ours:
+    request = bodies.decode(raw, NetworkRequest)
+    if not request.is_ours:
         view = await _known(call)
-        if view is not None and view.network_named(wanted.name) is not None:
-            raise AlreadyExists(f"network with name {wanted.name} already exists")
+        if view is not None and view.network_named(request.name) is not None:
+            raise AlreadyExists(f"network with name {request.name} already exists")
         if not bodies.decode(raw, NetworkExtras).enable_ipv4:
             await demand_known(call.engine, call.version, [_WITHOUT_IPV4])
         return None
     if call.backend.local().role is not None:
         _refuse_worker(call)
     call.backend.view()  # a node that is no manager says so before anything else
-    if wanted.name in PREDEFINED:
-        raise NotAllowed(f"operation is not permitted on predefined {wanted.name} network")
+    if request.name in PREDEFINED:
+        raise NotAllowed(f"operation is not permitted on predefined {request.name} network")
     spec = bodies.decode(raw, NetworkSpec)
     refuse(network_problems(spec) + _extra_problems(bodies.decode(raw, NetworkExtras)))
     view = await fresh_view(call)
@@ -248,18 +248,22 @@ def _refuse_worker(call: Call) -> None:
 
 
 def _extra_problems(extras: NetworkExtras) -> list[Problem]:
-    found = []
+    problems = []
     if extras.config_from.network:
-        found.append(Problem("ConfigFrom", f"config-only networks are {NOT_YET}"))
+        problems.append(Problem("ConfigFrom", f"config-only networks are {NOT_YET}"))
     if not extras.enable_ipv4:
-        found.append(Problem("EnableIPv4", "overlay networks always have IPv4 addresses"))
-    return found
+        problems.append(Problem("EnableIPv4", "overlay networks always have IPv4 addresses"))
+    return problems
 
 
 async def _refuse_namesake(call: Call, name: str) -> None:
     """The engine's own names are taken: containers on this node could not tell the two apart."""
-    theirs = await _of_engine(call, name)
-    if theirs is not None and theirs["Name"] == name and not shapes.is_copy(theirs):
+    engine_network = await _of_engine(call, name)
+    if (
+        engine_network is not None
+        and engine_network["Name"] == name
+        and not shapes.is_copy(engine_network)
+    ):
         raise AlreadyExists(
             f"network with name {name} already exists",
             advice="a local network of this node's Docker Engine has this name; docker network rm "
@@ -272,15 +276,15 @@ async def _refuse_namesake(call: Call, name: str) -> None:
 
 async def remove(call: Call) -> Answer | None:
     """``DELETE /networks/{id}``."""
-    found = await find(call, call.params["id"])
-    if found is None:
+    network = await find(call, call.params["id"])
+    if network is None:
         return None
-    if not isinstance(found, Network):
+    if not isinstance(network, Network):
         call.backend.view()  # says that this node is no manager
         return None
-    for ident in ingress.together(call.backend.view(), found.id):
+    for ident in ingress.together(call.backend.view(), network.id):
         await _wait_stopped(call, ident)
-    await call.backend.propose(DeleteNetwork(id=found.id))
+    await call.backend.propose(DeleteNetwork(id=network.id))
     return Answer(status=204)
 
 
@@ -327,10 +331,10 @@ async def prune(call: Call) -> Answer | None:
     """``POST /networks/prune``: the engine's unused networks, and on a manager the cluster's."""
     if call.backend.local().state == "inactive":
         return None
-    wanted = filters.parse(call.query.get("filters", ""), filters.PRUNE_FILTERS)
+    criteria = filters.parse(call.query.get("filters", ""), filters.PRUNE_FILTERS)
     view = await _known(call)
     removed: list[str] = []
-    for network in _prunable(call, view, wanted) if view else []:
+    for network in _prunable(call, view, criteria) if view else []:
         await _wait_stopped(call, network.id)
         try:
             await call.backend.propose(DeleteNetwork(id=network.id))

@@ -28,11 +28,11 @@ def _shape(call: Call, node: Node) -> dict[str, object]:
 
 async def listing(call: Call) -> Answer:
     """``GET /nodes``."""
-    wanted = filters.parse(call.query.get("filters", ""), filters.NODE_FILTERS)
+    criteria = filters.parse(call.query.get("filters", ""), filters.NODE_FILTERS)
     view, health = await fresh_view(call), call.backend.manager_health()
-    nodes = streaming.in_order(await call.pacer.call(lambda: filters.nodes(view, wanted)))
-    shaped = (node and shapes.node(node, view.cluster, health) for node in nodes)
-    return await streaming.answer(call, streaming.json_array(shaped))
+    nodes = streaming.in_order(await call.pacer.call(lambda: filters.nodes(view, criteria)))
+    entries = (node and shapes.node(node, view.cluster, health) for node in nodes)
+    return await streaming.answer(call, streaming.json_array(entries))
 
 
 async def inspect(call: Call) -> Answer:

@@ -60,14 +60,16 @@ def with_newer_fields(given: _S, stored: _S, body: Json, version: Version) -> _S
         return given
     since, changed = _SINCE.get(type(given), {}), dict[str, Any]()
     for field in structs.fields(given):
-        said, new, old = body.get(field.encode_name), *_of(field.name, given, stored)
+        raw_value, new, old = body.get(field.encode_name), *_of(field.name, given, stored)
         if since.get(field.name, version) > version:
-            changed[field.name] = old if said is None else new
-        elif field.name == "mounts" and isinstance(said, list):
-            pairs = zip(new, said, strict=True)
-            changed[field.name] = tuple(_mount(one, old, text, version) for one, text in pairs)
+            changed[field.name] = old if raw_value is None else new
+        elif field.name == "mounts" and isinstance(raw_value, list):
+            pairs = zip(new, raw_value, strict=True)
+            changed[field.name] = tuple(
+                _mount(element, old, text, version) for element, text in pairs
+            )
         elif isinstance(new, Spec) and isinstance(old, Spec):
-            changed[field.name] = with_newer_fields(new, old, said, version)
+            changed[field.name] = with_newer_fields(new, old, raw_value, version)
     return replace(given, **changed)
 
 

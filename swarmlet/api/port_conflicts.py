@@ -26,22 +26,22 @@ async def settled(
     service has already is taken: its changes must go on working.
     """
     new = set(ingress_ports(spec.ports)) - set(ingress_ports(old.ports) if old else ())
-    chosen = _chosen(old) if old else {}
-    open_ = any(_is_open(port) and _target(port) not in chosen for port in spec.ports)
+    old_ports = _chosen(old) if old else {}
+    open_ = any(_is_open(port) and _target(port) not in old_ports for port in spec.ports)
     hosts = await _hosts(backend) if new or open_ else []
-    taken = {(one.protocol, one.port) for host in hosts for one in host.listeners}
-    spec = with_free_ports(backend.view(), spec, chosen, taken)
-    found = [] if OVERRIDE_LABEL in spec.labels else _conflicts(spec, new, hosts)
-    for one in found:
-        if one.is_ssh:
-            raise _refusal(one)
-    return spec, list(map(str, found))
+    occupied = {(listener.protocol, listener.port) for host in hosts for listener in host.listeners}
+    spec = with_free_ports(backend.view(), spec, old_ports, occupied)
+    port_conflicts = [] if OVERRIDE_LABEL in spec.labels else _conflicts(spec, new, hosts)
+    for conflict in port_conflicts:
+        if conflict.is_ssh:
+            raise _refusal(conflict)
+    return spec, list(map(str, port_conflicts))
 
 
 def _refusal(found: Conflict) -> FailedPrecondition:
-    place = f"{found.port}/{found.protocol}"
+    port = f"{found.port}/{found.protocol}"
     return FailedPrecondition(
-        f"port {place} is the ssh port of {found.where} ({found.program} listens there): if a "
+        f"port {port} is the ssh port of {found.where} ({found.program} listens there): if a "
         "service publishes it, no node can be reached by ssh on this port",
         advice="publish another port; to publish this one all the same, add the service label "
         f"{OVERRIDE_LABEL}=true",
@@ -70,9 +70,15 @@ def _conflicts(
 
 
 async def _hosts(backend: Backend) -> list[Host]:
-    found = await backend.listeners()
-    nodes = ((backend.view().node(ident), theirs) for ident, theirs in found.items())
-    return [Host(one.hostname or one.id, one.status.addr, theirs) for one, theirs in nodes if one]
+    by_node = await backend.listeners()
+    nodes = (
+        (backend.view().node(ident), node_listeners) for ident, node_listeners in by_node.items()
+    )
+    return [
+        Host(node.hostname or node.id, node.status.addr, node_listeners)
+        for node, node_listeners in nodes
+        if node
+    ]
 
 
 # --- ports that the cluster chooses -------------------------------------------------------------
@@ -88,23 +94,23 @@ def with_free_ports(
 
     It knows nothing of hosts' programs. Where it chooses well, the spec stays as it was asked for.
     """
-    mine = set(ingress_ports(spec.ports))
+    own_ports = set(ingress_ports(spec.ports))
     ports: list[PortConfig] = []
     for port in spec.ports:
         number, protocol = 0, port.protocol or "tcp"
         if _is_open(port):
-            before, named = chosen.get(_target(port), (0, False))
+            before, was_explicit = chosen.get(_target(port), (0, False))
             free = (
                 n
                 for n in range(FIRST_PORT, LAST_PORT + 1)
-                if (protocol, n) not in mine and view.publisher((protocol, n)) is None
+                if (protocol, n) not in own_ports and view.publisher((protocol, n)) is None
             )
-            usual = before or next(free, 0)
-            if not before and (protocol, usual) in taken:
+            preferred = before or next(free, 0)
+            if not before and (protocol, preferred) in taken:
                 number = next((n for n in free if (protocol, n) not in taken), 0)
-            elif named:
+            elif was_explicit:
                 number = before
-            mine.add((protocol, number or usual))
+            own_ports.add((protocol, number or preferred))
         ports.append(replace(port, published_port=number) if number else port)
     if spec.endpoint_spec is None or tuple(ports) == spec.ports:
         return spec
@@ -113,9 +119,9 @@ def with_free_ports(
 
 def _chosen(old: Service) -> Chosen:
     return {
-        _target(given): (given.published_port, bool(asked.published_port))
-        for asked, given in zip(old.spec.ports, old.ports, strict=False)
-        if asked.publish_mode != "host" and FIRST_PORT <= given.published_port <= LAST_PORT
+        _target(allocated): (allocated.published_port, bool(requested.published_port))
+        for requested, allocated in zip(old.spec.ports, old.ports, strict=False)
+        if requested.publish_mode != "host" and FIRST_PORT <= allocated.published_port <= LAST_PORT
     }
 
 

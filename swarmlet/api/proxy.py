@@ -154,8 +154,10 @@ class _Relay:
             await self._exchange.send(data)
 
     def _answer_headers(self, event: h11.Response | h11.InformationalResponse) -> Headers:
-        kept = [pair for pair in _end_to_end(list(event.headers)) if pair[0] not in self._patches]
-        return [*kept, *self._patches.items()]
+        forwarded = [
+            pair for pair in _end_to_end(list(event.headers)) if pair[0] not in self._patches
+        ]
+        return [*forwarded, *self._patches.items()]
 
     def _upgrade_headers(self, event: h11.InformationalResponse) -> Headers:
         protocol = next((v for k, v in event.headers if k == b"upgrade"), b"tcp")

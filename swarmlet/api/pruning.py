@@ -58,18 +58,18 @@ async def containers(call: Call) -> Answer | None:
         return None
     pruning = Pruning(call)
     stopped = msgspec.json.encode({"status": _STOPPED}).decode()
-    found = await listed(call, "/containers/json", all="1", size="1", filters=stopped)
-    used = call.backend.live_tasks()
+    candidates = await listed(call, "/containers/json", all="1", size="1", filters=stopped)
+    live_tasks = call.backend.live_tasks()
     removed = [
-        one
-        for one in found
-        if convert.task_of(one) not in used
+        container
+        for container in candidates
+        if convert.task_of(container) not in live_tasks
         and await pruning.removes(
-            f"/containers/{one['Id']}", one["Labels"], one["Created"] * SECOND
+            f"/containers/{container['Id']}", container["Labels"], container["Created"] * SECOND
         )
     ]
-    reclaimed = sum(one.get("SizeRw", 0) for one in removed)
-    names = [one["Id"] for one in removed]
+    reclaimed = sum(container.get("SizeRw", 0) for container in removed)
+    names = [container["Id"] for container in removed]
     return Answer({"ContainersDeleted": names or None, "SpaceReclaimed": reclaimed})
 
 
@@ -78,11 +78,11 @@ async def networks(call: Call) -> list[str]:
     pruning = Pruning(call)
     custom = msgspec.json.encode({"type": ["custom"]}).decode()
     return [
-        one["Name"]
-        for one in await listed(call, "/networks", filters=custom)
-        if not network_shapes.is_copy(one)
+        network["Name"]
+        for network in await listed(call, "/networks", filters=custom)
+        if not network_shapes.is_copy(network)
         and await pruning.removes(
-            f"/networks/{one['Id']}", one["Labels"], convert.instant(one["Created"])
+            f"/networks/{network['Id']}", network["Labels"], convert.instant(network["Created"])
         )
     ]
 
@@ -103,18 +103,18 @@ async def images(call: Call) -> Answer | None:
         return await _images_but(call, keep)
     if call.backend.local().state == "inactive":
         return None
-    kept = await _other_names(call)
-    if not kept:
+    protected = await _other_names(call)
+    if not protected:
         return None
     answer = await call.ask_engine("POST", f"/images/prune?{urlencode(call.query)}")
-    told = msgspec.json.decode(answer.body, type=Json)
-    gone = told["ImagesDeleted"] or []
-    for name in [one["Untagged"] for one in gone if one.get("Untagged") in kept]:
+    report = msgspec.json.decode(answer.body, type=Json)
+    deleted = report["ImagesDeleted"] or []
+    for name in [entry["Untagged"] for entry in deleted if entry.get("Untagged") in protected]:
         repository, _, tag = name.rpartition(":")
         query = urlencode({"repo": repository, "tag": tag})
-        await call.ask_engine("POST", f"/images/{kept[name]}/tag?{query}")
-    left = [one for one in gone if one.get("Untagged") not in kept]
-    return Answer({**told, "ImagesDeleted": left or None})
+        await call.ask_engine("POST", f"/images/{protected[name]}/tag?{query}")
+    reported = [entry for entry in deleted if entry.get("Untagged") not in protected]
+    return Answer({**report, "ImagesDeleted": reported or None})
 
 
 class _Image(msgspec.Struct, rename="pascal"):
@@ -139,30 +139,30 @@ async def _images_but(call: Call, keep: frozenset[str]) -> Answer:
     listing = replace(call, version=min(call.version, (1, 51)))
     answer = await listing.ask_engine("GET", "/system/df")
     removed: list[_Image] = []
-    for one in msgspec.json.decode(answer.body, type=_Disk).images or ():
-        tags = [name for name in one.repo_tags or () if name != "<none>:<none>"]
-        if one.containers > 0 or not keep.isdisjoint([*tags, *(one.repo_digests or ())]):
+    for image in msgspec.json.decode(answer.body, type=_Disk).images or ():
+        tags = [name for name in image.repo_tags or () if name != "<none>:<none>"]
+        if image.containers > 0 or not keep.isdisjoint([*tags, *(image.repo_digests or ())]):
             continue
-        gone = [
+        outcomes = [
             await pruning.removes(
-                f"/images/{quote(name, safe='/:')}", one.labels, one.created * SECOND
+                f"/images/{quote(name, safe='/:')}", image.labels, image.created * SECOND
             )
-            for name in tags or [one.id]
+            for name in tags or [image.id]
         ]
-        if all(gone):
-            removed.append(one)
-    freed = sum(one.size - max(one.shared_size, 0) for one in removed)
-    deleted = [{"Deleted": one.id} for one in removed]
-    return Answer({"ImagesDeleted": deleted or None, "SpaceReclaimed": freed})
+        if all(outcomes):
+            removed.append(image)
+    reclaimed = sum(image.size - max(image.shared_size, 0) for image in removed)
+    deleted = [{"Deleted": image.id} for image in removed]
+    return Answer({"ImagesDeleted": deleted or None, "SpaceReclaimed": reclaimed})
 
 
 async def _other_names(call: Call) -> dict[str, str]:
     """The names by which containers know images that have several, and these images."""
-    used = {one["Image"] for one in await listed(call, "/containers/json", all="1")}
+    in_use = {container["Image"] for container in await listed(call, "/containers/json", all="1")}
     return {
-        name: one["Id"]
-        for one in await listed(call, "/images/json")
-        if len(one["RepoTags"] or ()) > 1
-        for name in one["RepoTags"]
-        if name in used or name.removesuffix(":latest") in used
+        name: image["Id"]
+        for image in await listed(call, "/images/json")
+        if len(image["RepoTags"] or ()) > 1
+        for name in image["RepoTags"]
+        if name in in_use or name.removesuffix(":latest") in in_use
     }

@@ -86,9 +86,9 @@ class RemoteApi:
     def _end_revoked(self) -> None:
         if not self._served:
             return
-        listed = self._listed()
+        valid_clients = self._listed()
         for scope, serial in self._served.items():
-            if serial not in listed:
+            if serial not in valid_clients:
                 scope.cancel()
 
     def _listed(self) -> dict[str, str]:
@@ -98,8 +98,8 @@ class RemoteApi:
         except SwarmletError:
             return {}  # it is none
         now = self._backend.now()
-        counting = (one for one in cluster.api_clients if access.counts(one, cluster, now))
-        return {one.serial: one.name for one in counting}
+        valid = (client for client in cluster.api_clients if access.counts(client, cluster, now))
+        return {client.serial: client.name for client in valid}
 
     async def _connection(self, raw: trio.SocketStream) -> None:
         """Serve one connection; whatever becomes of it concerns no other."""
@@ -129,12 +129,12 @@ class RemoteApi:
         return secured(raw, self._context())
 
     def _context(self) -> ssl.SSLContext:
-        cluster, now, shown = cluster_of(self._backend), trio.current_time(), self._shown
-        if shown is None or shown.authority != cluster.root_ca.cert or shown.until < now:
+        cluster, now, cached = cluster_of(self._backend), trio.current_time(), self._shown
+        if cached is None or cached.authority != cluster.root_ca.cert or cached.until < now:
             pair = access.server_pair(cluster, self._hosts(), now=self._backend.now())
             context = tls.api_context(pair.key, pair.cert, cluster.root_ca.cert)
-            shown = self._shown = _Shown(context, cluster.root_ca.cert, now + _SHOWN_FOR)
-        return shown.context
+            cached = self._shown = _Shown(context, cluster.root_ca.cert, now + _SHOWN_FOR)
+        return cached.context
 
     async def _serve(self, stream: Secured) -> None:
         serial = access.serial_of_client(stream.getpeercert(binary_form=True))

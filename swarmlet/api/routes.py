@@ -162,10 +162,10 @@ def _match(pattern: tuple[str, ...], segments: tuple[str, ...]) -> dict[str, str
     if len(pattern) != len(segments):
         return None
     params: dict[str, str] = {}
-    for wanted, given in zip(pattern, segments, strict=True):
-        if wanted.startswith("{"):
-            params[wanted[1:-1]] = given
-        elif wanted != given:
+    for expected, segment in zip(pattern, segments, strict=True):
+        if expected.startswith("{"):
+            params[expected[1:-1]] = segment
+        elif expected != segment:
             return None
     return params
 

@@ -79,34 +79,34 @@ class Api:
 
     async def _dispatch(self, exchange: Exchange) -> None:
         path, _, query = exchange.request.target.partition(b"?")
-        asked, path = split_version(path)
-        version = check_version(asked)
+        requested, path = split_version(path)
+        version = check_version(requested)
         segments = _segments(path)
-        if of_node := self._elsewhere.of_node(exchange.request.method, segments):
-            path = of_node.path.encode()
+        if node_target := self._elsewhere.of_node(exchange.request.method, segments):
+            path = node_target.path.encode()
             version = min(version, OF_RELEASE)
-            if of_node.node_id:
-                await self._ask_elsewhere(exchange, of_node, version, query)
+            if node_target.node_id:
+                await self._ask_elsewhere(exchange, node_target, version, query)
                 return
             segments = _segments(path)
-        found = find(exchange.request.method, segments)
-        if found is None and not is_ours(segments):
-            place = self._elsewhere.place(segments) or Place("", path.decode())
+        matched = find(exchange.request.method, segments)
+        if matched is None and not is_ours(segments):
+            location = self._elsewhere.place(segments) or Place("", path.decode())
             if exchange.request.method == "GET" and is_inspection(segments):
                 call = self._call(exchange, version, {"id": segments[1]}, query)
-                await self._respond(exchange, await self._inspect(call, place, query))
-            elif place.node_id:
-                await self._ask_elsewhere(exchange, place, version, query)
+                await self._respond(exchange, await self._inspect(call, location, query))
+            elif location.node_id:
+                await self._ask_elsewhere(exchange, location, version, query)
             else:
-                await self._forward(exchange, version, place.path.encode(), query)
+                await self._forward(exchange, version, location.path.encode(), query)
             return
-        if found is None:
+        if matched is None:
             raise NotFound(wording.PAGE_NOT_FOUND)
-        route, params = found
+        route, params = matched
         call = self._call(exchange, version, params, query)
-        began = trio.current_time()
+        started_at = trio.current_time()
         answer = await route.handler(call)
-        self.metrics.answered(route.resource, trio.current_time() - began)
+        self.metrics.answered(route.resource, trio.current_time() - started_at)
         if answer is None:  # the engine's after all; its body was read to find that out
             await self._forward(exchange, version, path, query, await call.raw_body())
         else:
@@ -134,13 +134,13 @@ class Api:
         query: bytes,
         body: bytes | None = None,
     ) -> None:
-        wishes = older.of_query(
+        features = older.of_query(
             exchange.request.method, unquote(path.decode("latin-1")), query.decode("latin-1")
         )
-        await demand_known(self._engine, version, wishes)
-        spoken = clamp(version, await self._engine.versions())
-        query = older.query_for(spoken, path, query)
-        target = b"/v" + dotted(spoken).encode() + path + (b"?" + query if query else b"")
+        await demand_known(self._engine, version, features)
+        engine_version = clamp(version, await self._engine.versions())
+        query = older.query_for(engine_version, path, query)
+        target = b"/v" + dotted(engine_version).encode() + path + (b"?" + query if query else b"")
         await self._proxy.forward(exchange, self._engine, target, body)
 
     async def _inspect(self, call: Call, place: Place, query: bytes) -> Answer:
@@ -149,7 +149,7 @@ class Api:
         Raises NotFound where a task's container cannot be seen: then clients ask for the task.
         """
         task, engine, version = self._elsewhere.task(call.params["id"]), self._engine, call.version
-        described = task if task is not None and task.id == call.params["id"] else None
+        requested_task = task if task is not None and task.id == call.params["id"] else None
         try:
             if place.node_id:
                 engine = await self._backend.engine_of(place.node_id)
@@ -158,14 +158,16 @@ class Api:
             target = f"/v{dotted(version)}{place.path}{'?' * bool(query)}{query.decode()}"
             answer = await engine.ask("GET", target, seconds=COMMAND_SECONDS)
         except Unavailable as exc:
-            if described is None:
+            if requested_task is None:
                 raise
-            raise NotFound(f"No such container: {described.id}: {exc.message}") from exc
-        shown = msgspec.json.decode(answer.body, type=dict[str, Any])
-        shown = await containers.with_listed_networks(call, shown, task if place.node_id else None)
-        if described is not None:
-            shown = shapes.task(described, self._backend.view()) | shown
-        return Answer(shown)
+            raise NotFound(f"No such container: {requested_task.id}: {exc.message}") from exc
+        details = msgspec.json.decode(answer.body, type=dict[str, Any])
+        details = await containers.with_listed_networks(
+            call, details, task if place.node_id else None
+        )
+        if requested_task is not None:
+            details = shapes.task(requested_task, self._backend.view()) | details
+        return Answer(details)
 
     async def _ask_elsewhere(
         self, exchange: Exchange, place: Place, version: Version, query: bytes
@@ -187,8 +189,8 @@ class Api:
             return answer
         if error := self._backend.local().error:
             answer = replace(answer, headers=[*answer.headers, (b"Swarmlet-Error", _header(error))])
-        doubts = [stale_reason(self._backend), *call.doubts]
-        reason = next(filter(None, doubts), "")
+        stale_reasons = [stale_reason(self._backend), *call.doubts]
+        reason = next(filter(None, stale_reasons), "")
         if not reason:
             return answer
         text = _header(reason)
@@ -197,17 +199,19 @@ class Api:
 
     async def _respond(self, exchange: Exchange, answer: Answer) -> None:
         body = answer.encoded()
-        said = {name.lower() for name, _ in answer.headers}
-        own = [header for header in self._first_headers if header[0].lower() not in said]
+        header_names = {name.lower() for name, _ in answer.headers}
+        default_headers = [
+            header for header in self._first_headers if header[0].lower() not in header_names
+        ]
         node_id = self._backend.local().node_id
         if node_id:
-            own.append((b"Swarmlet-Node", node_id.encode()))
-        if body and b"content-type" not in said:
-            own.append((b"Content-Type", b"application/json"))
+            default_headers.append((b"Swarmlet-Node", node_id.encode()))
+        if body and b"content-type" not in header_names:
+            default_headers.append((b"Content-Type", b"application/json"))
         if answer.stream is None:
-            await exchange.respond(answer.status, [*own, *answer.headers], body)
+            await exchange.respond(answer.status, [*default_headers, *answer.headers], body)
             return
-        await exchange.start(answer.status, [*own, *answer.headers])
+        await exchange.start(answer.status, [*default_headers, *answer.headers])
         if exchange.request.method != "HEAD":
             await answer.stream()
         await exchange.end()
@@ -239,5 +243,5 @@ def plain_errors() -> Iterator[None]:
         if others is not None:
             raise others from None
         for kind in (ClientGone, AnswerCut, SwarmletError):
-            if found := first_of(group, kind):
-                raise found from group
+            if error := first_of(group, kind):
+                raise error from group

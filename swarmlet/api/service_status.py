@@ -17,11 +17,11 @@ Json = dict[str, Any]
 
 def counts(of: Service, view: View) -> health.Steps[Json]:
     """How many tasks a service has and wants (``status=true``)."""
-    found = yield from health.count(view, of)
+    task_counts = yield from health.count(view, of)
     return {
-        "RunningTasks": found.running,
-        "DesiredTasks": found.wanted,
-        "CompletedTasks": found.completed,
+        "RunningTasks": task_counts.running,
+        "DesiredTasks": task_counts.wanted,
+        "CompletedTasks": task_counts.completed,
     }
 
 
@@ -30,22 +30,22 @@ def document(of: Service, view: View, *, detailed: bool) -> Fragments:
 
     ``detailed`` (``health=why``) looks at all nodes for those tasks that have no place.
     """
-    found = yield from health.judge(view, of)
+    status = yield from health.judge(view, of)
     fields = {
-        "State": found.state,
-        "RunningTasks": found.counts.running,
-        "DesiredTasks": found.counts.wanted,
-        "CompletedTasks": found.counts.completed,
-        "UpdatedTasks": found.updated,
-        "EndedTasks": found.ended,
-        "OtherTasks": found.others,
-        "Reasons": json_array(_reasons(found.reasons, view, detailed=detailed)),
-        "RolledBackByItself": found.automatic,
-        "Since": rfc3339(found.since) if found.since else "",
+        "State": status.state,
+        "RunningTasks": status.counts.running,
+        "DesiredTasks": status.counts.wanted,
+        "CompletedTasks": status.counts.completed,
+        "UpdatedTasks": status.updated,
+        "EndedTasks": status.ended,
+        "OtherTasks": status.others,
+        "Reasons": json_array(_reasons(status.reasons, view, detailed=detailed)),
+        "RolledBackByItself": status.automatic,
+        "Since": rfc3339(status.since) if status.since else "",
         "Remarks": json_array(
-            {"Node": _host(task, view), "Message": task.status.err} for task in found.remarks
+            {"Node": _host(task, view), "Message": task.status.err} for task in status.remarks
         ),
-        "UnheardNodes": Counter(_host(task, view) for task in found.unheard),
+        "UnheardNodes": Counter(_host(task, view) for task in status.unheard),
     }
     yield from json_object(fields)
 

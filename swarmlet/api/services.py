@@ -59,10 +59,10 @@ _LISTED: Final = WeakKeyDictionary[Service, bytes]()
 
 async def listing(call: Call) -> Answer:
     """``GET /services``."""
-    wanted = filters.parse(call.query.get("filters", ""), filters.SERVICE_FILTERS)
+    criteria = filters.parse(call.query.get("filters", ""), filters.SERVICE_FILTERS)
     view = await fresh_view(call)
-    shaped = _listing(view, wanted, with_status=call.checked_flag("status"))
-    return await streaming.answer(call, streaming.json_array(shaped))
+    entries = _listing(view, criteria, with_status=call.checked_flag("status"))
+    return await streaming.answer(call, streaming.json_array(entries))
 
 
 def _listing(view: View, wanted: filters.Filters, *, with_status: bool) -> Iterator[Json | None]:
@@ -86,12 +86,12 @@ async def inspect(call: Call) -> Answer:
     """``GET /services/{id}``; with ``health=true``, which Docker has not, how it stands."""
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
-    shaped = shapes.service(service, view, with_defaults=call.checked_flag("insertDefaults"))
+    response = shapes.service(service, view, with_defaults=call.checked_flag("insertDefaults"))
     if call.flag("health"):
         detailed = call.query["health"] == "why"
-        shaped["Health"] = service_status.document(service, view, detailed=detailed)
-        return await streaming.answer(call, streaming.json_object(shaped))
-    return Answer(shaped)
+        response["Health"] = service_status.document(service, view, detailed=detailed)
+        return await streaming.answer(call, streaming.json_object(response))
+    return Answer(response)
 
 
 async def create(call: Call) -> Answer:
@@ -103,13 +103,13 @@ async def create(call: Call) -> Answer:
     refuse(problems(spec))
     _demand_storable(backend.view(), spec)
     await _demand_allowance(call, spec)
-    named = await call.body(Named)
-    spec = with_changed_networks(spec, named, ServiceSpec(), backend.view())
+    network_fields = await call.body(Named)
+    spec = with_changed_networks(spec, network_fields, ServiceSpec(), backend.view())
     spec = await with_network_ids(call, spec)
-    spec, taken = await port_conflicts.settled(backend, spec)
+    spec, port_warnings = await port_conflicts.settled(backend, spec)
     service = Service(id=ident, spec=shapes.accepted(spec), registry_auth=_registry_auth(call))
     await backend.propose(PutService(service=service, expect=0, author=await callers.author(call)))
-    warnings = [*_warnings(spec, await call.raw_body()), *taken]
+    warnings = [*_warnings(spec, await call.raw_body()), *port_warnings]
     extra = {"Warnings": warnings} if warnings else {}
     return Answer({"ID": service.id, **extra}, 201)
 
@@ -119,18 +119,20 @@ def _named(spec: ServiceSpec, ident: str, view: View) -> ServiceSpec:
     if spec.name:
         return spec
     name = nickname(ident)
-    taken = view.service_named(name) is not None
-    return replace(spec, name=f"{name}_{ident[:5]}" if taken else name)
+    name_taken = view.service_named(name) is not None
+    return replace(spec, name=f"{name}_{ident[:5]}" if name_taken else name)
 
 
 async def update(call: Call) -> Answer:
     """``POST /services/{id}/update``: replaces the whole spec, or goes back to the previous one."""
     call.backend.view()  # a node that is no manager says so before anything else
     version = call.object_version()
-    back = _rollback(call)
-    given = await call.body(ServiceSpec)
+    rollback = _rollback(call)
+    requested = await call.body(ServiceSpec)
     author = await callers.author(call)
-    return await written_anew(lambda: _write(call, version, given, author, back), tries=_TRIES)
+    return await written_anew(
+        lambda: _write(call, version, requested, author, rollback), tries=_TRIES
+    )
 
 
 async def _write(call: Call, version: int, given: ServiceSpec, author: Author, back: str) -> Answer:
@@ -139,11 +141,14 @@ async def _write(call: Call, version: int, given: ServiceSpec, author: Author, b
     service = find_service(view, call.params["id"])
     if (service.written or service.version) != version:
         raise OutOfSequence(f"service {service.spec.name}")
-    reason, taken = "", list[str]()
+    reason, port_warnings = "", list[str]()
     if back:
         reason = MANUAL_ROLLBACK if back == _PREVIOUS else f"{MANUAL_ROLLBACK} to version {back}"
-        wanted = None if back == _PREVIOUS else history.spec_of(view, service, int(back))
-        spec, changed = service.spec, rolled_back(service, call.backend.now(), wanted, reason)
+        revision_spec = None if back == _PREVIOUS else history.spec_of(view, service, int(back))
+        spec, changed = (
+            service.spec,
+            rolled_back(service, call.backend.now(), revision_spec, reason),
+        )
         await _demand_allowance(call, changed.spec)
     else:
         body = msgspec.json.decode(await call.raw_body())
@@ -153,32 +158,32 @@ async def _write(call: Call, version: int, given: ServiceSpec, author: Author, b
         refuse(problems(given) + service_change_problems(service.spec, given))
         _demand_storable(view, given)
         await _demand_allowance(call, given)
-        named = await call.body(Named)
-        given = with_changed_networks(given, named, service.spec, call.backend.view())
+        network_fields = await call.body(Named)
+        given = with_changed_networks(given, network_fields, service.spec, call.backend.view())
         given = await with_network_ids(call, given)
-        given, taken = await port_conflicts.settled(call.backend, given, service)
+        given, port_warnings = await port_conflicts.settled(call.backend, given, service)
         view = call.backend.view()
         spec, changed = given, updated(service, shapes.accepted(given), view, call.backend.now())
         changed = replace(changed, registry_auth=_auth_of_update(call, service))
     await call.backend.propose(
         PutService(service=changed, expect=service.version, author=author, reason=reason)
     )
-    return Answer({"Warnings": [*_warnings(spec, await call.raw_body()), *taken] or None})
+    return Answer({"Warnings": [*_warnings(spec, await call.raw_body()), *port_warnings] or None})
 
 
 def _with_swap(given: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
     """The spec of a client that has no words for swap: what it cannot say stays as it was."""
-    had = old.task_template.resources or ResourceRequirements()
+    old_resources = old.task_template.resources or ResourceRequirements()
     needs = given.task_template.resources or ResourceRequirements()
     swap, swappiness = needs.swap_bytes, needs.memory_swappiness
     if swap is None and given.task_template.limits.memory_bytes:
-        swap = had.swap_bytes
+        swap = old_resources.swap_bytes
     if swappiness is None:
-        swappiness = had.memory_swappiness
-    kept = replace(needs, swap_bytes=swap, memory_swappiness=swappiness)
-    if kept == needs:
+        swappiness = old_resources.memory_swappiness
+    merged = replace(needs, swap_bytes=swap, memory_swappiness=swappiness)
+    if merged == needs:
         return given
-    return replace(given, task_template=replace(given.task_template, resources=kept))
+    return replace(given, task_template=replace(given.task_template, resources=merged))
 
 
 def _demand_storable(view: View, spec: ServiceSpec) -> None:
@@ -199,9 +204,9 @@ def problems(spec: ServiceSpec) -> list[Problem]:
 
 
 def _warnings(spec: ServiceSpec, body: bytes) -> list[str]:
-    where = spec.task_template.where
+    placement = spec.task_template.where
     ignored = bodies.ignored_values(body, ServiceSpec)
-    return service_warnings(spec) + constraints.preference_warnings(where) + ignored
+    return service_warnings(spec) + constraints.preference_warnings(placement) + ignored
 
 
 async def _demand_allowance(call: Call, spec: ServiceSpec) -> None:
@@ -244,9 +249,9 @@ def _auth_of_update(call: Call, service: Service) -> str:
     source = call.query.get("registryAuthFrom", "")
     if source not in {"", "spec", "previous-spec"}:
         raise InvalidInput(f"unsupported registryAuthFrom value: {source}")
-    given = _registry_auth(call)
-    if given:
-        return given
+    auth = _registry_auth(call)
+    if auth:
+        return auth
     if source != "previous-spec":
         return service.registry_auth
     previous_spec(service)  # refuses a service that has none

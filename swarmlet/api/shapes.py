@@ -80,8 +80,8 @@ def _whole_seconds(seconds: int) -> str:
 
 
 def _spec(spec: Spec) -> Json:
-    built: Json = msgspec.to_builtins(spec)
-    return built
+    document: Json = msgspec.to_builtins(spec)
+    return document
 
 
 def _number(of: float) -> float:
@@ -104,13 +104,13 @@ def _head(stored: Stored) -> Json:
 @functools.lru_cache(maxsize=8)  # the root and, while it is replaced, its successor
 def _tls_info(trusted: str, issuer: str) -> Json:
     """What a node has, or shall have: by the CA that it trusts and the one that certified it."""
-    shaped = {"TrustRoot": trusted} if trusted else {}
+    document = {"TrustRoot": trusted} if trusted else {}
     try:
         subject, key = issuer_info(issuer)
     except ValueError:
-        return shaped
+        return document
     return {
-        **shaped,
+        **document,
         "CertIssuerSubject": base64.b64encode(subject).decode(),
         "CertIssuerPublicKey": base64.b64encode(key).decode(),
     }
@@ -121,14 +121,14 @@ def _tls_of(of: NodeDescription, cluster: Cluster) -> Json:
 
     One that left needs nothing; the stock client would wait for it for ever, so it has all.
     """
-    held, root, successor = of.credentials, cluster.root_ca, cluster.next_ca
-    if held is None:
+    credentials, root, successor = of.credentials, cluster.root_ca, cluster.next_ca
+    if credentials is None:
         return _tls_info(root.cert, root.cert)
-    if held == Credentials():
+    if credentials == Credentials():
         return _tls_info(root.cert, (successor or root).cert)
-    certified = successor and successor.cross and held.cross == digest(successor.cross)
+    certified = successor and successor.cross and credentials.cross == digest(successor.cross)
     issuer = successor if successor and certified else root
-    return _tls_info(root.cert if held.root == digest(root.cert) else "", issuer.cert)
+    return _tls_info(root.cert if credentials.root == digest(root.cert) else "", issuer.cert)
 
 
 # --- node ---------------------------------------------------------------------------------------
@@ -139,15 +139,15 @@ def node(of: Node, cluster: Cluster | None, health: dict[str, ManagerHealth]) ->
     status = {"State": of.status.state.value}
     status |= {"Message": of.status.message} if of.status.message else {}
     status |= {"Addr": of.status.addr} if of.status.addr else {}
-    shaped = {
+    document = {
         **_head(of),
         "Spec": _spec(of.spec),
         "Description": _description(of.description, cluster),
         "Status": status,
     }
     if of.role is Role.MANAGER:
-        shaped["ManagerStatus"] = _manager_status(of, health.get(of.id))
-    return shaped
+        document["ManagerStatus"] = _manager_status(of, health.get(of.id))
+    return document
 
 
 def _description(of: NodeDescription | None, cluster: Cluster | None) -> Json:
@@ -178,19 +178,19 @@ def _manager_status(of: Node, health: ManagerHealth | None) -> Json:
 
 def service(of: Service, view: View, *, with_defaults: bool = False) -> Json:
     """A service; ``with_defaults`` fills what its spec leaves open (``insertDefaults``)."""
-    shaped = {**_head(of), "Spec": service_spec(of.spec, with_defaults=with_defaults)}
-    shaped["Version"] = {"Index": of.written or of.version}
+    document = {**_head(of), "Spec": service_spec(of.spec, with_defaults=with_defaults)}
+    document["Version"] = {"Index": of.written or of.version}
     if of.previous_spec is not None:
-        shaped["PreviousSpec"] = service_spec(of.previous_spec)
-    shaped["Endpoint"] = _endpoint(of, view)
+        document["PreviousSpec"] = service_spec(of.previous_spec)
+    document["Endpoint"] = _endpoint(of, view)
     if of.update_status is not None:
-        shaped["UpdateStatus"] = _update_status(of.update_status)
+        document["UpdateStatus"] = _update_status(of.update_status)
     if of.job_status is not None:
-        shaped["JobStatus"] = {
+        document["JobStatus"] = {
             "JobIteration": _index(of.job_status.iteration),
             "LastExecution": rfc3339(of.job_status.began_at),
         }
-    return shaped
+    return document
 
 
 def _index(number: int) -> Json:
@@ -199,33 +199,39 @@ def _index(number: int) -> Json:
 
 def service_spec(of: ServiceSpec, *, with_defaults: bool = False) -> Json:
     """A service's spec."""
-    shaped = _spec(of)
+    document = _spec(of)
     template = replace(of.task_template, networks=of.joined)  # where the newest clients look
-    shaped["TaskTemplate"] = {**_task_spec(template), "Runtime": "container"}
+    document["TaskTemplate"] = {**_task_spec(template), "Runtime": "container"}
     for key in ("UpdateConfig", "RollbackConfig"):
-        if key in shaped:
-            shaped[key] = _UPDATE | shaped[key]
-            shaped[key]["MaxFailureRatio"] = _number(shaped[key]["MaxFailureRatio"])
+        if key in document:
+            document[key] = _UPDATE | document[key]
+            document[key]["MaxFailureRatio"] = _number(document[key]["MaxFailureRatio"])
     if with_defaults:
-        _fill(shaped, of)
-    return shaped
+        _fill(document, of)
+    return document
 
 
 def _task_spec(of: TaskSpec) -> Json:
-    shaped = {"ForceUpdate": 0, **_spec(of)}
-    if "RestartPolicy" in shaped:
-        shaped["RestartPolicy"].setdefault("MaxAttempts", 0)
-    container = shaped.get("ContainerSpec")
+    document = {"ForceUpdate": 0, **_spec(of)}
+    if "RestartPolicy" in document:
+        document["RestartPolicy"].setdefault("MaxAttempts", 0)
+    container = document.get("ContainerSpec")
     if container is not None:
         _make_readable(container)
         container.setdefault("Isolation", "default")
         if "Privileges" in container:  # pointers that Go shows
-            nothing = {"CredentialSpec": None, "SELinuxContext": None}
-            container["Privileges"] = nothing | container["Privileges"]
-        for one in (*container.get("Secrets", ()), *container.get("Configs", ())):
-            if "File" in one:  # which Go shows whole
-                one["File"] = {"Name": "", "UID": "", "GID": "", "Mode": 0, **one["File"]}
-    return shaped
+            empty_privileges = {"CredentialSpec": None, "SELinuxContext": None}
+            container["Privileges"] = empty_privileges | container["Privileges"]
+        for reference in (*container.get("Secrets", ()), *container.get("Configs", ())):
+            if "File" in reference:  # which Go shows whole
+                reference["File"] = {
+                    "Name": "",
+                    "UID": "",
+                    "GID": "",
+                    "Mode": 0,
+                    **reference["File"],
+                }
+    return document
 
 
 def _make_readable(container: Json) -> None:
@@ -276,15 +282,17 @@ def _endpoint(of: Service, view: View) -> Json:
     spec = of.spec.endpoint_spec or EndpointSpec()
     if not of.attachments and spec in {EndpointSpec(), EndpointSpec(mode="vip")}:
         return {"Spec": {}}
-    asked, given = ([_spec(p) for p in ports] for ports in (spec.ports, of.ports or spec.ports))
+    requested, allocated = (
+        [_spec(p) for p in ports] for ports in (spec.ports, of.ports or spec.ports)
+    )
     addresses = [
         {"NetworkID": a.network_id, "Addr": _with_length(a, view)}
         for a in of.attachments
         if a.address
     ]
     return {
-        "Spec": {"Mode": spec.mode or "vip", **({"Ports": asked} if asked else {})},
-        **({"Ports": given} if given else {}),
+        "Spec": {"Mode": spec.mode or "vip", **({"Ports": requested} if requested else {})},
+        **({"Ports": allocated} if allocated else {}),
         **({"VirtualIPs": addresses} if addresses else {}),
     }
 
@@ -302,9 +310,9 @@ def _with_length(of: Attachment, view: View) -> str:
 
 
 def _update_status(of: UpdateStatus) -> Json:
-    shaped = {"State": of.state.value, "StartedAt": rfc3339(of.started_at)}
-    shaped |= {"CompletedAt": rfc3339(of.completed_at)} if of.completed_at else {}
-    return {**shaped, "Message": of.message}
+    document = {"State": of.state.value, "StartedAt": rfc3339(of.started_at)}
+    document |= {"CompletedAt": rfc3339(of.completed_at)} if of.completed_at else {}
+    return {**document, "Message": of.message}
 
 
 # --- task ---------------------------------------------------------------------------------------
@@ -326,21 +334,21 @@ class TaskShaper:
     def shape(self, of: Task) -> Json:
         """A task."""
         of = lost_nodes.shown(self._view, of)
-        held = [_spec(one) for one in of.generic_resources]
-        shaped = {
+        resources = [_spec(resource) for resource in of.generic_resources]
+        document = {
             **_head(of),
             "Labels": {},
             "Spec": self._spec(of),
             "ServiceID": of.service_id,
             **({"Slot": of.number} if of.number else {}),
             **({"NodeID": of.node_id} if of.node_id else {}),
-            **({"AssignedGenericResources": held} if held else {}),
+            **({"AssignedGenericResources": resources} if resources else {}),
             "Status": _task_status(of.status, of.ports),
             "DesiredState": of.goal.word,
             **({} if of.job_iteration is None else {"JobIteration": _index(of.job_iteration)}),
         }
         attachments = [self._attachment(a) for a in of.attachments if a.address]
-        return shaped | ({"NetworksAttachments": attachments} if attachments else {})
+        return document | ({"NetworksAttachments": attachments} if attachments else {})
 
     def _spec(self, of: Task) -> Json:
         key = of.service_id, of.spec_version
@@ -361,8 +369,8 @@ def _swarm_network(of: Network) -> Json:
     spec = of.spec
     # Not the Engine API's words for them, and fewer.
     config = {"Subnet": of.subnet, "Range": spec.addresses.ip_range, "Gateway": of.gateway}
-    given = {name: value for name, value in config.items() if value}
-    addresses = {"Driver": {"Name": "default"}, "Configs": [given]}
+    set_fields = {name: value for name, value in config.items() if value}
+    addresses = {"Driver": {"Name": "default"}, "Configs": [set_fields]}
     flags = {"Internal": spec.internal, "Attachable": spec.attachable, "Ingress": spec.ingress}
     options = {"Options": spec.options} if spec.options else {}
     return {
@@ -382,28 +390,28 @@ def _swarm_network(of: Network) -> Json:
 
 def ipam_config(of: Network) -> Json:
     """The addresses of a network."""
-    asked = of.spec.addresses
+    requested = of.spec.addresses
     return {
         "Subnet": of.subnet,
-        **({"IPRange": asked.ip_range} if asked.ip_range else {}),
+        **({"IPRange": requested.ip_range} if requested.ip_range else {}),
         "Gateway": of.gateway,
-        **({"AuxiliaryAddresses": a} if (a := asked.auxiliary_addresses) else {}),
+        **({"AuxiliaryAddresses": a} if (a := requested.auxiliary_addresses) else {}),
     }
 
 
 def _task_status(of: TaskStatus, ports: tuple[PortConfig, ...]) -> Json:
-    shaped: Json = {"Timestamp": rfc3339(of.at), "State": of.state.word}
-    shaped |= {"Message": of.message} if of.message else {}
-    shaped |= {"Err": of.err} if of.err else {}
+    document: Json = {"Timestamp": rfc3339(of.at), "State": of.state.word}
+    document |= {"Message": of.message} if of.message else {}
+    document |= {"Err": of.err} if of.err else {}
     if of.container is not None:
-        shaped["ContainerStatus"] = {
+        document["ContainerStatus"] = {
             "ContainerID": of.container.container_id,
             "PID": of.container.pid,
             "ExitCode": of.container.exit_code or 0,
         }
     bound = [_spec(p) for p in ports if p.publish_mode == "host"]
     running = of.state is TaskState.RUNNING
-    return {**shaped, "PortStatus": {"Ports": bound} if bound and running else {}}
+    return {**document, "PortStatus": {"Ports": bound} if bound and running else {}}
 
 
 # --- secret, config -----------------------------------------------------------------------------
@@ -434,16 +442,16 @@ def event(of: Event) -> Json:
 
 def cluster_spec(of: ClusterSpec) -> Json:
     """The cluster's spec: every section is always there."""
-    given = _spec(of)
+    document = _spec(of)
     return {
         "Name": of.name or "default",
         "Labels": of.labels,
         "Orchestration": {"TaskHistoryRetentionLimit": defaults.history_limit(of)},
-        "Raft": {**_RAFT, **given.get("Raft", {})},
+        "Raft": {**_RAFT, **document.get("Raft", {})},
         "Dispatcher": {"HeartbeatPeriod": defaults.heartbeat(of)},
-        "CAConfig": {**given.get("CAConfig", {}), "NodeCertExpiry": defaults.cert_expiry(of)},
-        "TaskDefaults": given.get("TaskDefaults", {}),
-        "EncryptionConfig": {"AutoLockManagers": False, **given.get("EncryptionConfig", {})},
+        "CAConfig": {**document.get("CAConfig", {}), "NodeCertExpiry": defaults.cert_expiry(of)},
+        "TaskDefaults": document.get("TaskDefaults", {}),
+        "EncryptionConfig": {"AutoLockManagers": False, **document.get("EncryptionConfig", {})},
     }
 
 
@@ -478,7 +486,7 @@ def swarm(of: Cluster) -> Json:
 def swarm_info(local: LocalState, view: View | None) -> Json:
     """The ``Swarm`` section of ``/info``; ``view`` is None on a node that is no manager."""
     managers = [{"NodeID": node_id, "Addr": addr} for node_id, addr in local.managers]
-    shaped: Json = {
+    document: Json = {
         "NodeID": local.node_id,
         "NodeAddr": local.node_addr,
         "LocalNodeState": local.state,
@@ -487,12 +495,12 @@ def swarm_info(local: LocalState, view: View | None) -> Json:
         "RemoteManagers": managers or None,
     }
     if view is not None:
-        every = list(view.nodes())
-        shaped["Nodes"] = len(every)
-        shaped["Managers"] = sum(n.role is Role.MANAGER for n in every)
+        nodes = list(view.nodes())
+        document["Nodes"] = len(nodes)
+        document["Managers"] = sum(n.role is Role.MANAGER for n in nodes)
         if view.cluster is not None:
-            shaped["Cluster"] = cluster(view.cluster)
-    return shaped
+            document["Cluster"] = cluster(view.cluster)
+    return document
 
 
 def accepted(spec: ServiceSpec) -> ServiceSpec:

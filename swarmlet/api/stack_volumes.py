@@ -45,17 +45,21 @@ async def remove(call: Call) -> Answer:
     """Remove them; what is in use, or on a node that does not answer, is told with the reason."""
     stack = call.params["name"]
     view = await fresh_view(call)
-    found: list[Outcome] = []
+    outcomes: list[Outcome] = []
     limit = trio.CapacityLimiter(_AT_ONCE)
 
     async def clear(node: Node) -> None:
         async with limit:
-            found.extend(await _of_node(call, node, stack))
+            outcomes.extend(await _of_node(call, node, stack))
 
     async with trio.open_nursery() as nursery:
         for node in view.nodes() if is_service_name(stack) else ():
             nursery.start_soon(clear, node)
-    return Answer(sorted(msgspec.to_builtins(found), key=lambda one: (one["Node"], one["Name"])))
+    return Answer(
+        sorted(
+            msgspec.to_builtins(outcomes), key=lambda outcome: (outcome["Node"], outcome["Name"])
+        )
+    )
 
 
 async def _of_node(call: Call, node: Node, stack: str) -> list[Outcome]:

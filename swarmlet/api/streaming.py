@@ -70,8 +70,8 @@ def joined(document: Fragments) -> bytes:
 async def answer(call: Call, document: Fragments) -> Answer:
     """Answer with a document. It ends with a newline, as those of Go's encoder do."""
     fragments = chain(document, (b"\n",))
-    first, more = await _next_chunk(call, fragments)
-    if not more:
+    first, has_more = await _next_chunk(call, fragments)
+    if not has_more:
         return Answer(first)
     headers = [(b"Content-Type", b"application/json")]
     return Answer(headers=headers, stream=lambda: send(call, chain((first,), fragments)))
@@ -79,9 +79,9 @@ async def answer(call: Call, document: Fragments) -> Answer:
 
 async def send(call: Call, fragments: Fragments) -> None:
     """Send fragments in an answer that has begun. Raises AnswerCut if the client stops reading."""
-    more = True
-    while more:
-        chunk, more = await _next_chunk(call, fragments)
+    has_more = True
+    while has_more:
+        chunk, has_more = await _next_chunk(call, fragments)
         await call.exchange.send_promptly(chunk)
 
 

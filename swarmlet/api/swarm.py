@@ -147,10 +147,10 @@ async def _write(call: Call, version: int, spec: ClusterSpec) -> None:
     view = await fresh_view(call)
     cluster = cluster_of(call.backend)
     demand_unedited(view, cluster, version)
-    named = replace(spec, name=spec.name or "default")
+    named_spec = replace(spec, name=spec.name or "default")
     rotate = call.checked_flag("rotateManagerUnlockKey")
     changed = replace(
-        ca_rotation.requested(cluster, named, call.backend.now()),
+        ca_rotation.requested(cluster, named_spec, call.backend.now()),
         unlock_key=keyring.unlock_key_for(spec, cluster.unlock_key, rotate=rotate),
     )
     if _settings(changed) != _settings(cluster):

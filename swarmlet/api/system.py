@@ -63,12 +63,12 @@ async def version(call: Call) -> Answer:
     except EngineUnavailable:
         body = _bare_version()
     body["ApiVersion"], body["MinAPIVersion"] = _NEWEST, _OLDEST
-    own = {
+    own_component = {
         "Name": "swarmlet",
         "Version": __version__,
         "Details": {"ApiVersion": _NEWEST, "MinAPIVersion": _OLDEST},
     }
-    body["Components"] = [*(body.get("Components") or []), own]
+    body["Components"] = [*(body.get("Components") or []), own_component]
     for component in body["Components"]:
         if component.get("Name") == "Engine" and isinstance(component.get("Details"), dict):
             component["Details"] |= {"ApiVersion": _NEWEST, "MinAPIVersion": _OLDEST}

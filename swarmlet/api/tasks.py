@@ -12,14 +12,14 @@ from swarmlet.state.store import View
 
 async def listing(call: Call) -> Answer:
     """``GET /tasks``."""
-    wanted = dict(filters.parse(call.query.get("filters", ""), filters.TASK_FILTERS))
+    criteria = dict(filters.parse(call.query.get("filters", ""), filters.TASK_FILTERS))
     view = await fresh_view(call)
-    if "service" in wanted:
-        wanted["service"] = tuple(_service_id(view, name) for name in wanted["service"])
-    if "node" in wanted:
-        wanted["node"] = tuple(find_node(view, name).id for name in wanted["node"])
+    if "service" in criteria:
+        criteria["service"] = tuple(_service_id(view, name) for name in criteria["service"])
+    if "node" in criteria:
+        criteria["node"] = tuple(find_node(view, name).id for name in criteria["node"])
     shape = shapes.TaskShaper(view).shape
-    tasks = (task and shape(task) for task in filters.tasks(view, wanted))
+    tasks = (task and shape(task) for task in filters.tasks(view, criteria))
     return await streaming.answer(call, streaming.json_array(tasks))
 
 

@@ -45,5 +45,5 @@ def check_version(asked: Version | None) -> Version:
 
 async def demand_known(engine: EngineGate, client: Version, wishes: Iterable[older.Wish]) -> None:
     """Raise InvalidInput for what a client's version has, and the engine would ignore."""
-    if lacking := older.ignored(wishes, client, (await engine.versions()).newest):
-        raise InvalidInput("; ".join(lacking))
+    if unsupported := older.ignored(wishes, client, (await engine.versions()).newest):
+        raise InvalidInput("; ".join(unsupported))

@@ -69,16 +69,18 @@ async def prune(call: Call) -> Answer | None:
     if call.version < _SPARES_NAMED or newest >= _SPARES_NAMED:
         return None
     pruning = Pruning(call, _FILTERS)
-    every = set(pruning.wanted.get("all", ())) & {"1", "true"}
+    include_named = set(pruning.wanted.get("all", ())) & {"1", "true"}
     answer = await call.ask_engine("GET", "/system/df")
     disk = msgspec.json.decode(answer.body, type=_Disk)
     removed = [
-        one
-        for one in disk.volumes or ()
-        if (every or _ANONYMOUS.fullmatch(one.name))
-        and one.usage_data is not None
-        and one.usage_data.ref_count == 0
-        and await pruning.removes(f"/volumes/{quote(one.name, safe='')}", one.labels)
+        volume
+        for volume in disk.volumes or ()
+        if (include_named or _ANONYMOUS.fullmatch(volume.name))
+        and volume.usage_data is not None
+        and volume.usage_data.ref_count == 0
+        and await pruning.removes(f"/volumes/{quote(volume.name, safe='')}", volume.labels)
     ]
-    reclaimed = sum(max(one.usage_data.size, 0) for one in removed if one.usage_data)
-    return Answer({"VolumesDeleted": [one.name for one in removed], "SpaceReclaimed": reclaimed})
+    reclaimed = sum(max(volume.usage_data.size, 0) for volume in removed if volume.usage_data)
+    return Answer(
+        {"VolumesDeleted": [volume.name for volume in removed], "SpaceReclaimed": reclaimed}
+    )

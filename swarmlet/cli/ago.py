@@ -9,19 +9,19 @@ _FORM: Final = re.compile(r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(\.\d+)?(Z|[+-]\d\d:
 
 def parse(stamp: str) -> dt.datetime | None:
     """The time of an API timestamp (nanoseconds are dropped); None for none."""
-    found = _FORM.fullmatch(stamp)
-    if found is None or stamp.startswith("0001-"):
+    match = _FORM.fullmatch(stamp)
+    if match is None or stamp.startswith("0001-"):
         return None
-    zone = "+00:00" if found[3] == "Z" else found[3]
-    return dt.datetime.fromisoformat(f"{found[1]}{(found[2] or '')[:7]}{zone}")
+    zone = "+00:00" if match[3] == "Z" else match[3]
+    return dt.datetime.fromisoformat(f"{match[1]}{(match[2] or '')[:7]}{zone}")
 
 
 def age(stamp: str, now: dt.datetime | None = None) -> str:
     """``3 seconds ago``; "" when the stamp is none."""
-    then = parse(stamp)
-    if then is None:
+    moment = parse(stamp)
+    if moment is None:
         return ""
-    seconds = ((now or dt.datetime.now(dt.UTC)) - then).total_seconds()
+    seconds = ((now or dt.datetime.now(dt.UTC)) - moment).total_seconds()
     return f"{span(max(0, int(seconds)))} ago"
 
 

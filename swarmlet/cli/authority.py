@@ -62,12 +62,12 @@ def ca(app: App, /, **given: Json) -> None:
         else:
             _show(app)
         return
-    wish = _wish(**change)
+    ca_config = _wish(**change)
     swarm = app.client.get("/swarm")
     config = swarm["Spec"].get("CAConfig") or {}
-    if "SigningCACert" not in wish:
-        wish["ForceRotate"] = config.get("ForceRotate", 0) + 1
-    spec = swarm["Spec"] | {"CAConfig": config | wish}
+    if "SigningCACert" not in ca_config:
+        ca_config["ForceRotate"] = config.get("ForceRotate", 0) + 1
+    spec = swarm["Spec"] | {"CAConfig": config | ca_config}
     app.client.post("/swarm/update", spec, {"version": str(swarm["Version"]["Index"])})
     if given["detach"]:
         app.note("The CA is being replaced; swarmlet ca --wait shows the progress.")
@@ -95,12 +95,12 @@ def _wish(
         raise Usage(
             "a CA needs a certificate and its key", advice="add both --ca-cert and --ca-key"
         )
-    wish: Json = {}
+    config: Json = {}
     if cert_expiry:
-        wish["NodeCertExpiry"] = nanos("--cert-expiry", cert_expiry)
+        config["NodeCertExpiry"] = nanos("--cert-expiry", cert_expiry)
     if ca_cert and ca_key:
-        wish |= {"SigningCACert": ca_cert.read_text(), "SigningCAKey": ca_key.read_text()}
-    return wish
+        config |= {"SigningCACert": ca_cert.read_text(), "SigningCAKey": ca_key.read_text()}
+    return config
 
 
 def _wait(app: App, limit: float | None) -> bool:
@@ -108,9 +108,9 @@ def _wait(app: App, limit: float | None) -> bool:
 
     Tells whether any had to be waited for.
     """
-    patience, started, before = Patience(app, app.note), app.monotonic(), ""
+    retry, started, before = Patience(app, app.note), app.monotonic(), ""
     while True:
-        line = patience.ask(lambda: _standing(app))
+        line = retry.ask(lambda: _standing(app))
         if line == "":
             return bool(before)
         if line is not None and line != before:
@@ -129,9 +129,9 @@ def _wait(app: App, limit: float | None) -> bool:
 def _standing(app: App) -> str:
     """How far a replacement has come; "" while there is none."""
     swarm, nodes = app.client.get("/swarm"), app.client.get("/nodes")
-    behind = [node for node in nodes if not _has(node, swarm["TLSInfo"])]
-    goes_on = behind or swarm["RootRotationInProgress"]
-    return _progress(behind, len(nodes)) if goes_on else ""
+    pending = [node for node in nodes if not _has(node, swarm["TLSInfo"])]
+    in_progress = pending or swarm["RootRotationInProgress"]
+    return _progress(pending, len(nodes)) if in_progress else ""
 
 
 def _has(node: Json, wanted: Json) -> bool:
@@ -141,8 +141,8 @@ def _has(node: Json, wanted: Json) -> bool:
 
 def _progress(behind: Sequence[Json], total: int) -> str:
     names = [f"{_name(node)} ({node['Status']['State']})" for node in behind[:SHOWN]]
-    more = f" and {len(behind) - SHOWN} more" if len(behind) > SHOWN else ""
-    waits = f"; waiting for {', '.join(names)}{more}" if behind else ""
+    suffix = f" and {len(behind) - SHOWN} more" if len(behind) > SHOWN else ""
+    waits = f"; waiting for {', '.join(names)}{suffix}" if behind else ""
     return f"certificates replaced: {total - len(behind)} of {total} nodes{waits}"
 
 

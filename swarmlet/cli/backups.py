@@ -47,10 +47,10 @@ def backup(app: App, file: str, secret: str | None) -> None:
 
     path = writable(file)
     state = base64.b64decode(app.client_with(timeout=FORMING).get("/swarmlet/backup")["State"])
-    taken = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
+    taken_at = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
     passphrase = _passphrase(secret, anew=True)
     with app.slowly("computing the key from the passphrase; this is slow on purpose …"):
-        write(path, backups.seal(state, passphrase, taken=taken))
+        write(path, backups.seal(state, passphrase, taken=taken_at))
     app.note(
         f"The cluster was saved in {path}. Keep the passphrase elsewhere: nothing else opens the "
         "file."
@@ -120,15 +120,17 @@ def _read(path: Path) -> bytes:
 def _passphrase(file: str | None, *, anew: bool) -> str:
     """The passphrase of a backup; a new one is asked for twice."""
     if file is not None:
-        found = _read(Path(file)).decode(errors="replace").partition("\n")[0].rstrip("\r")
+        passphrase = _read(Path(file)).decode(errors="replace").partition("\n")[0].rstrip("\r")
     elif sys.stdin.isatty():
-        found = str(click.prompt("Passphrase", hide_input=True, confirmation_prompt=anew, err=True))
+        passphrase = str(
+            click.prompt("Passphrase", hide_input=True, confirmation_prompt=anew, err=True)
+        )
     else:
         raise Refused(
             "a backup needs a passphrase, because it contains all secrets and the key of the CA",
             why="there is no terminal to ask for it",
             advice="add --passphrase-file FILE",
         )
-    if not found:
+    if not passphrase:
         raise BadValue("the passphrase is empty", advice="choose a passphrase of several words")
-    return found
+    return passphrase

@@ -74,9 +74,9 @@ def _fresh(directory: Path) -> Iterator[None]:
     for file in files:
         if file.exists():
             raise BadValue(f"{file} already exists", advice="choose another folder with --out")
-    made = not directory.exists()
+    created = not directory.exists()
     with contextlib.ExitStack() as undo:
-        undo.callback(_remove, files, directory if made else None)
+        undo.callback(_remove, files, directory if created else None)
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             yield
@@ -109,12 +109,12 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
     """
     rows = [
         {
-            "Name": one["Name"],
-            "CreatedAt": one["CreatedAt"][:10],
-            "ExpiresAt": one["ExpiresAt"][:10],
-            "State": "expired" if one["Expired"] else "void" if one["Void"] else "valid",
+            "Name": client["Name"],
+            "CreatedAt": client["CreatedAt"][:10],
+            "ExpiresAt": client["ExpiresAt"][:10],
+            "State": "expired" if client["Expired"] else "void" if client["Void"] else "valid",
         }
-        for one in app.client.get("/swarmlet/clients") or ()
+        for client in app.client.get("/swarmlet/clients") or ()
     ]
     names = [row["Name"] for row in rows] if quiet or app.quiet else None
     show(app, COLUMNS, rows, style=style, ids=names, whole=no_trunc)
@@ -126,8 +126,8 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
 def rm(app: App, name: tuple[str, ...]) -> None:
     """Revoke the certificates of clients. Their connections end within a second."""
 
-    def act(one: str) -> None:
+    def remove(one: str) -> None:
         app.client.delete(f"/swarmlet/clients/{segment(one)}")
         app.out(one)
 
-    each(app, name, act)
+    each(app, name, remove)

@@ -150,14 +150,14 @@ def tell_formed(app: App, node_id: str, *, style: str) -> None:
             "--force and repeat the command"
         )
     if style == "json":
-        formed = {
+        summary = {
             "NodeID": node_id,
             "Hostname": name,
             "Address": address,
             "JoinTokens": {"Worker": tokens["Worker"], "Manager": tokens["Manager"]},
             "JoinCommand": worker,
         }
-        app.out(json.dumps(formed))
+        app.out(json.dumps(summary))
         return
     app.note(f"Swarm initialized: node {name} ({node_id}) is a manager and the leader.")
     app.note("\nTo add a worker, run on the other machine:\n")
@@ -209,14 +209,16 @@ def join(app: App, /, token: str, remote: tuple[str, ...], **rest: str) -> None:
     with app.slowly(f"joining through {', '.join(body['RemoteAddrs'])} …"):
         app.client_with(timeout=FORMING).post("/swarm/join", body)
     try:
-        here = app.client.get("/info").get("Swarm") or {}
+        swarm_info = app.client.get("/info").get("Swarm") or {}
     except SwarmletError:  # it joined; that the daemon is busy now is no failure of that
-        here = {}
-    role = "a manager" if here.get("ControlAvailable") else "a worker"
+        swarm_info = {}
+    role = "a manager" if swarm_info.get("ControlAvailable") else "a worker"
     app.note(
-        f"This node joined the cluster as {role}." if here else "This node joined the cluster."
+        f"This node joined the cluster as {role}."
+        if swarm_info
+        else "This node joined the cluster."
     )
-    app.out(str(here.get("NodeID", "")))
+    app.out(str(swarm_info.get("NodeID", "")))
     _warn_of_routes(app)
 
 
@@ -230,9 +232,9 @@ def _warn_of_routes(app: App) -> None:
     except (SwarmletError, msgspec.ValidationError):
         return  # it joined, and the doctor can be asked later
     case = checks.Case(facts, Instant(0), "")
-    for found in checks.judge(case, only=("addresses",)):
-        if found.result != checks.OK:
-            app.warn(f"{found.detail}; {found.fix}")
+    for verdict in checks.judge(case, only=("addresses",)):
+        if verdict.result != checks.OK:
+            app.warn(f"{verdict.detail}; {verdict.fix}")
 
 
 def _with_port(address: str) -> str:
@@ -250,9 +252,9 @@ def _with_port(address: str) -> str:
 @pass_app
 def leave(app: App, *, force: bool, yes: bool) -> None:
     """Leave the cluster. The tasks of this node move to others."""
-    here = (app.client.get("/info").get("Swarm") or {}) if force else {}
-    if here.get("ControlAvailable"):
-        app.confirm(_effect(here), yes=yes)
+    swarm_info = (app.client.get("/info").get("Swarm") or {}) if force else {}
+    if swarm_info.get("ControlAvailable"):
+        app.confirm(_effect(swarm_info), yes=yes)
     with app.slowly("waiting until the tasks of this node have stopped …"):
         app.client_with(timeout=FORMING).post("/swarm/leave", query={"force": str(int(force))})
     app.note("This node left the cluster.")

@@ -42,11 +42,11 @@ def offers(ctx: click.Context, kinds: Sequence[str], incomplete: str) -> list[Co
     if kinds[0] in ("file", "dir"):  # the shell knows those better
         return [CompletionItem(incomplete, type=kinds[0])]
     app = _app(ctx)
-    reads = [lambda read=_KINDS[kind]: read(app) for kind in kinds]
-    found = [offer for read in reads for offer in _in_time(read)]
+    reads = [lambda reader=_KINDS[kind]: reader(app) for kind in kinds]
+    candidates = [offer for reader in reads for offer in _in_time(reader)]
     return [
-        CompletionItem(text, type=OPEN if text.endswith("=") else "plain", help=words or None)
-        for text, words in found
+        CompletionItem(text, type=OPEN if text.endswith("=") else "plain", help=description or None)
+        for text, description in candidates
         if text.startswith(incomplete)
     ]
 
@@ -55,15 +55,18 @@ def filter_offers(ctx: click.Context, keys: Sequence[str], incomplete: str) -> l
     """The keys of ``-f``; behind one of them, its values."""
     key, equals, value = incomplete.partition("=")
     if not equals:
-        fit = (one for one in keys if one.startswith(key))
-        return [CompletionItem(f"{one}=", type=OPEN) for one in fit]
+        fit = (filter_key for filter_key in keys if filter_key.startswith(key))
+        return [CompletionItem(f"{filter_key}=", type=OPEN) for filter_key in fit]
     if key in _WORDS:
-        known = [CompletionItem(word) for word in _WORDS[key] if word.startswith(value)]
+        values = [CompletionItem(word) for word in _WORDS[key] if word.startswith(value)]
     else:
         path = ctx.command_path.split()
         kind = path[-2] if key == "name" and len(path) > 1 else key
-        known = offers(ctx, (kind,), value) if kind in _KINDS else []
-    return [CompletionItem(f"{key}={one.value}", type=one.type, help=one.help) for one in known]
+        values = offers(ctx, (kind,), value) if kind in _KINDS else []
+    return [
+        CompletionItem(f"{key}={completion.value}", type=completion.type, help=completion.help)
+        for completion in values
+    ]
 
 
 #: Filters whose values are few words.
@@ -82,95 +85,100 @@ _WORDS: Final = {
 def _app(ctx: click.Context) -> App:
     """A command line that goes where the one goes that is being typed."""
     params = ctx.find_root().params
-    given = (params.get(name) or "" for name in ("host", "certs", "context_name"))
+    flags = (params.get(name) or "" for name in ("host", "certs", "context_name"))
     app = _Silent()
-    app.configure(given=contexts.Given(*given), color="never", style="", quiet=True)
+    app.configure(given=contexts.Given(*flags), color="never", style="", quiet=True)
     app.timeout = PATIENCE
     return app
 
 
 def _in_time(read: Callable[[], Iterable[Offer]]) -> list[Offer]:
     """What is read, if that is done soon. The thread ends with the process."""
-    found: list[Offer] = []
+    candidates: list[Offer] = []
 
     def run() -> None:
         with suppress(Exception):
-            found.extend(read())
+            candidates.extend(read())
 
     reader = threading.Thread(target=run, daemon=True)
     reader.start()
     reader.join(PATIENCE)
-    return [] if reader.is_alive() else found
+    return [] if reader.is_alive() else candidates
 
 
 def _services(app: App) -> Iterable[Offer]:
-    for one in services.fetch(app):
-        yield one["Spec"]["Name"], f"{services.replicas(one)} {services.image(one)}"
+    for service in services.fetch(app):
+        yield service["Spec"]["Name"], f"{services.replicas(service)} {services.image(service)}"
 
 
 def _scales(app: App) -> Iterable[Offer]:
-    for one in services.fetch(app):
-        yield f"{one['Spec']['Name']}=", services.replicas(one)
+    for service in services.fetch(app):
+        yield f"{service['Spec']['Name']}=", services.replicas(service)
 
 
 def _nodes(app: App) -> Iterable[Offer]:
-    for one in app.client.get("/nodes"):
-        spec = one["Spec"]
-        words = (spec["Role"], one["Status"]["State"], spec["Availability"])
-        yield one["Description"]["Hostname"], ", ".join(words)
+    for node in app.client.get("/nodes"):
+        spec = node["Spec"]
+        details = (spec["Role"], node["Status"]["State"], spec["Availability"])
+        yield node["Description"]["Hostname"], ", ".join(details)
 
 
 def _tasks(app: App) -> Iterable[Offer]:
     names = tasks.Names(app)
-    for one in tasks.ordered(tasks.fetch(app, {}), names):
-        if one["DesiredState"] == "running":
-            slot = one.get("Slot") or names.node(one)
-            service = names.services.get(one["ServiceID"], one["ServiceID"])
-            yield f"{service}.{slot}", f"{one['Status']['State']} on {names.node(one) or 'no node'}"
+    for task in tasks.ordered(tasks.fetch(app, {}), names):
+        if task["DesiredState"] == "running":
+            slot = task.get("Slot") or names.node(task)
+            service = names.services.get(task["ServiceID"], task["ServiceID"])
+            yield (
+                f"{service}.{slot}",
+                f"{task['Status']['State']} on {names.node(task) or 'no node'}",
+            )
 
 
 def _stacks(app: App) -> Iterable[Offer]:
-    labels = [one["Spec"].get("Labels") or {} for one in services.fetch(app)]
-    counts = Counter(found[STACK_LABEL] for found in labels if STACK_LABEL in found)
+    labels = [service["Spec"].get("Labels") or {} for service in services.fetch(app)]
+    counts = Counter(
+        service_labels[STACK_LABEL] for service_labels in labels if STACK_LABEL in service_labels
+    )
     for name, count in sorted(counts.items()):
         yield name, f"{count} service{'s' if count != 1 else ''}"
 
 
 def _networks(app: App) -> Iterable[Offer]:
-    for one in app.client.get("/networks"):
-        yield one["Name"], f"{one['Driver']}, {one['Scope']}"
+    for network in app.client.get("/networks"):
+        yield network["Name"], f"{network['Driver']}, {network['Scope']}"
 
 
 def _files(path: str) -> Callable[[App], Iterable[Offer]]:
     def read(app: App) -> Iterable[Offer]:
         from swarmlet.cli import ago
 
-        for one in app.client.get(path):
-            yield one["Spec"]["Name"], f"created {ago.age(one['CreatedAt'])}"
+        for obj in app.client.get(path):
+            yield obj["Spec"]["Name"], f"created {ago.age(obj['CreatedAt'])}"
 
     return read
 
 
 def _clients(app: App) -> Iterable[Offer]:
-    for one in app.client.get("/swarmlet/clients"):
-        yield one["Name"], f"until {one['ExpiresAt'][:10]}"
+    for client in app.client.get("/swarmlet/clients"):
+        yield client["Name"], f"until {client['ExpiresAt'][:10]}"
 
 
 def _contexts(app: App) -> Iterable[Offer]:
     del app
-    kept = contexts.store(os.environ)
+    store = contexts.store(os.environ)
     yield contexts.DEFAULT, "this machine's daemon"
-    for name in kept.names():
-        one = kept.get(name)
-        yield name, one.description or ", ".join(one.hosts)
+    for name in store.names():
+        context = store.get(name)
+        yield name, context.description or ", ".join(context.hosts)
 
 
 def _constraints(app: App) -> Iterable[Offer]:
     yield from (("node.role==manager", ""), ("node.role==worker", ""))
-    found = app.client.get("/nodes")
-    for one in found:
-        yield f"node.hostname=={one['Description']['Hostname']}", ""
-    labels = (label for one in found for label in (one["Spec"].get("Labels") or {}).items())
+    nodes = app.client.get("/nodes")
+    for node in nodes:
+        yield f"node.hostname=={node['Description']['Hostname']}", ""
+    labels = (label for node in nodes for label in (node["Spec"].get("Labels") or {}).items())
     for key, value in sorted(set(labels)):
         yield f"node.labels.{key}=={value}", ""
 

@@ -48,9 +48,11 @@ def create(app: App, name: str, host: tuple[str, ...], certs: str, description: 
     use the first one that answers.
     """
     folder = contexts.certificates(certs or app.given.certs, os.environ)
-    places = [hosts.place(one, folder) for one in host]
-    files = _certificates(folder) if any(isinstance(one, Remote) for one in places) else {}
-    texts = [hosts.text(one) for one in places]
+    addresses = [hosts.place(url, folder) for url in host]
+    files = (
+        _certificates(folder) if any(isinstance(address, Remote) for address in addresses) else {}
+    )
+    texts = [hosts.text(address) for address in addresses]
     contexts.store(os.environ).create(name, texts, description, files)
     app.out(name)
     app.note(f"For one command: swarmlet --context {name} …; for all: swarmlet context use {name}")
@@ -88,20 +90,20 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
     The first of these that is set decides: -H, --context, SWARMLET_HOST, SWARMLET_CONTEXT,
     context use. If none is set, commands go to the daemon of this machine.
     """
-    kept = contexts.store(os.environ)
-    choice = contexts.chosen(app.given, os.environ, kept.current())
-    usual = choice.host or os.environ.get("SWARMLET_HOST") or hosts.text(DEFAULT_SOCKET)
-    rows = [_row(contexts.DEFAULT, usual, "", choice)]
-    for name in kept.names():
-        one = kept.get(name)
-        rows.append(_row(name, ", ".join(one.hosts), one.description, choice))
+    store = contexts.store(os.environ)
+    choice = contexts.chosen(app.given, os.environ, store.current())
+    default_host = choice.host or os.environ.get("SWARMLET_HOST") or hosts.text(DEFAULT_SOCKET)
+    rows = [_row(contexts.DEFAULT, default_host, "", choice)]
+    for name in store.names():
+        context = store.get(name)
+        rows.append(_row(name, ", ".join(context.hosts), context.description, choice))
     names = [row["Name"] for row in rows] if quiet or app.quiet else None
     show(app, COLUMNS, rows, style=style, ids=names, whole=no_trunc)
 
 
 def _row(name: str, where: str, description: str, choice: contexts.Choice) -> dict[str, str]:
-    by = (choice.by or "nothing else") if name == choice.context else ""
-    return {"Name": name, "Hosts": where, "Description": description, "ChosenBy": by}
+    selected_by = (choice.by or "nothing else") if name == choice.context else ""
+    return {"Name": name, "Hosts": where, "Description": description, "ChosenBy": selected_by}
 
 
 @click.command(epilog=example("swarmlet context inspect prod"))
@@ -110,17 +112,17 @@ def _row(name: str, where: str, description: str, choice: contexts.Choice) -> di
 @pass_app
 def inspect(app: App, name: tuple[str, ...], style: str) -> None:
     """Show details of contexts, without their keys."""
-    found = map(contexts.store(os.environ).get, name)
-    shown = [
+    selected = map(contexts.store(os.environ).get, name)
+    documents = [
         {
-            "Name": one.name,
-            "Description": one.description,
-            "Hosts": list(one.hosts),
-            "Folder": str(one.folder),
+            "Name": context.name,
+            "Description": context.description,
+            "Hosts": list(context.hosts),
+            "Folder": str(context.folder),
         }
-        for one in found
+        for context in selected
     ]
-    print_objects(app, shown, style or app.style)
+    print_objects(app, documents, style or app.style)
 
 
 @click.command(epilog=example("swarmlet context rm lab"))
@@ -129,15 +131,15 @@ def inspect(app: App, name: tuple[str, ...], style: str) -> None:
 @pass_app
 def rm(app: App, name: tuple[str, ...], *, force: bool) -> None:
     """Remove contexts with their certificates. Their clusters continue."""
-    kept = contexts.store(os.environ)
+    store = contexts.store(os.environ)
 
-    def act(one: str) -> None:
-        if one == kept.current() != contexts.DEFAULT and not force:
+    def remove(one: str) -> None:
+        if one == store.current() != contexts.DEFAULT and not force:
             raise BadValue(
                 f"the context {one} is in use",
                 advice="run swarmlet context use default first, or add --force",
             )
-        kept.remove(one)
+        store.remove(one)
         app.out(one)
 
-    each(app, name, act)
+    each(app, name, remove)

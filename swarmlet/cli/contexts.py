@@ -75,15 +75,15 @@ def chosen(given: Given, env: Mapping[str, str], current: str) -> Choice:
         return Choice(given.context, host if given.context == DEFAULT else "", "--context")
     if host:
         return Choice(DEFAULT, host, "SWARMLET_HOST")
-    if named := env.get("SWARMLET_CONTEXT"):
-        return Choice(named, "", "SWARMLET_CONTEXT")
+    if env_context := env.get("SWARMLET_CONTEXT"):
+        return Choice(env_context, "", "SWARMLET_CONTEXT")
     return Choice(current, "", "" if current == DEFAULT else "context use")
 
 
 def certificates(given: str, env: Mapping[str, str]) -> Path:
     """The directory that ``--certs``, the environment or Docker's habit names."""
-    named = (given, *map(env.get, ("SWARMLET_CERT_PATH", "DOCKER_CERT_PATH")))
-    return Path(next(filter(None, named), "~/.docker")).expanduser()
+    candidates = (given, *map(env.get, ("SWARMLET_CERT_PATH", "DOCKER_CERT_PATH")))
+    return Path(next(filter(None, candidates), "~/.docker")).expanduser()
 
 
 class Store:
@@ -110,10 +110,10 @@ class Store:
     def names(self) -> list[str]:
         """The names of all."""
         try:
-            found = [one.name for one in self._folder.iterdir()]
+            entries = [path.name for path in self._folder.iterdir()]
         except OSError:
             return []
-        return sorted(name for name in found if not name.startswith(_ASIDE))
+        return sorted(name for name in entries if not name.startswith(_ASIDE))
 
     def get(self, name: str) -> Context:
         """One by its name. Raises Absent; CliError for one that somebody has broken."""
@@ -131,8 +131,8 @@ class Store:
                 "one",
             )
         try:
-            read = json.loads((folder / _FILE).read_text())
-            return Context(name, tuple(read["Hosts"]), str(read["Description"]), folder)
+            document = json.loads((folder / _FILE).read_text())
+            return Context(name, tuple(document["Hosts"]), str(document["Description"]), folder)
         except (OSError, ValueError, KeyError, TypeError) as exc:
             raise CliError(
                 f"the context {name} cannot be read",
@@ -155,31 +155,31 @@ class Store:
                 f"the context {name} already exists",
                 advice=f"remove it first: swarmlet context rm {name}",
             )
-        read = json.dumps({"Hosts": list(wanted), "Description": description}).encode()
-        with self._writing(), self._aside(name) as aside:
-            for file, data in {_FILE: read, **files}.items():
-                _write(aside / file, data)
-            aside.rename(self._folder / name)
+        encoded = json.dumps({"Hosts": list(wanted), "Description": description}).encode()
+        with self._writing(), self._aside(name) as staging:
+            for file, data in {_FILE: encoded, **files}.items():
+                _write(staging / file, data)
+            staging.rename(self._folder / name)
 
     def remove(self, name: str) -> None:
         """Remove one, also one that cannot be read. Raises Absent."""
         if name not in self.names():
             self.get(name)
-        with self._writing(), self._aside(name) as aside:
-            (self._folder / name).rename(aside)
+        with self._writing(), self._aside(name) as staging:
+            (self._folder / name).rename(staging)
         if self.current() == name:
             self.use(DEFAULT)
 
     @contextmanager
     def _aside(self, name: str) -> Generator[Path]:
         """Where a context is that is not there yet, or not any more."""
-        aside = self._folder / f"{_ASIDE}{name}.{os.getpid()}"
+        staging = self._folder / f"{_ASIDE}{name}.{os.getpid()}"
         try:
-            yield aside
+            yield staging
         finally:
             import shutil
 
-            shutil.rmtree(aside, ignore_errors=True)
+            shutil.rmtree(staging, ignore_errors=True)
 
     @contextmanager
     def _writing(self) -> Generator[None]:
@@ -208,10 +208,10 @@ def store(env: Mapping[str, str]) -> Store:
 
 def places(given: Given, env: Mapping[str, str]) -> tuple[Place, ...]:
     """Where a command goes: one place, or several managers of which one will do."""
-    kept = store(env)
-    choice = chosen(given, env, kept.current())
+    context_store = store(env)
+    choice = chosen(given, env, context_store.current())
     if choice.context != DEFAULT:
-        return kept.get(choice.context).places
+        return context_store.get(choice.context).places
     if choice.host:
         return (hosts.place(choice.host, certificates(given.certs, env)),)
     return (DEFAULT_SOCKET,)

@@ -29,9 +29,9 @@ class Trouble:
 
     def __str__(self) -> str:
         """One line for a user."""
-        where = f" on {self.node}" if self.node else ""
-        often = f" ({self.times} times)" if self.times > 1 else ""
-        return f"{self.task}{where}: {self.words}{often}"
+        location = f" on {self.node}" if self.node else ""
+        repeats = f" ({self.times} times)" if self.times > 1 else ""
+        return f"{self.task}{location}: {self.words}{repeats}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,9 +71,9 @@ class Standing:
     @property
     def converged(self) -> bool:
         """Whether all that is wanted runs, or has done its work."""
-        least = self.wanted - len(self.endings)
-        as_asked = self.released or least <= self.running <= self.wanted
-        return not self.failed and not self.updating and as_asked
+        minimum = self.wanted - len(self.endings)
+        count_matches = self.released or minimum <= self.running <= self.wanted
+        return not self.failed and not self.updating and count_matches
 
     @property
     def started(self) -> bool:
@@ -105,8 +105,8 @@ class Standing:
 
 def read(client: Client, name: str, *, detailed: bool = False) -> tuple[Json, Standing]:
     """A service and where it stands."""
-    wanted = {"health": "why" if detailed else "true"}
-    service = client.get(f"/services/{segment(name)}", wanted)
+    query = {"health": "why" if detailed else "true"}
+    service = client.get(f"/services/{segment(name)}", query)
     if "Health" not in service:
         service["Health"] = _legacy_health(client, service)
     return service, standing(service)
@@ -128,26 +128,26 @@ def standing(service: Json) -> Standing:
     """What a manager says of a service that was asked for with its health."""
     health, spec = service["Health"], service["Spec"]
     mode, job = spec.get("Mode") or {}, service.get("JobStatus") is not None
-    running, wanted = health["RunningTasks"], health["DesiredTasks"]
+    running, desired = health["RunningTasks"], health["DesiredTasks"]
     if job:
         running = health["CompletedTasks"]
         total = (mode.get("ReplicatedJob") or {}).get("TotalCompletions")
-        wanted = wanted + running if total is None else total
+        desired = desired + running if total is None else total
     reasons = health["Reasons"]
-    short = health["State"] == "waiting" and running > 0
+    is_partial = health["State"] == "waiting" and running > 0
     failed = sum(reason["Cause"] == "failed" for reason in reasons)
     return Standing(
         name=str(spec["Name"]),
-        wanted=wanted,
+        wanted=desired,
         running=running,
         others=_in_order(health["OtherTasks"]),
         troubles=[_trouble(reason) for reason in reasons if reason["Cause"] != "ended"],
         endings=[_trouble(reason) for reason in reasons if reason["Cause"] == "ended"],
-        failed=_paused(service) or _for_good(failed, wanted),
+        failed=_paused(service) or _for_good(failed, desired),
         updating=health["State"] == "updating",
         updated=health["UpdatedTasks"],
-        short=short,
-        released=short and _is_through(service),
+        short=is_partial,
+        released=is_partial and _is_through(service),
         undone=_undone(service),
         job=job,
         idle=(mode.get("Replicated") or {}).get("Replicas") == 0,
@@ -164,26 +164,28 @@ def _in_order(others: Mapping[str, int]) -> dict[str, int]:
 
 def _trouble(reason: Json) -> Trouble:
     ident = reason["TaskID"] if reason["TaskState"] in ("failed", "complete") else ""
-    words = reason["Message"] or reason["TaskState"]
+    message = reason["Message"] or reason["TaskState"]
     placeless = reason["Cause"] == "no-place"
-    lacking = reason.get("Lacking", ())  # earlier managers do not say it
+    missing = reason.get("Lacking", ())  # earlier managers do not say it
     return Trouble(
-        reason["Task"], reason["Node"], words, reason["Times"], ident, placeless, lacking
+        reason["Task"], reason["Node"], message, reason["Times"], ident, placeless, missing
     )
 
 
 def _remarks(name: str, said: Sequence[Json]) -> list[Trouble]:
     """One for all tasks whose nodes say the same."""
     hosts: dict[str, set[str]] = {}
-    for remark in said:
-        hosts.setdefault(remark["Message"], set()).add(remark["Node"])
-    return [Trouble(name, ", ".join(sorted(found)), words) for words, found in hosts.items()]
+    for warning in said:
+        hosts.setdefault(warning["Message"], set()).add(warning["Node"])
+    return [
+        Trouble(name, ", ".join(sorted(hostnames)), message) for message, hostnames in hosts.items()
+    ]
 
 
 def _paused(service: Json) -> str:
     status = service.get("UpdateStatus") or {}
-    what = {"paused": "update", "rollback_paused": "rollback"}.get(status.get("State", ""))
-    return f"the {what} was paused: {status.get('Message', '')}" if what else ""
+    operation = {"paused": "update", "rollback_paused": "rollback"}.get(status.get("State", ""))
+    return f"the {operation} was paused: {status.get('Message', '')}" if operation else ""
 
 
 def _for_good(failed: int, wanted: int) -> str:
@@ -194,14 +196,14 @@ def _undone(service: Json) -> str:
     if not service["Health"]["RolledBackByItself"]:
         return ""
     status = service["UpdateStatus"]
-    why = f": {status.get('Message', '')}" if status["State"] == "rollback_started" else ""
-    return f"the update was rolled back{why}"
+    suffix = f": {status.get('Message', '')}" if status["State"] == "rollback_started" else ""
+    return f"the update was rolled back{suffix}"
 
 
 def _is_through(service: Json) -> bool:
     """Whether an update has reached all tasks, and did not ask for more of them."""
     before = ((service.get("PreviousSpec") or {}).get("Mode") or {}).get("Replicated") or {}
-    now = (service["Spec"].get("Mode") or {}).get("Replicated") or {}
-    grown = now.get("Replicas", 1) > before.get("Replicas", 1)
+    current = (service["Spec"].get("Mode") or {}).get("Replicated") or {}
+    grown = current.get("Replicas", 1) > before.get("Replicas", 1)
     state = (service.get("UpdateStatus") or {}).get("State")
     return state in ("completed", "rollback_completed") and not grown

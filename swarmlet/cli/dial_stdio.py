@@ -16,13 +16,13 @@ from swarmlet.duplex import Duplex
 @pass_app
 def dial_stdio(app: App) -> None:
     """Connect stdin and stdout to the daemon. swarmlet -H ssh://HOST runs this on HOST."""
-    place = app.path
-    if not isinstance(place, Path):
+    address = app.path
+    if not isinstance(address, Path):
         raise BadValue(
-            f"{place} is not a socket of this machine", advice="run it on the daemon's machine"
+            f"{address} is not a socket of this machine", advice="run it on the daemon's machine"
         )
     with socket.socket(socket.AF_UNIX) as sock:
         with app.client.reached():
-            sock.connect(str(place))
-        there = Duplex(sock)
-        terminal.relay(app.client, there, app.pour, source=sys.stdin.fileno(), bells={})
+            sock.connect(str(address))
+        connection = Duplex(sock)
+        terminal.relay(app.client, connection, app.pour, source=sys.stdin.fileno(), bells={})

@@ -34,7 +34,7 @@ class Usage(NamedTuple):
     @property
     def size(self) -> int:
         """All of it, in bytes."""
-        return sum(one.size for one in self)
+        return sum(amount.size for amount in self)
 
 
 class Wish(NamedTuple):
@@ -50,45 +50,55 @@ class Wish(NamedTuple):
 
 def total(usages: Iterable[Usage]) -> Usage:
     """All of these together."""
-    found = Usage()
+    combined = Usage()
     for usage in usages:
-        found = Usage(*(a + b for a, b in zip(found, usage, strict=True)))
-    return found
+        combined = Usage(*(a + b for a, b in zip(combined, usage, strict=True)))
+    return combined
 
 
 def used(disk: Json) -> Usage:
     """Everything that is there. Layers that images share count once."""
     images = disk.get("Images") or ()
     return Usage(
-        containers=_sum(one.get("SizeRw") for one in disk.get("Containers") or ()),
+        containers=_sum(container.get("SizeRw") for container in disk.get("Containers") or ()),
         images=Amount(len(images), int(disk.get("LayersSize") or 0)),
-        volumes=_sum(_volume(one)[1] for one in disk.get("Volumes") or ()),
-        cache=_sum(0 if one.get("Shared") else one.get("Size") for one in _cache(disk)),
+        volumes=_sum(_volume(volume)[1] for volume in disk.get("Volumes") or ()),
+        cache=_sum(0 if record.get("Shared") else record.get("Size") for record in _cache(disk)),
     )
 
 
 def unused(disk: Json, live: Collection[str], wish: Wish) -> Usage:
     """What a prune would remove. ``live`` are tasks that have not ended: theirs stays."""
-    gone = [one for one in disk.get("Containers") or () if _is_over(one, live)]
+    prunable = [
+        container for container in disk.get("Containers") or () if _is_over(container, live)
+    ]
     # What only these have goes after them.
-    freed = Counter(str(one.get("ImageID")) for one in gone)
-    freed.update(str(m.get("Name")) for one in gone for m in one.get("Mounts") or ())
-    images = (one for one in disk.get("Images") or () if _is_free(one, freed, wish))
-    volumes = (one for one in disk.get("Volumes") or () if wish.volumes and _is_left(one, freed))
+    released = Counter(str(container.get("ImageID")) for container in prunable)
+    released.update(
+        str(m.get("Name")) for container in prunable for m in container.get("Mounts") or ()
+    )
+    images = (image for image in disk.get("Images") or () if _is_free(image, released, wish))
+    volumes = (
+        volume
+        for volume in disk.get("Volumes") or ()
+        if wish.volumes and _is_left(volume, released)
+    )
     return Usage(
-        containers=_sum(one.get("SizeRw") for one in gone),
-        images=_sum(one["Size"] - max(one.get("SharedSize") or 0, 0) for one in images),
-        volumes=_sum(_volume(one)[1] for one in volumes),
+        containers=_sum(container.get("SizeRw") for container in prunable),
+        images=_sum(image["Size"] - max(image.get("SharedSize") or 0, 0) for image in images),
+        volumes=_sum(_volume(volume)[1] for volume in volumes),
         cache=_sum(
-            one.get("Size") for one in _cache(disk) if not (one.get("InUse") or one.get("Shared"))
+            record.get("Size")
+            for record in _cache(disk)
+            if not (record.get("InUse") or record.get("Shared"))
         ),
     )
 
 
 def _sum(sizes: Iterable[int | None]) -> Amount:
     """-1 is Docker's word for a size that nobody has counted."""
-    known = [max(size or 0, 0) for size in sizes]
-    return Amount(len(known), sum(known))
+    valid_sizes = [max(size or 0, 0) for size in sizes]
+    return Amount(len(valid_sizes), sum(valid_sizes))
 
 
 def _is_over(container: Json, live: Collection[str]) -> bool:
@@ -118,8 +128,8 @@ def _is_digest(name: str) -> bool:
 
 def _volume(volume: Json) -> tuple[int, int]:
     """How many containers have it, and its size."""
-    known = volume.get("UsageData") or {}
-    return int(known.get("RefCount", -1)), int(known.get("Size", 0))
+    usage = volume.get("UsageData") or {}
+    return int(usage.get("RefCount", -1)), int(usage.get("Size", 0))
 
 
 def _cache(disk: Json) -> Iterable[Json]:

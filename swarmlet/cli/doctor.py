@@ -103,8 +103,8 @@ def doctor(
             advice="run it on that machine; for this machine: swarmlet --context default doctor "
             "--fix NAME",
         )
-    found = _cluster(app, only) if cluster else _here(app, mend, _known(only))
-    _tell(app, found, style=style or app.style, changed=bool(mend))
+    findings = _cluster(app, only) if cluster else _here(app, mend, _known(only))
+    _tell(app, findings, style=style or app.style, changed=bool(mend))
 
 
 def _known(names: Sequence[str], known: Collection[str] = CHECKS) -> Sequence[str]:
@@ -142,7 +142,7 @@ def _facts(app: App) -> Facts:
     """What the daemon finds, as it sees the machine; without one we look ourselves."""
     try:
         app.client_with(timeout=ALIVE_WITHIN).node_id()
-        found = app.client_with(timeout=LOOKING).get("/swarmlet/host")
+        response = app.client_with(timeout=LOOKING).get("/swarmlet/host")
     except SocketDenied:
         return _look()
     except DaemonUnreachable:
@@ -153,7 +153,7 @@ def _facts(app: App) -> Facts:
         if error.status != 404:
             raise
         return replace(_look(), daemon="older")  # than this question
-    return msgspec.convert(found, Facts)
+    return msgspec.convert(response, Facts)
 
 
 def _look() -> Facts:
@@ -167,7 +167,7 @@ def _look() -> Facts:
 def _mend(app: App, names: Sequence[str], found: Sequence[Verdict]) -> None:
     from swarmlet.host.mending import MENDERS
 
-    well = {verdict.check for verdict in found if verdict.result == OK}
+    passing = {verdict.check for verdict in found if verdict.result == OK}
     for name in _known(names):
         if name not in MENDERS:
             raise BadValue(
@@ -176,7 +176,7 @@ def _mend(app: App, names: Sequence[str], found: Sequence[Verdict]) -> None:
                 advice=f"follow the advice of the check; --fix works for {', '.join(MENDERS)}",
             )
     for name in names:
-        app.note(f"{name}: {'nothing to fix' if name in well else MENDERS[name]()}")
+        app.note(f"{name}: {'nothing to fix' if name in passing else MENDERS[name]()}")
 
 
 # --- all nodes -----------------------------------------------------------------------------------
@@ -186,36 +186,38 @@ def _cluster(app: App, only: Sequence[str]) -> list[Finding]:
     """What nodes find on themselves, what managers say of all, and then their networks."""
     nodes = nodes_of(app)
     up = [node for node in nodes if node.up]
-    asked, silent = ask_all(app, up, lambda node: _ask(app, node))
-    facts = {ident: host for ident, (host, _) in asked.items() if host is not None}
-    networks = {i: found for i, (_, found) in asked.items() if not isinstance(found, Silent)}
-    silent |= {i: found for i, (_, found) in asked.items() if isinstance(found, Silent)}
-    own = facts.get(app.client.node_id())
-    found = [
-        *(Finding("cluster", *v) for v in (_judged(own, _OF_CLUSTER) if own else ())),
+    replies, silent = ask_all(app, up, lambda node: _ask(app, node))
+    facts = {ident: host for ident, (host, _) in replies.items() if host is not None}
+    networks = {i: report for i, (_, report) in replies.items() if not isinstance(report, Silent)}
+    silent |= {i: report for i, (_, report) in replies.items() if isinstance(report, Silent)}
+    own_facts = facts.get(app.client.node_id())
+    findings = [
+        *(Finding("cluster", *v) for v in (_judged(own_facts, _OF_CLUSTER) if own_facts else ())),
         *_published_ports(app),
         *_of_nodes(nodes, facts),
-        *(Finding(node.name, *_OLDER) for node in up if node.id in asked.keys() - facts.keys()),
+        *(Finding(node.name, *_OLDER) for node in up if node.id in replies.keys() - facts.keys()),
         *verdicts.judge(nodes, networks, silent),
         *_of_volumes(app),
     ]
-    known = dict.fromkeys([*CHECKS, _PORTS, _IDENTITY, _STATE, *(one.check for one in found)])
-    wanted = _known(only, known) or known
-    return [one for one in found if one.check in wanted]
+    available = dict.fromkeys(
+        [*CHECKS, _PORTS, _IDENTITY, _STATE, *(finding.check for finding in findings)]
+    )
+    check_names = _known(only, available) or available
+    return [finding for finding in findings if finding.check in check_names]
 
 
 def _published_ports(app: App) -> Iterator[Finding]:
-    for one in services.port_conflicts(app):
+    for conflict in services.port_conflicts(app):
         fix = (
-            f"choose another port for service {one['Service']}, or for the program; "
+            f"choose another port for service {conflict['Service']}, or for the program; "
             f"if the service should keep it: swarmlet service update --label-add "
-            f"{OVERRIDE_LABEL}=true {one['Service']}"
+            f"{OVERRIDE_LABEL}=true {conflict['Service']}"
         )
-        yield Finding("cluster", _PORTS, checks.WARNING, one["Conflict"], fix)
+        yield Finding("cluster", _PORTS, checks.WARNING, conflict["Conflict"], fix)
 
 
 def _of_nodes(nodes: Sequence[Node], facts: Mapping[str, Facts]) -> Iterator[Finding]:
-    for node in sorted(nodes, key=lambda one: (one.name, one.id)):
+    for node in sorted(nodes, key=lambda node: (node.name, node.id)):
         if node.copied:
             fix = "on that machine, run sudo swarmlet leave --force, then join again"
             yield Finding(node.name, _IDENTITY, WARNING, node.copied, fix)
@@ -224,26 +226,26 @@ def _of_nodes(nodes: Sequence[Node], facts: Mapping[str, Facts]) -> Iterator[Fin
             yield Finding(node.name, _STATE, PROBLEM, STATE_DIFFERS, fix)
         if node.id in facts:
             names = CHECKS.keys() - _OF_CLUSTER - _BY_PAIRS
-            for one in _judged(facts[node.id], names):
-                fix = one.fix and f"on {node.name}, {one.fix}"
-                yield Finding(node.name, one.check, one.result, one.detail, fix)
+            for verdict in _judged(facts[node.id], names):
+                fix = verdict.fix and f"on {node.name}, {verdict.fix}"
+                yield Finding(node.name, verdict.check, verdict.result, verdict.detail, fix)
 
 
 def _of_volumes(app: App) -> Iterator[Finding]:
     """What agents said of volumes when they started tasks."""
     running = [t for t in fetch(app, filters(**{"desired-state": ["running"]})) if error_of(t)]
     names = Names(app) if running else None
-    said = {
+    warnings = {
         (names.node(task), error_of(task))
         for task in running
         if names and task["Status"]["State"] == "running"
     }
-    for node, words in sorted(said):
+    for node, message in sorted(warnings):
         fix = (
             f"on {node}, run docker volume rm while no task uses the volume (this deletes its "
             "data), or give the volume another name in the stack file"
         )
-        yield Finding(node, "volumes", checks.WARNING, words, fix)
+        yield Finding(node, "volumes", checks.WARNING, message, fix)
 
 
 def _ask(app: App, node: Node) -> tuple[Facts | None, Json | Silent]:
@@ -253,8 +255,8 @@ def _ask(app: App, node: Node) -> tuple[Facts | None, Json | Silent]:
     """
     client, facts = app.client_with(timeout=LOOKING), None
     try:
-        found = client.get(f"/swarmlet/nodes/{segment(node.id)}/swarmlet/host")
-        facts = msgspec.convert(found, Facts)
+        response = client.get(f"/swarmlet/nodes/{segment(node.id)}/swarmlet/host")
+        facts = msgspec.convert(response, Facts)
     except RemoteError as error:
         if error.status not in {403, 404}:
             raise
@@ -268,8 +270,8 @@ def _ask(app: App, node: Node) -> tuple[Facts | None, Json | Silent]:
 
 
 def _tell(app: App, found: Sequence[Finding], *, style: str, changed: bool) -> None:
-    results = [one.result for one in found]
-    rows = [{c.field: cell for c, cell in zip(COLUMNS, one, strict=True)} for one in found]
+    results = [finding.result for finding in found]
+    rows = [{c.field: cell for c, cell in zip(COLUMNS, finding, strict=True)} for finding in found]
     if style in {"", "table"}:
         _table(app, rows)
     else:
@@ -283,14 +285,14 @@ def _tell(app: App, found: Sequence[Finding], *, style: str, changed: bool) -> N
 
 def _table(app: App, rows: Sequence[Mapping[str, str]]) -> None:
     """A line for each check, and one below it with the way out: those are long."""
-    shown = [row for row in rows if row["Result"] != OK] if len(rows) > SHOWN else rows
+    visible = [row for row in rows if row["Result"] != OK] if len(rows) > SHOWN else rows
     columns = (_RESULT, *([_WHERE] if len({row["Where"] for row in rows}) > 1 else []), _CHECK)
-    lines = render((*columns, _DETAIL), shown, width=None, color=app.colorful())
-    if shown:
+    lines = render((*columns, _DETAIL), visible, width=None, color=app.colorful())
+    if visible:
         app.out(lines[0])
-    for line, row in zip(lines[1:], shown, strict=True):
+    for line, row in zip(lines[1:], visible, strict=True):
         app.out(line)
         if row["Fix"]:
             app.out(f"          fix: {plain(row['Fix'])}")
-    if hidden := len(rows) - len(shown):
+    if hidden := len(rows) - len(visible):
         app.note(f"{hidden} more checks are ok; --format json shows them")

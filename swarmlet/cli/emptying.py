@@ -20,12 +20,12 @@ def until_gone(
 ) -> None:
     """Ask ``count`` until it is 0. ``say`` words each change, ``late`` that ``limit`` is over."""
     start, before = app.monotonic(), -1
-    while (left := count()) > 0:
-        if left != before:
-            app.note(say(left))
-            before = left
+    while (remaining := count()) > 0:
+        if remaining != before:
+            app.note(say(remaining))
+            before = remaining
         if limit is not None and app.monotonic() - start > limit:
-            raise late(left)
+            raise late(remaining)
         app.sleep(POLL)
 
 

@@ -39,14 +39,14 @@ def endpoints(app: App, service: str, style: str) -> None:
     CONNECTIONS is the present number of TCP connections of a task, or "?" if its node does not
     answer.
     """
-    found = services.get(app, service)
+    details = services.get(app, service)
     names = {str(n["Id"]): str(n["Name"]) for n in app.client.get("/networks") or ()}
     nodes = {str(n["ID"]): n for n in app.client.get("/nodes") or ()}
-    tasks = app.client.get("/tasks", filters(service=[str(found["ID"])])) or ()
-    counted = app.client.get(f"/swarmlet/services/{found['ID']}/connections")["Connections"]
-    rows = [*_own(found, names), *_published(found)]
+    tasks = app.client.get("/tasks", filters(service=[str(details["ID"])])) or ()
+    counts = app.client.get(f"/swarmlet/services/{details['ID']}/connections")["Connections"]
+    rows = [*_own(details, names), *_published(details)]
     for task in sorted(tasks, key=lambda t: (t.get("Slot", 0), t["ID"])):
-        rows += _of_task(task, str(found["Spec"]["Name"]), nodes, counted)
+        rows += _of_task(task, str(details["Spec"]["Name"]), nodes, counts)
     show(app, COLUMNS, rows, style=style)
 
 
@@ -89,12 +89,12 @@ def _of_task(
     host = str((node.get("Description") or {}).get("Hostname", ""))
     is_lost = (node.get("Status") or {}).get("State") == "down"
     labels = ((task.get("Spec") or {}).get("ContainerSpec") or {}).get("Labels") or {}
-    where = task.get("Slot") or host
+    slot = task.get("Slot") or host
     return [
         _row(
             str(network.get("Spec", {}).get("Name") or network.get("ID", "")[:_SHORT]),
             _plain(address),
-            f"{service}.{where}",
+            f"{service}.{slot}",
             host,
             "node down" if is_lost else _word(state, str(task.get("DesiredState", ""))),
             str(labels.get(_WEIGHT, "1")),

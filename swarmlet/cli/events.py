@@ -36,13 +36,13 @@ FILTERS: Final = (
 @pass_app
 def events(app: App, since: str, until: str, wanted: Wanted, style: str) -> None:
     """Show events as they happen: of the cluster, and of containers on this node."""
-    asked = query(wanted)
+    params = query(wanted)
     for name, text in (("since", since), ("until", until)):
         if text:
-            asked[name] = since_1970(f"--{name}", text)
+            params[name] = since_1970(f"--{name}", text)
     style = style or app.style
     compiled = template.parse(style) if style not in ("", "table", "json") else None
-    for event in _told(app, asked):
+    for event in _told(app, params):
         if compiled:
             app.out(compiled.render(event))
         else:
@@ -52,16 +52,16 @@ def events(app: App, since: str, until: str, wanted: Wanted, style: str) -> None
 def _told(app: App, query: Mapping[str, str]) -> Iterator[Json]:
     rest = b""
     for piece in app.client.stream("/events", query):
-        *whole, rest = (rest + piece).split(b"\n")
-        yield from map(json.loads, filter(None, whole))
+        *complete, rest = (rest + piece).split(b"\n")
+        yield from map(json.loads, filter(None, complete))
 
 
 def line(event: Json) -> str:
     """Docker's line for an event: time, type, action, identifier, and what else is known."""
     actor = event.get("Actor") or {}
-    known = ", ".join(f"{k}={v}" for k, v in sorted((actor.get("Attributes") or {}).items()))
+    attributes = ", ".join(f"{k}={v}" for k, v in sorted((actor.get("Attributes") or {}).items()))
     seconds, nanos = divmod(int(event["timeNano"]), 1_000_000_000)
     when = dt.datetime.fromtimestamp(seconds, dt.UTC).astimezone().isoformat()
     zone = when[19:].replace("+00:00", "Z")
     head = f"{when[:19]}.{nanos:09}{zone} {event['Type']} {event['Action']} {actor.get('ID', '')}"
-    return f"{head} ({known})" if known else head
+    return f"{head} ({attributes})" if attributes else head

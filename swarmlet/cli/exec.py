@@ -79,9 +79,9 @@ def execute(app: App, /, task: str, command: tuple[str, ...], **given: Json) -> 
     }
     if tty and sys.stdout.isatty():
         body["ConsoleSize"] = _size()  # engines before 23.0 learn it by a resize only
-    found = places.running(app, task)
-    place = f"/containers/{segment(found['ID'] if found else task)}/exec"
-    path = f"/exec/{segment(str(app.client.post(place, body)['Id']))}"
+    running_task = places.running(app, task)
+    exec_path = f"/containers/{segment(running_task['ID'] if running_task else task)}/exec"
+    path = f"/exec/{segment(str(app.client.post(exec_path, body)['Id']))}"
     _run(app, path, interactive=interactive, tty=tty)
     return _exit_status(app, path, may_detach=interactive and tty)
 
@@ -110,13 +110,13 @@ def _run(app: App, path: str, *, interactive: bool, tty: bool) -> None:
     bells: dict[int, Callable[[], None]] = {}
     source = sys.stdin.fileno() if interactive else None
     start: Json = {"Detach": False, "Tty": tty}
-    with ExitStack() as after, app.client.upgraded(f"{path}/start", start) as there:
+    with ExitStack() as after, app.client.upgraded(f"{path}/start", start) as connection:
         if source is not None and tty:
             after.enter_context(terminal.raw(source))
         if tty and sys.stdout.isatty():
             bells[after.enter_context(terminal.resizes())] = partial(_resize, app, path)
         deliver = app.pour if tty else partial(_apart, app, Frames())
-        terminal.relay(app.client, there, deliver, source=source, bells=bells)
+        terminal.relay(app.client, connection, deliver, source=source, bells=bells)
 
 
 def _apart(app: App, frames: Frames, data: bytes) -> None:

@@ -25,9 +25,12 @@ _FORCED: Final = "TaskTemplate.ForceUpdate"
 
 def show_fields(app: App, changed: Iterable[Difference]) -> None:
     """Print each field with what it was and what it is."""
-    for one in changed:
-        app.out(plain(f"  {one.path}"))
-        for sign, value, colour in (("-", one.before, "red"), ("+", one.after, "green")):
+    for difference in changed:
+        app.out(plain(f"  {difference.path}"))
+        for sign, value, colour in (
+            ("-", difference.before, "red"),
+            ("+", difference.after, "green"),
+        ):
             if value is not None:
                 text = json.dumps(value, ensure_ascii=False)
                 app.out(app.paint(plain(f"    {sign} {text}"), colour))
@@ -35,10 +38,16 @@ def show_fields(app: App, changed: Iterable[Difference]) -> None:
 
 def in_words(changed: Iterable[Difference]) -> str:
     """``image nginx:1.28 → nginx:1.29, replicas 2 → 3, Env``."""
-    found = {one.path: one for one in changed if one.path != f"Labels.{IMAGE_LABEL}"}
-    valued = [f"{word} {_values(found.pop(at))}" for at, word in _VALUED.items() if at in found]
-    forced = ["tasks restarted"] if found.pop(_FORCED, None) else []
-    return ", ".join([*valued, *forced, *_names(found)])
+    by_path = {
+        difference.path: difference
+        for difference in changed
+        if difference.path != f"Labels.{IMAGE_LABEL}"
+    }
+    with_values = [
+        f"{word} {_values(by_path.pop(path))}" for path, word in _VALUED.items() if path in by_path
+    ]
+    forced = ["tasks restarted"] if by_path.pop(_FORCED, None) else []
+    return ", ".join([*with_values, *forced, *_names(by_path)])
 
 
 def _values(one: Difference) -> str:
@@ -48,4 +57,6 @@ def _values(one: Difference) -> str:
 
 def _names(paths: Iterable[str]) -> Iterator[str]:
     for path in paths:
-        yield next((path.removeprefix(at) for at in _OBVIOUS if path.startswith(at)), path)
+        yield next(
+            (path.removeprefix(prefix) for prefix in _OBVIOUS if path.startswith(prefix)), path
+        )

@@ -44,8 +44,8 @@ def data_of(file: str) -> bytes:
         if file == "-":
             data = sys.stdin.buffer.read(TOO_MANY)
         else:
-            with Path(file).open("rb") as opened:
-                data = opened.read(TOO_MANY)
+            with Path(file).open("rb") as stream:
+                data = stream.read(TOO_MANY)
     except OSError as exc:
         raise BadValue(
             f"cannot read the file {file}",
@@ -61,21 +61,21 @@ def identify(app: App, spec: Json) -> None:
     """Give a service's references the identifiers of what they name. Raises Absent."""
     container = spec["TaskTemplate"].get("ContainerSpec") or {}
     for kind in (SECRET, CONFIG):
-        for one in container.get(kind.field) or ():
-            if not one.get(kind.ident):
-                found = get(app, kind, one[kind.name])
-                one |= {kind.ident: found["ID"], kind.name: found["Spec"]["Name"]}
+        for reference in container.get(kind.field) or ():
+            if not reference.get(kind.ident):
+                stored = get(app, kind, reference[kind.name])
+                reference |= {kind.ident: stored["ID"], kind.name: stored["Spec"]["Name"]}
 
 
 def get(app: App, kind: Kind, name: str) -> Json:
     """One that must be there. Raises Absent."""
-    found = app.client.find(f"{kind.path}/{segment(name)}")
-    if found is None:
+    stored = app.client.find(f"{kind.path}/{segment(name)}")
+    if stored is None:
         raise Absent(
             f"there is no {kind.noun} {name}",
             advice=f"swarmlet {kind.noun} create {name} FILE creates it",
         )
-    return found
+    return stored
 
 
 def _create(kind: Kind) -> click.Command:
@@ -125,15 +125,15 @@ def _ls(kind: Kind) -> click.Command:
     @lists(*FILTERS)
     @pass_app
     def ls(app: App, wanted: Wanted, style: str, *, quiet: bool, no_trunc: bool) -> None:
-        found = app.client.get(kind.path, query(wanted) or None) or ()
+        objects = app.client.get(kind.path, query(wanted) or None) or ()
         rows = [
             {
-                "ID": one["ID"],
-                "Name": one["Spec"]["Name"],
-                "CreatedAt": ago.age(one["CreatedAt"]),
-                "UpdatedAt": ago.age(one["UpdatedAt"]),
+                "ID": obj["ID"],
+                "Name": obj["Spec"]["Name"],
+                "CreatedAt": ago.age(obj["CreatedAt"]),
+                "UpdatedAt": ago.age(obj["UpdatedAt"]),
             }
-            for one in sorted(found, key=lambda f: str(f["Spec"]["Name"]))
+            for obj in sorted(objects, key=lambda f: str(f["Spec"]["Name"]))
         ]
         ids = [row["ID"] for row in rows] if quiet or app.quiet else None
         show(app, COLUMNS, rows, style=style, ids=ids, whole=no_trunc)
@@ -154,12 +154,12 @@ def _inspect(kind: Kind) -> click.Command:
     @INSPECT_FORMAT
     @pass_app
     def inspect(app: App, names: tuple[str, ...], style: str, *, pretty: bool) -> None:
-        found = [get(app, kind, name) for name in names]
+        objects = [get(app, kind, name) for name in names]
         if not pretty:
-            print_objects(app, found, style or app.style)
+            print_objects(app, objects, style or app.style)
             return
-        for one in found:
-            _print_pretty(app, one)
+        for obj in objects:
+            _print_pretty(app, obj)
 
     return inspect
 
@@ -185,11 +185,11 @@ def _rm(kind: Kind) -> click.Command:
     )
     @pass_app
     def rm(app: App, names: tuple[str, ...]) -> None:
-        def act(name: str) -> None:
+        def remove(name: str) -> None:
             app.client.delete(f"{kind.path}/{segment(name)}")
             app.out(name)
 
-        each(app, names, act)
+        each(app, names, remove)
 
     return rm
 

@@ -59,10 +59,10 @@ class Lazy(click.Group):
         if cmd_name not in self.tree and ALIASES.get(cmd_name) in self.tree and self.prefix:
             cmd_name = ALIASES[cmd_name]
         if cmd_name not in self._loaded:
-            found = self._find(cmd_name)
-            if found is None:
+            command = self._find(cmd_name)
+            if command is None:
                 return None
-            self._loaded[cmd_name] = found
+            self._loaded[cmd_name] = command
         return self._loaded[cmd_name]
 
     def _find(self, name: str) -> click.Command | None:
@@ -81,11 +81,11 @@ class Lazy(click.Group):
         """Find the command that was typed, or say which ones are near."""
         name = args[0]
         if not name.startswith("-") and self.get_command(ctx, name) is None:
-            near = get_close_matches(name, self.tree, n=2)
+            suggestions = get_close_matches(name, self.tree, n=2)
             raise Usage(
                 f"there is no command {ctx.command_path} {name}",
-                advice=f"did you mean {' or '.join(near)}?"
-                if near
+                advice=f"did you mean {' or '.join(suggestions)}?"
+                if suggestions
                 else f"{ctx.command_path} --help lists the commands",
             )
         return super().resolve_command(ctx, args)
@@ -94,19 +94,19 @@ class Lazy(click.Group):
         """Commands from the tree, without loading them; and the group's own options."""
         from click.shell_completion import CompletionItem
 
-        found = [
+        completions = [
             CompletionItem(name, help=entry.help)
             for name, entry in self.tree.items()
             if name.startswith(incomplete) and not entry.hidden
         ]
-        return [*found, *click.Command.shell_complete(self, ctx, incomplete)]
+        return [*completions, *click.Command.shell_complete(self, ctx, incomplete)]
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands from the tree, without loading them."""
         del ctx
-        shown = [(name, entry.help) for name, entry in self.tree.items() if not entry.hidden]
+        rows = [(name, entry.help) for name, entry in self.tree.items() if not entry.hidden]
         with formatter.section("Commands"):
-            formatter.write_dl(shown)
+            formatter.write_dl(rows)
 
 
 def branch(name: str, entry: Branch) -> Lazy:
@@ -151,9 +151,9 @@ def _refusing(path: str, reason: str) -> click.Command:
 
 def _instead(path: str) -> str:
     first = path.partition(" ")[0]
-    known: Mapping[str, str] = {
+    hints: Mapping[str, str] = {
         "ps": "swarmlet task ls or swarmlet service ps NAME",
         "run": "swarmlet service create IMAGE",
         "compose": "swarmlet stack deploy -c FILE NAME",
     }
-    return known.get(first, "swarmlet --help lists all commands")
+    return hints.get(first, "swarmlet --help lists all commands")

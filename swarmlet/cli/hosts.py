@@ -55,17 +55,17 @@ def _socket(host: str) -> Path:
 
 
 def _remote(host: str, certs: Path) -> Remote:
-    found = re.fullmatch(_TCP_FORM, host.removeprefix(_TCP))
-    port = int((found and found["port"]) or TCP_PORT)
-    if found is None or not 0 < port < 65536:
+    match = re.fullmatch(_TCP_FORM, host.removeprefix(_TCP))
+    port = int((match and match["port"]) or TCP_PORT)
+    if match is None or not 0 < port < 65536:
         raise BadValue(f"cannot use the host {host}", advice=f"use {_TCP}HOST:{TCP_PORT}")
-    return Remote(found["host"].strip("[]"), port, certs)
+    return Remote(match["host"].strip("[]"), port, certs)
 
 
 def _ssh(host: str) -> Ssh:
-    found = re.fullmatch(_SSH_FORM, host.removeprefix(_SSH))
-    port = int((found and found["port"]) or 0)
-    if found is None or found["host"].startswith("-") or port > 65535:
+    match = re.fullmatch(_SSH_FORM, host.removeprefix(_SSH))
+    port = int((match and match["port"]) or 0)
+    if match is None or match["host"].startswith("-") or port > 65535:
         raise BadValue(
             f"cannot use the host {host}",
             why="everybody could read a password that is part of the host"
@@ -73,6 +73,6 @@ def _ssh(host: str) -> Ssh:
             else "",
             advice=f"use {_SSH}USER@HOST, or {_SSH}NAME with a name from ~/.ssh/config",
         )
-    path = (found["path"] or "").rstrip("/")
-    destination = (found["user"] or "") + found["host"].strip("[]")
+    path = (match["path"] or "").rstrip("/")
+    destination = (match["user"] or "") + match["host"].strip("[]")
     return Ssh(destination, port, Path(path) if path else DEFAULT_SOCKET)

@@ -135,9 +135,9 @@ def install(app: App) -> None:
     program = unit.program()
     if os.geteuid() != 0:
         raise Refused("only root can install the service", advice=f"sudo {program} install")
-    places = here()
-    refuse_others(app, "install", places.socket)
-    Installer(app, places, program, systemctl).run()
+    paths = here()
+    refuse_others(app, "install", paths.socket)
+    Installer(app, paths, program, systemctl).run()
 
 
 class Installer:
@@ -183,9 +183,9 @@ class Installer:
                 why="the service needs it, and pip makes it when it installs swarmlet",
                 advice="install swarmlet with pip into a virtual environment",
             )
-        searched = os.environ.get("PATH", "").split(os.pathsep)
+        search_path = os.environ.get("PATH", "").split(os.pathsep)
         links = self._places.links
-        link = next((one for one in links if str(one.parent) in searched), links[0])
+        link = next((link for link in links if str(link.parent) in search_path), links[0])
         if self._program in links:
             return []
         if os.path.lexists(link) and not leads_to_us(link):
@@ -193,7 +193,7 @@ class Installer:
                 f"{link} is another program",
                 advice=f"remove or rename {link}, then repeat the command",
             )
-        return [one for one in links if one == link or leads_to_us(one)]
+        return [path for path in links if path == link or leads_to_us(path)]
 
     def _refuse_without_systemd(self) -> None:
         if shutil.which("systemctl") is None:
@@ -238,12 +238,12 @@ class Installer:
         for page in self._places.pages():  # of commands that there may be no more
             page.unlink()
         man.write(self._places.manual.parent)
-        found = [shell for shell in self._places.completions if shutil.which(shell)]
-        for shell in found:
+        installed = [shell for shell in self._places.completions if shutil.which(shell)]
+        for shell in installed:
             script = self._places.completions[shell]
             script.parent.mkdir(parents=True, exist_ok=True)
             script.write_text(f"{shells.source(cli, shell)}\n")
-        self._app.note(f"installed man pages, and completion for {', '.join(found)}")
+        self._app.note(f"installed man pages, and completion for {', '.join(installed)}")
 
     def _start(self, *, running: bool) -> None:
         name, note = self._places.unit.name, self._app.note

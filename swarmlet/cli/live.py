@@ -56,23 +56,23 @@ def draw(
 ) -> Text:
     """The lines of one frame. Data goes in as text, never as markup."""
     full, empty = ("█", "░") if unicode else ("#", ".")
-    name = max((len(one.name) for one in standings), default=0)
-    room = max(3, height - 3)
-    shown = list(standings)
-    if len(shown) > room:
-        shown = sorted(shown, key=lambda one: one.converged)[: room - 1]
+    name = max((len(status.name) for status in standings), default=0)
+    max_lines = max(3, height - 3)
+    visible = list(standings)
+    if len(visible) > max_lines:
+        visible = sorted(visible, key=lambda status: status.converged)[: max_lines - 1]
     text = Text(no_wrap=True, overflow="ellipsis")
-    for one in shown:
-        share = 1.0 if one.wanted == 0 else min(1.0, one.progress / one.wanted)
+    for status in visible:
+        share = 1.0 if status.wanted == 0 else min(1.0, status.progress / status.wanted)
         done = int(BAR * share)
-        style = "red" if one.failed else ("green" if one.converged else "blue")
-        text.append(f"service {plain(one.name):<{name}}  ")
+        style = "red" if status.failed else ("green" if status.converged else "blue")
+        text.append(f"service {plain(status.name):<{name}}  ")
         text.append(full * done + empty * (BAR - done), style=style)
-        text.append(f" {one.line}\n")
-        for trouble in one.troubles[:SHOWN_TROUBLES]:
-            text.append(f"  {plain(str(trouble))}\n", style="yellow")
-    if len(shown) < len(standings):
-        text.append(f"… and {len(standings) - len(shown)} more\n")
+        text.append(f" {status.line}\n")
+        for problem in status.troubles[:SHOWN_TROUBLES]:
+            text.append(f"  {plain(str(problem))}\n", style="yellow")
+    if len(visible) < len(standings):
+        text.append(f"… and {len(standings) - len(visible)} more\n")
     if stable_in is not None:
         text.append(
             f"checking for {stable_in:.0f} s that the tasks keep running … ctrl-c ends only this "

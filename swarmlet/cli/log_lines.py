@@ -20,8 +20,11 @@ def read(line: log_lines.Line) -> Said:
     """A line that was asked for with details and timestamps."""
     time, _, rest = line.text.partition(b" ")
     details, _, text = rest.partition(b" ")
-    of = dict(parse_qsl(details.decode(errors="replace"), separator=","))
-    task, node = of.get("com.docker.swarm.task.id"), of.get("com.docker.swarm.node.id", "")
+    attributes = dict(parse_qsl(details.decode(errors="replace"), separator=","))
+    task, node = (
+        attributes.get("com.docker.swarm.task.id"),
+        attributes.get("com.docker.swarm.node.id", ""),
+    )
     if not task:
         return Said(line.stream, b"", "", "", line.text)
     return Said(line.stream, time, task, node, text)

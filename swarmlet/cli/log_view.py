@@ -31,18 +31,18 @@ class LogView:
 
     def show(self, lines: Sequence[Said]) -> None:
         """Print lines."""
-        for stream, some in groupby(lines, attrgetter("stream")):
+        for stream, group in groupby(lines, attrgetter("stream")):
             if stream == SYSTEM_ERROR:
-                self._missing = b" ".join(one.text for one in some).decode(errors="replace")
+                self._missing = b" ".join(line.text for line in group).decode(errors="replace")
                 continue
             err = stream == _STDERR
-            self._app.pour(b"".join(self._worded(one, err=err) for one in some), err=err)
+            self._app.pour(b"".join(self._worded(line, err=err) for line in group), err=err)
 
     def end(self) -> None:
         """Say what is missing. Raises Partial."""
         if self._missing:
-            why = self._missing.rpartition("reasons: ")[2].strip()
-            raise Partial("some logs could not be read", why=why, advice="swarmlet node ls")
+            reasons = self._missing.rpartition("reasons: ")[2].strip()
+            raise Partial("some logs could not be read", why=reasons, advice="swarmlet node ls")
 
     def _worded(self, said: Said, *, err: bool) -> bytes:
         head = self._head(said, err=err) if self._named and said.task else ""

@@ -78,7 +78,7 @@ def service(app: App, /, service: tuple[str, ...], **how: Json) -> None:
 @pass_app
 def stack(app: App, /, stack: str, **how: Json) -> None:
     """Show the logs of all tasks of a stack."""
-    _show(app, [of_service(one) for one in present(app, stack)], how)
+    _show(app, [of_service(service) for service in present(app, stack)], how)
 
 
 @click.command(epilog=example("swarmlet task logs web.1", "swarmlet task logs q3x0f8c1a2"))
@@ -120,13 +120,13 @@ def _show(
     view = LogView(app, timestamps=how["timestamps"], named=named and not how["raw"])
     readers = [partial(_lines, app, source, query) for source in sources]
     if how["follow"]:
-        said = _at_once(readers)
+        batches = _at_once(readers)
     else:
-        said = (lines for reader in readers for lines in reader())
+        batches = (lines for reader in readers for lines in reader())
         if how["tail"] != "all":  # few enough to be put in order
-            every = [line for lines in said for line in lines]
-            said = iter([sorted(every, key=attrgetter("time"))])
-    for lines in said:
+            all_lines = [line for lines in batches for line in lines]
+            batches = iter([sorted(all_lines, key=attrgetter("time"))])
+    for lines in batches:
         view.show(lines)
     view.end()
 
@@ -136,10 +136,10 @@ def last_lines(app: App, task: str, count: int) -> list[str]:
     query = {"stdout": "1", "stderr": "1", "details": "1", "timestamps": "1", "tail": str(count)}
     try:
         source = of_task(app.client.get(f"/tasks/{segment(task)}"))
-        said = [line for lines in _lines(app, source, query) for line in lines if line.task]
+        entries = [line for lines in _lines(app, source, query) for line in lines if line.task]
     except SwarmletError:
         return []
-    last = sorted(said, key=attrgetter("time"))[-count:]
+    last = sorted(entries, key=attrgetter("time"))[-count:]
     return [line.text.decode(errors="replace").rstrip() for line in last]
 
 
@@ -150,32 +150,32 @@ def _lines(app: App, source: Source, query: Mapping[str, str]) -> Iterator[list[
 
 def lines_of(source: Source, pieces: Iterable[bytes]) -> Iterator[list[Said]]:
     """The lines of a log that was asked for with :data:`EVERYTHING`."""
-    cutter = TerminalLines() if source.tty else Frames()
+    splitter = TerminalLines() if source.tty else Frames()
     for piece in pieces:
-        yield [log_lines.read(line) for line in cutter.feed(piece)]
-    yield [log_lines.read(line) for line in cutter.rest()]
+        yield [log_lines.read(line) for line in splitter.feed(piece)]
+    yield [log_lines.read(line) for line in splitter.rest()]
 
 
 def _at_once(readers: Sequence[Callable[[], Iterator[list[Said]]]]) -> Iterator[list[Said]]:
     """Several logs at once. Threads, since each waits for its own; they end with the process."""
-    came: queue.Queue[list[Said] | Exception | None] = queue.Queue(WAITING)
+    batches: queue.Queue[list[Said] | Exception | None] = queue.Queue(WAITING)
 
     def run(reader: Callable[[], Iterator[list[Said]]]) -> None:
         try:
             for lines in reader():
-                came.put(lines)
-            came.put(None)
+                batches.put(lines)
+            batches.put(None)
         except Exception as exc:  # noqa: BLE001 - it is raised where it can be told
-            came.put(exc)
+            batches.put(exc)
 
     for reader in readers:
         threading.Thread(target=run, args=(reader,), daemon=True).start()
-    left = len(readers)
-    while left:
-        found = came.get()
-        if isinstance(found, Exception):
-            raise found
-        if found is None:
-            left -= 1
+    remaining = len(readers)
+    while remaining:
+        batch = batches.get()
+        if isinstance(batch, Exception):
+            raise batch
+        if batch is None:
+            remaining -= 1
         else:
-            yield found
+            yield batch

@@ -186,13 +186,13 @@ def _cannot_write(error: OSError, args: Sequence[str]) -> int:
     """A disk that is full, or broken: the user's, not ours."""
     if error.filename is None:
         _forget_stdout()
-    what = error.filename or "the output"
-    told = CliError(
-        f"{what} cannot be written: {error.strerror or error}",
+    target = error.filename or "the output"
+    cli_error = CliError(
+        f"{target} cannot be written: {error.strerror or error}",
         why="the command itself may have succeeded",
         advice="free space for the output, and check the result before you repeat the command",
     )
-    return _fail(told, args, debug=False)
+    return _fail(cli_error, args, debug=False)
 
 
 def _crash(error: Exception, args: Sequence[str], *, debug: bool) -> int:
@@ -210,12 +210,12 @@ def _crash(error: Exception, args: Sequence[str], *, debug: bool) -> int:
         advice = "please report it with the output of swarmlet --debug …"
     if debug:
         click.echo(text, err=True)
-    told = CliError(
+    cli_error = CliError(
         f"swarmlet itself failed: {type(error).__name__}: {error}",
         why="this is a bug in swarmlet, not a mistake of yours",
         advice=advice,
     )
-    return _fail(told, args, debug=False)
+    return _fail(cli_error, args, debug=False)
 
 
 def _redacted(args: Sequence[str]) -> list[str]:

@@ -60,7 +60,7 @@ def _listed(context: click.Context, group: click.Group) -> Sequence[str]:
 def page(context: click.Context, command: click.Command) -> str:
     """The source of a page. Pure."""
     name = _file(context)
-    about, *more = inspect.cleandoc(command.help or "").split("\n\n")
+    summary, *paragraphs = inspect.cleandoc(command.help or "").split("\n\n")
     options = [
         record for p in command.get_params(context) if (record := p.get_help_record(context))
     ]
@@ -68,19 +68,19 @@ def page(context: click.Context, command: click.Command) -> str:
     epilog = (command.epilog or "").replace("\b\n", "").partition("\n")[2]
     lines = [
         f'.TH {name.upper()} 1 "" "swarmlet {__version__}" "swarmlet"',
-        *_section("NAME", f"{_text(name)} \\- {_text(' '.join(about.split()).rstrip('.'))}"),
+        *_section("NAME", f"{_text(name)} \\- {_text(' '.join(summary.split()).rstrip('.'))}"),
         *_section("SYNOPSIS", f".B {_text(usage)}"),
-        *(_section("DESCRIPTION", "\n.PP\n".join(map(_text, more))) if more else ()),
+        *(_section("DESCRIPTION", "\n.PP\n".join(map(_text, paragraphs))) if paragraphs else ()),
         *_terms("OPTIONS", options),
         *_section("EXAMPLES", f".EX\n{_text(inspect.cleandoc(epilog))}\n.EE"),
     ]
     if isinstance(command, click.Group):
-        below = [
+        subcommands = [
             (item.value, f"{item.help} (see {name}-{item.value}(1))")
             for item in command.shell_complete(context, "")
             if not item.value.startswith("-")
         ]
-        lines += _terms("COMMANDS", below)
+        lines += _terms("COMMANDS", subcommands)
     if context.parent is None:
         lines += _terms("EXIT STATUS", EXIT_STATUSES) + _terms("ENVIRONMENT", ENVIRONMENT)
     else:
@@ -99,10 +99,10 @@ def _section(title: str, text: str) -> list[str]:
 def _terms(title: str, terms: Sequence[tuple[str, str]]) -> list[str]:
     if not terms:
         return []
-    found = [f".SH {title}"]
-    for term, words in terms:
-        found += [".TP", f".B {_text(term)}", _text(" ".join(words.split())) or "\\&"]
-    return found
+    lines = [f".SH {title}"]
+    for term, description in terms:
+        lines += [".TP", f".B {_text(term)}", _text(" ".join(description.split())) or "\\&"]
+    return lines
 
 
 def _text(text: str) -> str:
@@ -137,7 +137,10 @@ def write(folder: Path) -> list[Path]:
 
     root = click.Context(cli, info_name="swarmlet", **cli.context_settings)
     folder.mkdir(parents=True, exist_ok=True)
-    pages = {folder / f"{_file(one)}.1": page(one, command) for one, command in commands(root, cli)}
+    pages = {
+        folder / f"{_file(context)}.1": page(context, command)
+        for context, command in commands(root, cli)
+    }
     for path, text in pages.items():
         path.write_text(text, encoding="utf-8")
     return list(pages)

@@ -73,14 +73,14 @@ def _ranges(given: Json) -> list[Json]:
     """One range of addresses for each subnet; what belongs to it is found by its order."""
     count = max(len(given[key]) for key in ("subnets", "ranges", "gateways"))
     fields = (("Subnet", "subnets"), ("IPRange", "ranges"), ("Gateway", "gateways"))
-    found: list[Json] = [
+    configs: list[Json] = [
         {name: given[key][i] for name, key in fields if i < len(given[key])} for i in range(count)
     ]
     aux = pairs("--aux-address", given["aux"])
     if aux:
-        found = found or [{}]
-        found[0]["AuxiliaryAddresses"] = aux
-    return found
+        configs = configs or [{}]
+        configs[0]["AuxiliaryAddresses"] = aux
+    return configs
 
 
 @click.command(epilog=example("swarmlet network ls", "swarmlet network ls -f scope=swarm"))
@@ -88,16 +88,16 @@ def _ranges(given: Json) -> list[Json]:
 @pass_app
 def ls(app: App, wanted: Wanted, style: str, *, quiet: bool, no_trunc: bool) -> None:
     """List networks: of the cluster, and of this node's engine."""
-    found = app.client.get("/networks", query(wanted) or None) or ()
+    networks = app.client.get("/networks", query(wanted) or None) or ()
     rows = [
         {
-            "ID": one["Id"] if no_trunc else one["Id"][:SHORT_ID],
-            "Name": one["Name"],
-            "Driver": one["Driver"],
-            "Scope": one["Scope"],
-            "Internal": "true" if one.get("Internal") else "false",
+            "ID": network["Id"] if no_trunc else network["Id"][:SHORT_ID],
+            "Name": network["Name"],
+            "Driver": network["Driver"],
+            "Scope": network["Scope"],
+            "Internal": "true" if network.get("Internal") else "false",
         }
-        for one in sorted(found, key=lambda n: str(n["Name"]))
+        for network in sorted(networks, key=lambda n: str(n["Name"]))
     ]
     ids = [row["ID"] for row in rows] if quiet or app.quiet else None
     show(app, COLUMNS, rows, style=style, ids=ids, whole=no_trunc)
@@ -112,9 +112,9 @@ def ls(app: App, wanted: Wanted, style: str, *, quiet: bool, no_trunc: bool) -> 
 @pass_app
 def inspect(app: App, network: tuple[str, ...], style: str, *, verbose: bool) -> None:
     """Show details of networks."""
-    more = {"verbose": "true"} if verbose else None
-    found = [app.client.get(f"/networks/{segment(name)}", more) for name in network]
-    print_objects(app, found, style or app.style)
+    params = {"verbose": "true"} if verbose else None
+    networks = [app.client.get(f"/networks/{segment(name)}", params) for name in network]
+    print_objects(app, networks, style or app.style)
 
 
 @click.command(epilog=example("swarmlet network rm backend"))
@@ -124,7 +124,7 @@ def inspect(app: App, network: tuple[str, ...], style: str, *, verbose: bool) ->
 def rm(app: App, network: tuple[str, ...], *, force: bool) -> None:
     """Remove unused networks."""
 
-    def act(name: str) -> None:
+    def remove(name: str) -> None:
         try:
             with app.slowly(f"waiting for the last tasks to leave {name} …"):
                 app.client_with(timeout=REMOVING).delete(f"/networks/{segment(name)}")
@@ -133,7 +133,7 @@ def rm(app: App, network: tuple[str, ...], *, force: bool) -> None:
                 raise
         app.out(name)
 
-    each(app, network, act)
+    each(app, network, remove)
 
 
 @click.command(epilog=example("swarmlet network prune --force --filter until=24h"))

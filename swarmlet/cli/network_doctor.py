@@ -52,14 +52,14 @@ class Unwell(CliError):
 @pass_app
 def plan(app: App, style: str) -> None:
     """Show the forwarding plan of this node: devices, routes, rules and backends."""
-    found = app.client.get("/swarmlet/network/plan")
-    if found["Failure"]:
-        app.warn(f"the kernel does not match this plan yet: {found['Failure']}")
+    response = app.client.get("/swarmlet/network/plan")
+    if response["Failure"]:
+        app.warn(f"the kernel does not match this plan yet: {response['Failure']}")
     style = style or app.style
     if style and style != "table":
-        print_object(app, found, style)
+        print_object(app, response, style)
         return
-    for line in str(found["Text"]).splitlines():
+    for line in str(response["Text"]).splitlines():
         app.out(plain(line))
 
 
@@ -79,27 +79,31 @@ def doctor(app: App, style: str, *, fix: bool) -> None:
 def examine(app: App, *, fix: bool = False) -> Sequence[Finding]:
     """Ask all nodes that this one can ask."""
     info = app.client.get("/info")
-    here = info.get("Swarm") or {}
-    if here.get("ControlAvailable"):
+    swarm_info = info.get("Swarm") or {}
+    if swarm_info.get("ControlAvailable"):
         nodes = nodes_of(app)
         up = [node for node in nodes if node.up]
         reports, silent = ask_all(app, up, lambda node: check_network(app, node.id, fix=fix))
     else:
-        own = Node(str(here.get("NodeID", "")), str(info.get("Name", "")), here.get("NodeAddr", ""))
+        own_node = Node(
+            str(swarm_info.get("NodeID", "")),
+            str(info.get("Name", "")),
+            swarm_info.get("NodeAddr", ""),
+        )
         report = check_network(app, fix=fix)
-        nodes = [own, *(_peer(one) for one in report["Peers"])]
-        reports, silent = {own.id: report}, dict[str, Silent]()
+        nodes = [own_node, *(_peer(peer) for peer in report["Peers"])]
+        reports, silent = {own_node.id: report}, dict[str, Silent]()
     return verdicts.judge(nodes, reports, silent, fixed=fix)
 
 
 def nodes_of(app: App) -> list[Node]:
     """All nodes of the cluster, as a manager lists them."""
-    return [_node(one) for one in app.client.get("/nodes") or ()]
+    return [_node(node) for node in app.client.get("/nodes") or ()]
 
 
 def _node(one: Json) -> Node:
     status = one.get("Status") or {}
-    said = str(status.get("Message", "")) if status.get("State") == "ready" else ""
+    message = str(status.get("Message", "")) if status.get("State") == "ready" else ""
     name = str((one.get("Description") or {}).get("Hostname", "")) or str(one["ID"])
     return Node(
         str(one["ID"]),
@@ -108,8 +112,8 @@ def _node(one: Json) -> Node:
         up=status.get("State") != "down",
         heard=status.get("State") == "ready" or status.get("Message") == HEARD_BY_OTHERS,
         manager=one["Spec"]["Role"] == "manager",
-        copied=said if said != STATE_DIFFERS else "",
-        differs=said == STATE_DIFFERS,
+        copied=message if message != STATE_DIFFERS else "",
+        differs=message == STATE_DIFFERS,
     )
 
 
@@ -135,16 +139,16 @@ def ask_all(
     from queue import Empty, SimpleQueue
     from threading import Thread
 
-    todo, came = SimpleQueue[Node](), SimpleQueue[tuple[Node, T | Exception]]()
+    todo, replies = SimpleQueue[Node](), SimpleQueue[tuple[Node, T | Exception]]()
 
     def run() -> None:
         with suppress(Empty):
             while True:
                 node = todo.get_nowait()
                 try:
-                    came.put((node, ask(node)))
+                    replies.put((node, ask(node)))
                 except Exception as exc:  # noqa: BLE001 - it is raised where it can be told
-                    came.put((node, exc))
+                    replies.put((node, exc))
 
     for node in nodes:
         todo.put(node)
@@ -153,7 +157,7 @@ def ask_all(
     reports: dict[str, T] = {}
     silent: dict[str, Silent] = {}
     for number in range(1, len(nodes) + 1):
-        node, answer = came.get()
+        node, answer = replies.get()
         if isinstance(answer, SwarmletError):
             silent[node.id] = Silent(answer.message, answer.advice)
         elif isinstance(answer, Exception):
@@ -165,7 +169,7 @@ def ask_all(
 
 
 def _tell(app: App, found: Sequence[Finding], *, style: str) -> None:
-    rows = [{c.field: cell for c, cell in zip(COLUMNS, one, strict=True)} for one in found]
+    rows = [{c.field: cell for c, cell in zip(COLUMNS, finding, strict=True)} for finding in found]
     hidden = 0
     if style in {"", "table"} and len(rows) > SHOWN:
         rows = [row for row in rows if row["Result"] != verdicts.OK]
@@ -173,6 +177,6 @@ def _tell(app: App, found: Sequence[Finding], *, style: str) -> None:
     show(app, COLUMNS, rows, style=style, whole=True)
     if hidden:
         app.note(f"{hidden} more checks are ok; --format json shows them")
-    if any(one.result == verdicts.PROBLEM for one in found):
+    if any(finding.result == verdicts.PROBLEM for finding in found):
         raise Unwell(verdicts.count(found), advice="the last column says what to do")
     app.note(f"{len(found)} checks, no problem.")

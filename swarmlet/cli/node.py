@@ -29,12 +29,12 @@ FILTERS: Final = ("id", "label", "membership", "name", "node.label", "role")
 @pass_app
 def ls(app: App, wanted: Wanted, style: str, *, quiet: bool, no_trunc: bool) -> None:
     """List nodes. The star marks the node that answers this command."""
-    found = list(app.client.get("/nodes", query(wanted) or None) or ())
-    here = app.client.node_id()
-    found.sort(key=lambda n: (str((n.get("Description") or {}).get("Hostname", "")), n["ID"]))
+    nodes = list(app.client.get("/nodes", query(wanted) or None) or ())
+    own_id = app.client.node_id()
+    nodes.sort(key=lambda n: (str((n.get("Description") or {}).get("Hostname", "")), n["ID"]))
     style = style or app.style or "table"
-    cells = [_row(node, here, mark=style == "table") for node in found]
-    ids = [str(node["ID"]) for node in found] if quiet or app.quiet else None
+    cells = [_row(node, own_id, mark=style == "table") for node in nodes]
+    ids = [str(node["ID"]) for node in nodes] if quiet or app.quiet else None
     show(app, COLUMNS, cells, style=style, ids=ids, whole=no_trunc)
 
 
@@ -68,11 +68,11 @@ def _manager(node: Json) -> str:
 @pass_app
 def ps(app: App, /, node: tuple[str, ...], wanted: Wanted, style: str, **how: bool) -> None:
     """List the tasks of nodes (default: this node)."""
-    found = []
+    node_tasks = []
     for name in node or ("self",):
         node_id = resolve(app, name)["ID"]
-        found += tasks.fetch(app, filters(**wanted, node=[node_id]))
-    tasks.print_tasks(app, found, style=style, **how)
+        node_tasks += tasks.fetch(app, filters(**wanted, node=[node_id]))
+    tasks.print_tasks(app, node_tasks, style=style, **how)
 
 
 def resolve(app: App, name: str) -> Json:
@@ -89,22 +89,22 @@ def resolve(app: App, name: str) -> Json:
 @pass_app
 def inspect(app: App, node: tuple[str, ...], style: str, *, pretty: bool) -> None:
     """Show details of nodes."""
-    found = [resolve(app, name) for name in node]
+    nodes = [resolve(app, name) for name in node]
     if not pretty:
-        print_objects(app, found, style or app.style)
+        print_objects(app, nodes, style or app.style)
         return
-    for one in found:
-        spec, said = one.get("Spec") or {}, one.get("Description") or {}
-        status = one.get("Status") or {}
+    for details in nodes:
+        spec, description = details.get("Spec") or {}, details.get("Description") or {}
+        status = details.get("Status") or {}
         facts = {
-            "ID": one["ID"],
-            "Hostname": said.get("Hostname", ""),
+            "ID": details["ID"],
+            "Hostname": description.get("Hostname", ""),
             "Role": spec.get("Role", ""),
             "State": " ".join(filter(None, (status.get("State"), status.get("Message")))),
             "Availability": spec.get("Availability", ""),
             "Address": status.get("Addr", ""),
-            "Manager": _manager(one) or "no",
-            "Engine": (said.get("Engine") or {}).get("EngineVersion", ""),
+            "Manager": _manager(details) or "no",
+            "Engine": (description.get("Engine") or {}).get("EngineVersion", ""),
             "Labels": ", ".join(f"{k}={v}" for k, v in sorted((spec.get("Labels") or {}).items())),
         }
         for name, value in facts.items():

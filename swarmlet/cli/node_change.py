@@ -77,7 +77,7 @@ def _edit(spec: Json, given: Mapping[str, Any]) -> None:
     labels = dict(spec.get("Labels") or {})
     for key in given["label_rm"]:
         labels.pop(key, None)
-    labels |= {k: v for k, _, v in (one.partition("=") for one in given["label_add"])}
+    labels |= {k: v for k, _, v in (label.partition("=") for label in given["label_add"])}
     spec["Labels"] = labels
     if given["availability"]:
         spec["Availability"] = given["availability"]
@@ -94,11 +94,11 @@ def _set(key: str, value: str) -> Callable[[Json], bool]:
 
 
 def _role(app: App, names: tuple[str, ...], role: str) -> None:
-    def act(name: str) -> None:
+    def set_role(name: str) -> None:
         changed = change(app, name, _set("Role", role))
         app.out(f"Node {name} {'is now' if changed else 'was already'} a {role}.")
 
-    each(app, names, act)
+    each(app, names, set_role)
 
 
 @click.command(epilog=example("swarmlet node promote wrk-1"))
@@ -134,28 +134,28 @@ def lead(app: App, node: str) -> None:
 def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
     """Move all tasks to other nodes, and run no new tasks on these nodes."""
 
-    def act(name: str) -> None:
+    def drain_node(name: str) -> None:
         change(app, name, _set("Availability", "drain"))
         if wait:
             _wait_empty(app, name, seconds(timeout))
         app.out(f"Node {name} is {'empty' if wait else 'draining'}.")
 
-    each(app, node, act)
+    each(app, node, drain_node)
 
 
 def _wait_empty(app: App, name: str, limit: float | None) -> None:
     node_id = resolve(app, name)["ID"]
 
     def live() -> int:
-        found = tasks.fetch(app, filters(node=[node_id]))
-        return sum(1 for t in found if (t.get("Status") or {}).get("State") in LIVE)
+        node_tasks = tasks.fetch(app, filters(node=[node_id]))
+        return sum(1 for t in node_tasks if (t.get("Status") or {}).get("State") in LIVE)
 
     emptying.until_gone(
         app,
         live,
-        say=lambda left: f"{name}: {emptying.tasks(left)} still running",
-        late=lambda left: DidNotConverge(
-            f"{name} still runs {left} tasks", advice=f"swarmlet node ps {name}"
+        say=lambda remaining: f"{name}: {emptying.tasks(remaining)} still running",
+        late=lambda remaining: DidNotConverge(
+            f"{name} still runs {remaining} tasks", advice=f"swarmlet node ps {name}"
         ),
         limit=limit,
     )
@@ -171,11 +171,11 @@ LIVE: Final = frozenset({"accepted", "preparing", "ready", "starting", "running"
 def activate(app: App, node: tuple[str, ...]) -> None:
     """Let drained or paused nodes run new tasks again."""
 
-    def act(name: str) -> None:
+    def activate_node(name: str) -> None:
         change(app, name, _set("Availability", "active"))
         app.out(f"Node {name} is active.")
 
-    each(app, node, act)
+    each(app, node, activate_node)
 
 
 @click.command(epilog=example("swarmlet node rm wrk-2", "swarmlet node rm --force wrk-2"))
@@ -185,8 +185,8 @@ def activate(app: App, node: tuple[str, ...]) -> None:
 def rm(app: App, node: tuple[str, ...], *, force: bool) -> None:
     """Remove nodes from the cluster that have left or are down."""
 
-    def act(name: str) -> None:
+    def remove(name: str) -> None:
         app.client.delete(f"/nodes/{segment(resolve(app, name)['ID'])}", {"force": str(int(force))})
         app.out(name)
 
-    each(app, node, act)
+    each(app, node, remove)

@@ -72,7 +72,7 @@ NO_TRUNC: Final = click.option("--no-trunc", is_flag=True, help="Do not shorten 
 WATCH: Final = click.option("-w", "--watch", is_flag=True, help="Keep running and show changes.")
 HUSH: Final = click.option(
     "-q", "--quiet", is_flag=True, expose_value=False, help="Do not show progress.",
-    callback=lambda context, _, given: context.ensure_object(App).hush(given),
+    callback=lambda context, _, value: context.ensure_object(App).hush(value),
 )  # fmt: skip
 DETACH: Final = click.option("-d", "--detach", is_flag=True, help="Do not wait for the result.")
 TIMEOUT: Final = click.option(
@@ -106,7 +106,7 @@ def filtered(*keys: str, flags: Sequence[str] = ("-f", "--filter")) -> Callable[
     """Give a command ``-f KEY=VALUE``; what it is handed is :data:`Wanted`."""
     return click.option(
         *flags, "wanted", multiple=True, metavar="KEY=VALUE",
-        callback=lambda _context, _param, given: _wanted(given, keys),
+        callback=lambda _context, _param, values: _wanted(values, keys),
         shell_complete=partial(_filter_offers, keys),
         help=f"Filter by {', '.join(keys)}.",
     )  # fmt: skip
@@ -145,17 +145,17 @@ def pairs(flag: str, texts: Sequence[str]) -> dict[str, str]:
 
 def _wanted(given: Sequence[str], known: Sequence[str]) -> Wanted:
     """What ``-f key=value`` was given. Raises BadValue: an unknown key lists the known ones."""
-    chosen: dict[str, list[str]] = {}
-    for one in given:
-        key, equals, value = one.partition("=")
+    criteria: dict[str, list[str]] = {}
+    for term in given:
+        key, equals, value = term.partition("=")
         if not equals or key not in known:
             raise BadValue(
-                f"cannot filter by {one!r}",
+                f"cannot filter by {term!r}",
                 why="" if equals else "a filter is written KEY=VALUE",
                 advice=f"the keys are {', '.join(known)}",
             )
-        chosen.setdefault(key, []).append(value)
-    return chosen
+        criteria.setdefault(key, []).append(value)
+    return criteria
 
 
 def _filter_offers(

@@ -68,14 +68,14 @@ def _one(client: Client, image: str, headers: Headers) -> Answer:
     name = tagged(image)
     path = f"/distribution/{quote(name, safe='/:')}/json"
     try:
-        found = client.call("GET", path, headers=headers)
+        distribution = client.call("GET", path, headers=headers)
     except RemoteError as error:
         return Unknown(error.message)
     except NoAnswer as error:
         return Unknown(error.why)
     try:
-        digest = str(found["Descriptor"]["digest"])
-        platforms = [_platform(one) for one in found.get("Platforms") or ()]
+        digest = str(distribution["Descriptor"]["digest"])
+        platforms = [_platform(platform) for platform in distribution.get("Platforms") or ()]
     except (AttributeError, KeyError, TypeError):
         digest, platforms = "", []
     if not _DIGEST.fullmatch(digest):

@@ -24,26 +24,26 @@ def running(app: App, wanted: str) -> Json | None:
 
 def latest(app: App, wanted: str) -> Json:
     """The task that is meant, also one that has ended. Raises Absent."""
-    found = _find(app, wanted, runs=False)
-    if found is None:
+    task = _find(app, wanted, runs=False)
+    if task is None:
         raise Absent(f"there is no task {wanted}", advice="swarmlet task ls lists the tasks")
-    return found
+    return task
 
 
 def _find(app: App, wanted: str, *, runs: bool) -> Json | None:
-    service, _, place = wanted.partition(".")
-    if "." in place:  # web.1.IDENTIFIER
-        return _get(app, f"/tasks/{segment(place.rpartition('.')[2])}")
+    service, _, slot = wanted.partition(".")
+    if "." in slot:  # web.1.IDENTIFIER
+        return _get(app, f"/tasks/{segment(slot.rpartition('.')[2])}")
     owner = _get(app, f"/services/{segment(service)}")
     if owner is None or service not in (owner["ID"], owner["Spec"]["Name"]):
         return _get(app, f"/tasks/{segment(wanted)}")
-    found = tasks.fetch(app, filters(service=[owner["ID"]]))
-    by_name = place and not place.isdigit()
-    chosen = best(found, place, tasks.Names(app).nodes if by_name else {}, runs=runs)
-    if chosen is None:
-        what = "does not run" if runs else "has no tasks"
-        raise Absent(f"{wanted} {what}", advice=f"swarmlet service ps {service} shows its tasks")
-    return chosen
+    candidates = tasks.fetch(app, filters(service=[owner["ID"]]))
+    by_name = slot and not slot.isdigit()
+    task = best(candidates, slot, tasks.Names(app).nodes if by_name else {}, runs=runs)
+    if task is None:
+        problem = "does not run" if runs else "has no tasks"
+        raise Absent(f"{wanted} {problem}", advice=f"swarmlet service ps {service} shows its tasks")
+    return task
 
 
 def best(
@@ -58,11 +58,11 @@ def best(
         state = (task.get("Status") or {}).get("State")
         return (RUNNING.index(state) if state in RUNNING else -1, str(task.get("CreatedAt", "")))
 
-    def there(task: Json) -> bool:
+    def is_in_slot(task: Json) -> bool:
         node = str(task.get("NodeID", ""))
         return place in ("", str(task.get("Slot") or ""), node, hostnames.get(node))
 
-    fit = [task for task in found if there(task) and not (runs and rank(task)[0] < 0)]
+    fit = [task for task in found if is_in_slot(task) and not (runs and rank(task)[0] < 0)]
     return max(fit, key=rank, default=None)
 
 

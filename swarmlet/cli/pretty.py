@@ -67,8 +67,11 @@ def _lines(values: Mapping[str, Json]) -> list[str]:
 
 def _files(container: Json, kind: Kind) -> str:
     """``key -> site.key``: names, and what the containers call them."""
-    found = container.get(kind.field) or ()
-    return ", ".join(f"{one[kind.name]}->{(one.get('File') or {}).get('Name')}" for one in found)
+    references = container.get(kind.field) or ()
+    return ", ".join(
+        f"{reference[kind.name]}->{(reference.get('File') or {}).get('Name')}"
+        for reference in references
+    )
 
 
 def _pairs(labels: Json) -> str:
@@ -89,8 +92,8 @@ def _amounts(found: Json) -> str:
         parts.append(quantities.short_size(found["MemoryBytes"]))
     if found.get("Pids"):
         parts.append(f"{found['Pids']} processes")
-    for one in found.get("GenericResources") or ():
-        resource = one.get("DiscreteResourceSpec") or one.get("NamedResourceSpec") or {}
+    for generic in found.get("GenericResources") or ():
+        resource = generic.get("DiscreteResourceSpec") or generic.get("NamedResourceSpec") or {}
         parts.append(f"{resource.get('Kind')}={resource.get('Value', 0)}")
     return ", ".join(parts)
 

@@ -100,13 +100,13 @@ def code_of(error: SwarmletError) -> str:
 def render(error: SwarmletError, *, color: bool) -> str:
     """An error in four lines: what, why, fix, code. A line with nothing to say is left out."""
     code = code_of(error)
-    why = str(getattr(error, "why", ""))
+    reason = str(getattr(error, "why", ""))
     # How a command is typed is no way out for a file that cannot be read.
-    fix = error.advice or ("" if why and code == Usage.code else _ADVICE.get(code, ""))
+    fix = error.advice or ("" if reason and code == Usage.code else _ADVICE.get(code, ""))
     head = click.style("error:", fg="red", bold=True) if color else "error:"
     lines = [f"{head} {plain(ours(error.message))}"]
-    if why:
-        lines.append(f"  why:  {plain(why)}")
+    if reason:
+        lines.append(f"  why:  {plain(reason)}")
     if fix:
         lines.append(f"  fix:  {plain(fix)}")
     lines.append(f"  code: {code}   exit status {exit_status_of(error)}")
@@ -122,8 +122,8 @@ def from_click(error: click.ClickException) -> CliError:
     command = error.ctx.command_path if error.ctx else "swarmlet"
     fix = f"{command} --help shows the options and an example"
     if isinstance(error, click.NoSuchOption):
-        if why := NO_OPTIONS.get(error.option_name):
-            return Unsupported(f"{command} has no {error.option_name}", why=why, advice=fix)
+        if reason := NO_OPTIONS.get(error.option_name):
+            return Unsupported(f"{command} has no {error.option_name}", why=reason, advice=fix)
         if error.option_name in ROOT_OPTIONS:
             fix = f"put it before the command: swarmlet {error.option_name} … {_tail(command)}"
         elif error.possibilities:
@@ -158,5 +158,5 @@ _COLOUR: Final = re.compile(r"(\x1b\[[0-9;]*m|\t)")
 def harmless(text: bytes) -> bytes:
     """A line for a terminal: coloured perhaps, but no more than a line."""
     parts = _COLOUR.split(text.decode(errors="replace").rstrip("\r\n"))
-    kept = "".join(part if i % 2 else plain(part) for i, part in enumerate(parts))
-    return (f"{kept}\x1b[0m\n" if "\x1b" in kept else f"{kept}\n").encode()
+    sanitized = "".join(part if i % 2 else plain(part) for i, part in enumerate(parts))
+    return (f"{sanitized}\x1b[0m\n" if "\x1b" in sanitized else f"{sanitized}\n").encode()

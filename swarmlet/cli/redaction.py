@@ -85,7 +85,7 @@ _TELLING: Final = tuple(
 def shown(found: Json) -> Json:
     """An answer of the API with what is harmless of it. Of variables and labels the names stay."""
     if isinstance(found, list):
-        return [shown(one) for one in found]
+        return [shown(element) for element in found]
     if not isinstance(found, dict):
         return found
     return {k: shown(v) if k in SHOWN else _names(k, v) for k, v in found.items()}
@@ -93,7 +93,7 @@ def shown(found: Json) -> Json:
 
 def _names(key: str, value: Json) -> Json:
     if key == "Env" and isinstance(value, list):
-        return [str(one).partition("=")[0] for one in value]
+        return [str(entry).partition("=")[0] for entry in value]
     if key == "Labels" and isinstance(value, dict):
         return list(value)
     return HIDDEN if value and isinstance(value, str | list | dict) else value
@@ -102,8 +102,8 @@ def _names(key: str, value: Json) -> Json:
 def private_values(found: Json) -> Iterator[str]:
     """What users wrote in answers of the API: values of variables and labels, commands, options."""
     if isinstance(found, list):
-        for one in found:
-            yield from private_values(one)
+        for element in found:
+            yield from private_values(element)
     elif isinstance(found, dict):
         for key, value in found.items():
             yield from _texts(value) if key in _PRIVATE else private_values(value)
@@ -111,12 +111,12 @@ def private_values(found: Json) -> Iterator[str]:
 
 def _texts(value: Json) -> Iterator[str]:
     if isinstance(value, dict):
-        for name, one in value.items():
+        for name, element in value.items():
             if not name.startswith(("com.docker.", "swarmlet.")):  # names of services and the like
-                yield from _texts(one)
+                yield from _texts(element)
     elif isinstance(value, list):
-        for one in value:
-            yield from _texts(one)
+        for element in value:
+            yield from _texts(element)
     elif isinstance(value, str):
         yield from (value, value.partition("=")[2], *value.splitlines())
         yield from (word for word in value.split() if len(word) >= _SHORTEST_WORD)
@@ -134,17 +134,17 @@ class Cleaner:
     """Takes private values, and what looks like a secret, out of texts."""
 
     def __init__(self, private: Iterable[str]) -> None:
-        spelled = {s for value in private for s in _spellings(value)}
-        worth = (v for v in spelled if len(v) >= _SHORTEST and v.lower() not in _WORDS)
+        spellings = {s for value in private for s in _spellings(value)}
+        significant = (v for v in spellings if len(v) >= _SHORTEST and v.lower() not in _WORDS)
         #: Longest first: one may be a part of another.
-        self._private = sorted(worth, key=len, reverse=True)
+        self._private = sorted(significant, key=len, reverse=True)
 
     def text(self, text: str) -> str:
         """A text without them."""
         for value in self._private:
             text = text.replace(value, HIDDEN)
-        for telling in _TELLING:
-            text = telling.sub(rf"\1{HIDDEN}", text)
+        for pattern in _TELLING:
+            text = pattern.sub(rf"\1{HIDDEN}", text)
         return text
 
     def tree(self, found: Json, *, key: str = "") -> Json:
@@ -153,9 +153,9 @@ class Cleaner:
         Names are not: a service may be called as one of its variables says.
         """
         if isinstance(found, list):
-            return [self.tree(one, key=key) for one in found]
+            return [self.tree(element, key=key) for element in found]
         if isinstance(found, dict):
-            return {name: self.tree(one, key=name) for name, one in found.items()}
+            return {name: self.tree(value, key=name) for name, value in found.items()}
         if not isinstance(found, str):
             return found
         if key in _FREE:

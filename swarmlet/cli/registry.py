@@ -15,8 +15,8 @@ HUB: Final = "https://index.docker.io/v1/"
 def registry_of(image: str) -> str:
     """The key under which Docker keeps the login for an image."""
     first, slash, _ = image.partition("/")
-    named = slash and ("." in first or ":" in first or first == "localhost")
-    return first if named and first != "docker.io" else HUB
+    has_registry = slash and ("." in first or ":" in first or first == "localhost")
+    return first if has_registry and first != "docker.io" else HUB
 
 
 def auth_header(image: str) -> dict[str, str]:

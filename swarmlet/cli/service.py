@@ -18,8 +18,8 @@ Json = Any
 @pass_app
 def ls(app: App, wanted: Wanted, style: str, *, quiet: bool, no_trunc: bool) -> None:
     """List services."""
-    found = services.fetch(app, query(wanted))
-    services.print_services(app, found, style=style, quiet=quiet, no_trunc=no_trunc)
+    matches = services.fetch(app, query(wanted))
+    services.print_services(app, matches, style=style, quiet=quiet, no_trunc=no_trunc)
 
 
 @click.command(epilog=example("swarmlet service ps web", "swarmlet service ps --no-trunc web"))
@@ -30,8 +30,8 @@ def ls(app: App, wanted: Wanted, style: str, *, quiet: bool, no_trunc: bool) -> 
 def ps(app: App, /, service: tuple[str, ...], wanted: Wanted, style: str, **how: bool) -> None:
     """List the tasks of services, earlier ones included."""
     ids = [str(services.get(app, name)["ID"]) for name in service]
-    found = tasks.fetch(app, filters(**wanted, service=ids))
-    tasks.print_tasks(app, found, style=style, **how)
+    service_tasks = tasks.fetch(app, filters(**wanted, service=ids))
+    tasks.print_tasks(app, service_tasks, style=style, **how)
 
 
 @click.command(
@@ -43,15 +43,15 @@ def ps(app: App, /, service: tuple[str, ...], wanted: Wanted, style: str, **how:
 @pass_app
 def inspect(app: App, service: tuple[str, ...], style: str, *, pretty: bool) -> None:
     """Show details of services."""
-    found = [services.get(app, name) for name in service]
+    documents = [services.get(app, name) for name in service]
     if not pretty:
-        print_objects(app, found, style or app.style)
+        print_objects(app, documents, style or app.style)
         return
     from swarmlet.cli.pretty import facts
     from swarmlet.cli.service_history import latest
 
-    for one in found:
-        for line in facts(one):
+    for details in documents:
+        for line in facts(details):
             app.out(line)
-        for number, line in enumerate(latest(app, one["ID"])):
+        for number, line in enumerate(latest(app, details["ID"])):
             app.out(f"{'' if number else 'Changed:':<14}{line}")

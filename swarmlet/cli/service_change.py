@@ -32,19 +32,20 @@ def settle(
         return
     from swarmlet.cli.waiting import wait
 
-    for one in wait(app, ids, timeout=timeout, follow=follow, unchanged=unchanged):
-        if one.wanted == 0 and not one.updating:
+    for status in wait(app, ids, timeout=timeout, follow=follow, unchanged=unchanged):
+        if status.wanted == 0 and not status.updating:
             app.note(
-                f"service {one.name}: {'set to 0 tasks' if one.idle else 'no node can run it'}"
+                f"service {status.name}: "
+                f"{'set to 0 tasks' if status.idle else 'no node can run it'}"
             )
             continue
-        state = "job complete" if one.job else "converged"
-        ended = f", {len(one.endings)} complete" if one.endings else ""
-        app.note(f"service {one.name}: {one.running}/{one.wanted} {state}{ended}")
-        for trouble in one.troubles if one.released else ():
-            app.warn(f"{trouble}; it starts when a node has room")
-        for remark in one.remarks:
-            app.warn(plain(str(remark)))
+        state = "job complete" if status.job else "converged"
+        suffix = f", {len(status.endings)} complete" if status.endings else ""
+        app.note(f"service {status.name}: {status.running}/{status.wanted} {state}{suffix}")
+        for problem in status.troubles if status.released else ():
+            app.warn(f"{problem}; it starts when a node has room")
+        for warning in status.remarks:
+            app.warn(plain(str(warning)))
 
 
 def pass_on_warnings(app: App, answer: Json) -> None:
@@ -127,9 +128,9 @@ def _with_network_ids(app: App, given: Json) -> Json:
     from swarmlet.cli import service_values
 
     def ident(name: str) -> str:
-        found = app.client.find(f"/networks/{segment(name)}", {"scope": "swarm"})
+        network = app.client.find(f"/networks/{segment(name)}", {"scope": "swarm"})
         # the daemon knows whether a service can join another one, and says why not
-        return str(found["Id"]) if found else name
+        return str(network["Id"]) if network else name
 
     changed = dict(given)
     try:
@@ -146,22 +147,22 @@ def change(app: App, name: str, given: Json) -> None:
     """Read a service, apply options to its spec, write it back."""
     pin = _pin(app, given)
     for attempt in range(ATTEMPTS):
-        found = services.get(app, name)
-        spec = service_edit.updated(found["Spec"], given)
+        service = services.get(app, name)
+        spec = service_edit.updated(service["Spec"], given)
         files.identify(app, spec)
         image = service_edit.image_of(spec)
         headers = service_edit.registry_headers(image, wanted=given.get("with_registry_auth"))
         pin(spec)
-        query = {"version": str(found["Version"]["Index"]), "registryAuthFrom": "spec"}
+        query = {"version": str(service["Version"]["Index"]), "registryAuthFrom": "spec"}
         try:
             answer = app.client.post(
-                f"/services/{segment(found['ID'])}/update", spec, query, headers
+                f"/services/{segment(service['ID'])}/update", spec, query, headers
             )
         except RemoteError as error:
             if not out_of_sequence(error) or attempt == ATTEMPTS - 1:
                 raise
         else:
-            for warning in service_edit.removal_warnings(found["Spec"], given):
+            for warning in service_edit.removal_warnings(service["Spec"], given):
                 app.warn(warning)
             pass_on_warnings(app, answer)
             return
@@ -175,8 +176,8 @@ def _pin(app: App, given: Json) -> Callable[[Json], None]:
     from swarmlet.cli import pinning
 
     headers = service_edit.registry_headers(image, wanted=given.get("with_registry_auth"))
-    wanted = {} if given.get("no_resolve_image") else {image: headers}
-    answer = pinning.ask(app, wanted).get(image)
+    images = {} if given.get("no_resolve_image") else {image: headers}
+    answer = pinning.ask(app, images).get(image)
     if isinstance(answer, pinning.Unknown):
         app.warn(pinning.unknown(image, answer))
     return lambda spec: pinning.put(spec, answer)
@@ -184,9 +185,9 @@ def _pin(app: App, given: Json) -> Callable[[Json], None]:
 
 def _settle_one(app: App, name: str, *, detach: bool, timeout: float | None) -> None:
     if not detach:
-        found = str(services.get(app, name)["ID"])
+        service_id = str(services.get(app, name)["ID"])
         follow = f"swarmlet service ps {name}"
-        settle(app, [found], detach=False, timeout=timeout, follow=follow)
+        settle(app, [service_id], detach=False, timeout=timeout, follow=follow)
 
 
 @click.command(epilog=example("swarmlet service scale web=5 worker=2"))
@@ -199,20 +200,20 @@ def _settle_one(app: App, name: str, *, detach: bool, timeout: float | None) -> 
 def scale(app: App, scales: tuple[str, ...], timeout: str, *, detach: bool) -> None:
     """Set the number of replicas of services, and wait until they run."""
     limit = seconds(timeout)
-    wanted: dict[str, str] = {}
-    for one in scales:
-        name, equals, number = one.rpartition("=")
+    replicas: dict[str, str] = {}
+    for argument in scales:
+        name, equals, number = argument.rpartition("=")
         if not equals or not number.isdigit():
-            raise Usage(f"expected SERVICE=REPLICAS, not {one!r}", advice="for example web=3")
-        wanted[name] = number
+            raise Usage(f"expected SERVICE=REPLICAS, not {argument!r}", advice="for example web=3")
+        replicas[name] = number
     done: list[str] = []
 
-    def act(name: str) -> None:
-        change(app, name, {"replicas": wanted[name]})
-        app.out(f"{name} scaled to {wanted[name]}")
+    def scale_service(name: str) -> None:
+        change(app, name, {"replicas": replicas[name]})
+        app.out(f"{name} scaled to {replicas[name]}")
         done.append(str(services.get(app, name)["ID"]))
 
-    each(app, list(wanted), act)
+    each(app, list(replicas), scale_service)
     settle(app, done, detach=detach, timeout=limit, follow="swarmlet service ls")
 
 
@@ -236,10 +237,10 @@ def rollback(app: App, service: str, to: int | None, timeout: str, *, detach: bo
 
 
 def _roll_back(app: App, name: str, to: int | None = None) -> None:
-    found = services.get(app, name)
-    back = "previous" if to is None else str(to)
-    query = {"version": str(found["Version"]["Index"]), "rollback": back}
-    app.client.post(f"/services/{segment(found['ID'])}/update", found["Spec"], query)
+    service = services.get(app, name)
+    target = "previous" if to is None else str(to)
+    query = {"version": str(service["Version"]["Index"]), "rollback": target}
+    app.client.post(f"/services/{segment(service['ID'])}/update", service["Spec"], query)
 
 
 @click.command(epilog=example("swarmlet service rm web"))
@@ -248,8 +249,8 @@ def _roll_back(app: App, name: str, to: int | None = None) -> None:
 def rm(app: App, service: tuple[str, ...]) -> None:
     """Remove services and stop their tasks."""
 
-    def act(name: str) -> None:
+    def remove(name: str) -> None:
         app.client.delete(f"/services/{segment(name)}")
         app.out(name)
 
-    each(app, service, act)
+    each(app, service, remove)

@@ -47,14 +47,15 @@ def updated(before: Json, given: Given) -> Json:
     """A spec with the options of an update applied."""
     spec = copy.deepcopy(before)
     container = _at(spec, CONTAINER)
-    if beside := spec.pop("Networks", None):  # other clients name them there: the template's count
-        spec["TaskTemplate"].setdefault("Networks", beside)
+    # other clients name them there: the template's count
+    if legacy_networks := spec.pop("Networks", None):
+        spec["TaskTemplate"].setdefault("Networks", legacy_networks)
     if given.get("image") is not None:
         container["Image"] = given["image"]
     if given.get("args") is not None:
         container["Args"] = _read("--args", words, given["args"])
-    for many in MANY:
-        _remove(spec, many, given.get(keyword(many.flag + "-rm")) or ())
+    for list_flag in MANY:
+        _remove(spec, list_flag, given.get(keyword(list_flag.flag + "-rm")) or ())
     _remove_superseded(spec, given)
     _apply(spec, given)
     if given.get("force"):
@@ -78,13 +79,13 @@ def _remove_superseded(spec: Json, given: Given) -> None:
 
 def removal_warnings(spec: Json, given: Given) -> Iterator[str]:
     """A warning for each ``-rm`` option that names something which the service does not have."""
-    for many in MANY:
-        for text in given.get(keyword(f"{many.flag}-rm")) or ():
-            items = _at(copy.deepcopy(spec), many.path)
-            keys = items if many.is_map else map(many.rm_key or many.key, items)
-            if _read(f"{many.flag}-rm", many.rm, text) not in keys:
-                what = "target" if many.flag in ("--publish", "--mount") else "entry"
-                yield f"{many.flag}-rm {text} has no effect: the service has no such {what}"
+    for list_flag in MANY:
+        for text in given.get(keyword(f"{list_flag.flag}-rm")) or ():
+            items = _at(copy.deepcopy(spec), list_flag.path)
+            keys = items if list_flag.is_map else map(list_flag.rm_key or list_flag.key, items)
+            if _read(f"{list_flag.flag}-rm", list_flag.rm, text) not in keys:
+                noun = "target" if list_flag.flag in ("--publish", "--mount") else "entry"
+                yield f"{list_flag.flag}-rm {text} has no effect: the service has no such {noun}"
 
 
 def anything(given: Given) -> bool:
@@ -121,9 +122,9 @@ def _apply(spec: Json, given: Given) -> None:
     _apply_labels(spec, given)
     for name in given.get("env_file") or ():
         _add(spec, MANY[0], _env_file(name))
-    for many in MANY:
+    for list_flag in MANY:
         for suffix in ("", "-add"):
-            _add(spec, many, given.get(keyword(many.flag + suffix)) or ())
+            _add(spec, list_flag, given.get(keyword(list_flag.flag + suffix)) or ())
     if given.get("no_healthcheck"):
         _no_healthcheck(spec, given)
     if given.get("replicas") is not None:
@@ -195,29 +196,29 @@ def _add(spec: Json, many: Many, texts: Sequence[str]) -> None:
     """Add items; one with the key of an old one takes its place."""
     if not texts:
         return
-    read = [_read(many.flag, many.parse, text) for text in texts]
+    parsed = [_read(many.flag, many.parse, text) for text in texts]
     # A text may stand for several items: a range of ports.
-    items = [item for one in read for item in (one if isinstance(one, list) else [one])]
-    place = _at(spec, many.path[:-1])
+    items = [item for entry in parsed for item in (entry if isinstance(entry, list) else [entry])]
+    parent = _at(spec, many.path[:-1])
     if many.is_map:
-        place[many.path[-1]] = (place.get(many.path[-1]) or {}) | dict(items)
+        parent[many.path[-1]] = (parent.get(many.path[-1]) or {}) | dict(items)
         return
-    merged = {many.key(item): item for item in place.get(many.path[-1]) or ()}
+    merged = {many.key(item): item for item in parent.get(many.path[-1]) or ()}
     merged |= {many.key(item): item for item in items}
-    place[many.path[-1]] = list(merged.values())
+    parent[many.path[-1]] = list(merged.values())
 
 
 def _remove(spec: Json, many: Many, texts: Sequence[str]) -> None:
     if not texts:
         return
-    place = _at(spec, many.path[:-1])
-    gone = {_read(f"{many.flag}-rm", many.rm, text) for text in texts}
-    before: Json = place.get(many.path[-1]) or {}
+    parent = _at(spec, many.path[:-1])
+    removed = {_read(f"{many.flag}-rm", many.rm, text) for text in texts}
+    before: Json = parent.get(many.path[-1]) or {}
     if many.is_map:
-        place[many.path[-1]] = {k: v for k, v in before.items() if k not in gone}
+        parent[many.path[-1]] = {k: v for k, v in before.items() if k not in removed}
     else:
         key = many.rm_key or many.key
-        place[many.path[-1]] = [item for item in before if key(item) not in gone]
+        parent[many.path[-1]] = [item for item in before if key(item) not in removed]
 
 
 def _env_file(name: str) -> list[str]:

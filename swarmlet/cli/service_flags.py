@@ -59,19 +59,19 @@ def _time(flag: str, path: tuple[str, ...], help_: str) -> Scalar:
 
 
 def _update(prefix: str, section: str) -> tuple[Scalar, ...]:
-    what = prefix.strip("-")
-    undone = ("rollback",) if what == "update" else ()
+    operation = prefix.strip("-")
+    undone = ("rollback",) if operation == "update" else ()
     after = values.OneOf("pause", "continue", *undone)
     return (
         Scalar(f"{prefix}-parallelism", (section, "Parallelism"), quantities.count, "N",
-               f"Tasks to replace at the same time during the {what}; 0 is all."),
+               f"Tasks to replace at the same time during the {operation}; 0 is all."),
         _time(f"{prefix}-delay", (section, "Delay"), "Pause between two batches of tasks."),
         _time(f"{prefix}-monitor", (section, "Monitor"),
               "Time during which a new task is watched for failures."),
         Scalar(f"{prefix}-failure-action", (section, "FailureAction"), after,
                "WORD", f"What to do after a failure: {', '.join(after.words)}."),
         Scalar(f"{prefix}-max-failure-ratio", (section, "MaxFailureRatio"), quantities.ratio,
-               "RATIO", f"Share of tasks that may fail during the {what}: 0 to 1."),
+               "RATIO", f"Share of tasks that may fail during the {operation}: 0 to 1."),
         Scalar(f"{prefix}-order", (section, "Order"), values.OneOf("stop-first", "start-first"),
                "WORD", "stop-first (old task, then new one) or start-first."),
     )  # fmt: skip
@@ -316,12 +316,12 @@ def update_params() -> list[click.Parameter]:
         click.Option(["--rollback"], is_flag=True, help="Return to the previous version."),
         *_scalar_options(),
     ]
-    for many in MANY:
-        if many.flag in _SAME_ON_UPDATE:
-            options.append(_many(many))
+    for list_flag in MANY:
+        if list_flag.flag in _SAME_ON_UPDATE:
+            options.append(_many(list_flag))
         else:
             options += [
-                _many(many, "-add"),
-                _many(many, "-rm", f"Remove a value of {many.flag}."),
+                _many(list_flag, "-add"),
+                _many(list_flag, "-rm", f"Remove a value of {list_flag.flag}."),
             ]
     return [*options, click.Argument(["service"], type=SERVICE)]

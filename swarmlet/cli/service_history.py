@@ -60,21 +60,21 @@ def history(app: App, service: str | None, diff: str | None, style: str) -> None
         service, diff = diff, _ALL  # --diff web
     if service is None:
         raise Usage("the name of the service is missing", advice="swarmlet service history SERVICE")
-    found = app.client.get(_path(service)) or []
+    revisions = app.client.get(_path(service)) or []
     if diff not in (None, _ALL):
-        found = [one for one in found if str(one["Version"]["Index"]) == diff]
-        if not found:
+        revisions = [entry for entry in revisions if str(entry["Version"]["Index"]) == diff]
+        if not revisions:
             raise Absent(
                 f"version {diff} of {service} is not in the history",
                 advice=f"swarmlet service history {service} shows the known versions",
             )
     if (style or app.style) == "json":
-        for one in found:
-            app.out(json.dumps(one))
+        for entry in revisions:
+            app.out(json.dumps(entry))
     elif diff is None:
-        show(app, COLUMNS, [_row(one) for one in found], style=style)
+        show(app, COLUMNS, [_row(entry) for entry in revisions], style=style)
     else:
-        _show_whole(app, found)
+        _show_whole(app, revisions)
 
 
 def _path(service: str) -> str:
@@ -83,8 +83,11 @@ def _path(service: str) -> str:
 
 def latest(app: App, service: str) -> list[str]:
     """The last changes of a service, a line each; none from a daemon that keeps none."""
-    found = (app.client.find(_path(service)) or [])[:_LATEST]
-    return [plain(f"{ago.age(one['At'])} by {_who(one['Author'])}: {_words(one)}") for one in found]
+    revisions = (app.client.find(_path(service)) or [])[:_LATEST]
+    return [
+        plain(f"{ago.age(revision['At'])} by {_who(revision['Author'])}: {_words(revision)}")
+        for revision in revisions
+    ]
 
 
 def _row(change: Json) -> Row:
@@ -118,26 +121,29 @@ def _program(author: Json) -> str:
 
 
 def _fields(change: Json) -> list[Difference]:
-    return [Difference(one["Path"], one["Before"], one["After"]) for one in change["Differences"]]
+    return [
+        Difference(difference["Path"], difference["Before"], difference["After"])
+        for difference in change["Differences"]
+    ]
 
 
 def _words(change: Json) -> str:
     if change["Action"] == "create":
         return "created"
-    words = _NOT_KEPT if change["Differences"] is None else in_words(_fields(change))
-    return f"rolled back: {words}" if change["Action"] == "rollback" else words
+    summary = _NOT_KEPT if change["Differences"] is None else in_words(_fields(change))
+    return f"rolled back: {summary}" if change["Action"] == "rollback" else summary
 
 
 def _show_whole(app: App, changes: Sequence[Json]) -> None:
     """Each change with its fields, under a line that says whose it is."""
-    for one in changes:
-        author = one["Author"]
+    for change in changes:
+        author = change["Author"]
         parts = {"by": _who(author), "from": _place(author), "with": _program(author)}
-        told = " ".join(f"{word} {text}" for word, text in parts.items() if text)
-        app.out(plain(f"version {one['Version']['Index']}, {ago.age(one['At'])}, {told}"))
-        if one["Reason"]:
-            app.out(plain(f"  {one['Reason']}"))
-        if one["Differences"] is None:
+        heading = " ".join(f"{word} {text}" for word, text in parts.items() if text)
+        app.out(plain(f"version {change['Version']['Index']}, {ago.age(change['At'])}, {heading}"))
+        if change["Reason"]:
+            app.out(plain(f"  {change['Reason']}"))
+        if change["Differences"] is None:
             app.out(f"  {_NOT_KEPT}")
         else:
-            show_fields(app, _fields(one))
+            show_fields(app, _fields(change))

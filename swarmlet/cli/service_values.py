@@ -127,9 +127,9 @@ def generic_resource(text: str) -> Json:
 
 def generic_kind(item: Json) -> str:
     """What tells two reservations apart: the kind, and the name where one was asked for."""
-    named = item.get("NamedResourceSpec")
-    if named:
-        return f"{named.get('Kind')}={named.get('Value')}"
+    named_spec = item.get("NamedResourceSpec")
+    if named_spec:
+        return f"{named_spec.get('Kind')}={named_spec.get('Value')}"
     return str((item.get("DiscreteResourceSpec") or {}).get("Kind", ""))
 
 
@@ -216,17 +216,17 @@ def network(text: str) -> Json:
     """``backend`` or ``name=backend,alias=db,alias=postgres``."""
     if "=" not in text:
         return {"Target": text.strip()}
-    found: dict[str, Json] = {}
+    attachment: dict[str, Json] = {}
     for key, equals, value in _csv_fields(text):
         if not equals or key not in ("name", "alias") or not value:
             raise ValueError(f"expected NAME or name=NAME,alias=OTHER, not {quoted(text)}")
         if key == "name":
-            found["Target"] = value
+            attachment["Target"] = value
         else:
-            found.setdefault("Aliases", []).append(value)
-    if "Target" not in found:
+            attachment.setdefault("Aliases", []).append(value)
+    if "Target" not in attachment:
         raise ValueError(f"name=NAME is missing in {quoted(text)}")
-    return found
+    return attachment
 
 
 def network_target(item: Json) -> str:
@@ -236,8 +236,11 @@ def network_target(item: Json) -> str:
 
 def network_renamed(text: str, names: Callable[[str], str]) -> str:
     """An option's text with its network under another name."""
-    found = network(text)
-    fields = [("name", names(found["Target"])), *(("alias", a) for a in found.get("Aliases", ()))]
+    attachment = network(text)
+    fields = [
+        ("name", names(attachment["Target"])),
+        *(("alias", a) for a in attachment.get("Aliases", ())),
+    ]
     return ",".join(f"{key}={value}" for key, value in fields)
 
 

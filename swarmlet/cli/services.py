@@ -26,8 +26,8 @@ _PUBLISH_ADDRESS: Final = "swarmlet.publish.address"
 
 def fetch(app: App, query: Mapping[str, str] | None = None) -> list[Json]:
     """Services with their counts, sorted by name as people sort (web2 before web10)."""
-    found = app.client.get("/services", {"status": "true", **(query or {})})
-    return sorted(found or (), key=lambda s: _natural(str(s["Spec"]["Name"])))
+    services = app.client.get("/services", {"status": "true", **(query or {})})
+    return sorted(services or (), key=lambda s: _natural(str(s["Spec"]["Name"])))
 
 
 def get(app: App, name: str) -> Json:
@@ -77,9 +77,11 @@ def port_conflicts(app: App) -> Json:
 
 def mode(spec: Json) -> str:
     """Docker's word for the mode of a service."""
-    chosen = spec.get("Mode") or {}
-    words = {"Global": "global", "ReplicatedJob": "replicated job", "GlobalJob": "global job"}
-    return next((word for key, word in words.items() if chosen.get(key) is not None), "replicated")
+    mode_spec = spec.get("Mode") or {}
+    mode_names = {"Global": "global", "ReplicatedJob": "replicated job", "GlobalJob": "global job"}
+    return next(
+        (word for key, word in mode_names.items() if mode_spec.get(key) is not None), "replicated"
+    )
 
 
 def replicas(service: Json) -> str:
@@ -102,18 +104,19 @@ def ports(service: Json) -> str:
     Instead of the star there is the address that the service keeps its ports to. Those side by side
     are joined, as Docker does it.
     """
-    kept = (service["Spec"].get("Labels") or {}).get(_PUBLISH_ADDRESS) or "*"
+    publish_address = (service["Spec"].get("Labels") or {}).get(_PUBLISH_ADDRESS) or "*"
     endpoint = (service.get("Endpoint") or {}).get("Ports")
     if endpoint is None:
         endpoint = (service["Spec"].get("EndpointSpec") or {}).get("Ports")
-    shown = []
+    formatted = []
     for run in side_by_side(endpoint or ()):
         first, last = run[0], run[-1]
-        address = "*" if first.bound else kept  # the engine binds it, and knows no such label
+        # the engine binds it, and knows no such label
+        address = "*" if first.bound else publish_address
         published = span(first.published, last.published) if first.published else ""
         text = f"{address}:{published}->{span(first.target, last.target)}/{first.protocol}"
-        shown.append(f"{text} host" if first.bound else text)
-    return ", ".join(shown)
+        formatted.append(f"{text} host" if first.bound else text)
+    return ", ".join(formatted)
 
 
 class Port(NamedTuple):

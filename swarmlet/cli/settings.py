@@ -108,7 +108,7 @@ def _warn_of_times(app: App, spec: Json) -> None:
     from swarmlet.model import defaults
 
     labels = spec.get("Labels") or {}
-    suspect, down = (labels.get(one) for one in (defaults.SUSPECT_LABEL, defaults.DOWN_LABEL))
+    suspect, down = (labels.get(label) for label in (defaults.SUSPECT_LABEL, defaults.DOWN_LABEL))
     if suspect and down and float(down) < float(suspect):
         app.warn(f"--down-after is shorter than --suspect-after: {suspect}s is used for both")
 
@@ -155,15 +155,15 @@ def _set(spec: Json, key: str, value: int) -> None:
 @pass_app
 def info(app: App, style: str) -> None:
     """Show the state of this node and its cluster."""
-    found = app.client.get("/info")
+    system_info = app.client.get("/info")
     style = style or app.style
     if style and style != "table":
-        print_object(app, found, style)
+        print_object(app, system_info, style)
         return
-    swarm = found.get("Swarm") or {}
+    swarm = system_info.get("Swarm") or {}
     cluster = swarm.get("Cluster") or {}
     facts = [
-        ("Node", f"{found.get('Name', '')} ({swarm.get('NodeID') or 'none'})"),
+        ("Node", f"{system_info.get('Name', '')} ({swarm.get('NodeID') or 'none'})"),
         ("Address", swarm.get("NodeAddr") or "-"),
         ("Swarm", swarm.get("LocalNodeState", "inactive")),
         ("Manager", "yes" if swarm.get("ControlAvailable") else "no"),
@@ -171,7 +171,7 @@ def info(app: App, style: str) -> None:
         ("Managers", swarm.get("Managers", "-") if swarm.get("ControlAvailable") else "-"),
         ("Nodes", swarm.get("Nodes", "-") if swarm.get("ControlAvailable") else "-"),
         ("Error", swarm.get("Error") or ""),
-        ("Engine", found.get("ServerVersion") or "does not answer"),
+        ("Engine", system_info.get("ServerVersion") or "does not answer"),
     ]
     for name, value in facts:
         if value != "":
@@ -185,17 +185,17 @@ def version(app: App, style: str) -> None:
     """Show the versions of the command line and of the daemon."""
     try:
         daemon: Json = app.client.get("/version")
-        trouble = ""
+        problem = ""
     except SwarmletError as error:
-        daemon, trouble = {}, error.message
+        daemon, problem = {}, error.message
     style = style or app.style
     if style and style != "table":
         print_object(app, {"Client": {"Version": __version__}, "Server": daemon or None}, style)
         return
     app.out(f"Client: swarmlet {__version__}")
-    if trouble:
+    if problem:
         app.out("Server: does not answer")
-        app.note(trouble)
+        app.note(problem)
         return
     parts = {str(c.get("Name")): str(c.get("Version")) for c in daemon.get("Components") or ()}
     app.out(f"Server: swarmlet {parts.get('swarmlet', '?')}, API {daemon.get('ApiVersion', '?')}")

@@ -27,10 +27,10 @@ def of_stack(app: App, name: str) -> list[Json]:
 
 def present(app: App, name: str) -> list[Json]:
     """The services of a stack that exists. Raises Absent."""
-    found = of_stack(app, name)
-    if not found:
+    stack_services = of_stack(app, name)
+    if not stack_services:
         raise Absent(f"there is no stack {name}", advice="swarmlet stack ls lists the stacks")
-    return found
+    return stack_services
 
 
 @click.command(epilog=example("swarmlet stack ls"))
@@ -38,8 +38,8 @@ def present(app: App, name: str) -> list[Json]:
 @pass_app
 def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
     """List stacks."""
-    found = listing.fetch(app, filters(label=[LABEL]))
-    counts = Counter(str((s["Spec"].get("Labels") or {}).get(LABEL, "")) for s in found)
+    stack_services = listing.fetch(app, filters(label=[LABEL]))
+    counts = Counter(str((s["Spec"].get("Labels") or {}).get(LABEL, "")) for s in stack_services)
     rows = [{"Name": name, "Services": str(n)} for name, n in sorted(counts.items())]
     ids = [row["Name"] for row in rows] if quiet or app.quiet else None
     show(app, COLUMNS, rows, style=style, ids=ids, whole=no_trunc)
@@ -51,11 +51,13 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
 @pass_app
 def services(app: App, /, stack: str, wanted: Wanted, style: str, **how: bool) -> None:
     """List the services of a stack."""
-    found = present(app, stack)
+    stack_services = present(app, stack)
     if wanted:
         fit = {s["ID"] for s in listing.fetch(app, query(wanted))}
-        found = [s for s in found if s["ID"] in fit]
-    listing.print_services(app, found, style=style, quiet=how["quiet"], no_trunc=how["no_trunc"])
+        stack_services = [s for s in stack_services if s["ID"] in fit]
+    listing.print_services(
+        app, stack_services, style=style, quiet=how["quiet"], no_trunc=how["no_trunc"]
+    )
 
 
 @click.command(epilog=example("swarmlet stack ps shop"))
@@ -66,8 +68,8 @@ def services(app: App, /, stack: str, wanted: Wanted, style: str, **how: bool) -
 def ps(app: App, /, stack: str, wanted: Wanted, style: str, **how: bool) -> None:
     """List the tasks of a stack."""
     ids = [str(s["ID"]) for s in present(app, stack)]
-    found = tasks.fetch(app, filters(**wanted, service=ids))
-    tasks.print_tasks(app, found, style=style, **how)
+    stack_tasks = tasks.fetch(app, filters(**wanted, service=ids))
+    tasks.print_tasks(app, stack_tasks, style=style, **how)
 
 
 @click.command(epilog=example("swarmlet stack rm shop", "swarmlet stack rm --yes --volumes shop"))
@@ -90,26 +92,26 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
     """Remove stacks with all their services, containers and networks."""
     limit = seconds(timeout)
 
-    def act(name: str) -> None:
+    def remove_stack(name: str) -> None:
         nets, files = stack_networks.of_stack(app, name), stack_files.of_stack(app, name)
         rest = nets or files or how["volumes"]
-        found = of_stack(app, name) if rest else present(app, name)
-        count = f"{len(found)} service{'s' if len(found) != 1 else ''}"
+        stack_services = of_stack(app, name) if rest else present(app, name)
+        count = f"{len(stack_services)} service{'s' if len(stack_services) != 1 else ''}"
         data = ", and all their data" if how["volumes"] else ""
         question = f"This removes the stack {name} with {count} and all containers{data}."
         app.confirm(question, yes=how["yes"])
-        for service in found:
+        for service in stack_services:
             if stack_sharing.remove(app.client, f"/services/{segment(service['ID'])}"):
                 app.note(f"Removing service {service['Spec']['Name']}")
         if how["wait"] or how["volumes"]:
-            _wait_gone(app, [str(s["ID"]) for s in found], name, limit)
+            _wait_gone(app, [str(s["ID"]) for s in stack_services], name, limit)
         stack_files.remove(app, files)
         stack_networks.remove(app, nets)
         if how["volumes"]:
             stack_volumes.remove(app, name, limit)
         app.out(name)
 
-    each(app, stack, act)
+    each(app, stack, remove_stack)
 
 
 def _wait_gone(app: App, ids: list[str], name: str, limit: float | None) -> None:
@@ -120,17 +122,17 @@ def _wait_gone(app: App, ids: list[str], name: str, limit: float | None) -> None
 
     def running() -> int:
         # the services are gone already, so the API cannot be asked for their tasks by name
-        found = [t for t in tasks.fetch(app, {}) if t.get("ServiceID") in ids]
-        left = [t for t in found if (t.get("Status") or {}).get("State") not in tasks.ENDED]
+        stack_tasks = [t for t in tasks.fetch(app, {}) if t.get("ServiceID") in ids]
+        active = [t for t in stack_tasks if (t.get("Status") or {}).get("State") not in tasks.ENDED]
         down = {n["ID"] for n in app.client.get("/nodes") if n["Status"]["State"] == "down"}
-        return sum(1 for t in left if t.get("NodeID") not in down)
+        return sum(1 for t in active if t.get("NodeID") not in down)
 
     emptying.until_gone(
         app,
         running,
-        say=lambda left: f"stack {name}: {emptying.tasks(left)} still stopping",
-        late=lambda left: DidNotConverge(
-            f"{name} still has {left} tasks", advice="swarmlet task ls"
+        say=lambda remaining: f"stack {name}: {emptying.tasks(remaining)} still stopping",
+        late=lambda remaining: DidNotConverge(
+            f"{name} still has {remaining} tasks", advice="swarmlet task ls"
         ),
         limit=limit,
     )

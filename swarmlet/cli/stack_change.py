@@ -23,7 +23,7 @@ def runs_again(spec: Json) -> bool:
 
 def replaces_tasks(before: Json, after: Json) -> bool:
     """Whether tasks that run are replaced; those of a job are not, it is carried out anew."""
-    paths = [one.path for one in differences(before, after)]
+    paths = [difference.path for difference in differences(before, after)]
     ports = any(path.startswith("EndpointSpec.Ports") for path in paths)
     return ports or any(
         path.startswith("TaskTemplate.") and not path.startswith(_PLACEMENT) for path in paths
@@ -36,16 +36,16 @@ def kept(spec: Json, before: Json, answer: pinning.Answer | None = None) -> Json
     Without a digest from a registry the image stays the pinned one while the file's word for it is
     the same, as Docker does it, and a forced restart in the past does not undo itself.
     """
-    wanted = comparable(spec)
-    template, old = wanted["TaskTemplate"], before.get("TaskTemplate") or {}
+    desired = comparable(spec)
+    template, old = desired["TaskTemplate"], before.get("TaskTemplate") or {}
     if isinstance(answer, pinning.Pinned):
-        pinning.put(wanted, answer)
+        pinning.put(desired, answer)
     elif keeps_image(spec, before):
         platforms = (old.get("Placement") or {}).get("Platforms") or []
-        pinning.put(wanted, pinning.Pinned(image_of(before), platforms))
+        pinning.put(desired, pinning.Pinned(image_of(before), platforms))
     if old.get("ForceUpdate"):
         template["ForceUpdate"] = old["ForceUpdate"]
-    return wanted
+    return desired
 
 
 def keeps_image(spec: Json, before: Json) -> bool:

@@ -32,26 +32,26 @@ def contents(
 
     And everything that cannot be read or would be refused.
     """
-    found, problems = [], []
+    payloads, problems = [], []
     for file in files:
         data = b""
         if file.origin is not None:
             try:
                 data = _data(file.origin, variables)
             except BadValue as error:
-                said = [": ".join(filter(None, (error.message, error.why)))]
+                messages = [": ".join(filter(None, (error.message, error.why)))]
             else:
-                said = _refusals(file, data)
-            problems += [Problem(file.origin.mark, file.origin.path, text) for text in said]
-        found.append(data)
-    return found, problems
+                messages = _refusals(file, data)
+            problems += [Problem(file.origin.mark, file.origin.path, text) for text in messages]
+        payloads.append(data)
+    return payloads, problems
 
 
 def wanted(files: Sequence[StackFile], data: Sequence[bytes]) -> list[Wanted]:
     """What a stack wants of the cluster."""
     return [
-        _wanted(file, one) if file.origin else Wanted(file.kind, file.name, file.name)
-        for file, one in zip(files, data, strict=True)
+        _wanted(file, payload) if file.origin else Wanted(file.kind, file.name, file.name)
+        for file, payload in zip(files, data, strict=True)
     ]
 
 
@@ -80,11 +80,11 @@ def digest(file: StackFile, data: bytes) -> str:
 
     Names are shown to many. That of a password must cost who guesses it: 40 ms a guess.
     """
-    said = json.dumps([sorted(file.labels.items()), file.driver]).encode() + data
+    metadata = json.dumps([sorted(file.labels.items()), file.driver]).encode() + data
     if file.kind != SECRET:
-        return hashlib.sha256(said).hexdigest()[: 2 * _DIGEST]
+        return hashlib.sha256(metadata).hexdigest()[: 2 * _DIGEST]
     salt = file.name.encode()
-    return hashlib.scrypt(said, salt=salt, n=2**14, r=8, p=1, dklen=_DIGEST).hex()
+    return hashlib.scrypt(metadata, salt=salt, n=2**14, r=8, p=1, dklen=_DIGEST).hex()
 
 
 def _refusals(file: StackFile, data: bytes) -> list[str]:
@@ -92,7 +92,7 @@ def _refusals(file: StackFile, data: bytes) -> list[str]:
     name = file.name if file.fixed else f"{file.name}.{'0' * 2 * _DIGEST}"
     driver = Driver(name=file.driver) if file.driver else None
     if file.kind == SECRET:
-        found = secret_problems(SecretSpec(name=name, templating=driver), data)
+        problems = secret_problems(SecretSpec(name=name, templating=driver), data)
     else:
-        found = config_problems(ConfigSpec(name=name, templating=driver), data)
-    return [str(problem) for problem in found]
+        problems = config_problems(ConfigSpec(name=name, templating=driver), data)
+    return [str(problem) for problem in problems]

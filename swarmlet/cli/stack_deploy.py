@@ -71,25 +71,31 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     limit = seconds(timeout)
     start = app.monotonic()
     dry = how["dry_run"] or how["diff"]
-    given = Given(files, how["env_files"], how["profiles"])
-    found = read(app, given, name, after="nothing was deployed.", deploys=True)
-    stack = found.stack
+    sources = Given(files, how["env_files"], how["profiles"])
+    loaded = read(app, sources, name, after="nothing was deployed.", deploys=True)
+    stack = loaded.stack
     existing = {s["Spec"]["Name"]: s for s in of_stack(app, name)}
     ports = stack_ports.givers(app, stack.services, existing, prune=how["prune"])
-    specs = permitted(app, _prepared(app, found, name, dry=dry))
-    wanted = stack_rollout.wishes(app, specs, existing, when=how["when"], auth=how["auth"])
-    gone = {left: existing[left] for left in sorted(existing.keys() - wanted.keys())}
+    specs = permitted(app, _prepared(app, loaded, name, dry=dry))
+    desired = stack_rollout.wishes(app, specs, existing, when=how["when"], auth=how["auth"])
+    obsolete = {
+        service_name: existing[service_name]
+        for service_name in sorted(existing.keys() - desired.keys())
+    }
     if dry:
-        stack_rollout.explain(app, wanted, fields=how["diff"])
-        for left in gone if how["prune"] else ():
-            app.out(f"service {left}  would be removed")
+        stack_rollout.explain(app, desired, fields=how["diff"])
+        for service_name in obsolete if how["prune"] else ():
+            app.out(f"service {service_name}  would be removed")
         return
-    first = {one: gone.pop(one) for one in set(chain(*ports.values())) & gone.keys()}
+    first = {
+        service_name: obsolete.pop(service_name)
+        for service_name in set(chain(*ports.values())) & obsolete.keys()
+    }
     _leave(app, first, prune=True)
     after = stack_ports.sequence(stack.after, ports)
-    rollout = stack_rollout.Rollout(app, name, wanted, after, limit)
+    rollout = stack_rollout.Rollout(app, name, desired, after, limit)
     ids = rollout.run()
-    _leave(app, gone, prune=how["prune"])
+    _leave(app, obsolete, prune=how["prune"])
     if how["detach"]:
         app.note(f"follow it with: swarmlet stack ps {name}")
         return
@@ -112,9 +118,9 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
 def _prepared(app: App, found: Read, name: str, *, dry: bool) -> list[Json]:
     """The specs of a stack's services, having made what they need, unless it is a ``dry`` run."""
     stack = found.stack
-    wanted = stack_data.wanted(stack.files, found.data)
-    networks, files = stack_externals.find(app, stack.networks, wanted)
-    files |= stack_files.make(app, wanted, dry=dry)
+    desired = stack_data.wanted(stack.files, found.data)
+    networks, files = stack_externals.find(app, stack.networks, desired)
+    files |= stack_files.make(app, desired, dry=dry)
     networks |= stack_networks.make(app, name, stack.networks, dry=dry)
     return stack_networks.joined(stack_files.joined(stack.services, files), networks)
 

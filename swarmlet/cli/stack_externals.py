@@ -19,28 +19,28 @@ def find(
 
     Raises Absent, which names everything that is missing.
     """
-    lacking: dict[str, str] = {}  # and the command that makes it
+    missing: dict[str, str] = {}  # and the command that makes it
     ids: dict[str, str] = {}
     for network in networks:
         if network.body is None:
             path = f"/networks/{segment(network.name)}"
-            if found := app.client.find(path, {"scope": "swarm"}):
-                ids[network.name] = str(found["Id"])
+            if existing := app.client.find(path, {"scope": "swarm"}):
+                ids[network.name] = str(existing["Id"])
             else:
-                lacking[f"network {network.name}"] = f"swarmlet network create {network.name}"
+                missing[f"network {network.name}"] = f"swarmlet network create {network.name}"
     references: dict[tuple[Kind, str], Json] = {}
     for file in files:
         if file.body is None:
-            if found := app.client.find(f"{file.kind.path}/{segment(file.name)}"):
-                references[file.kind, file.called] = file.reference(found["ID"])
+            if existing := app.client.find(f"{file.kind.path}/{segment(file.name)}"):
+                references[file.kind, file.called] = file.reference(existing["ID"])
             else:
                 noun = file.kind.noun
-                lacking[f"{noun} {file.name}"] = f"swarmlet {noun} create {file.name} FILE"
-    if lacking:
-        verb = "does" if len(lacking) == 1 else "do"
+                missing[f"{noun} {file.name}"] = f"swarmlet {noun} create {file.name} FILE"
+    if missing:
+        verb = "does" if len(missing) == 1 else "do"
         raise Absent(
-            f"{', '.join(lacking)} {verb} not exist, nothing was deployed",
+            f"{', '.join(missing)} {verb} not exist, nothing was deployed",
             why="the stack file declares this as external, so swarmlet does not create it",
-            advice=", ".join(lacking.values()),
+            advice=", ".join(missing.values()),
         )
     return ids, references

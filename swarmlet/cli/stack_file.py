@@ -70,8 +70,8 @@ def read(
         )
 
         def data_problems(files: Sequence[StackFile]) -> Sequence[Problem]:
-            found, problems = stack_data.contents(files, project.variables)
-            data.extend(found)
+            payloads, problems = stack_data.contents(files, project.variables)
+            data.extend(payloads)
             if deploys:
                 return problems
             project.findings.warnings.extend(problems)
@@ -123,8 +123,8 @@ def validate(
     """Check stack files without a cluster. Several files are merged into one stack."""
     if not (files := (*file, *more)):
         raise click.UsageError("Missing argument 'FILE...'.")
-    found = read(app, Given(files, **how), UNNAMED, after="nothing would be deployed")
-    count = len(found.stack.services)
+    loaded = read(app, Given(files, **how), UNNAMED, after="nothing would be deployed")
+    count = len(loaded.stack.services)
     app.note(f"valid: {count} service{'s' if count != 1 else ''}")
 
 
@@ -147,8 +147,8 @@ def config(app: App, /, name: str, **given: tuple[str, ...]) -> None:
 
     With --format json: the services of the stack NAME, in the form of the API.
     """
-    found = read(app, Given(**given), name or UNNAMED, after="nothing to show", named=bool(name))
+    loaded = read(app, Given(**given), name or UNNAMED, after="nothing to show", named=bool(name))
     if app.style == "json":
-        app.out(json.dumps(found.stack.services, indent=4, ensure_ascii=False))
+        app.out(json.dumps(loaded.stack.services, indent=4, ensure_ascii=False))
     else:
-        app.out(dumped(found.root).rstrip())
+        app.out(dumped(loaded.root).rstrip())

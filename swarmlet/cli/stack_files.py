@@ -43,73 +43,77 @@ def make(app: App, wanted: Sequence[Wanted], *, dry: bool = False) -> dict[tuple
     A ``dry`` run only says what it would make.
     """
     return {
-        (one.kind, one.called): one.reference(_made(app, one, dry=dry))
-        for one in wanted
-        if one.body is not None
+        (desired.kind, desired.called): desired.reference(_made(app, desired, dry=dry))
+        for desired in wanted
+        if desired.body is not None
     }
 
 
 def _made(app: App, one: Wanted, *, dry: bool) -> Json:
     """Its identifier."""
     path = one.kind.path
-    found = _named(app, one)
-    if found is None and dry:
+    existing = _named(app, one)
+    if existing is None and dry:
         app.out(f"{one.kind.noun} {one.name}  would be created")
         return ""
-    if found is None:
-        look = partial(_named, app, one)
-        made, found = stack_sharing.create(app.client, f"{path}/create", one.body, look)
-        if made is not None:
+    if existing is None:
+        lookup = partial(_named, app, one)
+        created, existing = stack_sharing.create(app.client, f"{path}/create", one.body, lookup)
+        if created is not None:
             app.note(f"{one.kind.noun} {one.name}  created")
-            return made["ID"]
+            return created["ID"]
     if one.fixed and not dry:
-        version = {"version": str(found["Version"]["Index"])}
+        version = {"version": str(existing["Version"]["Index"])}
         try:
-            app.client.post(f"{path}/{segment(found['ID'])}/update", one.body, version)
+            app.client.post(f"{path}/{segment(existing['ID'])}/update", one.body, version)
         except RemoteError as error:
             raise Unfit(
                 f"the {one.kind.noun} {one.name} cannot be changed as the file says: "
                 f"{error.message}",
                 advice="remove its name: from the file; each new content then gets a new version",
             ) from error
-    return found["ID"]
+    return existing["ID"]
 
 
 def _named(app: App, one: Wanted) -> Json:
     """The one that has its name already, or None."""
-    named = app.client.get(one.kind.path, filters(name=[one.name]))
-    return next((found for found in named if found["Spec"]["Name"] == one.name), None)
+    candidates = app.client.get(one.kind.path, filters(name=[one.name]))
+    return next(
+        (candidate for candidate in candidates if candidate["Spec"]["Name"] == one.name), None
+    )
 
 
 def joined(specs: Sequence[Json], made: Mapping[tuple[Kind, str], Json]) -> list[Json]:
     """Specs with secrets and configs as the cluster knows them."""
-    found = copy.deepcopy(list(specs))
-    for spec in found:
+    resolved = copy.deepcopy(list(specs))
+    for spec in resolved:
         for kind in (SECRET, CONFIG):
-            for one in spec["TaskTemplate"]["ContainerSpec"].get(kind.field) or ():
-                one.update(made[kind, one[kind.name]])
-    return found
+            for reference in spec["TaskTemplate"]["ContainerSpec"].get(kind.field) or ():
+                reference.update(made[kind, reference[kind.name]])
+    return resolved
 
 
 def of_stack(app: App, stack: str) -> list[tuple[Kind, Json]]:
     """The secrets and configs of a stack."""
     label = filters(label=[f"{LABEL}={stack}"])
-    return [(k, one) for k in (SECRET, CONFIG) for one in app.client.get(k.path, label) or ()]
+    return [(k, obj) for k in (SECRET, CONFIG) for obj in app.client.get(k.path, label) or ()]
 
 
 def remove(app: App, files: Sequence[tuple[Kind, Json]]) -> None:
     """Remove secrets and configs, but for those that somebody else removed meanwhile."""
-    for kind, one in files:
-        if stack_sharing.remove(app.client, f"{kind.path}/{segment(one['ID'])}"):
-            app.note(f"Removing {kind.noun} {one['Spec']['Name']}")
+    for kind, obj in files:
+        if stack_sharing.remove(app.client, f"{kind.path}/{segment(obj['ID'])}"):
+            app.note(f"Removing {kind.noun} {obj['Spec']['Name']}")
 
 
 def prune(app: App, stack: str, services: Sequence[Json]) -> None:
     """Remove versions that no service of the stack has, nor would have after a rollback."""
-    specs = [one.get(key) or {} for one in services for key in ("Spec", "PreviousSpec")]
+    specs = [service.get(key) or {} for service in services for key in ("Spec", "PreviousSpec")]
     containers = [(spec.get("TaskTemplate") or {}).get("ContainerSpec") or {} for spec in specs]
-    for kind, one in of_stack(app, stack):
-        used = {file[kind.ident] for found in containers for file in found.get(kind.field) or ()}
-        if VERSION_LABEL in one["Spec"]["Labels"] and one["ID"] not in used:
+    for kind, obj in of_stack(app, stack):
+        used_ids = {
+            file[kind.ident] for container in containers for file in container.get(kind.field) or ()
+        }
+        if VERSION_LABEL in obj["Spec"]["Labels"] and obj["ID"] not in used_ids:
             with suppress(RemoteError):  # a service of others has it
-                remove(app, [(kind, one)])
+                remove(app, [(kind, obj)])

@@ -40,8 +40,8 @@ class Wanted(Protocol):
 
 def of_stack(app: App, name: str) -> list[Json]:
     """The networks of a stack, sorted by name."""
-    found = app.client.get("/networks", filters(label=[f"{LABEL}={name}"], scope=["swarm"]))
-    return sorted(found or (), key=lambda n: str(n["Name"]))
+    networks = app.client.get("/networks", filters(label=[f"{LABEL}={name}"], scope=["swarm"]))
+    return sorted(networks or (), key=lambda n: str(n["Name"]))
 
 
 def make(app: App, name: str, wanted: Sequence[Wanted], *, dry: bool = False) -> dict[str, str]:
@@ -51,62 +51,64 @@ def make(app: App, name: str, wanted: Sequence[Wanted], *, dry: bool = False) ->
     """
     ids: dict[str, str] = {}
     existing = {n["Name"]: n for n in of_stack(app, name)}
-    for one in wanted:
-        if one.body is None:
+    for desired in wanted:
+        if desired.body is None:
             continue
-        found = existing.get(one.name)
-        if found is None and dry:
-            app.out(f"network {one.name}  would be created")
+        actual = existing.get(desired.name)
+        if actual is None and dry:
+            app.out(f"network {desired.name}  would be created")
             continue
-        if found is None:
-            look = partial(_named, app, name, one.name)
-            made, found = stack_sharing.create(app.client, "/networks/create", one.body, look)
-            if made is not None:
-                if made.get("Warning"):
-                    app.warn(str(made["Warning"]))
-                app.note(f"network {one.name}  created")
-                ids[one.name] = str(made["Id"])
+        if actual is None:
+            lookup = partial(_named, app, name, desired.name)
+            created, actual = stack_sharing.create(
+                app.client, "/networks/create", desired.body, lookup
+            )
+            if created is not None:
+                if created.get("Warning"):
+                    app.warn(str(created["Warning"]))
+                app.note(f"network {desired.name}  created")
+                ids[desired.name] = str(created["Id"])
                 continue
-        if _differs(one.body, found):
+        if _differs(desired.body, actual):
             app.warn(
-                f"network {one.name} keeps its settings, which differ from the file: networks "
+                f"network {desired.name} keeps its settings, which differ from the file: networks "
                 "cannot be changed; to create it again, remove the stack first"
             )
-        ids[one.name] = str(found["Id"])
+        ids[desired.name] = str(actual["Id"])
     return ids
 
 
 def _named(app: App, stack: str, name: str) -> Json:
     """The stack's network of that name, or None."""
-    return next((found for found in of_stack(app, stack) if found["Name"] == name), None)
+    return next((network for network in of_stack(app, stack) if network["Name"] == name), None)
 
 
 def _differs(body: Json, found: Json) -> bool:
     if any(body.get(key, empty) != (found.get(key) or empty) for key, empty in _FIXED):
         return True
-    asked = ((body.get("IPAM") or {}).get("Config") or [{}])[0]
-    given = ((found.get("IPAM") or {}).get("Config") or [{}])[0]
-    return any(given.get(key) != value for key, value in asked.items())
+    desired_ipam = ((body.get("IPAM") or {}).get("Config") or [{}])[0]
+    actual_ipam = ((found.get("IPAM") or {}).get("Config") or [{}])[0]
+    return any(actual_ipam.get(key) != value for key, value in desired_ipam.items())
 
 
 def joined(specs: Sequence[Json], ids: Mapping[str, str]) -> list[Json]:
     """Specs with networks by identifier, as the cluster keeps them."""
-    found = copy.deepcopy(list(specs))
-    for spec in found:
+    resolved = copy.deepcopy(list(specs))
+    for spec in resolved:
         for attachment in spec["TaskTemplate"].get("Networks") or ():
             attachment["Target"] = ids.get(attachment["Target"], attachment["Target"])
-    return found
+    return resolved
 
 
 def remove(app: App, networks: Sequence[Json]) -> None:
     """Remove networks, all that can be; raises the first refusal."""
-    refused: list[RemoteError] = []
+    errors: list[RemoteError] = []
     for network in networks:
         client = app.client_with(timeout=REMOVING)
         try:
             if stack_sharing.remove(client, f"/networks/{segment(network['Id'])}"):
                 app.note(f"Removing network {network['Name']}")
         except RemoteError as error:
-            refused.append(error)
-    if refused:
-        raise refused[0]
+            errors.append(error)
+    if errors:
+        raise errors[0]

@@ -20,35 +20,38 @@ def givers(
 
     ``existing`` are the services of the stack by name. Raises Unfit for a port that stays taken.
     """
-    asked = {spec["Name"]: dict(_published(spec.get("EndpointSpec"))) for spec in specs}
-    had = {
-        name: dict(_published(one["Spec"].get("EndpointSpec"))) for name, one in existing.items()
+    desired = {spec["Name"]: dict(_published(spec.get("EndpointSpec"))) for spec in specs}
+    current = {
+        name: dict(_published(service["Spec"].get("EndpointSpec")))
+        for name, service in existing.items()
     }
-    if all(ports.items() <= had.get(name, {}).items() for name, ports in asked.items()):
+    if all(ports.items() <= current.get(name, {}).items() for name, ports in desired.items()):
         return {}  # as every time but the first
     owners: dict[Port, list[tuple[str, str]]] = {}
     for other in services.fetch(app):
         for port, mode in _published(other.get("Endpoint") or other["Spec"].get("EndpointSpec")):
             owners.setdefault(port, []).append((other["Spec"]["Name"], mode))
-    found: dict[str, list[str]] = {}
-    taken = []
-    for name, ports in asked.items():
+    previous_owners: dict[str, list[str]] = {}
+    conflicts = []
+    for name, ports in desired.items():
         for port, mode in ports.items():
-            for other, its in owners.get(port, ()):
-                if other == name or mode == its == "host":
+            for other, other_mode in owners.get(port, ()):
+                if other == name or mode == other_mode == "host":
                     continue
-                if other in asked or (prune and other in existing):
-                    found.setdefault(name, []).append(other)
+                if other in desired or (prune and other in existing):
+                    previous_owners.setdefault(name, []).append(other)
                 else:
                     hint = ", which --prune would remove" if other in existing else ""
-                    taken.append(f"port {port[1]}/{port[0]} of {name} is taken by {other}{hint}")
-    if taken:
+                    conflicts.append(
+                        f"port {port[1]}/{port[0]} of {name} is taken by {other}{hint}"
+                    )
+    if conflicts:
         raise Unfit(
-            "; ".join(taken),
+            "; ".join(conflicts),
             why="nothing was deployed",
             advice="publish another port, or remove it from the other service first",
         )
-    return found
+    return previous_owners
 
 
 def doors(found: Sequence[Json]) -> Iterator[str]:
@@ -62,9 +65,9 @@ def doors(found: Sequence[Json]) -> Iterator[str]:
             if run[0].published and not run[0].bound
         ]
         if ports:
-            many = len(ports) > 1 or "-" in ports[0]
-            which = f"port{'s' if many else ''} {', '.join(ports)}"
-            yield f"{service['Spec']['Name']} answers on {which} of every node"
+            is_plural = len(ports) > 1 or "-" in ports[0]
+            port_list = f"port{'s' if is_plural else ''} {', '.join(ports)}"
+            yield f"{service['Spec']['Name']} answers on {port_list} of every node"
 
 
 def _published(endpoint: Json) -> Iterator[tuple[Port, str]]:
@@ -79,15 +82,21 @@ def sequence(
 ) -> Mapping[str, Sequence[Dependency]]:
     """What each service waits for: also for those that have its ports, unless they wait for it."""
     names = after.keys() | given.keys()
-    more = {
+    combined = {
         name: (
             *after.get(name, ()),
-            *(Dependency(one, required=False) for one in given.get(name, ())),
+            *(Dependency(owner, required=False) for owner in given.get(name, ())),
         )
         for name in names
     }
     try:
-        waves([*more, *{one.service for waits in more.values() for one in waits}], more)
+        waves(
+            [
+                *combined,
+                *{dependency.service for waits in combined.values() for dependency in waits},
+            ],
+            combined,
+        )
     except CycleError:
         return after
-    return more
+    return combined

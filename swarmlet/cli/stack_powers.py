@@ -19,17 +19,17 @@ def permitted(app: App, specs: Sequence[Json]) -> list[Json]:
     powers = {spec["Name"]: _powers(spec) for spec in specs}
     if not any(powers.values()) or _allowed(app):
         return list(specs)
-    found = copy.deepcopy(list(specs))
-    for spec in found:
+    permitted_specs = copy.deepcopy(list(specs))
+    for spec in permitted_specs:
         for label in powers[spec["Name"]]:
             del spec["TaskTemplate"]["ContainerSpec"]["Labels"][label]
         if powers[spec["Name"]]:
-            asked = ", ".join(label.removeprefix("swarmlet.") for label in powers[spec["Name"]])
+            requested = ", ".join(label.removeprefix("swarmlet.") for label in powers[spec["Name"]])
             app.warn(
-                f"service {spec['Name']} runs without {asked}, as in Docker Swarm; "
+                f"service {spec['Name']} runs without {requested}, as in Docker Swarm; "
                 "swarmlet update --allow-privileged allows it"
             )
-    return found
+    return permitted_specs
 
 
 def _powers(spec: Json) -> list[str]:

@@ -37,8 +37,8 @@ class Wish(NamedTuple):
     def changed(self) -> Json:
         """The spec to send for one that is there; None if that would change nothing."""
         before = comparable(self.found["Spec"])
-        wanted = kept(self.spec, self.found["Spec"], self.answer)
-        return None if wanted == before and not (self.paused or self.runs_again) else wanted
+        desired = kept(self.spec, self.found["Spec"], self.answer)
+        return None if desired == before and not (self.paused or self.runs_again) else desired
 
     @property
     def runs_again(self) -> bool:
@@ -61,24 +61,27 @@ def wishes(
     headers = {
         image: service_edit.registry_headers(image, wanted=auth) for image in map(image_of, specs)
     }
-    asked: dict[str, str] = {}
-    keeps: dict[str, bool] = {}  # whether every service of an image has a digest to go on with
+    to_resolve: dict[str, str] = {}
+    # whether every service of an image has a digest to go on with
+    keeps_digest: dict[str, bool] = {}
     for spec in specs:
-        image, found = image_of(spec), existing.get(spec["Name"])
-        same = found is not None and keeps_image(spec, found["Spec"])
-        if when == "always" or (when == "changed" and not same):
-            asked[spec["Name"]] = image
-            pinned = found is not None and same and pinning.is_pinned(image_of(found["Spec"]))
-            keeps[image] = keeps.get(image, True) and pinned
-    answers = pinning.ask(app, {image: headers[image] for image in asked.values()})
+        image, current = image_of(spec), existing.get(spec["Name"])
+        same_image = current is not None and keeps_image(spec, current["Spec"])
+        if when == "always" or (when == "changed" and not same_image):
+            to_resolve[spec["Name"]] = image
+            pinned = (
+                current is not None and same_image and pinning.is_pinned(image_of(current["Spec"]))
+            )
+            keeps_digest[image] = keeps_digest.get(image, True) and pinned
+    answers = pinning.ask(app, {image: headers[image] for image in to_resolve.values()})
     for image, answer in answers.items():
         if isinstance(answer, pinning.Unknown):
-            app.warn(pinning.unknown(image, answer, kept=keeps[image]))
+            app.warn(pinning.unknown(image, answer, kept=keeps_digest[image]))
     return {
         spec["Name"]: Wish(
             spec,
             existing.get(spec["Name"]),
-            answers.get(asked.get(spec["Name"], "")),
+            answers.get(to_resolve.get(spec["Name"], "")),
             headers[image_of(spec)],
         )
         for spec in specs
@@ -90,17 +93,17 @@ def wishes(
 
 def explain(app: App, wanted: Mapping[str, Wish], *, fields: bool) -> None:
     """Print what would become of each service; with ``fields`` what changes in it."""
-    for name, wish in wanted.items():
-        if wish.found is None:
+    for name, change in wanted.items():
+        if change.found is None:
             app.out(f"service {name}  would be created")
-        elif (changed := wish.changed) is None:
+        elif (changed := change.changed) is None:
             app.out(f"service {name}  unchanged")
         else:
-            before = comparable(wish.found["Spec"])
-            replaced = wish.paused or replaces_tasks(before, changed)
+            before = comparable(change.found["Spec"])
+            replaced = change.paused or replaces_tasks(before, changed)
             tasks = "its tasks" if replaced else "no task"
             effect = f"be updated, {tasks} would be replaced"
-            app.out(f"service {name}  would {'run again' if wish.runs_again else effect}")
+            app.out(f"service {name}  would {'run again' if change.runs_again else effect}")
             if fields:
                 show_fields(app, differences(before, changed))
 
@@ -151,12 +154,17 @@ class Rollout:
 
     def _await(self, name: str, ident: str) -> None:
         """Wait for a service as long as others need it."""
-        needs = [one for waits in self._after.values() for one in waits if one.service == name]
+        needs = [
+            dependency
+            for waits in self._after.values()
+            for dependency in waits
+            if dependency.service == name
+        ]
         if not needs:
             return
-        strictest = max((one.condition for one in needs), key=_ORDER.index)
+        strictest = max((dependency.condition for dependency in needs), key=_ORDER.index)
 
-        def enough(standing: Standing) -> bool:
+        def is_satisfied(standing: Standing) -> bool:
             return standing.started if strictest == Condition.STARTED else standing.converged
 
         try:
@@ -166,14 +174,14 @@ class Rollout:
                 [ident],
                 timeout=self.left,
                 follow=follow,
-                enough=enough,
+                enough=is_satisfied,
                 unchanged=self.unchanged,
             )
         except DidNotConverge as error:
             waiting = sorted(
                 other for other, waits in self._after.items() if name in {w.service for w in waits}
             )
-            if any(one.required for one in needs):
+            if any(dependency.required for dependency in needs):
                 effect = "depends on it and was" if len(waiting) == 1 else "depend on it and were"
                 raise DidNotConverge(
                     f"{error.message}; {', '.join(waiting)} {effect} not changed",
@@ -184,39 +192,41 @@ class Rollout:
 
     def _named(self, name: str) -> Json:
         """The stack's service of that name, or None."""
-        found = of_stack(self._app, self._stack)
-        return next((service for service in found if service["Spec"]["Name"] == name), None)
+        stack_services = of_stack(self._app, self._stack)
+        return next(
+            (service for service in stack_services if service["Spec"]["Name"] == name), None
+        )
 
     def _apply(self, name: str) -> str:
         """Create or update one service; returns its identifier."""
-        app, wish = self._app, self._wanted[name]
-        if wish.found is None:
-            pinning.put(wish.spec, wish.answer)
-            look = partial(self._named, name)
-            made, found = stack_sharing.create(
-                app.client, "/services/create", wish.spec, look, wish.headers
+        app, change = self._app, self._wanted[name]
+        if change.found is None:
+            pinning.put(change.spec, change.answer)
+            lookup = partial(self._named, name)
+            created, existing = stack_sharing.create(
+                app.client, "/services/create", change.spec, lookup, change.headers
             )
-            if made is not None:
-                pass_on_warnings(app, made)
+            if created is not None:
+                pass_on_warnings(app, created)
                 app.note(f"service {name}  created")
-                return str(made["ID"])
-            wish = wish._replace(found=found)
-        path = f"/services/{segment(wish.found['ID'])}"
+                return str(created["ID"])
+            change = change._replace(found=existing)
+        path = f"/services/{segment(change.found['ID'])}"
         for attempt in range(ATTEMPTS):
-            wanted = wish.changed
-            if wanted is None:
+            desired = change.changed
+            if desired is None:
                 app.note(f"service {name}  unchanged")
-                self.unchanged.add(str(wish.found["ID"]))
+                self.unchanged.add(str(change.found["ID"]))
                 break
-            query = {"version": str(wish.found["Version"]["Index"]), "registryAuthFrom": "spec"}
+            query = {"version": str(change.found["Version"]["Index"]), "registryAuthFrom": "spec"}
             try:
-                answer = app.client.post(f"{path}/update", wanted, query, wish.headers)
+                answer = app.client.post(f"{path}/update", desired, query, change.headers)
             except RemoteError as error:
                 if not out_of_sequence(error) or attempt == ATTEMPTS - 1:
                     raise
-                wish = wish._replace(found=app.client.get(path))
+                change = change._replace(found=app.client.get(path))
             else:
                 pass_on_warnings(app, answer)
-                app.note(f"service {name}  {'runs again' if wish.runs_again else 'updated'}")
+                app.note(f"service {name}  {'runs again' if change.runs_again else 'updated'}")
                 break
-        return str(wish.found["ID"])
+        return str(change.found["ID"])

@@ -23,10 +23,10 @@ def create(
     try:
         return client.post(path, body, headers=headers), None
     except RemoteError as error:
-        found = look() if error.remote_code == AlreadyExists.code else None
-        if found is None:
+        existing = look() if error.remote_code == AlreadyExists.code else None
+        if existing is None:
             raise
-        return None, found
+        return None, existing
 
 
 def remove(client: Client, path: str) -> bool:

@@ -20,21 +20,22 @@ def remove(app: App, stack: str, limit: float | None) -> None:
     client = app.client_with(timeout=PATIENCE)
     start = app.monotonic()
     while True:
-        left = []
-        for one in client.delete(f"/swarmlet/stacks/{segment(stack)}/volumes"):
-            if one["Error"]:
-                left.append(one)
+        failed = []
+        for outcome in client.delete(f"/swarmlet/stacks/{segment(stack)}/volumes"):
+            if outcome["Error"]:
+                failed.append(outcome)
             else:
-                app.note(f"Removing volume {one['Name']} on {one['Node']}")
-        in_use = [one for one in left if one["Name"]]
+                app.note(f"Removing volume {outcome['Name']} on {outcome['Node']}")
+        in_use = [outcome for outcome in failed if outcome["Name"]]
         if not in_use or app.monotonic() - start > (PATIENCE if limit is None else limit):
             break
         app.sleep(_POLL)
-    if left:
-        first = left[0]
-        what = f"volume {first['Name']} on {first['Node']}" if first["Name"] else first["Node"]
+    if failed:
+        first = failed[0]
+        subject = f"volume {first['Name']} on {first['Node']}" if first["Name"] else first["Node"]
         raise Partial(
-            f"volumes of {stack} may be left on {len({one['Node'] for one in left})} nodes",
-            why=f"{what}: {first['Error']}",
+            f"volumes of {stack} may be left on {len({outcome['Node'] for outcome in failed})} "
+            "nodes",
+            why=f"{subject}: {first['Error']}",
             advice=f"solve that, then repeat: swarmlet stack rm --yes --volumes {stack}",
         )

@@ -41,22 +41,22 @@ _OTHER_LINES: Final = 3
 @pass_app
 def stats(app: App, names: tuple[str, ...], style: str, *, no_stream: bool, no_trunc: bool) -> None:
     """Show the resource usage of tasks: processor, memory, network and disk."""
-    known, doubt = Known(), ""
+    usage, stale_reason = Known(), ""
     for board in boards(app):
-        known.take(board)
-        if board.get("doubt", "") not in {"", doubt}:
+        usage.take(board)
+        if board.get("doubt", "") not in {"", stale_reason}:
             app.warn(f"this may be old: {board['doubt']}")
-        doubt = board.get("doubt", "")
+        stale_reason = board.get("doubt", "")
         if not board.get("samples"):
             continue
-        rows = known.rows(names)
+        rows = usage.rows(names)
         redraw = app.terminal() and not no_stream and (style or app.style) in {"", "table"}
-        room = shutil.get_terminal_size().lines - _OTHER_LINES if redraw else len(rows)
+        max_rows = shutil.get_terminal_size().lines - _OTHER_LINES if redraw else len(rows)
         if redraw:
             app.pour(_ANEW)
-        show(app, COLUMNS, rows[:room], style=style, whole=no_trunc)
-        if len(rows) > room:
-            app.note(f"… and {len(rows) - room} more")
+        show(app, COLUMNS, rows[:max_rows], style=style, whole=no_trunc)
+        if len(rows) > max_rows:
+            app.note(f"… and {len(rows) - max_rows} more")
         if no_stream:
             return
 
@@ -65,8 +65,8 @@ def boards(app: App) -> Iterator[Json]:
     """The lines of the board, as they come."""
     rest = b""
     for piece in app.client.stream("/swarmlet/board"):
-        *whole, rest = (rest + piece).split(b"\n")
-        yield from map(json.loads, filter(None, whole))
+        *complete, rest = (rest + piece).split(b"\n")
+        yield from map(json.loads, filter(None, complete))
 
 
 class Known:
@@ -91,16 +91,16 @@ class Known:
         """Tasks that run, of these names or all; who works most comes first. Raises Absent."""
         tasks = [(task, self._name(task)) for task in self._tables["tasks"].values()]
         for name in names:
-            if not any(self._is_meant(task, called, name) for task, called in tasks):
+            if not any(self._is_meant(task, task_name, name) for task, task_name in tasks):
                 raise Absent(f"{name} has no tasks", advice="swarmlet service ls lists services")
-        shown = [
-            (task, called)
-            for task, called in tasks
+        visible = [
+            (task, task_name)
+            for task, task_name in tasks
             if task["state"] == "running"
-            and (not names or any(self._is_meant(task, called, name) for name in names))
+            and (not names or any(self._is_meant(task, task_name, name) for name in names))
         ]
-        shown.sort(key=lambda one: (-self._used.get(one[0]["id"], (0,))[0], one[1]))
-        return [self._row(task, called) for task, called in shown]
+        visible.sort(key=lambda pair: (-self._used.get(pair[0]["id"], (0,))[0], pair[1]))
+        return [self._row(task, task_name) for task, task_name in visible]
 
     def _is_meant(self, task: Json, called: str, name: str) -> bool:
         service = self._tables["services"].get(task["service"], {})
@@ -116,10 +116,10 @@ class Known:
 
     def _row(self, task: Json, called: str) -> Row:
         row = {"ID": task["id"], "Name": called, "Node": self._node(task)}
-        used = self._used.get(task["id"])
-        if used is None:  # its node does not answer, or has not looked yet
+        usage = self._used.get(task["id"])
+        if usage is None:  # its node does not answer, or has not looked yet
             return row | dict.fromkeys(("CPUPerc", "MemUsage", "NetIO", "BlockIO"), "-")
-        cpu, memory, received, sent, read, written = used
+        cpu, memory, received, sent, read, written = usage
         limit = f" / {amount(task['memory'])}" if task.get("memory") else ""
         return {
             **row,

@@ -58,11 +58,11 @@ def bundle(app: App, file: str, log: str | None) -> None:
     """
     path = writable(file)
     collected, missing = _Collector(app, log).collect()
-    told = "\n".join(f"missing: {one}" for one in missing) or "Nothing is missing."
-    collected = {"README.txt": _README.format(told), **collected}
+    summary = "\n".join(f"missing: {part}" for part in missing) or "Nothing is missing."
+    collected = {"README.txt": _README.format(summary), **collected}
     write(path, _archive(collected, now=dt.datetime.now(dt.UTC)))
-    for one in missing:
-        app.warn(f"missing in the bundle: {one}")
+    for part in missing:
+        app.warn(f"missing in the bundle: {part}")
     app.out(file)
 
 
@@ -90,11 +90,11 @@ class _Collector:
         """The files by name, and what could not be had."""
         private: list[str] = []
         for name, ask in (("services", self._services), ("containers", self._containers)):
-            found = self._try(
+            document = self._try(
                 f"the removal of values of {name} from texts (check log.txt before you send it)",
                 ask,
             )
-            private += redaction.private_values(found)
+            private += redaction.private_values(document)
         self._cleaner = redaction.Cleaner(private)
         parts: dict[str, Callable[[], str]] = {
             "version.json": lambda: self._answer("/version"),
@@ -126,12 +126,14 @@ class _Collector:
 
     def _containers(self) -> Json:
         """This node's own: the log may quote them, and a worker knows of no service."""
-        found = self._app.client.get("/containers/json", {"all": "1"})
-        return [self._app.client.find(f"/containers/{one['Id']}/json") for one in found]
+        containers = self._app.client.get("/containers/json", {"all": "1"})
+        return [
+            self._app.client.find(f"/containers/{container['Id']}/json") for container in containers
+        ]
 
     def _answer(self, path: str) -> str:
-        found = redaction.shown(self._app.client.get(path))
-        return json.dumps(self._cleaner.tree(found), indent=1)
+        redacted = redaction.shown(self._app.client.get(path))
+        return json.dumps(self._cleaner.tree(redacted), indent=1)
 
     def _board(self) -> str:
         board = next(iter(stats.boards(self._app)))
@@ -139,15 +141,17 @@ class _Collector:
             {**event, "text": self._cleaner.text(event["text"])}
             for event in board.get("events", ())
         ]
-        kept = {"doubt": board.get("doubt", ""), "raft": board.get("raft"), "events": events}
-        return json.dumps(kept, indent=1)
+        excerpt = {"doubt": board.get("doubt", ""), "raft": board.get("raft"), "events": events}
+        return json.dumps(excerpt, indent=1)
 
     def _plan(self) -> str:
-        found = self._app.client.get("/swarmlet/network/plan")
-        return self._cleaner.text(f"failure: {found['Failure'] or 'none'}\n\n{found['Text']}")
+        plan = self._app.client.get("/swarmlet/network/plan")
+        return self._cleaner.text(f"failure: {plan['Failure'] or 'none'}\n\n{plan['Text']}")
 
     def _findings(self) -> str:
-        return self._cleaner.text("\n".join("\t".join(one) for one in doctor.examine(self._app)))
+        return self._cleaner.text(
+            "\n".join("\t".join(finding) for finding in doctor.examine(self._app))
+        )
 
     def _metrics(self) -> str:
         pieces = self._app.client.stream("/swarmlet/metrics")
@@ -157,9 +161,9 @@ class _Collector:
         """By the file alone: flags and variables are the unit's."""
         from swarmlet import config
 
-        found = config.load({}, {}, config.DEFAULT_FILE)
-        values = {name: getattr(found.config, name) for name in found.sources}
-        return json.dumps({"settings": values, "from": found.sources}, indent=1)
+        loaded = config.load({}, {}, config.DEFAULT_FILE)
+        values = {name: getattr(loaded.config, name) for name in loaded.sources}
+        return json.dumps({"settings": values, "from": loaded.sources}, indent=1)
 
     def _log_end(self) -> str:
         if self._log is not None:

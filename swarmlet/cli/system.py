@@ -67,16 +67,16 @@ def df(app: App, style: str) -> None:
 
     A worker shows only its own disk.
     """
-    found, missing = _ask(app, _disk, "measured")
-    live, wish = _live(app), Wish(every=True, volumes=True, keep=_images(app))
-    there = {name: disks.used(disk) for name, disk in found.items()}
-    free = {name: disks.unused(disk, live, wish) for name, disk in found.items()}
+    by_node, missing = _ask(app, _disk, "measured")
+    live, options = _live(app), Wish(every=True, volumes=True, keep=_images(app))
+    usage = {name: disks.used(disk) for name, disk in by_node.items()}
+    free = {name: disks.unused(disk, live, options) for name, disk in by_node.items()}
     rows = [
-        _row(name, usage) | {"Unused": amount(free[name].size)} for name, usage in there.items()
+        _row(name, usage) | {"Unused": amount(free[name].size)} for name, usage in usage.items()
     ]
     if len(rows) > 1 and (style or app.style or "table") == "table":
         size = disks.total(free.values()).size
-        rows.append(_row("all", disks.total(there.values())) | {"Unused": amount(size)})
+        rows.append(_row("all", disks.total(usage.values())) | {"Unused": amount(size)})
     show(app, _USED, rows, style=style)
     _name_missing(app, missing)
 
@@ -97,20 +97,20 @@ def prune(app: App, style: str, *, every: bool, volumes: bool, yes: bool) -> Non
     Images of the cluster's services stay, also on nodes that do not run them at the moment. A
     worker prunes only itself, and does not know which images other nodes run.
     """
-    wish = Wish(every=every, volumes=volumes, keep=_images(app) if every else frozenset())
+    options = Wish(every=every, volumes=volumes, keep=_images(app) if every else frozenset())
     if not yes:
-        _preview(app, wish)
-    gone, missing = _ask(app, lambda client, way: _prune(client, way, wish), "pruned")
+        _preview(app, options)
+    reclaimed, missing = _ask(app, lambda client, prefix: _prune(client, prefix, options), "pruned")
     rows = [
         {
             "Node": name,
-            "Containers": str(len(one.containers)),
-            "Networks": str(len(one.networks)),
-            "Volumes": str(len(one.volumes)),
-            "Images": str(len(one.images)),
-            "Freed": amount(one.size),
+            "Containers": str(len(usage.containers)),
+            "Networks": str(len(usage.networks)),
+            "Volumes": str(len(usage.volumes)),
+            "Images": str(len(usage.images)),
+            "Freed": amount(usage.size),
         }
-        for name, one in gone.items()
+        for name, usage in reclaimed.items()
     ]
     show(app, _GONE, rows, style=style)
     _name_missing(app, missing)
@@ -118,14 +118,14 @@ def prune(app: App, style: str, *, every: bool, volumes: bool, yes: bool) -> Non
 
 def _preview(app: App, wish: Wish) -> None:
     """Show what would go, and ask. Raises Refused."""
-    found, missing = _ask(app, _disk, "measured")
+    by_node, missing = _ask(app, _disk, "measured")
     live = _live(app)
-    usages = {name: disks.unused(disk, live, wish) for name, disk in found.items()}
+    usages = {name: disks.unused(disk, live, wish) for name, disk in by_node.items()}
     rows = [_row(name, usage) for name, usage in usages.items()]
     for line in render(_UNUSED, rows, width=app.width()):
         app.note(line)
-    for name, why in missing.items():
-        app.warn(f"{name} does not answer, so nothing is removed there: {why.message}")
+    for name, reason in missing.items():
+        app.warn(f"{name} does not answer, so nothing is removed there: {reason.message}")
     size = amount(disks.total(usages.values()).size)
     app.confirm(f"This removes all of the above ({size}), and unused networks.", yes=False)
 
@@ -142,7 +142,7 @@ def _ask(
     if not (info.get("Swarm") or {}).get("ControlAvailable"):
         return {str(info.get("Name", "")): ask(client, "")}, {}
     nodes = sorted(nodes_of(app), key=lambda node: (node.name, node.id))
-    found, silent = ask_all(
+    replies, silent = ask_all(
         app,
         [node for node in nodes if node.up],
         lambda node: ask(client, f"/swarmlet/nodes/{segment(node.id)}"),
@@ -151,7 +151,7 @@ def _ask(
     silent |= {node.id: Silent("it is down", "") for node in nodes if not node.up}
     names = _names(nodes)
     return (
-        {names[node.id]: found[node.id] for node in nodes if node.id in found},
+        {names[node.id]: replies[node.id] for node in nodes if node.id in replies},
         {names[node.id]: silent[node.id] for node in nodes if node.id in silent},
     )
 
@@ -177,15 +177,15 @@ def _images(app: App) -> frozenset[str]:
     """The names of all images that services have, or go back to; engines know them by these."""
     if not _manages(app):
         return frozenset()
-    found = set[str]()
+    images = set[str]()
     for service in app.client.get("/services") or ():
         for spec in filter(None, (service["Spec"], service.get("PreviousSpec"))):
             image = str((spec["TaskTemplate"].get("ContainerSpec") or {}).get("Image", ""))
             name, _, digest = image.partition("@")
-            found.add(tagged(name))
+            images.add(tagged(name))
             if digest:
-                found.add(f"{tagged(name).rpartition(':')[0]}@{digest}")
-    return frozenset(found)
+                images.add(f"{tagged(name).rpartition(':')[0]}@{digest}")
+    return frozenset(images)
 
 
 def _live(app: App) -> frozenset[str]:
@@ -193,7 +193,7 @@ def _live(app: App) -> frozenset[str]:
     if not _manages(app):
         return frozenset()
     tasks = app.client.get("/tasks") or ()
-    return frozenset(str(one["ID"]) for one in tasks if one["Status"]["State"] not in _ENDED)
+    return frozenset(str(task["ID"]) for task in tasks if task["Status"]["State"] not in _ENDED)
 
 
 def _prune(client: Client, way: str, wish: Wish) -> _Gone:
@@ -209,13 +209,13 @@ def _prune(client: Client, way: str, wish: Wish) -> _Gone:
     keep = {"Keep": sorted(wish.keep)} if wish.keep else None
     images = remove("images", keep, dangling="false" if wish.every else "true")
     cache = remove("build")
-    gone = (containers, networks, volumes, images, cache)
+    reports = (containers, networks, volumes, images, cache)
     return _Gone(
         containers.get("ContainersDeleted") or (),
         networks.get("NetworksDeleted") or (),
         volumes.get("VolumesDeleted") or (),
-        [one["Deleted"] for one in images.get("ImagesDeleted") or () if one.get("Deleted")],
-        sum(int(one.get("SpaceReclaimed") or 0) for one in gone),
+        [entry["Deleted"] for entry in images.get("ImagesDeleted") or () if entry.get("Deleted")],
+        sum(int(report.get("SpaceReclaimed") or 0) for report in reports),
     )
 
 
@@ -239,8 +239,8 @@ def _amount(one: Amount) -> str:
 
 def _name_missing(app: App, missing: Mapping[str, Silent]) -> None:
     """Say who did not answer. Raises Partial."""
-    for name, why in missing.items():
-        app.warn(f"{name} is not included: {why.message}")
+    for name, reason in missing.items():
+        app.warn(f"{name} is not included: {reason.message}")
     if missing:
         raise Partial(
             f"{', '.join(missing)} did not answer", advice="swarmlet doctor --cluster says more"

@@ -64,8 +64,8 @@ def show(
     """
     style = style or app.style or "table"
     if ids is not None:
-        for one in ids:
-            app.out(plain(one))
+        for ident in ids:
+            app.out(plain(ident))
     elif style == "json":
         for row in rows:
             app.out(json.dumps(dict(row)))
@@ -96,21 +96,21 @@ def _shrink(columns: Sequence[Column], widths: list[int], width: int) -> None:
         excess = sum(widths) + GAP * (len(widths) - 1) - width
         if excess <= 0:
             return
-        least = min(widths[i], max(LEAST, len(columns[i].title)))
-        widths[i] = max(least, widths[i] - excess)
+        min_width = min(widths[i], max(LEAST, len(columns[i].title)))
+        widths[i] = max(min_width, widths[i] - excess)
 
 
 def _line(
     cells: Sequence[str], widths: Sequence[int], *, color: bool = False, cut: int | None = None
 ) -> str:
-    parts, used = [], 0
+    parts, offset = [], 0
     for text, width in zip(cells, widths, strict=True):
-        room = width if cut is None else min(width, cut - used)
-        if room <= 0:
+        available = width if cut is None else min(width, cut - offset)
+        if available <= 0:
             break
-        shown = text if len(text) <= room else text[: room - 1] + "…"
-        parts.append(_painted(shown, color=color) + " " * (width - len(shown)))
-        used += width + GAP
+        visible = text if len(text) <= available else text[: available - 1] + "…"
+        parts.append(_painted(visible, color=color) + " " * (width - len(visible)))
+        offset += width + GAP
     return (" " * GAP).join(parts).rstrip()
 
 

@@ -16,8 +16,8 @@ from swarmlet.client import segment
 @pass_app
 def ls(app: App, /, wanted: Wanted, style: str, **how: bool) -> None:
     """List the tasks of all services."""
-    found = tasks.fetch(app, query(wanted))
-    tasks.print_tasks(app, found, style=style, **how)
+    matches = tasks.fetch(app, query(wanted))
+    tasks.print_tasks(app, matches, style=style, **how)
 
 
 @click.command(epilog=example("swarmlet task restart web.3", "swarmlet task restart q3x0f8c1a2"))
@@ -26,17 +26,17 @@ def ls(app: App, /, wanted: Wanted, style: str, **how: bool) -> None:
 def restart(app: App, task: tuple[str, ...]) -> None:
     """Stop tasks and start new ones in their place, perhaps on other nodes."""
 
-    def act(name: str) -> None:
-        found = places.latest(app, name)
-        if "." not in name and not found["ID"].startswith(name):
+    def restart_task(name: str) -> None:
+        latest = places.latest(app, name)
+        if "." not in name and not latest["ID"].startswith(name):
             raise Usage(
                 f"{name} is a service, not one of its tasks",
                 advice=f"swarmlet service update --force {name} replaces all of them",
             )
-        app.client.post(f"/swarmlet/tasks/{segment(found['ID'])}/restart")
+        app.client.post(f"/swarmlet/tasks/{segment(latest['ID'])}/restart")
         app.out(name)
 
-    each(app, task, act)
+    each(app, task, restart_task)
 
 
 @click.command(epilog=example("swarmlet task inspect web.1", "swarmlet task inspect q3x0f8c1a2"))
@@ -45,5 +45,5 @@ def restart(app: App, task: tuple[str, ...]) -> None:
 @pass_app
 def inspect(app: App, task: tuple[str, ...], style: str) -> None:
     """Show details of tasks."""
-    found = [places.latest(app, one) for one in task]
-    print_objects(app, found, style or app.style)
+    documents = [places.latest(app, reference) for reference in task]
+    print_objects(app, documents, style or app.style)

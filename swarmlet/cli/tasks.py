@@ -93,9 +93,9 @@ def rows(tasks: Sequence[Json], names: Names, *, no_trunc: bool = False) -> list
     before = ""
     for task in ordered(tasks, names):
         name = names.task(task)
-        shown = f" \\_ {name}" if name == before else name
+        label = f" \\_ {name}" if name == before else name
         before = name
-        result.append(_row(task, shown, names.node(task), no_trunc=no_trunc))
+        result.append(_row(task, label, names.node(task), no_trunc=no_trunc))
     return result
 
 
@@ -168,15 +168,15 @@ def _with_last_words(app: App, tasks: Sequence[Json], names: Names) -> list[Json
     from swarmlet.cli.logs import last_lines  # it costs, and is rarely needed
 
     failed = {names.task(t): t["ID"] for t in reversed(ordered(tasks, names)) if _has_failed(t)}
-    asked = list(failed.values())[:ASKED]
-    found: list[Json] = []
+    selected = list(failed.values())[:ASKED]
+    annotated: list[Json] = []
     for task in tasks:
-        lines = last_lines(app, task["ID"], LINES) if task["ID"] in asked else []
+        lines = last_lines(app, task["ID"], LINES) if task["ID"] in selected else []
         if lines:
-            words = f"{error_of(task)}: {' / '.join(lines)}"
-            task = task | {"Status": task["Status"] | {"Err": words}}  # noqa: PLW2901
-        found.append(task)
-    return found
+            message = f"{error_of(task)}: {' / '.join(lines)}"
+            task = task | {"Status": task["Status"] | {"Err": message}}  # noqa: PLW2901
+        annotated.append(task)
+    return annotated
 
 
 def _with_lacking(app: App, tasks: Sequence[Json]) -> list[Json]:

@@ -52,12 +52,12 @@ def parse(source: str) -> Template:
     """Parse a template. Raises BadValue with what is not understood."""
     source = source.replace("\\t", "\t").replace("\\n", "\n")
     parts: list[str | Step] = []
-    at = 0
-    for found in _ACTION.finditer(source):
-        parts.append(source[at : found.start()])
-        parts.append(_action(found[1]))
-        at = found.end()
-    rest = source[at:]
+    position = 0
+    for match in _ACTION.finditer(source):
+        parts.append(source[position : match.start()])
+        parts.append(_action(match[1]))
+        position = match.end()
+    rest = source[position:]
     if not parts or "{{" in rest:
         raise _bad(source, "it has no {{.Field}}" if not parts else "a {{ is not closed")
     return Template([*parts, rest])
@@ -75,12 +75,12 @@ def _action(source: str) -> Step:
 
 
 def _step(source: str, *, first: bool) -> Step:
-    words = [m[2] or json.loads(f'"{m[1]}"') for m in _WORD.finditer(source)]
-    if first and len(words) == 1 and _FIELD.fullmatch(words[0]):
-        return _field(words[0])
-    if not words or words[0] not in _FUNCTIONS:
+    tokens = [m[2] or json.loads(f'"{m[1]}"') for m in _WORD.finditer(source)]
+    if first and len(tokens) == 1 and _FIELD.fullmatch(tokens[0]):
+        return _field(tokens[0])
+    if not tokens or tokens[0] not in _FUNCTIONS:
         raise _bad(source, f"it supports fields such as .Name, and {', '.join(_FUNCTIONS)}")
-    name, *rest = words
+    name, *rest = tokens
     if first:
         if not rest or not _FIELD.fullmatch(rest[0]):
             raise _bad(source, f"{name} needs a field such as .Name")

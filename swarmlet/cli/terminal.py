@@ -39,15 +39,15 @@ def _leave(number: int, frame: object) -> None:
 @contextmanager
 def resizes() -> Generator[int]:
     """A file from which a byte can be read at first, and whenever the terminal changes its size."""
-    near, far = os.pipe()
-    os.write(far, b".")
-    before = signal.signal(signal.SIGWINCH, lambda *_: os.write(far, b"."))
+    read_end, write_end = os.pipe()
+    os.write(write_end, b".")
+    before = signal.signal(signal.SIGWINCH, lambda *_: os.write(write_end, b"."))
     try:
-        yield near
+        yield read_end
     finally:
         signal.signal(signal.SIGWINCH, before)
-        os.close(near)
-        os.close(far)
+        os.close(read_end)
+        os.close(write_end)
 
 
 def relay(
@@ -67,8 +67,8 @@ def relay(
         deliver(there.take())
         if there.over:
             return
-        wanted = [there, *bells, *(() if source is None or there.unsent else (source,))]
-        ready, writable, _ = select(wanted, [there] if there.unsent else (), ())
+        readers = [there, *bells, *(() if source is None or there.unsent else (source,))]
+        ready, writable, _ = select(readers, [there] if there.unsent else (), ())
         for bell in bells.keys() & set(ready):
             os.read(bell, CHUNK)
             bells[bell]()

@@ -37,9 +37,9 @@ def uninstall(app: App, *, force: bool, yes: bool) -> None:
     """
     if os.geteuid() != 0:
         raise Refused("only root can remove swarmlet", advice="sudo swarmlet uninstall")
-    places = here()
-    refuse_others(app, "uninstall", places.socket)
-    Remover(app, places, systemctl).run(force=force, yes=yes)
+    paths = here()
+    refuse_others(app, "uninstall", paths.socket)
+    Remover(app, paths, systemctl).run(force=force, yes=yes)
 
 
 class Remover:
@@ -52,9 +52,9 @@ class Remover:
 
     def run(self, *, force: bool, yes: bool) -> None:
         """See :func:`uninstall`."""
-        places = self._places
-        found = [str(path) for path in places.found()]
-        if not found:
+        paths = self._places
+        installed = [str(path) for path in paths.found()]
+        if not installed:
             self._app.note("There is nothing to remove on this machine.")
             return
         member = self._is_member()
@@ -64,7 +64,7 @@ class Remover:
                 why="its tasks would continue unattended, and the other nodes would wait for it",
                 advice="run sudo swarmlet leave first, or add --force",
             )
-        self._tell(found, member=member)
+        self._tell(installed, member=member)
         self._app.confirm("This cannot be undone.", yes=yes)
         if member:
             self._leave()
@@ -132,26 +132,26 @@ class Remover:
             )
 
     def _remove(self) -> None:
-        places = self._places
-        places.socket.unlink(missing_ok=True)
-        for page in places.pages():
+        paths = self._places
+        paths.socket.unlink(missing_ok=True)
+        for page in paths.pages():
             page.unlink()
-        for path in places.found():
+        for path in paths.found():
             if path.is_dir():
                 _remove_empty(path)
             else:
                 path.unlink()
-        _remove_empty(places.socket.parent)
+        _remove_empty(paths.socket.parent)
 
 
 def _remove_empty(directory: Path) -> None:
     """Remove a directory that its daemon has emptied. Anything else in it is somebody's."""
     if not directory.is_dir():
         return
-    left = sorted(path.name for path in directory.iterdir())
-    if left:
+    remaining = sorted(path.name for path in directory.iterdir())
+    if remaining:
         raise CliError(
-            f"{directory} is not empty: {', '.join(left[:5])}",
+            f"{directory} is not empty: {', '.join(remaining[:5])}",
             why="a node empties this folder when it leaves, so these files are not swarmlet's",
             advice="check the files, and remove the folder by hand",
         )

@@ -76,29 +76,29 @@ def judge(
 ) -> list[Finding]:
     """Everything that was checked, nodes first. ``fixed``: a repair was asked for already."""
     ordered = sorted(nodes, key=lambda n: (n.name, n.id))
-    found: list[Finding] = []
+    findings: list[Finding] = []
     for node in filter(lambda n: n.asked, ordered):
         report = reports.get(node.id)
         if not node.up:
-            alone = [one.name for one in nodes].count(node.name) == 1
-            found.append(_of_lost(node, node.name if alone else node.id))
+            is_unique = [peer.name for peer in nodes].count(node.name) == 1
+            findings.append(_of_lost(node, node.name if is_unique else node.id))
         elif report is None:
-            why = silent.get(node.id, Silent("it was not asked", ""))
-            fix = why.fix or f"check that {node.name} is up and that swarmletd runs on it"
-            if node.heard and not why.fix:
+            silence = silent.get(node.id, Silent("it was not asked", ""))
+            fix = silence.fix or f"check that {node.name} is up and that swarmletd runs on it"
+            if node.heard and not silence.fix:
                 fix = f"{node.name} runs, because the leader receives its heartbeats: {LET_THROUGH}"
-            detail = "; ".join([why.message, *_heard_of(node, ordered, reports)])
-            found.append(Finding(node.name, CONTROL, PROBLEM, detail, fix))
+            detail = "; ".join([silence.message, *_heard_of(node, ordered, reports)])
+            findings.append(Finding(node.name, CONTROL, PROBLEM, detail, fix))
         else:
-            found += _of_node(node, report, fixed=fixed)
+            findings += _of_node(node, report, fixed=fixed)
     if len(reports) > 1:
         offsets = {n: float(reports[n.id]["ClockOffset"]) for n in ordered if n.id in reports}
-        found += _clocks(offsets)
-    for index, one in enumerate(ordered):
+        findings += _clocks(offsets)
+    for index, first in enumerate(ordered):
         for other in ordered[index + 1 :]:
-            if one.up and other.up and not silent.keys() & {one.id, other.id}:
-                found += _of_pair(one, other, reports)
-    return found
+            if first.up and other.up and not silent.keys() & {first.id, other.id}:
+                findings += _of_pair(first, other, reports)
+    return findings
 
 
 def _of_lost(node: Node, called: str) -> Finding:
@@ -115,18 +115,18 @@ def _of_lost(node: Node, called: str) -> Finding:
 
 def _heard_of(node: Node, nodes: Sequence[Node], reports: Mapping[str, Json]) -> Iterator[str]:
     """Who reaches a node that did not answer, and who does not."""
-    found: dict[bool, list[str]] = {}
+    by_reachability: dict[bool, list[str]] = {}
     for other in nodes:
         peer = _peer(reports.get(other.id), node)
         if peer is not None and peer["Control"] != "untried":
-            found.setdefault(peer["Control"] == "well", []).append(other.name)
-    for reached, names in found.items():
-        yield f"{', '.join(names)} {'can' if reached else 'cannot'} reach it"
+            by_reachability.setdefault(peer["Control"] == "well", []).append(other.name)
+    for reachable, names in by_reachability.items():
+        yield f"{', '.join(names)} {'can' if reachable else 'cannot'} reach it"
 
 
 def count(findings: Sequence[Finding]) -> str:
     """How many problems there are, in words."""
-    number = sum(1 for one in findings if one.result == PROBLEM)
+    number = sum(1 for finding in findings if finding.result == PROBLEM)
     return f"{number} problem{'' if number == 1 else 's'}"
 
 
@@ -138,25 +138,27 @@ def _of_node(node: Node, report: Json, *, fixed: bool) -> Iterator[Finding]:
     for text in report["Differences"]:
         yield Finding(node.name, FORWARDING, PROBLEM, str(text), fix)
     for text in report["Unmade"]:
-        way = (
+        hint = (
             f"run docker network ls on {node.name}, and remove the network that has these "
             "addresses; or choose other addresses for the cluster's network"
         )
-        yield Finding(node.name, FORWARDING, PROBLEM, str(text), way)
-    if more := int(report["MoreDifferences"]):
-        yield Finding(node.name, FORWARDING, PROBLEM, f"{more} more differences", fix)
+        yield Finding(node.name, FORWARDING, PROBLEM, str(text), hint)
+    if omitted := int(report["MoreDifferences"]):
+        yield Finding(node.name, FORWARDING, PROBLEM, f"{omitted} more differences", fix)
     for text in filter(None, [report["Failure"], *report["Problems"]]):
         yield Finding(node.name, FORWARDING, PROBLEM, str(text), log)
     if not (report["Failure"] or report["Differences"] or report["Repaired"]):
         yield Finding(node.name, FORWARDING, detail="the kernel is as planned")
-    for one in report["Refusals"]:
-        what, opener = _opened(one["Traffic"], str(one["Chain"]), report)
-        detail = f"{one['Chain']} refuses {what}"
+    for refusal in report["Refusals"]:
+        traffic, opener = _opened(refusal["Traffic"], str(refusal["Chain"]), report)
+        detail = f"{refusal['Chain']} refuses {traffic}"
         yield Finding(node.name, FIREWALL, PROBLEM, detail, opener)
-    if ails := str(report["Engine"]):
+    if engine_problem := str(report["Engine"]):
         # It knows no other way to make them.
-        way = f"run systemctl restart docker on {node.name}; with live-restore, containers continue"
-        yield Finding(node.name, ENGINE, PROBLEM, ails, way)
+        hint = (
+            f"run systemctl restart docker on {node.name}; with live-restore, containers continue"
+        )
+        yield Finding(node.name, ENGINE, PROBLEM, engine_problem, hint)
     if report["Resolver"]:
         yield Finding(node.name, NAMES, PROBLEM, str(report["Resolver"]), fix)
     else:
@@ -174,8 +176,8 @@ _DEVICES: Final = {
 def _opened(traffic: str, chain: str, report: Json) -> tuple[str, str]:
     """What is refused, in words, and what opens it."""
     if traffic in _DEVICES:
-        what, *devices = _DEVICES[traffic]
-        way = f"packets that arrive on {', '.join(devices)}"
+        description, *devices = _DEVICES[traffic]
+        packets = f"packets that arrive on {', '.join(devices)}"
         interfaces = (f"--add-interface={device.replace('*', '+')}" for device in devices)
         firewalld = f"--zone=trusted {' '.join(interfaces)}"
     else:
@@ -184,14 +186,17 @@ def _opened(traffic: str, chain: str, report: Json) -> tuple[str, str]:
             "control": [f"{report['ControlPort']}/tcp"],
             "wireguard": [f"{port}/udp" for port in report["EncryptedPorts"]],
         }[traffic]
-        named = " and ".join(ports)
-        what = way = f"packets to {named} from other nodes"
+        port_list = " and ".join(ports)
+        description = packets = f"packets to {port_list} from other nodes"
         firewalld = " ".join(f"--add-port={port}" for port in ports)
     if "firewalld" in chain:
-        return what, f"sudo firewall-cmd --permanent {firewalld} && sudo firewall-cmd --reload"
+        return (
+            description,
+            f"sudo firewall-cmd --permanent {firewalld} && sudo firewall-cmd --reload",
+        )
     return (
-        what,
-        f"accept {way} in this chain; a rule in another chain is not enough",
+        description,
+        f"accept {packets} in this chain; a rule in another chain is not enough",
     )
 
 
@@ -200,11 +205,11 @@ def _suspects(node: Node, report: Json, opened: str) -> str:
     if not report or not report["Suspects"]:
         return ""
     names = ", ".join(report["Suspects"])
-    opens = {
+    hints = {
         "ufw": f" (sudo ufw allow {opened})",
         "firewalld": f" (sudo firewall-cmd --add-port={opened})",
     }
-    return f"; on {node.name}, check {names}{opens.get(names, '')}"
+    return f"; on {node.name}, check {names}{hints.get(names, '')}"
 
 
 def _clocks(offsets: Mapping[Node, float]) -> Iterator[Finding]:
@@ -214,9 +219,9 @@ def _clocks(offsets: Mapping[Node, float]) -> Iterator[Finding]:
     """
     ordered = sorted(offsets, key=lambda n: offsets[n])
     first, middle, last = ordered[0], ordered[len(ordered) // 2], ordered[-1]
-    off = {node: offsets[node] - offsets[middle] for node in offsets}
-    wrong = {n for n in offsets if abs(off[n]) > CLOCK} if len(offsets) > 2 else set[Node]()
-    if not wrong and (spread := offsets[last] - offsets[first]) > CLOCK:
+    skew = {node: offsets[node] - offsets[middle] for node in offsets}
+    skewed = {n for n in offsets if abs(skew[n]) > CLOCK} if len(offsets) > 2 else set[Node]()
+    if not skewed and (spread := offsets[last] - offsets[first]) > CLOCK:
         yield Finding(
             f"{first.name} <-> {last.name}",
             CLOCKS,
@@ -226,15 +231,15 @@ def _clocks(offsets: Mapping[Node, float]) -> Iterator[Finding]:
         )
         return
     for node in offsets:
-        if node not in wrong:
+        if node not in skewed:
             yield Finding(node.name, CLOCKS)
             continue
-        way = "ahead of" if off[node] > 0 else "behind"
+        direction = "ahead of" if skew[node] > 0 else "behind"
         yield Finding(
             node.name,
             CLOCKS,
             PROBLEM,
-            f"it is {abs(off[node]):.1f} s {way} the others",
+            f"it is {abs(skew[node]):.1f} s {direction} the others",
             f"sudo timedatectl set-ntp true on {node.name}",
         )
 
@@ -248,16 +253,16 @@ def _of_pair(one: Node, other: Node, reports: Mapping[str, Json]) -> Iterator[Fi
         for peer in (_peer(report, b),)
         if report is not None and peer is not None
     ]
-    where = f"{one.name} <-> {other.name}"
-    tried = [(a, b, p) for a, b, _, p in views if p["Control"] != "untried"]
-    if tried:
-        yield _control(where, tried)
+    subject = f"{one.name} <-> {other.name}"
+    probed = [(a, b, p) for a, b, _, p in views if p["Control"] != "untried"]
+    if probed:
+        yield _control(subject, probed)
     overlay = [view for view in views if view[3]["Overlay"] != "untried"]
     if overlay:
-        yield _vxlan(where, overlay)
+        yield _vxlan(subject, overlay)
     sealed = [view for view in views if view[3]["Encrypted"] != "untried"]
     if sealed:
-        yield _encrypted(where, sealed)
+        yield _encrypted(subject, sealed)
 
 
 def _peer(report: Json, node: Node) -> Json:
@@ -275,10 +280,10 @@ def _control(where: str, tried: Sequence[tuple[Node, Node, Json]]) -> Finding:
 
 
 def _encrypted(where: str, views: Sequence[View]) -> Finding:
-    bad = [view for view in views if view[3]["Encrypted"] != "well"]
-    if not bad:
+    failing = [view for view in views if view[3]["Encrypted"] != "well"]
+    if not failing:
         return Finding(where, ENCRYPTED, detail="large packets pass")
-    a, b, report, peer = bad[0]
+    a, b, report, peer = failing[0]
     if peer["Encrypted"] == "small":
         detail = "large packets do not pass, small ones do"
         fix = _smaller(a, b)
@@ -291,47 +296,52 @@ def _encrypted(where: str, views: Sequence[View]) -> Finding:
 
 def _vxlan(where: str, views: Sequence[View]) -> Finding:
     """Each question is answered: so it went both ways. If it was only heard, it went one way."""
-    bad = [view for view in views if view[3]["Overlay"] != "well"]
-    if not bad:
+    failing = [view for view in views if view[3]["Overlay"] != "well"]
+    if not failing:
         return Finding(where, VXLAN, detail=f"{min(int(v[2]['MTU']) for v in views)} bytes pass")
-    strangers = [(a, b) for a, b, _, peer in bad if peer["Overlay"] == "unknown"]
-    if strangers:
-        a, b = strangers[0]
+    unknown_pairs = [(a, b) for a, b, _, peer in failing if peer["Overlay"] == "unknown"]
+    if unknown_pairs:
+        a, b = unknown_pairs[0]
         return Finding(
             *(where, VXLAN, PROBLEM, f"{a.name} does not know {b.name} yet"),
             f"if this does not change, {_LOG.format(a.name)}",
         )
-    lost = [view for view in bad if view[3]["Overlay"] == "none"]
-    return _lost(where, views, lost) if lost else _too_big(where, views, bad)
+    lost = [view for view in failing if view[3]["Overlay"] == "none"]
+    return _lost(where, views, lost) if lost else _too_big(where, views, failing)
 
 
 def _lost(where: str, views: Sequence[View], lost: Sequence[View]) -> Finding:
-    one, other, report, _ = lost[0]
+    first, other, report, _ = lost[0]
     port = report["DataPathPort"]
-    if way := _one_way(views, arrives={"well", "small"}):
-        sender, receiver = way
+    if direction := _one_way(views, arrives={"well", "small"}):
+        sender, receiver = direction
         detail = (
             f"no packet passes from {sender.name} to {receiver.name}, only in the other direction"
         )
-        between = f"from {sender.addr or sender.name} to {receiver.addr or receiver.name}"
+        path = f"from {sender.addr or sender.name} to {receiver.addr or receiver.name}"
         views = [view for view in views if view[0] == receiver]
     else:
         silent = len(views) > 1 and all(peer["Heard"] == "none" for *_, peer in views)
         detail = "no packet passes in either direction" if silent else "no packet comes back"
-        between = f"in both directions {_between(one, other)}"
-    fix = f"allow udp {port} {between}: in both hosts' firewalls, and on the network between them"
-    fix += "".join(_suspects(node, found, f"{port}/udp") for node, _, found, _ in views)
+        path = f"in both directions {_between(first, other)}"
+    fix = f"allow udp {port} {path}: in both hosts' firewalls, and on the network between them"
+    fix += "".join(_suspects(node, node_report, f"{port}/udp") for node, _, node_report, _ in views)
     return Finding(where, VXLAN, PROBLEM, detail, fix)
 
 
 def _too_big(where: str, views: Sequence[View], bad: Sequence[View]) -> Finding:
-    one, other, _, _ = bad[0]
+    first, other, _, _ = bad[0]
     size = max(int(view[2]["MTU"]) for view in bad)
-    way = _one_way(views, arrives={"well"})
-    whose = f" from {way[0].name} to {way[1].name}" if way else ""
+    direction = _one_way(views, arrives={"well"})
+    direction_text = f" from {direction[0].name} to {direction[1].name}" if direction else ""
     return Finding(
-        *(where, VXLAN, PROBLEM, f"packets of {size} bytes do not pass{whose}, small ones do"),
-        _smaller(one, other),
+        *(
+            where,
+            VXLAN,
+            PROBLEM,
+            f"packets of {size} bytes do not pass{direction_text}, small ones do",
+        ),
+        _smaller(first, other),
     )
 
 
@@ -345,9 +355,11 @@ def _smaller(one: Node, other: Node) -> str:
 
 def _one_way(views: Sequence[View], *, arrives: Collection[str]) -> tuple[Node, Node] | None:
     """From whom to whom nothing arrives, if it does the other way: each listens while all ask."""
-    heard = [(b, a) for a, b, _, peer in views if peer["Heard"] in arrives]
-    deaf = [(b, a) for a, b, _, peer in views if peer["Heard"] not in {*arrives, "untried"}]
-    return deaf[0] if len(heard) == len(deaf) == 1 else None
+    open_pairs = [(b, a) for a, b, _, peer in views if peer["Heard"] in arrives]
+    blocked_pairs = [
+        (b, a) for a, b, _, peer in views if peer["Heard"] not in {*arrives, "untried"}
+    ]
+    return blocked_pairs[0] if len(open_pairs) == len(blocked_pairs) == 1 else None
 
 
 def _between(one: Node, other: Node) -> str:

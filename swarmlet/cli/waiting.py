@@ -84,12 +84,12 @@ class Lines:
 
     def show(self, standings: Sequence[Standing], *, stable_in: float | None) -> None:
         """Print what changed since last time."""
-        for one in standings:
-            if self._before.get(one.name) != one.line:
-                self._before[one.name] = one.line
-                self._seldom(f"service {one.name}: {one.line}")
-            for trouble in one.troubles[:SHOWN]:
-                self._trouble(trouble)
+        for status in standings:
+            if self._before.get(status.name) != status.line:
+                self._before[status.name] = status.line
+                self._seldom(f"service {status.name}: {status.line}")
+            for problem in status.troubles[:SHOWN]:
+                self._trouble(problem)
         if stable_in is not None and not self._watching:
             self._seldom(f"checking for {stable_in:.0f} s that the tasks keep running")
         self._watching = stable_in is not None
@@ -144,14 +144,14 @@ def wait(
 
 def last_words(app: App, troubles: Iterable[Trouble]) -> list[str]:
     """What the task said last that failed last, if it can be had."""
-    idents = [trouble.ident for trouble in troubles if trouble.ident]
+    idents = [problem.ident for problem in troubles if problem.ident]
     if not idents:
         return []
     from swarmlet.cli.logs import last_lines  # it costs, and is rarely needed
 
     lines = last_lines(app, idents[-1], SHOWN)
-    more = f"  (end of its log; for all lines: swarmlet task logs {idents[-1]})"
-    return [*(f"  | {line}" for line in lines), more] if lines else []
+    hint = f"  (end of its log; for all lines: swarmlet task logs {idents[-1]})"
+    return [*(f"  | {line}" for line in lines), hint] if lines else []
 
 
 def _view(app: App) -> View:
@@ -179,7 +179,7 @@ class Patience:
     def ask(self, read: Callable[[], T]) -> T | None:
         """What is read; None while nobody answers. Raises what was wrong after too long."""
         try:
-            found = read()
+            response = read()
         except (DaemonUnreachable, RemoteError) as error:
             if isinstance(error, RemoteError) and error.status != 503:
                 raise
@@ -191,7 +191,7 @@ class Patience:
                 raise
             return None
         self._silent_since = None
-        return found
+        return response
 
 
 class _ProgressDeadline:
@@ -218,7 +218,7 @@ class _ProgressDeadline:
         if self._troubled_since is None:
             self._troubled_since = now
         all_wait = standing.others.keys() <= {"pending", "waiting", "complete"}
-        unplaced = all_wait and all(trouble.placeless for trouble in standing.troubles)
+        unplaced = all_wait and all(problem.placeless for problem in standing.troubles)
         stuck = self._ended_again(service) or unplaced
         limit = _update_deadline(service["Spec"]) if standing.updating else PROGRESS_DEADLINE
         if stuck and now - self._troubled_since > limit:
@@ -229,13 +229,13 @@ class _ProgressDeadline:
         policy = service["Spec"]["TaskTemplate"].get("RestartPolicy") or {}
         if policy.get("MaxAttempts") and not policy.get("Window"):
             return False
-        again = False
+        looping = False
         for reason in service["Health"]["Reasons"]:
-            ended = self._ended[reason["Task"]]
-            if reason["Cause"] in ("failing", "restarting") and reason["TaskID"] not in ended:
-                ended.add(reason["TaskID"])
-                again |= len(ended) >= CRASH_LOOP
-        return again
+            ended_ids = self._ended[reason["Task"]]
+            if reason["Cause"] in ("failing", "restarting") and reason["TaskID"] not in ended_ids:
+                ended_ids.add(reason["TaskID"])
+                looping |= len(ended_ids) >= CRASH_LOOP
+        return looping
 
 
 def _update_deadline(spec: Json) -> float:
@@ -269,55 +269,57 @@ class _Watch:
         self._deadlines: defaultdict[str, _ProgressDeadline] = defaultdict(_ProgressDeadline)
 
     def run(self, view: View, timeout: float | None) -> list[Standing]:
-        standings: list[Standing] = []
-        patience = Patience(self.app, view.say)
+        statuses: list[Standing] = []
+        retry = Patience(self.app, view.say)
         while True:
             now = self.app.monotonic()
-            read = patience.ask(self._judge_all)
-            if read is not None:
-                standings = read
-                self._troubles |= {one.name: one.troubles[0] for one in read if one.troubles}
-                if self._settled(standings, now, view):
-                    return standings
+            latest = retry.ask(self._judge_all)
+            if latest is not None:
+                statuses = latest
+                self._troubles |= {
+                    status.name: status.troubles[0] for status in latest if status.troubles
+                }
+                if self._settled(statuses, now, view):
+                    return statuses
             if timeout is None:
-                self._demand_progress(standings)
+                self._demand_progress(statuses)
             elif now - self._started > timeout:
-                raise _late(standings, timeout, self._troubles)
+                raise _late(statuses, timeout, self._troubles)
             self.app.sleep(POLL)
 
     def _demand_progress(self, standings: Sequence[Standing]) -> None:
-        for standing in standings:
-            if seconds := self._deadlines[standing.name].exceeded:
+        for status in standings:
+            if seconds := self._deadlines[status.name].exceeded:
                 raise DidNotConverge(
-                    f"{standing.name} made no progress for {seconds:.0f} s: {standing.count}",
-                    why=str(standing.troubles[0]),
-                    advice=f"swarmlet service why {standing.name}; the cluster keeps trying, "
+                    f"{status.name} made no progress for {seconds:.0f} s: {status.count}",
+                    why=str(status.troubles[0]),
+                    advice=f"swarmlet service why {status.name}; the cluster keeps trying, "
                     "and --timeout waits longer",
                 )
 
     def _settled(self, standings: list[Standing], now: float, view: View) -> bool:
-        for one in standings:
-            if one.undone:
-                self._undone.setdefault(one.name, one.undone)  # the first one says why
-            failed = one.failed or ("" if one.updating else self._undone.get(one.name, ""))
+        for status in standings:
+            if status.undone:
+                self._undone.setdefault(status.name, status.undone)  # the first one says why
+            failed = status.failed or ("" if status.updating else self._undone.get(status.name, ""))
             if failed:
                 view.show(standings, stable_in=None)
-                raise _broken(one, failed)
+                raise _broken(status, failed)
         if self._enough is not None:
             view.show(standings, stable_in=None)
             return all(map(self._enough, standings))
-        if not all(self._fine(one, now) for one in standings):
+        if not all(self._fine(status, now) for status in standings):
             self._all_since = None
             view.show(standings, stable_in=None)
             return False
-        if all(one.job or one.idle or one.name in self._proven for one in standings):
+        if all(status.job or status.idle or status.name in self._proven for status in standings):
             view.show(standings, stable_in=None)
             return True
         if self._all_since is None:
             self._all_since = now
-        left = self.monitor - (now - self._all_since)
-        view.show(standings, stable_in=max(0.0, left))
-        return left <= 0
+        remaining = self.monitor - (now - self._all_since)
+        view.show(standings, stable_in=max(0.0, remaining))
+        return remaining <= 0
 
     def troubles(self) -> list[Trouble]:
         """The worst of each service that was seen."""
@@ -330,43 +332,43 @@ class _Watch:
 
     def _with_lacking(self, service_id: str, standing: Standing) -> Standing:
         """Name what no node has. The manager checks all nodes for it, so it is asked only once."""
-        troubles = list(standing.troubles)
-        for index, trouble in enumerate(troubles[:SHOWN]):
-            if not trouble.placeless:
+        problems = list(standing.troubles)
+        for index, problem in enumerate(problems[:SHOWN]):
+            if not problem.placeless:
                 continue
-            key = (service_id, trouble.words)
+            key = (service_id, problem.words)
             if key not in self._lacking:
                 detailed = read(self.app.client, service_id, detailed=True)[1].troubles
-                lacking = (other.lacking for other in detailed if other.task == trouble.task)
-                self._lacking[key] = next(lacking, ())
-            troubles[index] = replace(
-                trouble, words="; ".join([trouble.words, *self._lacking[key]])
+                shortages = (other.lacking for other in detailed if other.task == problem.task)
+                self._lacking[key] = next(shortages, ())
+            problems[index] = replace(
+                problem, words="; ".join([problem.words, *self._lacking[key]])
             )
-        return replace(standing, troubles=troubles)
+        return replace(standing, troubles=problems)
 
     def _judge_all(self) -> list[Standing]:
         now = dt.datetime.now(dt.UTC)
-        standings, monitors = [], []
-        for one in self.ids:
-            service, standing = read(self.app.client, one)
-            standing = self._with_lacking(one, standing)
-            if one in self._unchanged:
+        statuses, monitors = [], []
+        for service_id in self.ids:
+            service, status = read(self.app.client, service_id)
+            status = self._with_lacking(service_id, status)
+            if service_id in self._unchanged:
                 # What was rolled back was another's; and more room is not asked for.
-                troubles = () if standing.undone else standing.troubles
-                released = standing.short
-                standing = replace(standing, undone="", troubles=troubles, released=released)
-            standings.append(standing)
-            self._deadlines[standing.name].observe(service, standing, self.app.monotonic())
+                problems = () if status.undone else status.troubles
+                released = status.short
+                status = replace(status, undone="", troubles=problems, released=released)
+            statuses.append(status)
+            self._deadlines[status.name].observe(service, status, self.app.monotonic())
             monitors.append((service["Spec"].get("UpdateConfig") or {}).get("Monitor") or 0)
         self.monitor = max((m / NANOS for m in monitors if m), default=MONITOR)
         self._proven = {
-            one.name
-            for one, ident in zip(standings, self.ids, strict=True)
+            service_status.name
+            for service_status, ident in zip(statuses, self.ids, strict=True)
             if ident in self._unchanged
-            and one.since is not None
-            and (now - one.since).total_seconds() > self.monitor
+            and service_status.since is not None
+            and (now - service_status.since).total_seconds() > self.monitor
         }
-        return standings
+        return statuses
 
 
 def _broken(one: Standing, failed: str) -> DidNotConverge:
@@ -383,21 +385,23 @@ def _late(
 ) -> DidNotConverge:
     """The error of a wait that took too long. ``troubles`` are the latest that were seen."""
     limit = ceil(timeout)
-    behind = [one for one in standings if not one.converged]
-    if not behind:
-        fallen = next((one.name for one in standings if one.name in troubles), "")
-        if fallen:
+    pending = [status for status in standings if not status.converged]
+    if not pending:
+        failing = next((status.name for status in standings if status.name in troubles), "")
+        if failing:
             return DidNotConverge(
-                f"{fallen} did not keep running within {limit} s",
-                why=str(troubles[fallen]),
-                advice=f"swarmlet service why {fallen}; the cluster keeps trying",
+                f"{failing} did not keep running within {limit} s",
+                why=str(troubles[failing]),
+                advice=f"swarmlet service why {failing}; the cluster keeps trying",
             )
         return DidNotConverge(
             f"all tasks run, but {limit} s were too short to check that they keep running",
             advice="use a longer --timeout",
         )
-    first = next((one for one in behind if one.troubles), behind[0])
-    rest = f" ({len(behind) - 1} more services did not converge either)" if len(behind) > 1 else ""
+    first = next((status for status in pending if status.troubles), pending[0])
+    rest = (
+        f" ({len(pending) - 1} more services did not converge either)" if len(pending) > 1 else ""
+    )
     return DidNotConverge(
         f"{first.name} did not converge within {limit} s: {first.count}{rest}",
         why=str(troubles.get(first.name, first.line)),

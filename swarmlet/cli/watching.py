@@ -33,13 +33,13 @@ def watch(read: Callable[..., object], given: Mapping[str, Json]) -> None:
 
 
 def _redraw(app: App, read: Callable[[], object]) -> None:
-    frame, table, doubts = Frame(), list[str](), list[str]()
-    patience = Patience(app, doubts.append)
+    frame, table, warnings = Frame(), list[str](), list[str]()
+    retry = Patience(app, warnings.append)
     while True:
-        found = patience.ask(lambda: _collected(app, read))
-        if found is not None:
-            table, doubts[:] = found
-        lines = [*table, *doubts]
+        output = retry.ask(lambda: _collected(app, read))
+        if output is not None:
+            table, warnings[:] = output
+        lines = [*table, *warnings]
         app.pour(frame.drawn(lines, *shutil.get_terminal_size()).encode())
         app.sleep(PERIOD)
 
@@ -60,44 +60,48 @@ class Frame:
         if self._size not in ((0, 0), (columns, rows)):
             up = "\x1b[H"  # lines have moved, nobody knows how
         self._lines, self._size = lines, (columns, rows)
-        room = max(1, rows - 2)
-        shown = [*lines[:room], f"… and {len(lines) - room} more"] if len(lines) > room else lines
-        self._height = len(shown)
-        text = "".join(f"{line}\x1b[K\n" for line in shown)
+        max_lines = max(1, rows - 2)
+        visible = (
+            [*lines[:max_lines], f"… and {len(lines) - max_lines} more"]
+            if len(lines) > max_lines
+            else lines
+        )
+        self._height = len(visible)
+        text = "".join(f"{line}\x1b[K\n" for line in visible)
         return f"{up}\x1b[?7l{text}\x1b[J\x1b[?7h"
 
 
 def _follow(app: App, read: Callable[[], object], style: str, given: Mapping[str, Json]) -> None:
     compiled = None if style.startswith("table") or style == "json" else template.parse(style)
     quiet = given["quiet"] or app.quiet
-    patience = Patience(app, app.note)
+    retry = Patience(app, app.note)
     before: dict[str, Json] = {}
-    doubts: list[str] = []
+    warnings: list[str] = []
     while True:
-        found = patience.ask(lambda: _collected(app, read))
-        if found is not None:
-            if found.warnings != doubts:
-                doubts = found.warnings
-                click.echo("\n".join(doubts or ["the warning does not apply any more"]), err=True)
-            now = {_ident(row): row for row in map(json.loads, found.data)}
-            for row in changes(before, now):
+        output = retry.ask(lambda: _collected(app, read))
+        if output is not None:
+            if output.warnings != warnings:
+                warnings = output.warnings
+                click.echo("\n".join(warnings or ["the warning does not apply any more"]), err=True)
+            current = {_ident(row): row for row in map(json.loads, output.data)}
+            for row in changes(before, current):
                 if quiet:
                     app.out(plain(_ident(row)))
                 else:
                     app.out(compiled.render(row) if compiled else json.dumps(row))
-            before = now
+            before = current
         app.sleep(PERIOD)
 
 
 def changes(before: Mapping[str, Json], now: Mapping[str, Json]) -> list[Json]:
     """Rows that are new, other than before, or gone, each with that as ``Change``. Pure."""
-    found = [{**row, "Change": "removed"} for key, row in before.items() if key not in now]
+    changed_rows = [{**row, "Change": "removed"} for key, row in before.items() if key not in now]
     for key, row in now.items():
         if key not in before:
-            found.append({**row, "Change": "added"})
+            changed_rows.append({**row, "Change": "added"})
         elif _timeless(row) != _timeless(before[key]):
-            found.append({**row, "Change": "changed"})
-    return found
+            changed_rows.append({**row, "Change": "changed"})
+    return changed_rows
 
 
 def _timeless(row: Json) -> Json:
@@ -109,6 +113,6 @@ def _ident(row: Json) -> str:
 
 
 def _collected(app: App, read: Callable[[], object]) -> Collected:
-    with app.collecting() as found:
+    with app.collecting() as output:
         read()
-    return found
+    return output

@@ -21,20 +21,20 @@ Json = Any
 @pass_app
 def service(app: App, name: str) -> None:
     """Explain why a service does not run as asked."""
-    found, standing = read(app.client, name, detailed=True)
-    for line in [*told(standing, found), *last_words(app, standing.troubles)]:
+    details, status = read(app.client, name, detailed=True)
+    for line in [*told(status, details), *last_words(app, status.troubles)]:
         app.out(plain(line))
-    if any(reason["Cause"] == "restarting" for reason in found["Health"]["Reasons"]):
+    if any(reason["Cause"] == "restarting" for reason in details["Health"]["Reasons"]):
         app.out("The command of a service must keep running. To run it once: --mode replicated-job")
-    for one in services.port_conflicts(app):
-        if one["ServiceID"] == found["ID"]:
-            app.out(plain(f"Its {one['Conflict']}."))
+    for conflict in services.port_conflicts(app):
+        if conflict["ServiceID"] == details["ID"]:
+            app.out(plain(f"Its {conflict['Conflict']}."))
 
 
 def told(standing: Standing, found: Json) -> list[str]:
     """The explanation, a line each."""
-    remarks = (f"  {remark}" for remark in standing.remarks)
-    return [*_told(standing, found), *remarks, *_unheard(standing)]
+    warnings = (f"  {warning}" for warning in standing.remarks)
+    return [*_told(standing, found), *warnings, *_unheard(standing)]
 
 
 def _told(standing: Standing, found: Json) -> list[str]:
@@ -50,14 +50,14 @@ def _told(standing: Standing, found: Json) -> list[str]:
     if standing.failed:
         lines.append(f"{standing.failed[0].upper()}{standing.failed[1:]}.")
     if standing.updating:
-        words = (found.get("UpdateStatus") or {}).get("Message")
-        lines.append(f"It is being updated: {words}." if words else "It is being updated.")
+        message = (found.get("UpdateStatus") or {}).get("Message")
+        lines.append(f"It is being updated: {message}." if message else "It is being updated.")
     others = [f"{count} {state}" for state, count in standing.others.items()]
     if others:
         lines.append(f"Other tasks: {', '.join(others)}.")
-    for trouble in standing.troubles:
-        lines += [f"  {trouble}", *(f"    {one}" for one in trouble.lacking)]
-    lines += [f"  {ending.task} {_ending(found)}" for ending in standing.endings]
+    for problem in standing.troubles:
+        lines += [f"  {problem}", *(f"    {shortage}" for shortage in problem.lacking)]
+    lines += [f"  {completion.task} {_ending(found)}" for completion in standing.endings]
     if not standing.troubles and not standing.endings:
         lines.append("There is no error so far: the change is in progress.")
     return [*lines, *_advice(standing, found)]
@@ -66,25 +66,29 @@ def _told(standing: Standing, found: Json) -> list[str]:
 def _ending(found: Json) -> str:
     """Why a task that ended with success is not started again."""
     condition = (found["Spec"]["TaskTemplate"].get("RestartPolicy") or {}).get("Condition")
-    again = condition in (None, "", "any")
-    why = (
+    restarts = condition in (None, "", "any")
+    reason = (
         "it has reached its maximum number of restarts"
-        if again
+        if restarts
         else f"its restart condition is {condition}"
     )
-    return f"ended with exit code 0; {why}"
+    return f"ended with exit code 0; {reason}"
 
 
 def _advice(standing: Standing, found: Json) -> Iterator[str]:
     """What of the spec keeps tasks from finding a place."""
     placement = found["Spec"]["TaskTemplate"].get("Placement") or {}
     constraints = placement.get("Constraints") or ()
-    unmet = [one for one in standing.troubles if one.placeless and not one.lacking]
+    unmet = [problem for problem in standing.troubles if problem.placeless and not problem.lacking]
     if constraints and unmet:
         yield f"Its constraints: {', '.join(constraints)}."
     order = (found["Spec"].get("UpdateConfig") or {}).get("Order")
-    beside = standing.updating and standing.running >= standing.wanted
-    if beside and order == "start-first" and any(one.placeless for one in standing.troubles):
+    starts_first = standing.updating and standing.running >= standing.wanted
+    if (
+        starts_first
+        and order == "start-first"
+        and any(problem.placeless for problem in standing.troubles)
+    ):
         yield "Its update order is start-first: a new task needs room beside the old one."
         command = f"swarmlet service update --update-order stop-first {standing.name}"
         yield f"To stop the old task first: {command}"
@@ -93,8 +97,8 @@ def _advice(standing: Standing, found: Json) -> Iterator[str]:
 def _unheard(standing: Standing) -> Iterator[str]:
     """What managers cannot know: tasks may run on a node that they do not hear."""
     for name, count in standing.unheard.items():
-        what = "1 task" if count == 1 else f"{count} tasks"
-        yield f"Node {name} is down, but may still run {what}."
+        task_count = "1 task" if count == 1 else f"{count} tasks"
+        yield f"Node {name} is down, but may still run {task_count}."
         yield "When the node returns, one task remains in each slot."
 
 
@@ -103,20 +107,22 @@ def _unheard(standing: Standing) -> Iterator[str]:
 @pass_app
 def task(app: App, name: str) -> None:
     """Explain the state of a task."""
-    found = places.latest(app, name)
+    details = places.latest(app, name)
     names = Names(app)
-    status = found.get("Status") or {}
-    where = names.node(found)
-    app.out(plain(f"{names.task(found)} ({found['ID']}){f' on {where}' if where else ''}"))
+    status = details.get("Status") or {}
+    node_name = names.node(details)
+    app.out(
+        plain(f"{names.task(details)} ({details['ID']}){f' on {node_name}' if node_name else ''}")
+    )
     since = ago.age(str(status.get("Timestamp", "")))
-    long = f" for {since.removesuffix(' ago')}" if since else ""
-    app.out(plain(f"It has been {status.get('State')}{long}."))
-    app.out(plain(f"It should be {found.get('DesiredState')}."))
-    for words in (status.get("Message"), error_of(found)):
-        if words:
-            app.out(plain(f"  {words}"))
+    duration = f" for {since.removesuffix(' ago')}" if since else ""
+    app.out(plain(f"It has been {status.get('State')}{duration}."))
+    app.out(plain(f"It should be {details.get('DesiredState')}."))
+    for message in (status.get("Message"), error_of(details)):
+        if message:
+            app.out(plain(f"  {message}"))
     container = status.get("ContainerStatus") or {}
     if container.get("ContainerID"):
         code = container.get("ExitCode")
-        ended = f", exit code {code}" if code is not None and not container.get("PID") else ""
-        app.out(plain(f"Container {container['ContainerID'][:12]}{ended}"))
+        exit_text = f", exit code {code}" if code is not None and not container.get("PID") else ""
+        app.out(plain(f"Container {container['ContainerID'][:12]}{exit_text}"))

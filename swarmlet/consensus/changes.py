@@ -71,12 +71,12 @@ class MemberChanges:
         await waiter.wait()
 
     async def _transfer(self, to: str | None) -> None:
-        core, patience = self._core, 2 * self._settings.election_max
-        successor = await self._successor(to, patience)
+        core, time_limit = self._core, 2 * self._settings.election_max
+        successor = await self._successor(to, time_limit)
         now = trio.current_time()
-        core.start_transfer(successor, until=now + patience)
+        core.start_transfer(successor, until=now + time_limit)
         self._turns.wake()
-        with trio.move_on_at(now + 2 * patience):
+        with trio.move_on_at(now + 2 * time_limit):
             while (core.leads and core.transferring) or core.leader_id is None:
                 await self._turns.next()
         if core.leads:

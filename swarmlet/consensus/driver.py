@@ -232,17 +232,17 @@ class SyncObjConsensus:
 
         ``witness`` counts for what it said before, since its own read began then.
         """
-        core, asked = self._core, trio.current_time()
+        core, requested_at = self._core, trio.current_time()
         self._turns.require_leader()
         term = core.term
         while not core.may_read:
             await self._turns.next()
             self._turns.require_term(term)
         index = core.commit
-        if core.quorum_heard_at(witness) < asked:
+        if core.quorum_heard_at(witness) < requested_at:
             core.ask_quorum()
             self._turns.wake()
-        while core.quorum_heard_at(witness) < asked:
+        while core.quorum_heard_at(witness) < requested_at:
             await self._turns.next()
             self._turns.require_term(term)
         return index
@@ -379,8 +379,8 @@ class SyncObjConsensus:
         self._turns.wake()  # what was synced may be committed now
 
     async def _take_snapshot(self, work: Callable[[], Taken]) -> None:
-        taken = await self._run_blocking(work)
-        self._core.snapshot_taken(taken)
+        snapshot = await self._run_blocking(work)
+        self._core.snapshot_taken(snapshot)
         self._turns.wake()
 
     async def _beat(self) -> None:
@@ -389,7 +389,7 @@ class SyncObjConsensus:
         The loop waits for that disk and hears of no successor: who believed this member until then
         would stay with it, and the successor would take all nodes for lost.
         """
-        hanging: float | None = None
+        reported_sync: float | None = None
         while True:
             await self._syncing.wait()  # an idle member sleeps on
             await trio.sleep(self.settings.heartbeat)
@@ -398,9 +398,9 @@ class SyncObjConsensus:
                 self._syncing = trio.Event()
                 continue
             if now - started >= SLOW_DISK_SECONDS:
-                if hanging != started:
+                if reported_sync != started:
                     log.error("disk-hangs", directory=str(self._disk.directory), advice=_HANGING)
-                hanging = started
+                reported_sync = started
                 if self.leadership.is_leader and len(self._core.configuration.members) > 1:
                     self._leadership.tell(Leadership(self._core.term, leader=None, is_leader=False))
             elif now - started > self.settings.heartbeat / 2:
@@ -413,8 +413,8 @@ class SyncObjConsensus:
         promises.answered(done.answered)
         if promises.lead_ends(leading_term=core.term if core.leads else None):
             promises.fail_committing(OutcomeUnknown("leadership was lost before the commit"))
-        for placed in done.placed:
-            promises.placed(placed, term=core.term, refusal=self._refusal())
+        for placement in done.placed:
+            promises.placed(placement, term=core.term, refusal=self._refusal())
 
     def _refusal(self) -> SwarmletError:
         if self._core.leads:
@@ -476,5 +476,5 @@ def _in_thread(limiter: trio.CapacityLimiter) -> RunBlocking:
 
 def _fatal(group: BaseExceptionGroup[BaseException]) -> SwarmletError | None:
     """Return the reason to stop that is somewhere in a nursery's group."""
-    found = group.subgroup((DiskFailed, Damaged))
-    return first_error(found) if found is not None else None
+    fatal_errors = group.subgroup((DiskFailed, Damaged))
+    return first_error(fatal_errors) if fatal_errors is not None else None

@@ -40,9 +40,9 @@ class LeadershipNews:
 
     async def watch(self) -> AsyncGenerator[Leadership, None]:
         """Yield the present leadership, then each change."""
-        seen = None
+        last_seen = None
         while True:
-            while self.now == seen:
+            while self.now == last_seen:
                 await self._changed.wait()
-            seen = self.now
-            yield seen
+            last_seen = self.now
+            yield last_seen

@@ -56,11 +56,11 @@ def fit(wal: Wal, commit: int, message: Append) -> Fit:
         return Fit(prev, prev_term, [], commit, wal.last + 1)
     if wal.at(prev)[2] != prev_term:
         return Fit(prev, prev_term, [], commit, _conflict(wal, commit, prev))
-    known = 0
-    while known < len(entries) and _have(wal, entries[known]):
-        known += 1
-    prev += known
-    entries = entries[known:]
+    matched = 0
+    while matched < len(entries) and _have(wal, entries[matched]):
+        matched += 1
+    prev += matched
+    entries = entries[matched:]
     if not entries and wal.last > prev:
         prev = wal.last  # nothing contradicts the rest of the log: keep it
     elif prev < commit:

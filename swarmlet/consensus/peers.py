@@ -57,11 +57,11 @@ class _Conversation:
         """Whether the peer is there still: the stream may be dead without knowing it."""
         if self.heard.is_set():
             self.heard = trio.Event()
-        heard = self.heard
+        reply_received = self.heard
         self.put(encode_frame(Ping()))
         with trio.move_on_after(ANSWER):
-            await heard.wait()
-        return heard.is_set()
+            await reply_received.wait()
+        return reply_received.is_set()
 
     def put(self, frame: bytes) -> None:
         """Queue a frame, or drop it if the peer is far behind."""
@@ -125,12 +125,12 @@ class Peers:
 
         Unless it lives: then another machine has a copy of that member, which must not vote, too.
         """
-        older = self._inbound.get(peer)
-        if older is not None:
-            if await older.answers():
+        previous = self._inbound.get(peer)
+        if previous is not None:
+            if await previous.answers():
                 await trio.aclose_forcefully(stream)
                 return
-            older.scope.cancel()
+            previous.scope.cancel()
             if (
                 peer in self._dialled
             ):  # the peer restarted, or the network broke: ours is doubtful too

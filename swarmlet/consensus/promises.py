@@ -105,10 +105,10 @@ class Promises:
 
     def answered(self, answered: Iterable[Answered]) -> None:
         """Answer those whose entry was applied."""
-        for one in answered:
-            waiters = self._committing.pop(one.index, [])
-            for waiter, answer in zip(waiters, one.answers or [_DONE], strict=False):
-                waiter.answer(one.index, answer)
+        for result in answered:
+            waiters = self._committing.pop(result.index, [])
+            for waiter, answer in zip(waiters, result.answers or [_DONE], strict=False):
+                waiter.answer(result.index, answer)
 
     def lead_ends(self, *, leading_term: int | None) -> bool:
         """Whether entries wait that were appended in another term than the one led now."""

@@ -86,16 +86,16 @@ def is_segment(name: str) -> bool:
 def load_segments(disk: Disk, key: bytes) -> Loaded:
     """Read every segment in order; raise Damaged unless what was ever synced is all there."""
     names = [name for name in disk.names() if is_segment(name)]
-    read = [_read_segment(name, disk.read(name), key) for name in names]
+    parsed = [_read_segment(name, disk.read(name), key) for name in names]
     records: list[Record] = []
     segments: list[Segment] = []
-    for position, segment in enumerate(read):
-        successor = read[position + 1] if position + 1 < len(read) else None
+    for position, segment in enumerate(parsed):
+        successor = parsed[position + 1] if position + 1 < len(parsed) else None
         count = _frames_that_count(segment, successor)
-        kept = [record for frame in segment.frames[:count] for record in frame]
-        records += kept
-        segments.append(Segment(segment.number, count, _max_index(kept)))
-    newest = read[-1] if read else None
+        valid_records = [record for frame in segment.frames[:count] for record in frame]
+        records += valid_records
+        segments.append(Segment(segment.number, count, _max_index(valid_records)))
+    newest = parsed[-1] if parsed else None
     return Loaded(
         records,
         segments,
@@ -105,16 +105,16 @@ def load_segments(disk: Disk, key: bytes) -> Loaded:
 
 
 def _frames_that_count(segment: _Read, successor: _Read | None) -> int:
-    found = len(segment.frames)
+    frame_count = len(segment.frames)
     if successor is None:
-        return found
+        return frame_count
     name = Segment(segment.number, 0, 0).name
     if successor.number != segment.number + 1:
         raise Damaged(f"the segment after {name} is missing", advice=JOIN_ANEW)
-    if found < successor.frames_before:
+    if frame_count < successor.frames_before:
         raise Damaged(
-            f"{name} has only {found} of the {successor.frames_before} frames that had reached "
-            "the disk",
+            f"{name} has only {frame_count} of the {successor.frames_before} frames that had "
+            "reached the disk",
             advice=JOIN_ANEW,
         )
     return successor.frames_before
@@ -130,10 +130,10 @@ def _read_segment(name: str, raw: bytes, key: bytes) -> _Read:
     offset = _HEADER.size
     while (body := _frame_at(raw, offset, len(frames))) is not None:
         try:
-            plain = sealer.open(len(frames), body)
+            plaintext = sealer.open(len(frames), body)
         except Damaged as exc:
             raise Damaged(f"{name}, offset {offset}: {exc.message}", advice=JOIN_ANEW) from exc
-        frames.append([tuple(record) for record in msgpack.unpackb(plain, use_list=True)])
+        frames.append([tuple(record) for record in msgpack.unpackb(plaintext, use_list=True)])
         offset += _FRAME.size + len(body)
     torn = len(raw[offset:].rstrip(b"\0"))
     if not frames:  # a segment is renamed into place with its first frame: no crash tears that
@@ -160,9 +160,9 @@ def _frame_at(raw: bytes, offset: int, ordinal: int) -> bytes | None:
     """Return the sealed body of frame ``ordinal`` if a whole one stands at ``offset``."""
     if len(raw) - offset < _FRAME.size:
         return None
-    magic, found, length, crc = _FRAME.unpack_from(raw, offset)
+    magic, frame_number, length, crc = _FRAME.unpack_from(raw, offset)
     start = offset + _FRAME.size
-    if magic != _FRAME_MAGIC or found != ordinal or length > len(raw) - start:
+    if magic != _FRAME_MAGIC or frame_number != ordinal or length > len(raw) - start:
         return None
     body = raw[start : start + length]
     return body if _frame_crc(ordinal, body) == crc else None
@@ -174,14 +174,14 @@ def _frame_crc(ordinal: int, body: bytes) -> int:
 
 def _refuse_holes(name: str, raw: bytes, offset: int, ordinal: int) -> None:
     """Raise Damaged if any later frame is whole: then the bad one had been synced before it."""
-    for later in _find_all(raw, _FRAME_MAGIC, offset + 1):
-        if len(raw) - later < _FRAME.size:
+    for later_offset in _find_all(raw, _FRAME_MAGIC, offset + 1):
+        if len(raw) - later_offset < _FRAME.size:
             return
-        found = int(_FRAME.unpack_from(raw, later)[1])
-        if found > ordinal and _frame_at(raw, later, found) is not None:
+        frame_number = int(_FRAME.unpack_from(raw, later_offset)[1])
+        if frame_number > ordinal and _frame_at(raw, later_offset, frame_number) is not None:
             raise Damaged(
-                f"{name}, offset {offset}: frame {ordinal} is damaged, but frame {found} at "
-                f"offset {later} is intact, so frame {ordinal} had reached the disk",
+                f"{name}, offset {offset}: frame {ordinal} is damaged, but frame {frame_number} at "
+                f"offset {later_offset} is intact, so frame {ordinal} had reached the disk",
                 advice=JOIN_ANEW,
             )
 
@@ -194,9 +194,9 @@ def _find_all(raw: bytes, needle: bytes, start: int) -> Iterator[int]:
 
 def reseal_segment(name: str, raw: bytes, *, old: bytes, new: bytes) -> bytes:
     """Return a segment sealed with another key. Raises Damaged if the old one does not open it."""
-    read = _read_segment(name, raw, old)
-    header, sealer = _new_header(new, read.number, read.frames_before)
-    frames = [_frame(sealer, ordinal, records) for ordinal, records in enumerate(read.frames)]
+    segment = _read_segment(name, raw, old)
+    header, sealer = _new_header(new, segment.number, segment.frames_before)
+    frames = [_frame(sealer, ordinal, records) for ordinal, records in enumerate(segment.frames)]
     return header + b"".join(frames)
 
 

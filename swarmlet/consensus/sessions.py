@@ -103,9 +103,9 @@ class Sessions:
     def once(self, proposal: Proposal, apply: Callable[[bytes], Answer]) -> Answer:
         """Apply a proposal, unless it was: then return the answer it got."""
         session = self._session(proposal)
-        known = session.answers.get(proposal.seq)
-        if known is not None:
-            return known
+        cached = session.answers.get(proposal.seq)
+        if cached is not None:
+            return cached
         if proposal.seq < session.floor:
             return STALE
         answer = apply(proposal.command)

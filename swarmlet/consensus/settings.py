@@ -30,16 +30,16 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     def problems(self) -> list[str]:
         """Return what is wrong with these settings."""
-        found = []
+        messages = []
         if not 0 < self.election_min < self.election_max:
-            found.append("election_min must be above 0 and below election_max")
+            messages.append("election_min must be above 0 and below election_max")
         if self.heartbeat * 3 > self.election_min:
-            found.append("heartbeat must be at most a third of election_min")
+            messages.append("heartbeat must be at most a third of election_min")
         if self.leader_timeout > self.election_max:
-            found.append("leader_timeout must not exceed election_max")
+            messages.append("leader_timeout must not exceed election_max")
         if min(self.retain_entries, self.snapshot_entries, self.max_batch) < 1:
-            found.append("retain_entries, snapshot_entries and max_batch must be at least 1")
-        return found
+            messages.append("retain_entries, snapshot_entries and max_batch must be at least 1")
+        return messages
 
 
 #: Managers in one site: a lost leader is replaced in about a second.

@@ -307,11 +307,11 @@ class RaftCore(SeamedSyncObj):
     def round(self, now: float) -> Round:
         """Do what is due and return what must follow."""
         self.set_time(now)
-        led, last, commit = self.role == LEADER, self.wal.last, self.commit
+        was_leader, last, commit = self.role == LEADER, self.wal.last, self.commit
         self._campaign_if_due()
         self.tick_library()
         self._may_campaign = self._may_campaign and self.deadline < now
-        placed = self._place()
+        placements = self._place()
         self._reconfigure()
         if self.role == LEADER:
             self._give_way()
@@ -322,31 +322,31 @@ class RaftCore(SeamedSyncObj):
             if self._asking and not beat:
                 self._replicate(self._quick_majority(), beat=True)
         self._resend = self._asking = False
-        return self._finish(placed, parallel=led and self.role == LEADER)
+        return self._finish(placements, parallel=was_leader and self.role == LEADER)
 
     def _place(self) -> list[Placed]:
         """Append what was submitted, after the commit rule: it must not count before its sync."""
         if self._successor is not None and self.role == LEADER:
             return []
         submitted, self._submitted = self._submitted, []
-        placed = []
+        placements = []
         for ticket, command, members in submitted:
             index = None
             if self.role == LEADER and (members is None or self._may_become(members)):
                 index = self.wal.last + 1
                 self.wal.add(command, index, self.term)
-            placed.append(Placed(ticket, index))
-        return placed
+            placements.append(Placed(ticket, index))
+        return placements
 
     def _finish(self, placed: list[Placed], *, parallel: bool) -> Round:
         out, self._out = self._out, []
-        answered, self._answered = self._answered, []
+        results, self._answered = self._answered, []
         jobs = self._jobs()
-        now, later = (out, []) if not jobs else ([], out)
+        before_sync, after_sync = (out, []) if not jobs else ([], out)
         if jobs and parallel:
-            now = [o for o in out if isinstance(o[1], Append)]
-            later = [o for o in out if not isinstance(o[1], Append)]
-        return Round(now, jobs, later, placed, answered, self._background())
+            before_sync = [o for o in out if isinstance(o[1], Append)]
+            after_sync = [o for o in out if not isinstance(o[1], Append)]
+        return Round(before_sync, jobs, after_sync, placed, results, self._background())
 
     def _jobs(self) -> list[Callable[[], None]]:
         jobs: list[Callable[[], None]] = []
@@ -411,8 +411,8 @@ class RaftCore(SeamedSyncObj):
     def _on_pre_vote(self, peer: Peer, m: PreVote) -> None:
         if self._tell_if_removed(peer):
             return
-        newer = (m.last_term, m.last_index) >= (self.wal.last_term, self.wal.last)
-        granted = not self._is_sticky() and m.term > self.term and newer
+        up_to_date = (m.last_term, m.last_index) >= (self.wal.last_term, self.wal.last)
+        granted = not self._is_sticky() and m.term > self.term and up_to_date
         granted = granted and not self._has_precedence(peer, m)
         if granted:  # let it try first: fewer split votes
             self.deadline = max(self.deadline, self.now + self.settings.election_min / 2)
@@ -637,10 +637,10 @@ class RaftCore(SeamedSyncObj):
     def _on_append(self, peer: Peer, m: Append) -> None:
         if self._is_old(peer, m.term) or self._lacks(peer, m):
             return
-        found = fit(self.wal, self.commit, m)
-        if found.hint is not None:
+        log_match = fit(self.wal, self.commit, m)
+        if log_match.hint is not None:
             self._heed(peer, m.term)
-            self._answer(peer, found.hint, m.sent, matched=False)
+            self._answer(peer, log_match.hint, m.sent, matched=False)
             return
         self._heard, self._pre_votes = self.now, None
         self.hand_to_library(
@@ -648,23 +648,23 @@ class RaftCore(SeamedSyncObj):
             {
                 "type": "append_entries",
                 "term": m.term,
-                "commit_index": min(m.commit, found.matched),
-                "prevLogIdx": found.prev_index,
-                "prevLogTerm": found.prev_term,
-                "entries": found.entries,
+                "commit_index": min(m.commit, log_match.matched),
+                "prevLogIdx": log_match.prev_index,
+                "prevLogTerm": log_match.prev_term,
+                "entries": log_match.entries,
             },
         )
-        self._answer(peer, found.matched + 1, m.sent, matched=True)
+        self._answer(peer, log_match.matched + 1, m.sent, matched=True)
 
     def _on_chunk(self, peer: Peer, m: SnapshotChunk) -> None:
         if self._is_old(peer, m.term) or self._lacks(peer, m):
             return
         self._heed(peer, m.term)
         if m.index > self.applied_index:
-            have = self._incoming.feed(Mark(m.index, m.snapshot_term), m.offset, m.data)
-            if have < m.total or not self._install(self._incoming.complete()):
-                have = have if have < m.total else 0
-                self._emit(peer, ChunkAck(self.term, m.index, have, m.sent))
+            received = self._incoming.feed(Mark(m.index, m.snapshot_term), m.offset, m.data)
+            if received < m.total or not self._install(self._incoming.complete()):
+                received = received if received < m.total else 0
+                self._emit(peer, ChunkAck(self.term, m.index, received, m.sent))
                 return
         self._answer(peer, m.index + 1, m.sent, matched=True)
 
@@ -745,8 +745,8 @@ class RaftCore(SeamedSyncObj):
             return None
         self._taking = True
         mark = Mark(self.applied_index, self.wal.at(self.applied_index)[2])
-        known = [c for c in self.wal.configurations if c.index <= mark.index]
-        configuration = known[-1] if known else self._store.configuration
+        configurations = [c for c in self.wal.configurations if c.index <= mark.index]
+        configuration = configurations[-1] if configurations else self._store.configuration
         frozen = Snapshot(mark, configuration, self._sessions.freeze(), b"")
         return partial(take, self._store, frozen, self._machine.snapshot())
 
@@ -824,9 +824,9 @@ class RaftCore(SeamedSyncObj):
         To ask costs more than all else that a read does, here and there. One that has fallen silent
         since holds up a read until the next heartbeat, which asks everybody.
         """
-        needed = (len(self.voters) + 1) // 2
-        quick = [peer for peer in self._first_to_answer if peer in self.voters][:needed]
-        return set(quick) if len(quick) == needed else self.voters
+        required = (len(self.voters) + 1) // 2
+        quick = [peer for peer in self._first_to_answer if peer in self.voters][:required]
+        return set(quick) if len(quick) == required else self.voters
 
     def quorum_heard_at(self, witness: Witness | None = None) -> float:
         """Newest time such that a majority answered something sent then or later.
@@ -836,8 +836,8 @@ class RaftCore(SeamedSyncObj):
         answered_at = self._answered_at
         if witness is not None and witness.term == self.term:
             answered_at = answered_at | {Peer(witness.member): ALWAYS}
-        answered = [ALWAYS, *(answered_at.get(peer, NEVER) for peer in self.voters)]
-        return sorted(answered, reverse=True)[len(answered) // 2]
+        ack_times = [ALWAYS, *(answered_at.get(peer, NEVER) for peer in self.voters)]
+        return sorted(ack_times, reverse=True)[len(ack_times) // 2]
 
     # -- membership
 
@@ -905,13 +905,13 @@ class RaftCore(SeamedSyncObj):
         if self.configuration is self._followed:
             return
         self._followed = self.configuration
-        wanted = {Peer(member) for member in self._followed.members if member != self.me}
-        for peer in wanted - self.voters:
+        peers = {Peer(member) for member in self._followed.members if member != self.me}
+        for peer in peers - self.voters:
             self.learners.discard(peer)
             self._track(peer)
-        for peer in self.voters - wanted:
+        for peer in self.voters - peers:
             self._forget(peer)
-        self.voters = wanted
+        self.voters = peers
         self._note_own()
 
     def _track(self, peer: Peer) -> None:
@@ -936,8 +936,8 @@ class RaftCore(SeamedSyncObj):
 
     def _member_since(self) -> int | None:
         """Index of the newest known configuration that has this member in it."""
-        known = [self._store.configuration, *self.wal.configurations]
-        return max((c.index for c in known if self.me in c.members), default=None)
+        configurations = [self._store.configuration, *self.wal.configurations]
+        return max((c.index for c in configurations if self.me in c.members), default=None)
 
     def _note_removal(self, index: int, members: tuple[str, ...]) -> None:
         since = self._member_since()
@@ -990,15 +990,17 @@ class RaftCore(SeamedSyncObj):
 
     def rivals(self, now: float) -> list[str]:
         """Managers of another cluster that was this one, and has writes that this one lacks."""
-        return sorted(peer for peer, at in self._rivals.items() if now - at < RIVAL_SECONDS)
+        return sorted(
+            peer for peer, seen_at in self._rivals.items() if now - seen_at < RIVAL_SECONDS
+        )
 
     def _is_forsaken(self, member: str, term: int) -> bool:
         """Whether a message is of those that this member went on without.
 
         Their terms and this cluster's must never mix.
         """
-        belongs = member in self.configuration.members or Peer(member) in self.learners
-        return not belongs and fork_from(self.wal.forks, term) is not None
+        is_member = member in self.configuration.members or Peer(member) in self.learners
+        return not is_member and fork_from(self.wal.forks, term) is not None
 
     # -- connectivity
 
@@ -1069,8 +1071,8 @@ class RaftCore(SeamedSyncObj):
 
         One without a majority knows nothing of that: the others may be off.
         """
-        takes_part = self._is_majority(self.voters & self.reachable)
-        self._note_undialled(self._me, so=takes_part and not self.is_dialled)
+        has_quorum = self._is_majority(self.voters & self.reachable)
+        self._note_undialled(self._me, so=has_quorum and not self.is_dialled)
 
     # -- leadership transfer
 
@@ -1122,8 +1124,8 @@ class RaftCore(SeamedSyncObj):
 
     def successors(self) -> list[str]:
         """Members that answer this leader: first those that others can dial, then by their lag."""
-        found = sorted(str(peer.id) for peer in self.voters & self.reachable)
-        return sorted(found, key=lambda member: (not self._may_lead(member), self.lag(member)))
+        candidates = sorted(str(peer.id) for peer in self.voters & self.reachable)
+        return sorted(candidates, key=lambda member: (not self._may_lead(member), self.lag(member)))
 
     def _may_lead(self, member: str) -> bool:
         """Whether a majority can dial a follower, as it says, and this leader is part of that."""

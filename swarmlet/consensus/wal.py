@@ -216,8 +216,8 @@ class Wal:
             records.append((_COMMIT, self.committed))
         if self._rotate or (records and not self._writer.has_begun):
             drop_to, self._rotate, self._drop_to = self._drop_to, False, 0
-            lasting = [(_VOTE, self.term, self.vote), *((_FORK, term) for term in self.forks)]
-            records = [*lasting, *(r for r in records if r[0] != _FORK)]
+            hard_state = [(_VOTE, self.term, self.vote), *((_FORK, term) for term in self.forks)]
+            records = [*hard_state, *(r for r in records if r[0] != _FORK)]
             return partial(self._writer.rotate, records, drop_to=drop_to)
         return partial(self._writer.append, records) if records else None
 

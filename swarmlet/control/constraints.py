@@ -38,10 +38,10 @@ class Constraint(msgspec.Struct, frozen=True):
         if self.key == "node.ip":
             return _ip_matches(self.value, node.status.addr) == self.equal
         value = self.value.casefold()
-        found = _VALUES[self.key](node, self.label).casefold()
+        actual = _VALUES[self.key](node, self.label).casefold()
         if self.key == "node.platform.arch":
-            value, found = architecture(value), architecture(found)
-        return (value == found) == self.equal
+            value, actual = architecture(value), architecture(actual)
+        return (value == actual) == self.equal
 
 
 def architecture(name: str) -> str:
@@ -59,10 +59,10 @@ def parse(expression: str) -> Constraint | str:
         return f"key '{key}' is invalid"
     if not _VALUE.fullmatch(value):
         return f"value '{value}' is invalid"
-    folded, label = _folded(key)
-    if folded == "node.ip" and _network(value) is None:
+    normalized, label = _folded(key)
+    if normalized == "node.ip" and _network(value) is None:
         return f"value '{value}' is invalid: not an IP address or CIDR"
-    return Constraint(key=folded, label=label, equal=operator == "==", value=value)
+    return Constraint(key=normalized, label=label, equal=operator == "==", value=value)
 
 
 def problems(expressions: Iterable[str]) -> list[str]:
@@ -72,7 +72,11 @@ def problems(expressions: Iterable[str]) -> list[str]:
 
 def preference_warnings(placement: Placement) -> list[str]:
     """Keys that no node has anything for: Docker takes them, and spreads over the others."""
-    keys = [one.spread.spread_descriptor for one in placement.preferences if one.spread]
+    keys = [
+        preference.spread.spread_descriptor
+        for preference in placement.preferences
+        if preference.spread
+    ]
     return [
         f'Placement.Preferences: "{key}" has no effect: node.labels.NAME or engine.labels.NAME has'
         for key in keys
@@ -96,30 +100,30 @@ def _parsed(expressions: tuple[str, ...]) -> tuple[Constraint | str, ...]:
 
 def _split(expression: str) -> tuple[str, str, str]:
     for operator in ("==", "!="):
-        key, found, value = expression.partition(operator)
-        if found:
+        key, separator, value = expression.partition(operator)
+        if separator:
             return key.strip(), operator, value.strip()
     return expression, "", ""
 
 
 def _known(key: str) -> bool:
-    folded, label = _folded(key)
-    return folded in _VALUES and (bool(label) or not folded.endswith("."))
+    normalized, label = _folded(key)
+    return normalized in _VALUES and (bool(label) or not normalized.endswith("."))
 
 
 def _folded(key: str) -> tuple[str, str]:
     """The key without regard to case, and a label's own key, whose case matters."""
-    folded = key.casefold()
+    normalized = key.casefold()
     for prefix in (_NODE_LABEL, _ENGINE_LABEL):
-        if folded.startswith(prefix):
+        if normalized.startswith(prefix):
             return prefix, key[len(prefix) :]
-    return folded, ""
+    return normalized, ""
 
 
 def value_of(key: str, node: Node) -> str:
     """What a node has for a key, ``node.labels.zone`` or another one; "" when it has nothing."""
-    folded, label = _folded(key)
-    return _VALUES[folded](node, label) if folded in _VALUES else ""
+    normalized, label = _folded(key)
+    return _VALUES[normalized](node, label) if normalized in _VALUES else ""
 
 
 #: What a node has for each key; those of labels are followed by the label's own.

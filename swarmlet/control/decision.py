@@ -45,13 +45,13 @@ class Alarms:
         for ident in (*decided, *decision.again):
             if ident in self._at:
                 del self._sorted[bisect_left(self._sorted, (self._at.pop(ident), ident))]
-        for ident, at in decision.again.items():
-            self._at[ident] = at
-            insort(self._sorted, (at, ident))
+        for ident, deadline in decision.again.items():
+            self._at[ident] = deadline
+            insort(self._sorted, (deadline, ident))
 
     def due(self, now: Instant, limit: int | None = None) -> set[Id]:
         """What must be decided again by now; with a limit, the earliest of it."""
-        return {ident for at, ident in self._sorted[:limit] if at <= now}
+        return {ident for deadline, ident in self._sorted[:limit] if deadline <= now}
 
     @property
     def wake_at(self) -> Instant | None:

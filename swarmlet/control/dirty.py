@@ -38,12 +38,12 @@ def nodes(view: View, change: Change) -> set[str]:
 
     The latter because a node may have changed between a placement and its commit.
     """
-    given = {
+    node_ids = {
         task.node_id
         for task in change.tasks.values()
         if task.node_id and task.wanted and not _suits(view, task)
     }
-    return change.nodes | given
+    return change.nodes | node_ids
 
 
 def _suits(view: View, task: Task) -> bool:

@@ -48,16 +48,16 @@ class Draft:
 
     def commands(self) -> list[AnyCommand]:
         """The decision. Stops come first: a slot must never have two wanted tasks."""
-        found = list(changing(self._changes))
+        commands = list(changing(self._changes))
         if self._new:
-            found.append(
+            commands.append(
                 CreateTasks(
                     service_id=self.service.id,
                     spec_version=self.service.spec_version,
                     tasks=tuple(self._new),
                 )
             )
-        return found
+        return commands
 
     @property
     def size(self) -> int:

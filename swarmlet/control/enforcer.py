@@ -27,7 +27,7 @@ ORPHANED_AFTER: Final = Nanos(24 * 3600 * SECOND)
 def decide(view: View, nodes: Iterable[str], now: Instant) -> Decision:
     """Ask the tasks to stop that must leave these nodes; give up those that cannot be asked."""
     changes: list[TaskChange] = []
-    again: dict[Id, Instant] = {}
+    wakeups: dict[Id, Instant] = {}
     templates: dict[str, Template] = {}
     for node_id in sorted(set(nodes)):
         changes += [shut_down(task.id) for task in _leaving(view, node_id, now, templates)]
@@ -36,13 +36,13 @@ def decide(view: View, nodes: Iterable[str], now: Instant) -> Decision:
             continue
         if now < given_up_at:
             jobs_leave_at = Instant(given_up_at - ORPHANED_AFTER + lost_nodes.JOB_PATIENCE)
-            again[node_id] = jobs_leave_at if now < jobs_leave_at else given_up_at
+            wakeups[node_id] = jobs_leave_at if now < jobs_leave_at else given_up_at
         else:
-            gone = TaskStatus(
+            orphaned = TaskStatus(
                 state=TaskState.ORPHANED, at=now, message="its node has been down for a long time"
             )
-            changes += [TaskChange(id=task.id, status=gone) for task in _living(view, node_id)]
-    return decision(changing(changes), again)
+            changes += [TaskChange(id=task.id, status=orphaned) for task in _living(view, node_id)]
+    return decision(changing(changes), wakeups)
 
 
 def _given_up_at(view: View, node_id: str) -> Instant | None:
@@ -72,14 +72,14 @@ def _leaving(view: View, node_id: str, now: Instant, templates: dict[str, Templa
     Of resources only those with a name or a number are looked at: the engine may have lost some.
     """
     node = view.node(node_id)
-    wanted = [task for task in view.tasks_on_node(node_id) if task.wanted]
+    wanted_tasks = [task for task in view.tasks_on_node(node_id) if task.wanted]
     if node is None or node.spec.availability is Availability.DRAIN:
-        return wanted
-    bereft = _bereft(view, node)
+        return wanted_tasks
+    overcommitted = _bereft(view, node)
     return [
         task
-        for task in wanted
-        if task.id in bereft
+        for task in wanted_tasks
+        if task.id in overcommitted
         or not belongs(_placed_by(view, task, templates), node)
         or (lost_nodes.is_down(node) and not lost_nodes.waits_for(node, task, now))
     ]
@@ -87,12 +87,12 @@ def _leaving(view: View, node_id: str, now: Instant, templates: dict[str, Templa
 
 def _bereft(view: View, node: Node) -> set[str]:
     """Tasks that hold generic resources which their node no longer has, the youngest first."""
-    holding = [task for task in _living(view, node.id) if task.generic_resources]
-    has = claims.inventory(node)
+    claimants = [task for task in _living(view, node.id) if task.generic_resources]
+    inventory = claims.inventory(node)
     return {
         task.id
-        for task in sorted(holding, key=lambda task: (task.created_at, task.id))
-        if not has.take(task.generic_resources)
+        for task in sorted(claimants, key=lambda task: (task.created_at, task.id))
+        if not inventory.take(task.generic_resources)
     }
 
 

@@ -58,15 +58,15 @@ class Needs(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, task: Task, *, encrypted: bool = False) -> "Needs":
         """What this task asks; ``encrypted``: one of its networks is."""
-        where = task.spec.where
+        placement = task.spec.where
         return cls(
             service_id=task.service_id,
             reservations=task.spec.reservations,
             plugins=_plugins(task.spec),
-            constraints=where.constraints,
-            platforms=where.platforms,
+            constraints=placement.constraints,
+            platforms=placement.platforms,
             ports=host_ports(task.ports),
-            max_replicas=where.max_replicas,
+            max_replicas=placement.max_replicas,
             encrypted=encrypted,
         )
 
@@ -123,14 +123,14 @@ def runs_on(platforms: tuple[Platform, ...], node: Node) -> bool:
         return True
     if node.description is None:
         return False
-    mine = node.description.platform
+    node_platform = node.description.platform
     return any(
-        (not wanted.os or wanted.os.casefold() == mine.os.casefold())
+        (not platform.os or platform.os.casefold() == node_platform.os.casefold())
         and (
-            not wanted.architecture
-            or architecture(wanted.architecture) == architecture(mine.architecture)
+            not platform.architecture
+            or architecture(platform.architecture) == architecture(node_platform.architecture)
         )
-        for wanted in platforms
+        for platform in platforms
     )
 
 
@@ -146,22 +146,22 @@ def _encrypts(node: Node) -> bool:
 
 def _plugins(spec: TaskSpec) -> tuple[tuple[str, str], ...]:
     """Plugins that a task needs. The engine's built-in drivers are on every node."""
-    needed = {
+    required = {
         ("Volume", mount.volume_options.driver_config.name)
         for mount in spec.container.mounts
         if mount.volume_options and mount.volume_options.driver_config
     }
     if spec.log_driver:
-        needed.add(("Log", spec.log_driver.name))
-    return tuple(sorted(need for need in needed if need[1] not in {"", "local", "none"}))
+        required.add(("Log", spec.log_driver.name))
+    return tuple(sorted(need for need in required if need[1] not in {"", "local", "none"}))
 
 
 def _has_plugins(needed: tuple[tuple[str, str], ...], node: Node) -> bool:
     """A node that reports no plugin of a type is not judged by it (older engines do not)."""
     plugins = node.description.plugins if node.description else ()
-    known = {plugin.type for plugin in plugins}
+    reported_types = {plugin.type for plugin in plugins}
     present = {(plugin.type, plugin.name.removesuffix(":latest")) for plugin in plugins}
     return all(
-        kind not in known or (kind, name.removesuffix(":latest")) in present
+        kind not in reported_types or (kind, name.removesuffix(":latest")) in present
         for kind, name in needed
     )

@@ -46,14 +46,14 @@ def peer(node: Node) -> PeerRecord | None:
     """A node that packets can be sent to; None before its address is known."""
     if not node.number or not node.status.addr:
         return None
-    said = node.description
+    description = node.description
     return PeerRecord(
         id=node.id,
         number=node.number,
-        addr=(said.data_addr if said else "") or node.status.addr,
+        addr=(description.data_addr if description else "") or node.status.addr,
         reach=_REACH.get(node.status.state, Reach.READY),
         hostname=node.hostname,
-        tunnel=said.tunnel if said else None,
+        tunnel=description.tunnel if description else None,
     )
 
 
@@ -131,9 +131,9 @@ def container_on(of: AttachedContainer, number: int) -> TaskRecord:
 
 def _hostname(view: View, of: Task, host: Node) -> str:
     """The one that was asked for; a template is filled in as the node does it."""
-    asked = of.spec.container.hostname
-    if not is_template(asked):
-        return asked
+    hostname = of.spec.container.hostname
+    if not is_template(hostname):
+        return hostname
     owner = view.service(of.service_id)
     facts = Facts(
         service_id=of.service_id,
@@ -148,7 +148,7 @@ def _hostname(view: View, of: Task, host: Node) -> str:
         job=of.job_iteration is not None,
     )
     try:
-        return fill(asked, Scope(facts.fields))
+        return fill(hostname, Scope(facts.fields))
     except BadTemplate:
         return ""  # no container comes of it
 
@@ -178,10 +178,10 @@ def _weight(of: Task) -> int:
 def networks_on(view: View, node_id: str) -> frozenset[str]:
     """The networks that a node takes part in: those of its containers, and of its living tasks."""
     tasks = (t.attachments for t in view.tasks_on_node(node_id) if not t.status.state.ended)
-    plain = (c.attachments for c in view.containers_on_node(node_id))
+    container_attachments = (c.attachments for c in view.containers_on_node(node_id))
     return frozenset(
         attachment.network_id
-        for attachments in (*tasks, *plain)
+        for attachments in (*tasks, *container_attachments)
         for attachment in attachments
         if attachment.address
     )

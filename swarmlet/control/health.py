@@ -132,12 +132,12 @@ def count(view: View, service: Service) -> Steps[Counts]:
 
 def _count(view: View, service: Service, steady: int, slots: _Slots) -> Steps[Counts]:
     running, is_global = steady, service.spec.is_global
-    wanted = steady if is_global else service.spec.replicas
+    desired = steady if is_global else service.spec.replicas
     for tasks in slots:
         running += any(map(_runs, tasks))
-        wanted += is_global and _is_wanted(view, service, tasks)
+        desired += is_global and _is_wanted(view, service, tasks)
         yield
-    return Counts(running, wanted)
+    return Counts(running, desired)
 
 
 def judge(view: View, service: Service) -> Steps[Health]:
@@ -154,37 +154,37 @@ def judge(view: View, service: Service) -> Steps[Health]:
     automatic = updater.is_automatic_rollback(service)
     if automatic and not reasons:
         reasons = list(_last_failure(view.tasks_of_service(service.id)))
-    updated, since, remarks = yield from _survey(Template(view, service), steady, slots)
-    ended = others["complete"]
+    updated, since, warnings = yield from _survey(Template(view, service), steady, slots)
+    completed = others["complete"]
     return Health(
-        state=_state(service, counts, ended, [reason.cause for reason in reasons]),
+        state=_state(service, counts, completed, [reason.cause for reason in reasons]),
         counts=counts,
         updated=updated,
-        ended=ended,
+        ended=completed,
         others={word: number for word, number in others.items() if number},
         reasons=reasons,
         automatic=automatic,
         since=since,
-        remarks=remarks,
+        remarks=warnings,
         unheard=_unheard(view, service),
     )
 
 
 def _explain(service: Service, slots: _Slots) -> Steps[tuple[Counter[str], list[Reason]]]:
     """Count slots by what they do, and say why they do not run."""
-    words, reasons = Counter[str](), list[Reason]()
+    state_counts, reasons = Counter[str](), list[Reason]()
     for tasks in slots:
-        words[_word(service, tasks)] += 1
+        state_counts[_word(service, tasks)] += 1
         reasons += _reasons(service, tasks)
         yield
-    return words, reasons
+    return state_counts, reasons
 
 
 def _survey(
     template: Template, steady: list[Task], slots: _Slots
 ) -> Steps[tuple[int, Instant, list[Task]]]:
     """Of what runs: the slots that are up to date, the latest start, the tasks with a remark."""
-    updated, since, remarks = 0, Instant(0), list[Task]()
+    updated, since, warnings = 0, Instant(0), list[Task]()
     for start in range(0, len(steady), _BATCH):
         batch = steady[start : start + _BATCH]
         updated += template.count(batch)
@@ -194,9 +194,9 @@ def _survey(
         if running := [task for task in tasks if _runs(task)]:
             updated += any(map(template.fits, running))
             since = max(since, *map(attrgetter("running_at"), running))
-            remarks += [task for task in running if task.status.err]
+            warnings += [task for task in running if task.status.err]
         yield
-    return updated, since, remarks
+    return updated, since, warnings
 
 
 def _state(service: Service, counts: Counts, ended: int, causes: Sequence[Cause]) -> State:
@@ -209,8 +209,8 @@ def _state(service: Service, counts: Counts, ended: int, causes: Sequence[Cause]
         return State.FAILED
     if missing <= 0:
         return State.ENDED if ended else State.RUNNING
-    without_place = causes.count(Cause.NO_PLACE)
-    return State.WAITING if without_place >= missing else State.STARTING
+    unschedulable = causes.count(Cause.NO_PLACE)
+    return State.WAITING if unschedulable >= missing else State.STARTING
 
 
 # --- slots --------------------------------------------------------------------------------------
@@ -257,17 +257,17 @@ def _filled(view: View, service: Service, slots: _Slots, replicas: int) -> Steps
     for tasks in slots:
         live.append(any(task.wanted for task in tasks))
         yield
-    room = replicas - sum(live)
-    filled: _Slots = []
+    vacancies = replicas - sum(live)
+    counted_slots: _Slots = []
     for tasks, is_live in zip(slots, live, strict=True):
         if is_live:
-            filled.append(tasks)
+            counted_slots.append(tasks)
         elif (last := restart.newest(tasks)) and restart.ended_by_itself(last):
-            if _may_return(view, service, tasks) if service.spec.is_global else room > 0:
-                filled.append(tasks)
-            room -= 1
+            if _may_return(view, service, tasks) if service.spec.is_global else vacancies > 0:
+                counted_slots.append(tasks)
+            vacancies -= 1
         yield
-    return filled
+    return counted_slots
 
 
 def _runs(task: Task) -> bool:
@@ -282,8 +282,8 @@ def _is_wanted(view: View, service: Service, tasks: Sequence[Task]) -> bool:
     if any(task.wanted for task in tasks):
         return True
     last = restart.newest(tasks)
-    ended = last is not None and restart.ended_by_itself(last)
-    return ended and not _is_over(service, tasks) and _may_return(view, service, tasks)
+    exited = last is not None and restart.ended_by_itself(last)
+    return exited and not _is_over(service, tasks) and _may_return(view, service, tasks)
 
 
 def _may_return(view: View, service: Service, tasks: Sequence[Task]) -> bool:
@@ -309,9 +309,9 @@ def _word(service: Service, tasks: Sequence[Task]) -> str:
     """What a slot does."""
     if any(map(_runs, tasks)):
         return "running"
-    coming, last = _coming(tasks), restart.newest(tasks)
-    if coming is not None:
-        return coming.status.state.word
+    starting, last = _coming(tasks), restart.newest(tasks)
+    if starting is not None:
+        return starting.status.state.word
     if last is None or not _is_over(service, tasks):
         return "waiting"
     return "complete" if last.status.state is TaskState.COMPLETE else "failed"
@@ -319,22 +319,24 @@ def _word(service: Service, tasks: Sequence[Task]) -> str:
 
 def _reasons(service: Service, tasks: Sequence[Task]) -> Iterator[Reason]:
     """Why a slot, or what shall replace its task, does not run."""
-    coming = _coming(tasks)
-    if coming is None and any(map(_runs, tasks)) and not service.spec.is_job:
+    starting = _coming(tasks)
+    if starting is None and any(map(_runs, tasks)) and not service.spec.is_job:
         return
     last = restart.newest(tasks)
     attempts = [task for task in tasks if task.spec_version == service.spec_version]
     failures = [task for task in attempts if _is_failure(task)]
     exits = [task for task in attempts if task.status.state is TaskState.COMPLETE]
-    if coming is not None and coming.status.err:
-        placeless = is_placeless(coming)
-        yield Reason(Cause.NO_PLACE if placeless else Cause.STARTING, coming)
-    elif coming is None and last is not None and _is_over(service, tasks):
+    if starting is not None and starting.status.err:
+        placeless = is_placeless(starting)
+        yield Reason(Cause.NO_PLACE if placeless else Cause.STARTING, starting)
+    elif starting is None and last is not None and _is_over(service, tasks):
         failed = last.status.state is not TaskState.COMPLETE
         yield Reason(Cause.FAILED if failed else Cause.ENDED, last, max(1, len(failures)))
     elif last := restart.newest(failures + exits):
-        cause, alike = (Cause.FAILING, failures) if _is_failure(last) else (Cause.RESTARTING, exits)
-        yield Reason(cause, last, len(alike))
+        cause, similar = (
+            (Cause.FAILING, failures) if _is_failure(last) else (Cause.RESTARTING, exits)
+        )
+        yield Reason(cause, last, len(similar))
 
 
 def _is_failure(task: Task) -> bool:
@@ -356,7 +358,7 @@ def _execution(view: View, service: Service) -> Steps[tuple[Counts, _Slots]]:
     Wanted are the tasks at a time; of a global job, the nodes that have yet to complete one.
     """
     status, job = service.job_status, service.spec.mode.replicated_job
-    running = tried = completed = 0
+    running = attempted = completed = 0
     open_: _Slots = []
     keys = [*view.steady_slots(service.id), *view.unsteady_slots(service.id)]
     for key in _in_order(service, keys):
@@ -365,10 +367,10 @@ def _execution(view: View, service: Service) -> Steps[tuple[Counts, _Slots]]:
         if any(task.status.state is TaskState.COMPLETE for task in tasks):
             completed += 1
         elif tasks:
-            tried += any(task.wanted or restart.ended_by_itself(task) for task in tasks)
+            attempted += any(task.wanted or restart.ended_by_itself(task) for task in tasks)
             open_.append(tasks)
         yield
-    return Counts(running, tried if job is None else job.max_concurrent or 0, completed), open_
+    return Counts(running, attempted if job is None else job.max_concurrent or 0, completed), open_
 
 
 def total(service: Service, counts: Counts) -> int:

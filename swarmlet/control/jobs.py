@@ -27,8 +27,8 @@ class _Job(Draft):
         """See :class:`.draft.Draft`."""
         for slot in self.first(SlotCondition.ACTIONABLE):
             self._changes += slot.stops
-        room = JobSlots(self.view, self.service).room
-        for key in islice(self.slots(), max(0, min(room, self.limit))):
+        capacity = JobSlots(self.view, self.service).room
+        for key in islice(self.slots(), max(0, min(capacity, self.limit))):
             self.add(key)
 
 

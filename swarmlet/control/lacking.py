@@ -42,35 +42,40 @@ def lacking(view: View, task: Task) -> Steps[tuple[str, ...]]:
 
 def _unmet(constraints: tuple[str, ...], loads: list[Load]) -> Iterator[str]:
     """Constraints that no node meets; if each is met by some, how many meet each."""
-    met = {one: sum(satisfied((one,), load.node) for load in loads) for one in constraints}
-    if not all(met.values()):
-        yield from (f"no node meets {one}" for one, count in met.items() if not count)
+    match_counts = {
+        constraint: sum(satisfied((constraint,), load.node) for load in loads)
+        for constraint in constraints
+    }
+    if not all(match_counts.values()):
+        yield from (
+            f"no node meets {constraint}" for constraint, count in match_counts.items() if not count
+        )
         return
-    for one, count in met.items():
-        yield f"{count} of {len(loads)} nodes meet {one}, and none meets all constraints"
+    for constraint, count in match_counts.items():
+        yield f"{count} of {len(loads)} nodes meet {constraint}, and none meets all constraints"
 
 
 def _missing(asked: Resources, loads: list[Load]) -> Iterator[str]:
     """Resources of which no node has enough; if each is to be had, that they are not together."""
-    wanted = {kind: much for kind, much in _amounts(asked).items() if much}
+    required = {kind: quantity for kind, quantity in _amounts(asked).items() if quantity}
     free = {load.node.hostname: _free(load) for load in loads}
-    short = False
-    for kind, much in wanted.items():
-        left, host = max((rest.get(kind, 0), host) for host, rest in free.items())
-        if much > left:
-            short = True
-            most = _quantity(kind, left).removesuffix(f" {kind}").removesuffix(" of")
-            yield f"it reserves {_quantity(kind, much)}; at most {most} is free, on {host}"
-    if not short:
-        found = " and ".join(_quantity(kind, much) for kind, much in wanted.items())
-        yield f"no node has {found} free together"
+    any_shortage = False
+    for kind, quantity in required.items():
+        max_free, host = max((rest.get(kind, 0), host) for host, rest in free.items())
+        if quantity > max_free:
+            any_shortage = True
+            largest = _quantity(kind, max_free).removesuffix(f" {kind}").removesuffix(" of")
+            yield f"it reserves {_quantity(kind, quantity)}; at most {largest} is free, on {host}"
+    if not any_shortage:
+        summary = " and ".join(_quantity(kind, quantity) for kind, quantity in required.items())
+        yield f"no node has {summary} free together"
 
 
 def _free(load: Load) -> dict[str, float]:
     """What is left of a node's resources."""
     owned = _amounts(load.node.description.resources) if load.node.description else {}
-    held = {_MEMORY: load.memory, _PROCESSORS: load.cpus / 1e9, **load.generic}
-    return {kind: max(0, much - held.get(kind, 0)) for kind, much in owned.items()}
+    reserved = {_MEMORY: load.memory, _PROCESSORS: load.cpus / 1e9, **load.generic}
+    return {kind: max(0, quantity - reserved.get(kind, 0)) for kind, quantity in owned.items()}
 
 
 def _amounts(of: Resources) -> dict[str, float]:

@@ -185,8 +185,8 @@ class Detector:
         self._forgive(now)
         if self._awaited is None:
             self._awaited = {node_id for node_id in nodes if not self.has_heard(node_id)}
-        for gone in self._records.keys() - nodes.keys():
-            del self._records[gone]
+        for removed_id in self._records.keys() - nodes.keys():
+            del self._records[removed_id]
         if self._is_overloaded(now):
             self._keep_suspect(self._records.values(), now)
         elif not linked:
@@ -230,9 +230,9 @@ class Detector:
         After a change of the leader on machines that are too busy, all look for it for long. Were
         they down, the first to find it would get the tasks of all.
         """
-        own = self._records.get(self._me)
-        heard = any(map(_is_heard, self._records.values()))
-        return own is not None and _is_answered(own, now) and not heard
+        own_record = self._records.get(self._me)
+        any_responsive = any(map(_is_heard, self._records.values()))
+        return own_record is not None and _is_answered(own_record, now) and not any_responsive
 
     def _spare_the_living(self, now: float) -> bool:
         """Keep suspects from being down that answer their peers, if they are most of the others.
@@ -241,14 +241,14 @@ class Detector:
         ever, or nobody would run their tasks.
         """
         others = self._others()
-        alive = sum(_is_answered(one, now) for one in others if one.silent)
+        alive = sum(_is_answered(record, now) for record in others if record.silent)
         if not alive:
             return False
-        heard = sum(map(_is_heard, others))
-        if heard and alive < max(heard, 2):
+        responsive = sum(map(_is_heard, others))
+        if responsive and alive < max(responsive, 2):
             return False
-        answered = [one for one in self._records.values() if _is_answered(one, now)]
-        self._keep_suspect(answered, now)
+        reachable = [record for record in self._records.values() if _is_answered(record, now)]
+        self._keep_suspect(reachable, now)
         return True
 
     def _keep_suspect(self, records: Iterable[_Record], now: float) -> None:
@@ -331,8 +331,8 @@ def _differs(record: _Record, known: NodeState, judged: NodeState) -> bool:
     """
     if _WORSE[judged] > _WORSE[known]:
         return True
-    heard = record.session is not Session.NONE and not record.silent
-    return judged is NodeState.READY and known is not NodeState.READY and heard
+    responsive = record.session is not Session.NONE and not record.silent
+    return judged is NodeState.READY and known is not NodeState.READY and responsive
 
 
 def _message(record: _Record, state: NodeState, now: float) -> str:

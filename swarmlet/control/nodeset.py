@@ -51,18 +51,18 @@ class Load:
 
     def has_room(self, needed: Resources) -> bool:
         """Whether these reservations fit beside the present ones. Nothing asked always fits."""
-        about = self.node.description
-        has = about.resources if about else _NO_RESOURCES
-        if needed.nano_cpus and needed.nano_cpus > has.nano_cpus - self.cpus:
+        description = self.node.description
+        capacity = description.resources if description else _NO_RESOURCES
+        if needed.nano_cpus and needed.nano_cpus > capacity.nano_cpus - self.cpus:
             return False
-        if needed.memory_bytes and needed.memory_bytes > has.memory_bytes - self.memory:
+        if needed.memory_bytes and needed.memory_bytes > capacity.memory_bytes - self.memory:
             return False
         if not needed.generic_resources:
             return True
-        owned = amounts(has.generic_resources)
-        if asked := names(needed.generic_resources):
-            free = names(has.generic_resources) - self.named.keys()
-            if not asked <= free:
+        owned = amounts(capacity.generic_resources)
+        if requested_names := names(needed.generic_resources):
+            free = names(capacity.generic_resources) - self.named.keys()
+            if not requested_names <= free:
                 return False
         return all(
             count <= owned.get(kind, 0) - self.generic.get(kind, 0)
@@ -81,21 +81,21 @@ class Load:
 
     def hold(self, task: Task, sign: int) -> None:
         """Reserve what a task holds until it has ended."""
-        needed = task.spec.reservations
-        self.cpus += sign * needed.nano_cpus
-        self.memory += sign * needed.memory_bytes
-        if needed.generic_resources:
-            for kind, amount in amounts(needed.generic_resources).items():
+        reservations = task.spec.reservations
+        self.cpus += sign * reservations.nano_cpus
+        self.memory += sign * reservations.memory_bytes
+        if reservations.generic_resources:
+            for kind, amount in amounts(reservations.generic_resources).items():
                 _add(self.generic, kind, sign * amount)
-            for one in names(task.generic_resources or needed.generic_resources):
-                _add(self.named, one, sign)
+            for name in names(task.generic_resources or reservations.generic_resources):
+                _add(self.named, name, sign)
         for port in host_ports(task.ports) if task.ports else ():
             _add(self.ports, port, sign)
 
     def recent_failures(self, service: str, spec_version: int, since: Instant) -> int:
         """Tasks of a service and version that failed here since then."""
         times = self.failures.get((service, spec_version))
-        return sum(at >= since for at in times.values()) if times else 0
+        return sum(failed_at >= since for failed_at in times.values()) if times else 0
 
 
 class NodeSet:
@@ -206,8 +206,8 @@ def _note_failure(load: Load, task: Task, sign: int) -> None:
 
 def _add(counts: dict[_K, int], key: _K, amount: int) -> None:
     """Add to a counter; what falls to zero goes, so that equal loads are equal."""
-    left = counts.get(key, 0) + amount
-    if left:
-        counts[key] = left
+    total = counts.get(key, 0) + amount
+    if total:
+        counts[key] = total
     else:
         counts.pop(key, None)

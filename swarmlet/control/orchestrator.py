@@ -68,7 +68,7 @@ class Orchestrator:
     def decide(self, view: View, services: Iterable[str], now: Instant) -> Decision:
         """Bring the tasks of these services closer to their specs. The services take turns."""
         commands: list[AnyCommand] = []
-        again: dict[Id, Instant] = {}
+        wakeups: dict[Id, Instant] = {}
         deferred: set[Id] = set()
         budget = self._limit
         for service_id in sorted(set(services), key=self._order):
@@ -94,17 +94,17 @@ class Orchestrator:
             commands += plan.commands()
             budget -= plan.size
             if plan.wake_at is not None:
-                again[service_id] = plan.wake_at
-        return replace(decision(commands, again), deferred=frozenset(deferred))
+                wakeups[service_id] = plan.wake_at
+        return replace(decision(commands, wakeups), deferred=frozenset(deferred))
 
     def _forget(self, service_id: str) -> int:
         """Free a part of the index of a service; returns how many slots that were."""
         index = self._indexes.get(service_id)
-        freed = index.shrink(self._limit) if index else 0
-        if freed < self._limit:
+        removed = index.shrink(self._limit) if index else 0
+        if removed < self._limit:
             self._indexes.pop(service_id, None)
             del self._last_turn[service_id]
-        return freed
+        return removed
 
     def _order(self, service_id: str) -> tuple[int, str]:
         return self._last_turn.get(service_id, 0), service_id
@@ -123,8 +123,8 @@ class _Replicated(Plan):
     def shape(self) -> bool:
         """See :class:`.plan.Plan`."""
         index = self.index
-        filled = index.count(SlotCondition.RUNNING) + index.count(SlotCondition.STARTING)
-        missing = self.service.spec.replicas - filled
+        occupied = index.count(SlotCondition.RUNNING) + index.count(SlotCondition.STARTING)
+        missing = self.service.spec.replicas - occupied
         self.cutoff = (SlotRank.DISPLACED, 0, "")
         if missing > 0:
             self._fill_empty(missing)
@@ -134,8 +134,8 @@ class _Replicated(Plan):
         )
         surplus = list(islice(order, max(0, min(-missing, self.limit))))
         # A lost slot beyond the cutoff would be one too many when its node is back.
-        kept = index.count(SlotCondition.LOST, self.cutoff)
-        surplus += index.positions(SlotCondition.LOST)[kept : kept + self.limit]
+        retained = index.count(SlotCondition.LOST, self.cutoff)
+        surplus += index.positions(SlotCondition.LOST)[retained : retained + self.limit]
         for position in surplus:
             self.remove(index.at(position).key)
         return -missing <= self.limit
@@ -177,7 +177,7 @@ def _from_fullest(running: Mapping[str, list[SlotPosition]]) -> Iterator[SlotPos
     heapq.heapify(heap)
     while heap:
         negated, _, node_id = heapq.heappop(heap)
-        slots, left = running[node_id], -negated - 1
-        yield slots[left]
-        if left:
-            heapq.heappush(heap, (-left, -slots[left - 1][1], node_id))
+        slots, remaining = running[node_id], -negated - 1
+        yield slots[remaining]
+        if remaining:
+            heapq.heappush(heap, (-remaining, -slots[remaining - 1][1], node_id))

@@ -26,16 +26,21 @@ def replaced(view: View, attempts: Iterable[Task]) -> Task | None:
     Its place is its successor's. None if nothing ran in the slot, or if what ran there is gone for
     another reason: it ended by itself, or its node was lost or emptied.
     """
-    found = sorted(
+    history = sorted(
         (task for task in attempts if task.desired < TaskState.REMOVE),
         key=lambda task: (task.created_at, task.id),
     )
-    ran = max((place for place, task in enumerate(found) if task.running_at), default=len(found))
-    if ran + 1 >= len(found) or found[ran + 1].spec_version == found[ran].spec_version:
+    last_run = max(
+        (index for index, task in enumerate(history) if task.running_at), default=len(history)
+    )
+    if (
+        last_run + 1 >= len(history)
+        or history[last_run + 1].spec_version == history[last_run].spec_version
+    ):
         return None
-    last = found[ran]
-    gone = restart.ended_by_itself(last) or not keeps_tasks(view.node(last.node_id))
-    return None if gone else last
+    last = history[last_run]
+    is_lost = restart.ended_by_itself(last) or not keeps_tasks(view.node(last.node_id))
+    return None if is_lost else last
 
 
 def precedence(view: View, task: Task) -> tuple[bool, int]:
@@ -59,8 +64,10 @@ def loses_nothing(view: View, task: Task) -> bool | None:
     last = replaced(view, attempts)
     if last is None:
         return True
-    between = any(last.spec_version < one.spec_version < task.spec_version for one in attempts)
-    if not between or not 0 < last.ended_at <= task.status.at:
+    has_intermediate = any(
+        last.spec_version < attempt.spec_version < task.spec_version for attempt in attempts
+    )
+    if not has_intermediate or not 0 < last.ended_at <= task.status.at:
         return False
     return None
 

@@ -66,10 +66,10 @@ class Plan(Draft):
 
     def make(self) -> None:
         """Decide. An update waits until all that must stop anyway is asked to."""
-        shaped = self.shape()
+        is_scaled = self.shape()
         actionable = self.first(SlotCondition.ACTIONABLE)
         self._changes += [change for slot in actionable for change in slot.stops]
-        if shaped and len(actionable) == self.index.count(SlotCondition.ACTIONABLE):
+        if is_scaled and len(actionable) == self.index.count(SlotCondition.ACTIONABLE):
             self._update()
         for slot in actionable:
             if slot.key not in self._replaced:
@@ -79,8 +79,8 @@ class Plan(Draft):
         """See :class:`.draft.Draft`."""
         if isinstance(self._said, PutService):
             return [self._said]  # all else is decided on the spec that comes back
-        found = super().commands()
-        return found if self._said is None else [*found, self._said]
+        commands = super().commands()
+        return commands if self._said is None else [*commands, self._said]
 
     def remove(self, key: SlotKey) -> None:
         """Give up a slot for good: its tasks go, and its history with them, containers included."""
@@ -93,11 +93,11 @@ class Plan(Draft):
         self._create(key, self._evaluator.next_start(key) or self.now)
 
     def _create(self, key: SlotKey, start: Instant, *, beside: Task | None = None) -> None:
-        later = start > self.now
-        if later:
+        is_delayed = start > self.now
+        if is_delayed:
             self.look_again(start)
-        held = later or is_occupied(self.view, key, beside)
-        self.add(key, held=held, not_before=start if later else AT_ONCE)
+        on_hold = is_delayed or is_occupied(self.view, key, beside)
+        self.add(key, held=on_hold, not_before=start if is_delayed else AT_ONCE)
 
     def _count(self, condition: SlotCondition) -> int:
         return self.index.count(condition, self.cutoff)
@@ -110,20 +110,20 @@ class Plan(Draft):
         if not updater.in_progress(self.service):
             self._advance()
             return
-        turn = updater.Round(self.service, self.now, view=self.view)
+        step = updater.Round(self.service, self.now, view=self.view)
         total = self._count(SlotCondition.IN_SCOPE) + self.new_slots
-        if turn.is_failed(self._count(SlotCondition.FAILED), total):
+        if step.is_failed(self._count(SlotCondition.FAILED), total):
             failed = self.index.slots(SlotCondition.FAILED, self.cutoff)
             proofs = ((s.through or 0, s.proof.id, s.proof) for s in failed if s.proof)
-            self._said = turn.verdict(max(proofs)[2])
+            self._said = step.verdict(max(proofs)[2])
             return
         self._advance()
         if self._is_complete():
             skipped = map(_task, self.index.slots(SlotCondition.SKIPPED))
-            self._said = turn.completed(skipped, self._count(SlotCondition.SKIPPED))
+            self._said = step.completed(skipped, self._count(SlotCondition.SKIPPED))
         else:
             slot = next(self.index.slots(SlotCondition.WAITING), None)
-            self._said = turn.waiting(slot.beside or slot.task if slot else None)
+            self._said = step.waiting(slot.beside or slot.task if slot else None)
 
     def _is_complete(self) -> bool:
         """Whether the update has reached every slot, and watched it for long enough."""
@@ -168,13 +168,13 @@ class Plan(Draft):
     def _queued(self, parallelism: int) -> Iterator[SlotStatus]:
         """Slots that wait for their first turn: the lowest, then its batch, and so on."""
         size = max(1, min(parallelism // MIN_BATCHES, MAX_NODE_BATCH))
-        taken: set[SlotKey] = set()
+        seen: set[SlotKey] = set()
         for lowest in self.index.slots(SlotCondition.QUEUED):
-            if lowest.key in taken:
+            if lowest.key in seen:
                 continue
             on_node = self.index.running_from(lowest)
             for slot in islice((s for s in on_node if SlotCondition.QUEUED in s.conditions), size):
-                taken.add(slot.key)
+                seen.add(slot.key)
                 yield slot
 
     def _give_way(self) -> None:
@@ -182,8 +182,8 @@ class Plan(Draft):
 
         The replacement of another task has their place then.
         """
-        most = self.service.spec.task_template.where.max_replicas
-        if not most:
+        max_replicas = self.service.spec.task_template.where.max_replicas
+        if not max_replicas:
             return
         replicas: dict[str, int] = {}
         for task in map(_task, self.index.slots(SlotCondition.BLOCKED)):
@@ -192,7 +192,7 @@ class Plan(Draft):
                 replicas[task.node_id] = sum(
                     t.service_id == task.service_id and t.wanted for t in others
                 )
-            if replicas[task.node_id] > most:
+            if replicas[task.node_id] > max_replicas:
                 self.stop(task)
                 self._replaced.add(task.slot_key)
 

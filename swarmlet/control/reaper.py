@@ -20,9 +20,9 @@ from swarmlet.state.store import SlotKey, View
 def decide(view: View, slots: Iterable[SlotKey], now: Instant) -> Decision:
     """Forget what may go of these slots (:attr:`Task.slot_key`)."""
     limit = HISTORY_LIMIT if view.cluster is None else history_limit(view.cluster.spec)
-    gone: list[str] = []
+    deletable: list[str] = []
     orphans: list[TaskChange] = []
-    again: dict[Id, Instant] = {}
+    wakeups: dict[Id, Instant] = {}
     for key in sorted(set(slots)):
         tasks = list(view.tasks_in_slot(key))
         service = view.service(key[0])
@@ -32,20 +32,20 @@ def decide(view: View, slots: Iterable[SlotKey], now: Instant) -> Decision:
                 for task in tasks
                 if task.desired < TaskState.REMOVE and not task.status.state.ended
             ]
-            gone += [task.id for task in tasks if _may_go(view, task)]
+            deletable += [task.id for task in tasks if _may_go(view, task)]
             continue
         if len(tasks) < limit and all(_is_kept(view, task) for task in tasks):
             continue  # most slots: the history has room
-        surplus, later = _history(view, service, tasks, limit, now)
-        gone += surplus
-        if later is not None:
-            again[key] = later
+        surplus, wake_at = _history(view, service, tasks, limit, now)
+        deletable += surplus
+        if wake_at is not None:
+            wakeups[key] = wake_at
     commands: list[AnyCommand] = []
     if orphans:
         commands.append(ChangeTasks(changes=tuple(orphans)))
-    if gone:
-        commands.append(DeleteTasks(ids=tuple(gone)))
-    return decision(commands, again)
+    if deletable:
+        commands.append(DeleteTasks(ids=tuple(deletable)))
+    return decision(commands, wakeups)
 
 
 def _is_kept(view: View, task: Task) -> bool:
@@ -68,33 +68,33 @@ def _history(
     view: View, service: Service, tasks: list[Task], limit: int, now: Instant
 ) -> tuple[list[str], Instant | None]:
     """Surplus tasks of one slot, and when some that are kept for the guard may go."""
-    gone = [t.id for t in tasks if t.desired >= TaskState.REMOVE and _may_go(view, t)]
-    ended = sorted(
+    deletable = [t.id for t in tasks if t.desired >= TaskState.REMOVE and _may_go(view, t)]
+    ended_tasks = sorted(
         (t for t in tasks if t.status.state.ended and t.desired < TaskState.REMOVE),
         key=lambda task: (task.created_at, task.id),
         reverse=True,
     )
-    lone = not any(t.wanted and not may_go_on(view.node(t.node_id), t) for t in tasks)
-    keep = _keep(service, limit if lone or limit <= 0 else limit - 1)
-    needed = updater.needed(view, service, tasks, now)
+    is_vacant = not any(t.wanted and not may_go_on(view.node(t.node_id), t) for t in tasks)
+    keep = _keep(service, limit if is_vacant or limit <= 0 else limit - 1)
+    needed_by_update = updater.needed(view, service, tasks, now)
     wake_at: Instant | None = None
-    for place, task in enumerate(ended):
+    for index, task in enumerate(ended_tasks):
         orphan = view.node(task.node_id) is None and task.node_id != ""
         if orphan and not task.slot:
-            gone.append(task.id)  # its slot went with its node
+            deletable.append(task.id)  # its slot went with its node
             continue
-        if place == 0 and lone and restart.ended_by_itself(task):
+        if index == 0 and is_vacant and restart.ended_by_itself(task):
             continue  # it tells the restart policy whether the slot may be filled again
-        if task.id in needed or is_done(service, task):
+        if task.id in needed_by_update or is_done(service, task):
             continue  # it tells what became of the slot: in an update, in a job
-        if (keep is None or place < keep) and not orphan:
+        if (keep is None or index < keep) and not orphan:
             continue
         guarded_until = Instant(task.created_at + restart.GUARD_PERIOD)
-        if place < restart.GUARD_STARTS and now < guarded_until and not orphan:
+        if index < restart.GUARD_STARTS and now < guarded_until and not orphan:
             wake_at = earlier(wake_at, guarded_until)
             continue
-        gone.append(task.id)
-    return gone, wake_at
+        deletable.append(task.id)
+    return deletable, wake_at
 
 
 def _keep(service: Service, limit: int) -> int | None:

@@ -45,16 +45,16 @@ def next_start(
     ``attempts`` are the tasks in the slot that the store still has, in any order. ``from_end``:
     the delay counts from the end of the last attempt, since the next one is made only when due.
     """
-    mine = sorted((t for t in attempts if t.spec_version == spec_version), key=_age)
-    if not mine or not ended_by_itself(mine[-1]):
+    history = sorted((t for t in attempts if t.spec_version == spec_version), key=_age)
+    if not history or not ended_by_itself(history[-1]):
         return now
-    last = mine[-1]
-    if not wants_another(policy, last) or _exhausted(policy, mine):
+    last = history[-1]
+    if not wants_another(policy, last) or _exhausted(policy, history):
         return None
     # A rejected task ended while it was prepared, where its successor would end as well and at
     # once: that one is not made before its time, so the delay counts from the end, not from now.
     since = min(last.status.at, now) if rejected(last) or from_end else now
-    return Instant(max(since + policy.delay, _guarded(mine, now), now))
+    return Instant(max(since + policy.delay, _guarded(history, now), now))
 
 
 def rejected(task: Task) -> bool:

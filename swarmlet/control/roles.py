@@ -51,8 +51,8 @@ def refusal(view: View, node_id: str, reachable: AbstractSet[str]) -> str | None
     node = view.node(node_id)
     if node is None or acting_role(node) is not Role.MANAGER:
         return None
-    wanted = [other for other in view.nodes() if other.spec.role is Role.MANAGER]
-    if not any(other.id != node_id for other in wanted):
+    managers = [other for other in view.nodes() if other.spec.role is Role.MANAGER]
+    if not any(other.id != node_id for other in managers):
         return LAST_MANAGER
     if node.role is not Role.MANAGER:
         return None  # a promotion taken back: it is no member yet

@@ -63,11 +63,11 @@ def _waiting(view: View, tasks: Iterable[str] | None) -> list[Task]:
     But before all others those that replace a task which an update stops (:mod:`.places`).
     """
     if tasks is None:
-        found = list(view.unassigned())
+        pending = list(view.unassigned())
     else:
-        named = (view.task(task_id) for task_id in set(tasks))
-        found = [t for t in named if t and t.wanted and t.status.state <= TaskState.PENDING]
-    return sorted(found, key=lambda task: priority(view, task))
+        requested = (view.task(task_id) for task_id in set(tasks))
+        pending = [t for t in requested if t and t.wanted and t.status.state <= TaskState.PENDING]
+    return sorted(pending, key=lambda task: priority(view, task))
 
 
 def priority(view: View, task: Task) -> Priority:
@@ -126,14 +126,14 @@ class _Round:
     def place(self, group: list[Task]) -> None:
         """Place the tasks of one service and version."""
         needs = Needs.of(group[0], encrypted=self._is_encrypted(group[0]))
-        anywhere = []
+        unpinned = []
         for task in group:
             if task.node_id:
                 self._place_there(task, needs)
             else:
-                anywhere.append(task)
-        if anywhere:
-            self._place_anywhere(anywhere, needs)
+                unpinned.append(task)
+        if unpinned:
+            self._place_anywhere(unpinned, needs)
 
     def _is_encrypted(self, task: Task) -> bool:
         networks = (self._view.network(a.network_id) for a in task.attachments)
@@ -267,8 +267,8 @@ class _Leaf:
         load.take(task)
         full = self._common.needs.full(load)
         if full is None:
-            again = (failing, fewest + 1, total + 1, tie, node_id, load)
-            heapq.heapreplace(self._heap, again)
+            next_entry = (failing, fewest + 1, total + 1, tie, node_id, load)
+            heapq.heapreplace(self._heap, next_entry)
         else:
             self._common.reasons.append(full)
             heapq.heappop(self._heap)

@@ -89,13 +89,15 @@ class SlotIndex:
 
     def free_number(self, nth: int) -> int:
         """The ``nth`` lowest slot number that is free, counted from 0."""
-        used = self._used_numbers
+        numbers = self._used_numbers
         # Below used[i] there are used[i] - 1 - i free numbers.
-        return nth + 1 + bisect_right(range(len(used)), nth, key=lambda i: used[i] - 1 - i)
+        return nth + 1 + bisect_right(range(len(numbers)), nth, key=lambda i: numbers[i] - 1 - i)
 
     def last_through(self, before: SlotPosition) -> Instant:
         """When the last proof came up or failed."""
-        times = (at for at, position in reversed(self._through) if position < before)
+        times = (
+            decided_at for decided_at, position in reversed(self._through) if position < before
+        )
         return next(times, Instant(0))
 
     @property

@@ -173,7 +173,7 @@ class SlotEvaluator:
     def _of_service(
         self, slot: SlotStatus, tasks: list[Task], *, feasible: bool
     ) -> Iterator[SlotCondition]:
-        wanted: list[Task] = []
+        wanted_tasks: list[Task] = []
         lost: list[Task] = []
         for task in tasks:
             if task.late_at:
@@ -182,8 +182,8 @@ class SlotEvaluator:
                 is_lost = task.node_id in self._down and lost_nodes.may_go_on(
                     self._view.node(task.node_id), task
                 )
-                (lost if is_lost else wanted).append(task)
-        self._choose(slot, wanted)
+                (lost if is_lost else wanted_tasks).append(task)
+        self._choose(slot, wanted_tasks)
         attempts = [task for task in tasks if task.spec_version == self._service.spec_version]
         if slot.task is None:
             yield from self._of_empty(slot, restart.newest(tasks), attempts)
@@ -219,13 +219,13 @@ class SlotEvaluator:
         self, slot: SlotStatus, task: Task, lost: Iterable[Task]
     ) -> Iterator[TaskChange]:
         """Release tasks that are held at READY; stop lost ones whose successor has settled."""
-        for held in filter(None, (task, slot.beside)):
+        for candidate in filter(None, (task, slot.beside)):
             if (
-                held.desired is TaskState.READY
-                and self._is_due(slot, held.not_before)
+                candidate.desired is TaskState.READY
+                and self._is_due(slot, candidate.not_before)
                 and not is_occupied(self._view, slot.key, task, slot.beside)
             ):
-                yield TaskChange(id=held.id, desired=TaskState.RUNNING)
+                yield TaskChange(id=candidate.id, desired=TaskState.RUNNING)
         for predecessor in lost:
             if self._is_due(slot, lost_nodes.settled_at(predecessor, task)):
                 yield shut_down(predecessor.id)
@@ -268,12 +268,12 @@ class SlotEvaluator:
             yield SlotCondition.SKIPPED
         elif lossless is None:
             yield SlotCondition.SKIPPED_IF_FEASIBLE
-        coming = task if down and not outdated else slot.beside
-        if coming is not None and self._keeps_waiting(slot, coming):
-            if is_placeless(coming) and not skipped:
+        starting = task if down and not outdated else slot.beside
+        if starting is not None and self._keeps_waiting(slot, starting):
+            if is_placeless(starting) and not skipped:
                 yield SlotCondition.WAITING
-            if coming.spec_version != self._service.spec_version:
-                attempts = [*attempts, coming]
+            if starting.spec_version != self._service.spec_version:
+                attempts = [*attempts, starting]
         yield from self._progress(slot, attempts, required=outdated, down=down, skipped=skipped)
         if outdated:
             yield from self._turn(slot, task)

@@ -38,19 +38,21 @@ def avoided(view: View, spec: NetworkSpec) -> tuple[str, ...]:
     size = cluster.subnet_size if cluster else DEFAULT_SUBNET_SIZE
     foreign = list(_foreign(view))
     networks = [network.subnet for network in view.networks()]
-    found = kept_clear(pools, size, sorted({one.subnet for one in foreign}), networks)
-    if first_free_subnet(pools, size, [*networks, *found, NODE_POOL]):
-        return found
-    why = f"no free /{size} is left in {', '.join(pools)} for network {spec.name}"
+    avoided_subnets = kept_clear(pools, size, sorted({route.subnet for route in foreign}), networks)
+    if first_free_subnet(pools, size, [*networks, *avoided_subnets, NODE_POOL]):
+        return avoided_subnets
+    reason = f"no free /{size} is left in {', '.join(pools)} for network {spec.name}"
     advice = "choose a subnet that nobody uses (--subnet, or ipam in a stack file)"
-    in_the_way = [
-        one for one in foreign if one.subnet in found and overlapping(one.subnet, [*pools])
+    conflicts = [
+        route
+        for route in foreign
+        if route.subnet in avoided_subnets and overlapping(route.subnet, [*pools])
     ]
-    if not in_the_way:
-        raise FailedPrecondition(why, advice=f"remove unused networks, or {advice}")
-    widest = min(in_the_way, key=lambda one: int(one.subnet.partition("/")[2]))
+    if not conflicts:
+        raise FailedPrecondition(reason, advice=f"remove unused networks, or {advice}")
+    widest = min(conflicts, key=lambda route: int(route.subnet.partition("/")[2]))
     raise FailedPrecondition(
-        f"{why}: node {widest.hostname} has an address in {widest.subnet}, or a route to it",
+        f"{reason}: node {widest.hostname} has an address in {widest.subnet}, or a route to it",
         advice=f"remove that route, or {advice}",
     )
 
@@ -62,27 +64,27 @@ def hidden_from(view: View, spec: NetworkSpec) -> list[str]:
     older network has, the state machine refuses with that network's name.
     """
     subnet = spec.addresses.subnet
-    hits = [one for one in _foreign(view) if subnet and overlapping(subnet, [one.subnet])]
-    for hit, hostname in hits:
-        length = int(hit.partition("/")[2])
+    hits = [route for route in _foreign(view) if subnet and overlapping(subnet, [route.subnet])]
+    for overlap, hostname in hits:
+        length = int(overlap.partition("/")[2])
         if length >= min(_LINK, ipaddress.IPv4Network(subnet).prefixlen):
             raise FailedPrecondition(
-                f"subnet {subnet} overlaps {hit}, which node {hostname} has an address in or "
+                f"subnet {subnet} overlaps {overlap}, which node {hostname} has an address in or "
                 "a route to",
                 advice="choose another subnet; if you choose none, the swarm finds a free one",
             )
     return [
-        f"node {hostname} has a route to {hit}: with this network, it can no longer reach other "
-        f"machines in {subnet}"
-        for hit, hostname in hits
+        f"node {hostname} has a route to {overlap}: with this network, it can no longer reach "
+        f"other machines in {subnet}"
+        for overlap, hostname in hits
     ]
 
 
 def _foreign(view: View) -> Iterator[_Foreign]:
     """What nodes say of themselves, as far as it makes sense, and the addresses that they have."""
-    for node in sorted(view.nodes(), key=lambda one: one.hostname):
-        known = node.description.subnets if node.description else ()
-        for text in (*known, node.status.addr):
+    for node in sorted(view.nodes(), key=lambda node: node.hostname):
+        subnets = node.description.subnets if node.description else ()
+        for text in (*subnets, node.status.addr):
             try:
                 subnet = ipaddress.IPv4Network(text)
             except ValueError:

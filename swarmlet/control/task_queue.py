@@ -57,8 +57,8 @@ class TaskQueue:
         self._nodes.update(view, change)
         self._retry |= bool(change.nodes)
         for task in change.tasks.values():
-            placed = task.id in self._tasks and not _waits(task)
-            self._retry |= placed or not task.wanted or view.task(task.id) is None
+            was_scheduled = task.id in self._tasks and not _waits(task)
+            self._retry |= was_scheduled or not task.wanted or view.task(task.id) is None
             self._remove(task.id)
         if not any(view.unassigned()):
             return
@@ -85,11 +85,11 @@ class TaskQueue:
                 batch = self._next_of(self._groups[key], limit)
                 budget -= len(batch) + len(self._nodes.loads) // _NODES_PER_TASK
                 tasks += batch
-        decided = scheduler.decide(view, now, tasks=tasks, nodes=self._nodes)
+        decision = scheduler.decide(view, now, tasks=tasks, nodes=self._nodes)
         self._pass -= examined
         self._changed -= examined
-        self._retry_at = self._retry_at or decided.wake_at
-        return Decision(decided.commands, self._retry_at)
+        self._retry_at = self._retry_at or decision.wake_at
+        return Decision(decision.commands, self._retry_at)
 
     def _next_of(self, group: _Group, limit: int) -> list[str]:
         """The first tasks of a group; if they had no place, also some that give another reason."""

@@ -63,15 +63,15 @@ class Template:
     def _is_same(self, task: Task) -> bool:
         version = task.spec_version
         if version not in self._same:
-            same = task.spec == self._service.spec.template
-            self._same[version] = same and self._is_placed_alike(task)
+            is_identical = task.spec == self._service.spec.template
+            self._same[version] = is_identical and self._is_placed_alike(task)
         return self._same[version]
 
     def _is_alike(self, task: Task) -> bool:
         version = task.spec_version
         if version not in self._alike:
-            wanted = _anywhere(self._service.spec.template)
-            self._alike[version] = _anywhere(task.spec) == wanted and self._is_placed_alike(task)
+            desired = _anywhere(self._service.spec.template)
+            self._alike[version] = _anywhere(task.spec) == desired and self._is_placed_alike(task)
         return self._alike[version]
 
     def _is_placed_alike(self, task: Task) -> bool:
@@ -81,10 +81,12 @@ class Template:
 
     def _networks(self, of: Task | Service) -> set[tuple[str, tuple[str, ...]]]:
         """Those of published ports are as good as one."""
-        found = ((self._view.network(place.network_id), place) for place in of.attachments)
+        pairs = (
+            (self._view.network(attachment.network_id), attachment) for attachment in of.attachments
+        )
         return {
-            ("" if network and network.spec.ingress else place.network_id, place.aliases)
-            for network, place in found
+            ("" if network and network.spec.ingress else attachment.network_id, attachment.aliases)
+            for network, attachment in pairs
         }
 
 
@@ -107,6 +109,6 @@ def _anywhere(spec: TaskSpec) -> object:
 def _said(part: object) -> object:
     """A part of a spec without the parts below it that are empty."""
     if isinstance(part, dict):
-        below = ((key, _said(value)) for key, value in part.items())
-        return {key: value for key, value in below if value not in ({}, None)}
+        children = ((key, _said(value)) for key, value in part.items())
+        return {key: value for key, value in children if value not in ({}, None)}
     return [_said(item) for item in part] if isinstance(part, list | tuple) else part

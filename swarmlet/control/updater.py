@@ -72,10 +72,12 @@ def _status_of_update(
     old = service.spec
     changed = (old.template, old.ports) != (spec.template, spec.ports)
     template = Template(view, replace(service, spec=spec, spec_version=_NO_VERSION))
-    wanted = view.wanted_tasks(service.id)
+    wanted_tasks = view.wanted_tasks(service.id)
     # What ports the service will have is only known once the change is written.
-    moved = old.ports != spec.ports
-    outdated = bool(wanted) and (moved or template.count(wanted) < len(wanted))
+    ports_changed = old.ports != spec.ports
+    outdated = bool(wanted_tasks) and (
+        ports_changed or template.count(wanted_tasks) < len(wanted_tasks)
+    )
     running = service.update_status if in_progress(service) else None
     if outdated and (changed or running is None):
         return UpdateStatus(
@@ -167,9 +169,9 @@ def proof(attempts: Sequence[Task], now: Instant) -> Task | None:
     """The attempt of a slot that shows what the new template is worth; see above."""
     if len(attempts) < 2:
         return next(iter(attempts), None)
-    found = sorted(attempts, key=lambda task: (task.created_at, task.id))
-    decided = (task for task in found if through(task, now) is not None)
-    return next(decided, found[-1] if found else None)
+    history = sorted(attempts, key=lambda task: (task.created_at, task.id))
+    decided_tasks = (task for task in history if through(task, now) is not None)
+    return next(decided_tasks, history[-1] if history else None)
 
 
 def through(task: Task, now: Instant) -> Instant | None:
@@ -213,17 +215,17 @@ class Round:
     def verdict(self, last: Task) -> AnyCommand:
         """Pause or roll back, after the failure of this task."""
         action = self.terms.failure_action
-        why = f"due to failure or early termination of task {last.id}{self._why(last)}"
+        reason = f"due to failure or early termination of task {last.id}{self._why(last)}"
         status = self._status
         if action == "rollback" and status.state is UpdateState.UPDATING and self._has_way_back():
-            back = self._back(f"update rolled back {why}")
-            hindrance = endpoints.obstacle(self._view, back.service, self.service, self._now)
-            if hindrance is None:
-                return back
-            plain = hindrance.message.rpartition(" desc = ")[2]  # without what clients match
-            why += f"; it cannot be rolled back: {plain}"
-        state, words = _PAUSES[status.state]
-        return self._say(replace(status, state=state, message=f"{words} {why}"))
+            rollback = self._back(f"update rolled back {reason}")
+            refusal = endpoints.obstacle(self._view, rollback.service, self.service, self._now)
+            if refusal is None:
+                return rollback
+            detail = refusal.message.rpartition(" desc = ")[2]  # without what clients match
+            reason += f"; it cannot be rolled back: {detail}"
+        state, prefix = _PAUSES[status.state]
+        return self._say(replace(status, state=state, message=f"{prefix} {reason}"))
 
     def completed(self, skipped: Iterable[Task], count: int) -> AnyCommand:
         """End the update. Its message names the first of ``count`` tasks that it passed over."""
@@ -247,11 +249,13 @@ class Round:
 
     def waiting(self, task: Task | None) -> AnyCommand | None:
         """Say in the update's message for which task without a place it waits, if for any."""
-        told = self._status.message.partition(_WAITING)[0]
+        base_message = self._status.message.partition(_WAITING)[0]
         if task is not None:
-            told += f"{_WAITING}task {task.id}: {task.status.err}"
+            base_message += f"{_WAITING}task {task.id}: {task.status.err}"
         return (
-            None if told == self._status.message else self._say(replace(self._status, message=told))
+            None
+            if base_message == self._status.message
+            else self._say(replace(self._status, message=base_message))
         )
 
     @property
@@ -291,8 +295,8 @@ class Round:
 
 def needed(view: View, service: Service, tasks: Sequence[Task], now: Instant) -> set[str]:
     """Tasks of one slot that updates still count with, by identifier."""
-    found = [replaced(view, tasks)]
+    needed_tasks = [replaced(view, tasks)]
     if in_progress(service):
-        mine = [task for task in tasks if task.spec_version == service.spec_version]
-        found.append(proof(mine, now))
-    return {task.id for task in found if task is not None}
+        current_tasks = [task for task in tasks if task.spec_version == service.spec_version]
+        needed_tasks.append(proof(current_tasks, now))
+    return {task.id for task in needed_tasks if task is not None}

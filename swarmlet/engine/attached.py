@@ -77,7 +77,7 @@ def found(listed: Mapping[str, Json]) -> Found | None:
         container_id=listed["Id"],
         name=next(iter(listed.get("Names") or ["/"])).removeprefix("/"),
         running=listed.get("State") in _RUNS,
-        places={name: _address(place or {}) for name, place in networks.items()},
+        places={name: _address(endpoint or {}) for name, endpoint in networks.items()},
         nameservers=nameservers(labels),
     )
 
@@ -98,8 +98,8 @@ def nameservers(labels: Mapping[str, str]) -> tuple[str, ...]:
 
 def _address(place: Mapping[str, Json]) -> str:
     """The address of an endpoint: one that was asked for, also while it does not run."""
-    asked = (place.get("IPAMConfig") or {}).get("IPv4Address") or ""
-    return str(asked or place.get("IPAddress") or "")
+    requested = (place.get("IPAMConfig") or {}).get("IPv4Address") or ""
+    return str(requested or place.get("IPAddress") or "")
 
 
 # --- what a user asks for -----------------------------------------------------------------------
@@ -108,8 +108,8 @@ def _address(place: Mapping[str, Json]) -> str:
 def named(body: Mapping[str, Json]) -> list[str]:
     """The networks that the body of a create names, that of the network mode first."""
     mode, endpoints = network_mode(body), _endpoints(body)
-    own = [mode] if mode in endpoints or not is_mode(mode) else []
-    return list(dict.fromkeys([*own, *endpoints]))
+    primary = [mode] if mode in endpoints or not is_mode(mode) else []
+    return list(dict.fromkeys([*primary, *endpoints]))
 
 
 def network_mode(body: Mapping[str, Json]) -> str:
@@ -157,28 +157,28 @@ def too_new(body: Mapping[str, Json], api: Version, client: Version) -> str:
     """
     for mount in _mounts(body):
         volume, bind = (_object(field(mount, f"{kind}Options")) for kind in ("Volume", "Bind"))
-        if why := mount_too_new(
+        if reason := mount_too_new(
             api,
             subpath=bool(field(volume, "Subpath")),
             read_only=bool(field(bind, "ReadOnlyForceRecursive")),
         ):
-            return why
-    needed = [wish for config in _endpoints(body).values() for wish in _needed(config)]
+            return reason
+    required = [feature for config in _endpoints(body).values() for feature in _needed(config)]
     if any(field(mount, "Type") == "image" for mount in _mounts(body)):
-        needed.append(Wish((1, 48), "a mount of an image"))
-    return "; ".join(older.ignored(needed, client, api))
+        required.append(Wish((1, 48), "a mount of an image"))
+    return "; ".join(older.ignored(required, client, api))
 
 
 def without_effect(body: Mapping[str, Json], api: Version, client: Version) -> list[str]:
     """What a create goes without on an older engine, as clients are warned of it."""
     host, health = _host_config(body), _object(field(body, "Healthcheck"))
-    wishes = [wish for config in _endpoints(body).values() for wish in _wished(config)]
-    wishes += [Wish((1, 43), "an annotation")] if field(host, "Annotations") else []
-    wishes += [Wish((1, 44), "health-start-interval")] if field(health, "StartInterval") else []
-    if any(field(_object(field(one, "TmpfsOptions")), "Options") for one in _mounts(body)):
-        wishes.append(Wish((1, 46), "an option of a tmpfs beside its size and mode"))
-    ignored = older.ignored(dict.fromkeys(wishes), client, api)
-    return [f"{why}, and has no effect on this node" for why in ignored]
+    features = [feature for config in _endpoints(body).values() for feature in _wished(config)]
+    features += [Wish((1, 43), "an annotation")] if field(host, "Annotations") else []
+    features += [Wish((1, 44), "health-start-interval")] if field(health, "StartInterval") else []
+    if any(field(_object(field(mount, "TmpfsOptions")), "Options") for mount in _mounts(body)):
+        features.append(Wish((1, 46), "an option of a tmpfs beside its size and mode"))
+    ignored = older.ignored(dict.fromkeys(features), client, api)
+    return [f"{reason}, and has no effect on this node" for reason in ignored]
 
 
 def of_connect(config: Json) -> list[Wish]:
@@ -191,8 +191,10 @@ def of_connect(config: Json) -> list[Wish]:
 
 def of_update(body: Mapping[str, Json]) -> list[Wish]:
     """What a change of a container's limits asks for."""
-    given = any(field(body, name) for name in _DEVICE_LIMITS)
-    return [Wish((1, 55), "a limit for a block device of a running container")] if given else []
+    has_limits = any(field(body, name) for name in _DEVICE_LIMITS)
+    return (
+        [Wish((1, 55), "a limit for a block device of a running container")] if has_limits else []
+    )
 
 
 def _needed(endpoint: Json) -> list[Wish]:
@@ -222,12 +224,12 @@ def create_body(
     ``endpoints`` the cluster's, by the latter. One network is for the create: engines before API
     1.44 take no more.
     """
-    given = _endpoints(body)
+    requested = _endpoints(body)
     configs = {
-        name: with_address(given.get(spelled), endpoints[name].address)
+        name: with_address(requested.get(reference), endpoints[name].address)
         if name in endpoints
-        else _object(given.get(spelled))
-        for spelled, name in names.items()
+        else _object(requested.get(reference))
+        for reference, name in names.items()
     }
     labels = {
         **_object(field(body, "Labels")),
@@ -254,11 +256,13 @@ def before_1_44(body: Mapping[str, Json]) -> tuple[Json, dict[str, Json]]:
         return body, {}
     mode = network_mode(body)
     first = mode if mode in configs else next(iter(configs))
-    own = configs.pop(first)
-    networking = replaced(_object(field(body, "NetworkingConfig")), EndpointsConfig={first: own})
-    mac = field(_object(own), "MacAddress") or field(body, "MacAddress")
-    more = {"MacAddress": mac} if mac else {}
-    return replaced(body, NetworkingConfig=networking, **more), configs
+    primary = configs.pop(first)
+    networking = replaced(
+        _object(field(body, "NetworkingConfig")), EndpointsConfig={first: primary}
+    )
+    mac = field(_object(primary), "MacAddress") or field(body, "MacAddress")
+    mac_field = {"MacAddress": mac} if mac else {}
+    return replaced(body, NetworkingConfig=networking, **mac_field), configs
 
 
 def with_address(config: Json, address: str) -> Json:
@@ -277,8 +281,8 @@ def field(of: Mapping[str, Json], name: str) -> Json:
 
 def replaced(of: Mapping[str, Json], **fields: Json) -> dict[str, Json]:
     """The object with these fields, and none of their other spellings."""
-    folded = {name.casefold() for name in fields}
-    return {k: v for k, v in of.items() if k.casefold() not in folded} | fields
+    folded_names = {name.casefold() for name in fields}
+    return {k: v for k, v in of.items() if k.casefold() not in folded_names} | fields
 
 
 def _host_config(body: Mapping[str, Json]) -> dict[str, Json]:

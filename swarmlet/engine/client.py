@@ -119,9 +119,9 @@ class Engine:
             async for message in messages:
                 if "error" in message:
                     raise EngineError(str(message["error"]), status=500)
-                said = str(message.get("status", ""))
-                if said.startswith("Digest: "):
-                    digest = said.removeprefix("Digest: ")
+                status = str(message.get("status", ""))
+                if status.startswith("Digest: "):
+                    digest = status.removeprefix("Digest: ")
         return digest
 
     # --- containers -----------------------------------------------------------------------------
@@ -131,8 +131,8 @@ class Engine:
 
         Of ``networks`` (names or identifiers) each one is in some, unless there are none.
         """
-        wanted = {"label": list(labels)} | ({"network": list(networks)} if networks else {})
-        query = {"all": "1", "filters": json.dumps(wanted)}
+        filters = {"label": list(labels)} | ({"network": list(networks)} if networks else {})
+        query = {"all": "1", "filters": json.dumps(filters)}
         return await self.gate.call(Request("GET", "/containers/json", query=query))
 
     async def create(self, name: str, body: Mapping[str, Json]) -> str:
@@ -156,25 +156,25 @@ class Engine:
 
     async def inspect(self, container: str) -> Json:
         """Inspect a container."""
-        found = await self.gate.call(Request("GET", f"/containers/{container}/json"))
-        return self.gate.dialect.container(found)
+        details = await self.gate.call(Request("GET", f"/containers/{container}/json"))
+        return self.gate.dialect.container(details)
 
     async def stats(self, container: str) -> Json:
         """What a container has used since its start. Raises NotFound."""
         query = {"stream": "false", "one-shot": "true"}
         request = Request("GET", f"/containers/{container}/stats", query=query)
-        found = await self.gate.call(request)
-        if not found or "cpu_stats" not in found:  # Podman says 200 before it looks
+        response = await self.gate.call(request)
+        if not response or "cpu_stats" not in response:  # Podman says 200 before it looks
             raise NotFound(f"container {container} has ended")
-        return found
+        return response
 
     async def checks_health(self) -> bool:
         """Whether it checks the health of containers when it is time; else it must be asked to."""
-        ways = await self.dialect()
-        if ways.times_checks:
+        dialect = await self.dialect()
+        if dialect.times_checks:
             return True
         on_systemd = await trio.Path("/run/systemd/system").exists()
-        return on_systemd and ways.knows_systemd(await self.info())
+        return on_systemd and dialect.knows_systemd(await self.info())
 
     async def check_health(self, container: str, *, within: Seconds) -> None:
         """Have it check the health of a container now; what comes of that is an event."""
@@ -216,8 +216,8 @@ class Engine:
 
     async def exit_code(self, ident: str) -> int | None:
         """How a command ended; None while it runs."""
-        shown = await self.command(ident)
-        return None if shown["Running"] else int(shown["ExitCode"])
+        details = await self.command(ident)
+        return None if details["Running"] else int(details["ExitCode"])
 
     async def remove(self, container: str) -> None:
         """Remove a container and its anonymous volumes, by force. One that is gone is fine."""
@@ -235,23 +235,23 @@ class Engine:
 
     async def copies(self) -> Json:
         """List the copies of the cluster's networks."""
-        ways = await self.dialect()
-        listed = await self.gate.call(ways.list_networks(NETWORK_LABEL))
-        found = [ways.network(one) for one in listed]
-        for one in found:
-            self.doings.copied(str(one["Id"]), str(one["Labels"][NETWORK_LABEL]))
-        return found
+        dialect = await self.dialect()
+        entries = await self.gate.call(dialect.list_networks(NETWORK_LABEL))
+        networks = [dialect.network(entry) for entry in entries]
+        for network in networks:
+            self.doings.copied(str(network["Id"]), str(network["Labels"][NETWORK_LABEL]))
+        return networks
 
     async def create_copy(self, record: NetworkRecord, *, bridge: str, mtu: int) -> str:
         """Create such a copy; returns its identifier. One of that name is an EngineError (409)."""
-        ways = await self.dialect()
+        dialect = await self.dialect()
         api = (await self.gate.versions()).newest
-        request = ways.create_network(network_body(record, bridge=bridge, mtu=mtu, api=api))
+        request = dialect.create_network(network_body(record, bridge=bridge, mtu=mtu, api=api))
         with self.doings.copying(record.name):
             answer = await self.gate.call(request._replace(silence=CHANGE_TIMEOUT))
-            made = str(answer.get("Id") or answer["id"])
-            self.doings.copied(made, record.id)
-        return made
+            network_id = str(answer.get("Id") or answer["id"])
+            self.doings.copied(network_id, record.id)
+        return network_id
 
     async def remove_network(self, network: str) -> None:
         """Remove a network. One that is gone is fine; one that has containers is an EngineError."""
@@ -290,21 +290,21 @@ class Engine:
         Iteration ends by EngineUnavailable when the engine goes away.
         """
         dialect = await self.dialect()
-        words = dialect.events
-        named = [words.get(action, action) for action in actions]
-        wanted = {"type": ["container"], "event": named}
+        event_names = dialect.events
+        engine_actions = [event_names.get(action, action) for action in actions]
+        filters = {"type": ["container"], "event": engine_actions}
         if dialect.filters_label_names:
-            wanted["label"] = list(labels)
+            filters["label"] = list(labels)
         async with (
             self.gate.objects(
                 Request(
                     "GET",
                     "/events",
-                    query={"filters": json.dumps({k: v for k, v in wanted.items() if v})},
+                    query={"filters": json.dumps({k: v for k, v in filters.items() if v})},
                     silence=FOREVER,
                 )
             ) as messages,
-            contextlib.aclosing(_events(messages, words, labels)) as events,
+            contextlib.aclosing(_events(messages, event_names, labels)) as events,
         ):
             yield events
 
@@ -313,7 +313,7 @@ async def _events(
     messages: AsyncIterator[Json], words: Mapping[str, str], labels: Sequence[str]
 ) -> AsyncGenerator[Event, None]:
     """``words`` are the engine's own for Docker's."""
-    actions = {own: action for action, own in words.items()}
+    actions = {engine_action: action for action, engine_action in words.items()}
     async for message in messages:
         actor = message.get("Actor") or {}
         action = str(message.get("Action", ""))

@@ -97,15 +97,15 @@ def create_body(
             # With this option an engine passes no name without a dot on to us: so they get one.
             domains = (endpoint.name for endpoint in endpoints)
             body["HostConfig"]["DnsSearch"] = [*dict.fromkeys((*domains, *dns.search))]
-        place = {"IPAMConfig": {"IPv4Address": first.address}}
-        body["NetworkingConfig"] = {"EndpointsConfig": {first.network: place}}
+        endpoint = {"IPAMConfig": {"IPv4Address": first.address}}
+        body["NetworkingConfig"] = {"EndpointsConfig": {first.network: endpoint}}
     return _present(body)
 
 
 def networks_of(inspected: Json) -> set[str]:
     """Identifiers of the engine's networks that a container has a place in."""
-    places = (inspected.get("NetworkSettings") or {}).get("Networks") or {}
-    return {str(place.get("NetworkID") or "") for place in places.values()}
+    endpoints = (inspected.get("NetworkSettings") or {}).get("Networks") or {}
+    return {str(endpoint.get("NetworkID") or "") for endpoint in endpoints.values()}
 
 
 def labels(task: Assignment) -> dict[str, str]:
@@ -213,8 +213,8 @@ def _present(body: Json) -> Json:
 
     An empty Cmd keeps the image's Cmd from following a new entry point; no grace is a grace.
     """
-    meant = ("Cmd", "StopTimeout")
-    return {k: v for k, v in body.items() if v not in (0, "", None, [], {}) or k in meant}
+    keep_if_empty = ("Cmd", "StopTimeout")
+    return {k: v for k, v in body.items() if v not in (0, "", None, [], {}) or k in keep_if_empty}
 
 
 def _health(health: HealthConfig) -> Json:
@@ -236,12 +236,12 @@ def too_new(task: Assignment, api: tuple[int, int]) -> str:
     """
     for mount in task.spec.container.mounts:
         volume, bind = mount.volume_options, mount.bind_options
-        if why := mount_too_new(
+        if reason := mount_too_new(
             api,
             subpath=volume is not None and bool(volume.subpath),
             read_only=bind is not None and bind.read_only_force_recursive,
         ):
-            return why
+            return reason
     return ""
 
 
@@ -296,13 +296,13 @@ def _tmpfs_options(mount: Mount) -> str:
 
     ``Mounts`` of API 1.41 cannot express options beyond size and mode.
     """
-    given = mount.tmpfs_options
-    words = ["ro"] if mount.read_only else []
-    if given is not None:
-        words += [f"size={given.size_bytes}"] if given.size_bytes else []
-        words += [f"mode={given.mode:o}"] if given.mode else []
-        words += ["=".join(option) for option in given.options]
-    return ",".join(words)
+    options = mount.tmpfs_options
+    flags = ["ro"] if mount.read_only else []
+    if options is not None:
+        flags += [f"size={options.size_bytes}"] if options.size_bytes else []
+        flags += [f"mode={options.mode:o}"] if options.mode else []
+        flags += ["=".join(option) for option in options.options]
+    return ",".join(flags)
 
 
 def _extra_hosts(lines: tuple[str, ...]) -> list[str]:
@@ -415,8 +415,8 @@ def container(inspected: Json) -> Container:
     """Read the answer to ``GET /containers/ID/json``."""
     state = inspected.get("State") or {}
     config = inspected.get("Config") or {}
-    shown, check = state.get("Health") or {}, _check(config)
-    checks = shown.get("Log") or []
+    health, check = state.get("Health") or {}, _check(config)
+    checks = health.get("Log") or []
     return Container(
         id=inspected["Id"],
         task_id=(config.get("Labels") or {}).get(TASK_LABEL, ""),
@@ -440,29 +440,29 @@ def _health_of(state: Json, check: Check | None) -> str:
     Engines call every container with a check unhealthy once it has ended (moby,
     container/health.go); one that really was so has failed as many checks as it may.
     """
-    shown = state.get("Health") or {}
-    status = str(shown.get("Status", ""))
+    health = state.get("Health") or {}
+    status = str(health.get("Status", ""))
     allowed = check.retries if check else 1
-    by_its_end = not state.get("Running") and shown.get("FailingStreak", 0) < allowed
-    return "" if status == "none" or (status == "unhealthy" and by_its_end) else status
+    caused_by_exit = not state.get("Running") and health.get("FailingStreak", 0) < allowed
+    return "" if status == "none" or (status == "unhealthy" and caused_by_exit) else status
 
 
 def _check(config: Json) -> Check | None:
     """The health check of a container, out of its ``Config`` (moby, daemon/health.go)."""
-    shown = config.get("Healthcheck") or {}
-    match shown.get("Test") or []:
-        case ["CMD", *words]:
-            command = words
+    healthcheck = config.get("Healthcheck") or {}
+    match healthcheck.get("Test") or []:
+        case ["CMD", *argv]:
+            command = argv
         case ["CMD-SHELL", line]:
             command = [*(config.get("Shell") or _SHELL), line]
         case _:
             return None
     return Check(
         command=tuple(command),
-        interval=Nanos(shown.get("Interval") or HEALTH_PERIOD),
-        timeout=Nanos(shown.get("Timeout") or HEALTH_PERIOD),
-        retries=shown.get("Retries") or HEALTH_RETRIES,
-        start_period=Nanos(shown.get("StartPeriod") or 0),
+        interval=Nanos(healthcheck.get("Interval") or HEALTH_PERIOD),
+        timeout=Nanos(healthcheck.get("Timeout") or HEALTH_PERIOD),
+        retries=healthcheck.get("Retries") or HEALTH_RETRIES,
+        start_period=Nanos(healthcheck.get("StartPeriod") or 0),
     )
 
 
@@ -473,10 +473,10 @@ def instant(text: str) -> Instant:
     seconds, _, rest = text.removesuffix("Z").partition(".")
     digits = rest[:9].rstrip("+-:") if rest.isdigit() else "".join(_leading_digits(rest))
     zone = dt.UTC
-    whole = dt.datetime.fromisoformat(seconds[:19]).replace(tzinfo=zone)
+    moment = dt.datetime.fromisoformat(seconds[:19]).replace(tzinfo=zone)
     offset = _offset(text)
     nanos = int(digits.ljust(9, "0")) if digits else 0
-    return Instant((int(whole.timestamp()) - offset) * 1_000_000_000 + nanos)
+    return Instant((int(moment.timestamp()) - offset) * 1_000_000_000 + nanos)
 
 
 def _leading_digits(text: str) -> str:

@@ -121,8 +121,8 @@ class Podman(Dialect):
         Podman shows 0, and as its end that of an earlier run, or none.
         """
         state = inspected["State"]
-        began, ended = (instant(state[key]) for key in ("StartedAt", "FinishedAt"))
-        if state["Status"] != "exited" or ended >= began - _LATE_START:
+        started_at, finished_at = (instant(state[key]) for key in ("StartedAt", "FinishedAt"))
+        if state["Status"] != "exited" or finished_at >= started_at - _LATE_START:
             return inspected
         return inspected | {"State": state | {"ExitCode": 255, "FinishedAt": ""}}
 
@@ -137,7 +137,7 @@ class Podman(Dialect):
         address, which is our resolver's.
         """
         options = body["Options"]
-        own = {
+        libpod_body = {
             "name": body["Name"],
             "driver": "bridge",
             "network_interface": options[_BRIDGE_NAME],
@@ -149,7 +149,7 @@ class Podman(Dialect):
             "labels": body["Labels"],
             "options": {"mode": "unmanaged", "mtu": options[MTU]},
         }
-        return _own("POST", "/networks/create", body=own)
+        return _own("POST", "/networks/create", body=libpod_body)
 
     def network(self, shown: Json) -> Json:
         """Without a bridge if it means to make that itself: such a network is not ours."""
@@ -161,8 +161,8 @@ class Podman(Dialect):
             "Labels": shown.get("labels") or {},
             "IPAM": {
                 "Config": [
-                    {"Subnet": one.get("subnet"), "Gateway": one.get("gateway")}
-                    for one in shown.get("subnets") or ()
+                    {"Subnet": subnet.get("subnet"), "Gateway": subnet.get("gateway")}
+                    for subnet in shown.get("subnets") or ()
                 ]
             },
             "Options": {

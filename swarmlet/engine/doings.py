@@ -78,16 +78,16 @@ class Doings:
     def _network(self, line: bytes, event: _Event) -> bytes | None:
         network_id = self._copies.get(event.Actor.ID)
         if event.Action in {"create", "destroy", "remove"}:  # the last is Podman's
-            made = event.Actor.Attributes.get("name") in self._making
-            return None if network_id or made else line
+            is_own_create = event.Actor.Attributes.get("name") in self._making
+            return None if network_id or is_own_create else line
         if network_id is None:
             return line
-        told: dict[str, Any] = msgspec.json.decode(line)
-        told["Actor"] = {
+        document: dict[str, Any] = msgspec.json.decode(line)
+        document["Actor"] = {
             "ID": network_id,
             "Attributes": {**event.Actor.Attributes, "type": "overlay"},
         }
-        return msgspec.json.encode(told)
+        return msgspec.json.encode(document)
 
     def _is_ours(self, event: _Event) -> bool:
         ident = event.Actor.Attributes.get("execID", "")

@@ -141,8 +141,8 @@ class Door:
         try:
             _, _, rest = head.partition(b"\r\n")
             # The first such header counts (Go, net/http): nothing after this request is one.
-            once = "" if _RAW.search(path) else "Connection: close\r\n"
-            line = f"{method} {target} HTTP/1.1\r\n{once}"
+            close_header = "" if _RAW.search(path) else "Connection: close\r\n"
+            line = f"{method} {target} HTTP/1.1\r\n{close_header}"
             await engine.send_all(line.encode("latin-1") + rest)
             await join(stream, engine)
         finally:
@@ -153,11 +153,11 @@ class Door:
         if volume := _VOLUME.fullmatch(f"{method} {path}"):
             await self._check_volume(volume[1])
             return
-        asked = _PATH.fullmatch(path)
-        if asked is None or method not in MAY_ASK[asked[1]].get(asked[3], ()):
+        match = _PATH.fullmatch(path)
+        if match is None or method not in MAY_ASK[match[1]].get(match[3], ()):
             raise NotAllowed(f"managers may not ask this of a node's engine: {method} {path}")
-        container = asked[2]
-        if asked[1] == "exec":
+        container = match[2]
+        if match[1] == "exec":
             container = msgspec.convert(await self._engine.command(container), _Command).ContainerID
         if not convert.container(await self._engine.inspect(container)).task_id:
             raise NotFound(f"No such container: {container}")

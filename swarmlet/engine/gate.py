@@ -135,16 +135,16 @@ class EngineGate:
             newest = parse_version(ping.header(b"api-version"))
             return EngineVersions(oldest=oldest, newest=newest)
         answer = await self.ask("GET", "/version", seconds=_ANSWER_SECONDS)
-        told = msgspec.json.decode(answer.body, type=_Version)
-        newest = parse_version(told.ApiVersion)
+        reported = msgspec.json.decode(answer.body, type=_Version)
+        newest = parse_version(reported.ApiVersion)
         if newest < OLDEST_API:
             raise EngineError(
-                f"the Docker Engine offers API {told.ApiVersion}, "
+                f"the Docker Engine offers API {reported.ApiVersion}, "
                 f"swarmlet needs {dotted(OLDEST_API)} (Docker 20.10) or newer",
                 status=400,
             )
         return EngineVersions(
-            oldest=parse_version(told.MinAPIVersion),
+            oldest=parse_version(reported.MinAPIVersion),
             newest=newest,
             builder=ping.header(b"builder-version"),
             experimental=ping.header(b"docker-experimental") == "true",
@@ -242,8 +242,8 @@ class EngineGate:
     async def _try(self, request: Request) -> tuple[Tunnel, h11.Response]:
         target = request.path + (f"?{urlencode(request.query)}" if request.query else "")
         if request.version is not None:
-            spoken = await self.versions(request.silence)
-            target = f"/v{dotted(clamp(request.version, spoken))}{target}"
+            versions = await self.versions(request.silence)
+            target = f"/v{dotted(clamp(request.version, versions))}{target}"
         content = b"" if request.body is None else msgspec.json.encode(request.body)
         headers = {"Host": "docker", **(request.headers or {})}
         if request.method != "GET":
@@ -311,8 +311,8 @@ def _message(status: int, raw: bytes) -> str:
     try:
         return msgspec.json.decode(raw, type=_Error).message
     except msgspec.MsgspecError:
-        said = raw[:_SAID_BYTES].decode(errors="replace").strip()
-        return said or f"the Docker Engine answered with status {status}"
+        text = raw[:_SAID_BYTES].decode(errors="replace").strip()
+        return text or f"the Docker Engine answered with status {status}"
 
 
 def _json_of(raw: bytes) -> Json:

@@ -26,8 +26,8 @@ def taken(
     """
     for address, first, last, protocol in _wanted(host_config):
         for service in services:
-            at = service.publish_address
-            if at and address not in _EVERYWHERE and address != at:
+            publish_address = service.publish_address
+            if publish_address and address not in _EVERYWHERE and address != publish_address:
                 continue
             for port in service.ports:
                 if port.protocol == protocol and first <= port.published <= last:

@@ -21,12 +21,12 @@ class Lines:
 
         Raises EngineUnavailable for one that does not end.
         """
-        *whole, self._rest = (self._rest + data).split(b"\n")
+        *complete, self._rest = (self._rest + data).split(b"\n")
         if len(self._rest) > self._limit:
             raise EngineUnavailable("the Docker Engine sent a line without an end")
-        return whole
+        return complete
 
     def rest(self) -> bytes:
         """What is left at the end of the stream."""
-        left, self._rest = self._rest, b""
-        return left
+        remainder, self._rest = self._rest, b""
+        return remainder

@@ -77,9 +77,15 @@ def plugged(container: Json) -> dict[str, tuple[str, str]]:
     """
     networks = (container.get("NetworkSettings") or {}).get("Networks") or {}
     return {
-        str(place["NetworkID"]): (str(place["IPAddress"]), str(place["MacAddress"]).lower())
-        for place in networks.values()
-        if place and place.get("NetworkID") and place.get("IPAddress") and place.get("MacAddress")
+        str(endpoint["NetworkID"]): (
+            str(endpoint["IPAddress"]),
+            str(endpoint["MacAddress"]).lower(),
+        )
+        for endpoint in networks.values()
+        if endpoint
+        and endpoint.get("NetworkID")
+        and endpoint.get("IPAddress")
+        and endpoint.get("MacAddress")
     }
 
 

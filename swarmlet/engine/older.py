@@ -73,20 +73,20 @@ _OPTIONS: Final = (
 def of_query(method: str, path: str, query: str) -> list[Wish]:
     """What a request asks for outside its body. ``path`` is decoded, without a version."""
     request = f"{method} {path}"
-    given = parse_qs(query)
+    params = parse_qs(query)
     return [
         option.wish
         for option in _OPTIONS
-        if (not option.word or option.word in given) and option.request.fullmatch(request)
+        if (not option.word or option.word in params) and option.request.fullmatch(request)
     ]
 
 
 def ignored(wishes: Iterable[Wish], client: Version, engine: Version) -> list[str]:
     """What an engine would ignore though the client's version has it, each as a sentence."""
     return [
-        f"{wish.what} needs Docker Engine {_RELEASES[wish.since]} or newer"
-        for wish in wishes
-        if client >= wish.since > engine
+        f"{feature.what} needs Docker Engine {_RELEASES[feature.since]} or newer"
+        for feature in wishes
+        if client >= feature.since > engine
     ]
 
 

@@ -36,8 +36,8 @@ def main(pid: str, source: str, *targets: str) -> None:
         done(libc.syscall(_OPEN_TREE, _HERE, source.encode(), _CLONE | os.O_CLOEXEC), source)
         for _ in targets
     ]
-    there = os.open(f"/proc/{pid}/ns/mnt", os.O_RDONLY)
-    done(libc.setns(there, _MOUNTS), f"the mounts of process {pid}")
+    namespace_fd = os.open(f"/proc/{pid}/ns/mnt", os.O_RDONLY)
+    done(libc.setns(namespace_fd, _MOUNTS), f"the mounts of process {pid}")
     for copy, target in zip(copies, targets, strict=True):
         done(libc.umount2(target.encode(), _DETACH | _NO_FOLLOW), target)
         done(libc.syscall(_MOVE_MOUNT, copy, b"", _HERE, target.encode(), _NO_SOURCE_PATH), target)

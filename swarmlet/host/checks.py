@@ -93,23 +93,23 @@ Judged = tuple[str, str, str] | None
 def judge(case: Case, only: Collection[str] = ()) -> list[Verdict]:
     """Every check that says something, or ``only`` those of these names."""
     return [
-        Verdict(name, *judged)
-        for name, look in CHECKS.items()
-        if (not only or name in only) and (judged := look(case)) is not None
+        Verdict(name, *outcome)
+        for name, check in CHECKS.items()
+        if (not only or name in only) and (outcome := check(case)) is not None
     ]
 
 
 def hindrances(facts: Facts) -> list[Verdict]:
     """What would keep this machine from being a node of any cluster."""
-    found = judge(Case(facts, Instant(0), ""), only=_NEEDED)
-    return [verdict for verdict in found if verdict.result == PROBLEM]
+    verdicts = judge(Case(facts, Instant(0), ""), only=_NEEDED)
+    return [verdict for verdict in verdicts if verdict.result == PROBLEM]
 
 
 def counted(results: Sequence[str]) -> str:
     """``1 problem, 2 warnings``, or ``no problem``."""
     numbers = {kind: results.count(kind) for kind in (PROBLEM, WARNING)}
-    words = [f"{n} {kind}{'' if n == 1 else 's'}" for kind, n in numbers.items() if n]
-    return ", ".join(words) or "no problem"
+    parts = [f"{n} {kind}{'' if n == 1 else 's'}" for kind, n in numbers.items() if n]
+    return ", ".join(parts) or "no problem"
 
 
 def say_address(*, installed: bool) -> str:
@@ -140,12 +140,12 @@ def _kernel(case: Case) -> Judged:
     if not facts.cgroups:
         fix = "mount cgroups (systemd does it), or run swarmlet on the host and not in a container"
         return PROBLEM, f"Linux {facts.kernel} without cgroups: containers cannot run", fix
-    found = f"Linux {facts.kernel}, cgroup v{facts.cgroups}"
+    summary = f"Linux {facts.kernel}, cgroup v{facts.cgroups}"
     if not facts.limits_memory:
         fix = "boot the kernel with cgroup_enable=memory"
-        detail = f"{found}, which does not limit memory: memory limits of services have no effect"
+        detail = f"{summary}, which does not limit memory: memory limits of services have no effect"
         return WARNING, detail, fix
-    return OK, found, ""
+    return OK, summary, ""
 
 
 def _programs(case: Case) -> Judged:
@@ -160,25 +160,25 @@ def _programs(case: Case) -> Judged:
 def _made(what: str) -> Callable[[Case], Judged]:
     """A check of what the kernel was asked to make."""
 
-    def look(case: Case) -> Judged:
-        refused = case.facts.refused
-        if refused is None:
+    def check(case: Case) -> Judged:
+        errors = case.facts.refused
+        if errors is None:
             return None
-        if why := refused.get(what):
+        if reason := errors.get(what):
             fix = _KERNEL_PARTS[case.facts.packager == packages.DNF]
-            return PROBLEM, f"the kernel cannot create {what} devices: {why}", fix
+            return PROBLEM, f"the kernel cannot create {what} devices: {reason}", fix
         return OK, f"the kernel can create {what} devices", ""
 
-    return look
+    return check
 
 
 def _nft(case: Case) -> Judged:
-    refused = case.facts.refused
-    if refused is None or "nft" in case.facts.missing:
+    errors = case.facts.refused
+    if errors is None or "nft" in case.facts.missing:
         return None
-    if why := refused.get("nft"):
+    if reason := errors.get("nft"):
         fix = "update the kernel and nftables (Linux 5.10 and nft 0.9.8 are new enough)"
-        return PROBLEM, f"nftables does not accept swarmlet's rules: {why}", fix
+        return PROBLEM, f"nftables does not accept swarmlet's rules: {reason}", fix
     return OK, "nftables accepts swarmlet's rules", ""
 
 
@@ -186,8 +186,8 @@ def _wireguard(case: Case) -> Judged:
     if case.facts.refused is None:
         return None
     in_kernel = "wireguard" not in case.facts.refused
-    needed = ["wg"] if in_kernel else list(WIREGUARD)
-    if missing := [name for name in needed if name in case.facts.missing]:
+    required = ["wg"] if in_kernel else list(WIREGUARD)
+    if missing := [name for name in required if name in case.facts.missing]:
         detail = f"not installed: {', '.join(missing)}; encrypted networks need it"
         return WARNING, detail, packages.install(missing, case.facts.packager)
     if in_kernel:
@@ -196,10 +196,10 @@ def _wireguard(case: Case) -> Judged:
 
 
 def _ip_forward(case: Case) -> Judged:
-    on = case.facts.ip_forward
-    if on is None:
+    enabled = case.facts.ip_forward
+    if enabled is None:
         return None
-    if on:
+    if enabled:
         return OK, "net.ipv4.ip_forward is 1", ""
     fix = _MEND.format("ip-forward")
     if case.facts.member.inside:
@@ -224,17 +224,21 @@ def _disk(case: Case) -> Judged:
     disks = case.facts.disks
     if not disks:
         return None
-    if stuck := [one.path for one in disks if one.read_only]:
+    if stuck := [disk.path for disk in disks if disk.read_only]:
         fix = "dmesg shows the cause; repair the disk, then mount it again or reboot"
         detail = f"nothing can be written to {', '.join(stuck)}: the file system is read-only"
         return PROBLEM, detail, fix
     full = [d for d in disks if d.free < FULL_DISK or 0 <= d.files < FEW_FILES]
     if full:
-        return PROBLEM, "; ".join(f"{one.path} is full: {_room(one)}" for one in full), _MAKE_ROOM
-    least = min(disks, key=lambda one: one.free)
-    if least.free < LOW_DISK:
-        return WARNING, f"{least.path} has {_room(least)}", _MAKE_ROOM
-    return OK, ", ".join(f"{one.path} has {_room(one)}" for one in disks), ""
+        return (
+            PROBLEM,
+            "; ".join(f"{disk.path} is full: {_room(disk)}" for disk in full),
+            _MAKE_ROOM,
+        )
+    fullest = min(disks, key=lambda disk: disk.free)
+    if fullest.free < LOW_DISK:
+        return WARNING, f"{fullest.path} has {_room(fullest)}", _MAKE_ROOM
+    return OK, ", ".join(f"{disk.path} has {_room(disk)}" for disk in disks), ""
 
 
 def _room(disk: Disk) -> str:
@@ -247,11 +251,11 @@ def _memory(case: Case) -> Judged:
     facts = case.facts
     if not facts.memory:
         return None
-    found = f"{amount(facts.memory_free)} of {amount(facts.memory)} are free"
+    detail = f"{amount(facts.memory_free)} of {amount(facts.memory)} are free"
     if facts.memory_free < LOW_MEMORY:
         fix = "run less on this machine, or move its tasks away: swarmlet node drain NODE"
-        return WARNING, found, fix
-    return OK, found, ""
+        return WARNING, detail, fix
+    return OK, detail, ""
 
 
 # --- the engine ----------------------------------------------------------------------------------
@@ -265,18 +269,18 @@ def _engine(case: Case) -> Judged:
         return PROBLEM, engine.error, fix
     if not engine.version:
         return None
-    found = f"{engine.name} {engine.version}" + (f", API {engine.api}" if engine.api else "")
+    summary = f"{engine.name} {engine.version}" + (f", API {engine.api}" if engine.api else "")
     if engine.oldest and _numbers(engine.version) < _numbers(engine.oldest):
-        return PROBLEM, f"{found}: too old", f"install {engine.name} {engine.oldest} or newer"
+        return PROBLEM, f"{summary}: too old", f"install {engine.name} {engine.oldest} or newer"
     if engine.api and _numbers(engine.api) < OLDEST_API:
-        return PROBLEM, f"{found}: too old", "install Docker Engine 20.10 or newer"
+        return PROBLEM, f"{summary}: too old", "install Docker Engine 20.10 or newer"
     if "nftables" in engine.firewall:
         detail = (
-            f"{found}, keeps its firewall rules in nftables: swarmlet cannot accept packets "
+            f"{summary}, keeps its firewall rules in nftables: swarmlet cannot accept packets "
             "that these rules refuse"
         )
         return WARNING, detail, "start dockerd with --firewall-backend=iptables"
-    return OK, found, ""
+    return OK, summary, ""
 
 
 def _numbers(version: str) -> tuple[int, ...]:
@@ -317,8 +321,8 @@ def _port(case: Case, port: Port, protocol: str, option: str) -> Judged:
     if case.facts.member.inside:
         return OK, f"this node uses {port.number}/{protocol}", ""
     if port.taken_by:
-        place = f"{port.number}/{protocol}"
-        return PROBLEM, *cannot_listen(place, f"{port.taken_by} uses it", option)
+        port_name = f"{port.number}/{protocol}"
+        return PROBLEM, *cannot_listen(port_name, f"{port.taken_by} uses it", option)
     return OK, f"{port.number}/{protocol} is free", ""
 
 
@@ -330,13 +334,13 @@ def _firewall(case: Case) -> Judged:
         Traffic.CONTROL: f"{facts.control_port.number}/tcp",
         Traffic.VXLAN: f"{facts.data_port.number}/udp",
     }
-    refused = {ports[r.traffic]: r.chain for r in facts.refusals if r.traffic in ports}
-    if refused:
-        places = ", ".join(sorted(set(refused.values())))
+    blocked = {ports[r.traffic]: r.chain for r in facts.refusals if r.traffic in ports}
+    if blocked:
+        chains = ", ".join(sorted(set(blocked.values())))
         detail = (
-            f"packets from other nodes to {' and '.join(sorted(refused))} are refused by {places}"
+            f"packets from other nodes to {' and '.join(sorted(blocked))} are refused by {chains}"
         )
-        return PROBLEM, detail, _opening(places, list(refused))
+        return PROBLEM, detail, _opening(chains, list(blocked))
     if facts.suspects and not facts.member.inside:  # whether packets pass, nodes can try
         names = ", ".join(facts.suspects)
         detail = f"{names} may refuse packets from other nodes to {' and '.join(ports.values())}"
@@ -367,28 +371,28 @@ def _addresses(case: Case) -> Judged:
         )
         return PROBLEM, detail, fix
     pools = facts.pools or DEFAULT_POOLS
-    named = ", ".join(pools)
+    pool_list = ", ".join(pools)
     clear = kept_clear(pools, DEFAULT_SUBNET_SIZE, facts.subnets)
-    inside = facts.member.inside
+    is_member = facts.member.inside
     fix = (
         "choose the subnet of each new network: swarmlet network create --subnet SUBNET NAME"
-        if inside
+        if is_member
         else "choose other address pools: swarmlet init --default-addr-pool 172.30.0.0/16"
     )
     if not first_free_subnet(pools, DEFAULT_SUBNET_SIZE, [*clear, NODE_POOL]):
         detail = (
-            f"overlay networks get their subnets from {named}, but this machine uses all of "
+            f"overlay networks get their subnets from {pool_list}, but this machine uses all of "
             "these addresses itself"
         )
         return WARNING, detail, fix
-    if wide := ", ".join(one for one in facts.subnets if one not in clear):
+    if wide := ", ".join(subnet for subnet in facts.subnets if subnet not in clear):
         detail = (
             f"this machine has a route to {wide}, from which overlay networks get their "
             "subnets: if a network gets the address of another machine, this machine can no "
             "longer reach that machine"
         )
         return WARNING, detail, fix
-    return OK, f"networks can get subnets from {named}", ""
+    return OK, f"networks can get subnets from {pool_list}", ""
 
 
 # --- its part in a cluster -----------------------------------------------------------------------
@@ -403,8 +407,12 @@ def _daemon(case: Case) -> Judged:
     if facts.daemon is None:
         return None
     if not facts.daemon:
-        mend = _MEND.format("daemon")
-        fix = f"{_log(case)}; to start it: {mend}" if facts.unit else f"sudo {case.program} install"
+        fix_command = _MEND.format("daemon")
+        fix = (
+            f"{_log(case)}; to start it: {fix_command}"
+            if facts.unit
+            else f"sudo {case.program} install"
+        )
         if facts.remains:
             detail = (
                 "swarmletd does not answer: for the managers this node is down, and other nodes "
@@ -441,8 +449,8 @@ def _certificate(case: Case) -> Judged:
     member = case.facts.member
     if not member.expires:
         return None
-    left = member.expires - case.now
-    if left <= 0:
+    remaining = member.expires - case.now
+    if remaining <= 0:
         fix = (
             "run sudo swarmlet unlock; the node then gets a new certificate"
             if member.state == "locked"
@@ -464,8 +472,12 @@ def _certificate(case: Case) -> Judged:
         )
         fix = "run swarmlet ca --rotate, then swarmlet client create NAME for each API client"
         return WARNING, detail, fix
-    days = f"{left // _DAY} days" if left >= 2 * _DAY else f"{left // (3600 * SECOND)} hours"
-    if left < (member.expires - member.issued) * OVERDUE:
+    days = (
+        f"{remaining // _DAY} days"
+        if remaining >= 2 * _DAY
+        else f"{remaining // (3600 * SECOND)} hours"
+    )
+    if remaining < (member.expires - member.issued) * OVERDUE:
         return WARNING, f"this node's certificate expires in {days} and was not renewed", _log(case)
     return OK, f"it is valid for another {days} and is renewed automatically", ""
 
@@ -481,15 +493,15 @@ def _autolock(case: Case) -> Judged:
         return PROBLEM, detail, fix
     if not member.managers:
         return None
-    on = "on: after a restart, a manager needs the key that swarmlet unlock-key shows"
-    return OK, on if member.autolock else "off", ""
+    enabled_detail = "on: after a restart, a manager needs the key that swarmlet unlock-key shows"
+    return OK, enabled_detail if member.autolock else "off", ""
 
 
 def _managers(case: Case) -> Judged:
     count, nodes = case.facts.member.managers, case.facts.member.nodes
     if not count:
         return None
-    more = "make another node a manager: swarmlet node promote NODE"
+    promote_hint = "make another node a manager: swarmlet node promote NODE"
     if count == 1 and nodes > 2:
         detail = (
             f"the cluster has {nodes} nodes but only 1 manager: if that manager is lost, the "
@@ -497,8 +509,14 @@ def _managers(case: Case) -> Judged:
         )
         return WARNING, detail, "make two more nodes managers: swarmlet node promote NODE NODE"
     if count % 2 == 0:
-        less = f"with {count} managers, {(count - 1) // 2} may fail: no more than with {count - 1}"
-        return WARNING, less, f"{more}; or make one of them a worker: swarmlet node demote NODE"
+        tolerance = (
+            f"with {count} managers, {(count - 1) // 2} may fail: no more than with {count - 1}"
+        )
+        return (
+            WARNING,
+            tolerance,
+            f"{promote_hint}; or make one of them a worker: swarmlet node demote NODE",
+        )
     if count == 1:
         return OK, "1, which must not fail", ""
     return OK, f"{count}, of which {(count - 1) // 2} may fail", ""
@@ -508,18 +526,18 @@ def _quorum(case: Case) -> Judged:
     member = case.facts.member
     if not member.managers:
         return None
-    needed = member.managers // 2 + 1
-    found = f"{member.reachable} of {member.managers} managers answer"
+    quorum = member.managers // 2 + 1
+    detail = f"{member.reachable} of {member.managers} managers answer"
     start = "start the missing managers: swarmlet node ls shows them"
-    if not member.has_leader or member.reachable < needed:
+    if not member.has_leader or member.reachable < quorum:
         fix = f"{start}; if they are permanently lost, see docs/recovery.md"
-        return PROBLEM, f"there is no leader: {found}, {needed} are needed", fix
+        return PROBLEM, f"there is no leader: {detail}, {quorum} are needed", fix
     if member.reachable < member.managers:
-        return WARNING, f"{found}, {needed} are needed", start
+        return WARNING, f"{detail}, {quorum} are needed", start
     if member.missed:
         names = ", ".join(member.missed)
-        return WARNING, f"{found}, but other nodes cannot connect to {names}", LET_THROUGH
-    return OK, found, ""
+        return WARNING, f"{detail}, but other nodes cannot connect to {names}", LET_THROUGH
+    return OK, detail, ""
 
 
 #: All checks by name, in the order in which they are shown.

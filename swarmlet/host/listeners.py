@@ -43,21 +43,26 @@ async def tell(stream: trio.abc.SendStream) -> None:
 
 def listeners() -> tuple[Listener, ...]:
     """Those of this host, without what containers have; it takes some milliseconds."""
-    found = set[Bound]()
+    sockets = set[Bound]()
     for protocol in _OPEN:
         for family in ("", "6"):
             with suppress(OSError):
                 table = Path(f"/proc/net/{protocol}{family}").read_text("ascii")
-                found.update(bound(table, protocol))
-    programs = _programs({one.inode for one in found})
-    known = {
-        Listener(one.protocol, one.port, programs.get(one.inode, _KERNEL), one.address)
-        for one in found
+                sockets.update(bound(table, protocol))
+    programs = _programs({sock.inode for sock in sockets})
+    unique = {
+        Listener(sock.protocol, sock.port, programs.get(sock.inode, _KERNEL), sock.address)
+        for sock in sockets
     }
     return tuple(
         sorted(
-            (one for one in known if not _is_for_containers(one)),
-            key=lambda one: (one.protocol, one.port, one.program, one.address),
+            (listener for listener in unique if not _is_for_containers(listener)),
+            key=lambda listener: (
+                listener.protocol,
+                listener.port,
+                listener.program,
+                listener.address,
+            ),
         )
     )
 
@@ -71,13 +76,13 @@ def bound(table: str, protocol: str) -> Iterator[Bound]:
     for line in table.splitlines()[1:]:
         fields = line.split()
         address, _, port = fields[1].partition(":")
-        if fields[3] == _OPEN[protocol] and (at := _address(address)) is not None:
-            yield Bound(protocol, at, int(port, 16), fields[9])
+        if fields[3] == _OPEN[protocol] and (host := _address(address)) is not None:
+            yield Bound(protocol, host, int(port, 16), fields[9])
 
 
 def _address(text: str) -> str | None:
     """An address as the kernel prints it: words of 4 bytes, each as this machine has them."""
-    words = (int(text[at : at + 8], 16) for at in range(0, len(text), 8))
+    words = (int(text[offset : offset + 8], 16) for offset in range(0, len(text), 8))
     raw = b"".join(word.to_bytes(4, sys.byteorder) for word in words)
     if not any(raw):
         return ""
@@ -89,29 +94,29 @@ def _address(text: str) -> str | None:
 
 def _programs(inodes: Collection[str]) -> dict[str, str]:
     """The names of those that have these sockets."""
-    wanted = {f"socket:[{inode}]": inode for inode in inodes}
-    found: dict[str, str] = {}
-    own = os.stat("/proc/self/ns/net").st_ino  # noqa: PTH116  # a link to what is no file
+    inode_by_link = {f"socket:[{inode}]": inode for inode in inodes}
+    programs: dict[str, str] = {}
+    own_namespace = os.stat("/proc/self/ns/net").st_ino  # noqa: PTH116  # a link to what is no file
     for process in Path("/proc").glob("[0-9]*"):
-        if len(found) == len(wanted):
+        if len(programs) == len(inode_by_link):
             break
         with suppress(OSError):  # it has ended
-            if (process / "ns/net").stat().st_ino != own:
+            if (process / "ns/net").stat().st_ino != own_namespace:
                 continue  # a container's
-            if theirs := _open_files(process) & wanted.keys():
+            if links := _open_files(process) & inode_by_link.keys():
                 name = _OURS if _is_ours(process) else (process / "comm").read_text().strip()
                 # Of several that have one, such as a server's workers, the first.
-                found = {wanted[one]: name for one in theirs} | found
-    return found
+                programs = {inode_by_link[link]: name for link in links} | programs
+    return programs
 
 
 def _open_files(process: Path) -> set[str]:
     """What its descriptors lead to; it may close some while we look."""
-    found = set[str]()
-    for one in (process / "fd").iterdir():
+    targets = set[str]()
+    for descriptor in (process / "fd").iterdir():
         with suppress(OSError):
-            found.add(str(one.readlink()))
-    return found
+            targets.add(str(descriptor.readlink()))
+    return targets
 
 
 def _is_ours(process: Path) -> bool:

@@ -69,8 +69,8 @@ async def essentials(
 
     The ``data_port`` 0 is one that is not known yet.
     """
-    found = await _ask(engine)
-    return await trio.to_thread.run_sync(_essentials, found, state_dir, data_port)
+    engine_facts = await _ask(engine)
+    return await trio.to_thread.run_sync(_essentials, engine_facts, state_dir, data_port)
 
 
 async def look_alone(config: DaemonConfig) -> Facts:
@@ -87,9 +87,9 @@ async def look(
 ) -> Facts:
     """Everything about the machine; its part in a cluster is for the daemon to add."""
     facts = await essentials(engine, state_dir, data_port=data_port)
-    refused, suspects = await _firewalls(control_port, data_port)
+    blocked, suspects = await _firewalls(control_port, data_port)
     rest = await trio.to_thread.run_sync(_rest, facts, control_port)
-    return replace(rest, refusals=refused, suspects=suspects)
+    return replace(rest, refusals=blocked, suspects=suspects)
 
 
 async def _ask(engine: Engine) -> EngineFacts:
@@ -121,10 +121,10 @@ async def _ask(engine: Engine) -> EngineFacts:
             hangs=True,
         )
     swarm = info.get("Swarm") or {}
-    ways = engine.gate.dialect
+    engine_dialect = engine.gate.dialect
     return EngineFacts(
-        name=ways.name,
-        oldest=ways.oldest,
+        name=engine_dialect.name,
+        oldest=engine_dialect.oldest,
         version=str(info.get("ServerVersion", "")),
         api=engine.api_version,
         swarm=str(swarm.get("LocalNodeState", "")),
@@ -208,16 +208,16 @@ def outcome(printed: str) -> dict[str, str] | None:
     if end != "done":
         return None
     pairs = (failure.partition("\037") for failure in failures)
-    return {name: " ".join(said.split("\n", 1)[0].split()) for name, _, said in pairs}
+    return {name: " ".join(message.split("\n", 1)[0].split()) for name, _, message in pairs}
 
 
 async def _firewalls(
     control_port: int, data_port: int
 ) -> tuple[tuple[Refusal, ...], tuple[str, ...]]:
     """Who refuses, or may refuse, what comes from other nodes; nobody where it cannot be read."""
-    wanted = packets(data_port=data_port, control_port=control_port, underlay="")
+    samples = packets(data_port=data_port, control_port=control_port, underlay="")
     try:
-        return await refusals(open_nft(Commands()), wanted)
+        return await refusals(open_nft(Commands()), samples)
     except ForwardingFailed:
         return (), ()
 
@@ -242,10 +242,10 @@ def holder(table: str, protocol: str, number: int) -> str:
 
 
 def _program(inode: str) -> str:
-    wanted = f"socket:[{inode}]"
+    link = f"socket:[{inode}]"
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):  # it has ended, or is not ours to look at
-            if any(str(one.readlink()) == wanted for one in (process / "fd").iterdir()):
+            if any(str(descriptor.readlink()) == link for descriptor in (process / "fd").iterdir()):
                 name = (process / "comm").read_text().strip()
                 return f"{name} (process {process.name})"
     return ""
@@ -256,17 +256,17 @@ def _disks(paths: Iterable[str]) -> Iterator[Disk]:
     seen = set[int]()
     for path in map(Path, paths):
         with suppress(OSError):  # an engine elsewhere keeps its images elsewhere
-            there = next(one for one in (path, *path.parents) if one.exists())
-            if (device := there.stat().st_dev) in seen:
+            existing = next(ancestor for ancestor in (path, *path.parents) if ancestor.exists())
+            if (device := existing.stat().st_dev) in seen:
                 continue
             seen.add(device)
-            found = os.statvfs(there)
-            files = found.f_favail if found.f_files else -1  # btrfs makes them as it goes
+            stats = os.statvfs(existing)
+            files = stats.f_favail if stats.f_files else -1  # btrfs makes them as it goes
             yield Disk(
                 path=str(path),
-                free=found.f_bavail * found.f_frsize,
+                free=stats.f_bavail * stats.f_frsize,
                 files=files,
-                read_only=bool(found.f_flag & os.ST_RDONLY),
+                read_only=bool(stats.f_flag & os.ST_RDONLY),
             )
 
 

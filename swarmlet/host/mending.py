@@ -106,8 +106,8 @@ def _run(*words: str) -> None:
     except (OSError, subprocess.TimeoutExpired) as exc:
         raise NotMended(f"{command}: {exc}", advice=_BY_HAND) from exc
     if done.returncode:
-        said = " ".join(done.stderr.split()) or f"exit status {done.returncode}"
-        raise NotMended(f"{command}: {said}", advice=_BY_HAND)
+        message = " ".join(done.stderr.split()) or f"exit status {done.returncode}"
+        raise NotMended(f"{command}: {message}", advice=_BY_HAND)
 
 
 _BY_HAND: Final = (

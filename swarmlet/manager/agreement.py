@@ -44,9 +44,11 @@ class Verdict(NamedTuple):
 def judge(digests: Mapping[str, bytes], leader: str, *, voters: int) -> Verdict:
     """Find managers that differ; ``voters`` counts those as well that did not answer."""
     common, count = Counter(digests.values()).most_common(1)[0]
-    sure = 2 * count > voters
-    right = common if sure else digests[leader]
-    return Verdict(frozenset(m for m, found in digests.items() if found != right), sure)
+    has_majority = 2 * count > voters
+    right = common if has_majority else digests[leader]
+    return Verdict(
+        frozenset(m for m, member_digest in digests.items() if member_digest != right), has_majority
+    )
 
 
 class Agreement:
@@ -75,12 +77,12 @@ class Agreement:
         """Compare now and then, until cancelled."""
         while True:
             await trio.sleep(EVERY)
-            began = trio.current_time()
+            started_at = trio.current_time()
             try:
                 await self._compare()
             except SwarmletError as exc:
                 log.info("managers-not-compared", reason=exc.message)
-            await trio.sleep(REST * (trio.current_time() - began))
+            await trio.sleep(REST * (trio.current_time() - started_at))
 
     async def _compare(self) -> None:
         voters, reads = self._members.voters(), self._reads()

@@ -55,15 +55,17 @@ class Attaching:
                 return Done()
             case AskContainers():
                 await self._proposer.barrier()
-                own = self._replica.view.containers_on_node(who.node_id)
-                return ContainersAre(containers=tuple(sorted(own, key=lambda one: one.id)))
+                containers = self._replica.view.containers_on_node(who.node_id)
+                return ContainersAre(
+                    containers=tuple(sorted(containers, key=lambda container: container.id))
+                )
             case AskNetwork():
                 await self._proposer.barrier()
                 return NetworkIs(network=self._network(request.wanted))
 
     def _network(self, wanted: str) -> NetworkRecord | None:
-        found = lookup.find_network(self._replica.view, wanted)
-        return forwarding.network(found) if found else None
+        network = lookup.find_network(self._replica.view, wanted)
+        return forwarding.network(network) if network else None
 
     async def _attach(self, request: AskAttach, node_id: str) -> ContainersAre:
         command = hearing.attachment(node_id, request.container)
@@ -73,10 +75,10 @@ class Attaching:
         except SwarmletError as exc:
             log.info("not-attached", node=node_id, container=container.name, reason=exc.message)
             raise
-        found = self._replica.view.container(container.id)
-        if found is None:
+        stored = self._replica.view.container(container.id)
+        if stored is None:
             raise Unavailable(
                 "this manager is behind the others", advice="repeat the command on another manager"
             )
         log.info("attached", node=node_id, container=container.name)
-        return ContainersAre(containers=(found,))
+        return ContainersAre(containers=(stored,))

@@ -70,10 +70,12 @@ def _with_time_to_stop(spec: TaskSpec, service: Service) -> TaskSpec:
 
     Who gives a service more time to stop means the tasks that this very change replaces as well.
     """
-    own, now = spec.container, service.spec.template.container
-    if defaults.stop_grace(now) <= defaults.stop_grace(own):
+    task_container, current = spec.container, service.spec.template.container
+    if defaults.stop_grace(current) <= defaults.stop_grace(task_container):
         return spec
-    return replace(spec, container_spec=replace(own, stop_grace_period=defaults.stop_grace(now)))
+    return replace(
+        spec, container_spec=replace(task_container, stop_grace_period=defaults.stop_grace(current))
+    )
 
 
 def _with_defaults(view: View, spec: TaskSpec) -> TaskSpec:
@@ -87,12 +89,12 @@ def _with_defaults(view: View, spec: TaskSpec) -> TaskSpec:
 def pieces(tasks: Sequence[Assignment]) -> Iterator[tuple[Assignment, ...]]:
     """Tasks cut into messages that fit in a frame; one empty piece when there are none."""
     piece: list[Assignment] = []
-    room = MAX_ASSIGNMENTS
+    capacity = MAX_ASSIGNMENTS
     for task in tasks:
         size = len(msgspec.msgpack.encode(task))
-        if piece and size > room:
+        if piece and size > capacity:
             yield tuple(piece)
-            piece, room = [], MAX_ASSIGNMENTS
+            piece, capacity = [], MAX_ASSIGNMENTS
         piece.append(task)
-        room -= size
+        capacity -= size
     yield tuple(piece)

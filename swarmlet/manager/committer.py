@@ -52,12 +52,12 @@ class Committer:
         """The next batch."""
         commands: list[AnyCommand] = []
         waiting: list[trio.Event] = []
-        room = MAX_BATCH
-        while self._queue and (not commands or self._queue[0][1] <= room):
+        capacity = MAX_BATCH
+        while self._queue and (not commands or self._queue[0][1] <= capacity):
             command, size, done = self._queue.popleft()
             commands.append(command)
             waiting.append(done)
-            room -= size
+            capacity -= size
         return commands, waiting
 
     async def _commit(self, commands: list[AnyCommand]) -> None:

@@ -226,15 +226,15 @@ class Dispatcher:
             await self._refuse_copy(session)
             return False
         while (old := self.sessions.get(node_id)) is not None:
-            same = hello.instance != "" and hello.instance == old.hello.instance
-            lives = await old.answers(within=OWN_ANSWER if same else ANSWER)
+            same_instance = hello.instance != "" and hello.instance == old.hello.instance
+            is_alive = await old.answers(within=OWN_ANSWER if same_instance else ANSWER)
             if self.sessions.get(node_id) is not old:
                 continue
-            if lives and (same or old.hello.resumed or not hello.resumed):
+            if is_alive and (same_instance or old.hello.resumed or not hello.resumed):
                 await self._refuse_copy(session)
                 return False
             self.sessions[node_id] = session
-            if lives:
+            if is_alive:
                 await self._refuse_copy(old)
             old.scope.cancel()
             break
@@ -250,16 +250,16 @@ class Dispatcher:
             await copy.channel.send(
                 Refused(code=refusal.code, message=f"{refusal.message}; {refusal.advice}")
             )
-        known = self._copies.setdefault(copy.node_id, {})
-        if copy.host in known:
+        warnings = self._copies.setdefault(copy.node_id, {})
+        if copy.host in warnings:
             return
-        at = dt.datetime.fromtimestamp(self._now() // SECOND, dt.UTC)
-        told = f"{at:%Y-%m-%d %H:%M} UTC: refused a copy of this node at {copy.host}"
-        known[copy.host] = told
+        timestamp = dt.datetime.fromtimestamp(self._now() // SECOND, dt.UTC)
+        warning = f"{timestamp:%Y-%m-%d %H:%M} UTC: refused a copy of this node at {copy.host}"
+        warnings[copy.host] = warning
         log.error("copy-of-a-node-refused", node=copy.node_id, host=copy.host)
         node = self._replica.view.node(copy.node_id)
         if node is not None and node.status.state is NodeState.READY:
-            change = NodeChange(id=node.id, status=replace(node.status, message=told))
+            change = NodeChange(id=node.id, status=replace(node.status, message=warning))
             await self._committer.submit(ChangeNodes(changes=(change,))).wait()
 
     async def _serve_session(self, session: Session, hello: Hello, host: str) -> None:
@@ -301,8 +301,8 @@ class Dispatcher:
     async def _host_of(self, node_id: str, hello: Hello, host: str) -> str:
         """Where others reach a node: at the address that it names, if that leads there."""
         node = self._replica.view.node(node_id)
-        known = node.status.addr if node is not None else ""
-        if hello.addr in ("", host, known):
+        stored_addr = node.status.addr if node is not None else ""
+        if hello.addr in ("", host, stored_addr):
             return hello.addr or host
         if await self._reaches(node_id, f"{hello.addr}:{hello.listen_port}"):
             return hello.addr
@@ -314,8 +314,8 @@ class Dispatcher:
         node = self._replica.view.node(node_id)
         if node is None:
             return
-        told = "; ".join(self._copies.get(node_id, {}).values())
-        status = NodeStatus(state=NodeState.READY, addr=host, since=self._now(), message=told)
+        warnings = "; ".join(self._copies.get(node_id, {}).values())
+        status = NodeStatus(state=NodeState.READY, addr=host, since=self._now(), message=warnings)
         # What it lost while it was away it shall not start again, if others do the work. Committed
         # in order: before the node is ready, and is told its tasks.
         stops = lost_nodes.stop_ended(self._replica.view, node_id, hello.running)
@@ -343,15 +343,15 @@ class Dispatcher:
 
     def _checked(self, node_id: str, description: NodeDescription) -> NodeDescription:
         """What a node may say of itself."""
-        checked = hearing.with_own_keys(self._replica.view, node_id, description)
-        if checked != description:
+        validated = hearing.with_own_keys(self._replica.view, node_id, description)
+        if validated != description:
             log.warning(
                 "key-of-another-node",
                 node=node_id,
                 consequence="the node cannot take part in encrypted networks",
                 fix="run swarmlet leave on that node and join again: the node then makes new keys",
             )
-        return checked
+        return validated
 
     async def _describe(self, session: Session) -> None:
         """Record what a node said of itself, if that is news: one at a time, and the newest."""
@@ -370,8 +370,8 @@ class Dispatcher:
         """Record that a node has thrown its certificate away: no rotation shall wait for it."""
         node = self._replica.view.node(node_id)
         if node is not None and node.description is not None:
-            left = replace(node.description, credentials=Credentials())
-            change = NodeChange(id=node_id, description=left)
+            description = replace(node.description, credentials=Credentials())
+            change = NodeChange(id=node_id, description=description)
             self._committer.submit(ChangeNodes(changes=(change,)))
 
     async def _read(self, session: Session, nursery: trio.Nursery) -> None:

@@ -176,7 +176,9 @@ class Feed:
     def confirm(self, seq: int) -> None:
         """The node forwards by a message, and by all before it."""
         self.synced = True
-        for topic in [topic for topic, needed in self.unconfirmed.items() if needed <= seq]:
+        for topic in [
+            topic for topic, required_seq in self.unconfirmed.items() if required_seq <= seq
+        ]:
             del self.unconfirmed[topic]
             _discard(self._table.lagging, topic, self)
 

@@ -74,13 +74,17 @@ def with_own_keys(view: View, node_id: str, description: NodeDescription) -> Nod
     tunnel = description.tunnel
     if tunnel is None:
         return description
-    known = view.node(node_id)
-    if known and known.description and known.description.tunnel == tunnel:
+    stored = view.node(node_id)
+    if stored and stored.description and stored.description.tunnel == tunnel:
         return description
-    ours = set(filter(None, tunnel.lanes))
+    own_keys = set(filter(None, tunnel.lanes))
     for node in view.nodes():
-        theirs = node.description.tunnel if node.description else None
-        if node.id != node_id and theirs is not None and not ours.isdisjoint(theirs.lanes):
+        other_tunnel = node.description.tunnel if node.description else None
+        if (
+            node.id != node_id
+            and other_tunnel is not None
+            and not own_keys.isdisjoint(other_tunnel.lanes)
+        ):
             return replace(description, tunnel=None)
     return description
 
@@ -101,8 +105,8 @@ def salvaged(message: bytes) -> Report | None:
         report = msgspec.msgpack.decode(message, type=_Statuses)
     except UNREADABLE:
         return None
-    known = ((id_, _status(status)) for id_, status in report.statuses)
-    return Report(seq=report.seq, statuses=tuple((i, status) for i, status in known if status))
+    statuses = ((id_, _status(status)) for id_, status in report.statuses)
+    return Report(seq=report.seq, statuses=tuple((i, status) for i, status in statuses if status))
 
 
 def _status(message: msgspec.Raw) -> TaskStatus | None:
@@ -114,12 +118,12 @@ def _status(message: msgspec.Raw) -> TaskStatus | None:
 
 def without_recorded(view: View, report: Report) -> Report:
     """A report without the statuses that the state has: each session begins with all of them."""
-    news = (
+    changed = (
         (task_id, status)
         for task_id, status in dict(report.statuses).items()
         if (task := view.task(task_id)) is not None and task.status != status
     )
-    return replace(report, statuses=tuple(news))
+    return replace(report, statuses=tuple(changed))
 
 
 def commands(view: View, node_id: str, report: Report) -> list[ReportTasks]:

@@ -108,11 +108,11 @@ class Leader:
         Others get twice that, to find their new leader; this one was lost to Raft already, unless
         it follows by now, or was heard: then it may have said goodbye.
         """
-        began = trio.current_time()
+        started_at = trio.current_time()
         await trio.sleep(FOLLOWS_WITHIN)
         if not self._detector.has_heard(previous) and not self._reach.follows(previous):
-            self._detector.beat(previous, began)
-            self._detector.lost(previous, began)
+            self._detector.beat(previous, started_at)
+            self._detector.lost(previous, started_at)
 
     async def run(self, *, previous: str = "") -> None:
         """Lead until cancelled, after another manager or none."""
@@ -167,8 +167,8 @@ class Leader:
         addr = node.manager_addr or self.dispatcher.probe_addr(node_id)
         if (session and await session.answers(within=ANSWER)) or await probe(node_id, addr):
             raise IdentityInUse(node_id)
-        heard = self._detector.has_heard(node_id)
-        if has_newer_certificate(node.status, expired, heard=heard):
+        responsive = self._detector.has_heard(node_id)
+        if has_newer_certificate(node.status, expired, heard=responsive):
             raise NotAllowed(
                 f"the managers heard node {node_id} after this certificate had expired, so the "
                 "node had a newer one: this machine seems to have an old copy of its disk",
@@ -208,8 +208,8 @@ class Leader:
                 self._judge = trio.Event()
                 self._detector.configure(self._settings(), trio.current_time())
                 states = {node.id: node.status.state for node in self._replica.view.nodes()}
-                linked = not self._detector.hears_nobody() or self._reach.linked()
-                judgement = self._detector.tick(trio.current_time(), states, linked=linked)
+                has_link = not self._detector.hears_nobody() or self._reach.linked()
+                judgement = self._detector.tick(trio.current_time(), states, linked=has_link)
                 if self._reach.may_judge():
                     self._record(judgement)
                 if self._reach.note(unreached=judgement.unreached):
@@ -226,8 +226,8 @@ class Leader:
         changes = []
         for transition in judgement.transitions:
             node = self._replica.view.node(transition.node_id)
-            told = self._recorded.get(transition.node_id)
-            if node is None or (told is not None and not told.is_set()):
+            recorded = self._recorded.get(transition.node_id)
+            if node is None or (recorded is not None and not recorded.is_set()):
                 continue  # gone, or the last word on it is still on its way
             status = NodeStatus(
                 state=transition.state,
@@ -239,8 +239,8 @@ class Leader:
             log.info("node-state", node=node.id, hostname=node.hostname, state=transition.state)
         if changes:
             # Not awaited: a slow commit must not look like a leader that stood still.
-            told = self._committer.submit(ChangeNodes(changes=tuple(changes)))
-            self._recorded.update((change.id, told) for change in changes)
+            recorded = self._committer.submit(ChangeNodes(changes=tuple(changes)))
+            self._recorded.update((change.id, recorded) for change in changes)
 
     def _warn_of_lost_logs(self) -> None:
         """Say once of each loss which manager lost its log: it stops, and cannot be repaired."""
@@ -257,12 +257,14 @@ class Leader:
         async with self._probe_limit:
             self._queued_probes.remove(node_id)
             if self._detector.is_silent(node_id):
-                heard = await self._reach.lives(node_id, self.dispatcher.probe_addr(node_id))
-                self._detector.probed(node_id, trio.current_time(), heard=heard)
+                reachable = await self._reach.lives(node_id, self.dispatcher.probe_addr(node_id))
+                self._detector.probed(node_id, trio.current_time(), heard=reachable)
 
     async def _probe(self, suspects: Sequence[str]) -> None:
         renewed = set(suspects)
-        self._probes = {n: asked for n, asked in self._probes.items() if asked not in renewed}
+        self._probes = {
+            n: probed_id for n, probed_id in self._probes.items() if probed_id not in renewed
+        }
         nodes = self._replica.view.nodes()
         ready = {node.id for node in nodes if node.status.state is NodeState.READY}
         others = sorted(
@@ -295,10 +297,10 @@ def _scheduling(queue: TaskQueue) -> Rule:
         return {_WAITING} if queue.has_work else set()
 
     def decide(view: View, wanted: AbstractSet[str], now: Instant) -> Decision:
-        decided = queue.decide(view, now, STEP_ITEMS) if wanted else Decision()
+        decision = queue.decide(view, now, STEP_ITEMS) if wanted else Decision()
         return replace(
-            decided,
-            again={_WAITING: decided.wake_at} if decided.wake_at else {},
+            decision,
+            again={_WAITING: decision.wake_at} if decision.wake_at else {},
             deferred=frozenset({_WAITING} if queue.has_work else ()),
         )
 

@@ -98,10 +98,10 @@ class Loop:
             while True:
                 with trio.move_on_after(self._until(alarms.wake_at)):
                     await watch.wait()
-                decided, decision = await self._decide(watch, dirty, alarms)
+                decided_ids, decision = await self._decide(watch, dirty, alarms)
                 self.decisions += 1
                 if await self._propose(decision.commands):
-                    alarms.note(decided, decision)
+                    alarms.note(decided_ids, decision)
                     dirty |= decision.deferred
                     pause = CONFLICT_PAUSE
                     if dirty:
@@ -110,7 +110,7 @@ class Loop:
                         dirty = set()  # a set that was large stays so
                         await self._debounce()
                 else:
-                    dirty |= decided
+                    dirty |= decided_ids
                     self._rule.on_refusal()
                     self.refusals += 1
                     await trio.sleep(CONFLICT_PAUSE)
@@ -131,7 +131,7 @@ class Loop:
         unseen: list[Task] = []  # of a first pass
 
         def step() -> tuple[set[Id], Decision] | None:
-            view, now, began = self._replica.view, self._now(), trio.current_time()
+            view, now, started_at = self._replica.view, self._now(), trio.current_time()
             change, reset = watch.take()
             backlog.merge(change)
             if reset:
@@ -145,12 +145,12 @@ class Loop:
                 dirty.update(alarms.due(now, rule.batch))
                 batch = {dirty.pop() for _ in range(min(rule.batch, len(dirty)))}
                 result = batch, rule.decide(view, batch, now)
-            self.seconds += trio.current_time() - began
+            self.seconds += trio.current_time() - started_at
             return result
 
         while True:
-            if decided := await self._pacer.call(step):
-                return decided
+            if outcome := await self._pacer.call(step):
+                return outcome
 
     def _until(self, wake_at: Instant | None) -> float:
         return math.inf if wake_at is None else max(0.0, (wake_at - self._now()) / 1e9)
@@ -166,9 +166,9 @@ class Loop:
             except SwarmletError as exc:
                 log.warning("decision-not-committed", loop=self._rule.name, reason=exc.message)
                 return False
-            refused = [outcome for outcome in outcomes if outcome is not None]
-            if refused:
-                log.debug("decision-refused", loop=self._rule.name, reason=refused[0].message)
+            refusals = [outcome for outcome in outcomes if outcome is not None]
+            if refusals:
+                log.debug("decision-refused", loop=self._rule.name, reason=refusals[0].message)
                 accepted = False
         return accepted
 

@@ -193,14 +193,14 @@ class Manager:
         nodes = self.replica.view.nodes()
         if self._leader is not None:
             silent = (NodeState.DISCONNECTED, NodeState.DOWN)
-            found = [node for node in nodes if node.status.state in silent]
-            found.sort(key=lambda n: n.id)
+            lost_nodes = [node for node in nodes if node.status.state in silent]
+            lost_nodes.sort(key=lambda n: n.id)
         elif self.member.leadership.leader is None:
-            found = sorted(nodes, key=lambda n: (n.status.state is NodeState.DOWN, n.id))
-            del found[MEETING_PLACES:]
+            lost_nodes = sorted(nodes, key=lambda n: (n.status.state is NodeState.DOWN, n.id))
+            del lost_nodes[MEETING_PLACES:]
         else:
-            found = []
-        return self._where(node for node in found if node.id != self.node_id)
+            lost_nodes = []
+        return self._where(node for node in lost_nodes if node.id != self.node_id)
 
     async def hand_over(self) -> bool:
         """Give leadership to another member; whether there is one that took it."""
@@ -312,11 +312,11 @@ class Manager:
     def _redirect(self) -> Redirect:
         view = self.replica.view
         peers = managers(view)
-        known = self.member.leadership.leader
-        leader = next((peer for peer in peers if peer.id == known), None)
-        own = leader is not None and leader.id == self.node_id
+        leader_id = self.member.leadership.leader
+        leader = next((peer for peer in peers if peer.id == leader_id), None)
+        is_self = leader is not None and leader.id == self.node_id
         size = defaults.cluster_size(len(view.nodes()))
-        return Redirect(leader=None if own else leader, managers=peers, cluster_size=size)
+        return Redirect(leader=None if is_self else leader, managers=peers, cluster_size=size)
 
     async def serve_manager(self, stream: trio.abc.Stream, who: RemoteNode) -> None:
         """Answer a node's calls."""

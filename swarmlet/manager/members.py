@@ -265,8 +265,8 @@ class Members:
 
     def _issue(self, cluster: Cluster, csr: bytes, node_id: str, role: Role) -> str:
         subject = ca.CertificateSubject(node_id, role, cluster.id)
-        life = defaults.cert_expiry(cluster.spec)
-        return ca.issue(cluster.issuer, csr, subject, now=self._now(), life=life)
+        lifetime = defaults.cert_expiry(cluster.spec)
+        return ca.issue(cluster.issuer, csr, subject, now=self._now(), life=lifetime)
 
     async def _become_member(self, request: BecomeMember, who: RemoteNode) -> None:
         leadership = self._consensus.leadership
@@ -342,8 +342,8 @@ class Members:
     async def _be_the_only(self, me: str, addr: str) -> None:
         node = self._node(me)
         spec = replace(node.spec, role=Role.MANAGER)
-        alone = replace(node, spec=spec, role=Role.MANAGER, manager_addr=addr)
-        await self._proposer.propose(PutNode(node=alone, expect=node.version))
+        sole_manager = replace(node, spec=spec, role=Role.MANAGER, manager_addr=addr)
+        await self._proposer.propose(PutNode(node=sole_manager, expect=node.version))
 
     # What operators ask (API).
 
@@ -470,10 +470,10 @@ def check_readable(command: bytes) -> None:
 def _advertised(addr: str) -> str:
     """The IP address of ``host:port``, if that names one; until the node says more of itself."""
     try:
-        found = ipaddress.ip_address(addr.rpartition(":")[0].strip("[]"))
+        address = ipaddress.ip_address(addr.rpartition(":")[0].strip("[]"))
     except ValueError:
         return ""
-    return "" if found.is_unspecified else str(found)
+    return "" if address.is_unspecified else str(address)
 
 
 def complete_addr(addr: str, host: str) -> str:
@@ -481,12 +481,12 @@ def complete_addr(addr: str, host: str) -> str:
 
     Raises InvalidInput.
     """
-    given, _, port = addr.rpartition(":")
+    addr_host, _, port = addr.rpartition(":")
     if not port.isdigit() or not 0 < int(port) < 65_536:
         raise InvalidInput(f"{addr!r} is not an address of the form host:port")
-    bare = given.strip("[]")
+    bare_host = addr_host.strip("[]")
     try:
-        unspecified = not bare or ipaddress.ip_address(bare).is_unspecified
+        unspecified = not bare_host or ipaddress.ip_address(bare_host).is_unspecified
     except ValueError:
         unspecified = False
-    return f"{host if unspecified else given}:{port}"
+    return f"{host if unspecified else addr_host}:{port}"

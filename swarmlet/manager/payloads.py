@@ -36,16 +36,16 @@ class PayloadFeed:
         before = set(self._users)
         for task_id in task_ids:
             self._note(task_id, _needed(view.task(task_id)))
-        now = set(self._users)
-        return list(_messages(view, sorted(now - before), sorted(before - now)))
+        in_use = set(self._users)
+        return list(_messages(view, sorted(in_use - before), sorted(before - in_use)))
 
     def _note(self, task_id: str, needed: frozenset[str]) -> None:
-        had = self._of_task.pop(task_id, frozenset())
+        old_ids = self._of_task.pop(task_id, frozenset())
         if needed:
             self._of_task[task_id] = needed
-        for ident in needed - had:
+        for ident in needed - old_ids:
             self._users.setdefault(ident, set()).add(task_id)
-        for ident in had - needed:
+        for ident in old_ids - needed:
             users = self._users[ident]
             users.discard(task_id)
             if not users:
@@ -62,23 +62,23 @@ def _needed(task: Task | None) -> frozenset[str]:
 def _messages(view: View, new: Sequence[str], gone: Sequence[str]) -> Iterator[Payloads]:
     """Nothing, or one message or several. What was removed meanwhile is missing: tasks say so."""
     piece: list[Secret | Config] = []
-    room = MAX_DATA
+    bytes_left = MAX_DATA
     for ident in new:
-        one: Secret | Config | None = view.secrets.get(ident)
-        one = one or view.configs.get(ident)
-        if one is None:
+        payload: Secret | Config | None = view.secrets.get(ident)
+        payload = payload or view.configs.get(ident)
+        if payload is None:
             continue
-        if piece and len(one.data) > room:
+        if piece and len(payload.data) > bytes_left:
             yield _message(piece)
-            piece, room = [], MAX_DATA
-        piece.append(one)
-        room -= len(one.data)
+            piece, bytes_left = [], MAX_DATA
+        piece.append(payload)
+        bytes_left -= len(payload.data)
     if piece or gone:
         yield replace(_message(piece), gone=tuple(gone))
 
 
 def _message(piece: Sequence[Secret | Config]) -> Payloads:
     return Payloads(
-        data={one.id: one.data for one in piece},
-        templates=tuple(one.id for one in piece if one.spec.templating is not None),
+        data={payload.id: payload.data for payload in piece},
+        templates=tuple(payload.id for payload in piece if payload.spec.templating is not None),
     )

@@ -190,7 +190,7 @@ class Proposer:
         return None
 
     async def _commit(self, data: bytes, seq: int) -> Applied:
-        begun = trio.current_time()
+        started_at = trio.current_time()
         while True:
             ident = ProposalId(self._client, seq, next(iter(self._open)))
             leadership = self._consensus.leadership
@@ -204,7 +204,7 @@ class Proposer:
             except CallRefused as exc:
                 if exc.remote_code == InvalidInput.code:  # too large: no manager will take it
                     raise InvalidInput(exc.message, advice=exc.advice) from exc
-            await self._pause(begun)
+            await self._pause(started_at)
 
     async def _forward(self, leader: str, data: bytes, ident: ProposalId) -> Applied:
         answer = await self._call_leader(
@@ -224,7 +224,7 @@ class Proposer:
         raise OutcomeUnknown(f"{leader} is no longer the leader")
 
     async def _read_index(self) -> int:
-        begun = trio.current_time()
+        started_at = trio.current_time()
         while True:
             leadership = self._consensus.leadership
             try:
@@ -238,7 +238,7 @@ class Proposer:
                     return answer.index
             except (NotLeader, OutcomeUnknown, ConnectionLost, CallRefused):
                 pass
-            await self._pause(begun)
+            await self._pause(started_at)
 
 
 def raise_refusal(refusal: Refusal) -> NoReturn:

@@ -73,7 +73,7 @@ class Reach:
 
     def follows(self, member: str) -> bool:
         """Whether a manager has answered this leader by Raft a moment ago."""
-        return any(one.answers for one in self._member.members() if one.id == member)
+        return any(peer.answers for peer in self._member.members() if peer.id == member)
 
     async def lives(self, node_id: str, addr: str) -> bool:
         """Whether a node that the leader does not hear lives, and could run tasks.
@@ -85,15 +85,17 @@ class Reach:
 
     def missed_at(self) -> str:
         """The address at which others do not get through to this manager; "" where they do."""
-        own = next((one for one in self._member.members() if one.id == self.me), None)
-        if self._unreached_since is None and (own is None or own.dialable):
+        own_member = next(
+            (member for member in self._member.members() if member.id == self.me), None
+        )
+        if self._unreached_since is None and (own_member is None or own_member.dialable):
             return ""
         node = self._replica.view.node(self.me)
         return node.manager_addr if node else ""
 
     def names_of_missed(self) -> list[str]:
         """Other managers that take part, and that this one cannot dial."""
-        missed = {one.id for one in self._member.members() if not one.dialable} - {self.me}
+        missed = {member.id for member in self._member.members() if not member.dialable} - {self.me}
         nodes = (self._replica.view.node(ident) for ident in sorted(missed))
         return [f"{node.hostname} ({node.manager_addr})" for node in nodes if node]
 
@@ -121,12 +123,12 @@ class Reach:
 
     async def watch(self) -> None:
         """Log when it begins and when it ends, until cancelled."""
-        told = ""
+        last_reported = ""
         while True:
             missed = self.missed_at()
-            if missed and not told:
+            if missed and not last_reported:
                 log.warning("manager-unreached", addr=missed, advice=LET_THROUGH)
-            elif told and not missed:
-                log.info("manager-reached-again", addr=told)
-            told = missed
+            elif last_reported and not missed:
+                log.info("manager-reached-again", addr=last_reported)
+            last_reported = missed
             await trio.sleep_until(next_tick(trio.current_time(), LOOK_EVERY))

@@ -41,9 +41,9 @@ class Watch:
 
     def take(self) -> tuple[Change, bool]:
         """What changed (and whether everything may have) since the last call."""
-        taken = self._change, self._reset
+        pending = self._change, self._reset
         self._change, self._reset, self._event = Change(), False, trio.Event()
-        return taken
+        return pending
 
 
 class Replica:

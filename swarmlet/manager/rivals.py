@@ -58,21 +58,23 @@ class Rivals:
 
     def describe(self) -> str:
         """What an operator must know, and the way out; "" while there is one cluster."""
-        found = self._member.rivals()
-        if not found:
+        rival_ids = self._member.rivals()
+        if not rival_ids:
             return ""
-        names = ", ".join(map(self._name, found))
+        names = ", ".join(map(self._name, rival_ids))
         if self._member.went_on_alone:
-            what = (
+            summary = (
                 f"this manager continued alone (init --force-new-cluster), and {names} "
                 "continued without it"
             )
         else:
-            what = (
+            summary = (
                 f"{names} continued alone (init --force-new-cluster), and this manager "
                 "continued without it"
             )
-        return f"there are two clusters, each with changes that the other lacks: {what}; {WAY_OUT}"
+        return (
+            f"there are two clusters, each with changes that the other lacks: {summary}; {WAY_OUT}"
+        )
 
     def _name(self, node_id: str) -> str:
         node = self._replica.view.node(node_id)
@@ -97,11 +99,11 @@ class Rivals:
 
     async def watch(self) -> None:
         """Log it once, and send their agents away, until cancelled."""
-        told = False
+        warned = False
         while True:
-            if self._member.rivals() and not told:
+            if self._member.rivals() and not warned:
                 log.error("two-clusters", reason=self.describe())
-                told = True
-            if told:
+                warned = True
+            if warned:
                 self._agents.keep(self._is_ours)
             await trio.sleep_until(next_tick(trio.current_time(), LOOK_EVERY))

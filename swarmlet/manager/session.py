@@ -81,11 +81,11 @@ class Session:
         All versions answer a probe that leads nowhere, and at once.
         """
         self._answered = trio.Event() if self._answered.is_set() else self._answered
-        answered = self._answered
+        reply_received = self._answered
         with trio.move_on_after(within), suppress(ConnectionLost):
             await self.channel.send(ProbeRequest(seq=_NOWHERE, node_id=self.node_id, addr=""))
-            await answered.wait()
-        return answered.is_set()
+            await reply_received.wait()
+        return reply_received.is_set()
 
     def hear_answer(self, answer: ProbeAnswer) -> bool:
         """Take the answer to :meth:`answers`; False for one to another question."""
@@ -144,13 +144,15 @@ class Session:
 
         ``holds`` says whether the node must not learn yet that a task is to stop.
         """
-        known = [t for t in view.tasks_on_node(self.node_id) if briefing.sendable(t)]
-        held = [task.id for task in known if holds(task.id)]
-        tasks = [task for task in known if not holds(task.id)]
-        self._sent = dict.fromkeys(held, TaskState.RUNNING) | {t.id: t.desired for t in tasks}
+        sendable = [t for t in view.tasks_on_node(self.node_id) if briefing.sendable(t)]
+        deferred_ids = [task.id for task in sendable if holds(task.id)]
+        tasks = [task for task in sendable if not holds(task.id)]
+        self._sent = dict.fromkeys(deferred_ids, TaskState.RUNNING) | {
+            t.id: t.desired for t in tasks
+        }
         first, *rest = briefing.pieces([briefing.assignment(view, task) for task in tasks])
-        others = (*held, *(task.task_id for piece in rest for task in piece))
-        payloads = self._payloads.next(view, [task.id for task in known])
+        others = (*deferred_ids, *(task.task_id for piece in rest for task in piece))
+        payloads = self._payloads.next(view, [task.id for task in sendable])
         return chain(
             feed.next(view),
             payloads,
@@ -168,8 +170,8 @@ class Session:
         if update.tasks:
             self._assigned_at = trio.current_time()
             messages += [Assignments(full=False, tasks=p) for p in briefing.pieces(update.tasks)]
-        needed = any(task.attachments for task in update.tasks)
-        if not needed and self._records_due > trio.current_time():
+        needs_records = any(task.attachments for task in update.tasks)
+        if not needs_records and self._records_due > trio.current_time():
             return messages
         self._records_due = math.inf
         return chain(feed.next(view), messages)
@@ -183,13 +185,13 @@ class Session:
 
     def _difference(self, view: View, dirty: Iterable[str]) -> Assignments:
         tasks: list[Assignment] = []
-        gone: list[str] = []
+        removed: list[str] = []
         for task_id in dirty:
             task = view.task(task_id)
             if task is None:
                 if self._sent.pop(task_id, None) is not None:
-                    gone.append(task_id)
+                    removed.append(task_id)
             elif briefing.sendable(task) and self._sent.get(task_id) is not task.desired:
                 self._sent[task_id] = task.desired
                 tasks.append(briefing.assignment(view, task))
-        return Assignments(full=False, tasks=tuple(tasks), gone=tuple(gone))
+        return Assignments(full=False, tasks=tuple(tasks), gone=tuple(removed))

@@ -92,14 +92,14 @@ class Terms(msgspec.Struct, frozen=True):
 
 def update_terms(config: UpdateConfig | None) -> Terms:
     """One task at a time, stop-first, watched for 5 s, paused by a failure; see UpdateConfig."""
-    given = UpdateConfig(parallelism=1) if config is None else config
+    update = UpdateConfig(parallelism=1) if config is None else config
     return Terms(
-        parallelism=given.parallelism,
-        delay=Nanos(given.delay),
-        monitor=Nanos(given.monitor or MONITOR),
-        failure_action=given.failure_action or "pause",
-        max_failure_ratio=given.max_failure_ratio,
-        start_first=given.order == "start-first",
+        parallelism=update.parallelism,
+        delay=Nanos(update.delay),
+        monitor=Nanos(update.monitor or MONITOR),
+        failure_action=update.failure_action or "pause",
+        max_failure_ratio=update.max_failure_ratio,
+        start_first=update.order == "start-first",
     )
 
 
@@ -116,15 +116,15 @@ def come_up_limit(template: TaskSpec) -> Nanos:
     limit = COME_UP + drain(container) + stop_grace(container)
     health = container.healthcheck
     if health is not None and health.test[:1] != ("NONE",):
-        once = (health.interval or HEALTH_PERIOD) + (health.timeout or HEALTH_PERIOD)
-        limit += health.start_period + (health.retries or HEALTH_RETRIES) * once
+        check_time = (health.interval or HEALTH_PERIOD) + (health.timeout or HEALTH_PERIOD)
+        limit += health.start_period + (health.retries or HEALTH_RETRIES) * check_time
     return Nanos(limit)
 
 
 def stop_grace(container: ContainerSpec) -> Nanos:
     """How long a container may take from its stop signal to its end."""
-    given = container.stop_grace_period
-    return STOP_GRACE if given is None else Nanos(given)
+    grace_period = container.stop_grace_period
+    return STOP_GRACE if grace_period is None else Nanos(grace_period)
 
 
 def runs_again(old: ServiceSpec, new: ServiceSpec) -> bool:
@@ -144,8 +144,8 @@ def _of_tasks(spec: ServiceSpec) -> ServiceSpec:
 def history_limit(cluster: ClusterSpec) -> int:
     """How many tasks of a slot are kept, with the present one; all if it is negative."""
     config = cluster.orchestration
-    given = None if config is None else config.task_history_retention_limit
-    return HISTORY_LIMIT if given is None else given
+    limit = None if config is None else config.task_history_retention_limit
+    return HISTORY_LIMIT if limit is None else limit
 
 
 def cluster_size(nodes: int) -> int:
@@ -158,15 +158,15 @@ def heartbeat(cluster: ClusterSpec, nodes: int = 0) -> Nanos:
 
     Beats must not drown the leader.
     """
-    given = cluster.dispatcher and cluster.dispatcher.heartbeat_period
+    period = cluster.dispatcher and cluster.dispatcher.heartbeat_period
     size = max(cluster_size(nodes), NODES_PER_HEARTBEAT)
-    return Nanos((given or HEARTBEAT) * size // NODES_PER_HEARTBEAT)
+    return Nanos((period or HEARTBEAT) * size // NODES_PER_HEARTBEAT)
 
 
 def cert_expiry(cluster: ClusterSpec) -> Nanos:
     """Life of a node certificate."""
-    given = cluster.ca_config and cluster.ca_config.node_cert_expiry
-    return Nanos(given) if given else CERT_EXPIRY
+    expiry = cluster.ca_config and cluster.ca_config.node_cert_expiry
+    return Nanos(expiry) if expiry else CERT_EXPIRY
 
 
 def failure_times(cluster: ClusterSpec, nodes: int = 0) -> tuple[Nanos, Nanos]:
@@ -217,9 +217,9 @@ def normalized(spec: ServiceSpec) -> ServiceSpec:
 
 def _full_job(job: ReplicatedJob) -> ReplicatedJob:
     """One task at a time, and as many completions as tasks at a time."""
-    at_a_time = 1 if job.max_concurrent is None else job.max_concurrent
-    total = at_a_time if job.total_completions is None else job.total_completions
-    return ReplicatedJob(max_concurrent=at_a_time, total_completions=total)
+    max_concurrent = 1 if job.max_concurrent is None else job.max_concurrent
+    total = max_concurrent if job.total_completions is None else job.total_completions
+    return ReplicatedJob(max_concurrent=max_concurrent, total_completions=total)
 
 
 def _full_port(port: PortConfig) -> PortConfig:

@@ -40,8 +40,8 @@ def differences(before: Json, after: Json, path: str = "") -> Iterator[Differenc
     if _has_fields(before, after):
         before, after = before or {}, after or {}
         for key in sorted({*before, *after}):
-            at = f"{path}.{key}" if path else key
-            yield from differences(before.get(key), after.get(key), at)
+            key_path = f"{path}.{key}" if path else key
+            yield from differences(before.get(key), after.get(key), key_path)
     elif path.rpartition(".")[2] in _ITEMS and isinstance(before or after, list):
         yield Difference(path, *_without_common(before or [], after or []))
     else:
@@ -55,9 +55,9 @@ def _has_fields(*values: Json) -> bool:
 
 def _without_common(before: Json, after: Json) -> tuple[Json, Json]:
     """Two lists without what is in both; in full where only their order differs."""
-    gone = [one for one in before if one not in after]
-    new = [one for one in after if one not in before]
-    return (gone or None, new or None) if gone or new else (before, after)
+    removed = [element for element in before if element not in after]
+    new = [element for element in after if element not in before]
+    return (removed or None, new or None) if removed or new else (before, after)
 
 
 def comparable(value: Json, filled: Json = _FILLED) -> Json:
@@ -66,16 +66,18 @@ def comparable(value: Json, filled: Json = _FILLED) -> Json:
     ``filled`` are the defaults of the fields of this mapping.
     """
     if isinstance(value, list | tuple):
-        return [comparable(one) for one in value]
+        return [comparable(element) for element in value]
     if not isinstance(value, dict):
         return value
-    lean = {
+    normalized = {
         key: v if key in _VERBATIM else comparable(v, _FILLED_BELOW.get(key, _FILLED))
         for key, v in value.items()
     }
-    if isinstance(lean.get(_PORTS), list):
-        lean[_PORTS] = sorted(lean[_PORTS], key=lambda port: port.get("PublishedPort", 0))
-    return {key: v for key, v in lean.items() if _says(key, v) and filled.get(key) != v}
+    if isinstance(normalized.get(_PORTS), list):
+        normalized[_PORTS] = sorted(
+            normalized[_PORTS], key=lambda port: port.get("PublishedPort", 0)
+        )
+    return {key: v for key, v in normalized.items() if _says(key, v) and filled.get(key) != v}
 
 
 def _says(key: str, value: Json) -> bool:

@@ -44,13 +44,13 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
 
 def template_problems(at: str, container: ContainerSpec) -> Problems:
     """Templates of a spec that cannot be read."""
-    for place, text in _texts(container):
+    for field, text in _texts(container):
         if is_template(text):
             try:
                 Template(text)
             except BadTemplate as exc:
-                kind = place.partition("[")[0].lower()
-                yield Problem(f"{at}.{place}", f"expanding {kind} failed: {exc}")
+                kind = field.partition("[")[0].lower()
+                yield Problem(f"{at}.{field}", f"expanding {kind} failed: {exc}")
 
 
 def has_templates(container: ContainerSpec) -> bool:
@@ -64,16 +64,16 @@ def _texts(container: ContainerSpec) -> Iterator[tuple[str, str]]:
     for i, entry in enumerate(container.env):
         yield f"Env[{i}]", entry.partition("=")[2]
     for i, mount in enumerate(container.mounts):
-        at = f"Mounts[{i}]"
-        yield f"{at}.Source", mount.source
-        yield f"{at}.Target", mount.target
+        path = f"Mounts[{i}]"
+        yield f"{path}.Source", mount.source
+        yield f"{path}.Target", mount.target
         if (volume := mount.volume_options) is not None:
             for name, text in volume.labels.items():
-                yield f"{at}.VolumeOptions.Labels.{name}", text
+                yield f"{path}.VolumeOptions.Labels.{name}", text
             for name, text in (
                 volume.driver_config.options if volume.driver_config else {}
             ).items():
-                yield f"{at}.VolumeOptions.DriverConfig.Options.{name}", text
+                yield f"{path}.VolumeOptions.DriverConfig.Options.{name}", text
 
 
 def expanded(container: ContainerSpec, facts: Facts) -> ContainerSpec:

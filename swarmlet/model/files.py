@@ -44,7 +44,9 @@ def files_of(container: ContainerSpec) -> list[File]:
 
 def payloads_of(container: ContainerSpec) -> frozenset[str]:
     """Identifiers of the secrets and configs that a container needs."""
-    return frozenset(ident for _, ident, _, one in _references(container) if one.file is not None)
+    return frozenset(
+        ident for _, ident, _, reference in _references(container) if reference.file is not None
+    )
 
 
 def path_of(reference: SecretReference | ConfigReference) -> str:

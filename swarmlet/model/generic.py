@@ -23,13 +23,13 @@ def amounts(resources: tuple[GenericResource, ...]) -> Mapping[str, int]:
 
     Remembered: all tasks of a service ask for the same, and many nodes have the same.
     """
-    found: Counter[str] = Counter()
-    for one in resources:
-        if one.discrete_resource_spec is not None:
-            found[one.discrete_resource_spec.kind] += one.discrete_resource_spec.value
-        if one.named_resource_spec is not None:
-            found[one.named_resource_spec.kind] += 1
-    return +found
+    totals: Counter[str] = Counter()
+    for resource in resources:
+        if resource.discrete_resource_spec is not None:
+            totals[resource.discrete_resource_spec.kind] += resource.discrete_resource_spec.value
+        if resource.named_resource_spec is not None:
+            totals[resource.named_resource_spec.kind] += 1
+    return +totals
 
 
 class Inventory:
@@ -38,11 +38,11 @@ class Inventory:
     def __init__(self, owned: Iterable[GenericResource]) -> None:
         self._names: dict[str, dict[str, None]] = {}
         self._counts: Counter[str] = Counter()
-        for one in owned:
-            if (named := one.named_resource_spec) is not None:
-                self._names.setdefault(named.kind, {})[named.value] = None
-            if (counted := one.discrete_resource_spec) is not None:
-                self._counts[counted.kind] += counted.value
+        for resource in owned:
+            if (named_spec := resource.named_resource_spec) is not None:
+                self._names.setdefault(named_spec.kind, {})[named_spec.value] = None
+            if (discrete_spec := resource.discrete_resource_spec) is not None:
+                self._counts[discrete_spec.kind] += discrete_spec.value
 
     def take(self, held: Iterable[GenericResource]) -> bool:
         """Take away what a task holds. Returns whether all of it was there.
@@ -50,14 +50,14 @@ class Inventory:
         It may not be: an engine can be started again with other resources.
         """
         complete = True
-        for one in held:
-            if (named := one.named_resource_spec) is not None:
-                names = self._names.get(named.kind, {})
-                complete &= named.value in names
-                names.pop(named.value, None)
-            if (counted := one.discrete_resource_spec) is not None:
-                self._counts[counted.kind] -= counted.value
-                complete &= self._counts[counted.kind] >= 0
+        for resource in held:
+            if (named_spec := resource.named_resource_spec) is not None:
+                names = self._names.get(named_spec.kind, {})
+                complete &= named_spec.value in names
+                names.pop(named_spec.value, None)
+            if (discrete_spec := resource.discrete_resource_spec) is not None:
+                self._counts[discrete_spec.kind] -= discrete_spec.value
+                complete &= self._counts[discrete_spec.kind] >= 0
         return complete
 
     def choose(self, wanted: tuple[GenericResource, ...]) -> tuple[GenericResource, ...] | None:
@@ -65,36 +65,44 @@ class Inventory:
 
         Of those that have names the first are chosen.
         """
-        asked = names(wanted)
-        if any(one.value not in self._names.get(one.kind, {}) for one in asked):
+        requested_names = names(wanted)
+        if any(name.value not in self._names.get(name.kind, {}) for name in requested_names):
             return None
         # In the order of what was asked: every member must choose the same, in the same order.
-        found = [one for one in dict.fromkeys(wanted) if one.named_resource_spec is not None]
-        numbers = tuple(one for one in wanted if one.named_resource_spec is None)
+        claimed = [
+            request for request in dict.fromkeys(wanted) if request.named_resource_spec is not None
+        ]
+        numbers = tuple(request for request in wanted if request.named_resource_spec is None)
         for kind, count in amounts(numbers).items():
             free = (NamedResource(kind=kind, value=name) for name in self._names.get(kind, ()))
-            chosen = list(islice((one for one in free if one not in asked), count))
-            found += [GenericResource(named_resource_spec=one) for one in chosen]
-            rest = count - len(chosen)
+            selected = list(islice((name for name in free if name not in requested_names), count))
+            claimed += [GenericResource(named_resource_spec=name) for name in selected]
+            rest = count - len(selected)
             if rest > self._counts[kind]:
                 return None
             if rest:
-                counted = DiscreteResource(kind=kind, value=rest)
-                found.append(GenericResource(discrete_resource_spec=counted))
-        return tuple(found)
+                discrete_spec = DiscreteResource(kind=kind, value=rest)
+                claimed.append(GenericResource(discrete_resource_spec=discrete_spec))
+        return tuple(claimed)
 
 
 def names(held: Iterable[GenericResource]) -> frozenset[NamedResource]:
     """The resources that have a name: two tasks never use one at a time."""
-    return frozenset(one.named_resource_spec for one in held if one.named_resource_spec is not None)
+    return frozenset(
+        resource.named_resource_spec
+        for resource in held
+        if resource.named_resource_spec is not None
+    )
 
 
 def environment(held: Iterable[GenericResource]) -> list[str]:
     """How a container learns what it has: ``DOCKER_RESOURCE_GPU=UUID1,UUID2``."""
     values: dict[str, list[str]] = {}
-    for one in held:
-        if (named := one.named_resource_spec) is not None:
-            values.setdefault(named.kind, []).append(named.value)
-        if (counted := one.discrete_resource_spec) is not None:
-            values.setdefault(counted.kind, []).append(str(counted.value))
-    return [f"{_PREFIX}{kind.upper()}={','.join(found)}" for kind, found in values.items()]
+    for resource in held:
+        if (named_spec := resource.named_resource_spec) is not None:
+            values.setdefault(named_spec.kind, []).append(named_spec.value)
+        if (discrete_spec := resource.discrete_resource_spec) is not None:
+            values.setdefault(discrete_spec.kind, []).append(str(discrete_spec.value))
+    return [
+        f"{_PREFIX}{kind.upper()}={','.join(kind_values)}" for kind, kind_values in values.items()
+    ]

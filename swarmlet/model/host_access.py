@@ -50,9 +50,9 @@ class HostAccess(NamedTuple):
     @property
     def powers(self) -> list[str]:
         """The labels that ask for power over the host."""
-        loose = set(self.security) - _HARMLESS
-        asked = {PRIVILEGED: self.privileged, DEVICES: self.devices, SECURITY: loose}
-        return [label for label, value in (asked | {GPUS: self.gpus}).items() if value]
+        unsafe_options = set(self.security) - _HARMLESS
+        requested = {PRIVILEGED: self.privileged, DEVICES: self.devices, SECURITY: unsafe_options}
+        return [label for label, value in (requested | {GPUS: self.gpus}).items() if value]
 
 
 def _truth(text: str) -> bool:
@@ -67,22 +67,22 @@ def allowed(labels: Mapping[str, str]) -> bool:
 
 
 def _devices(text: str) -> tuple[Device, ...]:
-    found = []
+    devices = []
     for part in _parts(text):
         fits = _DEVICE.fullmatch(part)
         if fits is None:
             raise ValueError(
                 f"/dev/x, /dev/x:/dev/y or /dev/x:/dev/y:rwm is wanted, not {quoted(part)}"
             )
-        found.append(Device(fits[1], fits[2] or fits[1], fits[3] or "rwm"))
-    return tuple(found)
+        devices.append(Device(fits[1], fits[2] or fits[1], fits[3] or "rwm"))
+    return tuple(devices)
 
 
 def _shm_size(text: str) -> int:
-    wanted = size(text)
-    if not wanted:
+    shm_bytes = size(text)
+    if not shm_bytes:
         raise ValueError("a size above 0 is wanted")
-    return wanted
+    return shm_bytes
 
 
 def _security(text: str) -> tuple[str, ...]:
@@ -148,10 +148,10 @@ def problems(labels: Mapping[str, str]) -> Iterator[tuple[str, str]]:
 
 def read(labels: Mapping[str, str]) -> HostAccess:
     """What the labels ask for. What cannot be read was never accepted, and grants nothing."""
-    unread = dict(problems(labels))
-    found: dict[str, Any] = {
+    invalid = dict(problems(labels))
+    fields: dict[str, Any] = {
         _READERS[label][0]: _READERS[label][1](text)
         for label, text in of_labels(labels).items()
-        if label not in unread
+        if label not in invalid
     }
-    return HostAccess(**found)
+    return HostAccess(**fields)

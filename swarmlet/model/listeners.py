@@ -59,9 +59,11 @@ class Conflict(NamedTuple):
     @property
     def where(self) -> str:
         """The nodes, in words."""
-        more = len(self.nodes) - _NAMED
-        words = ", ".join(self.nodes[:_NAMED]) + (f" and {more} more" if more > 0 else "")
-        return f"node {words}" if len(self.nodes) == 1 else f"nodes {words}"
+        omitted = len(self.nodes) - _NAMED
+        node_names = ", ".join(self.nodes[:_NAMED]) + (
+            f" and {omitted} more" if omitted > 0 else ""
+        )
+        return f"node {node_names}" if len(self.nodes) == 1 else f"nodes {node_names}"
 
     def __str__(self) -> str:
         return (
@@ -80,12 +82,12 @@ def conflicts(
     nodes: defaultdict[tuple[str, int, str], set[str]] = defaultdict(set)
     ssh = set[tuple[str, int]]()
     for host in hosts:
-        for one in host.listeners:
-            key = (one.protocol, one.port)
-            if key not in ports or (at and at != (one.address or host.addr)):
+        for listener in host.listeners:
+            key = (listener.protocol, listener.port)
+            if key not in ports or (at and at != (listener.address or host.addr)):
                 continue
-            nodes[*key, one.program].add(host.name)
-            if one.is_ssh and not at:
+            nodes[*key, listener.program].add(host.name)
+            if listener.is_ssh and not at:
                 ssh.add(key)
     return [
         Conflict(protocol, port, program, tuple(sorted(names)), (protocol, port) in ssh)

@@ -16,6 +16,6 @@ _WHO: Final = (
 
 def nickname(ident: str) -> str:
     """``calm_otter``: one of some thousand names, the same for the same identifier."""
-    how, who = _HOW.split(), _WHO.split()
-    rest, place = divmod(int(ident, 36), len(who))
-    return f"{how[rest % len(how)]}_{who[place]}"
+    adjectives, nouns = _HOW.split(), _WHO.split()
+    rest, noun_index = divmod(int(ident, 36), len(nouns))
+    return f"{adjectives[rest % len(adjectives)]}_{nouns[noun_index]}"

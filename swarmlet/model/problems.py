@@ -70,6 +70,6 @@ def whole(
     for field in fields:
         value = getattr(struct, field, None)
         if struct is not None and value is not None and not 0 <= value <= INT64_MAX:
-            what = "negative" if value < 0 else value
+            description = "negative" if value < 0 else value
             name = "" if option is None else f"{option}-{field.replace('_', '-')} "
-            yield Problem(f"{path}.{api_name(struct, field)}", f"{name}cannot be {what}")
+            yield Problem(f"{path}.{api_name(struct, field)}", f"{name}cannot be {description}")

@@ -15,10 +15,10 @@ SIZE_WORDS: Final = "a size such as 64M, 1.5G or a number of bytes"
 
 def size(text: str) -> int:
     """Bytes of ``64M``, ``1.5GiB``, ``4096``; powers of 1024, as Docker takes them."""
-    found = _SIZE.fullmatch(text.strip())
-    if found is None:
+    match = _SIZE.fullmatch(text.strip())
+    if match is None:
         raise ValueError(f"{SIZE_WORDS} is wanted, not {quoted(text)}")
-    total = float(found[1]) * 1024 ** " kmgtp".index(found[2].lower() or " ")
+    total = float(match[1]) * 1024 ** " kmgtp".index(match[2].lower() or " ")
     if total > LARGEST:
         raise ValueError(f"{quoted(text)} is more than any machine has")
     return int(total)

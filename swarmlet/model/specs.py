@@ -431,14 +431,14 @@ class ServiceSpec(Spec, frozen=True):
     @property
     def template(self) -> TaskSpec:
         """What its tasks are made of: ``task_template``, and what stands beside it for them."""
-        made = self.task_template
-        if self.joined != made.networks:
-            made = replace(made, networks=self.joined)
-        ours = host_access.of_labels(self.labels)
-        if ours:
-            labelled = replace(made.container, labels=ours | made.container.labels)
-            made = replace(made, container_spec=labelled)
-        return made
+        template = self.task_template
+        if self.joined != template.networks:
+            template = replace(template, networks=self.joined)
+        access_labels = host_access.of_labels(self.labels)
+        if access_labels:
+            labelled = replace(template.container, labels=access_labels | template.container.labels)
+            template = replace(template, container_spec=labelled)
+        return template
 
     @property
     def is_global(self) -> bool:
@@ -456,8 +456,8 @@ class ServiceSpec(Spec, frozen=True):
         if self.is_global or self.is_job:
             return 0
         replicated = self.mode.replicated
-        wanted = None if replicated is None else replicated.replicas
-        return 1 if wanted is None else wanted
+        count = None if replicated is None else replicated.replicas
+        return 1 if count is None else count
 
     @property
     def ports(self) -> tuple[PortConfig, ...]:

@@ -95,10 +95,10 @@ class Template:
     def fill(self, scope: Scope) -> str:
         """Raise BadTemplate for what is not there, and for a result that is too long."""
         parts: list[str] = []
-        left = RESULT
+        remaining = RESULT
         for part in chain.from_iterable(piece(scope) for piece in self._pieces):
-            left -= len(part)
-            if left < 0:
+            remaining -= len(part)
+            if remaining < 0:
                 raise BadTemplate(self._text, 0, _TOO_LONG)
             parts.append(part)
         return "".join(parts)
@@ -135,9 +135,9 @@ class _Reader:
         self._parts = self._split()
 
     def read(self) -> list[_Piece]:
-        pieces, ended = self._body(0)
-        if ended is not None:
-            raise self._bad(ended[0], "there is no if to which this belongs")
+        pieces, terminator = self._body(0)
+        if terminator is not None:
+            raise self._bad(terminator[0], "there is no if to which this belongs")
         return pieces
 
     def _bad(self, at: _Token | int, reason: str) -> BadTemplate:
@@ -145,10 +145,10 @@ class _Reader:
 
     def _split(self) -> Iterator[str | list[_Token]]:
         """Text and actions in turn; an action is its tokens."""
-        text, at, trim = self._text, 0, False
+        text, position, trim = self._text, 0, False
         while True:
-            start = text.find("{{", at)
-            piece = text[at:] if start < 0 else text[at:start]
+            start = text.find("{{", position)
+            piece = text[position:] if start < 0 else text[position:start]
             piece = piece.lstrip(_SPACE) if trim else piece
             trims_before = text[start + 2 : start + 3] == "-" and (
                 text[start + 3 : start + 4] in tuple(_SPACE)
@@ -156,7 +156,7 @@ class _Reader:
             yield piece.rstrip(_SPACE) if trims_before and start >= 0 else piece
             if start < 0:
                 return
-            tokens, at, trim = self._action(start + 2 + trims_before)
+            tokens, position, trim = self._action(start + 2 + trims_before)
             yield tokens
 
     def _action(self, at: int) -> tuple[list[_Token], int, bool]:
@@ -169,16 +169,16 @@ class _Reader:
                 return tokens, end.end(), True
             if text.startswith("}}", at):
                 return tokens, at + 2, False
-            found = _TOKEN.match(text, at)
-            if found is None or comment:
+            match = _TOKEN.match(text, at)
+            if match is None or comment:
                 if at >= len(text):
                     raise self._bad(start, "the closing }} is missing")
                 raise self._bad(at, "this is not supported in templates")
-            if found.lastgroup != "space":
-                tokens.append(_Token(found.lastgroup or "", found[0], at))
+            if match.lastgroup != "space":
+                tokens.append(_Token(match.lastgroup or "", match[0], at))
             if len(tokens) > _TOKENS:
                 raise self._bad(start, f"more than {_TOKENS} words in one action")
-            at = found.end()
+            at = match.end()
 
     def _body(self, depth: int) -> tuple[list[_Piece], list[_Token] | None]:
         """Pieces up to the ``else`` or ``end`` that belongs to another action, and that."""
@@ -197,19 +197,19 @@ class _Reader:
     def _condition(self, action: list[_Token], depth: int) -> _Piece:
         if depth > _DEPTH:
             raise self._bad(action[0], f"more than {_DEPTH} levels of if")
-        asked = self._whole(action[1:], action[0])
-        then, ended = self._body(depth)
-        otherwise: list[_Piece] = []
-        if ended is not None and ended[0].text == "else":
-            if len(ended) > 1 and ended[1].text == "if":
-                nested = self._condition(ended[1:], depth + 1)
-                return _if(asked, then, [nested])
-            self._alone(ended)
-            otherwise, ended = self._body(depth)
-        if ended is None or ended[0].text != "end":
+        condition = self._whole(action[1:], action[0])
+        then_body, terminator = self._body(depth)
+        else_body: list[_Piece] = []
+        if terminator is not None and terminator[0].text == "else":
+            if len(terminator) > 1 and terminator[1].text == "if":
+                nested = self._condition(terminator[1:], depth + 1)
+                return _if(condition, then_body, [nested])
+            self._alone(terminator)
+            else_body, terminator = self._body(depth)
+        if terminator is None or terminator[0].text != "end":
             raise self._bad(action[0], "the end of this if is missing")
-        self._alone(ended)
-        return _if(asked, then, otherwise)
+        self._alone(terminator)
+        return _if(condition, then_body, else_body)
 
     def _alone(self, action: list[_Token]) -> None:
         if len(action) > 1:
@@ -255,8 +255,8 @@ class _Reader:
             term, rest = self._operand(rest, depth)
             arguments.append(term)
         if calls:
-            given = arguments if piped is None else [*arguments, piped]
-            return self._call(head, given), rest, head
+            all_arguments = arguments if piped is None else [*arguments, piped]
+            return self._call(head, all_arguments), rest, head
         if piped is not None:
             raise self._bad(head, "only functions accept a piped value")
         return arguments[0], rest, head
@@ -292,12 +292,12 @@ class _Reader:
                 raise self._bad(token, "a value is needed")
 
     def _unquoted(self, token: _Token) -> str:
-        def meant(escape: re.Match[str]) -> str:
+        def unescape(escape: re.Match[str]) -> str:
             if escape[1] not in _ESCAPES:
                 raise self._bad(token, r"only the escapes \n \t \r \" and \\ are supported")
             return _ESCAPES[escape[1]]
 
-        return re.sub(r"\\(.)", meant, token.text[1:-1], flags=re.DOTALL)
+        return re.sub(r"\\(.)", unescape, token.text[1:-1], flags=re.DOTALL)
 
     def _field(self, token: _Token) -> _Term:
         text, name = self._text, token.text
@@ -309,13 +309,13 @@ class _Reader:
                 token, f"there is no such field; the fields are {', '.join(sorted(FIELDS))}"
             )
 
-        def of_label(scope: Scope) -> Value:
+        def label_value(scope: Scope) -> Value:
             labels = scope.fields[LABELS]
             if isinstance(labels, Mapping) and label in labels:
                 return labels[label]
             raise BadTemplate(text, token.position, "the service has no such label")
 
-        return of_label
+        return label_value
 
     def _call(self, token: _Token, arguments: Sequence[_Term]) -> _Term:
         text, name = self._text, token.text
@@ -323,17 +323,17 @@ class _Reader:
             return self._look_up(token, arguments)
         function = _FUNCTIONS.get(name)
         if function is None:
-            known = ", ".join(sorted({*_FUNCTIONS, *self._lookups, "if"} - _CONTROL))
+            function_names = ", ".join(sorted({*_FUNCTIONS, *self._lookups, "if"} - _CONTROL))
             raise self._bad(
-                token, f"there is no such function; the functions here are {known} and if"
+                token, f"there is no such function; the functions here are {function_names} and if"
             )
 
         def call(scope: Scope) -> Value:
-            given = [argument(scope) for argument in arguments]
-            if sum(len(value) for value in given if isinstance(value, str)) > RESULT:
+            values = [argument(scope) for argument in arguments]
+            if sum(len(value) for value in values if isinstance(value, str)) > RESULT:
                 raise BadTemplate(text, token.position, _TOO_LONG)
             try:
-                return function(*given)
+                return function(*values)
             except (_Unfit, TypeError) as exc:
                 reason = f"{name} cannot take these arguments"
                 raise BadTemplate(text, token.position, reason) from exc
@@ -346,12 +346,12 @@ class _Reader:
             raise self._bad(token, f"{name} takes one argument")
 
         def look_up(scope: Scope) -> Value:
-            wanted = arguments[0](scope)
-            found = scope.lookups[name](wanted) if isinstance(wanted, str) else None
-            if found is None:
+            key = arguments[0](scope)
+            value = scope.lookups[name](key) if isinstance(key, str) else None
+            if value is None:
                 reason = f"the task has no {name} with this target"
                 raise BadTemplate(text, token.position, reason)
-            return found
+            return value
 
         return look_up
 
@@ -365,11 +365,11 @@ def _constant(value: str | int | bool) -> _Term:  # noqa: FBT001
 
 
 def _if(asked: _Term, then: list[_Piece], otherwise: list[_Piece]) -> _Piece:
-    def chosen(scope: Scope) -> Iterable[str]:
+    def render_branch(scope: Scope) -> Iterable[str]:
         pieces = then if asked(scope) else otherwise
         return chain.from_iterable(piece(scope) for piece in pieces)
 
-    return chosen
+    return render_branch
 
 
 # --- functions ----------------------------------------------------------------------------------
@@ -426,34 +426,36 @@ def _join(separator: Value, *texts: Value) -> str:
 
 def _print(*values: Value) -> str:
     """Go's Sprint: a space between two of which neither is text."""
-    shown = ""
+    output = ""
     for i, value in enumerate(values):
-        apart = i > 0 and not isinstance(value, str) and not isinstance(values[i - 1], str)
-        shown += f"{' ' if apart else ''}{_show(value)}"
-    return shown
+        needs_space = i > 0 and not isinstance(value, str) and not isinstance(values[i - 1], str)
+        output += f"{' ' if needs_space else ''}{_show(value)}"
+    return output
 
 
 def _printf(form: Value, *values: Value) -> str:
     """Go's Sprintf, of which: %s %v %d %%."""
     if not isinstance(form, str):
         raise _Unfit
-    left = list(values)
+    remaining = list(values)
 
-    def placed(verb: re.Match[str]) -> str:
+    def substitute(verb: re.Match[str]) -> str:
         if verb[0] == "%%":
             return "%"
-        if not left or (verb[0] == "%s" and not isinstance(left[0], str)):
+        if not remaining or (verb[0] == "%s" and not isinstance(remaining[0], str)):
             raise _Unfit
-        if verb[0] == "%d" and (not isinstance(left[0], int) or isinstance(left[0], bool)):
+        if verb[0] == "%d" and (
+            not isinstance(remaining[0], int) or isinstance(remaining[0], bool)
+        ):
             raise _Unfit
         if verb[0] not in {"%s", "%v", "%d"}:
             raise _Unfit
-        return _show(left.pop(0))
+        return _show(remaining.pop(0))
 
-    shown = re.sub(r"%.?", placed, form, flags=re.DOTALL)
-    if left:
+    output = re.sub(r"%.?", substitute, form, flags=re.DOTALL)
+    if remaining:
         raise _Unfit
-    return shown
+    return output
 
 
 _FUNCTIONS: Final[dict[str, Callable[..., Value]]] = {

@@ -76,8 +76,8 @@ def service_problems(spec: ServiceSpec) -> list[Problem]:
 
 
 def _host_access(at: str, labels: Labels) -> Problems:
-    for label, why in host_access.problems(labels):
-        yield Problem(f"{at}.{label}", why)
+    for label, reason in host_access.problems(labels):
+        yield Problem(f"{at}.{label}", reason)
 
 
 def service_change_problems(old: ServiceSpec, new: ServiceSpec) -> list[Problem]:
@@ -99,28 +99,28 @@ def _mode(mode: ServiceMode) -> Problems:
     if mode.replicated_job is not None:
         counts["ReplicatedJob.MaxConcurrent"] = mode.replicated_job.max_concurrent
         counts["ReplicatedJob.TotalCompletions"] = mode.replicated_job.total_completions
-    for at, count in counts.items():
+    for path, count in counts.items():
         if count is not None and not 0 <= count <= _REPLICAS_MAX:
-            yield Problem(f"Mode.{at}", f"must be between 0 and {_REPLICAS_MAX}")
+            yield Problem(f"Mode.{path}", f"must be between 0 and {_REPLICAS_MAX}")
 
 
 def _modes(mode: ServiceMode) -> set[str]:
     """The modes that are chosen; none is replicated."""
-    chosen = {field for field in mode.__struct_fields__ if getattr(mode, field) is not None}
-    return chosen or {"replicated"}
+    modes = {field for field in mode.__struct_fields__ if getattr(mode, field) is not None}
+    return modes or {"replicated"}
 
 
 def _job(spec: ServiceSpec) -> Problems:
     """A job is not updated task by task, but carried out anew."""
     if spec.is_job:
-        words = "Jobs may not have"
-        yield from only_if(spec.update_config is not None, "", f"{words} an update config")
-        yield from only_if(spec.rollback_config is not None, "", f"{words} a rollback config")
-    given = spec.labels.get(defaults.RERUN_LABEL, defaults.ALWAYS)
+        prefix = "Jobs may not have"
+        yield from only_if(spec.update_config is not None, "", f"{prefix} an update config")
+        yield from only_if(spec.rollback_config is not None, "", f"{prefix} a rollback config")
+    rerun = spec.labels.get(defaults.RERUN_LABEL, defaults.ALWAYS)
     yield from only_if(
-        given not in {defaults.ALWAYS, defaults.ON_CHANGE},
+        rerun not in {defaults.ALWAYS, defaults.ON_CHANGE},
         f"Labels.{defaults.RERUN_LABEL}",
-        f'"{given}": {defaults.ALWAYS} or {defaults.ON_CHANGE} is needed',
+        f'"{rerun}": {defaults.ALWAYS} or {defaults.ON_CHANGE} is needed',
     )
     yield from only_if(
         defaults.RERUN_LABEL in spec.task_template.container.labels,
@@ -133,30 +133,30 @@ def _job(spec: ServiceSpec) -> Problems:
 
 
 def _template(task: TaskSpec) -> Problems:
-    at = "TaskTemplate"
+    path = "TaskTemplate"
     yield from only_if(
         task.plugin_spec is not None or task.runtime == "plugin",
-        f"{at}.PluginSpec",
+        f"{path}.PluginSpec",
         f"plugins are {NOT_YET}",
     )
     yield from only_if(
         task.network_attachment_spec is not None or task.runtime == "attachment",
-        f"{at}.NetworkAttachmentSpec",
+        f"{path}.NetworkAttachmentSpec",
         f"network attachments are {NOT_YET}",
     )
     yield from only_if(
         task.runtime not in {"", "container", "plugin", "attachment"},
-        f"{at}.Runtime",
+        f"{path}.Runtime",
         f'unknown runtime "{task.runtime}"',
     )
     if task.container_spec is None:
-        yield Problem(f"{at}.ContainerSpec", "is required")
+        yield Problem(f"{path}.ContainerSpec", "is required")
     else:
-        yield from container_problems(f"{at}.ContainerSpec", task.container_spec)
-    yield from resource_problems(f"{at}.Resources", task.resources)
-    yield from _restart(f"{at}.RestartPolicy", task.restart_policy)
-    yield from whole(f"{at}.Placement", task.placement, "max_replicas")
-    yield from whole(at, task, "force_update")
+        yield from container_problems(f"{path}.ContainerSpec", task.container_spec)
+    yield from resource_problems(f"{path}.Resources", task.resources)
+    yield from _restart(f"{path}.RestartPolicy", task.restart_policy)
+    yield from whole(f"{path}.Placement", task.placement, "max_replicas")
+    yield from whole(path, task, "force_update")
 
 
 def _restart(at: str, policy: RestartPolicy | None) -> Problems:
@@ -169,13 +169,13 @@ def _restart(at: str, policy: RestartPolicy | None) -> Problems:
 def _update(at: str, config: UpdateConfig | None, option: str) -> Problems:
     yield from whole(at, config, "parallelism", "delay", "monitor", option=option)
     if config is not None and not 0 <= config.max_failure_ratio <= 1:
-        wrong = f"{option}-maxfailureratio cannot be less than 0 or bigger than 1"
-        yield Problem(f"{at}.MaxFailureRatio", wrong)
+        message = f"{option}-maxfailureratio cannot be less than 0 or bigger than 1"
+        yield Problem(f"{at}.MaxFailureRatio", message)
 
 
 def service_warnings(spec: ServiceSpec) -> list[str]:
     """Settings that are kept, and cannot have the effect they ask for."""
-    found = chain(
+    warnings = chain(
         _order_warnings("UpdateConfig", spec.update_config, spec),
         _order_warnings("RollbackConfig", spec.rollback_config, spec),
         _restart_warnings(spec),
@@ -185,7 +185,7 @@ def service_warnings(spec: ServiceSpec) -> list[str]:
         mount_warnings(spec.task_template.container.mounts),
         _swappiness_warnings(spec.task_template.resources),
     )
-    return list(found)
+    return list(warnings)
 
 
 def _rerun_warnings(spec: ServiceSpec) -> Iterator[str]:
@@ -199,8 +199,8 @@ def _reservation_warnings(spec: ServiceSpec) -> Iterator[str]:
 
 
 def _restart_warnings(spec: ServiceSpec) -> Iterator[str]:
-    if doubt := restart_doubt(spec):
-        yield f"TaskTemplate.RestartPolicy.Window: {doubt}"
+    if warning := restart_doubt(spec):
+        yield f"TaskTemplate.RestartPolicy.Window: {warning}"
 
 
 def restart_doubt(spec: ServiceSpec) -> str:
@@ -209,14 +209,16 @@ def restart_doubt(spec: ServiceSpec) -> str:
     The delay comes before each restart that counts; of a job, only between them.
     """
     policy = defaults.restart_policy(spec.task_template)
-    least = (policy.attempts - spec.is_job) * policy.delay
-    if policy.condition == "none" or not policy.attempts or not 0 < policy.window <= least:
+    min_window = (policy.attempts - spec.is_job) * policy.delay
+    if policy.condition == "none" or not policy.attempts or not 0 < policy.window <= min_window:
         return ""
-    delay, window, needed = (f"{time / SECOND:g}s" for time in (policy.delay, policy.window, least))
+    delay, window, required = (
+        f"{time / SECOND:g}s" for time in (policy.delay, policy.window, min_window)
+    )
     return (
         f"the limit of {policy.attempts} restarts is never reached: only restarts within the "
-        f"window of {window} count, but with a delay of {delay} they take more than {needed}; "
-        f"leave out the window, or make it clearly longer than {needed}"
+        f"window of {window} count, but with a delay of {delay} they take more than {required}; "
+        f"leave out the window, or make it clearly longer than {required}"
     )
 
 

@@ -120,8 +120,8 @@ def _settings(at: str, container: ContainerSpec) -> Problems:
         f'invalid signal: "{container.stop_signal[:40]}"',
     )
     for i, ulimit in enumerate(container.ulimits):
-        bad = not ulimit.name or (ulimit.hard != -1 and ulimit.soft > ulimit.hard)
-        yield from only_if(bad, f"{at}.Ulimits[{i}]", "needs a name, and soft <= hard")
+        is_invalid = not ulimit.name or (ulimit.hard != -1 and ulimit.soft > ulimit.hard)
+        yield from only_if(is_invalid, f"{at}.Ulimits[{i}]", "needs a name, and soft <= hard")
     yield from only_if(
         not is_template(container.hostname)
         and (len(container.hostname) > 63 or " " in container.hostname),
@@ -301,16 +301,16 @@ def _amounts(at: str, amounts: Resources) -> Problems:
         f"invalid memory value {memory}: Must be at least 4MiB",
     )
     yield from only_if(not -1 <= amounts.pids <= INT64_MAX, f"{at}.Pids", "cannot be negative")
-    for i, one in enumerate(amounts.generic_resources):
-        yield from _generic(f"{at}.GenericResources[{i}]", one)
+    for i, resource in enumerate(amounts.generic_resources):
+        yield from _generic(f"{at}.GenericResources[{i}]", resource)
 
 
 def _generic(at: str, wanted: GenericResource) -> Problems:
-    one = wanted.discrete_resource_spec or wanted.named_resource_spec
-    if one is None:
+    spec = wanted.discrete_resource_spec or wanted.named_resource_spec
+    if spec is None:
         yield Problem(at, "a DiscreteResourceSpec or a NamedResourceSpec is needed")
         return
     yield from only_if(
-        not one.kind or any(c in one.kind for c in "=\n\0"), f"{at}.Kind", "needs a name"
+        not spec.kind or any(c in spec.kind for c in "=\n\0"), f"{at}.Kind", "needs a name"
     )
     yield from whole(at, wanted.discrete_resource_spec, "value")

@@ -54,11 +54,11 @@ def node_local_problems(spec: ServiceSpec) -> Problems:
 
 def endpoint_warnings(spec: ServiceSpec) -> list[str]:
     """Settings that are kept, and have no effect."""
-    passed_over = spec.networks and spec.joined != spec.networks
-    beside = ["Networks have no effect: those of TaskTemplate count"] if passed_over else []
-    return beside + [
-        f"{at}[{i}].DriverOpts have no effect in swarmlet"
-        for at, networks in (
+    is_ignored = spec.networks and spec.joined != spec.networks
+    warnings = ["Networks have no effect: those of TaskTemplate count"] if is_ignored else []
+    return warnings + [
+        f"{path}[{i}].DriverOpts have no effect in swarmlet"
+        for path, networks in (
             ("Networks", spec.networks),
             ("TaskTemplate.Networks", spec.task_template.networks),
         )
@@ -79,17 +79,17 @@ def _networks(at: str, networks: tuple[NetworkAttachment, ...]) -> Problems:
 
 
 def _ports(endpoint: EndpointSpec) -> Problems:
-    taken: set[tuple[str, int]] = set()
+    used_ports: set[tuple[str, int]] = set()
     for i, port in enumerate(endpoint.ports):
-        at = f"EndpointSpec.Ports[{i}]"
-        yield from _port(at, port)
+        path = f"EndpointSpec.Ports[{i}]"
+        yield from _port(path, port)
         key = (port.protocol or "tcp", port.published_port)
         yield from only_if(
-            port.published_port != 0 and key in taken,
-            at,
+            port.published_port != 0 and key in used_ports,
+            path,
             f"duplicate published ports provided: {port.published_port}/{key[0]}",
         )
-        taken.add(key)
+        used_ports.add(key)
     ingress = any(port.publish_mode != "host" for port in endpoint.ports)
     yield from only_if(
         ingress and endpoint.mode == "dnsrr",
@@ -169,9 +169,9 @@ def _whole(spec: ServiceSpec, name: str, most: int) -> Problems:
     text = spec.task_template.container.labels.get(name)
     if text is None:
         return
-    whole = text.isascii() and text.isdigit() and len(text) <= len(str(most))
+    is_integer = text.isascii() and text.isdigit() and len(text) <= len(str(most))
     yield from only_if(
-        not whole or int(text) > most,
+        not is_integer or int(text) > most,
         f"TaskTemplate.ContainerSpec.Labels.{name}",
         f'"{text}": a whole number between 0 and {most} is needed',
     )

@@ -92,8 +92,8 @@ def _mtu(spec: NetworkSpec) -> Problems:
     try:
         read_mtu(text)
     except ValueError:
-        why = f'invalid MTU "{text}": it must be from {LEAST_MTU} to {MOST_MTU} bytes'
-        yield Problem(f"Options.{MTU}", why)
+        reason = f'invalid MTU "{text}": it must be from {LEAST_MTU} to {MOST_MTU} bytes'
+        yield Problem(f"Options.{MTU}", reason)
 
 
 # --- addresses ----------------------------------------------------------------------------------
@@ -117,14 +117,14 @@ def _ipam(spec: NetworkSpec) -> Problems:
 
 def _range(at: str, config: IpamConfig) -> Problems:
     if not config.subnet:
-        inside = config.gateway or config.ip_range or config.auxiliary_addresses
-        yield from only_if(bool(inside), f"{at}.Subnet", "Invalid subnet: one is needed")
+        needs_subnet = config.gateway or config.ip_range or config.auxiliary_addresses
+        yield from only_if(bool(needs_subnet), f"{at}.Subnet", "Invalid subnet: one is needed")
         return
     try:
         subnet = _network(config.subnet)
     except ValueError as exc:
-        why = str(exc) or f" : invalid CIDR address: {config.subnet}"
-        yield Problem(f"{at}.Subnet", f"Invalid subnet {config.subnet}{why}")
+        reason = str(exc) or f" : invalid CIDR address: {config.subnet}"
+        yield Problem(f"{at}.Subnet", f"Invalid subnet {config.subnet}{reason}")
         return
     if not WIDEST <= subnet.prefixlen <= NARROWEST:
         text = f"subnet {subnet} must be between a /{WIDEST} and a /{NARROWEST}"
@@ -143,11 +143,11 @@ def _range(at: str, config: IpamConfig) -> Problems:
 
 
 def _of_hosts(path: str, subnet: ipaddress.IPv4Network) -> Problems:
-    for special in _NOT_OF_HOSTS:
+    for special_range in _NOT_OF_HOSTS:
         yield from only_if(
-            special.overlaps(subnet),
+            special_range.overlaps(subnet),
             path,
-            f"subnet {subnet} overlaps {special}, which is not for addresses of hosts",
+            f"subnet {subnet} overlaps {special_range}, which is not for addresses of hosts",
         )
 
 
@@ -208,7 +208,7 @@ def _pools(pools: tuple[str, ...], size: int) -> Problems:
         not 0 <= size <= NARROWEST, "SubnetSize", f"subnet size is out of range: {size}"
     )
     length = size or DEFAULT_SUBNET_SIZE
-    read: list[ipaddress.IPv4Network] = []
+    networks: list[ipaddress.IPv4Network] = []
     for pool in pools or DEFAULT_POOLS:
         try:
             network = _network(pool)
@@ -221,15 +221,17 @@ def _pools(pools: tuple[str, ...], size: int) -> Problems:
             f'invalid CIDR: "{pool}". Subnet size is too small for pool: {length}',
         )
         yield from _of_hosts("DefaultAddrPool", network)
-        read.append(network)
-    for one, other in _overlaps(read):
-        yield Problem("DefaultAddrPool", f"address pools {one} and {other} overlap")
+        networks.append(network)
+    for first, other in _overlaps(networks):
+        yield Problem("DefaultAddrPool", f"address pools {first} and {other} overlap")
 
 
 def _overlaps(
     networks: list[ipaddress.IPv4Network],
 ) -> Iterator[tuple[ipaddress.IPv4Network, ipaddress.IPv4Network]]:
-    return ((one, other) for one, other in combinations(networks, 2) if one.overlaps(other))
+    return (
+        (network, other) for network, other in combinations(networks, 2) if network.overlaps(other)
+    )
 
 
 def _data_port(port: int) -> Problems:

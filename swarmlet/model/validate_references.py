@@ -19,8 +19,8 @@ def file_problems(at: str, container: ContainerSpec) -> Problems:
         yield from _secret(f"{at}.Secrets[{i}]", secret)
     for i, config in enumerate(container.configs):
         yield from _config(f"{at}.Configs[{i}]", config)
-    secrets = [(one.secret_name, one.file) for one in container.secrets]
-    configs = [(one.config_name, one.file) for one in container.configs]
+    secrets = [(secret.secret_name, secret.file) for secret in container.secrets]
+    configs = [(config.config_name, config.file) for config in container.configs]
     conflicts = [*_conflicts("secret", secrets), *_conflicts("config", configs)]
     yield from conflicts
     if not conflicts:
@@ -57,8 +57,8 @@ def _target(kind: str, at: str, file: FileTarget) -> Problems:
         f'"{file.name[:200]}" is not the name of a file',
     )
     for field, text in (("UID", file.uid), ("GID", file.gid)):
-        sound = not text or (text.isascii() and text.isdigit() and int(text[:20]) <= _ID_MAX)
-        yield from only_if(not sound, f"{at}.{field}", f'"{text[:40]}": a number is needed')
+        is_valid = not text or (text.isascii() and text.isdigit() and int(text[:20]) <= _ID_MAX)
+        yield from only_if(not is_valid, f"{at}.{field}", f'"{text[:40]}": a number is needed')
     yield from only_if(not 0 <= file.mode <= MODE_MAX, f"{at}.Mode", f"cannot be {file.mode}")
 
 
@@ -77,10 +77,10 @@ def _conflicts(kind: str, references: list[tuple[str, FileTarget | None]]) -> Pr
 
 def _collisions(at: str, container: ContainerSpec) -> Problems:
     """Two things in one place: the engine would refuse them, or hide one."""
-    taken = {mount.target.rstrip("/") for mount in container.mounts}
+    targets = {mount.target.rstrip("/") for mount in container.mounts}
     references: list[SecretReference | ConfigReference] = [*container.secrets, *container.configs]
-    for one in references:
-        path = path_of(one)
-        kind = "Secrets" if isinstance(one, SecretReference) else "Configs"
-        yield from only_if(path in taken, f"{at}.{kind}", f"duplicate mount point: {path}")
-        taken.add(path)
+    for reference in references:
+        path = path_of(reference)
+        kind = "Secrets" if isinstance(reference, SecretReference) else "Configs"
+        yield from only_if(path in targets, f"{at}.{kind}", f"duplicate mount point: {path}")
+        targets.add(path)

@@ -58,10 +58,10 @@ def reduced(backends: Sequence[Backend]) -> tuple[Backend, ...]:
 
 def shares(backends: Sequence[Backend]) -> Iterator[tuple[int, int, str]]:
     """Ranges of numbers, as long as each backend's weight: first, last, address."""
-    at = 0
+    start = 0
     for backend in backends:
-        yield at, at + backend.weight - 1, backend.address
-        at += backend.weight
+        yield start, start + backend.weight - 1, backend.address
+        start += backend.weight
 
 
 def rendezvous(backends: Sequence[Backend]) -> list[str]:
@@ -84,16 +84,16 @@ def rendezvous(backends: Sequence[Backend]) -> list[str]:
 def _draws(address: str, count: int) -> tuple[float, ...]:
     """An exponentially distributed number for each slot: the smallest, divided by weight, wins."""
     return tuple(
-        -math.log((int.from_bytes(digest[at : at + 4], "big") + 0.5) / 2**32)
+        -math.log((int.from_bytes(digest[offset : offset + 4], "big") + 0.5) / 2**32)
         for digest in (hashlib.shake_128(f"{address}/{count}".encode()).digest(4 * count),)
-        for at in range(0, 4 * count, 4)
+        for offset in range(0, 4 * count, 4)
     )
 
 
 def runs(slots: Sequence[str]) -> Iterator[tuple[int, int, str]]:
     """Neighbouring slots of the same address as one range: first, last, address."""
     first = 0
-    for at in range(1, len(slots) + 1):
-        if at == len(slots) or slots[at] != slots[first]:
-            yield first, at - 1, slots[first]
-            first = at
+    for index in range(1, len(slots) + 1):
+        if index == len(slots) or slots[index] != slots[first]:
+            yield first, index - 1, slots[first]
+            first = index

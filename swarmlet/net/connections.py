@@ -47,18 +47,18 @@ async def count(commands: Commands, addresses: Collection[str]) -> dict[str, Con
 
 
 def _count(addresses: Collection[str]) -> dict[str, Connections]:
-    wanted = {socket.inet_aton(address): address for address in addresses}
-    counted = dict.fromkeys(addresses, Connections())
+    by_packed = {socket.inet_aton(address): address for address in addresses}
+    counts = dict.fromkeys(addresses, Connections())
     with tracking() as sock:
         # In whole seconds, rounded down: within the first of them it is one less.
         fresh = {int(path.read_bytes()) - 1 - n for path in _REMEMBERED for n in range(QUIET)}
-        for found in dump(sock):
-            address = wanted.get(who_answers(found))
-            if address is not None and is_established(found):
-                used = int.from_bytes(found.get(_TIMEOUT, b""), "big") in fresh
-                number, busy = counted[address]
-                counted[address] = Connections(number + 1, busy + used)
-    return counted
+        for entry in dump(sock):
+            address = by_packed.get(who_answers(entry))
+            if address is not None and is_established(entry):
+                is_active = int.from_bytes(entry.get(_TIMEOUT, b""), "big") in fresh
+                number, busy = counts[address]
+                counts[address] = Connections(number + 1, busy + is_active)
+    return counts
 
 
 def is_established(found: dict[int, bytes]) -> bool:

@@ -99,12 +99,12 @@ class Server:
     # --- listening ------------------------------------------------------------------------------
 
     async def _listen(self, nursery: trio.Nursery, forwards: trio.Nursery) -> None:
-        wanted = {(address, self._table.port) for address in self._table.listen}
-        for place in set(self._listening) - wanted:
-            self._listening.pop(place).cancel()
-        for place in sorted(wanted - set(self._listening)):
-            scope = self._listening[place] = trio.CancelScope()
-            await nursery.start(self._serve, place, scope, forwards)
+        desired = {(address, self._table.port) for address in self._table.listen}
+        for sockaddr in set(self._listening) - desired:
+            self._listening.pop(sockaddr).cancel()
+        for sockaddr in sorted(desired - set(self._listening)):
+            scope = self._listening[sockaddr] = trio.CancelScope()
+            await nursery.start(self._serve, sockaddr, scope, forwards)
 
     async def _serve(
         self,
@@ -212,17 +212,17 @@ class Server:
         question = dns_messages.read(wire)
         if question is None:
             return b""
-        asker = self._names.asker(host)
-        if asker is None:  # who is not in our networks has other resolvers
+        client = self._names.asker(host)
+        if client is None:  # who is not in our networks has other resolvers
             return dns_messages.failure(question, dns.rcode.REFUSED)
         refusal = question.refusal
-        if asker.closed and not question.ours:  # nothing of internal networks goes out
+        if client.closed and not question.ours:  # nothing of internal networks goes out
             refusal = refusal or dns.rcode.REFUSED
         if refusal:
             return dns_messages.failure(question, refusal)
-        answer = self._names.answer(asker, question.name, question.rtype)
+        answer = self._names.answer(client, question.name, question.rtype)
         if answer.kind is Kind.FOREIGN or not question.ours:
-            return _Forward(wire, question, asker)
+            return _Forward(wire, question, client)
         limit = dns_messages.TCP_LARGEST if tcp else question.udp_size
         frame = dns_messages.frame(question, answer, limit)
         if len(wire) <= LONGEST_KEPT:
@@ -288,18 +288,18 @@ async def _keep(
     task_status: trio.TaskStatus[None],
 ) -> None:
     """Listen and serve; an address that cannot be had is asked for again. Started either way."""
-    told = ""
+    last_error = ""
     while True:
         try:
             with _open(place, kind) as sock:
                 log.info("listening address=%s port=%d kind=%s", *place, kind.name)
-                told = ""
+                last_error = ""
                 task_status.started()
                 task_status = trio.TASK_STATUS_IGNORED
                 await serve(sock)
         except OSError as exc:
-            if told != str(exc):
-                told = str(exc)
+            if last_error != str(exc):
+                last_error = str(exc)
                 log.warning(
                     "address-not-had address=%s port=%d kind=%s reason=%s", *place, kind.name, exc
                 )

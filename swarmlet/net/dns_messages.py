@@ -57,10 +57,10 @@ class Question:
         self.refusal = _refusal(message)
         self.name, self.rtype, self.end = "", 0, HEADER
         if message.question:
-            asked = message.question[0]
-            self.name = asked.name.to_text(omit_final_dot=True)
-            self.rtype = int(asked.rdtype)
-            self.end += len(asked.name.to_wire() or b"") + _TYPE_AND_CLASS
+            question = message.question[0]
+            self.name = question.name.to_text(omit_final_dot=True)
+            self.rtype = int(question.rdtype)
+            self.end += len(question.name.to_wire() or b"") + _TYPE_AND_CLASS
 
     @property
     def ours(self) -> bool:
@@ -102,8 +102,8 @@ class Frame(msgspec.Struct, frozen=True, gc=False):
         """
         flags, records = self.flags, self.records
         if len(records) > 1:
-            room = self.limit - HEADER - len(self.question) - len(self.tail)
-            fit = room // len(records[0])
+            bytes_left = self.limit - HEADER - len(self.question) - len(self.tail)
+            fit = bytes_left // len(records[0])
             if fit < len(records):
                 flags |= _TRUNCATED
             records = tuple(pick(records, fit, rng))

@@ -77,12 +77,12 @@ async def handshakes(
     Of the devices that were ``made``.
     """
     numbers = {key: peer.number for peer in peers if peer.tunnel for key in peer.tunnel.lanes}
-    found: list[dict[int, int]] = []
+    by_lane: list[dict[int, int]] = []
     for name in LANE_DEVICES:
-        seen = await kernel.wireguard.handshakes(name) if name in made else {}
+        by_key = await kernel.wireguard.handshakes(name) if name in made else {}
         latest: dict[int, int] = {}
-        for key, at in seen.items():
+        for key, handshake_at in by_key.items():
             number = numbers.get(key, 0)
-            latest[number] = max(at, latest.get(number, 0))
-        found.append(latest)
-    return found[0], found[1]
+            latest[number] = max(handshake_at, latest.get(number, 0))
+        by_lane.append(latest)
+    return by_lane[0], by_lane[1]

@@ -101,7 +101,7 @@ def ip_chains(
     encrypted networks, "" while there are none.
     """
     ports = ", ".join(map(str, (data_port, *lane_ports(data_port))))
-    own = (f"tcp dport {control_port} return", f"udp dport {{ {ports} }} return", _NAMES)
+    cluster_rules = (f"tcp dport {control_port} return", f"udp dport {{ {ports} }} return", _NAMES)
     encrypted = bool(encrypted_vtep)
     chains = {
         "refuse": REFUSE,
@@ -115,8 +115,8 @@ def ip_chains(
         "entry": _entry(encrypted=encrypted),
         "entry_local": _entry_local(encrypted_vtep),
         "leave": _leave(encrypted=encrypted),
-        "nat_in": _nat("prerouting", "dstnat - 5", own),
-        "nat_local": _nat("output", "-105", own),
+        "nat_in": _nat("prerouting", "dstnat - 5", cluster_rules),
+        "nat_local": _nat("output", "-105", cluster_rules),
         "known": _KNOWN,
         "forward": _forward(data_port, encrypted=encrypted),
         "input": _INPUT,
@@ -209,10 +209,10 @@ def _raw_out(data_port: int, *, encrypted: bool) -> Chain:
 
     What makes clients speak must not be taken for a connection either.
     """
-    ours = (_OURS, _ENCRYPTED_OURS) if encrypted else (_OURS,)
+    vni_matches = (_OURS, _ENCRYPTED_OURS) if encrypted else (_OURS,)
     return Chain(
         (
-            *(f"udp dport {data_port} {one} notrack" for one in ours),
+            *(f"udp dport {data_port} {vni_match} notrack" for vni_match in vni_matches),
             f"meta mark {PROMPT:#x} notrack",
         ),
         "type filter hook output priority raw - 5",
@@ -221,13 +221,13 @@ def _raw_out(data_port: int, *, encrypted: bool) -> Chain:
 
 def _tunnel(underlay: str) -> Chain:
     """VXLAN to this host: not from strangers, nor from a task or a container of this host."""
-    elsewhere = f'iifname != "{underlay}" ' if underlay else ""
+    not_underlay = f'iifname != "{underlay}" ' if underlay else ""
     return Chain(
         (
             "ip saddr != @peers drop",
             "iifname @bridges drop",
             # A plain container may forge a peer's address, but does not come in where that is.
-            f"{elsewhere}fib saddr . iif oif missing drop",
+            f"{not_underlay}fib saddr . iif oif missing drop",
             "notrack",
         )
     )
@@ -254,8 +254,8 @@ _FROM_PLAIN: Final = Chain(
 
 def _from_tunnel(data_port: int) -> Chain:
     """VXLAN, and nothing else: tunnels are no way past a firewall of the underlay."""
-    ours = f"udp dport {data_port} {_ENCRYPTED_OURS} fib daddr type local"
-    return Chain((f"{ours} notrack accept", "drop"))
+    vxlan_match = f"udp dport {data_port} {_ENCRYPTED_OURS} fib daddr type local"
+    return Chain((f"{vxlan_match} notrack accept", "drop"))
 
 
 #: A task sends from its own addresses only, whichever of its links the packet takes.

@@ -60,23 +60,23 @@ def packets(
         "meta l4proto": "udp",
         "udp dport": data_port,
     }
-    found = [
+    samples = [
         Packet(Traffic.VXLAN, "input", tunnel),
         Packet(Traffic.CONTROL, "input", wire | {"meta l4proto": "tcp", "tcp dport": control_port}),
         *_between_tasks(Traffic.TASKS, DEVICE, fresh),
         Packet(Traffic.NAMES, "input", fresh | _QUESTION),
     ]
     if encrypted:
-        found += [
+        samples += [
             Packet(Traffic.WIREGUARD, "input", wire | {"meta l4proto": "udp", "udp dport": port})
             for port in lane_ports(data_port)
         ]
-        found += [
+        samples += [
             Packet(Traffic.ENCRYPTED, "input", tunnel | {"meta iifname": device})
             for device in LANE_DEVICES
         ]
-        found += _between_tasks(Traffic.ENCRYPTED, ENCRYPTED_DEVICE, fresh)
-    return found
+        samples += _between_tasks(Traffic.ENCRYPTED, ENCRYPTED_DEVICE, fresh)
+    return samples
 
 
 #: What our own rules have let through, to the address of a bridge.
@@ -93,9 +93,9 @@ def _between_tasks(
 ) -> Iterator[Packet]:
     """To and from bridges, by the device of an overlay."""
     bridge = f"{BRIDGE_PREFIX}any"
-    for came, goes in ((device, bridge), (bridge, device)):
-        way: dict[str, str | int] = {"meta iifname": came, "meta oifname": goes}
-        yield Packet(traffic, "forward", {**fresh, "ct mark": ACCEPTED, **way})
+    for inbound, outbound in ((device, bridge), (bridge, device)):
+        interfaces: dict[str, str | int] = {"meta iifname": inbound, "meta oifname": outbound}
+        yield Packet(traffic, "forward", {**fresh, "ct mark": ACCEPTED, **interfaces})
 
 
 class Ruleset:
@@ -116,28 +116,28 @@ class Ruleset:
 
     def refusals(self, wanted: Collection[Packet]) -> tuple[Refusal, ...]:
         """The chains that refuse these for certain."""
-        found = {
+        blocked = {
             Refusal(chain=f"nft table {family} {table}, chain {name}", traffic=packet.traffic)
             for packet in wanted
             for (family, table, name), policy in self._met_by(packet)
             if self._verdicts((family, table, name), policy, packet) == {_DROP}
         }
-        return tuple(sorted(found, key=lambda r: (r.chain, r.traffic)))
+        return tuple(sorted(blocked, key=lambda r: (r.chain, r.traffic)))
 
     def suspects(self, wanted: Collection[Packet]) -> tuple[str, ...]:
         """Who may refuse one of these: what to look at when packets do not come in."""
-        found = {
+        programs = {
             self._program(family, table) or f"nft table {family} {table}, chain {name}"
             for packet in wanted
             for (family, table, name), policy in self._met_by(packet)
             if _DROP in self._verdicts((family, table, name), policy, packet)
         }
-        return tuple(sorted(found))
+        return tuple(sorted(programs))
 
     def _program(self, family: str, table: str) -> str:
         """The program whose table it is, where that is known."""
-        ours = any(k[:2] == (family, table) and k[2].startswith(_UFW) for k in self._rules)
-        return "ufw" if ours else table if table == "firewalld" else ""
+        is_ufw = any(k[:2] == (family, table) and k[2].startswith(_UFW) for k in self._rules)
+        return "ufw" if is_ufw else table if table == "firewalld" else ""
 
     def _met_by(self, packet: Packet) -> Iterator[tuple[tuple[str, str, str], str]]:
         for key, (hook, policy) in self._bases.items():
@@ -146,52 +146,52 @@ class Ruleset:
                 yield key, policy
 
     def _verdicts(self, key: tuple[str, str, str], policy: str, packet: Packet) -> set[str]:
-        found = self._chain(key, packet, _DEPTH)
-        return (found - {_ON}) | ({policy} if _ON in found else set[str]())
+        verdicts = self._chain(key, packet, _DEPTH)
+        return (verdicts - {_ON}) | ({policy} if _ON in verdicts else set[str]())
 
     def _chain(self, key: tuple[str, str, str], packet: Packet, depth: int) -> set[str]:
         """Every way that a packet may leave a chain."""
         if depth == 0:
             return set(_ANY)
-        found: set[str] = set()
+        outcomes: set[str] = set()
         for rule in self._rules.get(key, ()):
-            met, verdicts = self._rule(rule, key, packet, depth)
-            if met is False:
+            matched, verdicts = self._rule(rule, key, packet, depth)
+            if matched is False:
                 continue
             if "return" in verdicts:
                 verdicts = (verdicts - {"return"}) | {_ON}
-                found.add(_ON)
-                if met and verdicts == {_ON}:
-                    return found
-            found |= verdicts - {_ON}
-            if met and _ON not in verdicts:
-                return found
-        return found | {_ON}
+                outcomes.add(_ON)
+                if matched and verdicts == {_ON}:
+                    return outcomes
+            outcomes |= verdicts - {_ON}
+            if matched and _ON not in verdicts:
+                return outcomes
+        return outcomes | {_ON}
 
     def _rule(
         self, rule: Sequence[Json], key: tuple[str, str, str], packet: Packet, depth: int
     ) -> tuple[bool | None, set[str]]:
         """Whether a rule is met (None: perhaps), and what becomes of a packet then."""
-        met: bool | None = True
+        matched: bool | None = True
         for statement in rule:
             ((kind, body),) = statement.items()
             if kind == "match":
                 holds = _holds(body, packet.fields)
                 if holds is False:
                     return False, set()
-                met = met if holds else None
+                matched = matched if holds else None
             elif kind in {_ACCEPT, _DROP, "return"}:
-                return met, {kind}
+                return matched, {kind}
             elif kind == "reject":
-                return met, {_DROP}
+                return matched, {_DROP}
             elif kind in {"jump", "goto"}:
-                found = self._chain((*key[:2], body["target"]), packet, depth - 1)
-                if kind == "goto" and _ON in found:
-                    found = (found - {_ON}) | {"return"}
-                return met, found
+                target_verdicts = self._chain((*key[:2], body["target"]), packet, depth - 1)
+                if kind == "goto" and _ON in target_verdicts:
+                    target_verdicts = (target_verdicts - {_ON}) | {"return"}
+                return matched, target_verdicts
             elif kind not in _SILENT:
                 return None, set(_ANY)
-        return met, {_ON}
+        return matched, {_ON}
 
 
 def _holds(match: Json, fields: Mapping[str, str | int]) -> bool | None:
@@ -201,8 +201,8 @@ def _holds(match: Json, fields: Mapping[str, str | int]) -> bool | None:
         return None
     if match["op"] not in {"==", "in", "!="}:
         return None
-    found = value is not _OTHER and _among(match["right"], value)
-    return found if found is None or match["op"] != "!=" else not found
+    matched = value is not _OTHER and _among(match["right"], value)
+    return matched if matched is None or match["op"] != "!=" else not matched
 
 
 #: A field that our packets do not have, such as an IPv6 address.
@@ -235,8 +235,8 @@ def _carried(protocol: str, field: str, fields: Mapping[str, str | int]) -> obje
 def _among(right: Json, value: object) -> bool | None:
     match right:
         case {"set": list(items)} | list(items):
-            found = [_among(item, value) for item in items]
-            return True if True in found else None if None in found else False
+            matches = [_among(item, value) for item in items]
+            return True if True in matches else None if None in matches else False
         case {"range": [int(first), int(last)]}:
             return isinstance(value, int) and first <= value <= last
         case str() if right.startswith("@"):

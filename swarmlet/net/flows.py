@@ -150,11 +150,11 @@ def asked(found: dict[int, bytes]) -> tuple[bytes, int, bytes, int]:
 
 def _forget(stale: Callable[[Flow], bool]) -> int:
     with tracking() as sock:
-        gone = [flow for flow in filter(None, map(_flow, dump(sock))) if stale(flow)]
-        for flow in gone:
+        stale_flows = [flow for flow in filter(None, map(_flow, dump(sock))) if stale(flow)]
+        for flow in stale_flows:
             _ask(sock, _DELETE, _REQUEST | _ACK, flow.key)
             _acknowledged(sock)
-        return len(gone)
+        return len(stale_flows)
 
 
 def _ask(sock: socket.socket, kind: int, flags: int, body: bytes = b"") -> None:

@@ -168,8 +168,8 @@ class Forwarder:
 
     async def handshakes(self) -> tuple[dict[int, int], dict[int, int]]:
         """When tunnels of each lane last agreed on session keys, by node, in seconds (epoch)."""
-        made = self._plan.links.tunnels
-        return await encryption.handshakes(self._kernel, self._tables.peers.values(), made)
+        devices = self._plan.links.tunnels
+        return await encryption.handshakes(self._kernel, self._tables.peers.values(), devices)
 
     def cannot_tunnel(self) -> str:
         """Why this node will never exchange packets of encrypted networks as it is, or nothing."""
@@ -196,9 +196,11 @@ class Forwarder:
         """Take in who is plugged in now. Raises ForwardingFailed."""
         async with self._lock:
             ports = await self._kernel.ports()
-            numbers = await namespaces.numbers(self._commands, [one.namespace for one in guests])
-            met = zip(numbers, (one.places for one in guests), strict=True)
-            if not self._owners.meet(ports, met):
+            numbers = await namespaces.numbers(
+                self._commands, [guest.namespace for guest in guests]
+            )
+            namespace_owners = zip(numbers, (guest.places for guest in guests), strict=True)
+            if not self._owners.meet(ports, namespace_owners):
                 return
             self._know(self._owners.added(replace(self._facts, ports=ports)))
         self.set_tables(self._tables)
@@ -225,15 +227,15 @@ class Forwarder:
         """Set up a bridge that was just made, before containers are plugged into it."""
         name = self.bridge(network).name
         async with self._lock:
-            look = await self._kernel.look(self._tables)
-            if name not in look.bridges:
+            observed = await self._kernel.look(self._tables)
+            if name not in observed.bridges:
                 raise FailedPrecondition(f"there is no bridge {name} on this host")
-            self._indexes = look.indexes
+            self._indexes = observed.indexes
             if failures := self._kernel.write(bridge_sysctls(name)):
                 raise ForwardingFailed(f"bridge {name}", "; ".join(failures))
             self._bridges |= {name}
             # Rules name its hardware address.
-            self._know(replace(self._facts, gateways=look.facts.gateways))
+            self._know(replace(self._facts, gateways=observed.facts.gateways))
         self.set_tables(self._tables)
 
     async def build(self, network: NetworkRecord) -> bool:
@@ -254,19 +256,21 @@ class Forwarder:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep the kernel as the records want it, until cancelled; then it still is."""
-        ours = self._commands.ours
+        is_own_pid = self._commands.ours
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
                 self._hear,
                 functools.partial(
                     watch_links,
                     self._doubted,
-                    ours=ours,
+                    ours=is_own_pid,
                     port=self._commands.port,
                     indexes=lambda: self._indexes,
                 ),
             )
-            nursery.start_soon(self._hear, functools.partial(watch_rules, self._doubted, ours=ours))
+            nursery.start_soon(
+                self._hear, functools.partial(watch_rules, self._doubted, ours=is_own_pid)
+            )
             nursery.start_soon(self._mind_settings)
             await self._look_first()
             task_status.started()
@@ -278,9 +282,9 @@ class Forwarder:
         if self._tables.me:
             with contextlib.suppress(ForwardingFailed):
                 async with self._lock:
-                    look = await self._kernel.look(self._tables)
-                    self._know(self._added(look.facts))
-                    self._indexes = look.indexes
+                    observed = await self._kernel.look(self._tables)
+                    self._know(self._added(observed.facts))
+                    self._indexes = observed.indexes
 
     async def _await_owners(self) -> None:
         """Without them the rules would be laxer than those that are there."""
@@ -291,10 +295,12 @@ class Forwarder:
     async def observe(self) -> tuple[Plan, Observed]:
         """The plan as the records are now, and what the host holds instead."""
         async with self._lock:
-            look = await self._kernel.look(self._tables)
-            wanted = plan(self._tables, self._added(look.facts), self._plan)
-            look = await self._kernel.look(self._tables, wanted.links.sysctls)
-            return wanted, Observed(look.links, await self._listings(wanted), look.bridges)
+            observed = await self._kernel.look(self._tables)
+            desired = plan(self._tables, self._added(observed.facts), self._plan)
+            observed = await self._kernel.look(self._tables, desired.links.sysctls)
+            return desired, Observed(
+                observed.links, await self._listings(desired), observed.bridges
+            )
 
     async def differences(self) -> list[str]:
         """Each thing in which the host is not as the records want it; it is only looked at."""
@@ -302,13 +308,13 @@ class Forwarder:
 
     async def firewalls(self) -> tuple[tuple[Refusal, ...], tuple[str, ...]]:
         """Chains of other programs that refuse what this node needs, and who may do so."""
-        wanted = packets(
+        samples = packets(
             data_port=self._tables.data_port,
             control_port=self._tables.control_port,
             underlay=self._facts.underlay,
             encrypted=bool(self.planned().links.tunnels),
         )
-        return await foreign_firewalls.refusals(self._nft, wanted)
+        return await foreign_firewalls.refusals(self._nft, samples)
 
     async def repair(self) -> None:
         """Look at everything now, and repair it."""
@@ -352,8 +358,8 @@ class Forwarder:
 
     async def _unlink(self) -> None:
         """Remove all that is ours beside the tables."""
-        look = await self._kernel.look(Tables())
-        await self._kernel.finish(changes(look.links, Links()))
+        observed = await self._kernel.look(Tables())
+        await self._kernel.finish(changes(observed.links, Links()))
 
     async def _hear(self, watch: Callable[[], Awaitable[None]]) -> None:
         """Listen for ever; without it, foreign changes wait for the next minute's look."""
@@ -368,10 +374,10 @@ class Forwarder:
         while True:
             await trio.sleep_until(next_tick(trio.current_time(), MIND_SETTINGS))
             async with self._lock:
-                wanted = self._plan.links.sysctls if self._sure else {}
-                found = self._kernel.settings(wanted)
+                desired = self._plan.links.sysctls if self._sure else {}
+                actual = self._kernel.settings(desired)
                 other = self._sure and self._kernel.bridge_nf() != self._facts.bridge_nf
-            if other or any(wanted[key] != value for key, value in found.items()):
+            if other or any(desired[key] != value for key, value in actual.items()):
                 self._doubted(News.LINKS)
 
     async def _loop(self) -> None:
@@ -400,26 +406,28 @@ class Forwarder:
 
     async def _wait(self) -> None:
         """Until there is something to do."""
-        at = min(self._doubts.next_look, self._encryption.mend_at)
-        with trio.move_on_at(max(at, 0.0) if self._tables.me else math.inf):
+        deadline = min(self._doubts.next_look, self._encryption.mend_at)
+        with trio.move_on_at(max(deadline, 0.0) if self._tables.me else math.inf):
             await self._wake.wait()
         self._wake = trio.Event()
 
     async def _step(self, tables: Tables) -> None:
         """Make the kernel what these records want."""
-        sure, self._sure = self._sure, False
+        was_in_sync, self._sure = self._sure, False
         now = trio.current_time()
-        doubt = self._doubts.due(now, all_of_it=not sure or now >= self._encryption.mend_at)
+        to_check = self._doubts.due(
+            now, all_of_it=not was_in_sync or now >= self._encryption.mend_at
+        )
         facts = self._facts
-        if not doubt and tables is self._plan.tables and facts is self._planned_by:
-            self._sure = sure
+        if not to_check and tables is self._plan.tables and facts is self._planned_by:
+            self._sure = was_in_sync
             return
-        if not doubt:
+        if not to_check:
             await self._advance(plan(tables, facts, self._plan))
             self._planned_by = facts
             return
         self._doubts.looking(now)
-        await self._check(tables, doubt, sure=sure)
+        await self._check(tables, to_check, sure=was_in_sync)
 
     async def _advance(self, new: Plan) -> None:
         """From the plan that the kernel holds to a new one."""
@@ -427,17 +435,17 @@ class Forwarder:
         script = update(self._plan.rules, new.rules)
         await self._encryption.make(self._kernel, todo, planned=self._facts)
         await self._kernel.apply(todo)
-        anew = script is None
+        full_reload = script is None
         if script != "":
             try:
                 await self._nft.run(replacement(new.rules) if script is None else script)
             except ForwardingFailed:
-                if anew:
+                if full_reload:
                     raise
                 # Somebody changed what the script builds on, and what the tables noted is gone.
                 await self._nft.run(replacement(new.rules))
-                self._seated, anew = frozenset(), True
-        await self._end_flows(new, anew=anew)
+                self._seated, full_reload = frozenset(), True
+        await self._end_flows(new, anew=full_reload)
         await self._seat()
         await self._kernel.finish(todo)
         self._plan, self._sure = new, True
@@ -446,33 +454,33 @@ class Forwarder:
     async def _check(self, tables: Tables, doubt: News, *, sure: bool) -> None:
         """Look at the host, and make it as planned, whatever it is now."""
         old = self._plan
-        wanted = plan(tables, self._facts, old)
-        look = await self._kernel.look(tables, wanted.links.sysctls)
-        self._journal.engine_chain(self._facts.accept_chain, look.facts.accept_chain)
-        self._owners.forget(look.facts.ports)
-        self._know(facts := self._added(look.facts))
-        self._indexes = look.indexes
-        new = plan(tables, facts, wanted)
+        desired = plan(tables, self._facts, old)
+        observed = await self._kernel.look(tables, desired.links.sysctls)
+        self._journal.engine_chain(self._facts.accept_chain, observed.facts.accept_chain)
+        self._owners.forget(observed.facts.ports)
+        self._know(facts := self._added(observed.facts))
+        self._indexes = observed.indexes
+        new = plan(tables, facts, desired)
         listings = await self._listings(new) if News.RULES in doubt else None
         if sure:
-            self._report(old, look, listings)
-        todo = changes(look.links, new.links)
+            self._report(old, observed, listings)
+        todo = changes(observed.links, new.links)
         await self._encryption.make(self._kernel, todo, planned=self._facts)
         await self._kernel.apply(todo)
-        anew = not sure or listings is not None
+        full_reload = not sure or listings is not None
         if listings is not None and listings == _expected(new):
             pass
         elif listings is not None or (script := update(old.rules, new.rules)) is None:
             await self._nft.run(replacement(new.rules))
             # While they were others, anybody may have spoken in anybody's name.
-            self._seated, anew = frozenset(), True
+            self._seated, full_reload = frozenset(), True
         elif script:
             await self._nft.run(script)
-        await self._end_flows(new, anew=anew)
+        await self._end_flows(new, anew=full_reload)
         await self._seat()
         await self._kernel.finish(todo)
         self._plan, self._planned_by, self._sure = new, facts, True
-        self._bridges, self._ports = look.bridges, frozenset(look.facts.ports)
+        self._bridges, self._ports = observed.bridges, frozenset(observed.facts.ports)
         self._journal.left_out(new.problems)
 
     async def _end_flows(self, new: Plan, *, anew: bool) -> None:
@@ -497,18 +505,18 @@ class Forwarder:
         self._seated = frozenset(port.number for port in ports.values())
 
     async def _listings(self, wanted: Plan) -> dict[str, Seen]:
-        found: dict[str, Seen] = {}
+        listings: dict[str, Seen] = {}
         for key, table in wanted.rules.items():
             listing = await self._nft.listing(f"table {table.ref}")
             if listing is not None:
-                found[key] = seen(listing, table)
-        return found
+                listings[key] = seen(listing, table)
+        return listings
 
     def _report(self, old: Plan, look: Look, listings: dict[str, Seen] | None) -> None:
         """Name what others changed; what is only newly wanted, or gone, is no difference."""
         rules = _expected(old) if listings is None else listings
-        stood = standing(old, self._bridges, self._ports & look.facts.ports.keys())
-        self._journal.repaired(differences(stood, Observed(look.links, rules, look.bridges)))
+        baseline = standing(old, self._bridges, self._ports & look.facts.ports.keys())
+        self._journal.repaired(differences(baseline, Observed(look.links, rules, look.bridges)))
 
     def _reached(self, number: int) -> None:
         self._applied = number

@@ -43,43 +43,43 @@ def frontends(
     topology: Topology, service: ServiceRecord | None, tasks: Iterable[Placed]
 ) -> Frontends:
     """Those of a service, for which these of its tasks may answer."""
-    made = Frontends()
+    service_frontends = Frontends()
     if service is None or not service.id.isalnum():
-        return made
+        return service_frontends
     serving = [
-        (task, places)
-        for task, places in tasks
+        (task, addresses)
+        for task, addresses in tasks
         if task.serving and task.weight > 0 and task.node in topology.ready
     ]
-    for place in service.attachments:
-        vip, network = place.address, place.network_id
+    for attachment in service.attachments:
+        vip, network = attachment.address, attachment.network_id
         if network in topology.networks and is_address(vip):
             name = f"v_{service.id}_{network}"
             backends = _backends(topology, serving, network)
-            made.vips[vip] = f"goto {name}"
-            made.balanced[vip] = backends
-            made.chains[name] = _vip_chain(backends, sticky=service.sticky)
+            service_frontends.vips[vip] = f"goto {name}"
+            service_frontends.balanced[vip] = backends
+            service_frontends.chains[name] = _vip_chain(backends, sticky=service.sticky)
     outlet = _outlet(topology, service, serving) if service.ports else ()
     for port in service.ports:
-        _publish(made, service, port, outlet)
-    return made
+        _publish(service_frontends, service, port, outlet)
+    return service_frontends
 
 
 def _publish(
     made: Frontends, service: ServiceRecord, port: PublishedPort, backends: Backends
 ) -> None:
-    frontend, at = f"{port.protocol} . {port.published}", service.publish_address
-    if port.protocol not in PROTOCOLS or (at and not is_address(at)):
-        made.problems.append(f"port {frontend} at {at or 'all addresses'}: not valid")
+    frontend, address = f"{port.protocol} . {port.published}", service.publish_address
+    if port.protocol not in PROTOCOLS or (address and not is_address(address)):
+        made.problems.append(f"port {frontend} at {address or 'all addresses'}: not valid")
         return
-    where = made.ports
-    if at:
-        where, frontend = made.ports_at, f"{at} . {frontend}"
-    if frontend in where:
+    port_map = made.ports
+    if address:
+        port_map, frontend = made.ports_at, f"{address} . {frontend}"
+    if frontend in port_map:
         made.problems.append(f"port {frontend}: service {service.name} publishes it twice")
         return
     name = "p_" + frontend.replace(" . ", "_").replace(".", "_")
-    where[frontend] = f"goto {name}"
+    port_map[frontend] = f"goto {name}"
     made.balanced[frontend] = backends
     made.chains[name] = _port_chain(port, backends, sticky=service.sticky)
     if port.protocol == "udp":
@@ -89,8 +89,8 @@ def _publish(
 def _backends(topology: Topology, serving: Iterable[Placed], network: str) -> Backends:
     return tuple(
         Backend(address, task.weight)
-        for task, places in serving
-        if (address := places.get(network)) and topology.passes(task.node, network)
+        for task, addresses in serving
+        if (address := addresses.get(network)) and topology.passes(task.node, network)
     )
 
 
@@ -101,20 +101,20 @@ def _outlet(topology: Topology, service: ServiceRecord, serving: Iterable[Placed
     them: then it is reached by one of its own.
     """
     order = {
-        place.network_id: at
-        for at, place in enumerate(service.attachments)
-        if place.network_id in topology.networks
+        attachment.network_id: index
+        for index, attachment in enumerate(service.attachments)
+        if attachment.network_id in topology.networks
     }
 
     def rank(network: str) -> tuple[bool, bool, int, str]:
         internal = topology.networks[network].internal
         return network not in order, internal, order.get(network, 0), network
 
-    usual = min(order, key=rank, default="")
+    preferred = min(order, key=rank, default="")
     return tuple(
-        Backend(places[network], task.weight)
-        for task, places in serving
-        for network in (usual if usual in places else min(places, key=rank),)
+        Backend(addresses[network], task.weight)
+        for task, addresses in serving
+        for network in (preferred if preferred in addresses else min(addresses, key=rank),)
         if topology.passes(task.node, network)
     )
 
@@ -129,5 +129,5 @@ def _vip_chain(backends: Backends, *, sticky: bool) -> Chain:
 def _port_chain(port: PublishedPort, backends: Backends, *, sticky: bool) -> Chain:
     if not backends:
         return Chain((f"ct mark set ct mark or {EMPTY:#x}",))
-    to = redirect(backends, sticky=sticky, port=port.target)
-    return Chain((f"ct mark set ct mark or {PUBLISHED:#x}", f"meta l4proto {port.protocol} {to}"))
+    dnat = redirect(backends, sticky=sticky, port=port.target)
+    return Chain((f"ct mark set ct mark or {PUBLISHED:#x}", f"meta l4proto {port.protocol} {dnat}"))

@@ -35,22 +35,24 @@ class Chains(msgspec.Struct, frozen=True):
 
 async def look(commands: Commands) -> Chains:
     """Read the chains; none where there is no iptables."""
-    held = {}
+    rules_by_chain = {}
     for chain in (RAW_CHAIN, INPUT_CHAIN, *ACCEPT_CHAINS):
         try:
             output = await commands.run("iptables", "-w", *_words("-S", chain))
         except ForwardingFailed:
             return Chains()
         if output.status == 0:
-            held[chain] = output.stdout.decode(errors="replace").splitlines()
-    return judge(held)
+            rules_by_chain[chain] = output.stdout.decode(errors="replace").splitlines()
+    return judge(rules_by_chain)
 
 
 def judge(held: dict[str, list[str]]) -> Chains:
     """What the rules of these chains mean for us."""
-    ours = {chain for chain, rules in held.items() if f"-A {_name(chain)} {_rule(chain)}" in rules}
+    installed = {
+        chain for chain, rules in held.items() if f"-A {_name(chain)} {_rule(chain)}" in rules
+    }
     return Chains(
-        accept=frozenset(ours),
+        accept=frozenset(installed),
         accept_chain=next((c for c in ACCEPT_CHAINS if c in held and _decides(c, held[c])), ""),
         guarded=frozenset(c for c in (INPUT_CHAIN, RAW_CHAIN) if _refuses(c, held.get(c, []))),
     )

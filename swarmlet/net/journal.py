@@ -34,10 +34,10 @@ class Journal:
 
     def left_out(self, problems: Iterable[str]) -> None:
         """Say what the plan leaves out."""
-        found = frozenset(problems)
-        for problem in sorted(found - self._problems)[:NAMED]:
+        current = frozenset(problems)
+        for problem in sorted(current - self._problems)[:NAMED]:
             log.warning("forwarding-left-out", problem=problem)
-        self._problems = found
+        self._problems = current
 
     def failed(self, exc: ForwardingFailed) -> None:
         """Say why the kernel lags behind."""

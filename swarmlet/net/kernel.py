@@ -84,8 +84,8 @@ class Kernel:
             tunnels = await self.wireguard.look(
                 d for d in devices if d.get("ifname") in LANE_DEVICES
             )
-            look = _look(tables, documents, chains, sysctls or {})
-            return replace(look, links=replace(look.links, tunnels=tunnels))
+            observed = _look(tables, documents, chains, sysctls or {})
+            return replace(observed, links=replace(observed.links, tunnels=tunnels))
         except (ValueError, KeyError, TypeError) as exc:
             raise ForwardingFailed("ip", f"unexpected output: {exc!r}") from exc
 
@@ -162,8 +162,8 @@ class Kernel:
 
         Devices that are not there (yet) have none.
         """
-        if of_host := sysctls.keys() & host_sysctls().keys():
-            self._remember(sorted(of_host))
+        if host_keys := sysctls.keys() & host_sysctls().keys():
+            self._remember(sorted(host_keys))
         failures: list[str] = []
         for key, value in sysctls.items():
             try:
@@ -203,8 +203,8 @@ class Kernel:
         if not lines:
             return []
         # -force: go on after a line that fails; what is right need not wait for what is not.
-        words = (program, "-force", "-batch", "-")
-        output = await self._commands.run(*words, stdin="\n".join(lines) + "\n")
+        argv = (program, "-force", "-batch", "-")
+        output = await self._commands.run(*argv, stdin="\n".join(lines) + "\n")
         return [f"{program}: {output.stderr.decode(errors='replace')}"] if output.status else []
 
     def _remember(self, keys: list[str]) -> None:
@@ -262,27 +262,29 @@ def _look(
     sysctls: dict[str, str],
 ) -> Look:
     devices, routes, rules, neighbours, fdb = documents
-    ours = {d["ifname"]: d for d in devices if d.get("ifname") in OUR_DEVICES}
+    own_devices = {d["ifname"]: d for d in devices if d.get("ifname") in OUR_DEVICES}
     return Look(
         _facts(tables, devices, chains),
         Links(
             devices={
-                name: _vxlan(device) for name, device in ours.items() if name not in LANE_DEVICES
+                name: _vxlan(device)
+                for name, device in own_devices.items()
+                if name not in LANE_DEVICES
             },
             addresses=frozenset(
                 f"{address['local']}/{address['prefixlen']} dev {name}"
-                for name, device in ours.items()
+                for name, device in own_devices.items()
                 for address in _addresses(device)
             ),
             fdb={
                 f"{entry['mac']} dev {entry['ifname']}": entry["dst"]
                 for entry in fdb
-                if entry.get("ifname") in ours and "dst" in entry
+                if entry.get("ifname") in own_devices and "dst" in entry
             },
             neighbours={
                 f"{entry['dst']} dev {entry['dev']}": entry.get("lladdr", "")
                 for entry in neighbours
-                if entry.get("dev") in ours and ":" not in entry["dst"]
+                if entry.get("dev") in own_devices and ":" not in entry["dst"]
             },
             rules=dict(map(_rule, filter(_is_ours, rules))),
             routes=dict(map(_route, routes)),
@@ -297,7 +299,7 @@ def _look(
         ),
         _bridges(devices),
         Indexes(
-            frozenset(d["ifindex"] for d in ours.values()),
+            frozenset(d["ifindex"] for d in own_devices.values()),
             frozenset(d["ifindex"] for d in devices if d["ifname"] in _bridges(devices)),
             bearer["ifindex"] if (bearer := _bearer(tables, devices)) else 0,
         ),
@@ -306,17 +308,17 @@ def _look(
 
 def _documents(answers: bytes) -> list[list[dict[str, Any]]]:
     """The answers to our questions: several JSON texts, one after the other."""
-    text, decoder, found, at = answers.decode(errors="replace"), json.JSONDecoder(), [], 0
-    while at < len(text):
-        document, at = decoder.raw_decode(text, at)
-        found.append(document)
-        while at < len(text) and text[at].isspace():
-            at += 1
-    return found
+    text, decoder, documents, offset = answers.decode(errors="replace"), json.JSONDecoder(), [], 0
+    while offset < len(text):
+        document, offset = decoder.raw_decode(text, offset)
+        documents.append(document)
+        while offset < len(text) and text[offset].isspace():
+            offset += 1
+    return documents
 
 
 def _facts(tables: Tables, devices: list[dict[str, Any]], chains: Chains) -> HostFacts:
-    bearer, ours = _bearer(tables, devices), _bridges(devices)
+    bearer, bridges = _bearer(tables, devices), _bridges(devices)
     # Loopback may hold a node's address; that says nothing of where packets go.
     underlay = bearer if bearer and bearer["ifname"] != "lo" else None
     return HostFacts(
@@ -327,7 +329,7 @@ def _facts(tables: Tables, devices: list[dict[str, Any]], chains: Chains) -> Hos
         accept_chain=chains.accept_chain,
         guarded=chains.guarded,
         ports=_ports(devices),
-        gateways=frozenset(d["address"] for d in devices if d["ifname"] in ours),
+        gateways=frozenset(d["address"] for d in devices if d["ifname"] in bridges),
     )
 
 
@@ -337,16 +339,16 @@ def _bridge_nf() -> bool:
 
 def _bearer(tables: Tables, devices: list[dict[str, Any]]) -> dict[str, Any] | None:
     """The device that bears the address by which peers know this node."""
-    own = next((p.addr for p in tables.peers.values() if p.number == tables.me), "")
-    return next((d for d in devices if any(a["local"] == own for a in _addresses(d))), None)
+    own_addr = next((p.addr for p in tables.peers.values() if p.number == tables.me), "")
+    return next((d for d in devices if any(a["local"] == own_addr for a in _addresses(d))), None)
 
 
 def _ports(devices: list[dict[str, Any]]) -> dict[str, Port]:
-    ours = _bridges(devices)
+    bridges = _bridges(devices)
     return {
         d["ifname"]: Port(d["master"], d["ifindex"], d.get("link_netnsid", UNKNOWN))
         for d in devices
-        if d.get("master") in ours
+        if d.get("master") in bridges
     }
 
 
@@ -382,9 +384,9 @@ def _is_ours(rule: dict[str, Any]) -> bool:
 def _rule(rule: dict[str, Any]) -> tuple[str, str]:
     if "nop" in rule:
         return str(rule["priority"]), "nop"
-    to = f"goto {rule['goto']}" if "goto" in rule else f"lookup {rule.get('table', '')}"
-    to = rule.get("action", to)
-    return f"{rule['priority']} fwmark {rule.get('fwmark', 0)}/{rule.get('fwmask', 0)}", to
+    action = f"goto {rule['goto']}" if "goto" in rule else f"lookup {rule.get('table', '')}"
+    action = rule.get("action", action)
+    return f"{rule['priority']} fwmark {rule.get('fwmark', 0)}/{rule.get('fwmask', 0)}", action
 
 
 def _route(route: dict[str, Any]) -> tuple[str, str]:
@@ -394,18 +396,18 @@ def _route(route: dict[str, Any]) -> tuple[str, str]:
         key += f" table {table}"
     if route.get("type", "unicast") != "unicast":
         return f"{route['type']} {key}", ""
-    words = [f"via {route['gateway']}"] if "gateway" in route else []
-    words.append(f"dev {route.get('dev', '')}")
-    words += ["onlink"] if "onlink" in route.get("flags", ()) else []
-    words += [f"src {route['prefsrc']}"] if "prefsrc" in route else []
-    words += [f"mtu {metric['mtu']}" for metric in route.get("metrics", ()) if "mtu" in metric]
-    return key, " ".join(words)
+    parts = [f"via {route['gateway']}"] if "gateway" in route else []
+    parts.append(f"dev {route.get('dev', '')}")
+    parts += ["onlink"] if "onlink" in route.get("flags", ()) else []
+    parts += [f"src {route['prefsrc']}"] if "prefsrc" in route else []
+    parts += [f"mtu {metric['mtu']}" for metric in route.get("metrics", ()) if "mtu" in metric]
+    return key, " ".join(parts)
 
 
 def _settings(keys: Iterable[str]) -> dict[str, str]:
     """Those that exist, of these."""
-    found: dict[str, str] = {}
+    values: dict[str, str] = {}
     for key in keys:
         with contextlib.suppress(OSError):
-            found[key] = (_SYSCTLS / key).read_text().strip()
-    return found
+            values[key] = (_SYSCTLS / key).read_text().strip()
+    return values

@@ -117,21 +117,22 @@ def changes(have: Links, want: Links) -> Changes:
         for address, device in (key.split(" dev "),)
     ]
     ip += [
-        f"route replace {dst} {to} proto {PROTOCOL}" for dst, to in _new(have.routes, want.routes)
+        f"route replace {dst} {nexthop} proto {PROTOCOL}"
+        for dst, nexthop in _new(have.routes, want.routes)
     ]
     # From the last: the first one's "goto" needs its target.
-    for rule, to in sorted(_new(have.rules, want.rules), key=_preference, reverse=True):
+    for rule, action in sorted(_new(have.rules, want.rules), key=_preference, reverse=True):
         ip += [_no_rule(rule, have.rules[rule])] if rule in have.rules else []
-        ip.append(f"rule add pref {rule} {to} protocol {PROTOCOL}")
+        ip.append(f"rule add pref {rule} {action} protocol {PROTOCOL}")
     ip += [f"link set {port} type bridge_slave hairpin on" for port in want.hairpin - have.hairpin]
-    stays = [key for key in have.fdb if _device_of(key) in want.devices]
+    retained = [key for key in have.fdb if _device_of(key) in want.devices]
     return Changes(
         tunnels=tunnels,
         ip=ip,
         bridge=[
             f"fdb replace {key} dst {host} self permanent" for key, host in _new(have.fdb, want.fdb)
         ]
-        + [f"fdb del {key} self" for key in stays if key not in want.fdb],
+        + [f"fdb del {key} self" for key in retained if key not in want.fdb],
         sysctls=dict(_new(have.sysctls, want.sysctls)),
         accept=sorted(want.accept - have.accept),
         removals=_removals(have, want),
@@ -157,39 +158,39 @@ def _removals(have: Links, want: Links) -> list[str]:
     lines = [f"route del {dst} proto {PROTOCOL}" for dst in have.routes if dst not in want.routes]
     # From the first: once the skip is gone, nothing points at its target.
     lines += [
-        _no_rule(rule, to)
-        for rule, to in sorted(have.rules.items(), key=_preference)
+        _no_rule(rule, action)
+        for rule, action in sorted(have.rules.items(), key=_preference)
         if rule not in want.rules
     ]
     lines += [f"link del {name}" for name in have.devices if name not in want.devices]
     # With a device everything goes that is on it.
-    stay = want.devices.keys() | want.tunnels.keys()
+    retained = want.devices.keys() | want.tunnels.keys()
     lines += [
         f"neigh del {key}"
         for key in have.neighbours
-        if key not in want.neighbours and _device_of(key) in stay
+        if key not in want.neighbours and _device_of(key) in retained
     ]
     lines += [
         f"address del {address}"
         for address in have.addresses - want.addresses
-        if _device_of(address) in stay
+        if _device_of(address) in retained
     ]
     return lines
 
 
 def _device(name: str, have: Links, should: Vxlan) -> tuple[list[str], Links]:
     """Commands for a VXLAN device, and what is left of ``have`` after them."""
-    is_ = have.devices.get(name)
-    if is_ == should:
+    existing = have.devices.get(name)
+    if existing == should:
         return [], have
     # A device's identity cannot be changed; a new one starts with nothing. A new hardware address
     # takes all neighbours along, and an old number's address may be another node's by now.
-    if is_ is not None and replace(is_, mtu=should.mtu, up=True) == should:
+    if existing is not None and replace(existing, mtu=should.mtu, up=True) == should:
         return [f"link set {name} mtu {should.mtu} up"], have
     kind = f"type vxlan id {should.vni} dstport {should.port} nolearning ttl 64"
     kind += f" local {should.local}" if should.local else ""
     return [
-        *([f"link del {name}"] if is_ else []),
+        *([f"link del {name}"] if existing else []),
         f"link add {name} address {should.mac} mtu {should.mtu} {kind}",
         f"link set {name} up",
     ], without(have, name)
@@ -198,22 +199,25 @@ def _device(name: str, have: Links, should: Vxlan) -> tuple[list[str], Links]:
 def _tunnels(have: Links, want: Links) -> tuple[list[TunnelChange], Links]:
     """Changes of tunnels that shall be, and what is left of ``have`` after them."""
     changed: list[TunnelChange] = []
-    for name, should in want.tunnels.items():
-        is_ = have.tunnels.get(name)
-        if is_ == should:
+    for name, tunnel in want.tunnels.items():
+        existing = have.tunnels.get(name)
+        if existing == tunnel:
             continue
-        anew = is_ is None or replace(is_, mtu=should.mtu, up=True, peers=should.peers) != should
-        if anew:
+        recreate = (
+            existing is None
+            or replace(existing, mtu=tunnel.mtu, up=True, peers=tunnel.peers) != tunnel
+        )
+        if recreate:
             have = without(have, name)
-        had = {} if is_ is None or anew else is_.peers
+        old_peers = {} if existing is None or recreate else existing.peers
         changed.append(
             TunnelChange(
                 name=name,
-                wanted=should,
-                exists=is_ is not None,
-                anew=anew,
-                peers={k: peer for k, peer in should.peers.items() if had.get(k) != peer},
-                gone=tuple(key for key in had if key not in should.peers),
+                wanted=tunnel,
+                exists=existing is not None,
+                anew=recreate,
+                peers={k: peer for k, peer in tunnel.peers.items() if old_peers.get(k) != peer},
+                gone=tuple(key for key in old_peers if key not in tunnel.peers),
             )
         )
     return changed, have

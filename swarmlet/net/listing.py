@@ -15,7 +15,7 @@ class Seen(msgspec.Struct, frozen=True):
 
 def seen(document: bytes, planned: Table) -> Seen:
     """Read the listing of a table; what packets filled is none of the plan's business."""
-    theirs = {name for name, elements in planned.sets.items() if elements.filled_by_packets}
+    dynamic_sets = {name for name, elements in planned.sets.items() if elements.filled_by_packets}
     sets: dict[str, dict[str, str]] = {}
     chains: dict[str, list[str]] = {}
     hooks: set[str] = set()
@@ -23,7 +23,7 @@ def seen(document: bytes, planned: Table) -> Seen:
         ((kind, body),) = entry.items()
         if kind in {"set", "map"}:
             name = body["name"]
-            sets[name] = {} if name in theirs else dict(map(_item, body.get("elem", ())))
+            sets[name] = {} if name in dynamic_sets else dict(map(_item, body.get("elem", ())))
         elif kind == "chain":
             chains.setdefault(body["name"], [])
             if body.get("policy") == "accept":

@@ -36,8 +36,8 @@ def sources(local: Local) -> dict[str, frozenset[str]]:
     """
     return {
         address: addresses
-        for places in local.values()
-        for addresses in (frozenset(places.values()),)
+        for by_network in local.values()
+        for addresses in (frozenset(by_network.values()),)
         for address in addresses
     }
 
@@ -45,12 +45,12 @@ def sources(local: Local) -> dict[str, frozenset[str]]:
 def ip_sets(topology: Topology, bridges: Iterable[Bridge], local: Local) -> dict[str, Elements]:
     """Those of table ``ip swarmlet`` that are the same whatever runs on other nodes."""
     names = [f'"{bridge.name}"' for bridge in bridges]
-    doors = _doors(topology) | dict.fromkeys(names, f"goto {FROM_TASK}")
-    selves = (f"{a} . {b}" for a, all_ in sources(local).items() for b in all_)
+    input_verdicts = _doors(topology) | dict.fromkeys(names, f"goto {FROM_TASK}")
+    hairpins = (f"{a} . {b}" for a, all_ in sources(local).items() for b in all_)
     sets = _topology_sets(topology) | {
         "bridges": _set("ifname", names),
-        "doors": Elements("type ifname : verdict", doors),
-        "selves": _set("ipv4_addr . ipv4_addr", selves),
+        "doors": Elements("type ifname : verdict", input_verdicts),
+        "selves": _set("ipv4_addr . ipv4_addr", hairpins),
         # Filled by the rules: where UDP flows go. Most backends have none.
         "datagrams": Elements("type ipv4_addr; size 65535; flags dynamic", {}),
         "sources": _set("ifname . ipv4_addr", _sources(local)),
@@ -113,25 +113,27 @@ def _egress(topology: Topology, local: Local) -> Iterator[str]:
 
     The engine may lead the default route of such a task through the internal one.
     """
-    for places in local.values():
-        internal = [places[network] for network in places if topology.networks[network].internal]
-        if len(internal) < len(places):
+    for addresses in local.values():
+        internal = [
+            addresses[network] for network in addresses if topology.networks[network].internal
+        ]
+        if len(internal) < len(addresses):
             yield from internal
 
 
 def _sources(local: Local) -> Iterator[str]:
     """Which source addresses a bridge may bring: all of every task that is plugged into it."""
-    for places in local.values():
-        for network in places:
-            for address in places.values():
+    for addresses in local.values():
+        for network in addresses:
+            for address in addresses.values():
                 yield f'"{bridge_name(network)}" . {address}'
 
 
 def bridge_sets(topology: Topology, host: HostFacts, local: Local) -> dict[str, Elements]:
     """Whose a port is, and what it may bring; and what the others may not, or may."""
-    theirs = sources(local)
+    task_sources = sources(local)
     owners = {name: port.owner for name, port in sorted(host.ports.items()) if port.owner}
-    taken = {owner.address for owner in owners.values()}
+    owned = {owner.address for owner in owners.values()}
     return {
         "overlay": _ranges("ipv4_addr", (n.subnet for n in topology.networks.values())),
         "owned": _set("ifname", (f'"{name}"' for name in owners)),
@@ -140,11 +142,13 @@ def bridge_sets(topology: Topology, host: HostFacts, local: Local) -> dict[str, 
             (
                 f'"{name}" . {address}'
                 for name, owner in owners.items()
-                for address in sorted(theirs.get(owner.address, {owner.address}))
+                for address in sorted(task_sources.get(owner.address, {owner.address}))
             ),
         ),
         "macs": _set("ifname . ether_addr", (f'"{n}" . {o.mac}' for n, o in owners.items())),
         "taken": _set("ether_addr", (owner.mac for owner in owners.values())),
         "gateways": _set("ether_addr", sorted(host.gateways)),
-        "unclaimed": _set("ipv4_addr", (one for one in theirs if one not in taken)),
+        "unclaimed": _set(
+            "ipv4_addr", (address for address in task_sources if address not in owned)
+        ),
     }

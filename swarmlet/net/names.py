@@ -103,10 +103,10 @@ class Names:
         self._networks = tables.networks
         self._subnets = {n: _Subnet(network.subnet) for n, network in tables.networks.items()}
         self._tasks = {
-            place.address: task
+            attachment.address: task
             for task in tables.tasks.values()
-            for place in task.attachments
-            if place.address
+            for attachment in task.attachments
+            if attachment.address
         }
         zones = {n: _Zone(r) for n, r in tables.networks.items() if not _is_ingress(r)}
         _fill(zones, tables)
@@ -121,7 +121,7 @@ class Names:
         """
         task = self._tasks.get(address)
         if task is not None:
-            networks = [place.network_id for place in task.attachments]
+            networks = [attachment.network_id for attachment in task.attachments]
             return self._asker(networks, self._nameservers.get(task.id, ()))
         number = _number(address)
         networks = [n for n, subnet in self._subnets.items() if number in subnet]
@@ -136,31 +136,31 @@ class Names:
                 return Answer(Kind.ADDRESSES, entry.addresses, ttl=entry.ttl)
             return _EMPTY
         if rtype in (PTR, ANY) and (address := _reversed(name)):
-            found = self._pointer(asker, address)
-            if found is not None:
-                return found
+            pointer = self._pointer(asker, address)
+            if pointer is not None:
+                return pointer
         return _CLOSED if asker.closed else _FOREIGN
 
     def _asker(self, networks: Iterable[str], nameservers: tuple[str, ...]) -> Asker:
-        named = tuple(n for n in networks if n in self._zones)
+        zone_ids = tuple(n for n in networks if n in self._zones)
         return Asker(
-            named,
+            zone_ids,
             nameservers,
             # Published ports are a way in, so the ingress network does not count.
-            closed=bool(named) and all(self._networks[n].internal for n in named),
+            closed=bool(zone_ids) and all(self._networks[n].internal for n in zone_ids),
         )
 
     def _find(self, asker: Asker, name: str) -> "_Entry | None":
         """The first network whose entry has addresses, else any entry."""
-        known = None
+        fallback = None
         for label, networks in self._readings(asker, name):
             for network_id in networks:
                 entry = self._zones[network_id].get(label)
                 if entry is not None:
                     if entry.addresses:
                         return entry
-                    known = entry
-        return known
+                    fallback = entry
+        return fallback
 
     def _readings(self, asker: Asker, name: str) -> Iterator[tuple[str, Sequence[str]]]:
         """``a.b.c`` may be a name, ``a.b`` in network ``c``, or ``a`` in network ``b.c``."""
@@ -180,8 +180,10 @@ class Names:
                 full = f"{name}.{self._networks[network_id].name}"
                 return Answer(Kind.POINTER, name=full, ttl=VIP_TTL)
         number = _number(address)
-        ours = number in _NODES or any(number in subnet for subnet in self._subnets.values())
-        return _ABSENT if ours else None
+        is_cluster_address = number in _NODES or any(
+            number in subnet for subnet in self._subnets.values()
+        )
+        return _ABSENT if is_cluster_address else None
 
 
 def pick(items: Sequence[Item], count: int, rng: Rng) -> list[Item]:
@@ -189,11 +191,11 @@ def pick(items: Sequence[Item], count: int, rng: Rng) -> list[Item]:
 
     Shuffled, not rotated: in a rotation the neighbour of a dead one would get all of its share.
     """
-    left = list(items)
-    for i in range(min(count, len(left) - 1)):
-        j = i + int(rng.random() * (len(left) - i))
-        left[i], left[j] = left[j], left[i]
-    return left[:count]
+    remaining = list(items)
+    for i in range(min(count, len(remaining) - 1)):
+        j = i + int(rng.random() * (len(remaining) - i))
+        remaining[i], remaining[j] = remaining[j], remaining[i]
+    return remaining[:count]
 
 
 def _is_ingress(network: NetworkRecord) -> bool:
@@ -232,9 +234,11 @@ class _Zone:
     def names(self) -> dict[str, _Entry]:
         """All names, each once."""
         merged: dict[str, _Entry] = {}
-        for name, places in self._tasks.items():
-            serving = tuple(address for address, serves in places if serves)
-            merged[name] = _Entry(serving or tuple(address for address, _ in places), TASK_TTL)
+        for name, task_addresses in self._tasks.items():
+            serving = tuple(address for address, serves in task_addresses if serves)
+            merged[name] = _Entry(
+                serving or tuple(address for address, _ in task_addresses), TASK_TTL
+            )
         for name, entries in self._services.items():
             addresses = dict.fromkeys(a for entry in entries for a in entry.addresses)
             merged[name] = _Entry(tuple(addresses), min(entry.ttl for entry in entries))
@@ -246,23 +250,24 @@ def _fill(zones: Mapping[str, _Zone], tables: Tables) -> None:
     reach[tables.me] = Reach.READY  # whatever others think of this node, its own tasks are near
     serving: dict[tuple[str, str], list[tuple[str, TaskRecord]]] = {}
     for task in tables.tasks.values():
-        near = reach.get(task.node, Reach.LOST)  # there is no way to a node that we do not know
-        serves = task.serving and near is Reach.READY
+        # there is no way to a node that we do not know
+        node_reach = reach.get(task.node, Reach.LOST)
+        serves = task.serving and node_reach is Reach.READY
         if task.is_plain and not task.serving:
             continue
-        for place in task.attachments:
-            zone = zones.get(place.network_id)
-            if zone is None or not place.address:
+        for attachment in task.attachments:
+            zone = zones.get(attachment.network_id)
+            if zone is None or not attachment.address:
                 continue
-            zone.pointers[place.address] = task.name
+            zone.pointers[attachment.address] = task.name
             if serves:
                 serving.setdefault((task.service_id, zone.network.id), []).append(
-                    (place.address, task)
+                    (attachment.address, task)
                 )
-            if near is not Reach.LOST:
-                short = task.container_id[:SHORT]
-                names = _lower(task.name, task.hostname, short, *place.aliases)
-                zone.add_task(names, place.address, serving=serves)
+            if node_reach is not Reach.LOST:
+                short_id = task.container_id[:SHORT]
+                names = _lower(task.name, task.hostname, short_id, *attachment.aliases)
+                zone.add_task(names, attachment.address, serving=serves)
     for service in tables.services.values():
         _fill_service(zones, service, serving)
 
@@ -272,18 +277,18 @@ def _fill_service(
     service: ServiceRecord,
     serving: Mapping[tuple[str, str], list[tuple[str, TaskRecord]]],
 ) -> None:
-    for place in service.attachments:
-        zone = zones.get(place.network_id)
+    for attachment in service.attachments:
+        zone = zones.get(attachment.network_id)
         if zone is None:
             continue
         backends = serving.get((service.id, zone.network.id), [])
         tasks = _Entry(tuple(address for address, _ in backends), TASK_TTL)
-        if place.address:
-            zone.pointers[place.address] = service.name
-            entry = _Entry((place.address,), VIP_TTL)
+        if attachment.address:
+            zone.pointers[attachment.address] = service.name
+            entry = _Entry((attachment.address,), VIP_TTL)
         else:  # as behind a virtual address, a weight of nothing gets no new connections
             entry = _Entry(tuple(a for a, task in backends if task.weight > 0), TASK_TTL)
-        zone.add_service(_lower(service.name, *place.aliases), entry, tasks)
+        zone.add_service(_lower(service.name, *attachment.aliases), entry, tasks)
 
 
 def _lower(*names: str) -> list[str]:

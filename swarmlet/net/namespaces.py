@@ -51,8 +51,8 @@ def _ask(descriptors: Sequence[int]) -> list[int]:
 def _number(sock: socket.socket, descriptor: int) -> int:
     body = _GENERAL + attribute(_DESCRIPTOR, _SIGNED.pack(descriptor))
     sock.send(HEADER.pack(HEADER.size + len(body), _GET_NUMBER, _REQUEST, 0, 0) + body)
-    for kind, _, said in messages(sock.recv(65_536)):
+    for kind, _, payload in messages(sock.recv(65_536)):
         if kind == _NEW_NUMBER:
-            number = dict(attributes(said[len(_GENERAL) :])).get(_NUMBER, b"")
+            number = dict(attributes(payload[len(_GENERAL) :])).get(_NUMBER, b"")
             return int(_SIGNED.unpack(number)[0]) if len(number) == _SIGNED.size else UNKNOWN
     return UNKNOWN

@@ -24,24 +24,24 @@ class Message(NamedTuple):
 
 def messages(datagram: bytes) -> Iterator[Message]:
     """The messages of a datagram; what is cut off is left out."""
-    at = 0
-    while at + HEADER.size <= len(datagram):
-        length, kind, _, _, asker = HEADER.unpack_from(datagram, at)
+    offset = 0
+    while offset + HEADER.size <= len(datagram):
+        length, kind, _, _, port_id = HEADER.unpack_from(datagram, offset)
         if length < HEADER.size:
             return
-        yield Message(kind, asker, datagram[at + HEADER.size : at + length])
-        at += _aligned(length)
+        yield Message(kind, port_id, datagram[offset + HEADER.size : offset + length])
+        offset += _aligned(length)
 
 
 def attributes(body: bytes) -> Iterator[tuple[int, bytes]]:
     """The attributes of a message's body (behind its fixed part), or of a nested attribute."""
-    at = 0
-    while at + _ATTRIBUTE.size <= len(body):
-        length, kind = _ATTRIBUTE.unpack_from(body, at)
+    offset = 0
+    while offset + _ATTRIBUTE.size <= len(body):
+        length, kind = _ATTRIBUTE.unpack_from(body, offset)
         if length < _ATTRIBUTE.size:
             return
-        yield kind & _KIND, body[at + _ATTRIBUTE.size : at + length]
-        at += _aligned(length)
+        yield kind & _KIND, body[offset + _ATTRIBUTE.size : offset + length]
+        offset += _aligned(length)
 
 
 def attribute(kind: int, value: bytes, *, nested: bool = False) -> bytes:

@@ -65,11 +65,11 @@ class Direct:
 
     async def run(self, script: str) -> None:
         """Do all of ``script``, or nothing of it."""
-        usual = transaction(script)
-        if usual is None:
+        batch = transaction(script)
+        if batch is None:
             await self._other.run(script)
         else:
-            await trio.to_thread.run_sync(self._run, usual, limiter=self._commands.limiter)
+            await trio.to_thread.run_sync(self._run, batch, limiter=self._commands.limiter)
 
     async def listing(self, what: str) -> bytes | None:
         """List something as JSON; None if there is none."""
@@ -100,14 +100,14 @@ def _nftables() -> socket.socket:
 
 def _refusals(sock: socket.socket) -> list[str]:
     """Why the kernel did not do what it was just told: it has answered when sending returns."""
-    found: dict[str, None] = {}
+    errors: dict[str, None] = {}
     with contextlib.suppress(BlockingIOError):
         while True:
             for message in messages(sock.recv(_DATAGRAM)):
                 if message.kind == _ERROR:
                     code = -int.from_bytes(message.body[:4], sys.byteorder, signed=True)
-                    found[os.strerror(code)] = None
-    return list(found)
+                    errors[os.strerror(code)] = None
+    return list(errors)
 
 
 class LibNft:

@@ -77,8 +77,8 @@ class _Table(NamedTuple):
     def elements(self, kind: int, flags: int, of: bytes, found: Iterable[bytes]) -> Iterator[bytes]:
         """Messages about elements of a set, which the attributes ``of`` name."""
         rest = iter(found)
-        while some := b"".join(islice(rest, _AT_ONCE)):
-            yield self.message(kind, flags, of, attribute(3, some, nested=True))
+        while chunk := b"".join(islice(rest, _AT_ONCE)):
+            yield self.message(kind, flags, of, attribute(3, chunk, nested=True))
 
 
 def transaction(script: str) -> bytes | None:
@@ -89,7 +89,7 @@ def transaction(script: str) -> bytes | None:
     if len(script) > LONG:
         return None
     try:
-        said = b"".join(
+        payload = b"".join(
             message
             for number, line in enumerate(script.splitlines(), start=1)
             for message in _command(number, line)
@@ -97,27 +97,27 @@ def transaction(script: str) -> bytes | None:
     except (ValueError, KeyError, TypeError, struct.error):
         return None
     edge = struct.pack("!BBH", 0, 0, _NFTABLES)
-    return _message(_BATCH_BEGIN, 0, edge) + said + _message(_BATCH_END, 0, edge)
+    return _message(_BATCH_BEGIN, 0, edge) + payload + _message(_BATCH_END, 0, edge)
 
 
 def _command(number: int, line: str) -> Iterator[bytes]:
-    verb, noun, family, table, name, *more = line.split(" ", 5)
-    where, rest = _Table(family, table), "".join(more)
+    verb, noun, family, table, name, *tail = line.split(" ", 5)
+    target, rest = _Table(family, table), "".join(tail)
     match verb, noun:
         case "add", "chain":
-            yield where.message(_NEW_CHAIN, _CREATE, _text(3, name))
+            yield target.message(_NEW_CHAIN, _CREATE, _text(3, name))
         case "delete", "chain":
-            yield where.message(_DELETE_CHAIN, 0, _text(3, name))
+            yield target.message(_DELETE_CHAIN, 0, _text(3, name))
         case "flush", "chain":
-            yield where.message(_DELETE_RULE, 0, _text(2, name))
+            yield target.message(_DELETE_RULE, 0, _text(2, name))
         case "add", "rule":
-            yield from _rule(where, name, rest, number)
+            yield from _rule(target, name, rest, number)
         case "add", "element":
-            found = (_element(*one.split(" : ")) for one in _listed(rest))
-            yield from where.elements(_NEW_ELEMENTS, _CREATE, _text(2, name), found)
+            elements = (_element(*element.split(" : ")) for element in _listed(rest))
+            yield from target.elements(_NEW_ELEMENTS, _CREATE, _text(2, name), elements)
         case "delete", "element":
-            found = (_element(one.partition(" : ")[0]) for one in _listed(rest))
-            yield from where.elements(_DELETE_ELEMENTS, 0, _text(2, name), found)
+            elements = (_element(element.partition(" : ")[0]) for element in _listed(rest))
+            yield from target.elements(_DELETE_ELEMENTS, 0, _text(2, name), elements)
         case _:
             raise _Unusual(verb, noun)
 
@@ -138,8 +138,8 @@ def _element(key: str, to: str = "") -> bytes:
     if word != "goto":
         raise _Unusual(to)
     verdict = attribute(2, _GOTO + _text(2, chain), nested=True)
-    said = attribute(1, attribute(1, value), nested=True) + attribute(2, verdict, nested=True)
-    return attribute(1, said, nested=True)
+    payload = attribute(1, attribute(1, value), nested=True) + attribute(2, verdict, nested=True)
+    return attribute(1, payload, nested=True)
 
 
 @lru_cache
@@ -156,7 +156,7 @@ def _value(text: str) -> bytes:
     if len(parts) == 1:
         return _bare(text)
     # Each part of several begins at a multiple of four bytes.
-    return b"".join(bare + bytes(-len(bare) % 4) for bare in map(_bare, parts))
+    return b"".join(packed + bytes(-len(packed) % 4) for packed in map(_bare, parts))
 
 
 def _bare(text: str) -> bytes:
@@ -180,24 +180,24 @@ def _rule(where: _Table, chain: str, text: str, number: int) -> Iterator[bytes]:
 
     Values are in registers: the first one, of 16 bytes, has number 1, and its second four bytes 9.
     """
-    said = _RULE.fullmatch(text)
-    if said is None:
+    match = _RULE.fullmatch(text)
+    if match is None:
         raise _Unusual(text)
     steps: tuple[bytes, ...]
-    if mark := said["mark"]:
+    if mark := match["mark"]:
         steps = _marking(int(mark, 16))
     else:
-        steps = _only(said["protocol"]) if said["protocol"] else ()
-        if address := said["address"]:
-            steps += _redirect(address, said["port"])
+        steps = _only(match["protocol"]) if match["protocol"] else ()
+        if address := match["address"]:
+            steps += _redirect(address, match["port"])
         else:
-            to = _RANGE.findall(said["map"])
-            yield from _ranges(where, number, to)
-            steps += _choice(said["among"], said["slots"], said["seed"])
+            ranges = _RANGE.findall(match["map"])
+            yield from _ranges(where, number, ranges)
+            steps += _choice(match["among"], match["slots"], match["seed"])
             steps += (
                 _step("byteorder", (1, 1), (2, 1), (3, 1), (4, 4), (5, 4)),
                 _step("lookup", (2, 1), (3, 1), (1, _ANY_MAP), (4, number)),
-                _step("nat", (1, 1), (2, 2), (3, 1), *(((5, 9),) if to[0][3] else ())),
+                _step("nat", (1, 1), (2, 2), (3, 1), *(((5, 9),) if ranges[0][3] else ())),
             )
     yield where.message(
         _NEW_RULE,
@@ -205,7 +205,7 @@ def _rule(where: _Table, chain: str, text: str, number: int) -> Iterator[bytes]:
         _text(2, chain),
         attribute(4, b"".join(steps), nested=True),
         # A comment, as libnftables keeps it: its kind, its length, itself.
-        attribute(7, bytes([0, len(said["comment"]) + 1]) + said["comment"].encode() + b"\0"),
+        attribute(7, bytes([0, len(match["comment"]) + 1]) + match["comment"].encode() + b"\0"),
     )
 
 
@@ -270,10 +270,10 @@ def _step(name: str, *said: tuple[int, int | bytes]) -> bytes:
 
 def _ranges(where: _Table, number: int, to: list[tuple[str, str, str, str]]) -> Iterator[bytes]:
     """The map of a rule: numbers from 0 on, without a gap, to addresses."""
-    ported = bool(to[0][3])
-    holds = (_ADDRESS_AND_PORT, 8) if ported else (_ADDRESS, 4)
+    has_ports = bool(to[0][3])
+    holds = (_ADDRESS_AND_PORT, 8) if has_ports else (_ADDRESS, 4)
     # How libnftables shall list it: its own notes of byte orders.
-    notes = struct.pack("=BBIBBIBBI", 0, 4, 1, 1, 4, 0 if ported else 2, 6, 4, 0)
+    notes = struct.pack("=BBIBBIBBI", 0, 4, 1, 1, 4, 0 if has_ports else 2, 6, 4, 0)
     ident = _number(4, number)
     yield where.message(
         _NEW_SET,
@@ -284,9 +284,11 @@ def _ranges(where: _Table, number: int, to: list[tuple[str, str, str, str]]) -> 
         attribute(13, notes),
     )
     end = int(to[-1][1] or to[-1][0]) + 1
-    found = [attribute(1, _from(int(first)) + _to(*there), nested=True) for first, _, *there in to]
-    found.append(attribute(1, _number(3, 1) + _from(end), nested=True))
-    yield from where.elements(_NEW_ELEMENTS, _CREATE, attribute(2, _ANY_MAP) + ident, found)
+    elements = [
+        attribute(1, _from(int(first)) + _to(*backend), nested=True) for first, _, *backend in to
+    ]
+    elements.append(attribute(1, _number(3, 1) + _from(end), nested=True))
+    yield from where.elements(_NEW_ELEMENTS, _CREATE, attribute(2, _ANY_MAP) + ident, elements)
 
 
 @lru_cache(maxsize=4096)

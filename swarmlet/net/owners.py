@@ -41,25 +41,25 @@ class Owners:
         self, ports: Mapping[str, Port], guests: Iterable[tuple[int, Mapping[str, Owner]]]
     ) -> bool:
         """Take in guests, by the numbers of their namespaces; says whether a port's was missing."""
-        places = {
+        owner_by_link = {
             (number, bridge): owner
             for number, owners in guests
             if number != UNKNOWN
             for bridge, owner in owners.items()
         }
-        found = {
+        identified = {
             port.number: owner
             for port in ports.values()
             if port.number not in self._known
-            and (owner := places.get((port.namespace, port.bridge))) is not None
+            and (owner := owner_by_link.get((port.namespace, port.bridge))) is not None
         }
-        self._known |= found
-        return bool(found)
+        self._known |= identified
+        return bool(identified)
 
     def forget(self, ports: Mapping[str, Port]) -> None:
         """Know nothing any more of ports that are not among these."""
-        there = {port.number for port in ports.values()}
-        self._known = {number: one for number, one in self._known.items() if number in there}
+        present = {port.number for port in ports.values()}
+        self._known = {number: owner for number, owner in self._known.items() if number in present}
 
 
 def strangers(ports: Mapping[str, Port]) -> dict[str, Port]:

@@ -59,58 +59,62 @@ class Parts(msgspec.Struct, frozen=True, kw_only=True):
 
 def parts(topology: Topology, tables: Tables, before: Parts) -> Parts:
     """The parts of a plan. Only those whose records changed are not taken from ``before``."""
-    same = before.topology is topology and before.whole.undisputed and not before.disputes
-    made = _made(topology, tables, before if same else Parts())
-    if made.whole.undisputed:
-        return made
+    reusable = before.topology is topology and before.whole.undisputed and not before.disputes
+    new_parts = _made(topology, tables, before if reusable else Parts())
+    if new_parts.whole.undisputed:
+        return new_parts
     # Whose it is that two claim depends on all others.
     tasks, disputes = _undisputed(topology, tables.tasks)
-    made = _made(topology, replace(tables, tasks=tasks), Parts())
-    claimed = Counter(asked for part in made.each.values() for asked in part.frontends.balanced)
-    disputes += (
-        f"{asked}: two services have it" for asked in sorted(claimed) if claimed[asked] > 1
+    new_parts = _made(topology, replace(tables, tasks=tasks), Parts())
+    claimed = Counter(
+        frontend for part in new_parts.each.values() for frontend in part.frontends.balanced
     )
-    return replace(made, tables=tables, disputes=tuple(disputes))
+    disputes += (
+        f"{frontend}: two services have it" for frontend in sorted(claimed) if claimed[frontend] > 1
+    )
+    return replace(new_parts, tables=tables, disputes=tuple(disputes))
 
 
 def _made(topology: Topology, tables: Tables, known: Parts) -> Parts:
     """The parts, of which some are ``known``. Of those that claim the same, the last one has it."""
-    each, touched = dict(known.each), _touched(known.tables, tables)
-    gone: list[Part] = []
-    come: list[Part] = []
+    by_service, touched = dict(known.each), _touched(known.tables, tables)
+    removed: list[Part] = []
+    added: list[Part] = []
     # The first one by its identifier comes last.
     for key in sorted(touched, reverse=True):
-        changed, old = touched[key], each.pop(key, None)
+        changed, old = touched[key], by_service.pop(key, None)
         if old is not None:
-            gone.append(old)
+            removed.append(old)
             changed.update(old.tasks)
-        found = (tables.tasks.get(ident) for ident in sorted(changed))
-        tasks = [task for task in found if task is not None and _key(task) == key]
+        records = (tables.tasks.get(ident) for ident in sorted(changed))
+        tasks = [task for task in records if task is not None and _key(task) == key]
         if tasks or key in tables.services:
-            each[key] = _part(topology, tables.services.get(key), tasks, tables.halted)
-            come.append(each[key])
-    whole = _exchanged(known.whole, gone, come, each.values()) if touched else known.whole
-    return Parts(topology=topology, tables=tables, each=each, whole=whole)
+            by_service[key] = _part(topology, tables.services.get(key), tasks, tables.halted)
+            added.append(by_service[key])
+    merged = (
+        _exchanged(known.whole, removed, added, by_service.values()) if touched else known.whole
+    )
+    return Parts(topology=topology, tables=tables, each=by_service, whole=merged)
 
 
 def _touched(old: Tables, new: Tables) -> dict[str, set[str]]:
     """Whose part is another one than before, and those of its tasks whose records are."""
-    found = {key: set[str]() for key in _changed(old.services, new.services)}
+    affected = {key: set[str]() for key in _changed(old.services, new.services)}
     for ident in _changed(old.tasks, new.tasks) | (old.halted ^ new.halted):
         for task in (old.tasks.get(ident), new.tasks.get(ident)):
             if task is not None:
-                found.setdefault(_key(task), set()).add(ident)
-    return found
+                affected.setdefault(_key(task), set()).add(ident)
+    return affected
 
 
 def _changed(old: Mapping[str, R], new: Mapping[str, R]) -> set[str]:
     """Identifiers of records that differ: a record that did not change is the same object."""
     if old is new:
         return set()
-    found = {ident for ident, record in new.items() if old.get(ident) is not record}
-    if len(old) + sum(ident not in old for ident in found) > len(new):
-        found |= old.keys() - new.keys()
-    return found
+    changed = {ident for ident, record in new.items() if old.get(ident) is not record}
+    if len(old) + sum(ident not in old for ident in changed) > len(new):
+        changed |= old.keys() - new.keys()
+    return changed
 
 
 def _key(task: TaskRecord) -> str:
@@ -124,14 +128,14 @@ def _exchanged(
     """The whole of ``each``: it was ``whole`` when some of them were others."""
 
     def maps(of: Callable[[Part], dict[str, V]]) -> dict[str, V]:
-        was, now = _merged(map(of, gone)), _merged(map(of, come))
-        if was == now:
+        previous, current = _merged(map(of, gone)), _merged(map(of, come))
+        if previous == current:
             return of(whole)
-        found = of(whole).copy()
-        for key in was:
-            del found[key]
-        found.update(now)
-        return found
+        entries = of(whole).copy()
+        for key in previous:
+            del entries[key]
+        entries.update(current)
+        return entries
 
     return Part(
         addresses=maps(lambda part: part.addresses),
@@ -153,10 +157,10 @@ def _exchanged(
 
 
 def _merged(maps: Iterable[Mapping[str, V]]) -> dict[str, V]:
-    found: dict[str, V] = {}
-    for one in maps:
-        found.update(one)
-    return found
+    merged: dict[str, V] = {}
+    for mapping in maps:
+        merged.update(mapping)
+    return merged
 
 
 def _part(
@@ -165,35 +169,37 @@ def _part(
     tasks: Sequence[TaskRecord],
     halted: frozenset[str],
 ) -> Part:
-    me, encrypted = topology.me, topology.encrypted
-    placed = [(task, places) for task in tasks if (places := topology.places(task))]
-    running = [one for one in placed if one[0].id not in halted] if halted else placed
-    entered = service is not None and bool(service.ports)
-    reached = ways(topology)
+    own_number, encrypted = topology.me, topology.encrypted
+    attached = [(task, addresses) for task in tasks if (addresses := topology.places(task))]
+    running = [pair for pair in attached if pair[0].id not in halted] if halted else attached
+    is_published = service is not None and bool(service.ports)
+    nexthops = ways(topology)
     answering = frontends(topology, service, running)
     return Part(
         tasks=tuple(task.id for task in tasks),
-        addresses={address: "" for _, places in placed for address in places.values()},
-        local={task.id: places for task, places in placed if task.node == me},
+        addresses={address: "" for _, addresses in attached for address in addresses.values()},
+        local={task.id: addresses for task, addresses in attached if task.node == own_number},
         live={
             address: ""
-            for task, places in running
-            for network, address in places.items()
-            if task.node in reached[network]
+            for task, addresses in running
+            for network, address in addresses.items()
+            if task.node in nexthops[network]
         },
         routes={
-            f"{address}/32": to
-            for task, places in placed
-            for network, address in places.items()
-            if (to := reached[network].get(task.node))
+            f"{address}/32": nexthop
+            for task, addresses in attached
+            for network, address in addresses.items()
+            if (nexthop := nexthops[network].get(task.node))
         },
         sealed=frozenset(
             task.node
-            for task, places in placed
-            if encrypted and places.keys() & encrypted and (task.node != me or entered)
+            for task, addresses in attached
+            if encrypted
+            and addresses.keys() & encrypted
+            and (task.node != own_number or is_published)
         ),
         frontends=answering,
-        claims=sum(len(places) for _, places in placed) + len(answering.balanced),
+        claims=sum(len(addresses) for _, addresses in attached) + len(answering.balanced),
     )
 
 
@@ -203,12 +209,12 @@ def _undisputed(
     """Tasks without the addresses that others have, and whose those are: the first one's."""
     owners: dict[str, TaskRecord] = {}
     problems: list[str] = []
-    kept: dict[str, TaskRecord] = {}
+    resolved: dict[str, TaskRecord] = {}
     for key, task in sorted(tasks.items()):
         for address in topology.places(task).values():
             owner = owners.setdefault(address, task)
             if owner is not task:
                 problems.append(f"{address}: both {owner.name} and {task.name} have it")
-        own = tuple(p for p in task.attachments if owners.get(p.address, task) is task)
-        kept[key] = replace(task, attachments=own)
-    return kept, problems
+        owned = tuple(p for p in task.attachments if owners.get(p.address, task) is task)
+        resolved[key] = replace(task, attachments=owned)
+    return resolved, problems

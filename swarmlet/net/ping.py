@@ -49,8 +49,8 @@ async def passages(
         try:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device.encode())
         except OSError:
-            none = dict.fromkeys(addresses, Passage.NONE)
-            return Passages(none, none)
+            unreachable = dict.fromkeys(addresses, Passage.NONE)
+            return Passages(unreachable, unreachable)
         sock.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE)
         pinger = _Pinger(sock, mtu=mtu, ident=rng.getrandbits(16))
         return await pinger.ask_all(addresses)
@@ -74,9 +74,9 @@ class _Pinger:
         self._full = {address: trio.Event() for address in addresses}
         async with trio.open_nursery() as listening:
             listening.start_soon(self._listen)
-            async with trio.open_nursery() as asking:
+            async with trio.open_nursery() as senders:
                 for number, address in enumerate(addresses):
-                    asking.start_soon(self._ask, address, number & 0xFFFF)
+                    senders.start_soon(self._ask, address, number & 0xFFFF)
             listening.cancel_scope.cancel()
         return Passages(self._found, self._heard)
 

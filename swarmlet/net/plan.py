@@ -82,15 +82,17 @@ def plan(tables: Tables, host: HostFacts, before: Plan = _NO_PLAN) -> Plan:
         return Plan(tables=tables)
     peers, networks = tuple(tables.peers.values()), tuple(tables.networks.values())
     topology = checked(tables.me, tables.data_port, peers, networks, host.tunnel, host.underlay_mtu)
-    found = parts(topology, tables, before.parts)
-    tasks = found.whole
+    new_parts = parts(topology, tables, before.parts)
+    tasks = new_parts.whole
     basis = Basis(topology, tables.control_port, host, tasks.local, bool(tasks.sealed))
     frame = before.frame if before.frame.basis == basis else _frame(basis)
     clients = tasks.frontends
-    same = frame is before.frame and tasks.routes is before.parts.whole.routes
+    same_routes = frame is before.frame and tasks.routes is before.parts.whole.routes
     return Plan(
         links=(
-            before.links if same else replace(frame.links, routes=frame.links.routes | tasks.routes)
+            before.links
+            if same_routes
+            else replace(frame.links, routes=frame.links.routes | tasks.routes)
         ),
         rules={
             "ip": replace(
@@ -104,13 +106,13 @@ def plan(tables: Tables, host: HostFacts, before: Plan = _NO_PLAN) -> Plan:
         balanced=clients.balanced,
         problems=(
             *topology.problems,
-            *found.disputes,
+            *new_parts.disputes,
             *clients.problems,
             *tunnels.troubles(topology, host.no_tunnel, tasks.sealed),
         ),
         tables=tables,
         frame=frame,
-        parts=found,
+        parts=new_parts,
     )
 
 
@@ -149,7 +151,7 @@ def _frame(basis: Basis) -> Frame:
 
 def _joined(local: members.Local) -> list[str]:
     """The networks that tasks of this node are in."""
-    return sorted({network for places in local.values() for network in places})
+    return sorted({network for addresses in local.values() for network in addresses})
 
 
 def nothing() -> Plan:
@@ -167,12 +169,12 @@ def forgotten(old: Plan, new: Plan) -> set[str]:
 
     The kernel chooses a backend when a flow begins, and a busy UDP client's flow never ends.
     """
-    gone = set(died(old, new))
+    removed = set(died(old, new))
     for frontend, backends in old.balanced.items():
-        now = new.balanced.get(frontend, ())
-        if now != backends:
-            gone |= {b.address for b in backends} - {b.address for b in now}
-    return gone
+        current = new.balanced.get(frontend, ())
+        if current != backends:
+            removed |= {b.address for b in backends} - {b.address for b in current}
+    return removed
 
 
 def udp_mappings(plan: Plan) -> set[tuple[str, int]]:
@@ -194,10 +196,10 @@ def opened(old: Plan, new: Plan) -> bool:
     """
     if old.frame is not new.frame and udp_mappings(new):
         return True
-    was, now = (one.parts.whole.frontends.udp_targets for one in (old, new))
-    if was is now and old.balanced is new.balanced:
+    previous, current = (version.parts.whole.frontends.udp_targets for version in (old, new))
+    if previous is current and old.balanced is new.balanced:
         return False
     return any(
-        target != was.get(port) or (new.balanced[port] and not old.balanced.get(port))
-        for port, target in now.items()
+        target != previous.get(port) or (new.balanced[port] and not old.balanced.get(port))
+        for port, target in current.items()
     )

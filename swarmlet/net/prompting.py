@@ -41,10 +41,10 @@ async def waiting(commands: Commands, old: Plan, new: Plan) -> list[Ends]:
 
     As their clients know them. Tasks that end close their own. Raises ForwardingFailed.
     """
-    left = died(old, new)
-    if not left or _lost(new) <= _lost(old):
+    dead_addresses = died(old, new)
+    if not dead_addresses or _lost(new) <= _lost(old):
         return []
-    return await trio.to_thread.run_sync(_clients, left, limiter=commands.reading)
+    return await trio.to_thread.run_sync(_clients, dead_addresses, limiter=commands.reading)
 
 
 async def prompt(commands: Commands, ends: Collection[Ends]) -> None:
@@ -54,16 +54,16 @@ async def prompt(commands: Commands, ends: Collection[Ends]) -> None:
 
 
 def _lost(plan: Plan) -> set[int]:
-    return {one.number for one in plan.tables.peers.values() if one.reach is Reach.LOST}
+    return {peer.number for peer in plan.tables.peers.values() if peer.reach is Reach.LOST}
 
 
 def _clients(tasks: Collection[str]) -> list[Ends]:
-    wanted = set(map(socket.inet_aton, tasks))
+    packed_addresses = set(map(socket.inet_aton, tasks))
     with tracking() as sock:
         return [
-            Ends(*asked(found))
-            for found in dump(sock)
-            if who_answers(found) in wanted and is_established(found)
+            Ends(*asked(entry))
+            for entry in dump(sock)
+            if who_answers(entry) in packed_addresses and is_established(entry)
         ]
 
 
@@ -73,9 +73,9 @@ def _prompt(ends: Iterable[Ends]) -> None:
         socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as sock,
     ):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, PROMPT)
-        for one in ends:
+        for connection in ends:
             with suppress(OSError):
-                sock.sendto(segment(one), (socket.inet_ntoa(one.client), 0))
+                sock.sendto(segment(connection), (socket.inet_ntoa(connection.client), 0))
 
 
 def segment(ends: Ends) -> bytes:

@@ -35,10 +35,10 @@ def dump(plan: Plan) -> str:
 def as_json(plan: Plan) -> Json:
     """The whole plan for programs; the records that it was made from are left out."""
     tables = Tables(me=plan.tables.me, data_port=plan.tables.data_port)
-    bare = replace(plan, tables=tables, frame=Frame(), parts=Parts())
-    built: Json = msgspec.to_builtins(bare, str_keys=True, order="deterministic")
-    del built["frame"], built["parts"]
-    return built
+    stripped = replace(plan, tables=tables, frame=Frame(), parts=Parts())
+    document: Json = msgspec.to_builtins(stripped, str_keys=True, order="deterministic")
+    del document["frame"], document["parts"]
+    return document
 
 
 def differences(plan: Plan, observed: Observed) -> list[str]:
@@ -53,15 +53,15 @@ def differences(plan: Plan, observed: Observed) -> list[str]:
 
 def standing(plan: Plan, bridges: AbstractSet[str], ports: AbstractSet[str]) -> Plan:
     """A plan without what it only awaits: bridges and ports come and go with their tasks."""
-    awaited = {bridge.name for bridge in plan.bridges.values()} - bridges
+    pending = {bridge.name for bridge in plan.bridges.values()} - bridges
     sysctls = {
         key: value
         for key, value in plan.links.sysctls.items()
-        if awaited.isdisjoint(key.split("/"))
+        if pending.isdisjoint(key.split("/"))
     }
     return replace(
         plan,
-        bridges={key: one for key, one in plan.bridges.items() if one.name in bridges},
+        bridges={key: bridge for key, bridge in plan.bridges.items() if bridge.name in bridges},
         links=replace(plan.links, sysctls=sysctls, hairpin=plan.links.hairpin & ports),
     )
 
@@ -96,8 +96,10 @@ def _dump(plan: Plan) -> Iterator[str]:
         f"  neighbour {a} is {m}{_of(names, a)}" for a, m in sorted(links.neighbours.items())
     )
     rules = sorted(links.rules.items())
-    yield from (f"  rule {rule}: {to}{_of(names, rule)}" for rule, to in rules)
-    yield from (f"  route {d} {to}{_of(names, d)}" for d, to in sorted(links.routes.items()))
+    yield from (f"  rule {rule}: {action}{_of(names, rule)}" for rule, action in rules)
+    yield from (
+        f"  route {d} {nexthop}{_of(names, d)}" for d, nexthop in sorted(links.routes.items())
+    )
     yield from (
         f"  iptables {chain}: accept connections that swarmlet allows"
         for chain in sorted(links.accept)
@@ -129,22 +131,22 @@ def _missing_bridges(plan: Plan, observed: Observed) -> Iterator[str]:
 
 
 def _link_differences(want: Links, observed: Observed, names: Mapping[str, str]) -> Iterator[str]:
-    have = observed.links
-    yield from _devices(have.devices, want.devices)
-    yield from _devices(*map(_bare, (have.tunnels, want.tunnels)))
-    for name in want.tunnels.keys() & have.tunnels.keys():
-        peers = _peers(have.tunnels[name]), _peers(want.tunnels[name])
+    actual = observed.links
+    yield from _devices(actual.devices, want.devices)
+    yield from _devices(*map(_bare, (actual.tunnels, want.tunnels)))
+    for name in want.tunnels.keys() & actual.tunnels.keys():
+        peers = _peers(actual.tunnels[name]), _peers(want.tunnels[name])
         yield from _unequal(f"peer of {name}", *peers, names=names)
-    yield from _odd("address", have.addresses, want.addresses)
-    yield from _unequal("fdb entry", have.fdb, want.fdb, names)
-    yield from _unequal("neighbour", have.neighbours, want.neighbours, names)
-    yield from _unequal("rule", have.rules, want.rules, names)
-    yield from _unequal("route", have.routes, want.routes, names)
+    yield from _odd("address", actual.addresses, want.addresses)
+    yield from _unequal("fdb entry", actual.fdb, want.fdb, names)
+    yield from _unequal("neighbour", actual.neighbours, want.neighbours, names)
+    yield from _unequal("rule", actual.rules, want.rules, names)
+    yield from _unequal("route", actual.routes, want.routes, names)
     # A setting that does not exist is that of a device which is missing, and named as such.
-    wanted = {key: value for key, value in want.sysctls.items() if key in have.sysctls}
-    yield from _unequal("setting", have.sysctls, wanted, names, extra=False)
-    yield from _odd("accepting rule in iptables chain", have.accept, want.accept)
-    yield from (f"port {port} has no hairpin" for port in sorted(want.hairpin - have.hairpin))
+    desired_sysctls = {key: value for key, value in want.sysctls.items() if key in actual.sysctls}
+    yield from _unequal("setting", actual.sysctls, desired_sysctls, names, extra=False)
+    yield from _odd("accepting rule in iptables chain", actual.accept, want.accept)
+    yield from (f"port {port} has no hairpin" for port in sorted(want.hairpin - actual.hairpin))
 
 
 def _devices(
@@ -175,16 +177,16 @@ def _rule_differences(
         if key not in seen:
             yield f"nft table {table.ref} is missing"
             continue
-        have, want = seen[key], expected(table)
-        yield from _odd(f"nft {key} set", frozenset(have.sets), frozenset(want.sets))
-        yield from _odd(f"nft {key} chain", frozenset(have.chains), frozenset(want.chains))
-        for name in want.sets.keys() & have.sets.keys():
-            yield from _unequal(f"nft {key} {name}:", have.sets[name], want.sets[name], names)
-        for name in want.chains.keys() & have.chains.keys():
-            if have.chains[name] != want.chains[name]:
+        actual, desired = seen[key], expected(table)
+        yield from _odd(f"nft {key} set", frozenset(actual.sets), frozenset(desired.sets))
+        yield from _odd(f"nft {key} chain", frozenset(actual.chains), frozenset(desired.chains))
+        for name in desired.sets.keys() & actual.sets.keys():
+            yield from _unequal(f"nft {key} {name}:", actual.sets[name], desired.sets[name], names)
+        for name in desired.chains.keys() & actual.chains.keys():
+            if actual.chains[name] != desired.chains[name]:
                 yield f"nft {key} chain {name}: rules were changed"
-        for name in want.hooks - have.hooks:
-            if name in have.chains:
+        for name in desired.hooks - actual.hooks:
+            if name in actual.chains:
                 yield f"nft {key} chain {name}: its hook was changed"
 
 
@@ -228,19 +230,21 @@ def _names(tables: Tables) -> dict[str, str]:
     for peer in tables.peers.values():
         node = f"node {peer.hostname or peer.addr}"
         names |= {mac(peer.number): node, node_address(peer.number): node}
-        back = f"replies by {node}"
+        reply_label = f"replies by {node}"
         names |= {
-            way_back(peer.number): back,
-            f"default table {FIRST_TABLE + peer.number}": back,
+            way_back(peer.number): reply_label,
+            f"default table {FIRST_TABLE + peer.number}": reply_label,
         }
     for task in tables.tasks.values():
         kind = "container" if task.is_plain else "task"
-        names |= {place.address: f"{kind} {task.name}" for place in task.attachments}
+        names |= {attachment.address: f"{kind} {task.name}" for attachment in task.attachments}
     for service in tables.services.values():
-        names |= {place.address: f"service {service.name}" for place in service.attachments}
-        at = f"{service.publish_address} . " if service.publish_address else ""
         names |= {
-            f"{at}{port.protocol} . {port.published}": f"service {service.name}"
+            attachment.address: f"service {service.name}" for attachment in service.attachments
+        }
+        prefix = f"{service.publish_address} . " if service.publish_address else ""
+        names |= {
+            f"{prefix}{port.protocol} . {port.published}": f"service {service.name}"
             for port in service.ports
         }
     names.pop("", None)

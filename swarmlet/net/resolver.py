@@ -96,17 +96,17 @@ async def _run(options: Options) -> int:
             return 1
         async with trio.open_nursery() as nursery:
             await nursery.start(server.run)
-            own = _Own(options.record, options.version) if options.record else None
+            own_record = _Own(options.record, options.version) if options.record else None
             _tell_ready(options.ready_fd)
             log.info("resolver-ready version=%s", __version__)
             async with trio.open_nursery() as ends:
                 ends.start_soon(_wait_signal, signals, ends.cancel_scope)
-                await _follow(follower, server, own)
+                await _follow(follower, server, own_record)
                 ends.cancel_scope.cancel()
             await server.retire()
             nursery.cancel_scope.cancel()
-        if own is not None:
-            own.give_up()
+        if own_record is not None:
+            own_record.give_up()
     log.info("resolver-ends")
     return 0
 
@@ -189,9 +189,9 @@ def _tell_ready(descriptors: Sequence[int]) -> None:
 
 def _raise_limit() -> None:
     """As many files as are allowed: each question for others is a socket."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(OSError, ValueError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
 if __name__ == "__main__":

@@ -73,16 +73,16 @@ def encode(table: NameTable) -> bytes:
 def decode(raw: bytes) -> NameTable:
     """Read back; raises Damaged."""
     if not raw or raw[0] != FORMAT:
-        said = (
+        message = (
             f"it has format {raw[0]}, but this resolver reads format {FORMAT}"
             if raw
             else "it is empty"
         )
-        raise Damaged(said)
+        raise Damaged(message)
     body = raw[1 + _CHECKSUM :]
     if zlib.crc32(body).to_bytes(_CHECKSUM, "big") != raw[1 : 1 + _CHECKSUM]:
-        said = "its checksum is wrong"
-        raise Damaged(said)
+        message = "its checksum is wrong"
+        raise Damaged(message)
     try:
         return _DECODER.decode(body)
     except (msgspec.MsgspecError, ValueError) as exc:
@@ -121,10 +121,10 @@ class Watched:
     def changed(self) -> bool:
         """Whether it is another file than at the last call; one that is gone has not changed."""
         try:
-            now = self.path.stat()
+            stat = self.path.stat()
         except OSError:
             return False
-        sign = (now.st_ino, now.st_mtime_ns, now.st_size)
+        sign = (stat.st_ino, stat.st_mtime_ns, stat.st_size)
         changed, self._seen = sign != self._seen, sign
         return changed
 

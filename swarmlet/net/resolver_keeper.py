@@ -99,16 +99,18 @@ class ResolverKeeper:
         that takes long: names that are late must not keep containers from their start.
         Raises DiskFailed if the file cannot be written.
         """
-        named = {task: tuple(servers) for task, servers in nameservers.items()}
-        table = NameTable(tables=tables, listen=tuple(listen), nameservers=named, port=self._port)
+        servers_by_task = {task: tuple(servers) for task, servers in nameservers.items()}
+        table = NameTable(
+            tables=tables, listen=tuple(listen), nameservers=servers_by_task, port=self._port
+        )
         data = resolver_files.encode(table)
         async with self._files:
             if data != self._written or not self._wanted.is_set():
                 try:
                     await trio.to_thread.run_sync(resolver_files.replace, self.table, data)
                 except OSError as exc:
-                    said = f"the names for the resolver cannot be written to {self.table}: {exc}"
-                    raise DiskFailed(said) from exc
+                    message = f"the names for the resolver cannot be written to {self.table}: {exc}"
+                    raise DiskFailed(message) from exc
                 self._written = data
             self._wanted.set()
             self._listen = tuple(listen)
@@ -130,9 +132,9 @@ class ResolverKeeper:
             await self._wanted.wait()
             with self._found() as process:
                 if process is not None and process.version == self._version:
-                    lived = await self._watch(process)
-                    pause = FIRST_PAUSE if lived else pause
-                    if lived:
+                    uptime = await self._watch(process)
+                    pause = FIRST_PAUSE if uptime else pause
+                    if uptime:
                         continue
                 elif await self._start():
                     continue
@@ -180,13 +182,13 @@ class ResolverKeeper:
     async def _watch(self, process: "_Process") -> bool:
         """Wait until a resolver ends; says whether it had lived well."""
         self._running.set()
-        began = trio.current_time()
+        started_at = trio.current_time()
         log.info("resolver-runs", pid=process.pid)
         await process.wait_ended()
         self._running = trio.Event()
         if self._wanted.is_set():
             log.warning("resolver-ended", pid=process.pid)
-        return trio.current_time() - began >= LIVES
+        return trio.current_time() - started_at >= LIVES
 
     async def _start(self) -> bool:
         """Start a resolver; says whether it listens."""
@@ -300,5 +302,5 @@ def _environ() -> dict[str, str]:
     """Ours, with this code first on the path: the daemon may run from a checkout."""
     package = str(Path(swarmlet.__file__ or "").parents[1])
     path = [package, *filter(None, [os.environ.get("PYTHONPATH")])]
-    kept = {key: value for key, value in os.environ.items() if key not in _NOT_INHERITED}
-    return kept | {"PYTHONPATH": os.pathsep.join(path)}
+    inherited = {key: value for key, value in os.environ.items() if key not in _NOT_INHERITED}
+    return inherited | {"PYTHONPATH": os.pathsep.join(path)}

@@ -56,30 +56,30 @@ def routes(lines: Sequence[str], index: Callable[[str], int]) -> bytes | None:
 
     ``index`` knows the numbers of devices.
     """
-    found: list[bytes] = []
-    ways: dict[str, bytes] = {}
+    requests: list[bytes] = []
+    nexthops: dict[str, bytes] = {}
     for number, line in enumerate(lines):
-        said = _LINE.fullmatch(line)
-        if said is None:
+        match = _LINE.fullmatch(line)
+        if match is None:
             return None
-        new, way, old = said.groups()
+        new, nexthop, old = match.groups()
         if old:
-            found.append(_message(_DELETE_ROUTE, 0, number, _OLD + _address(_DESTINATION, old)))
+            requests.append(_message(_DELETE_ROUTE, 0, number, _OLD + _address(_DESTINATION, old)))
             continue
-        if way not in ways:
-            known = _WAY.fullmatch(way)
-            if known is None:
+        if nexthop not in nexthops:
+            nexthop_match = _WAY.fullmatch(nexthop)
+            if nexthop_match is None:
                 return None
-            gateway, device, source, mtu = known.groups()
-            ways[way] = (
+            gateway, device, source, mtu = nexthop_match.groups()
+            nexthops[nexthop] = (
                 _address(_GATEWAY, gateway)
                 + attribute(_DEVICE, struct.pack("=I", index(device)))
                 + _address(_SOURCE, source)
                 + (_largest(int(mtu)) if mtu else b"")
             )
-        body = _NEW + _address(_DESTINATION, new) + ways[way]
-        found.append(_message(_NEW_ROUTE, _CREATE | _REPLACE, number, body))
-    return b"".join(found)
+        body = _NEW + _address(_DESTINATION, new) + nexthops[nexthop]
+        requests.append(_message(_NEW_ROUTE, _CREATE | _REPLACE, number, body))
+    return b"".join(requests)
 
 
 def question(address: str) -> bytes:
@@ -89,7 +89,7 @@ def question(address: str) -> bytes:
 
 def destination(answer: bytes) -> Destination:
     """What that address is."""
-    kinds = (one.body[_TYPE] for one in messages(answer) if one.kind == _NEW_ROUTE)
+    kinds = (message.body[_TYPE] for message in messages(answer) if message.kind == _NEW_ROUTE)
     return {1: Destination.ELSEWHERE, 2: Destination.LOCAL}.get(next(kinds, 0), Destination.OTHER)
 
 

@@ -32,15 +32,15 @@ async def change(commands: Commands, lines: Sequence[str]) -> list[str] | None:
 
 def _change(port: int, lines: Sequence[str]) -> list[str] | None:
     try:
-        said = routes(lines, socket.if_nametoindex)
-        if said is None:
+        requests = routes(lines, socket.if_nametoindex)
+        if requests is None:
             return None
         with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK) as sock:
-            sock.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, 2 * len(said))
+            sock.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, 2 * len(requests))
             sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _REFUSAL * len(lines))
             sock.bind((port, 0))
-            sock.send(said)
-            return [f"{lines[number]}: {why}" for number, why in _refusals(sock)]
+            sock.send(requests)
+            return [f"{lines[number]}: {reason}" for number, reason in _refusals(sock)]
     except OSError:
         # All of it may be said again, and ``ip`` has better words for what is wrong.
         return None
@@ -55,14 +55,14 @@ def destination_of(address: str) -> Destination:
 
 def _refusals(sock: socket.socket) -> list[tuple[int, str]]:
     """Which messages the kernel refused, by number: it has answered when sending returns."""
-    found: list[tuple[int, str]] = []
+    errors: list[tuple[int, str]] = []
     while True:
         try:
             datagram = sock.recv(_DATAGRAM)
         except BlockingIOError:
-            return found
+            return errors
         for message in messages(datagram):
             if message.kind == _ERROR:
                 code = -int.from_bytes(message.body[:4], sys.byteorder, signed=True)
                 _, _, _, number, _ = HEADER.unpack_from(message.body, 4)
-                found.append((number, os.strerror(code)))
+                errors.append((number, os.strerror(code)))

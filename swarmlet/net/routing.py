@@ -30,11 +30,11 @@ def links(
     encrypted: Links,
 ) -> Links:
     """Everything beside the nft tables but the routes to tasks; ``encrypted`` is part of it."""
-    own = topology.peers.get(topology.me)
+    own_peer = topology.peers.get(topology.me)
     device = Vxlan(
         vni=VNI,
         port=topology.data_port,
-        local=own.addr if own and host.has_address else "",
+        local=own_peer.addr if own_peer and host.has_address else "",
         mac=mac(topology.me),
         mtu=host.underlay_mtu - VXLAN_OVERHEAD,
     )
@@ -91,22 +91,24 @@ def ways(topology: Topology) -> dict[str, dict[int, str]]:
 
     There is none to a node that is lost: its tasks are refused at once.
     """
-    reached = [n for n in topology.peers if topology.reach(n) is not Reach.LOST]
-    plain = _ways(topology.me, reached, Place.OVERLAY, DEVICE)
-    keyed = topology.keyed.keys() & reached
+    reachable = [n for n in topology.peers if topology.reach(n) is not Reach.LOST]
+    unencrypted = _ways(topology.me, reachable, Place.OVERLAY, DEVICE)
+    keyed = topology.keyed.keys() & reachable
     sealed = _ways(topology.me, keyed, Place.ENCRYPTED, ENCRYPTED_DEVICE)
-    found = {n: sealed if n in topology.encrypted else plain for n in topology.networks}
+    by_network = {n: sealed if n in topology.encrypted else unencrypted for n in topology.networks}
     for n, network in topology.networks.items():
         if network.mtu:
             mtu = way_mtu(network, topology.underlay_mtu)
-            found[n] = {node: to and f"{to} mtu {mtu}" for node, to in found[n].items()}
-    return found
+            by_network[n] = {
+                node: nexthop and f"{nexthop} mtu {mtu}" for node, nexthop in by_network[n].items()
+            }
+    return by_network
 
 
 def _ways(me: int, nodes: Iterable[int], place: Place, device: str) -> dict[int, str]:
     source = node_address(me, place)
-    found = {n: f"via {node_address(n, place)} dev {device} onlink src {source}" for n in nodes}
-    return found | {me: ""}
+    by_node = {n: f"via {node_address(n, place)} dev {device} onlink src {source}" for n in nodes}
+    return by_node | {me: ""}
 
 
 def _policy(peers: Iterable[int]) -> dict[str, str]:

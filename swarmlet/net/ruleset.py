@@ -120,29 +120,29 @@ def _chains(old: Table, new: Table) -> tuple[list[str], list[str]]:
     fresh: list[str] = []
     rules: list[str] = []
     for name, chain in new.chains.items():
-        was = old.chains.get(name)
-        if was is chain or was == chain:
+        old_chain = old.chains.get(name)
+        if old_chain is chain or old_chain == chain:
             continue
-        fresh.append(f"{'flush' if was else 'add'} chain {new.ref} {name}")
+        fresh.append(f"{'flush' if old_chain else 'add'} chain {new.ref} {name}")
         rules += [f"add rule {new.ref} {name} {line}" for line in _rules(chain)]
     dead = [name for name in old.chains if name not in new.chains]
     # All flushes first: a chain cannot go while another one's rule names it.
-    gone = [f"flush chain {new.ref} {name}" for name in dead]
-    gone += [f"delete chain {new.ref} {name}" for name in dead]
-    return fresh + rules, gone
+    removals = [f"flush chain {new.ref} {name}" for name in dead]
+    removals += [f"delete chain {new.ref} {name}" for name in dead]
+    return fresh + rules, removals
 
 
 def _elements(old: Table, new: Table) -> Iterator[str]:
     for name, elements in new.sets.items():
-        was, now = old.sets[name].items, elements.items
-        if was is now or was == now:
+        previous, current = old.sets[name].items, elements.items
+        if previous is current or previous == current:
             continue
-        gone = [_element(k, v) for k, v in was.items() if now.get(k) != v]
-        come = [_element(k, v) for k, v in now.items() if was.get(k) != v]
-        if gone:
-            yield f"delete element {new.ref} {name} {{ {', '.join(gone)} }}"
-        if come:
-            yield f"add element {new.ref} {name} {{ {', '.join(come)} }}"
+        removed = [_element(k, v) for k, v in previous.items() if current.get(k) != v]
+        added = [_element(k, v) for k, v in current.items() if previous.get(k) != v]
+        if removed:
+            yield f"delete element {new.ref} {name} {{ {', '.join(removed)} }}"
+        if added:
+            yield f"add element {new.ref} {name} {{ {', '.join(added)} }}"
 
 
 def _element(key: str, value: str) -> str:

@@ -24,12 +24,12 @@ _DNS = 53
 
 async def end_all(commands: Commands, new: Plan) -> None:
     """End the flows to what is no backend or not alive, whoever redirected them and when."""
-    ways, live = Ways(new, destination_of), new.live
+    paths, live = Ways(new, destination_of), new.live
 
     def stale(flow: Flow) -> bool:
         if flow.protocol == IPPROTO_UDP:
-            return ways.differ(flow)
-        return flow.answers not in live and ways.overlay(flow.answers)
+            return paths.differ(flow)
+        return flow.answers not in live and paths.overlay(flow.answers)
 
     await forget(commands, stale)
 
@@ -38,26 +38,26 @@ async def end_changed(
     commands: Commands, nft: Nft, *, old: Plan, new: Plan, bridge_nf: bool
 ) -> None:
     """End the flows that a change gives another way, if there are any: to walk all is not cheap."""
-    gone = forgotten(old, new)
-    used = await datagrams(commands, gone) if gone else gone
+    removed = forgotten(old, new)
+    active = await datagrams(commands, removed) if removed else removed
     # What was redirected inside a bridge cannot be refused in the name of the address that was
     # asked; by its next packet it is a new flow, which can. Elsewhere rules do without this.
     dead = died(old, new) if bridge_nf else frozenset[str]()
-    if not used and not dead and not opened(old, new):
+    if not active and not dead and not opened(old, new):
         return
-    ways, kept = Ways(new, destination_of), set[str]()
+    paths, retained = Ways(new, destination_of), set[str]()
 
     def stale(flow: Flow) -> bool:
         if flow.protocol != IPPROTO_UDP:
             return flow.answers in dead
-        if ways.differ(flow):
+        if paths.differ(flow):
             return True
-        kept.add(flow.answers)
+        retained.add(flow.answers)
         return False
 
     await forget(commands, stale)
     # An address that is still a backend of something may get its next flow at this moment.
-    if unused := used - kept - ways.backends:
+    if unused := active - retained - paths.backends:
         await nft.run(f"delete element ip {TABLE} datagrams {{ {', '.join(unused)} }}")
 
 
@@ -70,8 +70,8 @@ class Ways:
     def __init__(self, plan: Plan, destination_of: Callable[[str], Destination]) -> None:
         self._frontends = plan.parts.whole.frontends
         self._backends = {
-            frontend: {backend.address for backend in several}
-            for frontend, several in plan.balanced.items()
+            frontend: {backend.address for backend in backends}
+            for frontend, backends in plan.balanced.items()
         }
         #: The addresses of all backends.
         self.backends = set[str]().union(*self._backends.values())
@@ -88,18 +88,18 @@ class Ways:
         if frontend:
             target = self._frontends.udp_targets.get(frontend, flow.port)
             return flow.answers not in self._backends[frontend] or flow.answers_from != target
-        inside = self.overlay(flow.server) and self._is(flow.server, Destination.ELSEWHERE)
+        is_remote_task = self.overlay(flow.server) and self._is(flow.server, Destination.ELSEWHERE)
         if flow.redirected and self.overlay(flow.answers):
             # By us; or by the engine, from a port that it publishes for a container.
-            return inside or bool(flow.mark & PUBLISHED) or flow.answers not in self._live
-        if flow.redirected or inside:
-            return inside and flow.server not in self._live
+            return is_remote_task or bool(flow.mark & PUBLISHED) or flow.answers not in self._live
+        if flow.redirected or is_remote_task:
+            return is_remote_task and flow.server not in self._live
         mapped = ("", flow.port) in self._mapped or (flow.server, flow.port) in self._mapped
         if mapped and self._is(flow.server, Destination.LOCAL):
             return True  # it began before the container had its rule
         # A container's way out, from before there were rules that gave it this node's address.
-        bare = flow.client == flow.seen_client and self.overlay(flow.client)
-        return bare and self._is(flow.server, Destination.ELSEWHERE)
+        is_direct = flow.client == flow.seen_client and self.overlay(flow.client)
+        return is_direct and self._is(flow.server, Destination.ELSEWHERE)
 
     def _frontend(self, flow: Flow) -> str:
         """The virtual address or published port that was asked for, or nothing."""
@@ -108,9 +108,9 @@ class Ways:
         if flow.port in self._own_ports or (flow.port == _DNS and self.overlay(flow.server)):
             return ""
         port = f"udp . {flow.port}"
-        for asked in (f"{flow.server} . {port}", port):
-            if asked in self._frontends.udp_targets and self._is(flow.server, Destination.LOCAL):
-                return asked
+        for key in (f"{flow.server} . {port}", port):
+            if key in self._frontends.udp_targets and self._is(flow.server, Destination.LOCAL):
+                return key
         return ""
 
     def _is(self, address: str, wanted: Destination) -> bool:
@@ -120,12 +120,12 @@ class Ways:
 def _within(subnets: Iterable[str]) -> Callable[[str], bool]:
     """Whether an address is in one of these subnets, which do not overlap. Asked for each flow."""
     networks = sorted(map(ipaddress.IPv4Network, subnets))
-    firsts = [int(network.network_address) for network in networks]
-    lasts = [int(network.broadcast_address) for network in networks]
+    starts = [int(network.network_address) for network in networks]
+    ends = [int(network.broadcast_address) for network in networks]
 
     def within(address: str) -> bool:
         number = int(ipaddress.IPv4Address(address))
-        at = bisect(firsts, number) - 1
-        return at >= 0 and number <= lasts[at]
+        index = bisect(starts, number) - 1
+        return index >= 0 and number <= ends[index]
 
     return within

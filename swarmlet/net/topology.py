@@ -118,17 +118,19 @@ class Topology:
         self.ready = frozenset(n for n in (me, *self.peers) if self.reach(n) is Reach.READY)
         self.networks = dict(self._usable(networks))
         #: Networks whose packets between nodes are encrypted, and nodes they can be exchanged with.
-        self.encrypted = frozenset(n for n, it in self.networks.items() if it.encrypted)
+        self.encrypted = frozenset(n for n, network in self.networks.items() if network.encrypted)
         self.keyed = dict(self._keyed(own)) if self.encrypted and own else {}
 
     def _usable(self, networks: Iterable[NetworkRecord]) -> Iterator[tuple[str, NetworkRecord]]:
-        seen: list[tuple[ipaddress.IPv4Network, NetworkRecord]] = []
+        accepted: list[tuple[ipaddress.IPv4Network, NetworkRecord]] = []
         for network in sorted(networks, key=_identifier):
             subnet = _subnet(network.subnet)
             if subnet is None or not is_address(network.gateway) or not network.id.isalnum():
                 self.problems.append(f"network {network.name}: no usable subnet")
                 continue
-            clash = next((other for it, other in seen if it.overlaps(subnet)), None)
+            clash = next(
+                (other for other_network, other in accepted if other_network.overlaps(subnet)), None
+            )
             if clash is not None:
                 self.problems.append(f"network {network.name}: overlaps network {clash.name}")
                 continue
@@ -138,21 +140,23 @@ class Topology:
                     f"other nodes carries only {self.underlay_mtu}: containers on this node "
                     "send smaller packets"
                 )
-            seen.append((subnet, network))
+            accepted.append((subnet, network))
             yield network.id, network
 
     def _keyed(self, own: OwnTunnel) -> Iterator[tuple[int, PeerRecord]]:
-        taken = {key: "this node" for key in own.keys.lanes if key}
+        key_owners = {key: "this node" for key in own.keys.lanes if key}
         for number, peer in sorted(self.peers.items()):
             tunnel = peer.tunnel
             if number == self.me or tunnel is None or not tunnel.usable:
                 continue
             name = peer.hostname or peer.id
             for key in filter(is_key, tunnel.lanes):
-                if key in taken:
-                    self.problems.append(f"node {name}: it has the same tunnel key as {taken[key]}")
+                if key in key_owners:
+                    self.problems.append(
+                        f"node {name}: it has the same tunnel key as {key_owners[key]}"
+                    )
                     break
-                taken[key] = f"node {name}"
+                key_owners[key] = f"node {name}"
             else:
                 yield number, peer
 
@@ -170,9 +174,9 @@ class Topology:
     def places(self, task: TaskRecord) -> dict[str, str]:
         """The addresses of a task, by network."""
         return {
-            place.network_id: place.address
-            for place in task.attachments
-            if place.network_id in self.networks and is_address(place.address)
+            attachment.network_id: attachment.address
+            for attachment in task.attachments
+            if attachment.network_id in self.networks and is_address(attachment.address)
         }
 
 

@@ -72,8 +72,8 @@ def links(topology: Topology, underlay_mtu: int, *, needed: bool) -> Links:
     """
     if not topology.encrypted:
         return Links()
-    own = topology.own
-    if own is None or not needed:
+    own_tunnel = topology.own
+    if own_tunnel is None or not needed:
         return Links(routes={_NOWHERE: ""})
     vtep = node_address(topology.me, Place.ENCRYPTED)
     vteps = {n: node_address(n, Place.ENCRYPTED) for n in topology.keyed}
@@ -85,11 +85,11 @@ def links(topology: Topology, underlay_mtu: int, *, needed: bool) -> Links:
         f"default table {FIRST_ENCRYPTED_TABLE + n}": f"via {a} dev {device} onlink{limit}"
         for n, a in vteps.items()
     }
-    tunnels = dict(_tunnels(topology, underlay_mtu, own))
-    mine = node_address(topology.me, _LANE_PLACES[own.keys.lane])
-    by = LANE_DEVICES[own.keys.lane]
+    tunnels = dict(_tunnels(topology, underlay_mtu, own_tunnel))
+    own_address = node_address(topology.me, _LANE_PLACES[own_tunnel.keys.lane])
+    lane_device = LANE_DEVICES[own_tunnel.keys.lane]
     for n, lane in _their_lanes(topology):
-        routes[f"{node_address(n, _LANE_PLACES[lane])}/32"] = f"dev {by} src {mine}"
+        routes[f"{node_address(n, _LANE_PLACES[lane])}/32"] = f"dev {lane_device} src {own_address}"
     return Links(
         devices={
             device: Vxlan(
@@ -124,7 +124,7 @@ def _tunnels(topology: Topology, underlay_mtu: int, own: OwnTunnel) -> Iterator[
     for lane, key in enumerate(own.keys.lanes):
         if not key:
             continue
-        awake = own.warming or lane == own.keys.lane
+        is_active = own.warming or lane == own.keys.lane
         yield (
             LANE_DEVICES[lane],
             Tunnel(
@@ -132,12 +132,12 @@ def _tunnels(topology: Topology, underlay_mtu: int, own: OwnTunnel) -> Iterator[
                 port=ports[lane],
                 mtu=underlay_mtu - ENCRYPTION_OVERHEAD,
                 peers={
-                    peer.tunnel.lanes[theirs]: TunnelPeer(
-                        endpoint=f"{peer.addr}:{ports[theirs]}",
-                        address=node_address(n, _LANE_PLACES[theirs]),
-                        keepalive=KEEPALIVE if awake and theirs == peer.tunnel.lane else 0,
+                    peer.tunnel.lanes[peer_lane]: TunnelPeer(
+                        endpoint=f"{peer.addr}:{ports[peer_lane]}",
+                        address=node_address(n, _LANE_PLACES[peer_lane]),
+                        keepalive=KEEPALIVE if is_active and peer_lane == peer.tunnel.lane else 0,
                     )
-                    for n, theirs in _their_lanes(topology)
+                    for n, peer_lane in _their_lanes(topology)
                     for peer in (topology.keyed[n],)
                     if peer.tunnel
                 },

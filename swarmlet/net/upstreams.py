@@ -45,14 +45,14 @@ _LOOK_EVERY: Final = 1.0
 
 def nameservers(text: str) -> tuple[str, ...]:
     """The name servers of a resolv.conf(5)."""
-    found = []
+    servers = []
     for line in text.splitlines():
         match line.split():
             case ["nameserver", address, *_] if _is_address(address):
-                found.append(address)
+                servers.append(address)
             case _:
                 pass
-    return tuple(found[:MOST]) or _WITHOUT_FILE
+    return tuple(servers[:MOST]) or _WITHOUT_FILE
 
 
 class Upstreams:
@@ -72,10 +72,10 @@ class Upstreams:
         Never ``ourselves``: that would go round. Nor a loopback address that a service names: it
         means the container's own, and here it would be the node's.
         """
-        mine = set(ourselves)
-        usable = [a for a in named if _is_address(a) and a not in mine and not _is_loopback(a)]
+        excluded = set(ourselves)
+        usable = [a for a in named if _is_address(a) and a not in excluded and not _is_loopback(a)]
         if not usable:
-            usable = [address for address in self._of_host() if address not in mine]
+            usable = [address for address in self._of_host() if address not in excluded]
         now = trio.current_time()
         return sorted(usable[:MOST], key=lambda address: self._slow.get(address, 0.0) > now)
 
@@ -86,18 +86,18 @@ class Upstreams:
         the last that said why not.
         """
         # The asker's identifier may be guessable, and whoever guesses it could answer for them.
-        asked = self._rng.getrandbits(16).to_bytes(2, "big") + question[2:]
-        race = _Race(asked, end, tcp=tcp, port=self._port)
+        query = self._rng.getrandbits(16).to_bytes(2, "big") + question[2:]
+        race = _Race(query, end, tcp=tcp, port=self._port)
         rounds = max(TRIES, 2 * len(servers)) if servers else 0
         with trio.move_on_after(ANSWER_WITHIN):
             async with trio.open_nursery() as nursery:
                 for server in itertools.islice(itertools.cycle(servers), rounds):
                     if server in race.done:
                         continue
-                    ended = trio.Event()
-                    nursery.start_soon(race.run, server, ended, nursery.cancel_scope)
+                    finished = trio.Event()
+                    nursery.start_soon(race.run, server, finished, nursery.cancel_scope)
                     with trio.move_on_after(NEXT_AFTER):
-                        await ended.wait()
+                        await finished.wait()
         if race.winner:
             self._remember(race)
         return question[:2] + race.answer[2:] if race.answer else b""

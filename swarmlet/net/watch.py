@@ -126,18 +126,19 @@ def _listening(protocol: int, *groups: int) -> socket.socket:
 
 def _ignore(sock: socket.socket, port: int) -> None:
     """Have the kernel leave out what a port of netlink asked for."""
-    asker = socket.htonl(port)  # filters read in the network's order, the kernel writes in its own
+    # filters read in the network's order, the kernel writes in its own
+    port_id = socket.htonl(port)
     steps = b"".join(
         struct.pack("=HBBI", *step)
         for step in (
             (_LOAD, 0, 0, HEADER.size - 4),
-            (_IF_EQUAL, 0, 1, asker),
+            (_IF_EQUAL, 0, 1, port_id),
             (_RETURN, 0, 0, 0),
             (_RETURN, 0, 0, 0xFFFF_FFFF),
         )
     )
-    held = ctypes.create_string_buffer(steps, len(steps))
-    program = struct.pack("@HP", len(steps) // 8, ctypes.addressof(held))
+    buffer = ctypes.create_string_buffer(steps, len(steps))
+    program = struct.pack("@HP", len(steps) // 8, ctypes.addressof(buffer))
     sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, program)
 
 
@@ -147,17 +148,17 @@ async def _datagrams(sock: socket.socket) -> list[bytes]:
     All at once: a thousand new routes are a thousand datagrams.
     """
     await trio.lowlevel.wait_readable(sock)
-    found: list[bytes] = []
-    while len(found) < _AT_ONCE:
+    datagrams: list[bytes] = []
+    while len(datagrams) < _AT_ONCE:
         try:
-            found.append(sock.recv(_DATAGRAM))
+            datagrams.append(sock.recv(_DATAGRAM))
         except BlockingIOError:
             break
         except OSError as exc:
             if exc.errno != errno.ENOBUFS:
                 raise
-            found.append(b"")
-    return found
+            datagrams.append(b"")
+    return datagrams
 
 
 class RuleNews:
@@ -174,17 +175,17 @@ class RuleNews:
             self._said.append(datagram)
             return News.NONE
         pid = dict(attributes(first.body[4:])).get(_NFTA_GEN_PROC_PID, b"")
-        said, self._said = self._said, []
+        pending, self._said = self._said, []
         if self._ours(int.from_bytes(pid, "big")):
             return News.NONE
-        return functools.reduce(operator.or_, map(_touched, said), News.NONE)
+        return functools.reduce(operator.or_, map(_touched, pending), News.NONE)
 
 
 def _touched(datagram: bytes) -> News:
     """By names only: there may be thousands of messages."""
-    news = News.RULES if _OUR_TABLE in datagram else News.NONE
-    iptables = any(table in datagram and what in datagram for table, what in _IPTABLES)
-    return news | News.LINKS if iptables else news
+    changes = News.RULES if _OUR_TABLE in datagram else News.NONE
+    iptables = any(table in datagram and change in datagram for table, change in _IPTABLES)
+    return changes | News.LINKS if iptables else changes
 
 
 class Indexes(NamedTuple):
@@ -212,25 +213,25 @@ class LinkNews:
 
     def _concerns(self, kind: int, body: bytes) -> bool:
         indexes, index = self._indexes(), int.from_bytes(body[4:8], sys.byteorder)
-        found = False
+        relevant = False
         if kind in _RTM_LINK:
             # Of the underlay: what fits through it may be something else now.
-            found = index == indexes.underlay or _is_ours(dict(attributes(body[16:])), indexes)
+            relevant = index == indexes.underlay or _is_ours(dict(attributes(body[16:])), indexes)
         elif kind in _RTM_ROUTE:
-            found = body[5] == PROTOCOL
+            relevant = body[5] == PROTOCOL
         elif kind in _RTM_RULE:
             pref = dict(attributes(body[12:])).get(_FRA_PRIORITY, b"")
-            found = FIRST_ENCRYPTED_RULE <= int.from_bytes(pref, sys.byteorder) <= LAST_RULE
+            relevant = FIRST_ENCRYPTED_RULE <= int.from_bytes(pref, sys.byteorder) <= LAST_RULE
         elif kind == _RTM_NETCONF:
-            of = dict(attributes(body[4:])).get(_NETCONFA_IFINDEX, b"")
-            which = int.from_bytes(of, sys.byteorder, signed=True)
-            found = which in {_NETCONF_ALL, *indexes.devices, *indexes.bridges}
+            raw_index = dict(attributes(body[4:])).get(_NETCONFA_IFINDEX, b"")
+            ifindex = int.from_bytes(raw_index, sys.byteorder, signed=True)
+            relevant = ifindex in {_NETCONF_ALL, *indexes.devices, *indexes.bridges}
         elif kind in _RTM_ADDR:
-            found = index in {*indexes.devices, indexes.underlay}
+            relevant = index in {*indexes.devices, indexes.underlay}
         elif kind in _RTM_NEIGH:
             # Neighbours of bridges come and go by themselves.
-            found = index in indexes.devices
-        return found
+            relevant = index in indexes.devices
+        return relevant
 
 
 def _is_ours(said: dict[int, bytes], indexes: Indexes) -> bool:

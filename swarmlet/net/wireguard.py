@@ -78,26 +78,26 @@ class WireGuard:
 
     async def change(self, change: TunnelChange, private: str) -> None:
         """Make or change an interface. Raises TunnelFailed."""
-        wanted, name = change.wanted, change.name
-        assert wanted is not None
+        desired, name = change.wanted, change.name
+        assert desired is not None
         if change.anew:
             if change.exists:
                 await self.remove(name)
             await self._make(name)
             await self._wg(
-                *("set", name, "private-key", "/dev/stdin", "listen-port", str(wanted.port)),
+                *("set", name, "private-key", "/dev/stdin", "listen-port", str(desired.port)),
                 stdin=private,
             )
             log.info("tunnel-made", device=name, by="kernel" if self._in_kernel else _PROGRAM)
-        words = [["peer", key, "remove"] for key in change.gone]
-        words += [_peer_words(key, peer) for key, peer in change.peers.items()]
-        queue = iter(words)
-        while some := list(islice(queue, _AT_ONCE)):
-            await self._wg("set", name, *(word for several in some for word in several))
+        peer_args = [["peer", key, "remove"] for key in change.gone]
+        peer_args += [_peer_words(key, peer) for key, peer in change.peers.items()]
+        queue = iter(peer_args)
+        while batch := list(islice(queue, _AT_ONCE)):
+            await self._wg("set", name, *(word for args in batch for word in args))
         for key in change.gone:
             self._endpoints.pop((name, key), None)
         self._endpoints.update({(name, key): peer.endpoint for key, peer in change.peers.items()})
-        await self._ip("link", "set", name, "mtu", str(wanted.mtu), "up")
+        await self._ip("link", "set", name, "mtu", str(desired.mtu), "up")
 
     async def remove(self, name: str) -> None:
         """Remove an interface, and end what holds it."""
@@ -108,15 +108,15 @@ class WireGuard:
 
     async def _kernel_can(self) -> bool:
         if self._in_kernel is None:
-            words = ("link", "add", _PROBE, "type", "wireguard")
-            self._in_kernel = await self._ip(*words, may_fail=True)
+            args = ("link", "add", _PROBE, "type", "wireguard")
+            self._in_kernel = await self._ip(*args, may_fail=True)
             if self._in_kernel:
                 await self._ip("link", "del", _PROBE)
         return self._in_kernel
 
     async def _make(self, name: str) -> None:
-        if why := await self.unable():
-            raise TunnelFailed(name, why)
+        if reason := await self.unable():
+            raise TunnelFailed(name, reason)
         if await self._kernel_can():
             await self._ip("link", "add", name, "type", "wireguard")
             return
@@ -124,9 +124,9 @@ class WireGuard:
             if holder is not None:
                 await _end(holder)
         # Silent: with another LOG_LEVEL of ours it would hold our pipes for as long as it lives.
-        words = ("env", "LOG_LEVEL=silent", _PROGRAM, name)
+        argv = ("env", "LOG_LEVEL=silent", _PROGRAM, name)
         try:
-            output = await self._commands.run(*words, patience=ANSWERS_WITHIN)
+            output = await self._commands.run(*argv, patience=ANSWERS_WITHIN)
         except ForwardingFailed as exc:
             raise TunnelFailed(name, exc.message) from exc
         if output.status:
@@ -135,10 +135,10 @@ class WireGuard:
     async def _look(self, device: Mapping[str, Any]) -> Tunnel:
         name, up = device["ifname"], "UP" in device.get("flags", ())
         try:
-            own, *peers = await self._dump(name)
+            interface, *peers = await self._dump(name)
             return Tunnel(
-                key=own[1],
-                port=int(own[2]),
+                key=interface[1],
+                port=int(interface[2]),
                 mtu=device.get("mtu", 0),
                 up=up,
                 peers={key: self._as_set(name, key, peer) for key, peer in map(_peer, peers)},
@@ -149,21 +149,25 @@ class WireGuard:
 
     def _as_set(self, name: str, key: str, peer: TunnelPeer) -> TunnelPeer:
         """A peer with the endpoint that was set, if it has any."""
-        known = self._endpoints.get((name, key))
-        return replace(peer, endpoint=known) if known and peer.endpoint != _NO_ENDPOINT else peer
+        configured = self._endpoints.get((name, key))
+        return (
+            replace(peer, endpoint=configured)
+            if configured and peer.endpoint != _NO_ENDPOINT
+            else peer
+        )
 
     async def _dump(self, name: str) -> list[list[str]]:
         text = await self._wg("show", name, "dump")
         return [line.split("\t") for line in text.splitlines()]
 
     async def _wg(self, *words: str, stdin: str = "") -> str:
-        what = " ".join(("wg", *words[:2]))
+        command = " ".join(("wg", *words[:2]))
         try:
             output = await self._commands.run("wg", *words, stdin=stdin, patience=ANSWERS_WITHIN)
         except ForwardingFailed as exc:
-            raise TunnelFailed(what, exc.message) from exc
+            raise TunnelFailed(command, exc.message) from exc
         if output.status:
-            raise TunnelFailed(what, output.stderr.decode(errors="replace"))
+            raise TunnelFailed(command, output.stderr.decode(errors="replace"))
         return output.stdout.decode(errors="replace")
 
     async def _ip(self, *words: str, may_fail: bool = False) -> bool:
@@ -196,14 +200,14 @@ def _holder(name: str) -> Iterator[int | None]:
 
     Not by its socket: who listens there is the process that it was before it went its own way.
     """
-    here = Path("/proc/self/ns/net").readlink()
+    own_namespace = Path("/proc/self/ns/net").readlink()
     pidfd: int | None = None
-    for place in Path("/proc").glob("[0-9]*"):
+    for proc_dir in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
-            words = (place / "cmdline").read_bytes().split(b"\0")
+            words = (proc_dir / "cmdline").read_bytes().split(b"\0")
             serves = Path(os.fsdecode(words[0])).name == _PROGRAM and name.encode() in words[1:]
-            if serves and (place / "ns/net").readlink() == here:
-                pidfd = os.pidfd_open(int(place.name))
+            if serves and (proc_dir / "ns/net").readlink() == own_namespace:
+                pidfd = os.pidfd_open(int(proc_dir.name))
                 break
     try:
         yield pidfd

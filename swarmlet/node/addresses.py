@@ -105,8 +105,8 @@ def has_link(addr: str) -> bool:
 
 def _is_running(name: str) -> bool:
     """Whether an interface is up, and has a carrier (netdevice(7): ``ifr_flags``)."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
-        answer = fcntl.ioctl(asked, _SIOCGIFFLAGS, name.encode().ljust(40, b"\0"))
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        answer = fcntl.ioctl(sock, _SIOCGIFFLAGS, name.encode().ljust(40, b"\0"))
     return bool(int.from_bytes(answer[16:18], sys.byteorder) & _IFF_RUNNING)
 
 
@@ -115,9 +115,9 @@ def asked(addr: str, port: int) -> str:
 
     Raises InvalidInput.
     """
-    named = addr.rpartition(":")[0] if addr.count(":") == 1 else addr
-    found = advertise(addr, port)
-    return addr if _is_interface(named) else found
+    host = addr.rpartition(":")[0] if addr.count(":") == 1 else addr
+    advertised = advertise(addr, port)
+    return addr if _is_interface(host) else advertised
 
 
 def warn_of_foreign(host: str) -> None:
@@ -135,9 +135,9 @@ def data_path(addr: str) -> str:
     if not addr:
         return ""
     try:
-        found = ipaddress.IPv4Address(_literal(addr, "data path"))
-        if not found.is_unspecified:
-            return str(found)
+        address = ipaddress.IPv4Address(_literal(addr, "data path"))
+        if not address.is_unspecified:
+            return str(address)
     except (ValueError, InvalidInput):
         pass
     raise InvalidInput(
@@ -164,14 +164,14 @@ def _literal(host: str, kind: str) -> str:
 
 
 def _is_interface(name: str) -> bool:
-    return name in (known for _, known in socket.if_nameindex())
+    return name in (interface for _, interface in socket.if_nameindex())
 
 
 def _of_interface(name: str, kind: str) -> str:
     """The first IPv4 address of an interface (netdevice(7): ``struct ifreq``)."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         try:
-            answer = fcntl.ioctl(asked, _SIOCGIFADDR, name.encode().ljust(40, b"\0"))
+            answer = fcntl.ioctl(sock, _SIOCGIFADDR, name.encode().ljust(40, b"\0"))
         except OSError as exc:
             raise InvalidInput(f"{kind} address: interface {name} has no IPv4 address") from exc
     return socket.inet_ntoa(answer[20:24])
@@ -180,7 +180,7 @@ def _of_interface(name: str, kind: str) -> str:
 def managers(given: str) -> tuple[str, ...]:
     """``host[:port],…`` of the settings, each as ``host:port``. Raises InvalidInput."""
     try:
-        return tuple(join(*split(one.strip())) for one in given.split(",") if one.strip())
+        return tuple(join(*split(addr.strip())) for addr in given.split(",") if addr.strip())
     except InvalidInput as exc:
         raise InvalidInput(f"managers: {exc.message}", advice=exc.advice) from exc
 
@@ -197,8 +197,8 @@ def api_hosts(given: str) -> list[str]:
                 f"api_names: {host!r} is neither a name nor an address",
                 advice="give them as managers.example.com,203.0.113.7",
             )
-    own = ["localhost", socket.gethostname(), *sorted(own_addresses())]
-    return [host for host in own if is_host(host)] + extra
+    local_hosts = ["localhost", socket.gethostname(), *sorted(own_addresses())]
+    return [host for host in local_hosts if is_host(host)] + extra
 
 
 def is_host(text: str) -> bool:

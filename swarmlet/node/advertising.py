@@ -61,15 +61,15 @@ class Advertising:
         port = addresses.split(file.listen_addr)[1]
         try:
             with trio.fail_after(RESOLVED_WITHIN):
-                asked = await trio.to_thread.run_sync(
+                resolved = await trio.to_thread.run_sync(
                     addresses.asked, setting, port, abandon_on_cancel=True
                 )
-            addr = addresses.advertise(asked, port)
+            addr = addresses.advertise(resolved, port)
         except (InvalidInput, trio.TooSlowError) as exc:
             reason = str(exc) or f"{setting} is not resolved"
             self._complain(f"{reason}; other nodes still use {file.advertise_addr}")
             return
-        self._notes.change(asked_addr=asked, setting_addr=setting)
+        self._notes.change(asked_addr=resolved, setting_addr=setting)
         self._take(addr, why="--advertise-addr")
 
     async def listen_addr(self) -> str:
@@ -101,9 +101,9 @@ class Advertising:
     async def _look(self) -> None:
         file = self._notes.file
         host, port = addresses.split(file.advertise_addr)
-        asked = self._asked()
-        if asked not in ("", file.advertise_addr):
-            self._take(asked, why="this machine has the address of --advertise-addr")
+        configured = self._asked()
+        if configured not in ("", file.advertise_addr):
+            self._take(configured, why="this machine has the address of --advertise-addr")
         elif interfaces.has(host):
             self._found = []
             if not file.had_addr:
@@ -126,16 +126,18 @@ class Advertising:
 
     async def _replace(self, gone: str, port: int) -> None:
         """Take another address for one that this machine had, if there is no choice."""
-        found = await self._fitting(gone)
-        self._found = [*self._found[-ALIKE + 1 :], found]
-        if self._found != [found] * ALIKE:
+        candidates = await self._fitting(gone)
+        self._found = [*self._found[-ALIKE + 1 :], candidates]
+        if self._found != [candidates] * ALIKE:
             return
-        if len(found) == 1:
-            self._take(addresses.join(found[0], port), why=f"this machine no longer has {gone}")
+        if len(candidates) == 1:
+            self._take(
+                addresses.join(candidates[0], port), why=f"this machine no longer has {gone}"
+            )
             return
         others = (
-            f"this machine has several other addresses: {', '.join(found)}"
-            if found
+            f"this machine has several other addresses: {', '.join(candidates)}"
+            if candidates
             else "this machine has no other address"
         )
         self._complain(
@@ -145,29 +147,32 @@ class Advertising:
     async def _fitting(self, gone: str) -> tuple[str, ...]:
         version = 6 if ":" in gone else 4
         others = [addresses.split(peer.addr)[0] for peer in self._notes.other_managers()]
-        outside = "2001:db8::1" if version == 6 else "192.0.2.1"  # RFC 3849, RFC 5737
-        ways = interfaces.sources(others) or interfaces.sources([outside])
-        found = await interfaces.interfaces(self._commands, version=version)
-        return interfaces.fitting(found, ways)
+        external_addr = "2001:db8::1" if version == 6 else "192.0.2.1"  # RFC 3849, RFC 5737
+        source_addrs = interfaces.sources(others) or interfaces.sources([external_addr])
+        devices = await interfaces.interfaces(self._commands, version=version)
+        return interfaces.fitting(devices, source_addrs)
 
     def _take(self, addr: str, *, why: str) -> None:
-        before, me = self._notes.file.advertise_addr, self._notes.node_id
+        before, own_id = self._notes.file.advertise_addr, self._notes.node_id
         host = addresses.split(addr)[0]
-        listened, port = addresses.split(self._notes.file.listen_addr)
-        own = interfaces.has(host)
+        listen_host, port = addresses.split(self._notes.file.listen_addr)
+        is_local = interfaces.has(host)
         self._found, self.trouble = [], ""
         if before == addr:
             return
         self._notes.change(
             advertise_addr=addr,
-            had_addr=own,
-            listen_addr=addresses.join(host if own and not self._listens() else listened, port),
+            had_addr=is_local,
+            listen_addr=addresses.join(
+                host if is_local and not self._listens() else listen_host, port
+            ),
             managers=tuple(
-                Peer(me, addr) if peer.id == me else peer for peer in self._notes.file.managers
+                Peer(own_id, addr) if peer.id == own_id else peer
+                for peer in self._notes.file.managers
             ),
         )
         log.warning("advertised-address-changed", before=before, now=addr, why=why)
-        if not own:
+        if not is_local:
             addresses.warn_of_foreign(host)
         self._changed()
 

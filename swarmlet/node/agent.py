@@ -182,11 +182,15 @@ class Agent:
             return addresses.split(file.advertise_addr)[0]
         if not file.data_addr:  # else others know this node's networks by that
             tables = self.networking.tables
-            known = next((p.addr for p in tables.peers.values() if p.number == tables.me), "")
-            if not known or interfaces.has(known):
-                return known
-        own = addresses.split(file.advertise_addr)[0]  # of a manager it was tried by others
-        return own if self._keeper.identity.role is Role.MANAGER and interfaces.has(own) else ""
+            recorded = next((p.addr for p in tables.peers.values() if p.number == tables.me), "")
+            if not recorded or interfaces.has(recorded):
+                return recorded
+        advertised = addresses.split(file.advertise_addr)[0]  # of a manager it was tried by others
+        return (
+            advertised
+            if self._keeper.identity.role is Role.MANAGER and interfaces.has(advertised)
+            else ""
+        )
 
     @property
     def instance(self) -> str:
@@ -227,8 +231,8 @@ class Agent:
     async def engine_lost(self) -> None:
         """Return once the engine is away for longer than its restart takes."""
         # An outage has a length, not an event.
-        while (left := ENGINE_GRACE - self._worker.engine_away()) > 0:  # noqa: ASYNC110
-            await trio.sleep(max(left, ENGINE_CHECK))
+        while (remaining := ENGINE_GRACE - self._worker.engine_away()) > 0:  # noqa: ASYNC110
+            await trio.sleep(max(remaining, ENGINE_CHECK))
 
     def statuses(self) -> dict[str, TaskStatus]:
         """The last status of each task here."""

@@ -97,16 +97,16 @@ class Asking:
 
     async def listeners(self) -> dict[str, Collection[Listener]]:
         """Which programs listen on the hosts of nodes, by identifier; those that say so in time."""
-        found: dict[str, Collection[Listener]] = {}
+        by_node: dict[str, Collection[Listener]] = {}
 
         async def ask(node: Peer) -> None:
             with suppress(SwarmletError, msgspec.MsgspecError):  # an older one refuses
                 if node.id == self._notes.node_id:
-                    found[node.id] = await trio.to_thread.run_sync(listeners.listeners)
+                    by_node[node.id] = await trio.to_thread.run_sync(listeners.listeners)
                     return
                 gate = EngineGate(partial(self._port.dial_engine, node.id, node.addr))
                 answer = await gate.ask("GET", LISTENERS_PATH, seconds=LISTENERS_WITHIN)
-                found[node.id] = msgspec.json.decode(answer.body, type=tuple[Listener, ...])
+                by_node[node.id] = msgspec.json.decode(answer.body, type=tuple[Listener, ...])
 
         with trio.move_on_after(LISTENERS_WITHIN):
             nodes = await self._nodes()
@@ -114,7 +114,7 @@ class Asking:
                 for node in nodes:
                     await self._dials.wait()
                     nursery.start_soon(ask, node)
-        return found
+        return by_node
 
     async def engine_of(self, node_id: str) -> EngineGate:
         """The way to a node's engine. Raises Unavailable when the node is down."""
@@ -135,9 +135,9 @@ class Asking:
     async def _follow_usage(self, of: Peer, take: Callable[[NodeUsage], None]) -> None:
         """See :data:`.metering.Follow`."""
         if of.id == self._notes.node_id:
-            with self._meter.watching() as news:
+            with self._meter.watching() as next_usage:
                 while True:
-                    take(await news())
+                    take(await next_usage())
         gate = EngineGate(partial(self._port.dial_engine, of.id, of.addr))
         lines = Lines(USAGE_BYTES)
         async with gate.stream(USAGE_PATH) as pieces:

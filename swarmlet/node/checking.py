@@ -97,7 +97,7 @@ class Examiner:
 
     async def look(self, peers: Sequence[Peer], *, fix: bool) -> NodeCheck:
         """Look at this node, then at its way to others; an address "" is not tried."""
-        began = self._now()
+        started_at = self._now()
         check = await self._networking.examine(fix=fix)
         tables = self._networking.tables
         overlay = Passages({}, {})
@@ -110,11 +110,11 @@ class Examiner:
                 addresses = _encrypted(tables, peers)
                 nursery.start_soon(ping, addresses, check.encrypted_mtu, encrypted)
             limit = trio.CapacityLimiter(AT_ONCE)
-            for peer in filter(lambda one: one.addr, peers):
+            for peer in filter(lambda peer: peer.addr, peers):
                 nursery.start_soon(self._probe, peer, limit, control)
         return replace(
             check,
-            began=began,
+            began=started_at,
             ended=self._now(),
             peers=tuple(
                 PeerCheck(
@@ -142,17 +142,17 @@ class Examiner:
     async def _ping(
         self, addresses: Mapping[str, str], mtu: int, found: Passages, device: str = DEVICE
     ) -> None:
-        passed = await passages(list(addresses.values()), mtu=mtu, rng=self._rng, device=device)
+        replies = await passages(list(addresses.values()), mtu=mtu, rng=self._rng, device=device)
         for ident, address in addresses.items():
-            found.both_ways[ident] = passed.both_ways[address]
-            found.heard[ident] = passed.heard[address]
+            found.both_ways[ident] = replies.both_ways[address]
+            found.heard[ident] = replies.heard[address]
 
     async def _probe(
         self, peer: Peer, limit: trio.CapacityLimiter, found: dict[str, Passage]
     ) -> None:
         async with limit:
-            heard = await self._port.probe(peer.id, peer.addr)
-            found[peer.id] = Passage.WELL if heard else Passage.NONE
+            reachable = await self._port.probe(peer.id, peer.addr)
+            found[peer.id] = Passage.WELL if reachable else Passage.NONE
 
 
 def _overlay(tables: Tables, peers: Sequence[Peer]) -> dict[str, str]:
@@ -166,17 +166,17 @@ def _overlay(tables: Tables, peers: Sequence[Peer]) -> dict[str, str]:
 
 def _encrypted(tables: Tables, peers: Sequence[Peer]) -> dict[str, str]:
     """The same in the overlay of encrypted networks: of nodes that must have tunnels as well."""
-    hosting = {
+    hosting_nodes = {
         task.node
         for task in tables.tasks.values()
-        for place in task.attachments
-        if (network := tables.networks.get(place.network_id)) and network.encrypted
+        for attachment in task.attachments
+        if (network := tables.networks.get(attachment.network_id)) and network.encrypted
     }
-    known = (tables.peers[peer.id] for peer in peers if peer.id in tables.peers)
+    records = (tables.peers[peer.id] for peer in peers if peer.id in tables.peers)
     return {
         peer.id: node_address(peer.number, Place.ENCRYPTED)
-        for peer in known
-        if peer.number in hosting and peer.tunnel is not None
+        for peer in records
+        if peer.number in hosting_nodes and peer.tunnel is not None
     }
 
 

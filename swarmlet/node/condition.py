@@ -45,7 +45,7 @@ def _membership(standing: Standing, local: LocalState) -> Membership:
     if identity is None:
         return Membership(state=local.state)
     issued, expires = ca.validity(identity.cert)
-    found = Membership(
+    facts = Membership(
         state=local.state,
         error=local.error,
         issued=issued,
@@ -53,10 +53,10 @@ def _membership(standing: Standing, local: LocalState) -> Membership:
         authority_expires=ca.validity(identity.ca)[1],
     )
     if membership is not None:
-        trouble = membership.advertising.trouble or membership.managing.address_trouble
-        found = replace(found, address=membership.file.advertise_addr, address_trouble=trouble)
+        problem = membership.advertising.trouble or membership.managing.address_trouble
+        facts = replace(facts, address=membership.file.advertise_addr, address_trouble=problem)
     manager = membership.managing.manager if membership else None
-    return found if manager is None else _of_manager(found, manager)
+    return facts if manager is None else _of_manager(facts, manager)
 
 
 def _of_manager(found: Membership, manager: Manager) -> Membership:
@@ -65,7 +65,7 @@ def _of_manager(found: Membership, manager: Manager) -> Membership:
     return replace(
         found,
         managers=len(managers),
-        reachable=sum(one.answers for one in managers),
+        reachable=sum(peer.answers for peer in managers),
         missed_at=manager.reach.missed_at(),
         missed=tuple(manager.reach.names_of_missed()),
         nodes=sum(1 for _ in view.nodes()),

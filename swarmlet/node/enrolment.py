@@ -114,7 +114,7 @@ class Enrolment:
             if not request.force:
                 await restoring.demand_loss(store)
             file = self._addresses(request)
-            former = restoring.former_nodes(store)
+            former_nodes = restoring.former_nodes(store)
             founded = restoring.restore(
                 store,
                 file.advertise_addr,
@@ -122,7 +122,7 @@ class Enrolment:
                 now=self._clock,
                 rng=self._rng,
             )
-            return Restored(await self._form(founded, file), former)
+            return Restored(await self._form(founded, file), former_nodes)
 
     async def _form(self, founded: Founded, file: NodeFile) -> str:
         """Be the first manager of a cluster; what fails leaves nothing."""
@@ -253,12 +253,13 @@ class Enrolment:
         doctor`` says of it.
         """
         facts = await looking.essentials(self._engine, self._state.root, data_port=data_port)
-        found = checks.hindrances(facts)
-        if not found:
+        blockers = checks.hindrances(facts)
+        if not blockers:
             return
-        alone = len(found) == 1 and facts.engine.error
-        raise (EngineUnavailable if alone else FailedPrecondition)(
-            "; ".join(one.detail for one in found), advice="; ".join(one.fix for one in found)
+        only_engine = len(blockers) == 1 and facts.engine.error
+        raise (EngineUnavailable if only_engine else FailedPrecondition)(
+            "; ".join(blocker.detail for blocker in blockers),
+            advice="; ".join(blocker.fix for blocker in blockers),
         )
 
     def _demand_outside(self) -> None:

@@ -98,26 +98,26 @@ class StateDir:
 
         And a beginning that fails is swept away, which may be the only copy. Raises Damaged.
         """
-        found = self._remains()
-        if not found:
+        leftovers = self._remains()
+        if not leftovers:
             return
         first = (
             "on another manager, run swarmlet node demote NODE, and swarmlet node rm NODE once "
             "it is Down; then, on this machine, "
         )
         raise Damaged(
-            f"{self.root} has files of a cluster member ({', '.join(found)}), but not its "
+            f"{self.root} has files of a cluster member ({', '.join(leftovers)}), but not its "
             f"identity: {self.identity.node} is missing",
             advice="restore the missing files from a copy of this directory; or, if there are "
-            f"other managers, {first if self.raft.name in found else ''}stop swarmletd, move "
+            f"other managers, {first if self.raft.name in leftovers else ''}stop swarmletd, move "
             f"{self.root} away, start swarmletd and join again",
         )
 
     def _remains(self) -> list[str]:
         """What is here of a member, whole or not."""
-        own = (self.identity.directory, self._node, self.raft, self.keyring.path, self.tasks)
+        paths = (self.identity.directory, self._node, self.raft, self.keyring.path, self.tasks)
         return [
-            path.name for path in own if path.is_file() or (path.is_dir() and any(path.iterdir()))
+            path.name for path in paths if path.is_file() or (path.is_dir() and any(path.iterdir()))
         ]
 
     def begin(self) -> None:
@@ -207,8 +207,8 @@ class Notes:
 
     def manager_addrs(self) -> list[str]:
         """Where a manager may answer: those last known, then those of the settings."""
-        known = [peer.addr for peer in self.file.managers]
-        return known + [addr for addr in self.given if addr not in known]
+        saved_addrs = [peer.addr for peer in self.file.managers]
+        return saved_addrs + [addr for addr in self.given if addr not in saved_addrs]
 
     def is_manager(self, node_id: str) -> bool:
         """Whether a node is a manager: a certificate outlives a demotion, this does not."""

@@ -84,11 +84,11 @@ def _ingress(cluster: Cluster, subnets: tuple[str, ...], rng: Rng) -> PutNetwork
     """
     pools = cluster.address_pools or DEFAULT_POOLS
     avoid = kept_clear(pools, cluster.subnet_size, subnets)
-    room = first_free_subnet(pools, cluster.subnet_size, [*avoid, NODE_POOL])
+    free_subnet = first_free_subnet(pools, cluster.subnet_size, [*avoid, NODE_POOL])
     network = Network(
         id=ids.new_id(rng), spec=NetworkSpec(name=INGRESS, driver="overlay", ingress=True)
     )
-    return PutNetwork(network=network, avoid=avoid if room else ())
+    return PutNetwork(network=network, avoid=avoid if free_subnet else ())
 
 
 def _named(spec: ClusterSpec) -> ClusterSpec:

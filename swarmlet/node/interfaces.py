@@ -34,20 +34,20 @@ async def interfaces(commands: Commands, *, version: int) -> list[Interface]:
 def read(listing: bytes, *, version: int) -> list[Interface]:
     """Read what ``ip -json address`` says."""
     family = "inet6" if version == 6 else "inet"
-    found = [
+    parsed = [
         Interface(
             device["ifname"],
             tuple(
-                one["local"]
-                for one in device.get("addr_info", [])
-                if one.get("family") == family and one.get("scope") == "global"
-                if not any(one.get(mark) for mark in _PASSING)
+                address["local"]
+                for address in device.get("addr_info", [])
+                if address.get("family") == family and address.get("scope") == "global"
+                if not any(address.get(mark) for mark in _PASSING)
             ),
         )
         for device in json.loads(listing or b"[]")
         if device.get("ifname") and not _INSIDE.fullmatch(device["ifname"])
     ]
-    return [interface for interface in found if interface.addresses]
+    return [interface for interface in parsed if interface.addresses]
 
 
 def fitting(found: Sequence[Interface], sources: Collection[str]) -> tuple[str, ...]:
@@ -56,13 +56,13 @@ def fitting(found: Sequence[Interface], sources: Collection[str]) -> tuple[str, 
     Where it is known by which of them this machine reaches others, only interfaces with one of
     these ``sources`` count.
     """
-    near = [one for one in found if not set(one.addresses).isdisjoint(sources)]
-    return tuple(address for one in near or found for address in one.addresses)
+    routed = [interface for interface in found if not set(interface.addresses).isdisjoint(sources)]
+    return tuple(address for interface in routed or found for address in interface.addresses)
 
 
 def sources(hosts: Iterable[str]) -> set[str]:
     """The addresses of this machine that its packets to these hosts carry."""
-    return {own for host in hosts if (own := source(host))}
+    return {source_addr for host in hosts if (source_addr := source(host))}
 
 
 def source(host: str) -> str:

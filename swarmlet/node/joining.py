@@ -52,7 +52,7 @@ async def is_removed(identity: Identity, managers: Sequence[Peer]) -> bool:
     removed, is refused. The managers' own still lead back to the CA of before. Raises PeerUntrusted
     when all that answer have a CA which does not.
     """
-    untrusted, proven = None, False
+    untrusted, trusted = None, False
     for manager in managers:
         try:
             with trio.fail_after(JOIN_TIMEOUT):
@@ -71,28 +71,28 @@ async def is_removed(identity: Identity, managers: Sequence[Peer]) -> bool:
         else:
             if answer == KnownIs(known=False):  # a quorum said so; "known" may be an old story
                 return True
-            proven = True
-    if untrusted is not None and not proven:
+            trusted = True
+    if untrusted is not None and not trusted:
         raise untrusted
     return False
 
 
 async def find_alive(managers: Sequence[str], authority: str) -> str:
     """Which of these addresses a manager of this CA, or of one after it, answers at; or ""."""
-    found = ""
+    alive_addr = ""
 
     async def ask(addr: str) -> None:
-        nonlocal found
+        nonlocal alive_addr
         with suppress(ConnectionLost):
             stream = await dial(addr, joining_context(authority), name=ca.MANAGER_NAME)
-            found = addr
+            alive_addr = addr
             nursery.cancel_scope.cancel()
             await trio.aclose_forcefully(stream)
 
     async with trio.open_nursery() as nursery:
         for addr in managers:
             nursery.start_soon(ask, addr)
-    return found
+    return alive_addr
 
 
 def refuse_wrong_clock(cert: str, now: Instant) -> None:
@@ -102,9 +102,9 @@ def refuse_wrong_clock(cert: str, now: Instant) -> None:
     """
     starts, ends = ca.validity(cert)
     if not starts <= now < ends:
-        how = "more than an hour ahead of" if now < starts else "far behind"
+        relation = "more than an hour ahead of" if now < starts else "far behind"
         raise JoinRefused(
-            f"the clock of the cluster's leader is {how} the clock of this machine",
+            f"the clock of the cluster's leader is {relation} the clock of this machine",
             advice="correct the wrong clock (sudo swarmlet doctor --fix clock) and join again; "
             "then remove the node that this attempt left in swarmlet node ls: swarmlet node rm "
             "NODE",

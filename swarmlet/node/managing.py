@@ -184,10 +184,10 @@ class Managing:
     async def forsake_others(self, addr: str) -> None:
         """Go on as the only manager, which others reach at ``addr``."""
         assert self._nursery is not None
-        me = Peer(self._notes.node_id, addr)
+        own_peer = Peer(self._notes.node_id, addr)
         other = addr != self._notes.file.advertise_addr
-        said: dict[str, object] = {"asked_addr": addr, "had_addr": False} if other else {}
-        self._notes.change(alone=True, advertise_addr=addr, managers=(me,), **said)
+        changes: dict[str, object] = {"asked_addr": addr, "had_addr": False} if other else {}
+        self._notes.change(alone=True, advertise_addr=addr, managers=(own_peer,), **changes)
         # Not here: whoever asked for it may hang up meanwhile.
         self._nursery.start_soon(self._restart, self._nursery)
         while self._notes.file.alone:  # noqa: ASYNC110 - as in settled()
@@ -305,11 +305,11 @@ class Managing:
         self, dial: Callable[[str, str], Awaitable[trio.abc.Stream]], node_id: str
     ) -> trio.abc.Stream:
         """Dial a manager: each time at the next address it may have, until it answers at one."""
-        ways = self._ways(node_id)
-        turn = self._failed[node_id] % len(ways)
-        self._failed[node_id] = turn + 1
-        stream = await dial(node_id, ways[turn])
-        self._failed[node_id] = turn
+        addrs = self._ways(node_id)
+        index = self._failed[node_id] % len(addrs)
+        self._failed[node_id] = index + 1
+        stream = await dial(node_id, addrs[index])
+        self._failed[node_id] = index
         return stream
 
     def _ways(self, node_id: str) -> list[str]:
@@ -318,14 +318,14 @@ class Managing:
         The settings name addresses for when all have changed; they do not say whose.
         """
         node = self.manager.replica.view.node(node_id) if self.manager else None
-        known = [node.manager_addr] if node is not None else []
-        known += [peer.addr for peer in self._notes.file.managers if peer.id == node_id]
-        known += [self._found.get(node_id, ""), *self._notes.given]
-        return [addr for addr in dict.fromkeys(known) if addr] or [""]
+        addrs = [node.manager_addr] if node is not None else []
+        addrs += [peer.addr for peer in self._notes.file.managers if peer.id == node_id]
+        addrs += [self._found.get(node_id, ""), *self._notes.given]
+        return [addr for addr in dict.fromkeys(addrs) if addr] or [""]
 
     def _other_addrs(self) -> list[str]:
-        known = dict.fromkeys((*self._notes.manager_addrs(), *self._found.values()))
-        return [addr for addr in known if addr != self._own_addr]
+        addrs = dict.fromkeys((*self._notes.manager_addrs(), *self._found.values()))
+        return [addr for addr in addrs if addr != self._own_addr]
 
     @property
     def _own_addr(self) -> str:
@@ -360,13 +360,13 @@ class Managing:
             try:
                 await self._change_addr(manager, addr)
             except SwarmletError as exc:
-                trouble = (
+                problem = (
                     f"the other managers do not know the new address {addr} of this manager: "
                     f"{exc.message}"
                 )
-                if trouble != self.address_trouble:
+                if problem != self.address_trouble:
                     log.warning("address-not-announced", address=addr, reason=exc.message)
-                self.address_trouble = trouble
+                self.address_trouble = problem
                 await trio.sleep(ANNOUNCE_RETRY)
 
     def _known_addr(self, manager: Manager) -> str:
@@ -382,27 +382,27 @@ class Managing:
         node = manager.replica.view.node(self._notes.node_id)
         if node is None or not node.manager_addr:
             return  # it was demoted meanwhile
-        moved = PutNode(node=replace(node, manager_addr=addr), expect=node.version)
-        await manager.proposer.propose(moved)
+        command = PutNode(node=replace(node, manager_addr=addr), expect=node.version)
+        await manager.proposer.propose(command)
         log.info("address-announced", before=node.manager_addr, now=addr)
 
     async def _is_reached(self, addr: str) -> bool:
         """Whether another manager reaches this one at an address; True if none can say."""
-        said = list[bool]()
+        results = list[bool]()
         request = AskCheck(peers=(Peer(self._notes.node_id, addr),))
 
         async def ask(other: Peer) -> None:
             with suppress(SwarmletError):
                 check = await self._port.ask_check(other.id, other.addr, request)
-                said.extend(one.control is Passage.WELL for one in check.peers)
-            if any(said):
+                results.extend(probe.control is Passage.WELL for probe in check.peers)
+            if any(results):
                 nursery.cancel_scope.cancel()
 
         with trio.move_on_after(REACHED_WITHIN):
             async with trio.open_nursery() as nursery:
                 for other in self._notes.other_managers():
                     nursery.start_soon(ask, other)
-        return any(said) or not said
+        return any(results) or not results
 
     async def _find_nodes(self, manager: Manager) -> None:
         """Tell nodes without a leader where this manager is: all that they know may be old.
@@ -411,28 +411,28 @@ class Managing:
         """
         limit = trio.CapacityLimiter(FOUND_AT_ONCE)
 
-        async def tell(node: Peer) -> None:
+        async def announce(node: Peer) -> None:
             async with limit:
                 with trio.move_on_after(FOUND_WITHIN), suppress(SwarmletError):
-                    found = await self._port.tell_address(node, self._own_addr)
-                    self._found.update((peer.id, peer.addr) for peer in found)
+                    reply_addr = await self._port.tell_address(node, self._own_addr)
+                    self._found.update((peer.id, peer.addr) for peer in reply_addr)
 
-        pause, before, led = FIRST_FIND, ("", list[Peer]()), trio.current_time()
+        pause, before, leading_since = FIRST_FIND, ("", list[Peer]()), trio.current_time()
         while self.manager is manager:
             await trio.sleep_until(next_tick(trio.current_time(), pause))
             if manager.member.leadership.leader is not None:
-                led = trio.current_time()
-            elif trio.current_time() < led + ELECTED_WITHIN:
+                leading_since = trio.current_time()
+            elif trio.current_time() < leading_since + ELECTED_WITHIN:
                 continue
             nodes = manager.lost()
-            again = bool(nodes) and before == (self._own_addr, nodes)
-            pause = min(2 * pause, LAST_FIND) if again else FIRST_FIND
+            is_retry = bool(nodes) and before == (self._own_addr, nodes)
+            pause = min(2 * pause, LAST_FIND) if is_retry else FIRST_FIND
             before = (self._own_addr, nodes)
             if not nodes:
                 continue
             async with trio.open_nursery() as nursery:
                 for node in nodes:
-                    nursery.start_soon(tell, node)
+                    nursery.start_soon(announce, node)
 
     async def _stay_certified(self, manager: Manager) -> None:
         """Renew an expired certificate here: without managers that have one nobody gets any."""
@@ -470,32 +470,32 @@ def health(manager: Manager) -> dict[str, ManagerHealth]:
     leader, ready = manager.member.leadership.leader, manager.members.reachable()
     voters = [status for status in manager.member.members() if status.voter]
     # The store knows best while somebody leads; without a leader only the streams tell.
-    answer = {one.id for one in voters if (one.id in ready if leader else one.reachable)}
+    answer = {voter.id for voter in voters if (voter.id in ready if leader else voter.reachable)}
     if leader == manager.node_id:
         answer.add(manager.node_id)  # also if its own agent does not get through to it
-    missed = {one.id for one in voters if not one.dialable}
+    missed = {voter.id for voter in voters if not voter.dialable}
     if manager.reach.missed_at():
         missed.add(manager.node_id)
     return {
-        one.id: ManagerHealth(
-            leader=one.id == leader,
-            reachable=one.id in answer - missed,
-            answers=one.id in answer,
+        voter.id: ManagerHealth(
+            leader=voter.id == leader,
+            reachable=voter.id in answer - missed,
+            answers=voter.id in answer,
         )
-        for one in voters
+        for voter in voters
     }
 
 
 def raft(manager: Manager) -> Raft:
     """Consensus as one manager sees it."""
     member = manager.member
-    known, leadership = member.statistics(), member.leadership
+    stats, leadership = member.statistics(), member.leadership
     leads = leadership.is_leader
     return Raft(
         leader=leadership.leader or "",
-        term=known.term,
-        commit=known.commit,
-        log_bytes=known.log_bytes,
-        snapshot=known.snapshot_index,
-        matched={one.id: known.last - one.lag for one in member.members()} if leads else {},
+        term=stats.term,
+        commit=stats.commit,
+        log_bytes=stats.log_bytes,
+        snapshot=stats.snapshot_index,
+        matched={peer.id: stats.last - peer.lag for peer in member.members()} if leads else {},
     )

@@ -18,55 +18,55 @@ from swarmlet.state.store import View
 
 async def readings(membership: Membership | None) -> list[Reading]:
     """All of a node; None: it is in no cluster."""
-    found = [
+    samples = [
         Reading(metrics.BUILD, 1, (__version__,)),
         Reading(metrics.MEMBER, membership is not None),
     ]
     if membership is None:
-        return found
-    found += await _of_agent(membership.agent)
+        return samples
+    samples += await _of_agent(membership.agent)
     if manager := membership.managing.manager:
-        found += _of_raft(manager)
+        samples += _of_raft(manager)
         if manager.leader is not None:
-            found += _of_leader(manager.leader)
-            found += await Pacer().collect(of_cluster(manager.replica.view))
-    return found
+            samples += _of_leader(manager.leader)
+            samples += await Pacer().collect(of_cluster(manager.replica.view))
+    return samples
 
 
 async def _of_agent(agent: Agent) -> list[Reading]:
     network = agent.forwarder.statistics()
-    found = [
+    samples = [
         Reading(metrics.NETWORK_REPAIRS, network.repairs),
         Reading(metrics.NETWORK_FAILURES, network.failures),
         Reading(metrics.NETWORK_FAILING, bool(network.failure)),
     ]
-    for name, used in (await agent.meter.totals()).items():
+    for name, usage in (await agent.meter.totals()).items():
         labels = (name.rpartition(".")[0], name)
-        found += [
-            Reading(metrics.TASK_CPU, used.cpu / SECOND, labels),
-            Reading(metrics.TASK_MEMORY, used.memory, labels),
-            Reading(metrics.TASK_RECEIVED, used.received, labels),
-            Reading(metrics.TASK_SENT, used.sent, labels),
-            Reading(metrics.TASK_READ, used.read, labels),
-            Reading(metrics.TASK_WRITTEN, used.written, labels),
+        samples += [
+            Reading(metrics.TASK_CPU, usage.cpu / SECOND, labels),
+            Reading(metrics.TASK_MEMORY, usage.memory, labels),
+            Reading(metrics.TASK_RECEIVED, usage.received, labels),
+            Reading(metrics.TASK_SENT, usage.sent, labels),
+            Reading(metrics.TASK_READ, usage.read, labels),
+            Reading(metrics.TASK_WRITTEN, usage.written, labels),
         ]
-    return found
+    return samples
 
 
 def _of_raft(manager: Manager) -> Iterator[Reading]:
     member, view = manager.member, manager.replica.view
-    known, leadership = member.statistics(), member.leadership
+    stats, leadership = member.statistics(), member.leadership
     yield Reading(metrics.RAFT_HAS_LEADER, leadership.leader is not None)
     yield Reading(metrics.RAFT_LEADS, leadership.is_leader)
-    yield Reading(metrics.RAFT_TERM, known.term)
-    yield Reading(metrics.RAFT_COMMIT, known.commit)
-    yield Reading(metrics.RAFT_APPLIED, known.applied)
-    yield Reading(metrics.RAFT_LOG, known.log_bytes)
-    yield Reading(metrics.RAFT_SYNCS, known.syncs)
-    yield Reading(metrics.RAFT_SYNC_SECONDS, known.sync_seconds)
-    for one in member.members() if leadership.is_leader else ():
-        node = view.node(one.id)
-        yield Reading(metrics.RAFT_LAG, one.lag, (node.hostname if node else one.id,))
+    yield Reading(metrics.RAFT_TERM, stats.term)
+    yield Reading(metrics.RAFT_COMMIT, stats.commit)
+    yield Reading(metrics.RAFT_APPLIED, stats.applied)
+    yield Reading(metrics.RAFT_LOG, stats.log_bytes)
+    yield Reading(metrics.RAFT_SYNCS, stats.syncs)
+    yield Reading(metrics.RAFT_SYNC_SECONDS, stats.sync_seconds)
+    for peer in member.members() if leadership.is_leader else ():
+        node = view.node(peer.id)
+        yield Reading(metrics.RAFT_LAG, peer.lag, (node.hostname if node else peer.id,))
 
 
 def _of_leader(leader: Leader) -> Iterator[Reading]:

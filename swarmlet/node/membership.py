@@ -67,9 +67,9 @@ class Membership:
         self.trouble = ""
         self._moved = trio.Event()
         self._notes = notes = Notes(state, identity.node_id, addresses.managers(config.managers))
-        known = (peer.addr for peer in notes.file.managers if peer.id == identity.node_id)
+        saved_addrs = (peer.addr for peer in notes.file.managers if peer.id == identity.node_id)
         #: Where others find this node, whatever address it gets from now on.
-        self._found_at = {notes.file.advertise_addr, *known}
+        self._found_at = {notes.file.advertise_addr, *saved_addrs}
         self._port = port = NodePort(state.identity, identity.cluster_id)
         self._reach_oneself()
         self._keeper = IdentityKeeper(
@@ -129,9 +129,9 @@ class Membership:
                 self.trouble = f"{refusal.message}; {refusal.advice}"
                 self._port.own.clear()  # the other machine has that address
                 task_status.started()
-                async with trio.open_nursery() as farewell:
-                    farewell.start_soon(self.agent.session.tell_of_copy)
-                    farewell.start_soon(self.agent.abandon)
+                async with trio.open_nursery() as shutdown_nursery:
+                    shutdown_nursery.start_soon(self.agent.session.tell_of_copy)
+                    shutdown_nursery.start_soon(self.agent.abandon)
                 raise NodeRemoved(self.trouble)
             await nursery.start(self.managing.run, founding)
             await nursery.start(self.agent.run)
@@ -161,8 +161,8 @@ class Membership:
         has another address by now, the leader finds out.
         """
         for addr in self._found_at:
-            at_home = addresses.split(addr)[0] in own_addresses()
-            if not at_home and await self._port.is_answered_elsewhere(self.identity.node_id, addr):
+            is_local = addresses.split(addr)[0] in own_addresses()
+            if not is_local and await self._port.is_answered_elsewhere(self.identity.node_id, addr):
                 return True
         return False
 
@@ -181,10 +181,10 @@ class Membership:
         """Find out what no session says once this node's certificate is refused."""
         while True:
             await trio.sleep(REMOVAL_CHECK)
-            alone = self.agent.session.alone()
-            if not alone:
+            disconnected_for = self.agent.session.alone()
+            if not disconnected_for:
                 self.trouble = ""
-            if alone < REMOVAL_CHECK:
+            if disconnected_for < REMOVAL_CHECK:
                 continue
             try:
                 removed = await joining.is_removed(self.identity, self._notes.other_managers())

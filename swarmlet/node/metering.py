@@ -61,11 +61,11 @@ class Sums:
         until = self._until.get(node_id, 0)
         for sample in said.past:
             if sample.at > until:
-                known = self._past.setdefault(sample.at, _nothing(sample.at))
-                _add(known, sample)
+                total = self._past.setdefault(sample.at, _nothing(sample.at))
+                _add(total, sample)
                 self._until[node_id] = sample.at
-        for at in sorted(self._past)[:-PAST_SAMPLES]:
-            del self._past[at]
+        for timestamp in sorted(self._past)[:-PAST_SAMPLES]:
+            del self._past[timestamp]
 
     def lose(self, node_id: str) -> None:
         """A node does not answer: what it uses now is not known."""
@@ -84,7 +84,7 @@ class Sums:
 
     def past(self) -> list[Sample]:
         """The last minutes, by time."""
-        return [self._past[at] for at in sorted(self._past)]
+        return [self._past[timestamp] for timestamp in sorted(self._past)]
 
     def now(self, at: Instant) -> Sample:
         """What all nodes use that answer."""
@@ -142,15 +142,15 @@ class Following:
                 nursery.start_soon(self._follow_one, peer)
 
     async def _follow_one(self, peer: Peer) -> None:
-        with trio.move_on_after(SILENCE) as patience:
+        with trio.move_on_after(SILENCE) as timeout_scope:
 
-            def take(said: NodeUsage) -> None:
-                patience.deadline = trio.current_time() + SILENCE
+            def on_usage(said: NodeUsage) -> None:
+                timeout_scope.deadline = trio.current_time() + SILENCE
                 self._sums.take(peer.id, said)
                 self._heard(peer.id)
 
             try:
-                await self._follow(peer, take)
+                await self._follow(peer, on_usage)
             except (SwarmletError, msgspec.MsgspecError) as exc:
                 log.info("usage-not-known", node=peer.id, reason=str(exc))
         self._sums.lose(peer.id)

@@ -90,13 +90,13 @@ class Node:
         identity = membership.identity
         host, _ = addresses.split(membership.file.advertise_addr)
         manager = membership.managing.manager
-        trouble = self._standing.error or membership.trouble
+        problem = self._standing.error or membership.trouble
         return LocalState(
-            state="error" if trouble else "active",
+            state="error" if problem else "active",
             node_id=identity.node_id,
             node_addr=host,
             role=identity.role,
-            error=trouble or (manager.rivals.describe() if manager else ""),
+            error=problem or (manager.rivals.describe() if manager else ""),
             managers=tuple((peer.id, peer.addr) for peer in membership.file.managers),
         )
 
@@ -190,8 +190,8 @@ class Node:
 
     def live_tasks(self) -> Collection[str]:
         """Identifiers of this node's tasks that have not ended."""
-        known = self._standing.membership.agent.statuses() if self._standing.membership else {}
-        return {ident for ident, status in known.items() if not status.state.ended}
+        statuses = self._standing.membership.agent.statuses() if self._standing.membership else {}
+        return {ident for ident, status in statuses.items() if not status.state.ended}
 
     async def engine_of(self, node_id: str) -> EngineGate:
         """The way to a node's engine. Raises Unavailable when the node is down."""
@@ -230,11 +230,11 @@ class Node:
     def network_plan(self) -> NetworkPlan:
         """What this node's kernel shall forward by."""
         member = self._standing.member()
-        wanted, failure = member.agent.networking.planned()
+        plan, failure = member.agent.networking.planned()
         return NetworkPlan(
             node_id=member.identity.node_id,
-            text=report.dump(wanted),
-            plan=report.as_json(wanted),
+            text=report.dump(plan),
+            plan=report.as_json(plan),
             failure=failure,
         )
 
@@ -251,9 +251,9 @@ class Node:
         membership = self._standing.membership
         if membership is None:
             return ()
-        own = own_addresses()
+        local_addrs = own_addresses()
         services = sorted(membership.agent.networking.tables.services.items())
-        return [s for _, s in services if not s.publish_address or s.publish_address in own]
+        return [s for _, s in services if not s.publish_address or s.publish_address in local_addrs]
 
     def attaching(
         self, container: AttachedContainer, nameservers: tuple[str, ...] = ()

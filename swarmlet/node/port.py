@@ -62,8 +62,8 @@ async def bind(host: str, port: int, *, option: str = "--listen-addr") -> list[t
     try:
         return await trio.open_tcp_listeners(port, host=host or None)
     except OSError as exc:
-        said, advice = cannot_listen(f"{host}:{port}", exc.strerror or str(exc), option)
-        raise InvalidInput(said, advice=advice) from exc
+        message, advice = cannot_listen(f"{host}:{port}", exc.strerror or str(exc), option)
+        raise InvalidInput(message, advice=advice) from exc
 
 
 class NodePort:
@@ -123,8 +123,10 @@ class NodePort:
             Protocol.PROBE: self._on_probe,
             Protocol.ENGINE: self._on_engine,
         }
-        ours = {protocol: partial(self._admit, handler) for protocol, handler in handlers.items()}
-        await serve(listener, self._server_context, ours)
+        guarded_handlers = {
+            protocol: partial(self._admit, handler) for protocol, handler in handlers.items()
+        }
+        await serve(listener, self._server_context, guarded_handlers)
 
     async def _admit(self, handler: Handler, stream: trio.abc.Stream, who: RemoteNode) -> None:
         """Refuse nodes of another cluster with this CA: either may be made of the other's backup.
@@ -183,10 +185,10 @@ class NodePort:
             await stream.send_all(FIT if self.is_fit() else UNFIT)
         if who.role is not Role.MANAGER or self.examiner is None:
             return
-        examiner = self.examiner
+        checker = self.examiner
         with trio.move_on_after(CHECK_TIMEOUT):
             await serve_calls(
-                stream, lambda request: examiner(request, who), peer=who.node_id, calls=1
+                stream, lambda request: checker(request, who), peer=who.node_id, calls=1
             )
 
     async def _on_engine(self, stream: trio.abc.Stream, who: RemoteNode) -> None:
@@ -209,8 +211,8 @@ class NodePort:
 
     async def dial_agent(self, addr: str) -> trio.abc.Stream:
         """Connect to the dispatcher of whichever manager is at ``addr``. Raises ConnectionLost."""
-        way = self.own.get(addr, addr)
-        return await self._dial(way, Protocol.AGENT, MANAGER_NAME)
+        dial_addr = self.own.get(addr, addr)
+        return await self._dial(dial_addr, Protocol.AGENT, MANAGER_NAME)
 
     async def dial_manager(self, node_id: str, addr: str) -> trio.abc.Stream:
         """Connect to one manager's calls. Raises ConnectionLost."""
@@ -317,8 +319,8 @@ class NodePort:
         for addr in addrs:
             try:
                 with trio.fail_after(seconds):
-                    way = self.own.get(addr, addr)
-                    stream = await self._dial(way, Protocol.MANAGER, MANAGER_NAME)
+                    dial_addr = self.own.get(addr, addr)
+                    stream = await self._dial(dial_addr, Protocol.MANAGER, MANAGER_NAME)
                     return await call_once(stream, request, peer=addr)
             except (ConnectionLost, CallRefused, RemoteProtocolError) as exc:
                 refusal = exc

@@ -143,9 +143,9 @@ class IdentityKeeper:
         subject = ca.CertificateSubject(
             self.identity.node_id, Role.MANAGER, self.identity.cluster_id
         )
-        life = defaults.cert_expiry(cluster.spec)
+        lifetime = defaults.cert_expiry(cluster.spec)
         cert = ca.issue(
-            cluster.issuer, ca.signing_request(key), subject, now=self._now(), life=life
+            cluster.issuer, ca.signing_request(key), subject, now=self._now(), life=lifetime
         )
         self._take(replace(self.identity, key=key.decode(), cert=cert))
         log.warning("expired-certificate-renewed", by="this manager itself")
@@ -178,7 +178,7 @@ class IdentityKeeper:
 
     async def _ask_until_answered(self, request: AskRenew) -> Renewed:
         """Get a certificate that counts. Raises NodeRemoved where another machine has that."""
-        told = ""
+        last_error = ""
         while True:
             try:
                 answer = await self._ask(request)
@@ -186,9 +186,9 @@ class IdentityKeeper:
                 self.awaits_leader = isinstance(exc, CallRefused) and exc.leader is not None
                 if isinstance(exc, CallRefused) and exc.remote_code == IdentityInUse.code:
                     raise NodeRemoved(f"{exc.message}; {exc.advice}") from exc
-                if exc.message != told:  # it may last for days
+                if exc.message != last_error:  # it may last for days
                     log.warning("certificate-not-renewed", reason=exc.message, advice=exc.advice)
-                    told = exc.message
+                    last_error = exc.message
                 await trio.sleep(RETRY)
             else:
                 self.awaits_leader = False

@@ -68,7 +68,7 @@ def restore(
     A machine that had a part in the old one keeps its labels.
     """
     assert store.cluster is not None
-    at, node_id = now(), ids.new_id(rng)
+    timestamp, node_id = now(), ids.new_id(rng)
     cluster = replace(store.cluster, id=ids.new_id(rng))
     labels = next((n.spec.labels for n in store.nodes() if n.hostname == hostname), {})
     spec = NodeSpec(role=Role.MANAGER, availability=Availability.ACTIVE, labels=labels)
@@ -76,7 +76,7 @@ def restore(
         id=node_id,
         spec=spec,
         role=Role.MANAGER,
-        status=NodeStatus(addr=addresses.split(advertise_addr)[0], since=at),
+        status=NodeStatus(addr=addresses.split(advertise_addr)[0], since=timestamp),
         manager_addr=advertise_addr,
     )
     commands: tuple[AnyCommand, ...] = (
@@ -84,7 +84,7 @@ def restore(
         PutCluster(cluster=cluster, expect=cluster.version),
         PutNode(node=node, expect=0),
     )
-    outcomes = fsm.apply(store, Batch(store.format, at, commands), store.index + 1)
+    outcomes = fsm.apply(store, Batch(store.format, timestamp, commands), store.index + 1)
     assert not any(outcomes), outcomes
     identity = _identity(cluster, node_id, now=now)
     return Founded(identity, state=snapshot.freeze(store)(), index=store.index)
@@ -93,6 +93,6 @@ def restore(
 def _identity(cluster: Cluster, node_id: str, *, now: WallClock) -> Identity:
     key = ca.new_key()
     subject = ca.CertificateSubject(node_id, Role.MANAGER, cluster.id)
-    life = defaults.cert_expiry(cluster.spec)
-    cert = ca.issue(cluster.issuer, ca.signing_request(key), subject, now=now(), life=life)
+    lifetime = defaults.cert_expiry(cluster.spec)
+    cert = ca.issue(cluster.issuer, ca.signing_request(key), subject, now=now(), life=lifetime)
     return Identity(node_id, Role.MANAGER, cluster.id, key.decode(), cert, cluster.root_ca.cert)

@@ -48,8 +48,8 @@ def host_address(network: IPv4Network, index: int) -> IPv4Address:
 
 def another(network: IPv4Network, taken: Collection[str], wish: str = "") -> str:
     """Return an address for a host that changes its own: the one wished for, or the first free."""
-    free = [str(one) for one in network.hosts() if one != gateway(network)]
-    free = [one for one in free if one not in taken]
+    free = [str(address) for address in network.hosts() if address != gateway(network)]
+    free = [address for address in free if address not in taken]
     if wish and wish not in free:
         raise InvalidInput(
             f"no host can have the address {wish}",

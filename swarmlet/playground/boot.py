@@ -85,18 +85,18 @@ def start_engine(site: Site, record: Record, spot: Spot) -> None:
     _make_run_dir(spot)
     spot.data_dir.mkdir(parents=True, exist_ok=True)
     containerd = spot.run_dir / "exec/containerd/containerd.pid"
-    ended = wait(
+    exited = wait(
         CONTAINERD_ENDS_WITHIN,
         lambda: machine.pid_in(containerd, cgroups.members(spot.processes_cgroup)) is None,
     )
-    stale = [spot.run_dir / "docker.pid", spot.engine_socket, *([containerd] if ended else [])]
+    stale = [spot.run_dir / "docker.pid", spot.engine_socket, *([containerd] if exited else [])]
     for path in stale:
         path.unlink(missing_ok=True)
     (spot.run_dir / "daemon.json").write_text("{}\n")
     environ = {"PATH": _path(record.engine_of(spot.name)), "HOME": "/root"}
     program = _Program("Docker Engine", spot.engine_pidfile, spot.engine_log, spot.engine_socket)
-    with _kin(spot) as beside:
-        program.launch(site, spot, commands.engine(record, spot), environ, beside=beside)
+    with _kin(spot) as namespaces:
+        program.launch(site, spot, commands.engine(record, spot), environ, beside=namespaces)
     program.wait_answer(spot, ENGINE_WITHIN)
 
 
@@ -120,26 +120,26 @@ def _kin(spot: Spot) -> Iterator[dict[str, int] | None]:
             try:
                 if not Path(f"/proc/{pid}/comm").read_text().startswith(_MINDERS):
                     continue
-                held = {
+                handles = {
                     kind: stack.enter_context(Path(f"/proc/{pid}/ns/{kind}").open("rb")).fileno()
                     for kind in commands.NAMESPACES
                 }
             except OSError:
                 continue  # it ended meanwhile
-            yield held
+            yield handles
             return
     yield None
 
 
 def start_daemon(site: Site, record: Record, host: HostRecord) -> None:
     """Start a host's swarmletd and wait until it answers."""
-    spot = site.spot(host.name)
-    spot.state_dir.mkdir(parents=True, exist_ok=True)
-    spot.socket.unlink(missing_ok=True)
-    command = commands.daemon(record.daemon or DAEMON, spot, host.address)
-    program = _Program("daemon", spot.daemon_pidfile, spot.log, spot.socket)
-    program.launch(site, spot, command, daemon_environ())
-    program.wait_answer(spot, DAEMON_WITHIN)
+    paths = site.spot(host.name)
+    paths.state_dir.mkdir(parents=True, exist_ok=True)
+    paths.socket.unlink(missing_ok=True)
+    command = commands.daemon(record.daemon or DAEMON, paths, host.address)
+    program = _Program("daemon", paths.daemon_pidfile, paths.log, paths.socket)
+    program.launch(site, paths, command, daemon_environ())
+    program.wait_answer(paths, DAEMON_WITHIN)
 
 
 def daemon_environ() -> dict[str, str]:

@@ -22,23 +22,23 @@ GONE_WITHIN: Final = 20.0
 
 def hierarchies() -> list[tuple[Path, str]]:
     """Return mount point and type of every mounted cgroup hierarchy."""
-    found: list[tuple[Path, str]] = []
+    mounts: list[tuple[Path, str]] = []
     for line in Path("/proc/self/mounts").read_text().splitlines():
-        _, where, kind, *_ = line.split()
+        _, mountpoint, kind, *_ = line.split()
         if kind in {"cgroup", "cgroup2"}:
-            found.append((Path(where), kind))
-    return found
+            mounts.append((Path(mountpoint), kind))
+    return mounts
 
 
 def holder() -> Path:
     """Return the hierarchy that holds the hosts' processes."""
     mounted = hierarchies()
-    for where, kind in mounted:
+    for mountpoint, kind in mounted:
         if kind == "cgroup2":
-            return where
-    for where, _ in mounted:
-        if where.name == "pids":
-            return where
+            return mountpoint
+    for mountpoint, _ in mounted:
+        if mountpoint.name == "pids":
+            return mountpoint
     raise FailedPrecondition(
         "no cgroup hierarchy is mounted, but each host needs a cgroup",
         advice="mount one: mount -t cgroup2 none /sys/fs/cgroup",
@@ -54,11 +54,11 @@ def make(cgroup: str) -> Path:
 
 def members(cgroup: str) -> set[int]:
     """Return the processes in a cgroup and below it."""
-    found: set[int] = set()
+    pids: set[int] = set()
     for folder in _tree(holder() / cgroup):
         with suppress(OSError):
-            found.update(map(int, (folder / "cgroup.procs").read_text().split()))
-    return found
+            pids.update(map(int, (folder / "cgroup.procs").read_text().split()))
+    return pids
 
 
 def kill(cgroup: str) -> None:
@@ -77,9 +77,9 @@ def kill(cgroup: str) -> None:
             _signal(members(cgroup), signal.SIGKILL)
         _thaw(cgroup)
         if time.monotonic() > deadline:
-            left = " ".join(map(str, sorted(members(cgroup))))
+            survivors = " ".join(map(str, sorted(members(cgroup))))
             raise FailedPrecondition(
-                f"processes of {cgroup} do not end: {left}",
+                f"processes of {cgroup} do not end: {survivors}",
                 advice="they hang in the kernel (state D in ps); try again, or reboot",
             )
         time.sleep(0.01)
@@ -114,8 +114,8 @@ def _thaw(cgroup: str) -> None:
 
 def remove(cgroup: str) -> list[Path]:
     """Remove a cgroup and all below it from every hierarchy; returns what could not be removed."""
-    found = [f for root, _ in hierarchies() for f in reversed(list(_tree(root / cgroup)))]
-    return [folder for folder in found if not _remove_one(folder)]
+    folders = [f for root, _ in hierarchies() for f in reversed(list(_tree(root / cgroup)))]
+    return [folder for folder in folders if not _remove_one(folder)]
 
 
 def remove_if_empty(cgroup: str) -> None:

@@ -27,14 +27,14 @@ def remove(site: Site) -> None:
     goes last. A step that fails does not stop the others.
     """
     record = records.find(site)
-    places = {site.data_dir, site.run_dir}
+    directories = {site.data_dir, site.run_dir}
     if record is not None:
-        places.add(Path(record.data_root) / site.name)
+        directories.add(Path(record.data_root) / site.name)
     steps: list[Callable[[], None]] = [
         lambda: cgroups.kill(site.cgroup),
         lambda: _remove_network(site),
         lambda: _remove_cgroups(site),
-        *[_folder_remover(place) for place in sorted(places)],
+        *[_folder_remover(directory) for directory in sorted(directories)],
     ]
     failed: list[str] = []
     for step in steps:
@@ -73,18 +73,19 @@ def _remove_network(site: Site) -> None:
         machine.run_quietly(["ip", "link", "del", link])
     for netns in machine.namespaces(site):
         machine.run(["ip", "netns", "del", netns])
-    left = machine.links(site)
-    if left:
-        raise FailedPrecondition(f"these links still exist: {', '.join(left)}")
+    remaining = machine.links(site)
+    if remaining:
+        raise FailedPrecondition(f"these links still exist: {', '.join(remaining)}")
 
 
 def _remove_cgroups(site: Site) -> None:
-    left = cgroups.remove(site.cgroup)
-    if left:  # somebody moved in after all were killed: what `up` was starting when it was stopped
+    remaining = cgroups.remove(site.cgroup)
+    # somebody moved in after all were killed: what `up` was starting when it was stopped
+    if remaining:
         cgroups.kill(site.cgroup)
-        left = cgroups.remove(site.cgroup)
-    if left:
-        raise FailedPrecondition(f"these cgroups still exist: {', '.join(map(str, left))}")
+        remaining = cgroups.remove(site.cgroup)
+    if remaining:
+        raise FailedPrecondition(f"these cgroups still exist: {', '.join(map(str, remaining))}")
     cgroups.remove_if_empty(CGROUP_ROOT)
 
 

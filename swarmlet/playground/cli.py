@@ -83,11 +83,15 @@ def up(  # noqa: PLR0913 - one parameter an option
     name: str,
 ) -> None:
     """Create a playground with a cluster."""
-    wish = Wish(init=init, engine=engine, engines=engines, engine_args=engine_args, retain=retain)
+    options = Wish(
+        init=init, engine=engine, engines=engines, engine_args=engine_args, retain=retain
+    )
     if not daemon:
-        wish = msgspec.structs.replace(wish, daemon=None)
-    made = Playground.create(name, managers=managers, workers=workers, wish=wish, progress=Lines())
-    first = made.status()[0]
+        options = msgspec.structs.replace(options, daemon=None)
+    cluster = Playground.create(
+        name, managers=managers, workers=workers, wish=options, progress=Lines()
+    )
+    first = cluster.status()[0]
     option = "" if name == DEFAULT_NAME else f" --name {name}"
     click.echo(f"\nplayground {name} is up, {first.name} is {first.address}.  Next:\n", err=True)
     if daemon:
@@ -131,9 +135,9 @@ def kill(hosts: tuple[str, ...], name: str) -> None:
 @NAME
 def start(hosts: tuple[str, ...], name: str) -> None:
     """Boot hosts again after a power cut."""
-    found = _open(name)
+    cluster = _open(name)
     with Lines().step(f"started {', '.join(hosts)}"):
-        found.start(*hosts)
+        cluster.start(*hosts)
 
 
 @playground.command("stop-daemon", epilog=_example("sudo swarmlet playground stop-daemon m1"))
@@ -142,9 +146,9 @@ def start(hosts: tuple[str, ...], name: str) -> None:
 @NAME
 def stop_daemon(*, hosts: tuple[str, ...], sigkill: bool, name: str) -> None:
     """Stop swarmletd on hosts. Their engines and containers continue."""
-    found = _open(name)
+    cluster = _open(name)
     with Lines().step(f"stopped swarmletd on {', '.join(hosts)}"):
-        found.stop_daemon(*hosts, kill=sigkill)
+        cluster.stop_daemon(*hosts, kill=sigkill)
 
 
 @playground.command("start-daemon", epilog=_example("sudo swarmlet playground start-daemon m1"))
@@ -152,9 +156,9 @@ def stop_daemon(*, hosts: tuple[str, ...], sigkill: bool, name: str) -> None:
 @NAME
 def start_daemon(hosts: tuple[str, ...], name: str) -> None:
     """Start swarmletd on hosts again."""
-    found = _open(name)
+    cluster = _open(name)
     with Lines().step(f"started swarmletd on {', '.join(hosts)}"):
-        found.start_daemon(*hosts)
+        cluster.start_daemon(*hosts)
 
 
 @playground.command(epilog=_example("sudo swarmlet playground freeze w1 --for 10"))
@@ -223,8 +227,8 @@ def renumber(host: str, address: str, name: str) -> None:
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 def exec_(host: str, command: tuple[str, ...], name: str) -> None:
     """Run a command on a host. DOCKER_HOST and SWARMLET_HOST point to the host's API."""
-    words = command[1:] if command[0] == "--" else command
-    argv, environ = _open(name).command_on(host, words)
+    arguments = command[1:] if command[0] == "--" else command
+    argv, environ = _open(name).command_on(host, arguments)
     os.execvpe(argv[0], argv, environ)  # noqa: S606 - the command takes our place, terminal and all
 
 
@@ -240,9 +244,9 @@ def load_image(*, tar: Path, hosts: tuple[str, ...], tag: str | None, name: str)
 
     TAR is a file from docker save, or a root file system.
     """
-    found = _open(name)
+    cluster = _open(name)
     with Lines().step(f"loaded {tar.name} on {', '.join(hosts) or 'all hosts'}"):
-        names = found.load_image(tar, hosts, tag=tag)
+        names = cluster.load_image(tar, hosts, tag=tag)
     for loaded in names:
         click.echo(loaded)
 

@@ -55,15 +55,15 @@ def wait_ready(client: Client, wanted: set[str]) -> None:
 
 def _ready(nodes: Json) -> set[str]:
     """Return the hostnames of the nodes that are ready, and of managers that are reachable."""
-    found: set[str] = set()
+    hostnames: set[str] = set()
     for node in nodes:
         manager = node.get("ManagerStatus")
         if node["Status"]["State"] == "ready" and (
             node["Spec"]["Role"] != "manager"
             or (manager and manager.get("Reachability") == "reachable")
         ):
-            found.add(node["Description"]["Hostname"])
-    return found
+            hostnames.add(node["Description"]["Hostname"])
+    return hostnames
 
 
 __all__ = ["READY_WITHIN", "form", "wait_ready"]

@@ -51,13 +51,13 @@ def inside(
     Propagation is slave so that what is unmounted on the machine is not held by a host.
     The process keeps its id through every exec; the pid file holds it.
     """
-    joined = ["sh", "-c", _JOIN, "sh", str(procs)]
+    join_script = ["sh", "-c", _JOIN, "sh", str(procs)]
     if beside is not None:
-        of = [f"--{NAMESPACES[kind]}=/proc/self/fd/{fd}" for kind, fd in beside.items()]
+        flags = [f"--{NAMESPACES[kind]}=/proc/self/fd/{fd}" for kind, fd in beside.items()]
         return [
-            *joined,
+            *join_script,
             "nsenter",
-            *of,
+            *flags,
             "--",
             "sh",
             "-c",
@@ -68,9 +68,9 @@ def inside(
         ]
     namespaces = ["nsenter", f"--net=/run/netns/{spot.netns}", "--"]
     namespaces += ["unshare", "--uts", "--mount", "--propagation", "slave", "--"]
-    entered = ["sh", "-c", _ENTER, "sh", spot.name, str(site.resolv_conf)]
-    entered += [f"{spot.run_dir}/wireguard", str(pidfile or "")]
-    return [*joined, *namespaces, *entered, *command]
+    enter_script = ["sh", "-c", _ENTER, "sh", spot.name, str(site.resolv_conf)]
+    enter_script += [f"{spot.run_dir}/wireguard", str(pidfile or "")]
+    return [*join_script, *namespaces, *enter_script, *command]
 
 
 def engine(record: Record, spot: Spot) -> list[str]:

@@ -55,8 +55,8 @@ def is_saved_image(tar: Path) -> bool:
 def load(path: Path, tar: Path) -> list[str]:
     """Load a ``docker save`` archive into an engine; returns the names it holds."""
     lines = _send(path, "/images/load?quiet=1", tar)
-    said = [str(line.get("stream", "")).strip() for line in lines]
-    return [text.split(": ", 1)[1] for text in said if text.startswith("Loaded image")]
+    messages = [str(line.get("stream", "")).strip() for line in lines]
+    return [text.split(": ", 1)[1] for text in messages if text.startswith("Loaded image")]
 
 
 def import_root(path: Path, tar: Path, reference: str) -> list[str]:

@@ -176,8 +176,8 @@ def host_names(managers: int, workers: int) -> list[tuple[str, Role]]:
             f"a playground cannot have {managers} managers and {workers} workers",
             advice=f"use at least 1 manager, and at most {MAX_HOSTS} hosts in total",
         )
-    made: list[tuple[str, Role]] = [(f"m{i}", "manager") for i in range(1, managers + 1)]
-    return [*made, *[(f"w{i}", "worker") for i in range(1, workers + 1)]]
+    hosts: list[tuple[str, Role]] = [(f"m{i}", "manager") for i in range(1, managers + 1)]
+    return [*hosts, *[(f"w{i}", "worker") for i in range(1, workers + 1)]]
 
 
 __all__ = [

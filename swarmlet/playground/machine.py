@@ -76,8 +76,8 @@ def launch(
 
 def links(site: Site) -> list[str]:
     """Return this playground's links in the root namespace."""
-    found = sorted(p.name for p in Path("/sys/class/net").iterdir())
-    return [name for name in found if name.startswith(site.link_prefix)]
+    names = sorted(p.name for p in Path("/sys/class/net").iterdir())
+    return [name for name in names if name.startswith(site.link_prefix)]
 
 
 def link_is_up(link: str) -> bool:
@@ -91,8 +91,8 @@ def link_is_up(link: str) -> bool:
 def namespaces(site: Site) -> list[str]:
     """Return the names of this playground's network namespaces."""
     folder = Path("/run/netns")
-    found = sorted(p.name for p in folder.iterdir()) if folder.is_dir() else []
-    return [name for name in found if site.netns_pattern.fullmatch(name)]
+    names = sorted(p.name for p in folder.iterdir()) if folder.is_dir() else []
+    return [name for name in names if site.netns_pattern.fullmatch(name)]
 
 
 def networks_in_use() -> list[IPv4Network]:
@@ -108,12 +108,12 @@ def networks_in_use() -> list[IPv4Network]:
 
 def mounts_below(folder: Path) -> list[Path]:
     """Return the mount points below a folder, deepest first."""
-    found: list[Path] = []
+    mounts: list[Path] = []
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
-        where = Path(line.split()[4].replace("\\040", " "))
-        if where.is_relative_to(folder):
-            found.append(where)
-    return sorted(found, key=lambda path: len(path.parts), reverse=True)
+        mountpoint = Path(line.split()[4].replace("\\040", " "))
+        if mountpoint.is_relative_to(folder):
+            mounts.append(mountpoint)
+    return sorted(mounts, key=lambda path: len(path.parts), reverse=True)
 
 
 def pid_in(pidfile: Path, alive: set[int]) -> int | None:

@@ -117,15 +117,15 @@ class Playground:
                 advice=f"the hosts are {', '.join(host for host, _ in hosts)}",
             )
         record = _reserve(site, hosts, wish)
-        made = cls(site, record, progress)
+        playground = cls(site, record, progress)
         try:
-            made.build(init=wish.init)
+            playground.build(init=wish.init)
         except BaseException:
             if not wish.retain:
-                with made.progress.step(f"removed playground {name}"):
+                with playground.progress.step(f"removed playground {name}"):
                     cleanup.destroy(site)
             raise
-        return made
+        return playground
 
     @classmethod
     @contextmanager
@@ -138,11 +138,11 @@ class Playground:
         wish: Wish | None = None,
     ) -> Iterator["Playground"]:
         """Make a playground for the length of a ``with`` block."""
-        made = cls.create(name, managers=managers, workers=workers, wish=wish)
+        playground = cls.create(name, managers=managers, workers=workers, wish=wish)
         try:
-            yield made
+            yield playground
         finally:
-            made.down()
+            playground.down()
 
     def build(self, *, init: bool) -> None:
         """Make the hosts that the record names, and start them."""
@@ -183,8 +183,8 @@ class Playground:
 
     def host(self, name: str) -> HostStatus:
         """Return one host as it is now; NotFound if there is none of that name."""
-        record, spot = self._find(name)
-        return look(record, spot, daemon_wanted=self.record.daemon is not None)
+        record, paths = self._find(name)
+        return look(record, paths, daemon_wanted=self.record.daemon is not None)
 
     def client(self, host: str) -> Client:
         """Return a client of a host's API."""
@@ -200,19 +200,19 @@ class Playground:
         for host in self.record.hosts:
             if host.name == name:
                 return host, self.site.spot(name)
-        known = ", ".join(host.name for host in self.record.hosts)
+        names = ", ".join(host.name for host in self.record.hosts)
         raise NotFound(
-            f"playground {self.site.name} has no host {name}", advice=f"its hosts are {known}"
+            f"playground {self.site.name} has no host {name}", advice=f"its hosts are {names}"
         )
 
     # -- power -----------------------------------------------------------------------------------
 
     def kill(self, *names: str) -> None:
         """Cut the power of hosts at one moment: nothing of them runs on, not even their kernels."""
-        spots = [self._find(name)[1] for name in names]
+        host_paths = [self._find(name)[1] for name in names]
         # Cables first: a host that loses power closes no connection and sends no RST.
-        for spot in spots:
-            machine.run_quietly(["ip", "link", "set", spot.cable, "down"])
+        for paths in host_paths:
+            machine.run_quietly(["ip", "link", "set", paths.cable, "down"])
         self._each(names, lambda name: cgroups.kill(self.site.spot(name).cgroup))
 
     def start(self, *names: str) -> None:
@@ -232,15 +232,15 @@ class Playground:
             )
 
     def _start(self, name: str) -> None:
-        host, spot = self._find(name)
-        now = self.host(name)
-        if now.state == "off":
-            cgroups.kill(spot.cgroup)  # a shell that `exec` started may be left
-            boot.wipe_volatile(spot)
+        host, paths = self._find(name)
+        running = self.host(name)
+        if running.state == "off":
+            cgroups.kill(paths.cgroup)  # a shell that `exec` started may be left
+            boot.wipe_volatile(paths)
             boot.plug_in(self.site, self.record, host)
-        if now.engine_pid is None:
+        if running.engine_pid is None:
             self._start_engine(name)
-        if now.daemon_pid is None and self.record.daemon is not None:
+        if running.daemon_pid is None and self.record.daemon is not None:
             self._start_daemon(name)
 
     def stop_daemon(self, *names: str, kill: bool = False) -> None:
@@ -273,17 +273,17 @@ class Playground:
                 f"playground {self.site.name} was made without daemons",
                 advice="create another one: swarmlet playground up --name NAME",
             )
-        for now in hosts:
-            if now.daemon_pid is not None:
-                running = f"the daemon of {now.name} already runs (pid {now.daemon_pid})"
+        for started in hosts:
+            if started.daemon_pid is not None:
+                running = f"the daemon of {started.name} already runs (pid {started.daemon_pid})"
                 raise FailedPrecondition(running)
-            if now.engine_pid is None:
-                raise HostIsOff(now.name)
+            if started.engine_pid is None:
+                raise HostIsOff(started.name)
         self._each(names, self._start_daemon)
 
     def freeze(self, *names: str, seconds: float) -> None:
         """Let hosts stand still for a while, as VMs do that are moved: programs and network."""
-        spots = [self._find(name)[1] for name in names]
+        host_paths = [self._find(name)[1] for name in names]
         for name in names:
             if self.host(name).state == "off":
                 raise HostIsOff(name)
@@ -291,22 +291,22 @@ class Playground:
         try:
             for name in plugged:
                 self.cut(name)
-            for spot in spots:
-                cgroups.stop(spot.cgroup)
+            for paths in host_paths:
+                cgroups.stop(paths.cgroup)
             time.sleep(seconds)
         finally:
             for name in plugged:
                 if self.host(name).state != "off":  # its power was cut meanwhile
                     self.heal(name)
-            for spot in spots:
-                cgroups.go_on(spot.cgroup)
+            for paths in host_paths:
+                cgroups.go_on(paths.cgroup)
 
     # -- network ---------------------------------------------------------------------------------
 
     def cut(self, name: str) -> None:
         """Pull a host's cable."""
-        _, spot = self._find(name)
-        machine.run(["ip", "link", "set", spot.cable, "down"])
+        _, paths = self._find(name)
+        machine.run(["ip", "link", "set", paths.cable, "down"])
 
     def heal(self, name: str | None = None) -> None:
         """Plug a host's cable in again; without a name, all cables, and end a partition."""
@@ -325,10 +325,10 @@ class Playground:
 
         Hosts that no group names are not affected.
         """
-        named = [host for group in groups for host in group]
-        for host in named:
+        grouped = [host for group in groups for host in group]
+        for host in grouped:
             self._find(host)
-        if len(groups) < 2 or not all(groups) or len(set(named)) != len(named):
+        if len(groups) < 2 or not all(groups) or len(set(grouped)) != len(grouped):
             raise InvalidInput(
                 "a partition needs at least two groups of hosts, and a host can be in only one "
                 "group",
@@ -343,34 +343,38 @@ class Playground:
         """
         with machine.locked(self.site.roots):
             self.record = records.load(self.site)
-            host, spot = self._find(name)
-            taken = [one.address for one in self.record.hosts]
-            now = addresses.another(IPv4Network(self.record.network), taken, address)
+            host, paths = self._find(name)
+            used_addresses = [other.address for other in self.record.hosts]
+            new_address = addresses.another(
+                IPv4Network(self.record.network), used_addresses, address
+            )
             if self.host(name).state != "off":
-                for command in commands.renumber(spot, host.address, now, self.record.gateway):
+                for command in commands.renumber(
+                    paths, host.address, new_address, self.record.gateway
+                ):
                     machine.run(command)
             hosts = tuple(
-                msgspec.structs.replace(one, address=now) if one.name == name else one
-                for one in self.record.hosts
+                msgspec.structs.replace(other, address=new_address) if other.name == name else other
+                for other in self.record.hosts
             )
             self.record = msgspec.structs.replace(self.record, hosts=hosts)
             records.save(self.site, self.record)
-        return now
+        return new_address
 
     # -- use -------------------------------------------------------------------------------------
 
     def command_on(self, name: str, command: Sequence[str]) -> tuple[list[str], dict[str, str]]:
         """Return arguments and environment that run a command on a host that is on."""
-        _, spot = self._find(name)
+        _, paths = self._find(name)
         if self.host(name).state == "off":
             raise HostIsOff(name)
-        procs = cgroups.make(spot.processes_cgroup) / "cgroup.procs"
-        socket = spot.engine_socket if self.record.daemon is None else spot.socket
+        procs = cgroups.make(paths.processes_cgroup) / "cgroup.procs"
+        socket = paths.engine_socket if self.record.daemon is None else paths.socket
         address = f"unix://{socket}"
         environ = {**os.environ, "DOCKER_HOST": address, "SWARMLET_HOST": address}
         # sudo leaves a virtual environment out of the PATH.
         environ["PATH"] = os.pathsep.join([*os.get_exec_path(), str(unit.program().parent)])
-        return commands.inside(self.site, spot, command, procs=procs), environ
+        return commands.inside(self.site, paths, command, procs=procs), environ
 
     def run(self, name: str, *command: str, check: bool = True) -> subprocess.CompletedProcess[str]:
         """Run a command on a host; returns its output."""
@@ -388,15 +392,15 @@ class Playground:
                 advice="add --tag NAME:TAG",
             )
 
-        def give(name: str) -> list[str]:
+        def load_on(name: str) -> list[str]:
             engine = self._find(name)[1].engine_socket
             return (
                 engines.load(engine, tar) if saved else engines.import_root(engine, tar, tag or "")
             )
 
         hosts = list(names) or [h.name for h in self.status() if h.engine_pid is not None]
-        given = self._each(hosts, give)
-        return given[0] if given else []
+        loaded = self._each(hosts, load_on)
+        return loaded[0] if loaded else []
 
     def down(self) -> None:
         """Take the playground down, with all its data."""

@@ -36,21 +36,21 @@ def missing_programs(which: Callable[[str], str | None] = shutil.which) -> list[
 def refusal(uid: int, programs: Iterable[str], *, namespaces: bool) -> CannotRunHere | None:
     """Return the one error for all that is missing, or None."""
     programs = list(programs)
-    lacks: list[str] = []
+    unmet: list[str] = []
     fixes: list[str] = []
     if uid != 0:
-        lacks.append(f"root (you are uid {uid})")
+        unmet.append(f"root (you are uid {uid})")
         fixes.append("run it with sudo")
     if programs:
-        lacks.append(f"the programs {', '.join(programs)}")
+        unmet.append(f"the programs {', '.join(programs)}")
         fixes.append(packages.install(programs, packages.manager()))
     if uid == 0 and not namespaces:
-        lacks.append("the right to make network and mount namespaces")
+        unmet.append("the right to make network and mount namespaces")
         fixes.append("run it on a machine or VM, or in a privileged container")
-    if not lacks:
+    if not unmet:
         return None
     return CannotRunHere(
-        f"a playground cannot run here, it needs {' and '.join(lacks)}",
+        f"a playground cannot run here, it needs {' and '.join(unmet)}",
         advice="; ".join(fixes),
     )
 

@@ -115,10 +115,10 @@ class Handshakes:
     @asynccontextmanager
     async def place(self, host: str, scope: trio.CancelScope) -> AsyncIterator[None]:
         """Hold a place; ``scope`` is cancelled when another has waited for it long enough."""
-        own = self._hosts.setdefault(host, Places(self._of_a_host))
+        host_slots = self._hosts.setdefault(host, Places(self._of_a_host))
         try:
-            async with own.one(scope), self._all.one(scope):
+            async with host_slots.one(scope), self._all.one(scope):
                 yield
         finally:
-            if not own.users:
+            if not host_slots.users:
                 self._hosts.pop(host, None)

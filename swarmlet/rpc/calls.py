@@ -438,7 +438,7 @@ async def serve_calls(
     A SwarmletError of ``handle`` is the caller's answer, not the connection's end.
     """
     channel: Channel[Numbered] = Channel(stream, Numbered, peer=peer, limit=limit)
-    room = trio.Semaphore(calls)
+    slots = trio.Semaphore(calls)
 
     async def answer(request: Numbered) -> None:
         try:
@@ -447,13 +447,13 @@ async def serve_calls(
             leader = getattr(exc, "leader", None) or ""
             body = Failed(code=exc.code, message=exc.message, advice=exc.advice, leader=leader)
         finally:
-            room.release()
+            slots.release()
         await channel.send(_numbered(request.number, body))
 
     try:
         async with trio.open_nursery() as nursery:
             while True:
-                await room.acquire()  # what is too much stays unread: back-pressure
+                await slots.acquire()  # what is too much stays unread: back-pressure
                 nursery.start_soon(answer, await channel.receive())
     finally:
         await channel.aclose()

@@ -54,12 +54,12 @@ def stream_errors(peer: str) -> Iterator[None]:
 
 def _connection_lost(peer: str, exc: Exception) -> ConnectionLost:
     cause = exc.__cause__ or exc  # trio's own say nothing
-    of_another = getattr(cause, "verify_code", 0) in _OF_ANOTHER_CA
-    kind = PeerUntrusted if of_another else ConnectionLost
+    is_foreign_ca = getattr(cause, "verify_code", 0) in _OF_ANOTHER_CA
+    kind = PeerUntrusted if is_foreign_ca else ConnectionLost
     reason = str(exc) or str(cause) or type(exc).__name__
     if isinstance(cause, ExceptionGroup):  # one for each address that was tried
-        tried = first_of(cause, OSError)
-        reason = os.strerror(tried.errno) if tried and tried.errno else reason
+        os_error = first_of(cause, OSError)
+        reason = os.strerror(os_error.errno) if os_error and os_error.errno else reason
     return kind(f"connection to {peer}: {reason}")
 
 

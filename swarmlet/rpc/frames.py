@@ -35,7 +35,7 @@ class FrameDecoder:
     def feed(self, data: bytes) -> list[bytes]:
         """Take bytes; return the payloads that are complete. Raises RemoteProtocolError."""
         self._buffer += data
-        found: list[bytes] = []
+        payloads: list[bytes] = []
         start = 0
         while len(self._buffer) - start >= _LENGTH.size:
             (size,) = _LENGTH.unpack_from(self._buffer, start)
@@ -46,10 +46,10 @@ class FrameDecoder:
             end = start + _LENGTH.size + size
             if len(self._buffer) < end:
                 break
-            found.append(bytes(self._buffer[start + _LENGTH.size : end]))
+            payloads.append(bytes(self._buffer[start + _LENGTH.size : end]))
             start = end
         del self._buffer[:start]
-        return found
+        return payloads
 
     @property
     def empty(self) -> bool:

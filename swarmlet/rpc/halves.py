@@ -34,9 +34,9 @@ class Halves(trio.abc.HalfCloseableStream):
             self._take(data)
         await trio.lowlevel.checkpoint()
         size = len(self._received) if max_bytes is None else max_bytes
-        found = bytes(self._received[:size])
+        chunk = bytes(self._received[:size])
         del self._received[:size]
-        return found
+        return chunk
 
     def _take(self, data: bytes | bytearray) -> None:
         try:
@@ -50,9 +50,9 @@ class Halves(trio.abc.HalfCloseableStream):
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         """See trio.abc.SendStream."""
-        whole = memoryview(data)
-        for start in range(0, len(whole), CHUNK):
-            await self._stream.send_all(frame(bytes(whole[start : start + CHUNK])))
+        buffer = memoryview(data)
+        for start in range(0, len(buffer), CHUNK):
+            await self._stream.send_all(frame(bytes(buffer[start : start + CHUNK])))
 
     async def wait_send_all_might_not_block(self) -> None:
         """See trio.abc.SendStream."""

@@ -75,7 +75,7 @@ async def serve(
         _bound_silence(raw)
         return TlsStream(raw, context())
 
-    async def one(raw: trio.SocketStream) -> None:
+    async def handle_connection(raw: trio.SocketStream) -> None:
         async with limit:
             try:
                 stream, host = await shake_hands(raw, secured, handshakes)
@@ -89,7 +89,7 @@ async def serve(
             finally:
                 await trio.aclose_forcefully(raw)
 
-    await trio.serve_listeners(one, [_BatchListener(listener)])
+    await trio.serve_listeners(handle_connection, [_BatchListener(listener)])
 
 
 class _BatchListener(trio.abc.Listener[trio.SocketStream]):
@@ -175,14 +175,14 @@ async def dial(addr: str, context: ssl.SSLContext, *, name: str, cluster_id: str
         )
     if context.verify_mode is ssl.CERT_NONE:  # who asks for the CA itself
         return stream
-    called = _subject(stream, host)
-    if called.expired is not None:
+    remote = _subject(stream, host)
+    if remote.expired is not None:
         await trio.aclose_forcefully(stream)
         raise ConnectionLost(
             f"connection to {addr}: its certificate has expired",
             advice="check the clock of this machine",
         )
-    if cluster_id and called.cluster_id != cluster_id:
+    if cluster_id and remote.cluster_id != cluster_id:
         await trio.aclose_forcefully(stream)
         raise PeerUntrusted(f"{addr} belongs to another cluster, which has the same CA")
     return stream

@@ -30,10 +30,10 @@ class TlsStream(trio.abc.Stream):
         self, raw: trio.SocketStream, context: ssl.SSLContext, *, server_name: str | None = None
     ) -> None:
         raw.socket.getpeername()  # raises for a broken connection, which wrap_socket would leak
-        with socket.socket(fileno=raw.socket.detach()) as plain:
-            plain.settimeout(0)
+        with socket.socket(fileno=raw.socket.detach()) as plain_socket:
+            plain_socket.settimeout(0)
             self._socket = context.wrap_socket(
-                plain,
+                plain_socket,
                 server_side=server_name is None,
                 server_hostname=server_name,
                 do_handshake_on_connect=False,

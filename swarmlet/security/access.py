@@ -47,7 +47,7 @@ def issue_client(cluster: Cluster, csr_pem: bytes, name: str, *, now: Instant, l
 
 def roots(cluster: Cluster) -> tuple[str, ...]:
     """Digests of the CAs that lead to a certificate of now: the present one, and its successor."""
-    return tuple(dict.fromkeys(ca.digest(one.cert) for one in (cluster.root_ca, cluster.issuer)))
+    return tuple(dict.fromkeys(ca.digest(root.cert) for root in (cluster.root_ca, cluster.issuer)))
 
 
 def is_void(client: ApiClient, cluster: Cluster) -> bool:

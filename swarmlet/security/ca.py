@@ -273,15 +273,17 @@ def subject_of_pair(key_pem: str, cert_pem: str) -> CertificateSubject:
 
 
 def _subject(name: x509.Name) -> CertificateSubject:
-    def one(oid: x509.ObjectIdentifier) -> str:
+    def attribute(oid: x509.ObjectIdentifier) -> str:
         values = name.get_attributes_for_oid(oid)
         return str(values[0].value) if values else ""
 
     roles = {unit: role for role, unit in _OU.items()}
-    role = roles.get(one(NameOID.ORGANIZATIONAL_UNIT_NAME))
+    role = roles.get(attribute(NameOID.ORGANIZATIONAL_UNIT_NAME))
     if role is None:
         raise InvalidInput("the certificate is not that of a node")
-    return CertificateSubject(one(NameOID.COMMON_NAME), role, one(NameOID.ORGANIZATION_NAME))
+    return CertificateSubject(
+        attribute(NameOID.COMMON_NAME), role, attribute(NameOID.ORGANIZATION_NAME)
+    )
 
 
 def validity(cert_pem: str) -> tuple[Instant, Instant]:

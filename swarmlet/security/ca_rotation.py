@@ -71,15 +71,16 @@ def advance(cluster: Cluster, nodes: Iterable[Node], now: Instant, rng: Rng) -> 
     successor = cluster.next_ca
     if successor is None:
         return None
-    wanted = due(cluster)
-    every = [node.description.credentials if node.description else None for node in nodes]
-    held = [one for one in every if one != Credentials()]  # who left needs no certificate
+    target = due(cluster)
+    reported = [node.description.credentials if node.description else None for node in nodes]
+    # who left needs no certificate
+    issued = [credentials for credentials in reported if credentials != Credentials()]
     if not successor.cross:
-        if any(one is None or one.root != wanted.root for one in held):
+        if any(credentials is None or credentials.root != target.root for credentials in issued):
             return None
         cross = ca.cross_certify(cluster.root_ca, successor, now)
         return replace(cluster, next_ca=replace(successor, cross=cross))
-    if any(one is None or one.cross != wanted.cross for one in held):
+    if any(credentials is None or credentials.cross != target.cross for credentials in issued):
         return None
     pair = tokens.new_pair(ca.digest(successor.cert), rng)
     return replace(cluster, root_ca=successor, next_ca=None, tokens=pair)
@@ -90,8 +91,8 @@ def given_root(spec: ClusterSpec, now: Instant, present: RootCa | None = None) -
     root = _read(spec.ca_config or CaConfig())
     cert = x509.load_pem_x509_certificate(root.cert.encode())
     reason = _unfit(cert, now, cert_expiry(spec))
-    if not reason and (objection := trial.objection(root, present, now)):
-        reason = f"would keep all nodes from connecting to each other: {objection}"
+    if not reason and (problem := trial.objection(root, present, now)):
+        reason = f"would keep all nodes from connecting to each other: {problem}"
     if reason:
         raise InvalidInput(f"the CA certificate {reason}", advice=_HOW)
     return root

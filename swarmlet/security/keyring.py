@@ -98,10 +98,10 @@ class Keyring:
         """Open a sealed file. Raises InvalidInput, WrongUnlockKey, or Damaged."""
         key, raw = _parse(unlock_key), self._read()
         try:
-            plain = open_blob(key, raw.removeprefix(_SEALED), context=_SEALED)
+            plaintext = open_blob(key, raw.removeprefix(_SEALED), context=_SEALED)
         except Damaged:
             raise WrongUnlockKey from None
-        self._held, self.unlock_key = self._decode(plain), _spelled(key)
+        self._held, self.unlock_key = self._decode(plaintext), _spelled(key)
 
     def open(self) -> None:
         """Read a file that lies open, or make it. Raises Damaged, or DiskFailed."""
@@ -129,8 +129,8 @@ class Keyring:
 
     def passwords(self) -> tuple[str, ...]:
         """What the node's private key may be sealed with; the first is the one in force."""
-        held = self._held
-        return tuple(k.identity for k in (held.keys, held.former) if k) if held else ("",)
+        keys = self._held
+        return tuple(k.identity for k in (keys.keys, keys.former) if k) if keys else ("",)
 
     def change(self, unlock_key: str) -> None:
         """Seal the file with an unlock key ("" lays it open), and draw fresh keys for the others.
@@ -165,10 +165,10 @@ class Keyring:
 
     def _decode(self, plain: bytes) -> _Held:
         try:
-            held = msgspec.msgpack.decode(plain, type=_Held)
+            keys = msgspec.msgpack.decode(plain, type=_Held)
         except (ValueError, msgspec.DecodeError) as exc:
             raise self._damaged() from exc
-        return held
+        return keys
 
     def _damaged(self) -> Damaged:
         return Damaged(
@@ -177,10 +177,10 @@ class Keyring:
         )
 
     def _save(self, held: _Held, unlock_key: str) -> None:
-        plain = msgspec.msgpack.encode(held)
+        plaintext = msgspec.msgpack.encode(held)
         if unlock_key:
-            raw = _SEALED + seal_blob(_parse(unlock_key), plain, context=_SEALED)
+            raw = _SEALED + seal_blob(_parse(unlock_key), plaintext, context=_SEALED)
         else:
-            raw = _OPEN + plain
+            raw = _OPEN + plaintext
         durable.save_file(self.path, raw)
         self._held, self.unlock_key = held, unlock_key

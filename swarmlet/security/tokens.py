@@ -89,15 +89,15 @@ def role_of(text: str, tokens: JoinTokens) -> Role:
 
     Both comparisons are made in constant time, and both are always made.
     """
-    given, worker = parse(text), parse(tokens.worker)
-    if not hmac.compare_digest(given.digest, worker.digest):
+    token, worker = parse(text), parse(tokens.worker)
+    if not hmac.compare_digest(token.digest, worker.digest):
         raise TokenForeign(
             FOREIGN,
             advice="get the current token on a manager of the cluster that you want to join: "
             "swarmlet join-token worker",
         )
-    is_worker = hmac.compare_digest(given.secret, worker.secret)
-    is_manager = hmac.compare_digest(given.secret, parse(tokens.manager).secret)
+    is_worker = hmac.compare_digest(token.secret, worker.secret)
+    is_manager = hmac.compare_digest(token.secret, parse(tokens.manager).secret)
     if is_manager:
         return Role.MANAGER
     if is_worker:

@@ -28,10 +28,10 @@ def objection(root: RootCa, present: RootCa | None, now: Instant) -> str:
 
     ``present`` is the CA that it is to replace, if any.
     """
-    with tempfile.TemporaryDirectory() as place:
+    with tempfile.TemporaryDirectory() as directory:
         for step, (trusted, issuer) in enumerate(_steps(root, present, now)):
             manager, worker = (
-                _certified(Path(place, f"{step}-{role}"), role, trusted, issuer, now)
+                _certified(Path(directory, f"{step}-{role}"), role, trusted, issuer, now)
                 for role in (Role.MANAGER, Role.WORKER)
             )
             try:
@@ -47,9 +47,9 @@ def objection(root: RootCa, present: RootCa | None, now: Instant) -> str:
 def _steps(root: RootCa, present: RootCa | None, now: Instant) -> Iterator[tuple[RootCa, RootCa]]:
     """Whom nodes trust, and who has certified them: while it comes, stays, and is replaced."""
     if present is not None:
-        coming = _after(present, root, now)
-        yield present, coming
-        yield root, coming
+        next_root = _after(present, root, now)
+        yield present, next_root
+        yield root, next_root
     yield root, root
     yield root, _after(root, ca.create_root(now), now)
 
@@ -80,10 +80,10 @@ def _meet(caller: IdentityFiles, called: IdentityFiles, name: str) -> None:
 
 def shake_hands(caller: ssl.SSLContext, called: ssl.SSLContext, name: str) -> None:
     """A whole handshake in memory, both certificates checked. Raises SSLError."""
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = (
-        caller.wrap_bio(back, there, server_hostname=name),
-        called.wrap_bio(there, back, server_side=True),
+        caller.wrap_bio(to_client, to_server, server_hostname=name),
+        called.wrap_bio(to_server, to_client, server_side=True),
     )
     for _ in range(_TURNS):
         for end in ends:

@@ -68,7 +68,10 @@ def _identified(spec: Json) -> Json:
     template = spec["TaskTemplate"]
     container = template["ContainerSpec"]
     files = {
-        kind.field: [one | {kind.ident: one[kind.name]} for one in container.get(kind.field) or ()]
+        kind.field: [
+            reference | {kind.ident: reference[kind.name]}
+            for reference in container.get(kind.field) or ()
+        ]
         for kind in (SECRET, CONFIG)
     }
     return spec | {"TaskTemplate": template | {"ContainerSpec": container | files}}
@@ -78,41 +81,41 @@ def _judge(root: Node, stack: Stack, namespace: str, findings: Findings) -> None
     """What the cluster would say against services in which nothing wrong was found so far."""
     services = Reader(root, "", findings).sub("services")
     specs = {spec["Name"]: spec for spec in stack.services}
-    paths = (one.path.split(".") for one in findings.problems)
-    wrong = {above for steps in paths for above in accumulate(steps, "{}.{}".format)}
+    paths = (problem.path.split(".") for problem in findings.problems)
+    invalid_paths = {prefix for steps in paths for prefix in accumulate(steps, "{}.{}".format)}
     published: dict[tuple[str, int], tuple[str, str]] = {}
     for name, node in services.fields.items():
-        of = services.sub(name)
-        if of.path in wrong or "image" not in of or not _sound(node):
+        reader = services.sub(name)
+        if reader.path in invalid_paths or "image" not in reader or not _sound(node):
             continue
         spec = specs[f"{namespace}_{name}"]
-        asked = msgspec.convert(_identified(spec), ServiceSpec)
-        if doubt := restart_doubt(asked):
-            policy = of.sub("deploy").sub("restart_policy")
-            findings.warn(policy.mark("window"), policy.at("window"), doubt)
-        for problem in service_problems(asked):
+        service_spec = msgspec.convert(_identified(spec), ServiceSpec)
+        if warning := restart_doubt(service_spec):
+            policy = reader.sub("deploy").sub("restart_policy")
+            findings.warn(policy.mark("window"), policy.at("window"), warning)
+        for problem in service_problems(service_spec):
             key = next((key for part, key in _KEYS.items() if part in problem.path), "")
-            if key in of:
-                findings.report(of.mark(key), of.at(key), problem.message)
+            if key in reader:
+                findings.report(reader.mark(key), reader.at(key), problem.message)
             else:
-                findings.report(services.mark(name), of.path, str(problem))
-        _publish(name, spec, of, published)
+                findings.report(services.mark(name), reader.path, str(problem))
+        _publish(name, spec, reader, published)
 
 
 def _judge_networks(root: Node, stack: Stack, namespace: str, findings: Findings) -> None:
     """Note what the cluster would say against networks that are to be made, before any is."""
     section = Reader(root, "", findings).sub("networks")
-    made = {network.name: network.body for network in stack.networks}
+    bodies = {network.name: network.body for network in stack.networks}
     for name, node in section.fields.items():
-        of = section.sub(name)
-        body = made.get(of.text("name") or f"{namespace}_{name}")
+        reader = section.sub(name)
+        body = bodies.get(reader.text("name") or f"{namespace}_{name}")
         if body is None or not _sound(node):
             continue
         for problem in network_problems(msgspec.convert(body, NetworkSpec)):
-            if "ipam" in of and problem.path.startswith("IPAM"):
-                findings.report(of.mark("ipam"), of.at("ipam"), problem.message)
+            if "ipam" in reader and problem.path.startswith("IPAM"):
+                findings.report(reader.mark("ipam"), reader.at("ipam"), problem.message)
             else:
-                findings.report(section.mark(name), of.path, str(problem))
+                findings.report(section.mark(name), reader.path, str(problem))
 
 
 def _sound(node: Node) -> bool:

@@ -41,85 +41,85 @@ class Container:
 
     def spec(self, labels: Mapping[str, str]) -> Json:
         """The spec; ``labels`` are more of the containers' labels."""
-        of = self._of
+        reader = self._of
         spec = {
-            "Image": of.text("image") or "",
-            "Labels": of.pairs("labels")
+            "Image": reader.text("image") or "",
+            "Labels": reader.pairs("labels")
             | self._host_access()
             | dict(labels)
             | {NAMESPACE_LABEL: self._namespace},
             "Command": self._entrypoint(),
             "Args": self._words("command"),
-            "Hostname": of.text("hostname"),
+            "Hostname": reader.text("hostname"),
             "Env": self._environment(),
-            "Dir": of.text("working_dir"),
-            "User": of.text("user"),
-            "Groups": of.each("group_add", str),
-            "TTY": of.flag("tty") or None,
-            "OpenStdin": of.flag("stdin_open") or None,
-            "ReadOnly": of.flag("read_only") or None,
-            "Init": of.flag("init"),
-            "StopSignal": of.text("stop_signal"),
-            "StopGracePeriod": of.read("stop_grace_period", quantities.duration),
+            "Dir": reader.text("working_dir"),
+            "User": reader.text("user"),
+            "Groups": reader.each("group_add", str),
+            "TTY": reader.flag("tty") or None,
+            "OpenStdin": reader.flag("stdin_open") or None,
+            "ReadOnly": reader.flag("read_only") or None,
+            "Init": reader.flag("init"),
+            "StopSignal": reader.text("stop_signal"),
+            "StopGracePeriod": reader.read("stop_grace_period", quantities.duration),
             "Healthcheck": self._health(),
-            "Mounts": self._mounts.of(of),
-            **{kind.field: files.references(of) for kind, files in self._files.items()},
+            "Mounts": self._mounts.of(reader),
+            **{kind.field: files.references(reader) for kind, files in self._files.items()},
             "Hosts": self._hosts(),
             "DNSConfig": self._dns(),
-            "Sysctls": of.pairs("sysctls"),
-            "CapabilityAdd": sorted({*of.each("cap_add", values.capability)}),
-            "CapabilityDrop": sorted({*of.each("cap_drop", values.capability)}),
+            "Sysctls": reader.pairs("sysctls"),
+            "CapabilityAdd": sorted({*reader.each("cap_add", values.capability)}),
+            "CapabilityDrop": sorted({*reader.each("cap_drop", values.capability)}),
             "Ulimits": self._ulimits(),
-            "OomScoreAdj": of.read("oom_score_adj", int),
-            "Isolation": of.text("isolation"),
+            "OomScoreAdj": reader.read("oom_score_adj", int),
+            "Isolation": reader.text("isolation"),
         }
         return dropped(spec)
 
     def _environment(self) -> list[str]:
         """A name without a value takes the variable away that the image has."""
-        given = sorted(self._of.entries("environment").items())
-        return [key if value is None else f"{key}={value}" for key, value in given]
+        entries = sorted(self._of.entries("environment").items())
+        return [key if value is None else f"{key}={value}" for key, value in entries]
 
     def _host_access(self) -> dict[str, str]:
         """What has no field in the API."""
-        found = {host_access.PRIVILEGED: ["true"] if self._of.flag("privileged") else []}
+        labels = {host_access.PRIVILEGED: ["true"] if self._of.flag("privileged") else []}
         for key, label in _LABELLED:
             if self._of.text(key) != "0":  # the engine's default size
-                found[label] = self._of.each(key, partial(host_access.checked, label))
-        found[host_access.DEVICES] = self._of.every("devices", device)
-        found[host_access.GPUS] = gpus(self._of)
-        return {label: ",".join(texts) for label, texts in found.items() if texts}
+                labels[label] = self._of.each(key, partial(host_access.checked, label))
+        labels[host_access.DEVICES] = self._of.every("devices", device)
+        labels[host_access.GPUS] = gpus(self._of)
+        return {label: ",".join(texts) for label, texts in labels.items() if texts}
 
     def _entrypoint(self) -> list[str]:
-        words, node = self._words("entrypoint"), self._of.fields.get("entrypoint")
+        argv, node = self._words("entrypoint"), self._of.fields.get("entrypoint")
         if node is not None and node.value in ("", []):
             message = 'the entry point of the image stays, as in Swarm; [""] removes it'
             self._of.findings.warn(self._of.mark("entrypoint"), self._of.at("entrypoint"), message)
-        return words
+        return argv
 
     def _words(self, key: str) -> list[str]:
         node = self._of.fields.get(key)
         if node is not None and isinstance(node.value, list):
-            return [one.text for one in node.value]
+            return [argument.text for argument in node.value]
         return self._of.read(key, split) or []
 
     def _dns(self) -> Json:
-        of = self._of
+        reader = self._of
         fields = (("Nameservers", "dns"), ("Search", "dns_search"), ("Options", "dns_opt"))
-        return dropped({name: [*filter(None, of.each(key, str))] for name, key in fields})
+        return dropped({name: [*filter(None, reader.each(key, str))] for name, key in fields})
 
     def _health(self) -> Json:
-        of = self._of.sub("healthcheck")
-        if of.flag("disable"):
+        reader = self._of.sub("healthcheck")
+        if reader.flag("disable"):
             return {"Test": ["NONE"]}
-        read: Callable[[str], int | None] = partial(of.read, parse=quantities.duration)
+        read: Callable[[str], int | None] = partial(reader.read, parse=quantities.duration)
         health = {
-            "Test": self._test(of),
+            "Test": self._test(reader),
             "Interval": read("interval"),
             "Timeout": read("timeout"),
             "StartPeriod": read("start_period"),
             "StartInterval": read("start_interval"),
-            "Retries": of.read("retries", quantities.count),
+            "Retries": reader.read("retries", quantities.count),
         }
         return dropped(health)
 
@@ -133,7 +133,7 @@ class Container:
         if node.value and node.value[0].text not in _FIRST_WORDS:
             message = "the first word must be CMD, CMD-SHELL or NONE"
             of.findings.report(node.value[0].mark, f"{of.at('test')}[0]", message)
-        return [one.text for one in node.value]
+        return [argument.text for argument in node.value]
 
     def _hosts(self) -> list[str]:
         node = self._of.fields.get(HOSTS)
@@ -149,13 +149,13 @@ class Container:
         ]
 
     def _ulimits(self) -> list[Json]:
-        of = self._of.sub("ulimits")
-        found = []
-        for name, node in sorted(of.fields.items()):
-            both = of.sub(name)
-            if node.fields and not {"soft", "hard"} <= both.fields.keys():
+        reader = self._of.sub("ulimits")
+        limits = []
+        for name, node in sorted(reader.fields.items()):
+            pair = reader.sub(name)
+            if node.fields and not {"soft", "hard"} <= pair.fields.keys():
                 continue
-            soft, hard = (both.text(one) or node.text for one in ("soft", "hard"))
+            soft, hard = (pair.text(bound) or node.text for bound in ("soft", "hard"))
             limit = partial(values.ulimit, name, soft, hard)
-            found.append(of.attempt(node.mark, of.at(name), limit))
-        return [one for one in found if one is not None]
+            limits.append(reader.attempt(node.mark, reader.at(name), limit))
+        return [ulimit for ulimit in limits if ulimit is not None]

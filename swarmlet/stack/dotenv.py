@@ -71,9 +71,9 @@ def variables(
     Values may use both, and those of ``earlier`` files. ``raw`` takes what follows the sign as it
     stands, as ``docker run --env-file`` does.
     """
-    found: list[Variable] = []
+    parsed: list[Variable] = []
     values: dict[str, str] = {}
-    every = ChainMap(dict(known), values, dict(earlier))
+    scope = ChainMap(dict(known), values, dict(earlier))
     length = 0
     if "\n" not in text:
         text = text.replace("\r", "\n")  # as Macs once ended lines
@@ -82,14 +82,14 @@ def variables(
         if value is None:
             value = known.get(line.name)
         elif not line.literal:
-            value = _filled(line.name, value, line.mark, every, findings)
+            value = _filled(line.name, value, line.mark, scope, findings)
         if value is not None and not raw:
             values[line.name] = value
             length += len(value)
         if length > MAX_FILLED:
             raise StackError([Problem(line.mark, line.name, TOO_LONG)])
-        found.append(Variable(line.name, value, line.mark))
-    return found
+        parsed.append(Variable(line.name, value, line.mark))
+    return parsed
 
 
 def _filled(
@@ -99,19 +99,19 @@ def _filled(
         return written[1:-1].replace("\\'", "'")
     text = written
     if written.startswith('"'):
-        text = _ESCAPED.sub(lambda found: _ESCAPES.get(found[1], found[0]), written[1:-1])
+        text = _ESCAPED.sub(lambda match: _ESCAPES.get(match[1], match[0]), written[1:-1])
 
     def unset(variable: str) -> None:
         findings.warn(mark, name, f"the variable {variable} is not set and counts as empty")
 
-    odd: list[str] = []
+    warnings: list[str] = []
     try:
-        value = substitute(text, values, unset, odd)
+        value = substitute(text, values, unset, warnings)
     except ValueError as exc:
         findings.report(mark, name, str(exc))
         return ""
-    if odd:
-        findings.warn(mark, name, f"{odd[0]}; {_AS_WRITTEN}")
+    if warnings:
+        findings.warn(mark, name, f"{warnings[0]}; {_AS_WRITTEN}")
     return value
 
 
@@ -146,10 +146,10 @@ class _Lines:
             return _Written(key["name"], None, mark)
         if self._raw:
             return _Written(key["name"], self._line(), mark, literal=True)
-        begun, line = self._at, self._line()
+        start, line = self._at, self._line()
         if line[:1] not in ("'", '"'):
             return _Written(key["name"], line.partition(" #")[0].rstrip(), mark)
-        value = _QUOTED.match(self._text, begun)
+        value = _QUOTED.match(self._text, start)
         if value is not None and _REST.match(self._text, value.end()):
             self._at = value.end()
             self._line()
@@ -165,6 +165,6 @@ class _Lines:
         return self._text[start : self._at].rstrip("\r")
 
     def _take(self, pattern: re.Pattern[str]) -> str:
-        found = pattern.match(self._text, self._at)
-        self._at = found.end() if found else self._at
-        return found[0] if found else ""
+        match = pattern.match(self._text, self._at)
+        self._at = match.end() if match else self._at
+        return match[0] if match else ""

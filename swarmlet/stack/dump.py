@@ -28,23 +28,23 @@ _TEXT: Final = "tag:yaml.org,2002:str"
 
 def dumped(root: Node) -> str:
     """The text of a stack file that stands for the same stack, wherever and by whom it is read."""
-    whole = [
+    events = [
         StreamStartEvent(),
         DocumentStartEvent(explicit=False),
         *_events(_readable(root)),
         DocumentEndEvent(explicit=False),
         StreamEndEvent(),
     ]
-    return str(yaml.emit(whole, width=4096, allow_unicode=True))
+    return str(yaml.emit(events, width=4096, allow_unicode=True))
 
 
 def _readable(root: Node) -> Node:
     """The tree without what has no effect here, and is refused elsewhere."""
-    fields = {key: one for key, one in root.fields.items() if key != "name"}
+    fields = {key: child for key, child in root.fields.items() if key != "name"}
     for section in ("volumes", "networks", "secrets", "configs"):
         if section in fields and fields[section].fields:
-            made = {name: _external(one) for name, one in fields[section].fields.items()}
-            fields[section] = fields[section].with_value(made)
+            entries = {name: _external(child) for name, child in fields[section].fields.items()}
+            fields[section] = fields[section].with_value(entries)
     return root.with_value(fields)
 
 
@@ -58,14 +58,14 @@ def _external(one: Node) -> Node:
 def _events(node: Node) -> Iterator[Event]:
     if isinstance(node.value, dict):
         yield MappingStartEvent(None, None, implicit=True, flow_style=not node.value)
-        for key, one in node.value.items():
+        for key, child in node.value.items():
             yield _text(key)
-            yield from _events(one)
+            yield from _events(child)
         yield MappingEndEvent()
     elif isinstance(node.value, list):
         yield SequenceStartEvent(None, None, implicit=True, flow_style=not node.value)
-        for one in node.value:
-            yield from _events(one)
+        for child in node.value:
+            yield from _events(child)
         yield SequenceEndEvent()
     elif isinstance(node.value, str):
         yield _text(node.value.replace("$", "$$"))
@@ -75,9 +75,9 @@ def _events(node: Node) -> Iterator[Event]:
 
 def _text(text: str) -> Event:
     """A text, in quotes where it would be read as something else."""
-    plain = isinstance(resolved(text), str)
-    older = _OLDER.resolve(yaml.ScalarNode, text, (True, False))
-    return _scalar(text, plain=plain and older == _TEXT)
+    is_plain = isinstance(resolved(text), str)
+    yaml11_tag = _OLDER.resolve(yaml.ScalarNode, text, (True, False))
+    return _scalar(text, plain=is_plain and yaml11_tag == _TEXT)
 
 
 def _scalar(text: str, *, plain: bool) -> Event:

@@ -27,11 +27,11 @@ class Extender:
 
     def extended(self, file: str, services: Node, included: Mapping[str, Node]) -> Node:
         """The services of a file, each whole. They may extend those of files that it includes."""
-        if not any("extends" in one.fields for one in services.fields.values()):
+        if not any("extends" in service.fields for service in services.fields.values()):
             return services
         self._files[file] = services.with_value({**included, **services.fields})
-        whole = {name: self._service(file, name) for name in services.fields}
-        return services.with_value(whole)
+        resolved = {name: self._service(file, name) for name in services.fields}
+        return services.with_value(resolved)
 
     def _service(self, file: str, name: str) -> Node:
         key = (file, name)
@@ -43,33 +43,33 @@ class Extender:
 
     def _whole(self, file: str, name: str) -> Node:
         node = self._files[file].fields[name]
-        wish = node.fields.get("extends")
-        if wish is None:
+        extends = node.fields.get("extends")
+        if extends is None:
             return node
-        fields = {key: one for key, one in node.fields.items() if key != "extends"}
-        own = Node(node.mark, fields, keys=node.keys)
+        fields = {key: child for key, child in node.fields.items() if key != "extends"}
+        overrides = Node(node.mark, fields, keys=node.keys)
         path = f"services.{name}.extends"
         try:
-            return merged([self._below(file, wish), own])
+            return merged([self._below(file, extends), overrides])
         except ValueError as exc:
-            self._findings.report(wish.mark, path, str(exc))
+            self._findings.report(extends.mark, path, str(exc))
         except StackError as error:
-            self._findings.adopt(error, wish.mark, path)
+            self._findings.adopt(error, extends.mark, path)
         return node  # with its wish, so that nobody asks for what would have come from there
 
     def _below(self, file: str, wish: Node) -> Node:
         """The service that is extended. Raises ValueError, StackError."""
-        named = wish.fields.get("service") if wish.fields else wish
-        if named is None or not named.text:
+        service_name = wish.fields.get("service") if wish.fields else wish
+        if service_name is None or not service_name.text:
             raise ValueError("the name of a service, or service: and file:, is wanted")
         other = wish.fields.get("file")
         if other is not None and other.text:
             file = str(Path(other.mark.source.folder, other.text).resolve())
         if file not in self._files:
             self._files[file] = self._services_of(file)
-        if named.text not in self._files[file].fields:
-            hint = meant(named.text, self._files[file].fields)
-            raise ValueError(f"there is no service {named.text} in {Path(file).name}{hint}")
-        if (file, named.text) in self._open:
-            raise ValueError(f"the service {named.text} extends itself")
-        return self._service(file, named.text)
+        if service_name.text not in self._files[file].fields:
+            hint = meant(service_name.text, self._files[file].fields)
+            raise ValueError(f"there is no service {service_name.text} in {Path(file).name}{hint}")
+        if (file, service_name.text) in self._open:
+            raise ValueError(f"the service {service_name.text} extends itself")
+        return self._service(file, service_name.text)

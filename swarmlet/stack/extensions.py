@@ -41,37 +41,37 @@ class Extensions(NamedTuple):
 
 def extensions(deploy: Reader) -> Extensions:
     """The labels of a service and of its containers; what is unknown is reported."""
-    found = Extensions({}, {})
+    labels = Extensions({}, {})
     node = deploy.fields.get(KEY)
     if node is None or node.empty:
-        return found
+        return labels
     if not isinstance(node.value, dict):
         deploy.refuse(KEY, "a mapping is wanted, such as {lb: {sticky: client-ip}}")
-        return found
-    for name, one in _leaves(node, ""):
+        return labels
+    for name, leaf in _leaves(node, ""):
         label = f"{_PREFIX}{name}"
         if label in _OF_SERVICES:
-            found.service[label] = _text(one)
+            labels.service[label] = _text(leaf)
         elif label in _OF_CONTAINERS:
-            found.container[label] = _text(one)
+            labels.container[label] = _text(leaf)
         else:
-            known = sorted(text.removeprefix(_PREFIX) for text in _OF_SERVICES | _OF_CONTAINERS)
-            hint = meant(name, known) or f"; there are {', '.join(known)}"
+            supported = sorted(text.removeprefix(_PREFIX) for text in _OF_SERVICES | _OF_CONTAINERS)
+            hint = meant(name, supported) or f"; there are {', '.join(supported)}"
             path = f"{deploy.at(KEY)}.{name}"
-            deploy.findings.report(one.mark, path, f"swarmlet has no such setting{hint}")
-    return found
+            deploy.findings.report(leaf.mark, path, f"swarmlet has no such setting{hint}")
+    return labels
 
 
 def _leaves(node: Node, name: str) -> Iterator[tuple[str, Node]]:
-    for key, one in node.fields.items():
-        whole = f"{name}.{key}" if name else key
-        if isinstance(one.value, dict):
-            yield from _leaves(one, whole)
+    for key, child in node.fields.items():
+        dotted = f"{name}.{key}" if name else key
+        if isinstance(child.value, dict):
+            yield from _leaves(child, dotted)
         else:
-            yield whole, one
+            yield dotted, child
 
 
 def _text(node: Node) -> str:
     if isinstance(node.value, bool):
         return str(node.value).lower()
-    return ",".join(one.text for one in node.items) if node.items else node.text
+    return ",".join(child.text for child in node.items) if node.items else node.text

@@ -51,41 +51,41 @@ class Files:
 
     def references(self, service: Reader) -> list[Json]:
         """What a container's spec says of its files, by name."""
-        found = service.every(self._kind.nouns, self._reference)
-        return sorted(found, key=lambda one: str(one[self._kind.name]))
+        parsed = service.every(self._kind.nouns, self._reference)
+        return sorted(parsed, key=lambda entry: str(entry[self._kind.name]))
 
     def _reference(self, node: Node) -> Json:
         """One reference. Raises ValueError."""
-        fields = {key: one.text for key, one in own(node).items()}
+        fields = {key: child.text for key, child in own(node).items()}
         fields = fields or {"source": node.text}
         key = fields.get("source", "")
         if key not in self._declared:
             hint = meant(key, self._declared)
             noun, nouns = self._kind.noun, self._kind.nouns
             raise ValueError(f'the {noun} "{key}" is not declared below {nouns}{hint}')
-        read = reference(self._kind, fields)
+        parsed = reference(self._kind, fields)
         if key in self._read:
             self.used[key] = self._read[key]
-            read[self._kind.name] = self._read[key].name
-        return read
+            parsed[self._kind.name] = self._read[key].name
+        return parsed
 
     def _of(self, name: str) -> StackFile:
-        of = self._section.sub(name)
-        if (external := external_name(of, name)) is not None:
+        reader = self._section.sub(name)
+        if (external := external_name(reader, name)) is not None:
             return StackFile(self._kind, external)
-        whole = of.text("name") or f"{self._namespace}_{name}"
-        sources = [source for source in SOURCES if source in of]
+        full_name = reader.text("name") or f"{self._namespace}_{name}"
+        sources = [source for source in SOURCES if source in reader]
         if len(sources) != 1:
-            wanted = ", ".join(f"{source}:" for source in SOURCES)
-            self._section.refuse(name, f"one of {wanted} or external: is wanted")
-            return StackFile(self._kind, whole)
+            expected = ", ".join(f"{source}:" for source in SOURCES)
+            self._section.refuse(name, f"one of {expected} or external: is wanted")
+            return StackFile(self._kind, full_name)
         [source] = sources
-        node = of.fields[source]
+        node = reader.fields[source]
         return StackFile(
             self._kind,
-            whole,
-            fixed="name" in of,
-            origin=Origin(source, node.text, node.mark, of.at(source)),
-            labels=of.pairs("labels") | {NAMESPACE_LABEL: self._namespace},
-            driver=of.text("template_driver") or "",
+            full_name,
+            fixed="name" in reader,
+            origin=Origin(source, node.text, node.mark, reader.at(source)),
+            labels=reader.pairs("labels") | {NAMESPACE_LABEL: self._namespace},
+            driver=reader.text("template_driver") or "",
         )

@@ -32,14 +32,14 @@ def _source(node: Node) -> Node:
 def gpus(service: Reader) -> list[str]:
     """How many GPUs a container gets, by ``gpus:`` and by what ``deploy`` reserves."""
     reserved = service.sub("deploy").sub("resources").sub("reservations")
-    found = service.every("gpus", lambda node: _number(node, service, asked=True))
-    found += reserved.every("devices", lambda node: _number(node, reserved, asked=False))
+    counts = service.every("gpus", lambda node: _number(node, service, asked=True))
+    counts += reserved.every("devices", lambda node: _number(node, reserved, asked=False))
     sources = (_source(node) for node, _ in service.items("devices"))
-    if named := [source for source in sources if source.text.startswith(_CDI_GPU)]:
-        found.append(_count_named(named, service))
-    if not found:
+    if cdi_devices := [source for source in sources if source.text.startswith(_CDI_GPU)]:
+        counts.append(_count_named(cdi_devices, service))
+    if not counts:
         return []
-    return ["all" if "all" in found else str(sum(map(int, found)))]
+    return ["all" if "all" in counts else str(sum(map(int, counts)))]
 
 
 def _number(node: Node, of: Reader, *, asked: bool) -> str:
@@ -47,20 +47,24 @@ def _number(node: Node, of: Reader, *, asked: bool) -> str:
     if not isinstance(node.value, dict):
         return host_access.checked(host_access.GPUS, node.text)
     fields = own(node)
-    wanted = [one.text for one in fields["capabilities"].items] if "capabilities" in fields else []
+    capabilities = (
+        [capability.text for capability in fields["capabilities"].items]
+        if "capabilities" in fields
+        else []
+    )
     driver = fields["driver"].text if "driver" in fields else ""
     ids = fields["device_ids"].items if "device_ids" in fields else []
     if driver == "cdi" and ids and all(item.text.startswith(_CDI_GPU) for item in ids):
         driver = "nvidia"
-    if _GPU not in wanted and driver != "nvidia" and (wanted or not asked):
+    if _GPU not in capabilities and driver != "nvidia" and (capabilities or not asked):
         raise ValueError("only GPUs can be reserved: capabilities: [gpu] is wanted")
     if driver not in ("", "nvidia"):
         raise ValueError(f"only the driver nvidia is known, not {quoted(driver)}")
-    for capability in sorted({*wanted} - _DEFAULT_CAPABILITIES):
+    for capability in sorted({*capabilities} - _DEFAULT_CAPABILITIES):
         message = f"{capability} has no effect; name it in the variable NVIDIA_DRIVER_CAPABILITIES"
         of.findings.warn(fields["capabilities"].mark, of.path, message)
-    named = _count_named(ids, of) if ids else ""
-    count = fields["count"].text if "count" in fields else named
+    id_count = _count_named(ids, of) if ids else ""
+    count = fields["count"].text if "count" in fields else id_count
     return "all" if count in _ALL else host_access.checked(host_access.GPUS, count)
 
 

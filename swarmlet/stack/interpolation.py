@@ -109,8 +109,8 @@ class _Substitution(NamedTuple):
         if form is None:
             return self._value(name[0])
         value = self.variables.get(name[0])
-        there = value is not None and (value != "" or not form[1])
-        if there == (form[2] == "+"):
+        is_set = value is not None and (value != "" or not form[1])
+        if is_set == (form[2] == "+"):
             word = self.of(inner[form.end() :], depth + 1)
             if form[2] == "?":
                 raise ValueError(f"the variable {name[0]} must be set{f': {word}' if word else ''}")
@@ -120,15 +120,15 @@ class _Substitution(NamedTuple):
 
 def _closings(text: str) -> dict[int, int]:
     """For the index behind each brace that opens, the one behind the brace that closes it."""
-    found: dict[int, int] = {}
+    ends: dict[int, int] = {}
     for braces in _PAIRS:
         open_: list[int] = []
         for brace in braces.finditer(text):
             if brace[0] != "}":
                 open_ += [brace.end()] if brace[0] != "$$" else []
             elif open_:
-                found[open_.pop()] = brace.end()
-    return found
+                ends[open_.pop()] = brace.end()
+    return ends
 
 
 def _malformed(text: str) -> NoVariableError:
@@ -158,15 +158,15 @@ class _Filling:
 
     def _made(self, old: Node, path: str) -> Node:
         if isinstance(old.value, list):
-            items = [self.node(one, f"{path}[{i}]") for i, one in enumerate(old.value)]
+            items = [self.node(child, f"{path}[{i}]") for i, child in enumerate(old.value)]
             return old.with_value(items)
         if isinstance(old.value, dict):
             # Extensions last: what of them is used by a service is named by its place there.
             order = sorted(old.value, key=lambda key: key.startswith("x-"))
-            made = {
+            fields = {
                 key: self.node(old.value[key], f"{path}.{key}" if path else key) for key in order
             }
-            return old.with_value({key: made[key] for key in old.value})
+            return old.with_value({key: fields[key] for key in old.value})
         if isinstance(old.value, str) and "$" in old.value:
             return self._text(old, old.value, path)
         return old

@@ -165,17 +165,17 @@ def load_all(
     """
     text = decoded(raw, name)
     source = Source(name, lines_of(text), folder)
-    deep = _DEEP.search(text)
-    if deep is not None:
-        mark = Places(source, text).at(deep.start())
+    too_deep = _DEEP.search(text)
+    if too_deep is not None:
+        mark = Places(source, text).at(too_deep.start())
         raise StackError([Problem(mark, "", f"nested more than {MAX_DEPTH} levels deep")])
-    found = findings or Findings()
+    collected = findings or Findings()
     try:
-        roots = _Composer(source, text, found).documents()
+        roots = _Composer(source, text, collected).documents()
     except yaml.YAMLError as exc:
-        raise StackError([*found.problems, syntax.problem(exc, source, text)]) from exc
-    if findings is None and found.problems:
-        raise StackError(found.problems)
+        raise StackError([*collected.problems, syntax.problem(exc, source, text)]) from exc
+    if findings is None and collected.problems:
+        raise StackError(collected.problems)
     return roots
 
 
@@ -286,26 +286,26 @@ class _Composer:
                 self._report(inner, f'"{key}" is here twice, first on line {keys[key].line + 1}')
             else:
                 fields[key], keys[key] = value, key_node.mark
-        for one in merged:
-            for key, value in one.fields.items():
+        for base in merged:
+            for key, value in base.fields.items():
                 if key not in fields:
-                    fields[key], keys[key] = value, one.keys[key]
+                    fields[key], keys[key] = value, base.keys[key]
         if template:  # told already, and no mapping
             return Node(self._mark(event), "{{", "{{", bad=True)
         return Node(self._mark(event), fields, keys=keys)
 
     def _merged(self, value: Node) -> list[Node]:
-        found = value.items if isinstance(value.value, list) else [value]
-        for one in found:
-            if not isinstance(one.value, dict) and not one.bad:
-                self.findings.report(one.mark, "", "<< merges mappings; this is none")
-        return found
+        sources = value.items if isinstance(value.value, list) else [value]
+        for source in sources:
+            if not isinstance(source.value, dict) and not source.bad:
+                self.findings.report(source.mark, "", "<< merges mappings; this is none")
+        return sources
 
     def _mark(self, event: Event) -> Mark:
         start, end = event.start_mark, event.end_mark
         line = self.source.lines[start.line] if start.line < len(self.source.lines) else ""
-        same = end.line == start.line and end.column > start.column
-        block = not same or not isinstance(event, ScalarEvent)
+        same_line = end.line == start.line and end.column > start.column
+        block = not same_line or not isinstance(event, ScalarEvent)
         length = 1 if block else end.column - start.column
         return Mark(self.source, start.line, min(start.column, len(line)), length)
 

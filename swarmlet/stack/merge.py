@@ -53,7 +53,7 @@ def _settled(node: Node) -> Node:
     """Without what is reset, where nothing is below it."""
     if not isinstance(node.value, dict):
         return node
-    fields = {key: _settled(one) for key, one in node.value.items() if one.tag != RESET}
+    fields = {key: _settled(child) for key, child in node.value.items() if child.tag != RESET}
     return Node(node.mark, fields, keys={key: node.keys[key] for key in fields})
 
 
@@ -87,26 +87,28 @@ def _alike(key: str, below: Node, above: Node) -> tuple[Node, Node]:
 
 def _items(key: str, below: list[Node], above: list[Node]) -> list[Node]:
     """A list that grows; an item takes the place of those that stand for the same thing."""
-    same = _SAME.get(key, _text)
-    over: dict[object, list[Node]] = {}
-    for one in above:
-        over.setdefault(same(one), []).append(one)
-    found = []
-    for one in below:
-        if (name := same(one)) not in over:
-            found.append(one)
+    identity = _SAME.get(key, _text)
+    by_identity: dict[object, list[Node]] = {}
+    for entry in above:
+        by_identity.setdefault(identity(entry), []).append(entry)
+    combined = []
+    for entry in below:
+        if (name := identity(entry)) not in by_identity:
+            combined.append(entry)
             continue
-        found += [_merge("", one, other) if key == _RANGES else other for other in over[name]]
-        over[name] = []
-    return [*found, *(one for rest in over.values() for one in rest)]
+        combined += [
+            _merge("", entry, other) if key == _RANGES else other for other in by_identity[name]
+        ]
+        by_identity[name] = []
+    return [*combined, *(entry for rest in by_identity.values() for entry in rest)]
 
 
 def _pairs(below: Node, above: Node) -> Node:
     """Variables, labels: an empty value is a value, and takes the place of another."""
     fields = below.fields | above.fields
     keys = below.keys | above.keys
-    kept = {name: node for name, node in fields.items() if node.tag != RESET}
-    return Node(above.mark, kept, keys={name: keys[name] for name in kept})
+    retained = {name: node for name, node in fields.items() if node.tag != RESET}
+    return Node(above.mark, retained, keys={name: keys[name] for name in retained})
 
 
 def _fields(key: str, below: Node, above: Node) -> Node:
@@ -126,11 +128,11 @@ def _fields(key: str, below: Node, above: Node) -> Node:
 
 def _alike_hosts(below: Node, above: Node) -> tuple[Node, Node]:
     """Both as lists if one is a list, or if a name has several addresses."""
-    twice = any(
-        name in below.fields and below.fields[name].text != one.text
-        for name, one in above.fields.items()
+    has_duplicates = any(
+        name in below.fields and below.fields[name].text != address.text
+        for name, address in above.fields.items()
     )
-    if isinstance(below.value, dict) and isinstance(above.value, dict) and not twice:
+    if isinstance(below.value, dict) and isinstance(above.value, dict) and not has_duplicates:
         return below, above
     return host_list(below), host_list(above)
 
@@ -140,8 +142,8 @@ def host_list(node: Node) -> Node:
     if not isinstance(node.value, dict):
         return node
     lines = []
-    for name, one in sorted(node.value.items()):
-        for address in one.items or [one]:
+    for name, addresses in sorted(node.value.items()):
+        for address in addresses.items or [addresses]:
             text = f"{name}:{address.text}"
             lines.append(Node(address.mark, text, text, bad=address.bad))
     return node.with_value(lines)
@@ -156,12 +158,12 @@ def paired(node: Node) -> Node:
     if not isinstance(node.value, list):
         return node
     fields, keys = {}, {}
-    for one in node.value:
-        if one.bad or isinstance(one.value, list | dict):
+    for entry in node.value:
+        if entry.bad or isinstance(entry.value, list | dict):
             continue
-        name, given, value = one.text.partition("=")
-        fields[name] = Node(one.mark, value if given else None, value)
-        keys[name] = one.mark
+        name, equals, value = entry.text.partition("=")
+        fields[name] = Node(entry.mark, value if equals else None, value)
+        keys[name] = entry.mark
     return Node(node.mark, fields, keys=keys)
 
 
@@ -169,7 +171,7 @@ def named(node: Node, key: str = "") -> Node:
     """A mapping, also of a list of names. ``key`` leads to it, if it is to be printed."""
     if not isinstance(node.value, list):
         return node
-    marks = {one.text: one.mark for one in node.value if not one.bad}
+    marks = {entry.text: entry.mark for entry in node.value if not entry.bad}
     return Node(node.mark, {name: _alone(mark, key) for name, mark in marks.items()}, keys=marks)
 
 
@@ -195,7 +197,7 @@ def _port(node: Node) -> object:
     Those that get any port are told apart by their target.
     """
     if node.fields:
-        fields = {key: one.text for key, one in node.fields.items()}
+        fields = {key: child.text for key, child in node.fields.items()}
         published, target = fields.get("published", ""), fields.get("target", "")
         protocol = fields.get("protocol", "")
     else:
@@ -218,7 +220,7 @@ def _mount(node: Node) -> object:
 
 def _file(node: Node) -> object:
     """What the container sees: a name alone is in the folder that Docker has for them."""
-    fields = {key: one.text for key, one in node.fields.items()}
+    fields = {key: child.text for key, child in node.fields.items()}
     name = fields.get("target") or fields.get("source") or node.text
     return name.removeprefix("/run/secrets/").removeprefix("/")
 

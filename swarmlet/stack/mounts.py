@@ -38,14 +38,14 @@ class Mounts:
         if name not in self._declared:
             hint = meant(name, self._declared)
             raise ValueError(f'the volume "{name}" is not declared below volumes{hint}')
-        of = self._volumes.sub(name)
-        if (other := external_name(of, name)) is not None:
+        reader = self._volumes.sub(name)
+        if (other := external_name(reader, name)) is not None:
             mount["Source"] = other
             return
-        mount["Source"] = of.text("name") or f"{self._namespace}_{name}"
+        mount["Source"] = reader.text("name") or f"{self._namespace}_{name}"
         options = mount.setdefault("VolumeOptions", {})
-        options["Labels"] = of.pairs("labels") | {NAMESPACE_LABEL: self._namespace}
-        driver = dropped({"Name": of.text("driver"), "Options": of.pairs("driver_opts")})
+        options["Labels"] = reader.pairs("labels") | {NAMESPACE_LABEL: self._namespace}
+        driver = dropped({"Name": reader.text("driver"), "Options": reader.pairs("driver_opts")})
         if driver:
             options["DriverConfig"] = driver
 

@@ -40,29 +40,29 @@ class Networks:
     def attachments(self, name: str, service: Reader) -> list[Json]:
         """What a service's template says of its networks; its short name is an alias in each."""
         node = service.fields.get("networks")
-        joined = Reader(named(node) if node else None, service.at("networks"), service.findings)
-        if not joined.fields and (node is None or not node.items):
+        section = Reader(named(node) if node else None, service.at("networks"), service.findings)
+        if not section.fields and (node is None or not node.items):
             return [self._joined(DEFAULT, [name])]
-        found = []
-        for network in joined.fields:
+        entries = []
+        for network in section.fields:
             if network not in self._declared and network != DEFAULT:
                 hint = meant(network, self._declared)
                 message = f'the network "{network}" is not declared below networks{hint}'
-                joined.refuse(network, message)
+                section.refuse(network, message)
             elif network in self._read:  # else something is wrong with it, which is told already
-                of = joined.sub(network)
-                place = self._joined(network, [*of.each("aliases", str), name])
-                found.append(place | dropped({"DriverOpts": of.pairs("driver_opts")}))
-        return sorted(found, key=lambda one: str(one["Target"]))
+                reader = section.sub(network)
+                attachment = self._joined(network, [*reader.each("aliases", str), name])
+                entries.append(attachment | dropped({"DriverOpts": reader.pairs("driver_opts")}))
+        return sorted(entries, key=lambda entry: str(entry["Target"]))
 
     def _joined(self, network: str, aliases: list[str]) -> Json:
-        found = self._read[network]
-        if found.name not in self.used:
-            self._judge_driver(self._section.sub(network), found)
-        self.used[found.name] = found
-        if found.name in NODE_LOCAL:  # nobody is found by name there
-            return {"Target": found.name}
-        return {"Target": found.name, "Aliases": aliases}
+        declared = self._read[network]
+        if declared.name not in self.used:
+            self._judge_driver(self._section.sub(network), declared)
+        self.used[declared.name] = declared
+        if declared.name in NODE_LOCAL:  # nobody is found by name there
+            return {"Target": declared.name}
+        return {"Target": declared.name, "Aliases": aliases}
 
     @staticmethod
     def _judge_driver(of: Reader, network: StackNetwork) -> None:
@@ -72,24 +72,24 @@ class Networks:
             of.refuse("driver", f"services join overlay networks, not {driver} ones")
 
     def _of(self, name: str) -> StackNetwork:
-        of = self._section.sub(name)
-        if (external := external_name(of, name)) is not None:
+        reader = self._section.sub(name)
+        if (external := external_name(reader, name)) is not None:
             return StackNetwork(external, None)
-        whole = of.text("name") or f"{self._namespace}_{name}"
+        full_name = reader.text("name") or f"{self._namespace}_{name}"
         if name in self._section:
-            mark = of.mark("name") if "name" in of else self._section.mark(name)
-            of.attempt(mark, of.path, partial(values.service_name, whole))
+            mark = reader.mark("name") if "name" in reader else self._section.mark(name)
+            reader.attempt(mark, reader.path, partial(values.service_name, full_name))
         body = {
-            "Name": whole,
+            "Name": full_name,
             "Driver": "overlay",
             "CheckDuplicate": True,
-            "Labels": of.pairs("labels") | {NAMESPACE_LABEL: self._namespace},
-            "Options": of.pairs("driver_opts"),
-            "Internal": of.flag("internal") or None,
-            "Attachable": of.flag("attachable") or None,
-            "IPAM": _ipam(of.sub("ipam")),
+            "Labels": reader.pairs("labels") | {NAMESPACE_LABEL: self._namespace},
+            "Options": reader.pairs("driver_opts"),
+            "Internal": reader.flag("internal") or None,
+            "Attachable": reader.flag("attachable") or None,
+            "IPAM": _ipam(reader.sub("ipam")),
         }
-        return StackNetwork(whole, dropped(body))
+        return StackNetwork(full_name, dropped(body))
 
 
 def _ipam(of: Reader) -> Json:

@@ -15,18 +15,18 @@ def absolute(root: Node, findings: Findings) -> Node:
     fields = dict(root.fields)
     for key in ("secrets", "configs"):
         if key in fields:
-            files = {name: _file(one) for name, one in fields[key].fields.items()}
+            files = {name: _file(entry) for name, entry in fields[key].fields.items()}
             fields[key] = _with(fields[key], files)
     if "volumes" in fields:
         volumes = {
-            name: _device(one, f"volumes.{name}.driver_opts.device", findings)
-            for name, one in fields["volumes"].fields.items()
+            name: _device(volume, f"volumes.{name}.driver_opts.device", findings)
+            for name, volume in fields["volumes"].fields.items()
         }
         fields["volumes"] = _with(fields["volumes"], volumes)
     if "services" in fields:
         services = {
-            name: _mounts(one, f"services.{name}.volumes", findings)
-            for name, one in fields["services"].fields.items()
+            name: _mounts(service, f"services.{name}.volumes", findings)
+            for name, service in fields["services"].fields.items()
         }
         fields["services"] = _with(fields["services"], services)
     return root.with_value(fields)
@@ -57,7 +57,7 @@ def _mounts(service: Node, path: str, findings: Findings) -> Node:
     mounts = service.fields.get("volumes")
     if mounts is None or not isinstance(mounts.value, list):
         return service
-    items = [_mount(one, f"{path}[{i}]", findings) for i, one in enumerate(mounts.value)]
+    items = [_mount(mount, f"{path}[{i}]", findings) for i, mount in enumerate(mounts.value)]
     return service.with_value({**service.fields, "volumes": mounts.with_value(items)})
 
 
@@ -71,16 +71,16 @@ def _mount(one: Node, path: str, findings: Findings) -> Node:
     if not relative:
         return one
     written, colon, rest = source.text.partition(":") if one is source else (source.text, "", "")
-    moved = _on_each_node(source, written, path, findings, colon + rest)
-    return moved if one is source else one.with_value({**one.fields, "source": moved})
+    resolved = _on_each_node(source, written, path, findings, colon + rest)
+    return resolved if one is source else one.with_value({**one.fields, "source": resolved})
 
 
 def _on_each_node(node: Node, written: str, path: str, findings: Findings, rest: str = "") -> Node:
     """The whole path of something that is mounted, with what follows it in the text."""
-    whole = _whole(written, node.mark.source.folder)
-    message = f"each node has its own {whole}: nothing is copied there from here"
+    full_path = _whole(written, node.mark.source.folder)
+    message = f"each node has its own {full_path}: nothing is copied there from here"
     findings.warn(node.mark, path, message)
-    return Node(node.mark, whole + rest, whole + rest)
+    return Node(node.mark, full_path + rest, full_path + rest)
 
 
 def _device(volume: Node, path: str, findings: Findings) -> Node:
@@ -90,9 +90,9 @@ def _device(volume: Node, path: str, findings: Findings) -> Node:
     bound = "bind" in _text(options, "o").split(",") and _text(volume, "driver") in ("", "local")
     if device is None or not bound or not device.text or device.text.startswith("/"):
         return volume
-    moved = _on_each_node(device, device.text, path, findings)
-    whole = options.with_value({**options.fields, "device": moved})
-    return volume.with_value({**volume.fields, "driver_opts": whole})
+    resolved = _on_each_node(device, device.text, path, findings)
+    new_options = options.with_value({**options.fields, "device": resolved})
+    return volume.with_value({**volume.fields, "driver_opts": new_options})
 
 
 def _text(node: Node, key: str) -> str:

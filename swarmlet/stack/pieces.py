@@ -46,7 +46,7 @@ _EVERYWHERE: Final = frozenset({"0.0.0.0", "[::]", "::"})  # noqa: S104 - nobody
 
 def ports_of(node: Node) -> list[Port]:
     """The ports of one item of ``ports:``, in its long or its short form. Raises ValueError."""
-    fields = {key: one.text for key, one in own(node).items()}
+    fields = {key: child.text for key, child in own(node).items()}
     if node.fields and "target" not in fields:
         return []
     if fields:
@@ -126,14 +126,14 @@ def mount_fields(node: Node) -> dict[str, str]:
     """One item of ``volumes:``, in either form, as ``--mount`` would say it. Raises ValueError."""
     if not node.fields:
         return short_mount(node.text)
-    given = own(node)
+    declared = own(node)
     fields = {
-        key: one.text
-        for key, one in given.items()
-        if not isinstance(one.value, dict) and key != "consistency"
+        key: child.text
+        for key, child in declared.items()
+        if not isinstance(child.value, dict) and key != "consistency"
     }
     for (kind, key), option in _MOUNT_OPTIONS.items():
-        inner = sound(given[kind].fields) if kind in given else {}
+        inner = sound(declared[kind].fields) if kind in declared else {}
         if key in inner:
             fields[option] = inner[key].text
     return fields
@@ -193,11 +193,11 @@ def tmpfs(text: str) -> Json:
     """The mount of one item of ``tmpfs:``. Raises ValueError."""
     target, _, options = text.partition(":")
     fields = {"type": "tmpfs", "target": target}
-    more = []
+    pairs = []
     for option in filter(None, options.split(",")):
         key, _, value = option.partition("=")
         if key in _TMPFS_OPTIONS or (key == "size" and value.endswith("%")):
-            more.append(option.split("=", 1))
+            pairs.append(option.split("=", 1))
         elif key == "ro":
             fields["readonly"] = "true"
         elif key in ("size", "mode"):
@@ -205,6 +205,6 @@ def tmpfs(text: str) -> Json:
         elif key != "rw":
             raise ValueError(f"a tmpfs has no option {quantities.quoted(option)}")
     mount = values.mount_of_fields(fields.items())
-    if more:
-        mount.setdefault("TmpfsOptions", {})["Options"] = more
+    if pairs:
+        mount.setdefault("TmpfsOptions", {})["Options"] = pairs
     return mount

@@ -45,15 +45,15 @@ def planned(root: Node, namespace: str, findings: Findings) -> Stack:
     completed = to_complete(after)
     specs = []
     for name in section.fields:
-        whole = partial(values.name_in_stack, namespace, name)
-        section.attempt(section.mark(name), section.at(name), whole)
-        of = section.sub(name)
-        container = Container(of, namespace, files, mounts)
-        service = Service(of, name, namespace, networks, container)
+        full_name = partial(values.name_in_stack, namespace, name)
+        section.attempt(section.mark(name), section.at(name), full_name)
+        reader = section.sub(name)
+        container = Container(reader, namespace, files, mounts)
+        service = Service(reader, name, namespace, networks, container)
         specs.append(service.spec(completes=f"{namespace}_{name}" in completed))
     return Stack(
         services=specs,
         networks=list(networks.used.values()),
-        files=[one for kind in _KINDS for one in files[kind].used.values()],
+        files=[file for kind in _KINDS for file in files[kind].used.values()],
         after=after,
     )

@@ -54,7 +54,7 @@ class Places:
 
     def __init__(self, source: Source, text: str) -> None:
         self._source = source
-        self._starts = [0, *(found.end() for found in _BREAK.finditer(text))]
+        self._starts = [0, *(match.end() for match in _BREAK.finditer(text))]
 
     def at(self, offset: int) -> Mark:
         """The place of a character."""
@@ -81,13 +81,13 @@ class Problem:
         fits = mark.col + min(mark.length, _BEFORE) <= LINE_LIMIT
         first = 0 if fits else mark.col - _BEFORE
         part = line[first : first + LINE_LIMIT]
-        at = mark.col - first
-        shown = "…" * (first > 0) + part + "…" * (first + len(part) < len(line))
-        blanks = " " * ((first > 0) + _width(part[:at]))
-        carets = "^" * max(1, _width(part[at : at + mark.length]))
+        column = mark.col - first
+        excerpt = "…" * (first > 0) + part + "…" * (first + len(part) < len(line))
+        blanks = " " * ((first > 0) + _width(part[:column]))
+        carets = "^" * max(1, _width(part[column : column + mark.length]))
         number = f"{mark.line + 1:>5}"
         gutter = " " * len(number)
-        return f"{self.line}\n{number} | {shown}\n{gutter} | {blanks}{carets}"
+        return f"{self.line}\n{number} | {excerpt}\n{gutter} | {blanks}{carets}"
 
     @property
     def line(self) -> str:
@@ -115,12 +115,12 @@ class Findings:
     @property
     def explained(self) -> list[Problem]:
         """The problems, each with the warning at its place: of an unset variable, say."""
-        causes = {one.mark.place: one.message for one in self.warnings}
+        causes = {warning.mark.place: warning.message for warning in self.warnings}
         return [
-            replace(one, message=f"{one.message}: {cause}")
-            if (cause := causes.get(one.mark.place))
-            else one
-            for one in self.problems
+            replace(problem, message=f"{problem.message}: {cause}")
+            if (cause := causes.get(problem.mark.place))
+            else problem
+            for problem in self.problems
         ]
 
     def adopt(self, error: "StackError", mark: Mark, path: str) -> None:
@@ -145,9 +145,9 @@ class StackError(SwarmletError):
 
 def meant(word: str, words: Iterable[str]) -> str:
     """A question for the end of a message, if one of these is like the word that is not right."""
-    known = {_folded(one): one for one in words}
-    near = get_close_matches(_folded(word), known, n=1)
-    return f"; did you mean {known[near[0]]}?" if near else ""
+    by_folded = {_folded(candidate): candidate for candidate in words}
+    matches = get_close_matches(_folded(word), by_folded, n=1)
+    return f"; did you mean {by_folded[matches[0]]}?" if matches else ""
 
 
 def _folded(word: str) -> str:
@@ -156,10 +156,10 @@ def _folded(word: str) -> str:
 
 def in_order(problems: Iterable[Problem]) -> list[Problem]:
     """Once each, by their places: an aliased piece is used by many and wrong once."""
-    seen: dict[tuple[str, int, int, str], Problem] = {}
+    unique: dict[tuple[str, int, int, str], Problem] = {}
     for problem in problems:
-        seen.setdefault((*problem.mark.place, problem.message), problem)
-    return [seen[key] for key in sorted(seen, key=lambda key: (*key[:3], seen[key].path))]
+        unique.setdefault((*problem.mark.place, problem.message), problem)
+    return [unique[key] for key in sorted(unique, key=lambda key: (*key[:3], unique[key].path))]
 
 
 def _width(text: str) -> int:

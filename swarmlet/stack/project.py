@@ -59,24 +59,24 @@ def load_project(
     findings = Findings()
     folder = folder_of(files[0])
     env_files = [variables.given(file, folder, findings) for file in env_files]
-    known = variables.environment(folder, env_files, outer, findings)
+    environ = variables.environment(folder, env_files, outer, findings)
     if name:
-        known.setdefault(PROJECT_NAME, name)
-    root = _Reader(findings).whole(files, folder, known)
+        environ.setdefault(PROJECT_NAME, name)
+    root = _Reader(findings).whole(files, folder, environ)
     services = root.fields.get("services")
     if services is not None:
-        wanted = {*profiles, *known.get("COMPOSE_PROFILES", "").split(",")}
-        chosen = _chosen(services, wanted)
-        if services.fields and not chosen.fields:
+        active_profiles = {*profiles, *environ.get("COMPOSE_PROFILES", "").split(",")}
+        enabled = _chosen(services, active_profiles)
+        if services.fields and not enabled.fields:
             _report_none(root, services, findings)
-            chosen.bad = True
+            enabled.bad = True
         _warn_of_unknown_profiles(root, profiles, findings)
-        whole = variables.with_values(chosen, known, findings)
-        root = root.with_value({**root.fields, "services": whole})
+        resolved = variables.with_values(enabled, environ, findings)
+        root = root.with_value({**root.fields, "services": resolved})
     if _size(root, {}) > MAX_NODES:
         message = f"more than {MAX_NODES} values, with those of all files that it refers to"
         raise StackError([*findings.problems, Problem(root.mark, "", message)])
-    return Project(absolute(root, findings), findings, known)
+    return Project(absolute(root, findings), findings, environ)
 
 
 def _chosen(services: Node, profiles: Collection[str]) -> Node:
@@ -86,36 +86,40 @@ def _chosen(services: Node, profiles: Collection[str]) -> Node:
 
     fields = {}
     for name, service in services.fields.items():
-        own = {one.text for one in service.fields.get("profiles", service).items}
-        if not own:
+        service_profiles = {
+            profile.text for profile in service.fields.get("profiles", service).items
+        }
+        if not service_profiles:
             fields[name] = service
-        elif EVERY in profiles or not own.isdisjoint(profiles):
-            rest = {key: one for key, one in service.fields.items() if key != "profiles"}
+        elif EVERY in profiles or not service_profiles.isdisjoint(profiles):
+            rest = {key: child for key, child in service.fields.items() if key != "profiles"}
             fields[name] = service.with_value(rest)
     return services.with_value(fields)
 
 
 def _warn_of_unknown_profiles(root: Node, profiles: Collection[str], findings: Findings) -> None:
     services = root.fields["services"].fields.values()
-    known = {name for service in services for name in texts(service.fields.get("profiles"))}
-    for name in sorted({*profiles} - known - {EVERY, ""}):
-        message = f"--profile {name} has no effect: no service has it{meant(name, known)}"
+    declared = {name for service in services for name in texts(service.fields.get("profiles"))}
+    for name in sorted({*profiles} - declared - {EVERY, ""}):
+        message = f"--profile {name} has no effect: no service has it{meant(name, declared)}"
         findings.warn(root.keys["services"], "services", message)
 
 
 def _report_none(root: Node, services: Node, findings: Findings) -> None:
-    names = {one.text for s in services.fields.values() for one in s.fields["profiles"].items}
-    listed = ", ".join(sorted(names))
-    message = f"every service has a profile ({listed}), and none of them is chosen"
-    way = f"--profile {min(names)} takes its services"
-    findings.report(root.keys.get("services", services.mark), "services", f"{message}; {way}")
+    names = {
+        profile.text for s in services.fields.values() for profile in s.fields["profiles"].items
+    }
+    profile_list = ", ".join(sorted(names))
+    message = f"every service has a profile ({profile_list}), and none of them is chosen"
+    hint = f"--profile {min(names)} takes its services"
+    findings.report(root.keys.get("services", services.mark), "services", f"{message}; {hint}")
 
 
 def _size(node: Node, known: dict[int, int]) -> int:
     """Values in a tree, aliases resolved."""
     if id(node) not in known:
         inner = (*node.items, *node.fields.values())
-        known[id(node)] = 1 + sum(_size(one, known) for one in inner)
+        known[id(node)] = 1 + sum(_size(child, known) for child in inner)
     return known[id(node)]
 
 
@@ -123,7 +127,7 @@ def texts(node: Node | None) -> list[str]:
     """A list of texts, or a single one."""
     if node is None:
         return []
-    return [one.text for one in (node.items or [node]) if one.text]
+    return [child.text for child in (node.items or [node]) if child.text]
 
 
 class _Reader:
@@ -151,24 +155,26 @@ class _Reader:
 
     def _file(self, file: str, folder: str, known: Environment) -> Node:
         """A file with its services whole, laid over the files that it includes."""
-        place = Path(file).resolve()
+        resolved_path = Path(file).resolve()
         root = self._read(file, folder, known)
-        self._open.append(place)
+        self._open.append(resolved_path)
         try:
-            below = self._included(root, known)
+            included = self._included(root, known)
         finally:
             self._open.pop()
         fields = {
-            key: one for key, one in root.fields.items() if key != "include" or one.value == []
+            key: child
+            for key, child in root.fields.items()
+            if key != "include" or child.value == []
         }
         if "services" in fields:
-            others = merged(below).fields.get("services") if below else None
+            others = merged(included).fields.get("services") if included else None
             extender = Extender(self._findings, partial(self._services, known))
             fields["services"] = extender.extended(
-                str(place), fields["services"], others.fields if others else {}
+                str(resolved_path), fields["services"], others.fields if others else {}
             )
-        own = root.with_value(fields)
-        return merged([*below, own]) if below else own
+        own_tree = root.with_value(fields)
+        return merged([*included, own_tree]) if included else own_tree
 
     def _services(self, known: Environment, file: str) -> Node:
         """The services of a file that others extend."""
@@ -188,30 +194,34 @@ class _Reader:
 
     def _included(self, root: Node, known: Environment) -> list[Node]:
         """The trees of the files that a file includes."""
-        wishes = root.fields.get("include")
-        found = []
-        for i, wish in enumerate(wishes.items if wishes else ()):
+        includes = root.fields.get("include")
+        trees = []
+        for i, entry in enumerate(includes.items if includes else ()):
             try:
-                found.append(self._include(wish, known))
+                trees.append(self._include(entry, known))
             except ValueError as exc:
-                self._findings.report(wish.mark, f"include[{i}]", str(exc))
+                self._findings.report(entry.mark, f"include[{i}]", str(exc))
             except StackError as error:
-                self._findings.adopt(error, wish.mark, f"include[{i}]")
-        return found
+                self._findings.adopt(error, entry.mark, f"include[{i}]")
+        return trees
 
     def _include(self, wish: Node, known: Environment) -> Node:
         """The tree of one entry. Raises ValueError, StackError."""
         folder = Path(wish.mark.source.folder)
-        named = texts(wish.fields.get("path", wish))
-        if far := next((text for text in named if "://" in text), None):
-            raise ValueError(f"a file of this machine is wanted, not {quoted(far)}")
-        files = [str(folder / text) for text in named]
+        include_paths = texts(wish.fields.get("path", wish))
+        if url := next((text for text in include_paths if "://" in text), None):
+            raise ValueError(f"a file of this machine is wanted, not {quoted(url)}")
+        files = [str(folder / text) for text in include_paths]
         if not files:
             raise ValueError("a file, or path: with one or more, is wanted")
         for file in files:
             if Path(file).resolve() in self._open:
                 raise ValueError(f"{Path(file).name} includes itself")
-        given = wish.fields.get("project_directory")
-        own = str(folder / given.text) if given is not None else folder_of(files[0])
+        directory_node = wish.fields.get("project_directory")
+        project_dir = (
+            str(folder / directory_node.text) if directory_node is not None else folder_of(files[0])
+        )
         env_files = [str(folder / text) for text in texts(wish.fields.get("env_file"))]
-        return self.whole(files, own, variables.environment(own, env_files, known, self._findings))
+        return self.whole(
+            files, project_dir, variables.environment(project_dir, env_files, known, self._findings)
+        )

@@ -45,14 +45,14 @@ def duration(text: str) -> int:
     """Nanoseconds of ``1m30s``; Go's form, with days and weeks. A bare ``0`` is no time at all."""
     if text == "0":
         return 0
-    total, at = 0.0, 0
-    while at < len(text):
-        found = _PART.match(text, at)
-        if found is None:
+    total, position = 0.0, 0
+    while position < len(text):
+        match = _PART.match(text, position)
+        if match is None:
             break
-        total += float(found[1]) * _UNITS[found[2]]
-        at = found.end()
-    if not text or at < len(text) or total > LARGEST:
+        total += float(match[1]) * _UNITS[match[2]]
+        position = match.end()
+    if not text or position < len(text) or total > LARGEST:
         raise ValueError(f"{DURATION_WORDS} is wanted, not {quoted(text)}")
     return round(total)
 

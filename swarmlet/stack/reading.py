@@ -21,7 +21,7 @@ def sound(fields: dict[str, Node]) -> dict[str, Node]:
 
 def own(node: Node) -> dict[str, Node]:
     """The sound fields of a mapping, without x- keys, which are the user's."""
-    return {key: one for key, one in sound(node.fields).items() if not key.startswith("x-")}
+    return {key: child for key, child in sound(node.fields).items() if not key.startswith("x-")}
 
 
 def dropped(fields: dict[str, Json]) -> dict[str, Json]:
@@ -115,11 +115,11 @@ class Reader:
 
     def every(self, key: str, parse: Callable[[Node], T | None]) -> list[T]:
         """What the items of a list stand for; without those that are wrong."""
-        found = [
+        parsed = [
             self.attempt(node.mark, path, lambda node=node: parse(node))  # type: ignore[misc]
             for node, path in self.items(key)
         ]
-        return [one for one in found if one is not None]
+        return [value for value in parsed if value is not None]
 
     def entries(self, key: str) -> dict[str, str | None]:
         """``KEY=VALUE`` in a list, or a mapping; None for a key alone."""

@@ -74,9 +74,9 @@ def _mode(text: str) -> int:
 
     Texts in a stack file have a 0 in front by now.
     """
-    found = _OCTAL.fullmatch(text)
-    if found:
-        return int(found[1], 8)
+    match = _OCTAL.fullmatch(text)
+    if match:
+        return int(match[1], 8)
     if not re.fullmatch("[1-9][0-9]{0,4}", text):
         raise ValueError(f"permission bits such as 0440 are wanted, not {quoted(text)}")
     return int(text)

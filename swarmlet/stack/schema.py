@@ -56,9 +56,12 @@ def judge(root: Node, findings: Findings) -> None:
     for error in errors:
         _report_slip(root, [*error.absolute_path], findings)
     for error in errors:
-        told = _find(root, [*error.absolute_path]).bad  # before: no alias, say, or no variable
-        again = error.validator in ("enum", "const") and tuple(error.absolute_path) in mistyped
-        if not told and not again:
+        # before: no alias, say, or no variable
+        already_reported = _find(root, [*error.absolute_path]).bad
+        is_duplicate = (
+            error.validator in ("enum", "const") and tuple(error.absolute_path) in mistyped
+        )
+        if not already_reported and not is_duplicate:
             _tell(root, error, findings)
     for error in errors:
         _pass_over(root, error)
@@ -91,8 +94,8 @@ def _report_slip(root: Node, path: Sequence[str | int], findings: Findings) -> N
 @cache
 def _schema() -> Json:
     text = resources.files("swarmlet.stack").joinpath("schema.json").read_text(encoding="utf-8")
-    whole = json.loads(text)
-    return _expanded(whole, whole)
+    document = json.loads(text)
+    return _expanded(document, document)
 
 
 @cache
@@ -103,18 +106,18 @@ def _validator() -> Draft202012Validator:
 def _expanded(part: Json, whole: Json) -> Json:
     """The schema without references, which take time, and with x- keys wherever keys are known."""
     if isinstance(part, list):
-        return [_expanded(one, whole) for one in part]
+        return [_expanded(child, whole) for child in part]
     if not isinstance(part, dict):
         return part
     if "$ref" in part:
-        found = whole
+        target = whole
         for step in str(part["$ref"]).split("/")[1:]:
-            found = found[step]
-        return _expanded(found, whole)
-    made = {key: _expanded(one, whole) for key, one in part.items() if key != "$defs"}
-    if made.get("additionalProperties") is False:
-        made["patternProperties"] = {"^x-": {}}
-    return made
+            target = target[step]
+        return _expanded(target, whole)
+    inlined = {key: _expanded(child, whole) for key, child in part.items() if key != "$defs"}
+    if inlined.get("additionalProperties") is False:
+        inlined["patternProperties"] = {"^x-": {}}
+    return inlined
 
 
 # --- values as what is wanted -------------------------------------------------------------------
@@ -123,15 +126,15 @@ def _expanded(part: Json, whole: Json) -> Json:
 def _cast(node: Node, schema: Mapping[str, Json]) -> None:
     """Give scalars the type that is wanted at their place, if they can be read as one."""
     if isinstance(node.value, dict):
-        known, others = schema.get("properties", {}), schema.get("additionalProperties")
-        for key, one in [*node.value.items()]:
-            wanted = known.get(key, others)
-            if key in known and one.empty and "null" in wanted.get("type", ()):
+        properties, others = schema.get("properties", {}), schema.get("additionalProperties")
+        for key, child in [*node.value.items()]:
+            child_schema = properties.get(key, others)
+            if key in properties and child.empty and "null" in child_schema.get("type", ()):
                 del node.value[key]  # as good as not there, and other tools refuse it
-            elif wanted:
-                node.value[key] = _as_wanted(one, wanted)
-    elif isinstance(node.value, list) and (wanted := schema.get("items")):
-        node.value[:] = [_as_wanted(one, wanted) for one in node.value]
+            elif child_schema:
+                node.value[key] = _as_wanted(child, child_schema)
+    elif isinstance(node.value, list) and (child_schema := schema.get("items")):
+        node.value[:] = [_as_wanted(element, child_schema) for element in node.value]
 
 
 def _as_wanted(node: Node, schema: Mapping[str, Json]) -> Node:
@@ -142,19 +145,19 @@ def _as_wanted(node: Node, schema: Mapping[str, Json]) -> Node:
         return _in_octal(node, tmpfs=bits == "tmpfs")
     types = schema.get("type", ())
     first = types if isinstance(types, str) or not types else types[0]
-    found = node.value
-    if first == "string" and found is not None and first is not types:
-        found = node.text  # one that may be a number, too
-    elif first == "boolean" and isinstance(found, str):
-        found = _SWITCHES.get(found.lower(), found)
-    elif first in ("integer", "number") and isinstance(found, str | float):
+    coerced = node.value
+    if first == "string" and coerced is not None and first is not types:
+        coerced = node.text  # one that may be a number, too
+    elif first == "boolean" and isinstance(coerced, str):
+        coerced = _SWITCHES.get(coerced.lower(), coerced)
+    elif first in ("integer", "number") and isinstance(coerced, str | float):
         number = resolved(node.text.strip())
         if isinstance(number, int | float) and not isinstance(number, bool):
-            found = int(number) if number == int(number) else number
-    if found is node.value:
+            coerced = int(number) if number == int(number) else number
+    if coerced is node.value:
         return node
-    text = str(found).lower() if isinstance(found, bool) else str(found)
-    return replace(node, value=found, text=text)
+    text = str(coerced).lower() if isinstance(coerced, bool) else str(coerced)
+    return replace(node, value=coerced, text=text)
 
 
 def _in_octal(node: Node, *, tmpfs: bool) -> Node:
@@ -238,20 +241,20 @@ def _tell(root: Node, error: ValidationError, findings: Findings) -> None:
     elif kind == "enum":
         findings.report(node.mark, _dotted(path), _enum(node, value))
     else:
-        wanted = f"{value} or more" if kind == "minimum" else schema.get("x-wanted")
-        wanted = wanted or _wanted(kind, value)
+        expected = f"{value} or more" if kind == "minimum" else schema.get("x-wanted")
+        expected = expected or _wanted(kind, value)
         mark = _key_mark(root, path) if node.empty or not _scalar(node) else node.mark
-        message = f"{wanted} is wanted, this is {_described(node)}{_stuck(node, value)}"
+        message = f"{expected} is wanted, this is {_described(node)}{_stuck(node, value)}"
         findings.report(mark, _dotted(path), message)
 
 
 def _stuck(node: Node, types: Json) -> str:
     """What makes one word of a key and its value, or of a sign and its item."""
-    found = _STUCK.match(node.text) if isinstance(node.value, str) and not node.filled else None
-    if found is None or {":": "object", "-": "array"}[found["sign"]] not in types:
+    match = _STUCK.match(node.text) if isinstance(node.value, str) and not node.filled else None
+    if match is None or {":": "object", "-": "array"}[match["sign"]] not in types:
         return ""
-    odd = "a no-break space or its like is no blank" if found["odd"] else "a blank is missing"
-    return f"; {odd} after its {found['sign']}"
+    hint = "a no-break space or its like is no blank" if match["odd"] else "a blank is missing"
+    return f"; {hint} after its {match['sign']}"
 
 
 def _scalar(node: Node) -> bool:
@@ -266,52 +269,52 @@ def _wanted(kind: str, types: Json) -> str:
 
 
 def _enum(node: Node, every: Sequence[str]) -> str:
-    words = [word for word in every if word]  # "" is as good as no key: a variable was empty
-    choice = " or ".join(filter(None, (", ".join(words[:-1]), words[-1])))
-    return f"{choice} is wanted, this is {_described(node)}{meant(node.text, words)}"
+    choices = [word for word in every if word]  # "" is as good as no key: a variable was empty
+    choice = " or ".join(filter(None, (", ".join(choices[:-1]), choices[-1])))
+    return f"{choice} is wanted, this is {_described(node)}{meant(node.text, choices)}"
 
 
 def _extra(
     node: Node, path: Sequence[str | int], schema: Mapping[str, Json], findings: Findings
 ) -> None:
     """Keys that the schema does not have: of no effect here, of no meaning, or unknown."""
-    known = list(schema.get("properties", ()))
-    unused, never = schema.get("x-unused", {}), schema.get("x-never", {})
+    allowed = list(schema.get("properties", ()))
+    unused, unsupported = schema.get("x-unused", {}), schema.get("x-never", {})
     patterns = [re.compile(p) for p in schema.get("patternProperties", ())]
     for key, mark in node.keys.items():
-        where = _dotted([*path, key])
-        if key in known or any(p.search(key) for p in patterns):
+        key_path = _dotted([*path, key])
+        if key in allowed or any(p.search(key) for p in patterns):
             continue
         if key in unused:
-            findings.warn(mark, where, f"has no effect: {unused[key]}")
-        elif key in never:
-            findings.report(mark, where, f"not supported: {never[key]}")
+            findings.warn(mark, key_path, f"has no effect: {unused[key]}")
+        elif key in unsupported:
+            findings.report(mark, key_path, f"not supported: {unsupported[key]}")
         else:
             if key[:1].isspace():
-                findings.report(mark, where, "begins with a no-break space or its like")
+                findings.report(mark, key_path, "begins with a no-break space or its like")
                 continue
-            if place := _elsewhere(key, path):
-                findings.report(mark, where, f"unknown key here; {key}: {place}")
+            if right_path := _elsewhere(key, path):
+                findings.report(mark, key_path, f"unknown key here; {key}: {right_path}")
                 continue
             if "image" in node.fields[key].fields:
-                findings.report(mark, where, "a service belongs directly below services:")
+                findings.report(mark, key_path, "a service belongs directly below services:")
                 continue
-            told = len(findings.problems) < _HINTED
-            hint = meant(key, [*known, *unused, *never]) if told else ""
-            findings.report(mark, where, f"unknown key{hint}" if hint else _unknown(known))
+            with_hint = len(findings.problems) < _HINTED
+            hint = meant(key, [*allowed, *unused, *unsupported]) if with_hint else ""
+            findings.report(mark, key_path, f"unknown key{hint}" if hint else _unknown(allowed))
 
 
 @cache
 def _places() -> dict[str, list[tuple[str, ...]]]:
     """For each key of a service, the keys that lead to the mappings that have it."""
-    found: dict[str, list[tuple[str, ...]]] = {}
+    paths: dict[str, list[tuple[str, ...]]] = {}
     service = _schema()["properties"]["services"]["additionalProperties"]
-    left: list[tuple[tuple[str, ...], Json]] = [((), service)]
-    for path, schema in left:  # the list grows
-        for key, one in schema.get("properties", {}).items():
-            found.setdefault(key, []).append(path)
-            left.append(((*path, key), one))
-    return found
+    pending: list[tuple[tuple[str, ...], Json]] = [((), service)]
+    for path, schema in pending:  # the list grows
+        for key, child in schema.get("properties", {}).items():
+            paths.setdefault(key, []).append(path)
+            pending.append(((*path, key), child))
+    return paths
 
 
 def _elsewhere(key: str, path: Sequence[str | int]) -> str:
@@ -320,12 +323,12 @@ def _elsewhere(key: str, path: Sequence[str | int]) -> str:
         return "belongs to a service, below services: and its name" if key in _ONLY_SERVICES else ""
     if path[0] != "services" or len(path) < 2:
         return ""
-    here = tuple(map(str, path[2:]))
-    for place in _places().get(key, ()):
-        if place == here[: len(place)]:
-            return f"belongs beside {here[len(place)]}:, not below it"
-        if place[: len(here)] == here:
-            return f"belongs below {'.'.join(place[len(here) :])}:"
+    current = tuple(map(str, path[2:]))
+    for candidate in _places().get(key, ()):
+        if candidate == current[: len(candidate)]:
+            return f"belongs beside {current[len(candidate)]}:, not below it"
+        if candidate[: len(current)] == current:
+            return f"belongs below {'.'.join(candidate[len(current) :])}:"
     return ""
 
 
@@ -345,8 +348,8 @@ def _described(node: Node) -> str:
             return f"the number {node.text}"
         case str():
             blank = any(c.isspace() for c in node.value) or not node.value
-            filled = " once its variables are filled in" if node.filled else ""
-            return f"the {'text' if blank else 'word'} {quoted(node.value)}{filled}"
+            suffix = " once its variables are filled in" if node.filled else ""
+            return f"the {'text' if blank else 'word'} {quoted(node.value)}{suffix}"
         case list():
             return "a list" if node.value else "an empty list"
         case dict():

@@ -35,62 +35,72 @@ class Dependency(NamedTuple):
 
 def dependencies(services: Reader, namespace: str) -> dict[str, tuple[Dependency, ...]]:
     """For each service's name in the cluster, what it waits for. Cycles are reported."""
-    found = {name: _of(services.sub(name), services, namespace) for name in services.fields}
-    graph = {f"{namespace}_{name}": {one.service for one in waits} for name, waits in found.items()}
+    by_service = {name: _of(services.sub(name), services, namespace) for name in services.fields}
+    graph = {
+        f"{namespace}_{name}": {dependency.service for dependency in waits}
+        for name, waits in by_service.items()
+    }
     for cycle in islice(_cycles(graph), MAX_CYCLES):
         names = [name.removeprefix(f"{namespace}_") for name in cycle]
         services.sub(names[0]).refuse(
             "depends_on", f"these wait for each other: {' → '.join(reversed(names))}"
         )
-    return {f"{namespace}_{name}": waits for name, waits in found.items() if waits}
+    return {f"{namespace}_{name}": waits for name, waits in by_service.items() if waits}
 
 
 def _cycles(graph: Mapping[str, Collection[str]]) -> Iterator[list[str]]:
     """Services that wait for each other in a circle; the first one is also the last."""
-    left = dict(graph)
+    remaining = dict(graph)
     while True:
         try:
-            return TopologicalSorter(left).prepare()
+            return TopologicalSorter(remaining).prepare()
         except CycleError as error:
             cycle = [str(name) for name in error.args[1]]
             yield cycle
             for name in set(cycle):
-                del left[name]
+                del remaining[name]
 
 
 def _of(service: Reader, services: Reader, namespace: str) -> tuple[Dependency, ...]:
     node = service.fields.get("depends_on")
-    wishes = Reader(named(node) if node else None, service.at("depends_on"), service.findings)
-    found = []
-    for name in wishes.fields:
-        of = wishes.sub(name)
-        required = of.flag("required") is not False
+    depends_on = Reader(named(node) if node else None, service.at("depends_on"), service.findings)
+    parsed = []
+    for name in depends_on.fields:
+        reader = depends_on.sub(name)
+        required = reader.flag("required") is not False
         if name in services:
-            condition = Condition(of.text("condition") or Condition.STARTED)
-            found.append(Dependency(f"{namespace}_{name}", condition, required))
+            condition = Condition(reader.text("condition") or Condition.STARTED)
+            parsed.append(Dependency(f"{namespace}_{name}", condition, required))
         elif required:
             hint = meant(name, services.fields)
             message = (
                 f"nobody waits for it: there is no service {name}, or its profile is off{hint}"
             )
-            wishes.findings.warn(wishes.mark(name), wishes.at(name), message)
-    return tuple(found)
+            depends_on.findings.warn(depends_on.mark(name), depends_on.at(name), message)
+    return tuple(parsed)
 
 
 def to_complete(after: Mapping[str, Sequence[Dependency]]) -> frozenset[str]:
     """The services that others wait for until they have done their work."""
-    every = (one for waits in after.values() for one in waits)
-    return frozenset(one.service for one in every if one.condition is Condition.COMPLETED)
+    all_dependencies = (dependency for waits in after.values() for dependency in waits)
+    return frozenset(
+        dependency.service
+        for dependency in all_dependencies
+        if dependency.condition is Condition.COMPLETED
+    )
 
 
 def waves(names: Sequence[str], after: Mapping[str, Sequence[Dependency]]) -> list[list[str]]:
     """The services in groups: each waits only for those of the groups before it."""
-    graph = {name: {one.service for one in after.get(name, ())} & set(names) for name in names}
+    graph = {
+        name: {dependency.service for dependency in after.get(name, ())} & set(names)
+        for name in names
+    }
     sorter = TopologicalSorter(graph)
     sorter.prepare()
-    found = []
+    batches = []
     while sorter.is_active():
         ready = sorted(sorter.get_ready(), key=names.index)
         sorter.done(*ready)
-        found.append(ready)
-    return found
+        batches.append(ready)
+    return batches

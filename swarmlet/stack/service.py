@@ -43,11 +43,11 @@ class Service:
 
         One that others wait for until it ``completes`` is a job, unless its own keys say else.
         """
-        more = extensions(self._deploy)
+        extra_labels = extensions(self._deploy)
         ports = self._ports()
-        labels = self._deploy.pairs("labels") | more.service | self._address(ports)
+        labels = self._deploy.pairs("labels") | extra_labels.service | self._address(ports)
         image = self._of.text("image") or ""
-        template = self._template(more.container)
+        template = self._template(extra_labels.container)
         if completes and self._restarts_by_habit():
             template.pop("RestartPolicy", None)
         policy = (template.get("RestartPolicy") or {}).get("Condition")
@@ -78,23 +78,23 @@ class Service:
         return dropped(template)
 
     def _logging(self) -> Json:
-        of = self._of.sub("logging")
-        return dropped({"Name": of.text("driver"), "Options": of.pairs("options")})
+        reader = self._of.sub("logging")
+        return dropped({"Name": reader.text("driver"), "Options": reader.pairs("options")})
 
     # -- resources ---------------------------------------------------------------------------------
 
     def _resources(self) -> Json:
-        of = self._deploy.sub("resources")
-        reservations = of.sub("reservations")
-        limits = self._amounts(of.sub("limits"), _LIMITS)
-        found = {
+        reader = self._deploy.sub("resources")
+        reservations = reader.sub("reservations")
+        limits = self._amounts(reader.sub("limits"), _LIMITS)
+        resources = {
             "Limits": limits,
             "SwapBytes": self._of.read("memswap_limit", partial(_swap, limits.get("MemoryBytes"))),
             "MemorySwappiness": self._of.read("mem_swappiness", int),
             "Reservations": self._amounts(reservations, _RESERVATIONS)
             | dropped({"GenericResources": _generic(reservations)}),
         }
-        return dropped(found)
+        return dropped(resources)
 
     def _setting(
         self, section: Reader, key: str, legacy_key: str, parse: Callable[[str], int | None]
@@ -122,21 +122,21 @@ class Service:
     # -- life and place ----------------------------------------------------------------------------
 
     def _restart(self) -> Json:
-        of = self._deploy.sub("restart_policy")
+        reader = self._deploy.sub("restart_policy")
         if "restart_policy" not in self._deploy:
             if self._of.text("restart") == "no":
                 message = "a service goes on; deploy.restart_policy: {condition: none} runs it once"
                 self._of.findings.warn(self._of.mark("restart"), self._of.at("restart"), message)
             return self._of.read("restart", restart)
-        condition = of.text("condition") or "any"
+        condition = reader.text("condition") or "any"
         if _CONDITIONS.get(self._of.text("restart") or "", "on-failure") != condition:
             self._of.ignore("restart", "deploy.restart_policy counts")
         return dropped(
             {
-                "Condition": of.text("condition"),
-                "Delay": of.read("delay", quantities.duration),
-                "MaxAttempts": of.read("max_attempts", quantities.count),
-                "Window": of.read("window", quantities.duration),
+                "Condition": reader.text("condition"),
+                "Delay": reader.read("delay", quantities.duration),
+                "MaxAttempts": reader.read("max_attempts", quantities.count),
+                "Window": reader.read("window", quantities.duration),
             }
         )
 
@@ -145,32 +145,34 @@ class Service:
 
         It comes from a piece that all services share, say.
         """
-        given = self._of.text("restart")
-        if given not in ("always", "unless-stopped") or {"mode", "restart_policy"} & {
+        policy = self._of.text("restart")
+        if policy not in ("always", "unless-stopped") or {"mode", "restart_policy"} & {
             *self._deploy.fields
         }:
             return False
         message = (
-            f"{given} has no effect: others wait until it completes, so it runs once, as a job"
+            f"{policy} has no effect: others wait until it completes, so it runs once, as a job"
         )
         self._of.findings.warn(self._of.mark("restart"), self._of.at("restart"), message)
         return True
 
     def _placement(self) -> Json:
-        of = self._deploy.sub("placement")
-        preferences = [Reader(one, path, of.findings) for one, path in of.items("preferences")]
-        spread = [one.text("spread") for one in preferences]
+        reader = self._deploy.sub("placement")
+        preferences = [
+            Reader(node, path, reader.findings) for node, path in reader.items("preferences")
+        ]
+        spread = [preference.text("spread") for preference in preferences]
         platform = self._of.read("platform", values.platform) or []
-        found = {
-            "Constraints": of.each("constraints", values.constraint) + platform,
+        placement = {
+            "Constraints": reader.each("constraints", values.constraint) + platform,
             "Preferences": [{"Spread": {"SpreadDescriptor": label}} for label in spread if label],
-            "MaxReplicas": of.read("max_replicas_per_node", quantities.count),
+            "MaxReplicas": reader.read("max_replicas_per_node", quantities.count),
         }
-        return dropped(found)
+        return dropped(placement)
 
     def _mode(self, policy: str | None, *, completes: bool) -> Json:
-        of = self._deploy
-        mode = of.text("mode")
+        reader = self._deploy
+        mode = reader.text("mode")
         if completes and not mode and not policy:
             mode = "replicated-job"
         mode = mode or "replicated"
@@ -179,14 +181,14 @@ class Service:
             self._of.refuse("deploy" if "deploy" in self._of else "restart", message)
         if mode.endswith("job"):
             for key in ("update_config", "rollback_config"):
-                of.refuse(key, "a job is not updated task by task, but carried out anew")
+                reader.refuse(key, "a job is not updated task by task, but carried out anew")
         if mode.startswith("global"):
-            of.refuse(
+            reader.refuse(
                 "replicas", "a global service has one task on each node, not a number of replicas"
             )
             self._of.ignore("scale", "a global service has one task on each node")
             return {"GlobalJob" if mode.endswith("job") else "Global": {}}
-        number = self._setting(of, "replicas", "scale", quantities.count)
+        number = self._setting(reader, "replicas", "scale", quantities.count)
         number = 1 if number is None else number
         if mode.endswith("job"):
             return {"ReplicatedJob": {"MaxConcurrent": number, "TotalCompletions": number}}
@@ -197,16 +199,18 @@ class Service:
     def _ports(self) -> list[Port]:
         """In Docker's order: a stack that its client deployed stays as it is."""
         for node, path in self._of.items("ports"):
-            if odd := odd_mode(node):
-                message = f"{odd} is no mode: it is published on every node (ingress), as in Docker"
+            if warning := odd_mode(node):
+                message = (
+                    f"{warning} is no mode: it is published on every node (ingress), as in Docker"
+                )
                 self._of.findings.warn(node.fields["mode"].mark, f"{path}.mode", message)
-        found = [port for ports in self._of.every("ports", ports_of) for port in ports]
+        port_configs = [port for ports in self._of.every("ports", ports_of) for port in ports]
         # Ranges may overlap, and a port may be named for 0.0.0.0 and for [::].
         unique = {
             (port.address, frozenset(port.spec.items()))
             if port.spec.get("PublishedPort")
             else i: port
-            for i, port in enumerate(found)
+            for i, port in enumerate(port_configs)
         }
         return sorted(unique.values(), key=lambda port: port.spec.get("PublishedPort") or 0)
 
@@ -218,9 +222,9 @@ class Service:
         """
         addresses = {port.address for port in ports}
         if len(addresses) > 1 or any(":" in address for address in addresses):
-            only = ", ".join(sorted(filter(None, addresses)))
+            address_list = ", ".join(sorted(filter(None, addresses)))
             message = (
-                f"all are published at every address, not only at {only}: "
+                f"all are published at every address, not only at {address_list}: "
                 "a service has one IPv4 address for all its ports, or none"
             )
             self._of.findings.warn(self._of.mark("ports"), self._of.at("ports"), message)
@@ -253,7 +257,7 @@ def _pids(text: str) -> int | None:
 
 def _update(of: Reader) -> Json:
     """How tasks are replaced: one at a time unless it says otherwise, as in Docker."""
-    given = {
+    config = {
         "Parallelism": of.read("parallelism", quantities.count),
         "Delay": of.read("delay", quantities.duration),
         "Monitor": of.read("monitor", quantities.duration),
@@ -261,13 +265,13 @@ def _update(of: Reader) -> Json:
         "FailureAction": of.text("failure_action"),
         "Order": of.text("order"),
     }
-    return {"Parallelism": 1} | dropped(given)
+    return {"Parallelism": 1} | dropped(config)
 
 
 def _generic(reservations: Reader) -> list[Json]:
-    found = []
+    resources = []
     for node, path in reservations.items("generic_resources"):
-        of = Reader(node, path, reservations.findings).sub("discrete_resource_spec")
-        if kind := of.text("kind"):
-            found.append(of.read("value", partial(values.generic_resource, kind)))
-    return [one for one in found if one]
+        reader = Reader(node, path, reservations.findings).sub("discrete_resource_spec")
+        if kind := reader.text("kind"):
+            resources.append(reader.read("value", partial(values.generic_resource, kind)))
+    return [resource for resource in resources if resource]

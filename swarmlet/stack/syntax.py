@@ -43,13 +43,17 @@ def problem(exc: YAMLError, source: Source, text: str) -> Problem:
         return Problem(mark, "", "a control character that YAML does not allow")
     if not isinstance(exc, MarkedYAMLError):
         return Problem(Mark(source), "", "not YAML")
-    place = exc.problem_mark or exc.context_mark
-    mark = Mark(source, place.line, place.column) if place else Mark(source)
-    begun = exc.context_mark or place
-    start = Mark(source, begun.line, begun.column) if begun else mark
-    said = str(exc.problem or exc.context or "not YAML")
-    found = _typed(mark) or _begun(str(exc.context), said, start, mark) or _here(said, mark)
-    return Problem(found[0], "", found[1])
+    problem_mark = exc.problem_mark or exc.context_mark
+    mark = Mark(source, problem_mark.line, problem_mark.column) if problem_mark else Mark(source)
+    context_mark = exc.context_mark or problem_mark
+    start = Mark(source, context_mark.line, context_mark.column) if context_mark else mark
+    parser_message = str(exc.problem or exc.context or "not YAML")
+    diagnosis = (
+        _typed(mark)
+        or _begun(str(exc.context), parser_message, start, mark)
+        or _here(parser_message, mark)
+    )
+    return Problem(diagnosis[0], "", diagnosis[1])
 
 
 def _line(mark: Mark) -> str:
@@ -62,11 +66,11 @@ def _typed(mark: Mark) -> tuple[Mark, str] | None:
     line, source = _line(mark), mark.source
     if "\t" in line[: mark.col + 1]:
         return mark, "a tab where YAML wants blanks"
-    for at in range(max(0, mark.line - 1), min(mark.line + 1, len(source.lines))):
+    for line_number in range(max(0, mark.line - 1), min(mark.line + 1, len(source.lines))):
         # also on the line before, whose end YAML may have missed
-        if odd := _ODD_BLANK.search(source.lines[at]):
+        if odd_blank := _ODD_BLANK.search(source.lines[line_number]):
             message = "a no-break space or its like, where YAML wants a blank"
-            return Mark(source, at, odd.end() - 1), message
+            return Mark(source, line_number, odd_blank.end() - 1), message
     if template := _OPEN_TEMPLATE.search(line):
         return Mark(source, mark.line, template.end(), 2), TEMPLATE
     if line[: mark.col].endswith("$"):
@@ -101,12 +105,17 @@ def _here(said: str, mark: Mark) -> tuple[Mark, str]:
         return mark, f"a value that begins with {sign} needs quotes"
     if "mapping values are not allowed" in said and (close := _close_colon(mark)):
         return close, "a blank is missing after this colon"
-    return mark, next((ours for theirs, ours in _WORDING if theirs in said), f"not YAML: {said}")
+    return mark, next(
+        (wording for fragment, wording in _WORDING if fragment in said), f"not YAML: {said}"
+    )
 
 
 def _close_colon(mark: Mark) -> Mark | None:
     """The colon of ``image:nginx`` on the last line before this one."""
     lines = mark.source.lines
-    before = next((at for at in range(mark.line - 1, -1, -1) if lines[at].strip()), None)
-    found = None if before is None else _CLOSE_COLON.match(lines[before])
-    return Mark(mark.source, before, found.end() - 1) if found and before is not None else None
+    before = next(
+        (line_number for line_number in range(mark.line - 1, -1, -1) if lines[line_number].strip()),
+        None,
+    )
+    match = None if before is None else _CLOSE_COLON.match(lines[before])
+    return Mark(mark.source, before, match.end() - 1) if match and before is not None else None

@@ -46,25 +46,25 @@ def service_name(text: str) -> str:
 
 def name_in_stack(namespace: str, name: str) -> str:
     """``STACK_SERVICE``: what the service is called in the cluster, as one part of a DNS name."""
-    whole = f"{namespace}_{service_name(name)}"
-    if len(whole) > NAME_LIMIT:
+    full_name = f"{namespace}_{service_name(name)}"
+    if len(full_name) > NAME_LIMIT:
         raise ValueError(
-            f"{quoted(whole)} has {len(whole)} characters; at most {NAME_LIMIT} are allowed"
+            f"{quoted(full_name)} has {len(full_name)} characters; at most {NAME_LIMIT} are allowed"
         )
-    return whole
+    return full_name
 
 
 def constraint(text: str) -> str:
     """``node.labels.disk==ssd``, as it was written."""
-    found = _CONSTRAINT.fullmatch(text)
-    if found is None:
+    match = _CONSTRAINT.fullmatch(text)
+    if match is None:
         raise ValueError(f"KEY==VALUE or KEY!=VALUE is wanted, not {quoted(text)}")
-    key = found["key"].lower()
+    key = match["key"].lower()
     if key not in _CONSTRAINT_KEYS and not (
         key.startswith(_CONSTRAINT_PREFIXES) and not key.endswith(".")
     ):
         raise ValueError(
-            f"unknown constraint {quoted(found['key'])}; there are {', '.join(_CONSTRAINT_KEYS)},"
+            f"unknown constraint {quoted(match['key'])}; there are {', '.join(_CONSTRAINT_KEYS)},"
             " node.labels.NAME and engine.labels.NAME"
         )
     return text
@@ -80,8 +80,11 @@ def platform(text: str) -> list[str]:
     machine = machine.partition("/")[0]
     if not re.fullmatch(r"[a-z0-9]+", system) or not re.fullmatch(r"[a-z0-9_]*", machine):
         raise ValueError(f"a platform such as linux/arm64 is wanted, not {quoted(text)}")
-    known = _MACHINES.get(machine, machine)
-    return [f"node.platform.os=={system}", *([f"node.platform.arch=={known}"] if known else [])]
+    architecture = _MACHINES.get(machine, machine)
+    return [
+        f"node.platform.os=={system}",
+        *([f"node.platform.arch=={architecture}"] if architecture else []),
+    ]
 
 
 def capability(text: str) -> str:
@@ -121,29 +124,29 @@ def ulimit(name: str, soft: str, hard: str) -> Json:
 
 def port_address(text: str) -> tuple[str, str]:
     """The address in ``127.0.0.1:8080:80``, or nothing, and the rest."""
-    found = _PORT.fullmatch(text.strip())
-    if found is None or found["ip"] is None:
+    match = _PORT.fullmatch(text.strip())
+    if match is None or match["ip"] is None:
         return "", text
-    return found["ip"], text.strip()[len(found["ip"]) + 1 :]
+    return match["ip"], text.strip()[len(match["ip"]) + 1 :]
 
 
 def short_port(text: str) -> list[Json]:
     """Docker's ``8080:80/tcp``, or ranges of it: always published on every node (ingress)."""
-    found = _PORT.fullmatch(text.strip())
-    if found is None:
+    match = _PORT.fullmatch(text.strip())
+    if match is None:
         raise ValueError(f"PUBLISHED:TARGET such as 8080:80 is wanted, not {quoted(text)}")
-    if found["ip"]:
+    if match["ip"]:
         raise ValueError(
             f"a port cannot name an address: {quoted(text)}; the label "
-            f"swarmlet.publish.address={found['ip']} limits all ports of its service to one"
+            f"swarmlet.publish.address={match['ip']} limits all ports of its service to one"
         )
-    targets = _ports(found["target"])
-    published = _published(found["published"], targets)
+    targets = _ports(match["target"])
+    published = _published(match["published"], targets)
     if len(targets) == 1:  # many ports that lead to one
         targets *= len(published)
     if len(targets) != len(published):
         raise ValueError(f"the two ranges in {quoted(text)} are not equally long")
-    protocol = _protocol(found["protocol"] or "tcp")
+    protocol = _protocol(match["protocol"] or "tcp")
     return [
         {"Protocol": protocol, "TargetPort": t, "PublishedPort": p, "PublishMode": "ingress"}
         for t, p in zip(targets, published, strict=True)
@@ -152,9 +155,9 @@ def short_port(text: str) -> list[Json]:
 
 def port_of_fields(fields: Mapping[str, str]) -> Json:
     """The long form: ``target``, ``published``, ``protocol``, ``mode``, ``name``."""
-    known = {"target", "published", "protocol", "mode", "name", "app_protocol"}
-    if extra := sorted(set(fields) - known):
-        raise ValueError(f"a port has no {extra[0]}; it has {', '.join(sorted(known))}")
+    allowed = {"target", "published", "protocol", "mode", "name", "app_protocol"}
+    if extra := sorted(set(fields) - allowed):
+        raise ValueError(f"a port has no {extra[0]}; it has {', '.join(sorted(allowed))}")
     if "target" not in fields:
         raise ValueError("the target port is missing")
     mode = fields.get("mode") or "ingress"

@@ -26,21 +26,21 @@ def environment(
 ) -> dict[str, str]:
     """The variables for the stack files of a folder; those of ``outer`` win. Raises StackError."""
     default = Path(folder, DOTENV)
-    found: dict[str, str] = {}
+    values: dict[str, str] = {}
     for file in files or ([str(default)] if default.is_file() else []):
-        lines = dotenv.variables(*_text(file), found | dict(outer), findings, earlier={})
-        found |= {name: value for name, value, _ in lines if value is not None}
-    return found | dict(outer)
+        lines = dotenv.variables(*_text(file), values | dict(outer), findings, earlier={})
+        values |= {name: value for name, value, _ in lines if value is not None}
+    return values | dict(outer)
 
 
 def given(file: str, folder: str, findings: Findings) -> str:
     """A file of the command line: where the command runs, or else beside the stack file."""
-    beside = Path(folder, file)
-    if Path(file).exists() or not beside.exists():
+    in_folder = Path(folder, file)
+    if Path(file).exists() or not in_folder.exists():
         return file
-    message = f"there is no such file here; {called(str(beside))} is taken"
+    message = f"there is no such file here; {called(str(in_folder))} is taken"
     findings.warn(Mark(Source(called(file))), "", message)
-    return str(beside)
+    return str(in_folder)
 
 
 def _text(file: str) -> tuple[Source, str]:
@@ -66,81 +66,84 @@ class _Services:
         self._fixed: dict[tuple[str, bool], dict[str, Variable]] = {}
 
     def of(self, services: Node) -> Node:
-        made = {
+        resolved = {
             name: self._service(node, f"services.{name}") if node.fields else node
             for name, node in services.fields.items()
         }
-        return services.with_value(made) if made else services
+        return services.with_value(resolved) if resolved else services
 
     def _service(self, service: Node, path: str) -> Node:
         fields, keys = dict(service.fields), dict(service.keys)
         for files, values in _FILES:
-            named, own = fields.pop(files, None), fields.get(values)
-            if own is not None and values == "environment":
-                own = self._known_too(own)
-            earlier = {
-                name: one.text
-                for name, one in (
-                    paired(own).fields if own and values == "environment" else {}
+            file_list, inline = fields.pop(files, None), fields.get(values)
+            if inline is not None and values == "environment":
+                inline = self._known_too(inline)
+            defaults = {
+                name: value.text
+                for name, value in (
+                    paired(inline).fields if inline and values == "environment" else {}
                 ).items()
-                if not one.empty
+                if not value.empty
             }
-            below = self._files(named, f"{path}.{files}", earlier) if named else []
-            if not below and own is None:
+            from_files = self._files(file_list, f"{path}.{files}", defaults) if file_list else []
+            if not from_files and inline is None:
                 continue
             keys.setdefault(values, keys.get(files, service.mark))
-            fields[values] = merged([*below, *([own] if own else [])], values)
+            fields[values] = merged([*from_files, *([inline] if inline else [])], values)
         return Node(service.mark, fields, keys={key: keys[key] for key in fields})
 
     def _known_too(self, values: Node) -> Node:
         """The variables, where keys without a value have that of the environment."""
         mapping = paired(values)
-        known = {
-            name: Node(one.mark, self._known[name], self._known[name])
-            for name, one in mapping.fields.items()
-            if one.empty and name in self._known
+        inherited = {
+            name: Node(node.mark, self._known[name], self._known[name])
+            for name, node in mapping.fields.items()
+            if node.empty and name in self._known
         }
-        return mapping.with_value(mapping.fields | known) if known else values
+        return mapping.with_value(mapping.fields | inherited) if inherited else values
 
     def _files(self, named: Node, path: str, earlier: dict[str, str]) -> list[Node]:
         """The variables of each file, which may use those of ``earlier`` ones."""
-        many = isinstance(named.value, list)
-        found = []
-        for i, one in enumerate(named.items if many else [named]):
-            at = f"{path}[{i}]" if many else path
+        is_list = isinstance(named.value, list)
+        loaded = []
+        for i, entry in enumerate(named.items if is_list else [named]):
+            entry_path = f"{path}[{i}]" if is_list else path
             try:
-                found.append(self._file(one, earlier))
+                loaded.append(self._file(entry, earlier))
             except ValueError as exc:
-                self._findings.report(one.mark, at, str(exc))
+                self._findings.report(entry.mark, entry_path, str(exc))
             except StackError as error:
-                self._findings.adopt(error, one.mark, at)
-        return found
+                self._findings.adopt(error, entry.mark, entry_path)
+        return loaded
 
     def _file(self, wish: Node, earlier: dict[str, str]) -> Node:
         """The variables of one file as a mapping. Raises ValueError, StackError."""
         if self._count > MAX_NODES:
             return Node(wish.mark, {})  # too many, which is told already
-        where = wish.fields.get("path", wish)
-        if not where.text:
+        path_node = wish.fields.get("path", wish)
+        if not path_node.text:
             raise ValueError("a path, or path: with required: and format:, is wanted")
-        file = Path(where.mark.source.folder, where.text)
+        file = Path(path_node.mark.source.folder, path_node.text)
         required = wish.fields.get("required")
         if required is not None and required.text.lower() in _NO and not file.exists():
             return Node(wish.mark, {})
         form = wish.fields.get("format")
         if form is not None and form.text != "raw":
             raise ValueError(f"the only format is raw, not {form.text}")
-        found = self._variables(str(file), earlier, raw=form is not None)
-        earlier |= {name: one.value or "" for name, one in found.items()}
-        self._count += len(found)
+        variables = self._variables(str(file), earlier, raw=form is not None)
+        earlier |= {name: variable.value or "" for name, variable in variables.items()}
+        self._count += len(variables)
         if self._count > MAX_NODES:
             raise StackError(
                 [Problem(wish.mark, "", f"more than {MAX_NODES} values in such files")]
             )
         return Node(
             wish.mark,
-            {name: Node(one.mark, one.value, one.value or "") for name, one in found.items()},
-            keys={name: one.mark for name, one in found.items()},
+            {
+                name: Node(variable.mark, variable.value, variable.value or "")
+                for name, variable in variables.items()
+            },
+            keys={name: variable.mark for name, variable in variables.items()},
         )
 
     def _variables(self, file: str, earlier: Environment, *, raw: bool) -> dict[str, Variable]:
@@ -151,7 +154,7 @@ class _Services:
         lines = dotenv.variables(
             source, text, self._known, self._findings, earlier=earlier, raw=raw
         )
-        found = {one.name: one for one in lines if one.value is not None}
+        by_name = {variable.name: variable for variable in lines if variable.value is not None}
         if raw or "$" not in text:
-            self._fixed[file, raw] = found
-        return found
+            self._fixed[file, raw] = by_name
+        return by_name

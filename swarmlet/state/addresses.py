@@ -121,7 +121,9 @@ class Pool:
         """Undo :meth:`freeze`; the owners come from their own objects."""
         self._cursor = rested.cursor
         self._resting = OrderedDict(rested.resting)
-        self._release_times = sorted(at for offset, at in rested.resting if self._in_ring(offset))
+        self._release_times = sorted(
+            released_at for offset, released_at in rested.resting if self._in_ring(offset)
+        )
 
     def _in_ring(self, offset: int) -> bool:
         return self._first <= offset <= self._last and offset not in self._reserved
@@ -179,7 +181,9 @@ def kept_clear(
     """
     if first_free_subnet(pools, size, [*taken, *foreign, NODE_POOL]):
         return tuple(foreign)
-    return tuple(one for one in foreign if not any(_covers_half(one, pool) for pool in pools))
+    return tuple(
+        subnet for subnet in foreign if not any(_covers_half(subnet, pool) for pool in pools)
+    )
 
 
 def _covers_half(subnet: str, pool: str) -> bool:

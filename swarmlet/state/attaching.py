@@ -24,17 +24,17 @@ def attach(
     refusal = _stranger(store, new, old)
     if refusal is not None:
         return refusal
-    has = {a.network_id: a for a in old.attachments} if old else {}
-    for wanted in new.attachments:
-        refusal = _refusal(store, wanted, has.get(wanted.network_id))
+    existing = {a.network_id: a for a in old.attachments} if old else {}
+    for attachment in new.attachments:
+        refusal = _refusal(store, attachment, existing.get(attachment.network_id))
         if refusal is not None:
             return refusal
-    asked = {a.network_id: a for a in new.attachments if a.network_id not in has}
-    given = (
+    requested = {a.network_id: a for a in new.attachments if a.network_id not in existing}
+    allocated = (
         replace(a, address=a.address or store.take_address(a.network_id, new.id))
-        for a in asked.values()
+        for a in requested.values()
     )
-    return (*has.values(), *given)
+    return (*existing.values(), *allocated)
 
 
 def _stranger(
@@ -114,5 +114,7 @@ def _full(store: Store, network: Network) -> str:
     text = no_address(network)
     if not counts:
         return text
-    node_id, most = min(counts.items(), key=lambda item: (-item[1], item[0]))
-    return f"{text}; containers on node {hostname(store, node_id)} have {most} of its addresses"
+    node_id, max_count = min(counts.items(), key=lambda item: (-item[1], item[0]))
+    return (
+        f"{text}; containers on node {hostname(store, node_id)} have {max_count} of its addresses"
+    )

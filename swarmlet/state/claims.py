@@ -17,17 +17,17 @@ NONE_LEFT: Final = "no suitable node (insufficient resources on 1 node)"
 
 def inventory(node: Node | None) -> Inventory:
     """All that a node has."""
-    about = node.description if node else None
-    return Inventory(about.resources.generic_resources if about else ())
+    description = node.description if node else None
+    return Inventory(description.resources.generic_resources if description else ())
 
 
 def claim(store: View, task: Task, node_id: str) -> tuple[GenericResource, ...] | None:
     """What a task gets of a node; None when too little of it is free."""
-    wanted = task.spec.reservations.generic_resources
-    if task.generic_resources or not wanted:
+    requests = task.spec.reservations.generic_resources
+    if task.generic_resources or not requests:
         return task.generic_resources
     free = inventory(store.node(node_id))
     for other in store.tasks_on_node(node_id):
         if not other.status.state.ended:
             free.take(other.generic_resources)
-    return free.choose(wanted)
+    return free.choose(requests)

@@ -42,8 +42,8 @@ LAST_NUMBER: Final = 4095
 
 def free_number(store: Store) -> int:
     """The lowest number that no node has; 0 when there is none: such a node has no overlay."""
-    taken = {node.number for node in store.nodes()}
-    return next((n for n in range(1, LAST_NUMBER + 1) if n not in taken), 0)
+    used_numbers = {node.number for node in store.nodes()}
+    return next((n for n in range(1, LAST_NUMBER + 1) if n not in used_numbers), 0)
 
 
 # --- networks -----------------------------------------------------------------------------------
@@ -52,34 +52,34 @@ def free_number(store: Store) -> int:
 def settle_network(store: Store, network: Network, avoid: tuple[str, ...]) -> Network | Refusal:
     """The network with a subnet, a gateway and a pool of addresses."""
     name = network.spec.name
-    taken_name = store.network_names.taken(name, store.meaning)
-    if store.network(network.id) is not None or taken_name:
-        return Refusal(AlreadyExists.code, f"network with name {taken_name or name} already exists")
+    name_taken = store.network_names.taken(name, store.meaning)
+    if store.network(network.id) is not None or name_taken:
+        return Refusal(AlreadyExists.code, f"network with name {name_taken or name} already exists")
     present = ingress.networks(store)
     if network.spec.ingress and present:
         return Refusal(AlreadyExists.code, f"ingress network ({present[0].id}) is already present")
-    wanted = network.spec.addresses
-    taken = [other.subnet for other in store.networks()]
+    requested = network.spec.addresses
+    used_subnets = [other.subnet for other in store.networks()]
     cluster = store.cluster
-    if wanted.subnet:
-        subnet = str(ipaddress.IPv4Network(wanted.subnet))
-        for others, whose in ((taken, _owner_of_subnet), ([NODE_POOL], _the_nodes)):
-            if hit := overlapping(subnet, others):
+    if requested.subnet:
+        subnet = str(ipaddress.IPv4Network(requested.subnet))
+        for others, describe_owner in ((used_subnets, _owner_of_subnet), ([NODE_POOL], _the_nodes)):
+            if overlap := overlapping(subnet, others):
                 return Refusal(
                     FailedPrecondition.code,
-                    f"subnet {subnet} overlaps {hit} of {whose(store, hit)}",
+                    f"subnet {subnet} overlaps {overlap} of {describe_owner(store, overlap)}",
                 )
     else:
         pools = (cluster.address_pools if cluster else ()) or DEFAULT_POOLS
         size = cluster.subnet_size if cluster else 24
-        subnet = first_free_subnet(pools, size, [*taken, *avoid, NODE_POOL])
+        subnet = first_free_subnet(pools, size, [*used_subnets, *avoid, NODE_POOL])
         if not subnet:
             return Refusal(
                 FailedPrecondition.code,
                 f"no free /{size} is left in {', '.join(pools)} for network {name}",
             )
-    gateway = wanted.gateway or str(ipaddress.IPv4Network(subnet)[1])
-    return replace(network, subnet=subnet, gateway=gateway, pool=wanted.ip_range or subnet)
+    gateway = requested.gateway or str(ipaddress.IPv4Network(subnet)[1])
+    return replace(network, subnet=subnet, gateway=gateway, pool=requested.ip_range or subnet)
 
 
 def _owner_of_subnet(store: View, subnet: str) -> str:
@@ -106,12 +106,14 @@ def network_in_use(store: Store, network_id: str) -> Refusal | None:
     )
     for kind, users in (("service", services), ("task", tasks), ("container", containers)):
         if users:
-            more = f" and {len(users) - 1} more" if len(users) > 1 else ""
-            why = f"network {network.spec.name} is in use by {kind} {users[0]}{more}"
+            suffix = f" and {len(users) - 1} more" if len(users) > 1 else ""
+            reason = f"network {network.spec.name} is in use by {kind} {users[0]}{suffix}"
             if network.spec.ingress:
-                why = f"ingress network cannot be removed because {kind} {users[0]} depends on it"
+                reason = (
+                    f"ingress network cannot be removed because {kind} {users[0]} depends on it"
+                )
             return Refusal(
-                FailedPrecondition.code, f"rpc error: code = FailedPrecondition desc = {why}"
+                FailedPrecondition.code, f"rpc error: code = FailedPrecondition desc = {reason}"
             )
     return None
 
@@ -133,18 +135,18 @@ Joined = tuple[Network, tuple[str, ...]]
 
 def give(store: Store, new: Service, old: Service | None) -> Endpoint | Refusal:
     """Virtual addresses and published ports of a service; it keeps those that it has."""
-    asked = _asked(store, new, old, store.at)
-    if isinstance(asked, Refusal):
-        return asked
-    wanted, ports = asked
+    requested = _asked(store, new, old, store.at)
+    if isinstance(requested, Refusal):
+        return requested
+    networks, ports = requested
     if _is_dnsrr(new):
-        return tuple(Attachment(network.id, "", aliases) for network, aliases in wanted), ports
-    had = _addresses(old)
+        return tuple(Attachment(network.id, "", aliases) for network, aliases in networks), ports
+    old_addresses = _addresses(old)
     attachments = tuple(
-        Attachment(network.id, had[network.id], aliases)
-        if had.get(network.id)
+        Attachment(network.id, old_addresses[network.id], aliases)
+        if old_addresses.get(network.id)
         else _given(store, Attachment(network.id, "", aliases), new.id)
-        for network, aliases in wanted
+        for network, aliases in networks
     )
     return attachments, ports
 
@@ -158,8 +160,8 @@ def _given(store: Store, place: Attachment, owner: str) -> Attachment:
 
 def obstacle(view: View, new: Service, old: Service, now: Instant) -> Refusal | None:
     """Why a service could not get now what it asks for; nothing is given."""
-    asked = _asked(view, new, old, now)
-    return asked if isinstance(asked, Refusal) else None
+    requested = _asked(view, new, old, now)
+    return requested if isinstance(requested, Refusal) else None
 
 
 def _asked(
@@ -169,14 +171,14 @@ def _asked(
     ports = _ports(view, new, old)
     if isinstance(ports, Refusal):
         return ports
-    wanted = _networks(view, new.spec, ports, ingress.of_service(view, old, now))
-    if isinstance(wanted, Refusal):
-        return wanted
-    had = _addresses(old)
-    for network, _ in () if _is_dnsrr(new) else wanted:
-        if not had.get(network.id) and ingress.is_full(view, network.id, now):
+    networks = _networks(view, new.spec, ports, ingress.of_service(view, old, now))
+    if isinstance(networks, Refusal):
+        return networks
+    old_addresses = _addresses(old)
+    for network, _ in () if _is_dnsrr(new) else networks:
+        if not old_addresses.get(network.id) and ingress.is_full(view, network.id, now):
             return Refusal(FailedPrecondition.code, full_for_services(view, network))
-    return wanted, ports
+    return networks, ports
 
 
 def _is_dnsrr(service: Service) -> bool:
@@ -194,15 +196,15 @@ def no_address(network: Network) -> str:
 
 def full_for_services(view: View, network: Network) -> str:
     """The same for a service, which has a way out."""
-    way = "move a service to another network (swarmlet service update --network-add)"
-    return no_address(network) + (f": {way}" if view.meaning > 5 else "")
+    hint = "move a service to another network (swarmlet service update --network-add)"
+    return no_address(network) + (f": {hint}" if view.meaning > 5 else "")
 
 
 def _networks(
     store: View, spec: ServiceSpec, ports: tuple[PortConfig, ...], published: Network | None
 ) -> list[Joined] | Refusal:
     """Those that a spec names, or ``published``, if only published ports need one."""
-    found: dict[str, tuple[Network, tuple[str, ...]]] = {}
+    networks: dict[str, tuple[Network, tuple[str, ...]]] = {}
     for attachment in spec.joined:
         target = attachment.target
         if target in NODE_LOCAL:
@@ -216,53 +218,53 @@ def _networks(
                 "Service cannot be explicitly attached to the ingress network "
                 f'"{network.spec.name}"',
             )
-        found[network.id] = (network, attachment.aliases)
-    if not found and any(port.publish_mode != "host" for port in ports):
+        networks[network.id] = (network, attachment.aliases)
+    if not networks and any(port.publish_mode != "host" for port in ports):
         if published is None:
             return Refusal(
                 FailedPrecondition.code,
                 f"there is no {INGRESS} network, which published ports need if their service has "
                 f"no network of its own (swarmlet network create --ingress {INGRESS} makes it)",
             )
-        found[published.id] = (published, ())
-    return list(found.values())
+        networks[published.id] = (published, ())
+    return list(networks.values())
 
 
 def _ports(store: View, new: Service, old: Service | None) -> tuple[PortConfig, ...] | Refusal:
     """The spec's ports, numbers chosen where it leaves them open."""
-    had = _chosen(old) if old is not None else {}
-    given: list[PortConfig] = []
-    mine: set[PortKey] = {
+    old_ports = _chosen(old) if old is not None else {}
+    allocated: list[PortConfig] = []
+    own_ports: set[PortKey] = {
         (p.protocol or "tcp", p.published_port) for p in new.spec.ports if p.published_port
     }
     for port in new.spec.ports:
         protocol = port.protocol or "tcp"
         if port.published_port:
-            if port.publish_mode != "host" and (whose := _reserved(store).get(_key(port))):
+            if port.publish_mode != "host" and (owner := _reserved(store).get(_key(port))):
                 return Refusal(
                     InvalidInput.code,
                     "rpc error: code = InvalidArgument desc = "
-                    f"port '{port.published_port}' is {whose}: publish another",
+                    f"port '{port.published_port}' is {owner}: publish another",
                 )
             other = _in_the_way(store, new.id, port)
             if other is not None:
                 return _port_taken(port, other)
-            given.append(port)
+            allocated.append(port)
             continue
         if port.publish_mode == "host":
-            given.append(port)  # the engine chooses
+            allocated.append(port)  # the engine chooses
             continue
-        kept = had.get((protocol, port.target_port), 0)
-        number = kept if kept and (protocol, kept) not in mine else 0
-        number = number or _free_port(store, protocol, mine)
+        old_port = old_ports.get((protocol, port.target_port), 0)
+        number = old_port if old_port and (protocol, old_port) not in own_ports else 0
+        number = number or _free_port(store, protocol, own_ports)
         if not number:
             return Refusal(
                 FailedPrecondition.code,
                 f"no free port is left between {FIRST_PORT} and {LAST_PORT}",
             )
-        mine.add((protocol, number))
-        given.append(replace(port, published_port=number))
-    return tuple(given)
+        own_ports.add((protocol, number))
+        allocated.append(replace(port, published_port=number))
+    return tuple(allocated)
 
 
 def _key(port: PortConfig) -> PortKey:
@@ -287,9 +289,9 @@ def _reserved(store: View) -> dict[PortKey, str]:
 def _chosen(old: Service) -> dict[PortKey, int]:
     """The numbers that were chosen for a service, by protocol and target."""
     return {
-        (given.protocol or "tcp", given.target_port): given.published_port
-        for asked, given in zip(old.spec.ports, old.ports, strict=False)
-        if not asked.published_port and asked.publish_mode != "host"
+        (allocated.protocol or "tcp", allocated.target_port): allocated.published_port
+        for requested, allocated in zip(old.spec.ports, old.ports, strict=False)
+        if not requested.published_port and requested.publish_mode != "host"
     }
 
 
@@ -316,8 +318,8 @@ def _in_the_way(store: View, service_id: str, port: PortConfig) -> Service | Non
 
 
 def _port_taken(port: PortConfig, other: Service) -> Refusal:
-    everywhere = any(p.publish_mode != "host" and _key(p) == _key(port) for p in other.ports)
-    mode = "an ingress" if everywhere else "a host-published"
+    is_ingress = any(p.publish_mode != "host" and _key(p) == _key(port) for p in other.ports)
+    mode = "an ingress" if is_ingress else "a host-published"
     return Refusal(
         InvalidInput.code,
         f"rpc error: code = InvalidArgument desc = port '{port.published_port}' is already in use "
@@ -349,8 +351,8 @@ def address(store: Store, task: Task) -> tuple[Attachment, ...] | TaskStatus:
     for attachment in task.attachments:
         if not attachment.address and ingress.is_full(store, attachment.network_id, store.at):
             network = store.network(attachment.network_id)
-            gone = f"network {attachment.network_id} is gone"
-            return waits(store, task, full_for_services(store, network) if network else gone)
+            message = f"network {attachment.network_id} is gone"
+            return waits(store, task, full_for_services(store, network) if network else message)
     return tuple(a if a.address else _given(store, a, task.id) for a in task.attachments)
 
 

@@ -37,14 +37,14 @@ class Event(msgspec.Struct, frozen=True, kw_only=True):
 
 def of(before: Subject | None, after: Subject | None, at: Instant) -> Event:
     """The event of an object that was written or removed, one of the two not being there."""
-    shown = after or before
-    assert shown is not None
+    subject = after or before
+    assert subject is not None
     action = "update" if before and after else "create" if after else "remove"
     return Event(
-        kind=_KINDS[type(shown)],
+        kind=_KINDS[type(subject)],
         action=action,
-        id=shown.id,
-        attributes={"name": _name(shown), **_changed(_differences(before, after))},
+        id=subject.id,
+        attributes={"name": _name(subject), **_changed(_differences(before, after))},
         at=at,
     )
 
@@ -76,8 +76,8 @@ def _reachability(manager: Node) -> str:
 
 
 def _of_service(before: Service, after: Service) -> _Pairs:
-    was, now = before.spec.task_template.container, after.spec.task_template.container
-    yield "image", was.image, now.image
+    previous, current = before.spec.task_template.container, after.spec.task_template.container
+    yield "image", previous.image, current.image
     yield "replicas", str(before.spec.replicas), str(after.spec.replicas)
     if after.update_status is not None:
         state = before.update_status.state if before.update_status else ""
@@ -97,8 +97,8 @@ def _changed(pairs: _Pairs) -> dict[str, str]:
 
 def of_leader(node: Node, at: Instant, *, leads: bool) -> Event:
     """The event of a manager that begins or ceases to lead, which no object says."""
-    words = {"leader.old": str(not leads).lower(), "leader.new": str(leads).lower()}
-    attributes = {"name": _name(node), **words}
+    changes = {"leader.old": str(not leads).lower(), "leader.new": str(leads).lower()}
+    attributes = {"name": _name(node), **changes}
     return Event(kind="node", action="update", id=node.id, attributes=attributes, at=at)
 
 
@@ -109,24 +109,24 @@ def between(old: View, new: View) -> list[Event]:
     """
     before, after = _subjects(old), _subjects(new)
     written = [
-        of(before.get(ident), now, now.updated_at)
-        for ident, now in after.items()
-        if ident not in before or before[ident].version != now.version
+        of(before.get(ident), current, current.updated_at)
+        for ident, current in after.items()
+        if ident not in before or before[ident].version != current.version
     ]
     written.sort(key=lambda event: event.at)
     last = written[-1].at if written else max((o.updated_at for o in before.values()), default=0)
     return [
         *written,
-        *(of(was, None, Instant(last)) for i, was in before.items() if i not in after),
+        *(of(previous, None, Instant(last)) for i, previous in before.items() if i not in after),
     ]
 
 
 def _subjects(view: View) -> dict[str, Subject]:
-    def every() -> Iterator[Subject]:
+    def all_subjects() -> Iterator[Subject]:
         yield from view.nodes()
         yield from view.services()
         yield from view.networks()
         yield from view.secrets.all()
         yield from view.configs.all()
 
-    return {one.id: one for one in every()}
+    return {subject.id: subject for subject in all_subjects()}

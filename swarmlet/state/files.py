@@ -15,11 +15,17 @@ Reference = tuple[str, str]
 
 
 def _secrets(spec: ServiceSpec) -> list[Reference]:
-    return [(one.secret_id, one.secret_name) for one in spec.task_template.container.secrets]
+    return [
+        (reference.secret_id, reference.secret_name)
+        for reference in spec.task_template.container.secrets
+    ]
 
 
 def _configs(spec: ServiceSpec) -> list[Reference]:
-    return [(one.config_id, one.config_name) for one in spec.task_template.container.configs]
+    return [
+        (reference.config_id, reference.config_name)
+        for reference in spec.task_template.container.configs
+    ]
 
 
 #: What a spec refers to, by kind.
@@ -31,11 +37,11 @@ _REFERENCES: Final[dict[str, Callable[[ServiceSpec], list[Reference]]]] = {
 
 def users(view: View, kind: str, ident: str) -> list[str]:
     """Names of the services that a secret or a config cannot be taken from."""
-    named = _REFERENCES[kind]
+    references_of = _REFERENCES[kind]
     return sorted(
         service.spec.name
         for service in view.services()
-        if any(ident == used for used, _ in named(service.spec))
+        if any(ident == used_id for used_id, _ in references_of(service.spec))
     )
 
 
@@ -50,12 +56,12 @@ def missing(view: View, new: Service, old: Service | None) -> Refusal | None:
         "secret": view.secrets,
         "config": view.configs,
     }
-    for kind, named in _REFERENCES.items():
-        had = {reference for spec in before for reference in named(spec)}
+    for kind, references_of in _REFERENCES.items():
+        old_references = {reference for spec in before for reference in references_of(spec)}
         lost = [
             name
-            for ident, name in named(new.spec)
-            if (ident, name) not in had and not _is_there(tables[kind], ident, name)
+            for ident, name in references_of(new.spec)
+            if (ident, name) not in old_references and not _is_there(tables[kind], ident, name)
         ]
         if lost:
             return Refusal(InvalidInput.code, _not_found(kind, lost))
@@ -63,11 +69,11 @@ def missing(view: View, new: Service, old: Service | None) -> Refusal | None:
 
 
 def _is_there(table: Lookup[Secret] | Lookup[Config], ident: str, name: str) -> bool:
-    found = table.get(ident)
-    return found is not None and found.spec.name == name
+    stored = table.get(ident)
+    return stored is not None and stored.spec.name == name
 
 
 def _not_found(kind: str, names: Iterable[str]) -> str:
-    found = list(names)
-    kinds = kind if len(found) == 1 else f"{kind}s"
-    return f"rpc error: code = InvalidArgument desc = {kinds} not found: {', '.join(found)}"
+    missing_names = list(names)
+    kinds = kind if len(missing_names) == 1 else f"{kind}s"
+    return f"rpc error: code = InvalidArgument desc = {kinds} not found: {', '.join(missing_names)}"

@@ -41,7 +41,7 @@ def as_of(value: Any, level: int) -> Any:  # noqa: ANN401 - whatever commands ho
     Older managers skip them when they read a command; newer ones must not store them either.
     """
     if isinstance(value, tuple):
-        return tuple(as_of(one, level) for one in value)
+        return tuple(as_of(element, level) for element in value)
     if not isinstance(value, msgspec.Struct):
         return value
     since = SINCE.get(type(value), {})
@@ -57,17 +57,17 @@ def as_of(value: Any, level: int) -> Any:  # noqa: ANN401 - whatever commands ho
 def lost(value: Any, level: int) -> list[str]:  # noqa: ANN401 - whatever commands hold
     """The fields, as the API spells them, that :func:`as_of` would take out of a value."""
     if isinstance(value, tuple):
-        return [name for one in value for name in lost(one, level)]
+        return [name for element in value for name in lost(element, level)]
     if not isinstance(value, msgspec.Struct):
         return []
-    found: list[str] = []
+    lost_fields: list[str] = []
     for field in _fields(type(value)):
-        held = getattr(value, field.name)
+        field_value = getattr(value, field.name)
         if SINCE.get(type(value), {}).get(field.name, FIRST) <= level:
-            found += lost(held, level)
-        elif held != _default(field):
-            found.append(api_name(value, field.name))
-    return found
+            lost_fields += lost(field_value, level)
+        elif field_value != _default(field):
+            lost_fields.append(api_name(value, field.name))
+    return lost_fields
 
 
 def _default(field: msgspec.structs.FieldInfo) -> object:

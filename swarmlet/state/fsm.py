@@ -130,10 +130,10 @@ def _delete_node(store: Store, command: DeleteNode, at: Instant) -> Outcome:
     if not _fits(old, command.expect):
         return _STALE
     store.delete_node(command.id)
-    gone = TaskStatus(state=TaskState.ORPHANED, at=at, message="its node was removed")
+    orphaned = TaskStatus(state=TaskState.ORPHANED, at=at, message="its node was removed")
     for task in _in_order(store, store.tasks_on_node(command.id)):
         if not task.status.state.ended:  # what ended before keeps its reason
-            _set(store, task, at, status=_forward(task.status, gone))
+            _set(store, task, at, status=_forward(task.status, orphaned))
     for container in _in_order(store, store.containers_on_node(command.id)):
         store.delete_container(container.id)
     return None
@@ -144,7 +144,7 @@ def _in_order(store: Store, objects: Iterable[_O]) -> list[_O]:
 
     Up to format 5 it was that of the index, which is another one after a snapshot.
     """
-    return sorted(objects, key=lambda one: one.id) if store.meaning > 5 else list(objects)
+    return sorted(objects, key=lambda obj: obj.id) if store.meaning > 5 else list(objects)
 
 
 def _put_service(store: Store, command: PutService, at: Instant) -> Outcome:
@@ -153,12 +153,12 @@ def _put_service(store: Store, command: PutService, at: Instant) -> Outcome:
     if not _fits(old, command.expect):
         return _STALE
     renamed = old is None or old.spec.name != new.spec.name
-    taken = store.service_names.taken(new.spec.name, store.meaning) if renamed else ""
-    if taken:
+    name_taken = store.service_names.taken(new.spec.name, store.meaning) if renamed else ""
+    if name_taken:
         return Refusal(
             AlreadyExists.code,
             "rpc error: code = AlreadyExists desc = name conflicts with an existing object: "
-            f"service {taken} already exists",
+            f"service {name_taken} already exists",
         )
     missing = files.missing(store, new, old)
     if missing is not None:
@@ -243,12 +243,12 @@ def _put_network(store: Store, command: PutNetwork, at: Instant) -> Outcome:
 
 def _delete_network(store: Store, command: DeleteNetwork, at: Instant) -> Outcome:
     del at
-    together = ingress.together(store, command.id)
-    for network_id in together:
+    network_ids = ingress.together(store, command.id)
+    for network_id in network_ids:
         refusal = endpoints.network_in_use(store, network_id)
         if refusal is not None:
             return refusal
-    for network_id in together:
+    for network_id in network_ids:
         store.delete_network(network_id)
     return None
 
@@ -268,11 +268,11 @@ def _put_named(
     old = table.get(new.id)
     if not _fits(old, expect):
         return _STALE
-    taken = table.names.taken(new.spec.name, store.meaning) if old is None else ""
-    if taken:
+    name_taken = table.names.taken(new.spec.name, store.meaning) if old is None else ""
+    if name_taken:
         return Refusal(
             AlreadyExists.code,
-            f"rpc error: code = AlreadyExists desc = {kind} {taken} already exists",
+            f"rpc error: code = AlreadyExists desc = {kind} {name_taken} already exists",
         )
     if old is not None:
         new = replace(old, spec=replace(old.spec, labels=new.spec.labels))
@@ -291,16 +291,16 @@ def _delete_config(store: Store, command: DeleteConfig, at: Instant) -> Outcome:
 
 
 def _delete_named(store: Store, kind: str, table: Named[_N], ident: str) -> Outcome:
-    found = table.get(ident)
-    if found is None:
+    stored = table.get(ident)
+    if stored is None:
         return Refusal(NotFound.code, f"{kind} {ident} not found")
     users = files.users(store, kind, ident)
     if users:
         services = "service" if len(users) == 1 else "services"
         return Refusal(
             InvalidInput.code,
-            f"rpc error: code = InvalidArgument desc = {kind} '{found.spec.name}' is in use by the "
-            f"following {services}: {', '.join(users)}",
+            f"rpc error: code = InvalidArgument desc = {kind} '{stored.spec.name}' is in use by "
+            f"the following {services}: {', '.join(users)}",
         )
     table.delete(ident)
     return None
@@ -423,11 +423,15 @@ def _detach_containers(store: Store, command: DetachContainers, at: Instant) -> 
         old = store.container(ident)
         if old is None or old.node_id != command.node_id:
             continue
-        kept = tuple(a for a in old.attachments if command.network_id not in {"", a.network_id})
-        if not kept:
+        remaining = tuple(
+            a for a in old.attachments if command.network_id not in {"", a.network_id}
+        )
+        if not remaining:
             store.delete_container(ident)
-        elif kept != old.attachments:
-            store.put_container(replace(old, attachments=kept, version=store.index, updated_at=at))
+        elif remaining != old.attachments:
+            store.put_container(
+                replace(old, attachments=remaining, version=store.index, updated_at=at)
+            )
     return None
 
 
@@ -472,8 +476,10 @@ def _settled(task: Task, at: Instant) -> Task:
         ended_at = task.ended_at or at
         return replace(task, desired=max(task.desired, TaskState.SHUTDOWN), ended_at=ended_at)
     if task.desired >= TaskState.SHUTDOWN and task.status.state < TaskState.ASSIGNED:
-        never = TaskStatus(state=TaskState.SHUTDOWN, at=at, message="shut down before it started")
-        return replace(task, status=never, ended_at=at)
+        never_started = TaskStatus(
+            state=TaskState.SHUTDOWN, at=at, message="shut down before it started"
+        )
+        return replace(task, status=never_started, ended_at=at)
     if task.status.state is TaskState.RUNNING and not task.running_at:
         return replace(task, running_at=at)
     return task

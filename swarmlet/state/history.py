@@ -39,14 +39,16 @@ def note(store: Store, new: Service, old: Service | None, author: Author, reason
 
 def _bounded(revisions: tuple[Revision, ...]) -> tuple[Revision, ...]:
     """The newest, and of those the newest specs."""
-    kept = revisions[-KEPT:]
-    if sum(len(one.before or b"") for one in kept) <= SPEC_BYTES:
-        return kept
-    room, found = SPEC_BYTES, list[Revision]()
-    for one in reversed(kept):
-        room -= len(one.before or b"")
-        found.append(one if room >= 0 or not one.before else replace(one, before=None))
-    return tuple(reversed(found))
+    retained = revisions[-KEPT:]
+    if sum(len(revision.before or b"") for revision in retained) <= SPEC_BYTES:
+        return retained
+    bytes_left, trimmed = SPEC_BYTES, list[Revision]()
+    for revision in reversed(retained):
+        bytes_left -= len(revision.before or b"")
+        trimmed.append(
+            revision if bytes_left >= 0 or not revision.before else replace(revision, before=None)
+        )
+    return tuple(reversed(trimmed))
 
 
 class Step(NamedTuple):
@@ -66,7 +68,7 @@ def steps(view: View, service: Service) -> Iterator[Step]:
     """The changes of a service, the latest first."""
     after: ServiceSpec | None = service.spec
     revisions: Sequence[Revision] = view.history(service.id)
-    for one in reversed(revisions):
-        before = _decoder.decode(one.before) if one.before else None
-        yield Step(one, before, after)
+    for revision in reversed(revisions):
+        before = _decoder.decode(revision.before) if revision.before else None
+        yield Step(revision, before, after)
         after = before

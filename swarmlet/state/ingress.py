@@ -34,16 +34,16 @@ def networks(view: View) -> list[Network]:
 
 def together(view: View, network_id: str) -> list[str]:
     """The networks that go with one when it is removed: with the first of these, all."""
-    every = [network.id for network in networks(view)]
-    return every if every[:1] == [network_id] else [network_id]
+    network_ids = [network.id for network in networks(view)]
+    return network_ids if network_ids[:1] == [network_id] else [network_id]
 
 
 def of_service(view: View, old: Service | None, now: Instant) -> Network | None:
     """The one for a service: where it is, or where there is room, or the first; None: none is."""
-    every = networks(view)
-    had = {place.network_id for place in old.attachments} if old else set[str]()
-    mine = next((network for network in every if network.id in had), None)
-    return mine or view.ingress_with_room(now) or next(iter(every), None)
+    candidates = networks(view)
+    attached_ids = {attachment.network_id for attachment in old.attachments} if old else set[str]()
+    current = next((network for network in candidates if network.id in attached_ids), None)
+    return current or view.ingress_with_room(now) or next(iter(candidates), None)
 
 
 def room(view: View, network_id: str, now: Instant) -> int:
@@ -68,9 +68,9 @@ def with_room(store: Store, network_id: str) -> str:
     """Where somebody who is to join a network gets an address; there, if nowhere."""
     if not _is_one_of_several(store, network_id) or store.free_addresses(network_id, store.at):
         return network_id
-    roomy = store.ingress_with_room(store.at)
-    if roomy is not None:
-        return roomy.id
+    available = store.ingress_with_room(store.at)
+    if available is not None:
+        return available.id
     subnet = _next_subnet(store)
     return _make(store, subnet) if subnet else network_id
 
@@ -103,19 +103,19 @@ def _make(store: Store, subnet: str) -> str:
 
 def _next_subnet(view: View) -> str:
     """The subnet of one more; "" when there can be none."""
-    every, cluster = networks(view), view.cluster
-    if not every or every[0].spec.addresses.subnet:
+    ingress_networks, cluster = networks(view), view.cluster
+    if not ingress_networks or ingress_networks[0].spec.addresses.subnet:
         return ""
     pools = (cluster.address_pools if cluster else ()) or DEFAULT_POOLS
     size = cluster.subnet_size if cluster else 24
-    taken = [network.subnet for network in view.networks()]
-    return first_free_subnet(pools, size, [*taken, *_of_nodes(view, pools), NODE_POOL])
+    used_subnets = [network.subnet for network in view.networks()]
+    return first_free_subnet(pools, size, [*used_subnets, *_of_nodes(view, pools), NODE_POOL])
 
 
 def _of_nodes(view: View, pools: tuple[str, ...]) -> Iterator[str]:
     """What nodes route themselves; but a route as wide as a pool leaves room for narrower ones."""
-    said = {s for node in view.nodes() if node.description for s in node.description.subnets}
-    for text in sorted(said):
+    reported = {s for node in view.nodes() if node.description for s in node.description.subnets}
+    for text in sorted(reported):
         with suppress(ValueError):  # a node may say anything
             subnet = ipaddress.IPv4Network(text)
             if not any(ipaddress.IPv4Network(pool).subnet_of(subnet) for pool in pools):

@@ -17,20 +17,20 @@ def find_node(view: View, wanted: str) -> Node:
 
 def find_service(view: View, wanted: str) -> Service:
     """The service of that identifier, name or unique prefix of an identifier."""
-    found = view.service(wanted) or view.service_named(wanted)
-    return found or _find("service", view.services(), wanted, lambda s: s.spec.name)
+    service = view.service(wanted) or view.service_named(wanted)
+    return service or _find("service", view.services(), wanted, lambda s: s.spec.name)
 
 
 def find_secret(view: View, wanted: str) -> Secret:
     """The secret of that identifier, name or unique prefix of an identifier."""
-    found = view.secrets.get(wanted) or view.secrets.named(wanted)
-    return found or _find("secret", view.secrets.all(), wanted, lambda s: s.spec.name)
+    secret = view.secrets.get(wanted) or view.secrets.named(wanted)
+    return secret or _find("secret", view.secrets.all(), wanted, lambda s: s.spec.name)
 
 
 def find_config(view: View, wanted: str) -> Config:
     """The config of that identifier, name or unique prefix of an identifier."""
-    found = view.configs.get(wanted) or view.configs.named(wanted)
-    return found or _find("config", view.configs.all(), wanted, lambda c: c.spec.name)
+    config = view.configs.get(wanted) or view.configs.named(wanted)
+    return config or _find("config", view.configs.all(), wanted, lambda c: c.spec.name)
 
 
 def find_network(view: View, wanted: str) -> Network | None:
@@ -60,14 +60,14 @@ def find_task(view: View, wanted: str) -> Task:
 
 
 def _find(kind: str, objects: Iterable[S], wanted: str, name: Callable[[S], str]) -> S:
-    every = list(objects)
-    named = [o for o in every if wanted and name(o) == wanted]
-    found = named or [o for o in every if wanted and o.id.startswith(wanted)]
-    if not found:
+    candidates = list(objects)
+    name_matches = [o for o in candidates if wanted and name(o) == wanted]
+    matches = name_matches or [o for o in candidates if wanted and o.id.startswith(wanted)]
+    if not matches:
         raise NotFound(f"{kind} {wanted} not found")
-    if len(found) > 1:
+    if len(matches) > 1:
         raise InvalidInput(
-            f"{kind} {wanted} is ambiguous ({len(found)} matches found)",
-            advice="use the identifier: " + ", ".join(sorted(o.id for o in found)[:5]),
+            f"{kind} {wanted} is ambiguous ({len(matches)} matches found)",
+            advice="use the identifier: " + ", ".join(sorted(o.id for o in matches)[:5]),
         )
-    return found[0]
+    return matches[0]

@@ -25,8 +25,8 @@ def may_run(view: View, task: Task) -> bool:
 
 def is_done(service: Service, task: Task) -> bool:
     """Whether a task completed its slot of the present execution."""
-    mine = task.spec_version == service.spec_version
-    return mine and service.spec.is_job and task.status.state is TaskState.COMPLETE
+    is_current = task.spec_version == service.spec_version
+    return is_current and service.spec.is_job and task.status.state is TaskState.COMPLETE
 
 
 def is_open(view: View, service: Service, key: SlotKey) -> bool:

@@ -255,7 +255,7 @@ def everything(view: View, *, tasks: bool = True) -> Change:
     change.networks.update(network.id for network in view.networks())
     for node in view.nodes():
         change.nodes.add(node.id)
-        change.containers.update(one.id for one in view.containers_on_node(node.id))
+        change.containers.update(container.id for container in view.containers_on_node(node.id))
     change.services.update(service.id for service in view.services())
     if tasks:
         change.tasks.update((task.id, task) for task in view.tasks())
@@ -327,8 +327,8 @@ class Store:
 
     def service_named(self, name: str) -> Service | None:
         """See :class:`View`."""
-        found = self.service_names.owner(name)
-        return None if found is None else self._services[found]
+        service_id = self.service_names.owner(name)
+        return None if service_id is None else self._services[service_id]
 
     def services(self) -> Iterable[Service]:
         """See :class:`View`."""
@@ -352,8 +352,8 @@ class Store:
 
     def network_named(self, name: str) -> Network | None:
         """See :class:`View`."""
-        found = self.network_names.owner(name)
-        return None if found is None else self._networks[found]
+        network_id = self.network_names.owner(name)
+        return None if network_id is None else self._networks[network_id]
 
     def networks(self) -> Iterable[Network]:
         """See :class:`View`."""
@@ -401,8 +401,8 @@ class Store:
 
     def publisher(self, key: PortKey) -> Service | None:
         """See :class:`View`."""
-        found = self._published.get(key)
-        return None if found is None else self._services[found]
+        service_id = self._published.get(key)
+        return None if service_id is None else self._services[service_id]
 
     def task(self, task_id: str) -> Task | None:
         """See :class:`View`."""
@@ -410,8 +410,8 @@ class Store:
 
     def task_in(self, container: str) -> Task | None:
         """See :class:`View`."""
-        found = self._by_container.get(container[:SHORT_ID], _NONE).values()
-        return next((task for task in found if task.container_id.startswith(container)), None)
+        tasks = self._by_container.get(container[:SHORT_ID], _NONE).values()
+        return next((task for task in tasks if task.container_id.startswith(container)), None)
 
     def tasks(self) -> Iterable[Task]:
         """See :class:`View`."""
@@ -530,8 +530,8 @@ class Store:
 
     def rest(self, rested: Iterable[Rested]) -> None:
         """Take over what a snapshot kept."""
-        for one in rested:
-            self._pools[one.network_id].thaw(one)
+        for quarantine in rested:
+            self._pools[quarantine.network_id].thaw(quarantine)
 
     def put_service(self, service: Service) -> None:
         """Insert or replace a service."""
@@ -617,8 +617,8 @@ class Store:
         """Insert or replace an attached container; it stays on its node."""
         old = self._containers.get(container.id)
         if old is not None:
-            kept = {a.address for a in container.attachments}
-            self.give_back(old.id, (a for a in old.attachments if a.address not in kept))
+            addresses = {a.address for a in container.attachments}
+            self.give_back(old.id, (a for a in old.attachments if a.address not in addresses))
         self._hold(container.id, container.attachments)
         self._containers[container.id] = container
         self._containers_by_node.setdefault(container.node_id, {})[container.id] = container

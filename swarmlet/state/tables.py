@@ -38,9 +38,9 @@ class Names(msgspec.Struct):
     def free(self, name: str) -> None:
         """Nobody has the name any more."""
         del self.owners[name]
-        alike = self.alike[name.lower()]
-        alike.discard(name)
-        if not alike:
+        variants = self.alike[name.lower()]
+        variants.discard(name)
+        if not variants:
             del self.alike[name.lower()]
 
 
@@ -77,8 +77,8 @@ class Named(Generic[_S]):
 
     def named(self, name: str) -> _S | None:
         """See :class:`Lookup`."""
-        found = self.names.owner(name)
-        return None if found is None else self._objects[found]
+        ident = self.names.owner(name)
+        return None if ident is None else self._objects[ident]
 
     def all(self) -> Iterable[_S]:
         """See :class:`Lookup`."""

@@ -48,14 +48,14 @@ def act(state: State, what: str, table: str, rows: Sequence[Any]) -> Step:
 def _event(state: State, row: EventRow) -> Step:
     """Open what an event is about."""
     table = f"{row.event.kind}s"
-    found = (
+    target = (
         row_called(state, table, row.event.name)
         if table in pages.INSIDE or table == "tasks"
         else None
     )
-    if found is None:
+    if target is None:
         return going.noted(state, f"{row.event.name} does not exist any more", "warn"), ()
-    return act(state, "open", table, (found,))
+    return act(state, "open", table, (target,))
 
 
 def told(state: State, command: tuple[str, ...], title: str) -> Step:
@@ -78,10 +78,10 @@ def _change(state: State, what: str, table: str, rows: Sequence[Row]) -> Step:
     if what == "shell":
         return state, (Outside(("exec", rows[0].id), pause=False),)
     action = what if what in actions.ACTIONS else f"{what} {table}"
-    found = actions.ask(action, state.shown, rows)
-    if isinstance(found, str):
-        return going.noted(state, found, "warn"), ()
-    return replace(state, dialog=found), ()
+    dialog = actions.ask(action, state.shown, rows)
+    if isinstance(dialog, str):
+        return going.noted(state, dialog, "warn"), ()
+    return replace(state, dialog=dialog), ()
 
 
 def called(state: State, table: str) -> dict[str, Row]:
@@ -97,8 +97,8 @@ def called(state: State, table: str) -> dict[str, Row]:
 
 def row_called(state: State, table: str, name: str) -> Row | None:
     """The row that has a name or identifier, or is the only one whose name begins so."""
-    known = called(state, table)
-    if name in known:
-        return known[name]
-    fit = [row for key, row in known.items() if key.startswith(name) or row.id == name]
+    by_name = called(state, table)
+    if name in by_name:
+        return by_name[name]
+    fit = [row for key, row in by_name.items() if key.startswith(name) or row.id == name]
     return fit[0] if len(fit) == 1 else None

@@ -41,16 +41,16 @@ def name(row: Row) -> str:
 
 def ask(action: str, cluster: Cluster, rows: Sequence[Row]) -> Dialog | str:
     """The dialog for an action, or why it cannot be done."""
-    what = ACTIONS[action]
+    definition = ACTIONS[action]
     for row in rows:
-        if why := what.refuse(cluster, row):
-            return f"{name(row)}: {why}"
-    field = Field() if what.name_wanted else None
-    if what.prompt:
-        texts = {what.given(row) for row in rows}
+        if reason := definition.refuse(cluster, row):
+            return f"{name(row)}: {reason}"
+    field = Field() if definition.name_wanted else None
+    if definition.prompt:
+        texts = {definition.given(row) for row in rows}
         field = Field(texts.pop() if len(texts) == 1 else "")
     return Dialog(
-        action=action, rows=tuple(rows), told=tuple(what.told(cluster, rows)), field=field
+        action=action, rows=tuple(rows), told=tuple(definition.told(cluster, rows)), field=field
     )
 
 
@@ -71,8 +71,8 @@ def wanted(dialog: Dialog) -> str:
 
 def commands(dialog: Dialog) -> tuple[tuple[str, ...], ...]:
     """The command lines that do it."""
-    what, text = ACTIONS[dialog.action], dialog.field.text.strip() if dialog.field else ""
-    return tuple(what.command(row, text) for row in dialog.rows)
+    definition, text = ACTIONS[dialog.action], dialog.field.text.strip() if dialog.field else ""
+    return tuple(definition.command(row, text) for row in dialog.rows)
 
 
 def wrong(dialog: Dialog) -> str:
@@ -99,9 +99,9 @@ def _images(_: Cluster, rows: Rows) -> list[str]:
 
 def _earlier(_: Cluster, rows: Rows) -> list[str]:
     def change(row: ServiceRow) -> str:
-        now, before = row.image, row.before
-        same = f"its earlier settings, with the same image {now}"
-        return f"{row.name} returns to {before if before != now else same}"
+        current, before = row.image, row.before
+        same_image = f"its earlier settings, with the same image {current}"
+        return f"{row.name} returns to {before if before != current else same_image}"
 
     return [change(row) for row in rows]
 
@@ -117,10 +117,10 @@ def _stopped(cluster: Cluster, rows: Rows) -> list[str]:
 
 
 def _unstacked(cluster: Cluster, rows: Rows) -> list[str]:
-    held = [service for row in rows for service in row.services]
+    stack_services = [service for row in rows for service in row.services]
     return [
-        f"{amounts.count(len(held), 'service')} will be removed, with their networks.",
-        *_stopped(cluster, held),
+        f"{amounts.count(len(stack_services), 'service')} will be removed, with their networks.",
+        *_stopped(cluster, stack_services),
     ]
 
 
@@ -129,25 +129,28 @@ def _moved(cluster: Cluster, rows: Rows) -> list[str]:
     leaving = {row.id for row in rows}
     moving = [t for t in cluster.tasks.values() if t.node in leaving and t.state not in ENDED]
     owners = Counter(task.service for task in moving)
-    known = [cluster.services[owner] for owner in owners if owner in cluster.services]
-    stuck = sorted(one.name for one in known if one.mode.startswith("global"))
+    affected = [cluster.services[owner] for owner in owners if owner in cluster.services]
+    stuck = sorted(service.name for service in affected if service.mode.startswith("global"))
     others = [n for n in cluster.nodes.values() if n.id not in leaving and _takes_tasks(n)]
-    counted = f"{amounts.count(len(moving), 'task')} of {amounts.count(len(owners), 'service')}"
-    told = [f"{counted} will move to {amounts.count(len(others), 'other node')}."]
+    summary = f"{amounts.count(len(moving), 'task')} of {amounts.count(len(owners), 'service')}"
+    lines = [f"{summary} will move to {amounts.count(len(others), 'other node')}."]
     if stuck:
-        told.append(f"! {', '.join(stuck)}: global, so the task here stops and is not replaced")
+        lines.append(f"! {', '.join(stuck)}: global, so the task here stops and is not replaced")
     if not others:
-        return [*told, "! no other node can run them: they will stay pending"]
-    carried = sum(tasks.usage(cluster, task).memory for task in moving)
-    used = sum(nodes.usage(cluster, node).memory for node in others)
-    there = sum(node.memory for node in others)
-    before, after = amounts.share(used, there), amounts.share(used + carried, there)
-    if used and there:
-        told.append(
-            f"{'!' if used + carried > there else ' '} memory of the other nodes: {before} → "
-            f"{after}"
+        return [*lines, "! no other node can run them: they will stay pending"]
+    moving_memory = sum(tasks.usage(cluster, task).memory for task in moving)
+    used_memory = sum(nodes.usage(cluster, node).memory for node in others)
+    total_memory = sum(node.memory for node in others)
+    before, after = (
+        amounts.share(used_memory, total_memory),
+        amounts.share(used_memory + moving_memory, total_memory),
+    )
+    if used_memory and total_memory:
+        lines.append(
+            f"{'!' if used_memory + moving_memory > total_memory else ' '} memory of the other "
+            f"nodes: {before} → {after}"
         )
-    return told
+    return lines
 
 
 def _takes_tasks(node: NodeRow) -> bool:
@@ -156,10 +159,10 @@ def _takes_tasks(node: NodeRow) -> bool:
 
 def _quorum(cluster: Cluster, rows: Rows) -> list[str]:
     """How many managers may fail before and after."""
-    now = sum(node.manager for node in cluster.nodes.values())
-    after = now + sum(-1 if row.manager else 1 for row in rows)
-    known = amounts.count(now, "manager")
-    return [f"{known} now, {after} afterwards: {max(0, after - 1) // 2} of them may fail."]
+    current = sum(node.manager for node in cluster.nodes.values())
+    after = current + sum(-1 if row.manager else 1 for row in rows)
+    manager_count = amounts.count(current, "manager")
+    return [f"{manager_count} now, {after} afterwards: {max(0, after - 1) // 2} of them may fail."]
 
 
 def _no_replicas(_: Cluster, row: ServiceRow) -> str:

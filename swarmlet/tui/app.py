@@ -139,8 +139,8 @@ class Dashboard:
     def _take(self, message: Message | Mouse) -> bool:
         """Have a message, and all that it causes, happen; returns whether the user waits for it."""
         if isinstance(message, Mouse):
-            for meant in views.hit(self._screen, message):
-                self._happened(meant)
+            for translated in views.hit(self._screen, message):
+                self._happened(translated)
             return True
         self._happened(message)
         return isinstance(message, Key | Pasted | Resized | Done)
@@ -174,9 +174,11 @@ class Dashboard:
         source = self._terminal.source
         with trio.CancelScope() as self._keyboard:
             while True:
-                with trio.move_on_after(ESCAPE if decoder.waiting else float("inf")) as patience:
+                with trio.move_on_after(
+                    ESCAPE if decoder.waiting else float("inf")
+                ) as timeout_scope:
                     await trio.lowlevel.wait_readable(source)
-                if patience.cancelled_caught:
+                if timeout_scope.cancelled_caught:
                     events = decoder.flush()
                 elif data := self._terminal.read():
                     events = decoder.feed(data)
@@ -246,25 +248,25 @@ class Dashboard:
 
     async def _follow(self, wanted: Follow, wished: trio.CancelScope) -> None:
         def name(task: str, node: str) -> str:
-            known = self._state.cluster.tasks.get(task)
-            return tasks.name(self._state.cluster, known) if known else f"{task[:12]}@{node[:12]}"
+            row = self._state.cluster.tasks.get(task)
+            return tasks.name(self._state.cluster, row) if row else f"{task[:12]}@{node[:12]}"
 
         with wished:
-            namer = name if wanted.kind == "service" else lambda *_: ""
-            await logs.follow(Client(self._feed.place), wanted, namer, self._send)
+            name_of = name if wanted.kind == "service" else lambda *_: ""
+            await logs.follow(Client(self._feed.place), wanted, name_of, self._send)
 
     async def _tell(self, wanted: Tell) -> None:
-        found = await self._ran(wanted.command)
-        said = tuple(Said(line) for line in found.text.splitlines())
-        await self._send.send(Read(wanted.number, said, "end" if found.ok else "failed"))
+        output = await self._ran(wanted.command)
+        lines = tuple(Said(line) for line in output.text.splitlines())
+        await self._send.send(Read(wanted.number, lines, "end" if output.ok else "failed"))
 
     async def _run(self, wanted: Run) -> None:
         for command in wanted.commands:
-            found = await self._ran(command)
-            words = found.text.split()
-            if found.ok and len(words) < 2:  # some print the name alone: what was done to it?
+            output = await self._ran(command)
+            words = output.text.split()
+            if output.ok and len(words) < 2:  # some print the name alone: what was done to it?
                 words = ["done:", *command]
-            await self._send.send(Done(" ".join(words), found.ok))
+            await self._send.send(Done(" ".join(words), output.ok))
 
     async def _ran(self, command: Sequence[str]) -> running.Told:
         call = partial(running.run, self._feed.place, command)

@@ -29,19 +29,19 @@ TABLES: Final[dict[str, Table]] = {
 def arranged(pane: Pane, cluster: Cluster) -> Pane:
     """A pane with the rows that it has now. The cursor stays on its row while that is there."""
     table = TABLES[pane.table]
-    found: Sequence[Row] = table.rows(cluster, pane.scope)
+    all_rows: Sequence[Row] = table.rows(cluster, pane.scope)
     if pane.sought:
         fits = filters.rows(table, cluster, pane.sought)
-        found = [row for row in found if fits(row)]
+        all_rows = [row for row in all_rows if fits(row)]
     if pane.troubled:
-        found = [row for row in found if table.level(cluster, row)]
+        all_rows = [row for row in all_rows if table.level(cluster, row)]
     if pane.look.sort:
-        found = _sorted(table, cluster, found, pane)
-    rows = tuple(found)
-    look = pane.look._replace(at=_cursor(table, pane, rows))
-    marked = look.marks and look.marks & {row.id for row in rows}
+        all_rows = _sorted(table, cluster, all_rows, pane)
+    rows = tuple(all_rows)
+    viewport = pane.look._replace(at=_cursor(table, pane, rows))
+    marked = viewport.marks and viewport.marks & {row.id for row in rows}
     return replace(
-        pane, rows=rows, look=look._replace(marks=marked), wants=wants(table, cluster, rows)
+        pane, rows=rows, look=viewport._replace(marks=marked), wants=wants(table, cluster, rows)
     )
 
 
@@ -53,13 +53,13 @@ def _sorted(table: Table, cluster: Cluster, rows: Sequence[Row], pane: Pane) -> 
 
 
 def _cursor(table: Table, pane: Pane, rows: Sequence[Row]) -> int:
-    at = pane.look.at
-    if pane.row is None or (table.stream and at == 0):
+    cursor = pane.look.at
+    if pane.row is None or (table.stream and cursor == 0):
         return 0
-    if at < len(rows) and rows[at].id == pane.row.id:
-        return at
-    same = (number for number, row in enumerate(rows) if row.id == pane.row.id)
-    return next(same, max(0, min(at, len(rows) - 1)))
+    if cursor < len(rows) and rows[cursor].id == pane.row.id:
+        return cursor
+    matches = (number for number, row in enumerate(rows) if row.id == pane.row.id)
+    return next(matches, max(0, min(cursor, len(rows) - 1)))
 
 
 def to(pane: Pane, at: int) -> Pane:
@@ -69,16 +69,16 @@ def to(pane: Pane, at: int) -> Pane:
 
 def moved(pane: Pane, key: str) -> Pane:
     """A pane after a key that moves the cursor."""
-    at, page = pane.look.at, max(1, pane.height - 1)
-    places = {
-        "up": at - 1,
-        "down": at + 1,
-        "pgup": at - page,
-        "pgdn": at + page,
+    cursor, page = pane.look.at, max(1, pane.height - 1)
+    targets = {
+        "up": cursor - 1,
+        "down": cursor + 1,
+        "pgup": cursor - page,
+        "pgdn": cursor + page,
         "first": 0,
         "last": len(pane.rows) - 1,
     }
-    return to(pane, places[key])
+    return to(pane, targets[key])
 
 
 def marked(pane: Pane) -> Pane:

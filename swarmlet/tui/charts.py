@@ -47,24 +47,30 @@ def _flow(count: float) -> str:
 
 
 def _meters(cluster: Cluster) -> tuple[Meter, ...]:
-    used, nodes = cluster.used, cluster.nodes.values()
+    usage, nodes = cluster.used, cluster.nodes.values()
     cpus, memory = sum(n.nano_cpus for n in nodes), sum(n.memory for n in nodes)
-    busy, full = share(used.cpu, cpus), share(used.memory, memory)
-    flow = f"↓{amount(used.received)} ↑{amount(used.sent)}/s"
-    disk = f"r {amount(used.read)} w {amount(used.written)}/s"
+    busy, full = share(usage.cpu, cpus), share(usage.memory, memory)
+    flow = f"↓{amount(usage.received)} ↑{amount(usage.sent)}/s"
+    disk = f"r {amount(usage.read)} w {amount(usage.written)}/s"
     return (
         Meter("CPU", attrgetter("cpu"), f"{busy} of {cpus / 1e9:g} cores", busy, cpus),
         Meter("Memory", attrgetter("memory"), f"{full} of {amount(memory)}", full, memory),
-        Meter("Network", _traffic, flow, _flow(_traffic(used))),
-        Meter("Disk", _disk, disk, _flow(_disk(used))),
+        Meter("Network", _traffic, flow, _flow(_traffic(usage))),
+        Meter("Disk", _disk, disk, _flow(_disk(usage))),
     )
 
 
 def cluster_charts(cluster: Cluster, width: int, height: int) -> list[Line]:
     """What all nodes use, next to each other: a title and ``height`` lines each."""
-    room = (width - 6) // 4
+    chart_width = (width - 6) // 4
     blocks = [
-        ([rule(meter.title, meter.words, room), *_area(cluster, meter, room, height)], room)
+        (
+            [
+                rule(meter.title, meter.words, chart_width),
+                *_area(cluster, meter, chart_width, height),
+            ],
+            chart_width,
+        )
         for meter in _meters(cluster)
     ]
     return beside(blocks)
@@ -72,8 +78,8 @@ def cluster_charts(cluster: Cluster, width: int, height: int) -> list[Line]:
 
 def _area(cluster: Cluster, meter: Meter, width: int, height: int) -> list[Line]:
     values = _values(cluster, meter, width - 1)
-    now = values[-1] / meter.limit if meter.limit else 0
-    style = "bad" if now > FULL else "warn" if now > BUSY else "busy"
+    fraction = values[-1] / meter.limit if meter.limit else 0
+    style = "bad" if fraction > FULL else "warn" if fraction > BUSY else "busy"
     rows = chart(values, meter.limit or max(values), height)
     return [(Span(f" {row}", style),) for row in rows]
 
@@ -84,14 +90,14 @@ def _values(cluster: Cluster, meter: Meter, cells: int) -> list[float]:
 
 def cluster_line(cluster: Cluster, width: int) -> Line:
     """The same in one line."""
-    room = width // 4
+    chart_width = width // 4
     line: list[Span] = []
     for meter in _meters(cluster):
-        cells = max(0, room - len(meter.title) - len(meter.short) - 4)
+        cells = max(0, chart_width - len(meter.title) - len(meter.short) - 4)
         values = _values(cluster, meter, cells)
         bars = spark(values, meter.limit or max(values, default=0))
         spans = (Span(f" {meter.title} ", "title"), Span(bars, "busy"), Span(f" {meter.short}"))
-        line += fill(spans, room)
+        line += fill(spans, chart_width)
     return tuple(line)
 
 
@@ -112,14 +118,14 @@ def usage_lines(
     """What one object uses, and has used in the last minutes."""
     cells = max(1, min(LONGEST, width - 30))
     lines = []
-    for title, part, words in _PARTS:
+    for title, part, formatter in _PARTS:
         values = _part(cluster, of, part, cells)
-        most = max(values)
+        peak = max(values)
         line = (
             Span(f" {title:<8}", "dim"),
-            Span(spark(values, part(limits) or most), "busy"),
-            Span(f" {words(part(now)):>8}"),
-            Span(f"  max {words(int(most))}", "dim"),
+            Span(spark(values, part(limits) or peak), "busy"),
+            Span(f" {formatter(part(now)):>8}"),
+            Span(f"  max {formatter(int(peak))}", "dim"),
         )
         lines.append(fill(line, width))
     return lines
@@ -134,17 +140,17 @@ def _part(
 def strip(cluster: Cluster, width: int) -> Line:
     """All tasks in one line, by state; of each state there is at least one cell."""
     states: Counter[str] = Counter()
-    for one in cluster.standings.values():
-        states.update(one.states)
+    for health in cluster.standings.values():
+        states.update(health.states)
     counts = [
-        (style, glyph, word, sum(states[state] for state in which))
-        for style, glyph, word, which in _STRIP
+        (style, glyph, word, sum(states[state] for state in field))
+        for style, glyph, word, field in _STRIP
     ]
-    found = [one for one in counts if one[3]]
-    words = [Span(f"  {number} {word}", style) for style, _, word, number in found]
-    room, total = width - length(words) - 8, sum(number for *_, number in found)
-    if room < len(found) or not total:
-        return (Span(" tasks", "title"), *words)
-    scale = min(1.0, (room - len(found)) / total)
-    cells = [Span(glyph * max(1, round(n * scale)), style) for style, glyph, _, n in found]
-    return (Span(" tasks ", "title"), *cells, *words)
+    nonzero = [count for count in counts if count[3]]
+    legend = [Span(f"  {number} {word}", style) for style, _, word, number in nonzero]
+    bar_width, total = width - length(legend) - 8, sum(number for *_, number in nonzero)
+    if bar_width < len(nonzero) or not total:
+        return (Span(" tasks", "title"), *legend)
+    scale = min(1.0, (bar_width - len(nonzero)) / total)
+    cells = [Span(glyph * max(1, round(n * scale)), style) for style, glyph, _, n in nonzero]
+    return (Span(" tasks ", "title"), *cells, *legend)

@@ -96,7 +96,9 @@ def take(before: Cluster, board: Board) -> Cluster:
     if tasks is old.tasks:
         return after
     touched = {row.service for row in board.rows.tasks}
-    touched |= {old.tasks[gone].service for gone in board.gone.tasks if gone in old.tasks}
+    touched |= {
+        old.tasks[removed_id].service for removed_id in board.gone.tasks if removed_id in old.tasks
+    }
     return replace(
         after,
         standings={**old.standings, **_judged(tasks, touched, nodes)},
@@ -118,12 +120,12 @@ def _judged(
     tasks: Mapping[str, TaskRow], services: Collection[str], nodes: Mapping[str, NodeRow]
 ) -> dict[str, Standing]:
     """The standings of those services of which a task changed."""
-    crews: dict[str, list[TaskRow]] = defaultdict(list)
+    by_service: dict[str, list[TaskRow]] = defaultdict(list)
     for task in tasks.values():
         if task.service in services:
-            crews[task.service].append(task)
+            by_service[task.service].append(task)
     names = {node.id: node.name for node in nodes.values()}
-    return {service: judge(crews[service], names) for service in services}
+    return {service: judge(by_service[service], names) for service in services}
 
 
 def _counted(periods: tuple[Period, ...], sample: Sample) -> tuple[Period, ...]:
@@ -138,7 +140,7 @@ def _counted(periods: tuple[Period, ...], sample: Sample) -> tuple[Period, ...]:
 
 
 def _most(before: Mapping[str, Usage], now: Mapping[str, Usage]) -> Mapping[str, Usage]:
-    return {**before, **{key: _more(before.get(key, NOTHING), used) for key, used in now.items()}}
+    return {**before, **{key: _more(before.get(key, NOTHING), usage) for key, usage in now.items()}}
 
 
 def _more(one: Usage, other: Usage) -> Usage:
@@ -152,13 +154,13 @@ def trend(
 
     A cell keeps its periods until it is the first and leaves: charts move, they do not flicker.
     """
-    found = [0.0] * cells
+    values = [0.0] * cells
     if not cluster.periods:
-        return found
+        return values
     last = cluster.periods[-1].number // each
     for period in reversed(cluster.periods):
-        place = cells - 1 - last + period.number // each
-        if place < 0:
+        index = cells - 1 - last + period.number // each
+        if index < 0:
             break
-        found[place] = max(found[place], of(period))
-    return found
+        values[index] = max(values[index], of(period))
+    return values

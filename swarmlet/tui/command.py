@@ -46,5 +46,5 @@ def top(app: App, view: str, refresh: float, *, readonly: bool, once: bool, plai
     if once or not (app.terminal() and sys.stdin.isatty()):
         app.out(dashboard.snapshot(state, theme, app.width()))
     else:
-        places = tuple(dict.fromkeys((app.path, *app.places)))  # who answered comes first
-        dashboard.show(places, state, theme, refresh)
+        addresses = tuple(dict.fromkeys((app.path, *app.places)))  # who answered comes first
+        dashboard.show(addresses, state, theme, refresh)

@@ -59,19 +59,19 @@ def _do(state: State, words: list[str]) -> Step:
             return going.viewed(state, view)
         case [noun, name] if noun in NOUNS and (row := row_called(state, NOUNS[noun], name)):
             after, effects = going.viewed(state, NOUNS[noun])
-            final, more = acting.act(after, "open", NOUNS[noun], (row,))
-            return final, effects + more
+            final, more_effects = acting.act(after, "open", NOUNS[noun], (row,))
+            return final, effects + more_effects
         case [word, name] if word in ACTS and (word in _READS or not state.readonly):
             return _act(state, word, name)
     return _outside(state, words)
 
 
 def _act(state: State, word: str, name: str) -> Step:
-    what, table = ACTS[word]
+    verb, table = ACTS[word]
     row = row_called(state, table, name)
     if row is None:
         return going.noted(state, f"there is no {table[:-1]} {name}", "bad"), ()
-    return acting.act(state, what, table, (row,))
+    return acting.act(state, verb, table, (row,))
 
 
 def _outside(state: State, words: list[str]) -> Step:
@@ -85,8 +85,8 @@ def _outside(state: State, words: list[str]) -> Step:
 
 def candidates(state: State, text: str) -> list[str]:
     """What the last word that is being typed may become."""
-    *before, begun = text.split(" ")
-    return sorted({word for word in _next(state, before) if word.startswith(begun)})
+    *before, prefix = text.split(" ")
+    return sorted({word for word in _next(state, before) if word.startswith(prefix)})
 
 
 def _next(state: State, before: list[str]) -> Iterable[str]:
@@ -103,9 +103,9 @@ def _next(state: State, before: list[str]) -> Iterable[str]:
 
 def completed(state: State, text: str) -> str:
     """The text with its last word gone on with, as far as there is no choice."""
-    found = candidates(state, text)
-    if not found:
+    matches = candidates(state, text)
+    if not matches:
         return text
     head = text[: text.rfind(" ") + 1]
-    whole = commonprefix(found)  # noqa: RUF071 - letter by letter is what is wanted
-    return head + whole + (" " if len(found) == 1 else "")
+    common = commonprefix(matches)  # noqa: RUF071 - letter by letter is what is wanted
+    return head + common + (" " if len(matches) == 1 else "")

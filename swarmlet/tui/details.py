@@ -48,15 +48,15 @@ def value_of(value: Span) -> Line:
 
 
 def _of_service(cluster: Cluster, row: ServiceRow) -> Iterator[Fact]:
-    before, now = row.before, row.image
-    yield "image", Span(f"{now} (was {before})" if before not in ("", now) else now)
+    before, current = row.before, row.image
+    yield "image", Span(f"{current} (was {before})" if before not in ("", current) else current)
     count = services.replicas(cluster, row)
     yield "replicas", Span(f"{count.text} {row.mode}", count.style)
     state = services.state(cluster, row)
     if state.text or row.message:
         yield "state", Span(f"{state.text} {row.message}".strip(), state.style)
-    if why := services.note(cluster, row):
-        yield "why", Span(why, services.level(cluster, row))
+    if reason := services.note(cluster, row):
+        yield "why", Span(reason, services.level(cluster, row))
     yield "ports", Span(services.ports(row) or "–")
     names = [cluster.networks[i].name for i in row.networks if i in cluster.networks]
     yield "networks", Span(" ".join(names) or "–")
@@ -84,17 +84,17 @@ def _of_network(cluster: Cluster, row: NetworkRow) -> Iterator[Fact]:
 
 def _of_task(cluster: Cluster, task: TaskRow) -> Iterator[Fact]:
     state = tasks.state(cluster, task)
-    where = f" on {tasks.node(cluster, task)}" if task.node else ""
+    location = f" on {tasks.node(cluster, task)}" if task.node else ""
     yield (
         "state",
-        Span(f"{state.text}{where} for {amounts.age(task.since, cluster.at)}", state.style),
+        Span(f"{state.text}{location} for {amounts.age(task.since, cluster.at)}", state.style),
     )
-    if why := tasks.error(cluster, task):
-        yield "why", Span(why, tasks.level(cluster, task) or "warn")
-    used = tasks.usage(cluster, task)
+    if error := tasks.error(cluster, task):
+        yield "why", Span(error, tasks.level(cluster, task) or "warn")
+    usage = tasks.usage(cluster, task)
     limit = f" of {amounts.amount(task.memory)}" if task.memory else ""
     yield (
         "uses",
-        Span(f"{amounts.cores(used.cpu)} CPU, {amounts.amount(used.memory)}{limit} memory"),
+        Span(f"{amounts.cores(usage.cpu)} CPU, {amounts.amount(usage.memory)}{limit} memory"),
     )
     yield "image", Span(task.image)

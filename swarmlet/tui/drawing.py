@@ -41,9 +41,9 @@ class Sheet(NamedTuple):
 
 def wants(table: Table, cluster: Cluster, rows: Sequence[Row]) -> tuple[int, ...]:
     """How wide the texts of each column are."""
-    some = rows[:: len(rows) // MEASURED + 1]
+    sample = rows[:: len(rows) // MEASURED + 1]
     return tuple(
-        max((size(column.cell(cluster, row).text) for row in some), default=0)
+        max((size(column.cell(cluster, row).text) for row in sample), default=0)
         if column.most
         else column.least
         for column in table.columns
@@ -53,23 +53,23 @@ def wants(table: Table, cluster: Cluster, rows: Sequence[Row]) -> tuple[int, ...
 def layout(table: Table, wanted: Sequence[int], room: int, *, wide: bool) -> Layout:
     """The columns that fit, and their widths."""
     room -= MARGIN - GAP
-    chosen = [(c, w) for c, w in zip(table.columns, wanted, strict=True) if wide or not c.wide]
-    while sum(c.least + GAP for c, _ in chosen) > room and len(chosen) > 1:
-        chosen.remove(max(chosen, key=lambda one: one[0].rank))
-    left = room - sum(c.least + GAP for c, _ in chosen)
-    widths = {column.title: column.least for column, _ in chosen}
-    for column, want in sorted(chosen, key=lambda one: one[0].rank):
-        more = max(0, min(left, min(want, column.most) - column.least))
-        widths[column.title] += more
-        left -= more
-    return [(column, widths[column.title]) for column, _ in chosen]
+    visible = [(c, w) for c, w in zip(table.columns, wanted, strict=True) if wide or not c.wide]
+    while sum(c.least + GAP for c, _ in visible) > room and len(visible) > 1:
+        visible.remove(max(visible, key=lambda pair: pair[0].rank))
+    spare = room - sum(c.least + GAP for c, _ in visible)
+    widths = {column.title: column.least for column, _ in visible}
+    for column, preferred_width in sorted(visible, key=lambda pair: pair[0].rank):
+        extra = max(0, min(spare, min(preferred_width, column.most) - column.least))
+        widths[column.title] += extra
+        spare -= extra
+    return [(column, widths[column.title]) for column, _ in visible]
 
 
 def draw(sheet: Sheet, wanted: Sequence[int], height: int) -> Drawn:
     """A table in at most so many lines: titles, and the rows around the cursor."""
-    table, look, width = sheet.table, sheet.look, sheet.width
-    columns = layout(table, wanted, width, wide=look.wide)
-    head = fill(tuple(_titles(columns, look)), width)
+    table, viewport, width = sheet.table, sheet.look, sheet.width
+    columns = layout(table, wanted, width, wide=viewport.wide)
+    head = fill(tuple(_titles(columns, viewport)), width)
     if not sheet.rows:
         return Drawn([head, fill((Span(" " * MARGIN + table.empty, "dim"),), width)], 0, [])
     top = _top(sheet, height - 1)
@@ -77,9 +77,9 @@ def draw(sheet: Sheet, wanted: Sequence[int], height: int) -> Drawn:
     for number in range(top, len(sheet.rows)):
         if len(lines) >= height:
             break
-        some = [_row(sheet, columns, number), *_notes(sheet, number)][: height - len(lines)]
-        lines += some
-        numbers += [number] * len(some)
+        row_lines = [_row(sheet, columns, number), *_notes(sheet, number)][: height - len(lines)]
+        lines += row_lines
+        numbers += [number] * len(row_lines)
     return Drawn(lines, top, numbers)
 
 
@@ -93,15 +93,15 @@ def _titles(columns: Layout, look: Look) -> Iterator[Span]:
 
 def _top(sheet: Sheet, height: int) -> int:
     """The first row that is shown: that of last time, unless the cursor would be out of sight."""
-    look, count = sheet.look, len(sheet.rows)
+    viewport, count = sheet.look, len(sheet.rows)
 
     def tall(first: int, end: int) -> int:
         return sum(1 + len(_notes(sheet, number)) for number in range(first, end))
 
-    top = min(look.top, count - 1)
-    if look.at >= 0:
-        top = min(max(top, look.at - height + 1), look.at)
-        while top < look.at and tall(top, look.at + 1) > height:
+    top = min(viewport.top, count - 1)
+    if viewport.at >= 0:
+        top = min(max(top, viewport.at - height + 1), viewport.at)
+        while top < viewport.at and tall(top, viewport.at + 1) > height:
             top += 1
     # No blank lines below the last row while there are rows above the first.
     while top > 0 and count - top < height and tall(top - 1, count) <= height:
@@ -111,15 +111,15 @@ def _top(sheet: Sheet, height: int) -> int:
 
 def _row(sheet: Sheet, columns: Layout, number: int) -> Line:
     """A row. The one under the cursor has one colour, so that it can be read on every theme."""
-    row, chosen = sheet.rows[number], number == sheet.look.at
+    row, selected = sheet.rows[number], number == sheet.look.at
     level = sheet.table.level(sheet.cluster, row)
     mark = Span("●", "accent") if row.id in sheet.look.marks else Span("!" if level else " ", level)
-    spans = [Span("▸" if chosen else " "), mark, Span(" ")]
+    spans = [Span("▸" if selected else " "), mark, Span(" ")]
     for column, width in columns:
         text, style = column.cell(sheet.cluster, row)
         spans += [Span(_cell(text, width, column), style), Span(" " * GAP)]
     line = fill(spans, sheet.width)
-    return (Span("".join(span.text for span in line), "cursor"),) if chosen else line
+    return (Span("".join(span.text for span in line), "cursor"),) if selected else line
 
 
 def _cell(text: str, width: int, column: Column) -> str:
@@ -132,13 +132,13 @@ def _cell(text: str, width: int, column: Column) -> str:
 
 def _notes(sheet: Sheet, number: int) -> list[Line]:
     """What is said below a row: one line, or under the cursor all of it."""
-    row, chosen = sheet.rows[number], number == sheet.look.at
+    row, selected = sheet.rows[number], number == sheet.look.at
     note = clean(sheet.table.note(sheet.cluster, row))
     if not note:
         return []
     style = sheet.table.level(sheet.cluster, row) or "dim"
-    room = max(1, sheet.width - MARGIN - 2)
-    texts = wrap(note, room)[:SAID] if chosen else [cut(note, room)]
+    text_width = max(1, sheet.width - MARGIN - 2)
+    texts = wrap(note, text_width)[:SAID] if selected else [cut(note, text_width)]
     branches = ["└", *" " * (SAID - 1)]
     return [
         fill((Span(f"{' ' * MARGIN}{branch} {text}", style),), sheet.width)

@@ -26,7 +26,10 @@ def rows(cluster: Cluster, scope: Scope) -> Sequence[EventRow]:
     """All that are remembered."""
     del scope
     events = cluster.events
-    return [EventRow(id=f"{one.at} {one.name} {one.text}", event=one) for one in reversed(events)]
+    return [
+        EventRow(id=f"{event.at} {event.name} {event.text}", event=event)
+        for event in reversed(events)
+    ]
 
 
 TABLE: Final[Table] = Table(

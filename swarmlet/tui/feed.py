@@ -43,19 +43,19 @@ def lines(pieces: Iterable[bytes]) -> Iterator[Board]:
     """The lines of a board as they come in pieces. Raises Unreadable."""
     rest = b""
     for piece in pieces:
-        *whole, rest = (rest + piece).split(b"\n")
+        *complete, rest = (rest + piece).split(b"\n")
         try:
-            yield from map(_decode, filter(None, whole))
+            yield from map(_decode, filter(None, complete))
         except msgspec.MsgspecError as exc:
             raise Unreadable from exc
 
 
 def first(client: Client) -> Board:
     """The board as it is now. Raises SwarmletError."""
-    found = next(lines(client.stream(PATH)), None)
-    if found is None:
+    first_line = next(lines(client.stream(PATH)), None)
+    if first_line is None:
         raise DaemonUnreachable(client.path, "it closed the connection without an answer")
-    return found
+    return first_line
 
 
 def others(place: Place, addresses: Iterable[str]) -> list[Place]:
@@ -69,11 +69,11 @@ async def read(
     pieces: Callable[[Opened], Iterator[bytes]], use: Callable[[Iterator[bytes]], None]
 ) -> None:
     """Have a thread use an answer until it ends. It is hung up when this is cancelled."""
-    opened: list[socket.socket] = []
+    sockets: list[socket.socket] = []
     try:
-        await trio.to_thread.run_sync(lambda: use(pieces(opened.append)), abandon_on_cancel=True)
+        await trio.to_thread.run_sync(lambda: use(pieces(sockets.append)), abandon_on_cancel=True)
     finally:
-        for sock in opened:
+        for sock in sockets:
             with suppress(OSError):  # it ended by itself
                 socket.socket.shutdown(sock, socket.SHUT_RDWR)
 
@@ -96,29 +96,29 @@ class Feed:
 
     async def run(self) -> None:
         """Follow for ever."""
-        tried = 0
+        failures = 0
         while True:
-            why, heard = await self._follow()
-            tried = 0 if heard else tried + 1
-            pause = PAUSES[min(tried, len(PAUSES) - 1)]
-            await self._send.send(Lost(why, trio.current_time() + pause))
+            reason, received = await self._follow()
+            failures = 0 if received else failures + 1
+            pause = PAUSES[min(failures, len(PAUSES) - 1)]
+            await self._send.send(Lost(reason, trio.current_time() + pause))
             with trio.move_on_after(pause) as self._pause:
                 await trio.sleep_forever()
-            known = others(self._named[0], self._addresses.values())
-            places = list(dict.fromkeys((*self._named, *known)))
-            self.place = places[tried % len(places)]
+            discovered = others(self._named[0], self._addresses.values())
+            candidates = list(dict.fromkeys((*self._named, *discovered)))
+            self.place = candidates[failures % len(candidates)]
 
     async def _follow(self) -> tuple[str, bool]:
         """Follow one manager; returns why that ended, and whether it said anything."""
         client, before = Client(self.place, timeout=SILENCE), self._heard
-        why = f"{self.place} has not answered for {SILENCE:g} s"
+        reason = f"{self.place} has not answered for {SILENCE:g} s"
         try:
             with trio.move_on_after(SILENCE) as self._patience:
-                await read(lambda opened: client.stream(PATH, opened=opened), self._take)
-                why = f"{self.place} closed the connection"
+                await read(lambda on_open: client.stream(PATH, opened=on_open), self._take)
+                reason = f"{self.place} closed the connection"
         except SwarmletError as error:
-            why = ours(error.message)
-        return why, self._heard > before
+            reason = ours(error.message)
+        return reason, self._heard > before
 
     def _take(self, pieces: Iterator[bytes]) -> None:
         """In the thread: hand on lines. There is no next one before the last one was taken."""

@@ -33,8 +33,8 @@ def rows(table: Table, cluster: Cluster, sought: str) -> Callable[[Row], bool]:
 
     def fits(row: Row) -> bool:
         if tests:
-            words = table.words(cluster, row).lower()
-            if not all(test(words) for test in tests):
+            row_text = table.words(cluster, row).lower()
+            if not all(test(row_text) for test in tests):
                 return False
         return all(field(row) for field in fields)
 
@@ -71,5 +71,5 @@ def _test(word: str) -> Test:
         except re.error:  # it is still being typed
             return lambda _: True
         return lambda line: pattern.search(line) is not None
-    plain = word.lower()
-    return lambda line: plain in line
+    lowered = word.lower()
+    return lambda line: lowered in line

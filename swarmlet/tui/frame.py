@@ -34,35 +34,35 @@ def header(state: State) -> Line:
 def _facts(cluster: Cluster) -> Iterator[Span]:
     """The most important first."""
     managers = [node for node in cluster.nodes.values() if node.manager]
-    heard = sum(node.reachable for node in managers)
+    reachable = sum(node.reachable for node in managers)
     leader = cluster.nodes.get(cluster.raft.leader)
     yield Span(f"★ {clean(leader.name)}", "accent") if leader else Span("no leader", "bad")
-    yield Span(f"{heard}/{len(managers)} managers", "" if heard == len(managers) else "bad")
+    yield Span(f"{reachable}/{len(managers)} managers", "" if reachable == len(managers) else "bad")
     ready = [node for node in cluster.nodes.values() if node.state == "ready"]
-    away = len(cluster.nodes) - len(ready)
+    not_ready = len(cluster.nodes) - len(ready)
     yield Span(f"{len(ready)} {'node' if len(ready) == 1 else 'nodes'}")
-    if away:
-        yield Span(f"{away} not ready", "bad")
+    if not_ready:
+        yield Span(f"{not_ready} not ready", "bad")
     for availability, word in (("drain", "drained"), ("pause", "paused")):
-        if resting := sum(node.availability == availability for node in ready):
-            yield Span(f"{resting} {word}", "warn")
+        if inactive := sum(node.availability == availability for node in ready):
+            yield Span(f"{inactive} {word}", "warn")
 
 
 def freshness(state: State) -> tuple[Span, ...]:
     """Whether what one sees is true now, and if not, of when it is."""
-    at = events.clock(state.shown.at, state.shown.zone)
+    time_text = events.clock(state.shown.at, state.shown.zone)
     silence = state.clock - state.heard
     if state.lost:
-        left = max(0, round(state.lost.again - state.clock))
-        when = f"next try in {left} s" if left else "trying"
-        return (Span(f"✗ NO CONNECTION, {when}", "bad"), Span(f"  as of {at}", "warn"))
+        remaining = max(0, round(state.lost.again - state.clock))
+        when = f"next try in {remaining} s" if remaining else "trying"
+        return (Span(f"✗ NO CONNECTION, {when}", "bad"), Span(f"  as of {time_text}", "warn"))
     if state.frozen:
-        return (Span(f"‖ frozen at {at}", "warn"),)
+        return (Span(f"‖ frozen at {time_text}", "warn"),)
     if state.cluster.doubt:
-        return (Span("◐ NO QUORUM", "bad"), Span(f"  as of {at}", "warn"))
+        return (Span("◐ NO QUORUM", "bad"), Span(f"  as of {time_text}", "warn"))
     if silence > STALE:
         return (Span(f"◐ {silence:.0f} s old", "warn"),)
-    return (Span("● ", "good"), Span(at))
+    return (Span("● ", "good"), Span(time_text))
 
 
 def tabs(state: State) -> tuple[Line, list[Spot]]:
@@ -76,15 +76,15 @@ def tabs(state: State) -> tuple[Line, list[Spot]]:
         ]
         return fill(crumbs, width), [Spot(0, 0, length(crumbs[:1]), Key("esc"))]
     spans: list[Span] = []
-    spots = []
-    short = width < 100
+    hotspots = []
+    is_narrow = width < 100
     for key, name in VIEWS.items():
-        word = _SHORT.get(name, name) if short else name
+        word = _SHORT.get(name, name) if is_narrow else name
         text = f" {key} {word.capitalize()} "
         start = length(spans)
-        spots.append(Spot(0, start, start + len(text), Key(key)))
+        hotspots.append(Spot(0, start, start + len(text), Key(key)))
         spans.append(Span(text, "tab" if name == root.name else "dim"))
-    return fill(spans, width), spots
+    return fill(spans, width), hotspots
 
 
 def footer(state: State) -> tuple[Line, list[Spot]]:
@@ -94,19 +94,19 @@ def footer(state: State) -> tuple[Line, list[Spot]]:
         return _prompt(state), []
     if state.notice:
         return fill((Span(f" {clean(state.notice.text)}", state.notice.style),), width), []
-    looking = state.readonly or state.cut_off
-    binds = [bind for bind in keymap.binds(going.place(state), readonly=looking) if bind.hint]
-    own, always = binds[:-_ALWAYS], binds[-_ALWAYS:]
-    room = width - sum(map(_hint_length, always))
-    while sum(map(_hint_length, own)) > room:
-        own.pop()
+    readonly = state.readonly or state.cut_off
+    binds = [bind for bind in keymap.binds(going.place(state), readonly=readonly) if bind.hint]
+    page_binds, global_binds = binds[:-_ALWAYS], binds[-_ALWAYS:]
+    available = width - sum(map(_hint_length, global_binds))
+    while sum(map(_hint_length, page_binds)) > available:
+        page_binds.pop()
     spans: list[Span] = []
-    spots = []
-    for bind in (*own, *always):
+    hotspots = []
+    for bind in (*page_binds, *global_binds):
         start = length(spans)
         spans += [Span(f" {bind.keys[0]}", "key"), Span(f" {bind.hint} ", "dim")]
-        spots.append(Spot(0, start, length(spans), Key(bind.keys[0])))
-    return fill(spans, width), spots
+        hotspots.append(Spot(0, start, length(spans), Key(bind.keys[0])))
+    return fill(spans, width), hotspots
 
 
 def _hint_length(bind: keymap.Bind) -> int:
@@ -121,8 +121,8 @@ def typed(field: Field) -> Sequence[Span]:
 def _prompt(state: State) -> Line:
     line = [Span(f" {state.prompt}", "key"), *typed(state.field)]
     if state.prompt == ":":
-        found = commands.candidates(state, state.field.text) if state.field.text else []
-        line.append(Span(f"   {'  '.join(map(clean, found))}", "dim"))
+        candidates = commands.candidates(state, state.field.text) if state.field.text else []
+        line.append(Span(f"   {'  '.join(map(clean, candidates))}", "dim"))
     elif not state.field.text:
         line.append(Span("  words, !without, ~pattern, column=word", "dim"))
     return fill(line, state.size[0])

@@ -51,9 +51,13 @@ def entered(state: State, page: Page, *effects: Effect) -> Step:
 def viewed(state: State, name: str) -> Step:
     """Another view, as it was left."""
     root = state.pages[0] if state.pages else None
-    left = {**state.left, root.name: root} if root else state.left
-    page = pages.view(name) if root and root.name == name else left.get(name) or pages.view(name)
-    return settled(replace(state, pages=(page,), left=left)), _hushed(*state.pages)
+    saved_pages = {**state.left, root.name: root} if root else state.left
+    page = (
+        pages.view(name)
+        if root and root.name == name
+        else saved_pages.get(name) or pages.view(name)
+    )
+    return settled(replace(state, pages=(page,), left=saved_pages)), _hushed(*state.pages)
 
 
 def left(state: State) -> Step:

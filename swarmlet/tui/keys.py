@@ -67,10 +67,10 @@ class Decoder:
         self._buffer += data
         events: list[Event] = []
         while self._buffer:
-            event, taken = self._paste() if self._pasting else self._next()
-            if not taken:
+            event, consumed = self._paste() if self._pasting else self._next()
+            if not consumed:
                 break
-            self._buffer = self._buffer[taken:]
+            self._buffer = self._buffer[consumed:]
             if event is not None:
                 events.append(event)
         return events
@@ -79,25 +79,25 @@ class Decoder:
         """Nothing more has come for a while: what has begun was all."""
         if not self.waiting:
             return []
-        begun, self._buffer = self._buffer, b""
-        return [Key("esc")] if begun == b"\x1b" else []
+        pending, self._buffer = self._buffer, b""
+        return [Key("esc")] if pending == b"\x1b" else []
 
     def _next(self) -> tuple[Event | None, int]:
         """The next event, and the bytes that it took: 0 if some are missing."""
         buffer = self._buffer
         if buffer[0] != ESC:
             return self._character()
-        if found := _SEQUENCE.match(buffer):
-            self._pasting = found[0] == _PASTE
-            return _meaning(found), found.end()
-        if begun := _BEGUN.fullmatch(buffer):
+        if match := _SEQUENCE.match(buffer):
+            self._pasting = match[0] == _PASTE
+            return _meaning(match), match.end()
+        if incomplete := _BEGUN.fullmatch(buffer):
             return None, 0
         if buffer[1] == ESC:
             return Key("esc"), 1
         if 0x20 < buffer[1] < 0x7F and buffer[1] not in b"[O":
             return Key(f"alt-{chr(buffer[1])}"), 2
-        begun = _BEGUN.match(buffer)
-        return None, max(1, begun.end() if begun else 1)
+        incomplete = _BEGUN.match(buffer)
+        return None, max(1, incomplete.end() if incomplete else 1)
 
     def _character(self) -> tuple[Event | None, int]:
         first = self._buffer[0]
@@ -137,5 +137,5 @@ def _meaning(found: re.Match[bytes]) -> Event | None:
     name = _NUMBERS.get(values[0]) if final == "~" else _LETTERS.get(final)
     if name is None or private:
         return None
-    held = values[1] - 1 if len(values) > 1 else 0
-    return Key("".join(word for bit, word in _MODIFIERS if held & bit) + name)
+    modifiers = values[1] - 1 if len(values) > 1 else 0
+    return Key("".join(word for bit, word in _MODIFIERS if modifiers & bit) + name)

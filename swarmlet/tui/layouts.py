@@ -37,29 +37,31 @@ class Block(NamedTuple):
 
 def page(state: State, width: int, height: int) -> Block:
     """What is between the head and the last line."""
-    shown = state.page
-    if shown.reader:
-        return _text(state, shown.reader, width, height)
-    if shown.name == "overview":
-        roomy = width >= WIDE and height >= TALL
-        return _overview(state, width, height) if roomy else _small_overview(state, width, height)
+    current = state.page
+    if current.reader:
+        return _text(state, current.reader, width, height)
+    if current.name == "overview":
+        is_large = width >= WIDE and height >= TALL
+        return (
+            _overview(state, width, height) if is_large else _small_overview(state, width, height)
+        )
     head = (
         _raft(state.shown)
-        if shown.name == "raft"
-        else details.lines(shown.scope, state.shown, width)
+        if current.name == "raft"
+        else details.lines(current.scope, state.shown, width)
     )
-    if shown.scope.kind and not head and not shown.panes[0].rows:
-        head = [(Span(f" This {shown.scope.kind} does not exist any more.", "warn"),)]
+    if current.scope.kind and not head and not current.panes[0].rows:
+        head = [(Span(f" This {current.scope.kind} does not exist any more.", "warn"),)]
     if head and height > TALL:
         head = [*head, EMPTY]
     head = head[: max(0, height - LEAST)]
-    listed = _list(state, 0, width, height - len(head))
-    return _below(head, listed)
+    list_block = _list(state, 0, width, height - len(head))
+    return _below(head, list_block)
 
 
 def _below(head: list[Line], block: Block) -> Block:
-    spots = tuple(spot._replace(y=spot.y + len(head)) for spot in block.spots)
-    return Block([*head, *block.lines], block.windows, spots)
+    hotspots = tuple(hotspot._replace(y=hotspot.y + len(head)) for hotspot in block.spots)
+    return Block([*head, *block.lines], block.windows, hotspots)
 
 
 # -- lists -----------------------------------------------------------------------------------------
@@ -67,33 +69,33 @@ def _below(head: list[Line], block: Block) -> Block:
 
 def _list(state: State, number: int, width: int, height: int) -> Block:
     """A list with its title."""
-    shown = state.page
-    pane, focused = shown.panes[number], number == shown.focus
-    look = pane.look if focused else pane.look._replace(at=-1)
-    sheet = Sheet(TABLES[pane.table], state.shown, pane.rows, look, width)
+    current = state.page
+    pane, focused = current.panes[number], number == current.focus
+    viewport = pane.look if focused else pane.look._replace(at=-1)
+    sheet = Sheet(TABLES[pane.table], state.shown, pane.rows, viewport, width)
     drawn = draw(sheet, pane.wants, max(2, height - 1))
-    style = "title" if focused or len(shown.panes) == 1 else "quiet"
+    style = "title" if focused or len(current.panes) == 1 else "quiet"
     head = rule(pane.table.capitalize(), _summary(pane, state.shown), width, style=style)
-    spots = (Spot(y, 0, width, Pointed(number, row)) for y, row in enumerate(drawn.rows, 2))
-    return Block([head, *drawn.lines], ((drawn.top, len(set(drawn.rows))),), tuple(spots))
+    hotspots = (Spot(y, 0, width, Pointed(number, row)) for y, row in enumerate(drawn.rows, 2))
+    return Block([head, *drawn.lines], ((drawn.top, len(set(drawn.rows))),), tuple(hotspots))
 
 
 def _summary(pane: Pane, cluster: Cluster) -> str:
     """How many there are, how they are, and why not all are shown."""
-    look = pane.look
+    viewport = pane.look
     parts = [f"{len(pane.rows):,}".replace(",", " ")]
     table = TABLES[pane.table]
-    troubled = sum(bool(table.level(cluster, row)) for row in pane.rows[:COUNTED])
-    if troubled and not table.stream:
-        parts.append(f"{troubled} with problems")
+    problem_count = sum(bool(table.level(cluster, row)) for row in pane.rows[:COUNTED])
+    if problem_count and not table.stream:
+        parts.append(f"{problem_count} with problems")
     if pane.sought:
         parts.append(f"filter {clean(pane.sought)}")
     if pane.troubled:
         parts.append("only with problems")
     if pane.scope.past:
         parts.append("with ended tasks")
-    if look.marks:
-        parts.append(f"{len(look.marks)} marked")
+    if viewport.marks:
+        parts.append(f"{len(viewport.marks)} marked")
     return " · ".join(parts)
 
 
@@ -109,20 +111,23 @@ def _overview(state: State, width: int, height: int) -> Block:
     lower_need = max(len(cluster.nodes), EVENTS) + 3
     spare = height - 4 - services_need - lower_need
     head = [*charts.cluster_charts(cluster, width, max(2, min(HIGHEST, spare))), EMPTY]
-    left = height - len(head) - 1
-    lower = max(min(lower_need, left // 2), left - services_need)
-    top = _list(state, 0, width, left - lower)
-    upper = [*top.lines, *[EMPTY] * (left - lower - len(top.lines))]
+    available = height - len(head) - 1
+    lower = max(min(lower_need, available // 2), available - services_need)
+    top = _list(state, 0, width, available - lower)
+    upper = [*top.lines, *[EMPTY] * (available - lower - len(top.lines))]
     half = (width - 2) // 2
-    nodes, told = (_list(state, n, half, lower - 1) for n in (1, 2))
-    below = beside([(nodes.lines, half), (told.lines, width - 2 - half)])
-    below += [EMPTY] * (lower - len(below))
-    lines = [*head, *upper, *below, charts.strip(cluster, width)]
+    nodes, event_block = (_list(state, n, half, lower - 1) for n in (1, 2))
+    bottom = beside([(nodes.lines, half), (event_block.lines, width - 2 - half)])
+    bottom += [EMPTY] * (lower - len(bottom))
+    lines = [*head, *upper, *bottom, charts.strip(cluster, width)]
     start = len(head) + len(upper)
-    spots = [spot._replace(y=spot.y + len(head)) for spot in top.spots]
-    spots += [spot._replace(y=spot.y + start) for spot in nodes.spots]
-    spots += [spot._replace(y=spot.y + start, left=half + 2, right=width) for spot in told.spots]
-    return Block(lines, (*top.windows, *nodes.windows, *told.windows), tuple(spots))
+    hotspots = [hotspot._replace(y=hotspot.y + len(head)) for hotspot in top.spots]
+    hotspots += [hotspot._replace(y=hotspot.y + start) for hotspot in nodes.spots]
+    hotspots += [
+        hotspot._replace(y=hotspot.y + start, left=half + 2, right=width)
+        for hotspot in event_block.spots
+    ]
+    return Block(lines, (*top.windows, *nodes.windows, *event_block.windows), tuple(hotspots))
 
 
 def _small_overview(state: State, width: int, height: int) -> Block:
@@ -130,20 +135,22 @@ def _small_overview(state: State, width: int, height: int) -> Block:
     cluster, focus = state.shown, state.page.focus
     head = [charts.cluster_line(cluster, width)]
     foot = [*_ticker(cluster), charts.strip(cluster, width)] if height > 14 else []
-    listed = _list(state, focus, width, height - len(head) - len(foot))
-    rest = height - len(head) - len(foot) - len(listed.lines)
-    found = _below(head, listed)
+    list_block = _list(state, focus, width, height - len(head) - len(foot))
+    rest = height - len(head) - len(foot) - len(list_block.lines)
+    block = _below(head, list_block)
     windows = [(pane.look.top, pane.height) for pane in state.page.panes]
-    windows[focus] = listed.windows[0]
-    return Block([*found.lines, *[EMPTY] * rest, *foot], tuple(windows), found.spots)
+    windows[focus] = list_block.windows[0]
+    return Block([*block.lines, *[EMPTY] * rest, *foot], tuple(windows), block.spots)
 
 
 def _ticker(cluster: Cluster) -> list[Line]:
     lines: list[Line] = []
-    for one in islice(reversed(cluster.events), TICKER):
-        at = events.clock(one.at, cluster.zone)
-        text = clean(f"{one.name} {one.text}")
-        lines.append((Span("! " if one.bad else "  ", "bad"), Span(f"{at} ", "dim"), Span(text)))
+    for event in islice(reversed(cluster.events), TICKER):
+        time_text = events.clock(event.at, cluster.zone)
+        text = clean(f"{event.name} {event.text}")
+        lines.append(
+            (Span("! " if event.bad else "  ", "bad"), Span(f"{time_text} ", "dim"), Span(text))
+        )
     return [*lines, *[EMPTY] * (TICKER - len(lines))]
 
 
@@ -164,15 +171,15 @@ def _raft(cluster: Cluster) -> list[Line]:
 
 def _text(state: State, reader: Reader, width: int, height: int) -> Block:
     """A log, or what a command said."""
-    shown = state.page
-    head = details.lines(shown.scope, state.shown, width) if shown.scope.kind == "task" else []
-    seen = text_view.draw(reader, width, height - len(head) - 1)
+    current = state.page
+    head = details.lines(current.scope, state.shown, width) if current.scope.kind == "task" else []
+    drawn = text_view.draw(reader, width, height - len(head) - 1)
     parts = [amounts.count(len(reader.lines), "line")]
     if reader.sought:
         parts.append(f"filter {clean(reader.sought)}")
     parts.append(reader.ended or ("following" if reader.top < 0 else "paused: f to follow"))
-    title = "Log" if shown.name == "log" else shown.name.capitalize()
-    lines = [*head, rule(title, " · ".join(filter(None, parts)), width), *seen.lines]
+    title = "Log" if current.name == "log" else current.name.capitalize()
+    lines = [*head, rule(title, " · ".join(filter(None, parts)), width), *drawn.lines]
     if not reader.lines and not reader.ended:
         lines.append((Span("   nothing yet", "dim"),))
-    return Block(lines, ((seen.first, seen.number),))
+    return Block(lines, ((drawn.first, drawn.number),))

@@ -35,17 +35,17 @@ async def follow(
 
     def use(source: logs.Source, pieces: Iterator[bytes]) -> None:
         for lines in logs.lines_of(source, pieces):
-            read = Read(wanted.number, tuple(_said(line, name) for line in lines))
-            trio.from_thread.run(send.send, read)
+            batch = Read(wanted.number, tuple(_said(line, name) for line in lines))
+            trio.from_thread.run(send.send, batch)
 
     try:
         source = await trio.to_thread.run_sync(_source, client, wanted, abandon_on_cancel=True)
         query = {**logs.EVERYTHING, "follow": "1", "tail": str(TAIL)}
         await feed.read(partial(_open, client, source, query), partial(use, source))
-        ended = "end of the log"
+        end_message = "end of the log"
     except SwarmletError as error:
-        ended = ours(error.message)
-    await send.send(Read(wanted.number, (), ended))
+        end_message = ours(error.message)
+    await send.send(Read(wanted.number, (), end_message))
 
 
 def _open(
@@ -56,12 +56,12 @@ def _open(
 
 def _source(client: Client, wanted: Follow) -> logs.Source:
     """Where the log is, and whether its containers have terminals."""
-    found = client.get(f"/{wanted.kind}s/{segment(wanted.id)}")
-    return logs.of_service(found) if wanted.kind == "service" else logs.of_task(found)
+    details = client.get(f"/{wanted.kind}s/{segment(wanted.id)}")
+    return logs.of_service(details) if wanted.kind == "service" else logs.of_task(details)
 
 
 def _said(line: log_lines.Said, name: Namer) -> Said:
     text = _STEERING.sub("", line.text.decode(errors="replace").rstrip("\r\n")).expandtabs()
     err = line.stream in (_STDERR, SYSTEM_ERROR)
-    who = name(line.task, line.node) if line.task else ""
-    return Said(text, who, line.time.decode(errors="replace"), err)
+    source = name(line.task, line.node) if line.task else ""
+    return Said(text, source, line.time.decode(errors="replace"), err)

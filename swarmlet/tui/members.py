@@ -26,10 +26,10 @@ def lag(cluster: Cluster, row: NodeRow) -> int:
 
 
 def _lag(cluster: Cluster, row: NodeRow) -> Span:
-    behind = lag(cluster, row)
-    if behind < 0:
+    entries = lag(cluster, row)
+    if entries < 0:
         return Span("–", "dim")
-    return Span(str(behind), "warn" if behind > ON_ITS_WAY else "")
+    return Span(str(entries), "warn" if entries > ON_ITS_WAY else "")
 
 
 def _level(cluster: Cluster, row: NodeRow) -> str:

@@ -50,8 +50,8 @@ def update(state: State, message: Message) -> Step:  # noqa: C901, PLR0911 - a c
         case Heard():
             return _heard(state, message), ()
         case Ticked(clock=clock):
-            over = state.notice is not None and state.notice.until <= clock
-            return replace(state, clock=clock, notice=None if over else state.notice), ()
+            expired = state.notice is not None and state.notice.until <= clock
+            return replace(state, clock=clock, notice=None if expired else state.notice), ()
         case Resized(width=width, height=height):
             return replace(state, size=(width, height)), ()
         case Lost():
@@ -91,13 +91,13 @@ def _shown(state: State, message: Shown) -> State:
 
 def _read(state: State, message: Read) -> State:
     """More text, for a page that may be below others."""
-    found = tuple(
+    updated_pages = tuple(
         replace(page, reader=reading.more(page.reader, message))
         if page.reader and page.reader.number == message.number
         else page
         for page in state.pages
     )
-    return replace(state, pages=found)
+    return replace(state, pages=updated_pages)
 
 
 def _pasted(state: State, text: str) -> State:
@@ -111,10 +111,10 @@ def _pointed(state: State, message: Pointed) -> Step:
     """A click chooses a row, a click on the chosen one opens it."""
     if state.dialog or state.prompt:
         return state, ()
-    again = message.pane == state.page.focus
+    is_focused = message.pane == state.page.focus
     focused = going.with_page(state, replace(state.page, focus=message.pane))
     pane = focused.page.panes[message.pane]
-    if again and pane.look.at == message.row:
+    if is_focused and pane.look.at == message.row:
         return _pressed(focused, "enter")
     return going.with_pane(focused, browsing.to(pane, message.row)), ()
 
@@ -127,14 +127,14 @@ def _pressed(state: State, key: str) -> Step:
         return prompts.answered(state, state.dialog, key)
     if state.prompt:
         return prompts.pressed(state, key)
-    read = state.notice is not None and state.notice.style != "bad"
-    return _acted(replace(state, notice=None) if read else state, key)
+    dismiss_notice = state.notice is not None and state.notice.style != "bad"
+    return _acted(replace(state, notice=None) if dismiss_notice else state, key)
 
 
 def _acted(state: State, key: str) -> Step:
     """What a key does on a page, by the table of keys."""
-    place = going.place(state)
-    bind = keymap.find(key, place, readonly=state.readonly)
+    context = going.place(state)
+    bind = keymap.find(key, context, readonly=state.readonly)
     if bind is None:
         return state, ()
     if bind.act in _ACTS:

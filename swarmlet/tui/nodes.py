@@ -48,8 +48,8 @@ def loaded(part: float, whole: float) -> Span:
 
 
 def _trend(cluster: Cluster, row: NodeRow) -> Span:
-    used = trend(cluster, lambda p: p.nodes.get(row.id, NOTHING).cpu, TREND, _EACH)
-    return Span(spark(used, row.nano_cpus), "busy")
+    values = trend(cluster, lambda p: p.nodes.get(row.id, NOTHING).cpu, TREND, _EACH)
+    return Span(spark(values, row.nano_cpus), "busy")
 
 
 def level(_: Cluster, row: NodeRow) -> str:

@@ -54,11 +54,11 @@ def log(table: str, row: Any, cluster: Cluster, number: int) -> Page:  # noqa: A
 def keys(place: str, *, readonly: bool) -> Page:
     """What keys do: those of a place, and those that work everywhere."""
     binds = keymap.binds(place, readonly=readonly)
-    own = [Said(bind.help, keymap.written(bind)) for bind in binds if bind.where]
-    everywhere = [Said(bind.help, keymap.written(bind)) for bind in binds if not bind.where]
-    lines = (*own, Said(""), *everywhere)
-    speakers = tuple(dict.fromkeys(line.who for line in lines))
-    reader = Reader(lines=lines, speakers=speakers, ended="esc: back")
+    page_keys = [Said(bind.help, keymap.written(bind)) for bind in binds if bind.where]
+    global_keys = [Said(bind.help, keymap.written(bind)) for bind in binds if not bind.where]
+    lines = (*page_keys, Said(""), *global_keys)
+    sources = tuple(dict.fromkeys(line.who for line in lines))
+    reader = Reader(lines=lines, speakers=sources, ended="esc: back")
     return Page(name="keys", title=f"keys for {place}", reader=reader)
 
 

@@ -26,13 +26,13 @@ def over(state: State, screen: Sequence[Line]) -> list[Line]:
 
 
 def _question(dialog: Dialog, width: int) -> list[Line]:
-    what = actions.ACTIONS[dialog.action]
+    definition = actions.ACTIONS[dialog.action]
     lines: list[Line] = [
         (Span(clean(text), "warn" if text[:1] == "!" else ""),) for text in dialog.told
     ]
     lines.append(())
     if dialog.field:
-        label = what.prompt or f"Type {clean(actions.wanted(dialog))} to confirm"
+        label = definition.prompt or f"Type {clean(actions.wanted(dialog))} to confirm"
         lines.append((Span(f"{label}: "), *typed(dialog.field)))
         lines.append((Span(dialog.wrong, "bad"),))
     commands = actions.commands(dialog)
@@ -43,7 +43,7 @@ def _question(dialog: Dialog, width: int) -> list[Line]:
         lines.append((Span(f"  … and {len(commands) - SHOWN} more", "dim"),))
     keys = (
         Span("enter", "key"),
-        Span(f" {what.verb.lower()}   "),
+        Span(f" {definition.verb.lower()}   "),
         Span("esc", "key"),
         Span(" cancel"),
     )

@@ -56,8 +56,8 @@ def answered(state: State, dialog: Dialog, key: str) -> Step:
     if key == "esc":
         return going.noted(replace(state, dialog=None), "nothing was changed"), ()
     if key == "enter":
-        if wrong := actions.wrong(dialog):
-            return replace(state, dialog=replace(dialog, wrong=wrong)), ()
+        if error := actions.wrong(dialog):
+            return replace(state, dialog=replace(dialog, wrong=error)), ()
         return _doing(state, dialog)
     field = typed.press(dialog.field, key) if dialog.field else None
     if field is None:
@@ -68,7 +68,7 @@ def answered(state: State, dialog: Dialog, key: str) -> Step:
 def _doing(state: State, dialog: Dialog) -> Step:
     unmarked = state
     if pane := going.pane(state):
-        look = pane.look._replace(marks=frozenset())
-        unmarked = going.with_pane(state, replace(pane, look=look))
+        viewport = pane.look._replace(marks=frozenset())
+        unmarked = going.with_pane(state, replace(pane, look=viewport))
     after = going.noted(replace(unmarked, dialog=None), f"{actions.title(dialog)} …", "busy")
     return after, (Run(actions.commands(dialog)),)

@@ -19,9 +19,9 @@ def more(reader: Reader, came: Read) -> Reader:
     lines = (reader.lines + came.lines)[-KEPT:]
     lost = len(reader.lines) + len(came.lines) - len(lines)
     top = reader.top if reader.top < 0 else max(0, reader.top - lost)
-    speakers = tuple(dict.fromkeys([*reader.speakers, *(line.who for line in came.lines)]))
-    ended = came.ended or reader.ended
-    return replace(reader, lines=lines, top=top, ended=ended, speakers=speakers)
+    sources = tuple(dict.fromkeys([*reader.speakers, *(line.who for line in came.lines)]))
+    end_message = came.ended or reader.ended
+    return replace(reader, lines=lines, top=top, ended=end_message, speakers=sources)
 
 
 def visible(reader: Reader) -> Sequence[Said]:
@@ -35,7 +35,7 @@ def visible(reader: Reader) -> Sequence[Said]:
 def moved(reader: Reader, key: str) -> Reader:
     """A reader after a key that moves it."""
     first, count, page = reader.first, len(visible(reader)), max(1, reader.height - 1)
-    places = {
+    targets = {
         "up": first - 1,
         "down": first + 1,
         "pgup": first - page,
@@ -43,7 +43,7 @@ def moved(reader: Reader, key: str) -> Reader:
         "first": 0,
         "last": count,
     }
-    top = max(0, places[key])
+    top = max(0, targets[key])
     return replace(reader, top=-1 if top + reader.height >= count else top)
 
 

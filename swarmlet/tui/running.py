@@ -66,6 +66,6 @@ def _refused(error: SwarmletError) -> Told:
 
 def argv(path: Place, command: Sequence[str]) -> list[str]:
     """The same as a process of its own, for what needs the terminal."""
-    place = ["-H", hosts.text(path)]
+    host_args = ["-H", hosts.text(path)]
     certs = ["--certs", str(path.certs)] if isinstance(path, Remote) else []
-    return [sys.executable, "-m", "swarmlet", *place, *certs, *command]
+    return [sys.executable, "-m", "swarmlet", *host_args, *certs, *command]

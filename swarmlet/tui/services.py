@@ -62,8 +62,8 @@ def level(cluster: Cluster, row: ServiceRow) -> str:
 
 def replicas(cluster: Cluster, row: ServiceRow) -> Span:
     """``7/8``."""
-    fine = has_all_tasks(cluster, row)
-    style = level(cluster, row) or ("good" if fine else "busy")
+    is_complete = has_all_tasks(cluster, row)
+    style = level(cluster, row) or ("good" if is_complete else "busy")
     return Span(f"{done(cluster, row)}/{row.wanted}", style)
 
 
@@ -73,8 +73,8 @@ def state(cluster: Cluster, row: ServiceRow) -> Span:
     if row.update in UPDATING:
         share = min(1.0, summary.updated / max(1, row.wanted))
         bar = "━" * int(BAR * share)
-        back = "back " if row.update == "rollback_started" else ""
-        return Span(f"{bar:─<{BAR}} {back}{summary.updated}/{row.wanted}", "busy")
+        direction = "back " if row.update == "rollback_started" else ""
+        return Span(f"{bar:─<{BAR}} {direction}{summary.updated}/{row.wanted}", "busy")
     if row.update in HALTED:
         return Span("update paused", "bad")
     if is_job(row) and done(cluster, row) < row.wanted and summary.running:
@@ -88,8 +88,8 @@ def state(cluster: Cluster, row: ServiceRow) -> Span:
 
 def _on_its_way(cluster: Cluster, now: Standing) -> Span:
     """What the tasks do that do not run yet, and since when."""
-    words = ("pending", *(task.state for task in now.live if task.state != "running"))
-    word = next((word for word in words if now.states.get(word)), "")
+    states = ("pending", *(task.state for task in now.live if task.state != "running"))
+    word = next((word for word in states if now.states.get(word)), "")
     if not word:
         return Span("waiting", "busy")
     since = min(task.since for task in now.live if task.state == word)
@@ -102,11 +102,11 @@ def _mode(_: Cluster, row: ServiceRow) -> Span:
 
 
 def _image(_: Cluster, row: ServiceRow) -> Span:
-    now, before = row.image, row.before
-    if row.update not in UPDATING or before in ("", now):
-        return Span(now)
-    same = before.rpartition(":")[0] == now.rpartition(":")[0]
-    return Span(f"{now} ← {before.rpartition(':')[2] if same else before}")
+    current, before = row.image, row.before
+    if row.update not in UPDATING or before in ("", current):
+        return Span(current)
+    same_repository = before.rpartition(":")[0] == current.rpartition(":")[0]
+    return Span(f"{current} ← {before.rpartition(':')[2] if same_repository else before}")
 
 
 def usage(cluster: Cluster, row: ServiceRow) -> Usage:
@@ -115,19 +115,19 @@ def usage(cluster: Cluster, row: ServiceRow) -> Usage:
 
 
 def _cpu(cluster: Cluster, row: ServiceRow) -> Span:
-    used = cluster.sample.services.get(row.id)
-    return Span(amounts.cores(used.cpu)) if used else Span("–", "dim")
+    usage = cluster.sample.services.get(row.id)
+    return Span(amounts.cores(usage.cpu)) if usage else Span("–", "dim")
 
 
 def _memory(cluster: Cluster, row: ServiceRow) -> Span:
-    used = cluster.sample.services.get(row.id)
-    return Span(amounts.amount(used.memory)) if used else Span("–", "dim")
+    usage = cluster.sample.services.get(row.id)
+    return Span(amounts.amount(usage.memory)) if usage else Span("–", "dim")
 
 
 def _trend(cluster: Cluster, row: ServiceRow) -> Span:
     """Its CPU in the last five minutes, against its own peak."""
-    used = trend(cluster, lambda p: p.services.get(row.id, NOTHING).cpu, TREND, _EACH)
-    return Span(spark(used, max(used)), "busy")
+    values = trend(cluster, lambda p: p.services.get(row.id, NOTHING).cpu, TREND, _EACH)
+    return Span(spark(values, max(values)), "busy")
 
 
 def ports(row: ServiceRow) -> str:
@@ -156,12 +156,12 @@ def _urgency(cluster: Cluster, row: ServiceRow) -> int:
 
 def rows(cluster: Cluster, scope: Scope) -> Sequence[ServiceRow]:
     """Services by name: all, or those of a stack or in a network."""
-    found = list(cluster.services.values())
+    service_rows = list(cluster.services.values())
     if scope.kind == "stack":
-        found = [row for row in found if row.stack == scope.id]
+        service_rows = [row for row in service_rows if row.stack == scope.id]
     elif scope.kind == "network":
-        found = [row for row in found if scope.id in row.networks]
-    return sorted(found, key=lambda row: row.name)
+        service_rows = [row for row in service_rows if scope.id in row.networks]
+    return sorted(service_rows, key=lambda row: row.name)
 
 
 TABLE: Final[Table] = Table(

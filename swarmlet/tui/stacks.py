@@ -24,36 +24,38 @@ def rows(cluster: Cluster, scope: Scope) -> Sequence[StackRow]:
     """Stacks by name."""
     del scope
     stacked = sorted((s for s in cluster.services.values() if s.stack), key=attrgetter("stack"))
-    found = []
+    stacks = []
     for name, group in groupby(stacked, attrgetter("stack")):
-        own = tuple(group)
-        found.append(StackRow(id=name, services=own, created=min(one.created for one in own)))
-    return found
+        members = tuple(group)
+        stacks.append(
+            StackRow(id=name, services=members, created=min(service.created for service in members))
+        )
+    return stacks
 
 
 def level(cluster: Cluster, row: StackRow) -> str:
     """That of the service that is worst off."""
-    levels = {services.level(cluster, one) for one in row.services}
+    levels = {services.level(cluster, service) for service in row.services}
     return "bad" if "bad" in levels else "warn" if "warn" in levels else ""
 
 
 def _services(cluster: Cluster, row: StackRow) -> Span:
-    fine = sum(services.has_all_tasks(cluster, one) for one in row.services)
-    style = level(cluster, row) or ("good" if fine == len(row.services) else "busy")
-    return Span(f"{fine}/{len(row.services)}", style)
+    converged = sum(services.has_all_tasks(cluster, service) for service in row.services)
+    style = level(cluster, row) or ("good" if converged == len(row.services) else "busy")
+    return Span(f"{converged}/{len(row.services)}", style)
 
 
 def _tasks(cluster: Cluster, row: StackRow) -> Span:
-    there = sum(services.done(cluster, one) for one in row.services)
-    return Span(f"{there}/{sum(one.wanted for one in row.services)}")
+    running = sum(services.done(cluster, service) for service in row.services)
+    return Span(f"{running}/{sum(service.wanted for service in row.services)}")
 
 
 def _usage(cluster: Cluster, row: StackRow) -> Usage:
-    return sum((services.usage(cluster, one) for one in row.services), NOTHING)
+    return sum((services.usage(cluster, service) for service in row.services), NOTHING)
 
 
 def _note(cluster: Cluster, row: StackRow) -> str:
-    notes = [(one.name, services.note(cluster, one)) for one in row.services]
+    notes = [(service.name, services.note(cluster, service)) for service in row.services]
     return next((f"{name}: {text}" for name, text in notes if text), "")
 
 
@@ -86,7 +88,7 @@ TABLE: Final[Table] = Table(
         ),
     ),
     rows=rows,
-    words=lambda _, r: f"{r.id} {' '.join(one.name for one in r.services)}",
+    words=lambda _, r: f"{r.id} {' '.join(service.name for service in r.services)}",
     level=level,
     note=_note,
     empty="no stacks yet: swarmlet stack deploy -c FILE NAME",

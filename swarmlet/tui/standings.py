@@ -35,31 +35,31 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
 def judge(tasks: Iterable[TaskRow], nodes: Mapping[str, str]) -> Standing:
     """The standing of one service from all its tasks; ``nodes`` are the names of nodes."""
 
-    def place(task: TaskRow) -> tuple[int, str]:
+    def slot_key(task: TaskRow) -> tuple[int, str]:
         return task.slot, "" if task.slot else nodes.get(task.node, task.node)
 
     newest = sorted(tasks, key=lambda task: -task.created)
-    ordered = tuple(sorted(newest, key=place))
+    ordered = tuple(sorted(newest, key=slot_key))
     live: list[TaskRow] = []
-    why, completed = "", 0
-    for _, group in groupby(ordered, place):
+    reason, completed = "", 0
+    for _, group in groupby(ordered, slot_key):
         slot = list(group)
         if slot[0].state == "complete" == slot[0].desired:
             completed += 1
             continue
         live += [t for t in slot if t.state not in ENDED or (t is slot[0] and not _stopped(t))]
-        why = why or _obstacle(slot)
-    wanted = [t for t in live if t.state == "running" and t.desired not in STOPPED]
+        reason = reason or _obstacle(slot)
+    running = [t for t in live if t.state == "running" and t.desired not in STOPPED]
     return Standing(
         tasks=ordered,
         live=tuple(live),
         states=Counter(task.state for task in live),
         legacy_health=HealthSummary(
-            running=len(wanted),
-            updated=sum(task.current for task in wanted),
+            running=len(running),
+            updated=sum(task.current for task in running),
             completed=completed,
             cause="no-place" if any(task.state == "pending" for task in live) else "failing",
-            reason=why,
+            reason=reason,
         ),
     )
 

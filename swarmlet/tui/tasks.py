@@ -36,8 +36,8 @@ def name(cluster: Cluster, task: TaskRow) -> str:
 
 def node(cluster: Cluster, task: TaskRow) -> str:
     """The name of its node; "" while it has none."""
-    found = cluster.nodes.get(task.node)
-    return found.name if found else task.node
+    row = cluster.nodes.get(task.node)
+    return row.name if row else task.node
 
 
 def state(_: Cluster, task: TaskRow) -> Span:
@@ -52,28 +52,30 @@ def usage(cluster: Cluster, task: TaskRow) -> Usage:
 
 
 def _cpu(cluster: Cluster, task: TaskRow) -> Span:
-    used = cluster.sample.tasks.get(task.id)
-    if used is None:
+    usage = cluster.sample.tasks.get(task.id)
+    if usage is None:
         return Span("–", "dim")
-    full = task.nano_cpus and used.cpu > 0.9 * task.nano_cpus
-    return Span(amounts.cores(used.cpu), "warn" if full else "")
+    full = task.nano_cpus and usage.cpu > 0.9 * task.nano_cpus
+    return Span(amounts.cores(usage.cpu), "warn" if full else "")
 
 
 def _memory(cluster: Cluster, task: TaskRow) -> Span:
-    used = cluster.sample.tasks.get(task.id)
-    if used is None:
+    usage = cluster.sample.tasks.get(task.id)
+    if usage is None:
         return Span("–", "dim")
-    full = task.memory and used.memory > 0.9 * task.memory
-    return Span(amounts.amount(used.memory), "warn" if full else "")
+    full = task.memory and usage.memory > 0.9 * task.memory
+    return Span(amounts.amount(usage.memory), "warn" if full else "")
 
 
 def error(cluster: Cluster, task: TaskRow) -> str:
     """Why it is not running; of one that takes another's place, what that one died of."""
     if task.error or task.state in ("running", "complete") or task.state in ENDED:
         return task.error
-    crew = cluster.standings.get(task.service, Standing()).tasks
-    words = last_words(t for t in crew if _place(t) == _place(task) and t.created < task.created)
-    return f"previous task: {words}" if words else ""
+    service_tasks = cluster.standings.get(task.service, Standing()).tasks
+    message = last_words(
+        t for t in service_tasks if _place(t) == _place(task) and t.created < task.created
+    )
+    return f"previous task: {message}" if message else ""
 
 
 def _place(task: TaskRow) -> tuple[int, str]:
@@ -96,9 +98,13 @@ def _rows(cluster: Cluster, scope: Scope) -> Iterator[TaskRow]:
     for service in sorted(cluster.services.values(), key=lambda row: row.name):
         if scope.kind == "service" and service.id != scope.id:
             continue
-        now = cluster.standings.get(service.id, Standing())
-        crew = now.tasks if scope.past else now.live
-        yield from crew if scope.kind != "node" else (t for t in crew if t.node == scope.id)
+        health = cluster.standings.get(service.id, Standing())
+        service_tasks = health.tasks if scope.past else health.live
+        yield from (
+            service_tasks
+            if scope.kind != "node"
+            else (t for t in service_tasks if t.node == scope.id)
+        )
 
 
 TABLE: Final[Table] = Table(

@@ -38,8 +38,8 @@ class Terminal:
     @property
     def size(self) -> tuple[int, int]:
         """Columns and lines."""
-        found = os.get_terminal_size(self.target)
-        return found.columns or 80, found.lines or 24
+        dimensions = os.get_terminal_size(self.target)
+        return dimensions.columns or 80, dimensions.lines or 24
 
     def enter(self) -> None:
         """Take it. Each key comes at once, also ^Z and ^S; ^C still is a signal."""

@@ -59,18 +59,18 @@ def length(line: Iterable[Span]) -> int:
 
 def fill(line: Sequence[Span], room: int, *, style: str = "") -> Line:
     """A line in exactly so many cells: the end is cut off, or filled."""
-    used = length(line)
-    if used <= room:
-        return (*line, Span(" " * (room - used), style)) if used < room else tuple(line)
-    kept: list[Span] = []
+    used_width = length(line)
+    if used_width <= room:
+        return (*line, Span(" " * (room - used_width), style)) if used_width < room else tuple(line)
+    spans: list[Span] = []
     for span in line:
-        taken = size(span.text)
-        if taken >= room:
-            kept.append(Span(cut(span.text, room), span.style))
+        span_width = size(span.text)
+        if span_width >= room:
+            spans.append(Span(cut(span.text, room), span.style))
             break
-        kept.append(span)
-        room -= taken
-    return tuple(kept)
+        spans.append(span)
+        room -= span_width
+    return tuple(spans)
 
 
 def spread(left: Sequence[Span], right: Sequence[Span], room: int) -> Line:
@@ -121,30 +121,34 @@ def laid_over(screen: Sequence[Line], lines: Sequence[Line], top: int, left: int
     result = list(screen)
     for number, line in enumerate(lines, top):
         if 0 <= number < len(result):
-            under = result[number]
+            background = result[number]
             right = left + length(line)
-            result[number] = (*_part(under, 0, left), *line, *_part(under, right, length(under)))
+            result[number] = (
+                *_part(background, 0, left),
+                *line,
+                *_part(background, right, length(background)),
+            )
     return result
 
 
 def _part(line: Line, start: int, end: int) -> Line:
     """The cells of a line from one on up to another. Half a wide character is a blank."""
-    kept: list[Span] = []
-    at = 0
+    spans: list[Span] = []
+    column = 0
     for text, style in line:
-        if at + size(text) > start and at < end:
-            first, stop = max(0, start - at), min(size(text), end - at)
-            kept.append(Span(_cells(text, first, stop), style))
-        at += size(text)
-    return tuple(kept)
+        if column + size(text) > start and column < end:
+            first, stop = max(0, start - column), min(size(text), end - column)
+            spans.append(Span(_cells(text, first, stop), style))
+        column += size(text)
+    return tuple(spans)
 
 
 def _cells(text: str, start: int, end: int) -> str:
     if text.isascii():
         return text[start:end]
     head = set_cell_size(text, end)
-    gone = len(set_cell_size(text, start).rstrip()) if start else 0
-    tail = head[gone:]
+    skipped = len(set_cell_size(text, start).rstrip()) if start else 0
+    tail = head[skipped:]
     while size(tail) > end - start:
         tail = tail[1:]
     return " " * (end - start - size(tail)) + tail

@@ -25,24 +25,24 @@ class Seen(NamedTuple):
 
 def draw(reader: Reader, width: int, height: int) -> Seen:
     """As much of a text as fits: from its ``top`` on, or its end."""
-    said = reading.visible(reader)
-    voices = {who: VOICES[n % len(VOICES)] for n, who in enumerate(reader.speakers)}
+    visible = reading.visible(reader)
+    styles = {source: VOICES[n % len(VOICES)] for n, source in enumerate(reader.speakers)}
     names = min(NAME, max(map(size, reader.speakers), default=0))
     drawn: list[Line] = []
     if reader.top >= 0:
         count = 0
-        for line in said[reader.top : reader.top + height]:
-            drawn += _lines(reader, line, voices[line.who], (names, width))
+        for line in visible[reader.top : reader.top + height]:
+            drawn += _lines(reader, line, styles[line.who], (names, width))
             count += 1
             if len(drawn) >= height:
                 break
-        return Seen(drawn[:height], min(reader.top, len(said)), count)
-    first = len(said)
+        return Seen(drawn[:height], min(reader.top, len(visible)), count)
+    first = len(visible)
     while first > 0 and len(drawn) < height:
         first -= 1
-        line = said[first]
-        drawn[:0] = _lines(reader, line, voices[line.who], (names, width))
-    return Seen(drawn[-height:], first, len(said) - first)
+        line = visible[first]
+        drawn[:0] = _lines(reader, line, styles[line.who], (names, width))
+    return Seen(drawn[-height:], first, len(visible) - first)
 
 
 def _lines(reader: Reader, line: Said, voice: str, room: tuple[int, int]) -> Iterator[Line]:
@@ -53,10 +53,10 @@ def _lines(reader: Reader, line: Said, voice: str, room: tuple[int, int]) -> Ite
         head.append(Span(f"{line.time[11:23]} ", "dim"))
     if names:
         head.append(Span(f"{fit(line.who, names)} │ ", voice))
-    left = max(8, width - sum(size(span.text) for span in head) - 1)
+    text_width = max(8, width - sum(size(span.text) for span in head) - 1)
     text, style = clean(line.text), "warn" if line.err else ""
     if not reader.wrap:
         yield (*head, Span(text[reader.left :], style))
         return
-    for piece in chop_cells(text, left) or [""]:
+    for piece in chop_cells(text, text_width) or [""]:
         yield (*head, Span(piece, style))

@@ -21,8 +21,8 @@ class Field(msgspec.Struct, frozen=True):
 
 
 def _without_word(before: str) -> str:
-    kept = before.rstrip()
-    return kept[: kept.rfind(" ") + 1]
+    stripped = before.rstrip()
+    return stripped[: stripped.rfind(" ") + 1]
 
 
 #: What keys do to a line, as in shells: to what is before and after the place.

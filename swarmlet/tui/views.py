@@ -28,26 +28,26 @@ def screen(state: State) -> Screen:
     """The whole screen: exactly as many lines and cells as there are."""
     width, height = state.size
     if width < LEAST[0] or height < LEAST[1]:
-        words = f"too small: {LEAST[0]}x{LEAST[1]} is needed"
-        lines = [(Span(words),), *[EMPTY] * (height - 1)]
+        message = f"too small: {LEAST[0]}x{LEAST[1]} is needed"
+        lines = [(Span(message),), *[EMPTY] * (height - 1)]
         return Screen([fill(line, width) for line in lines])
     tabs, tab_spots = frame.tabs(state)
     foot, foot_spots = frame.footer(state)
     top: list[Line] = [frame.header(state), tabs]
-    if trouble := frame.trouble(state):
-        top += boxed(*trouble, width, style="bad")[: height - LEAST[1]]
-    room = height - len(top) - 1
-    body = layouts.page(state, width, room)
-    lines = [fill(line, width) for line in body.lines[:room]]
-    lines += [fill(EMPTY, width)] * (room - len(lines))
+    if problem := frame.trouble(state):
+        top += boxed(*problem, width, style="bad")[: height - LEAST[1]]
+    body_height = height - len(top) - 1
+    body = layouts.page(state, width, body_height)
+    lines = [fill(line, width) for line in body.lines[:body_height]]
+    lines += [fill(EMPTY, width)] * (body_height - len(lines))
     if state.cut_off:
         lines = [tuple(Span(span.text, "dim") for span in line) for line in lines]
-    spots = [
-        spot._replace(y=spot.y + below)
-        for below, some in ((1, tab_spots), (height - 1, foot_spots), (len(top), body.spots))
-        for spot in some
+    hotspots = [
+        hotspot._replace(y=hotspot.y + offset)
+        for offset, group in ((1, tab_spots), (height - 1, foot_spots), (len(top), body.spots))
+        for hotspot in group
     ]
-    return Screen(panels.over(state, [*top, *lines, foot]), body.windows, tuple(spots))
+    return Screen(panels.over(state, [*top, *lines, foot]), body.windows, tuple(hotspots))
 
 
 def whole(state: State, width: int) -> list[Line]:
@@ -73,5 +73,5 @@ def hit(shown: Screen, mouse: Mouse) -> tuple[Message, ...]:
     """What a click or the wheel means."""
     if mouse.button in ("up", "down"):
         return (Key(mouse.button),) * WHEEL
-    spots = (s for s in shown.spots if s.y == mouse.y and s.left <= mouse.x < s.right)
-    return tuple(spot.message for spot in spots)[:1]
+    hotspots = (s for s in shown.spots if s.y == mouse.y and s.left <= mouse.x < s.right)
+    return tuple(hotspot.message for hotspot in hotspots)[:1]
