@@ -174,11 +174,11 @@ class Client:
         path: str,
         query: Mapping[str, str] | None = None,
         *,
-        opened: Callable[[socket.socket], object] | None = None,
+        on_open: Callable[[socket.socket], object] | None = None,
     ) -> Iterator[bytes]:
         """GET an answer that goes on: its pieces as they come. Raises as :meth:`get`.
 
-        ``opened`` is handed the socket: who shuts it down ends the wait for the next piece.
+        ``on_open`` is handed the socket: who shuts it down ends the wait for the next piece.
         """
         target = f"{path}?{urlencode(query)}" if query else path
         connection = self._anywhere(dial)
@@ -189,8 +189,8 @@ class Client:
                 sock = connection.sock
                 response = self._accepted(connection.getresponse())
                 sock.settimeout(None)  # silence may last
-            if opened is not None:
-                opened(sock)
+            if on_open is not None:
+                on_open(sock)
             while True:
                 with self.reached():
                     piece = response.read1(CHUNK)
@@ -256,7 +256,7 @@ class Client:
                 hang_up(connection)  # it says something without being asked: that is its end
         return None
 
-    def _anywhere(self, way: Callable[[Place, float], T]) -> T:
+    def _anywhere(self, connect: Callable[[Place, float], T]) -> T:
         """Go to the first daemon that answers. Raises the error of the only one, or of all."""
         failed: dict[Place, DaemonUnreachable] = {}
         addresses = dict.fromkeys((self.path, *self.others))
@@ -264,7 +264,9 @@ class Client:
             dial_timeout = PATIENCE_SSH if isinstance(address, Ssh) else PATIENCE
             last = len(failed) == len(addresses) - 1
             try:
-                connection = way(address, self.timeout if last else min(self.timeout, dial_timeout))
+                connection = connect(
+                    address, self.timeout if last else min(self.timeout, dial_timeout)
+                )
             except DaemonUnreachable as error:
                 failed[address] = error
                 if len(addresses) == 1:
@@ -285,9 +287,9 @@ def segment(name: str) -> str:
     return quote(name, safe="")
 
 
-def filters(**wanted: list[str]) -> dict[str, str]:
+def filters(**criteria: list[str]) -> dict[str, str]:
     """Encode Docker's ``filters`` query parameter, in the form ``{"name": ["a"]}``."""
-    return {"filters": json.dumps(wanted)}
+    return {"filters": json.dumps(criteria)}
 
 
 def _by_code(cls: type[SwarmletError]) -> dict[str, type[SwarmletError]]:

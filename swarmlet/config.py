@@ -80,7 +80,7 @@ def load(flags: Mapping[str, str | None], env: Mapping[str, str], file: Path) ->
     return Configured(DaemonConfig(**values), sources)
 
 
-def _read(file: Path, known: tuple[str, ...]) -> dict[str, str]:
+def _read(file: Path, fields: tuple[str, ...]) -> dict[str, str]:
     try:
         data = tomllib.loads(file.read_text())
     except FileNotFoundError:
@@ -88,8 +88,8 @@ def _read(file: Path, known: tuple[str, ...]) -> dict[str, str]:
     except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as exc:
         raise InvalidInput(f"{file} cannot be read: {exc}") from exc
     for key, value in data.items():
-        if key not in known:
-            raise InvalidInput(f"{file}: unknown setting {key!r}; known are {', '.join(known)}")
+        if key not in fields:
+            raise InvalidInput(f"{file}: unknown setting {key!r}; known are {', '.join(fields)}")
         if not isinstance(value, str):
             raise InvalidInput(f"{file}: {key} must be a string")
     return data

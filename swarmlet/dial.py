@@ -111,18 +111,18 @@ class DaemonUnreachable(Unavailable):
 
     code = "daemon-unreachable"
 
-    def __init__(self, place: Place, why: str) -> None:
-        super().__init__(f"cannot reach the swarmlet daemon on {place}", advice=_way_out(place))
+    def __init__(self, address: Place, why: str) -> None:
+        super().__init__(f"cannot reach the swarmlet daemon on {address}", advice=_way_out(address))
         self.why = why
 
 
 class NoAnswer(DaemonUnreachable):
     """The daemon took the call and did not answer in time."""
 
-    def __init__(self, place: Place, why: str) -> None:
-        super().__init__(place, why)
-        if isinstance(place, Path):
-            restart = unit.restart(installed=place == DEFAULT_SOCKET and unit.installed())
+    def __init__(self, address: Place, why: str) -> None:
+        super().__init__(address, why)
+        if isinstance(address, Path):
+            restart = unit.restart(installed=address == DEFAULT_SOCKET and unit.installed())
             self.advice = f"if it hangs, {restart} (containers continue)"
 
 
@@ -132,9 +132,9 @@ _BROKE_OFF: Final = "the connection ended in the middle of an answer"
 class BrokenOff(DaemonUnreachable):
     """The daemon ended in the middle of an answer, or is no manager any more."""
 
-    def __init__(self, place: Place) -> None:
-        super().__init__(place, _BROKE_OFF)
-        self.message = f"lost the connection to the swarmlet daemon on {place}"
+    def __init__(self, address: Place) -> None:
+        super().__init__(address, _BROKE_OFF)
+        self.message = f"lost the connection to the swarmlet daemon on {address}"
         self.advice = "swarmlet node ls shows whether the node is up, and still a manager"
 
 
@@ -182,9 +182,9 @@ class _SshConnection(http.client.HTTPConnection):
     As Docker's: it has no terminal, so that ^C does not end it, and it cannot ask for anything.
     """
 
-    def __init__(self, place: Ssh, timeout: float) -> None:
+    def __init__(self, address: Ssh, timeout: float) -> None:
         super().__init__("swarmlet", timeout=timeout)
-        self._place = place
+        self._place = address
         self._ssh: subprocess.Popen[bytes] | None = None
         self._said: IO[bytes] | None = None
 
@@ -235,22 +235,22 @@ class _SshConnection(http.client.HTTPConnection):
             self._said.close()
 
 
-def dial(place: Place, timeout: float) -> http.client.HTTPConnection:
+def dial(address: Place, timeout: float) -> http.client.HTTPConnection:
     """A connection to a daemon. Raises what :func:`reached` raises."""
     connection: http.client.HTTPConnection
-    with reached(place, timeout):
-        match place:
+    with reached(address, timeout):
+        match address:
             case Remote():
                 connection = http.client.HTTPSConnection(
-                    place.host, place.port, timeout=timeout, context=place.context()
+                    address.host, address.port, timeout=timeout, context=address.context()
                 )
             case Ssh():
-                connection = _SshConnection(place, timeout)
+                connection = _SshConnection(address, timeout)
             case _:
-                connection = _UnixConnection(place, timeout)
+                connection = _UnixConnection(address, timeout)
         try:
             connection.connect()
-            if isinstance(place, Remote):
+            if isinstance(address, Remote):
                 _notice_its_end(connection.sock)
         except BaseException:
             hang_up(connection)
@@ -258,18 +258,18 @@ def dial(place: Place, timeout: float) -> http.client.HTTPConnection:
     return connection
 
 
-def dial_duplex(place: Place, timeout: float) -> tuple[http.client.HTTPConnection, Duplex]:
+def dial_duplex(address: Place, timeout: float) -> tuple[http.client.HTTPConnection, Duplex]:
     """As :func:`dial`, for a connection that HTTP shall leave: TLS is done by the duplex then."""
-    if not isinstance(place, Remote):
-        connection = dial(place, timeout)
+    if not isinstance(address, Remote):
+        connection = dial(address, timeout)
         duplex = Duplex(connection.sock)
     else:
-        connection = http.client.HTTPConnection(place.host, place.port, timeout=timeout)
-        with reached(place, timeout):
+        connection = http.client.HTTPConnection(address.host, address.port, timeout=timeout)
+        with reached(address, timeout):
             try:
                 connection.connect()
                 _notice_its_end(connection.sock)
-                duplex = Duplex(connection.sock, place.context(), place.host)
+                duplex = Duplex(connection.sock, address.context(), address.host)
             except BaseException:
                 connection.close()
                 raise
@@ -293,27 +293,27 @@ def hang_up(connection: http.client.HTTPConnection) -> None:
 
 
 @contextmanager
-def reached(place: Place, timeout: float) -> Generator[None]:
+def reached(address: Place, timeout: float) -> Generator[None]:
     """Tell what went wrong on the way to a daemon: as DaemonUnreachable, NoAnswer, SocketDenied."""
     try:
         yield
     except TimeoutError as exc:
-        raise NoAnswer(place, f"no answer within {timeout:g} s") from exc
+        raise NoAnswer(address, f"no answer within {timeout:g} s") from exc
     except ConnectionResetError as exc:
-        raise DaemonUnreachable(place, _hung_up(place)) from exc
+        raise DaemonUnreachable(address, _hung_up(address)) from exc
     except PermissionError as exc:
-        if isinstance(place, Path):
-            raise SocketDenied(place) from exc
-        raise DaemonUnreachable(place, _reason(exc)) from exc  # a firewall of this machine
+        if isinstance(address, Path):
+            raise SocketDenied(address) from exc
+        raise DaemonUnreachable(address, _reason(exc)) from exc  # a firewall of this machine
     except ConnectionRefusedError as exc:
-        raise DaemonUnreachable(place, _refused(place)) from exc
+        raise DaemonUnreachable(address, _refused(address)) from exc
     except FileNotFoundError as exc:
-        missing = "there is no ssh on this machine" if isinstance(place, Ssh) else _reason(exc)
-        raise DaemonUnreachable(place, missing) from exc
+        missing = "there is no ssh on this machine" if isinstance(address, Ssh) else _reason(exc)
+        raise DaemonUnreachable(address, missing) from exc
     except http.client.IncompleteRead as exc:
-        raise BrokenOff(place) from exc
+        raise BrokenOff(address) from exc
     except (OSError, http.client.HTTPException) as exc:
-        raise DaemonUnreachable(place, _reason(exc)) from exc
+        raise DaemonUnreachable(address, _reason(exc)) from exc
 
 
 _REASONS: Final = {
@@ -335,32 +335,33 @@ def _reason(exc: OSError | http.client.HTTPException) -> str:
     return f"the answer is not HTTP ({type(exc).__name__})"
 
 
-def _way_out(place: Place) -> str:
-    match place:
+def _way_out(address: Place) -> str:
+    match address:
         case Remote():
             return (
                 "run swarmletd with --api-addr on that manager, and open the port in all firewalls"
             )
         case Ssh():
             return (
-                f"check that this works without a prompt: ssh {place.destination} swarmlet version"
+                f"check that this works without a prompt: ssh {address.destination} swarmlet "
+                "version"
             )
         case _:
             # Another socket is that of a playground, or of a daemon that somebody started.
-            start = unit.start() if place == DEFAULT_SOCKET else "start it"
+            start = unit.start() if address == DEFAULT_SOCKET else "start it"
             return f"{start}, or set its socket with -H unix://PATH"
 
 
-def _refused(place: Place) -> str:
+def _refused(address: Place) -> str:
     """Why nobody takes a connection."""
-    if isinstance(place, Remote):
+    if isinstance(address, Remote):
         return "no program listens on that port"
     return "no program listens on this socket: the daemon ended without removing it"
 
 
-def _hung_up(place: Place) -> str:
+def _hung_up(address: Place) -> str:
     """Why a daemon ends a connection without an answer."""
     rejected = "your certificate is not valid for its cluster, or it is not a manager"
     stopped = "it was stopped, or it crashed"
-    reason = rejected if isinstance(place, Remote) else stopped
+    reason = rejected if isinstance(address, Remote) else stopped
     return f"it closed the connection without an answer: {reason}"

@@ -157,8 +157,8 @@ class Duplex:
 class _Reader(io.RawIOBase):
     """The head of an answer, and a refusal's body."""
 
-    def __init__(self, of: Duplex) -> None:
-        self._of = of
+    def __init__(self, duplex: Duplex) -> None:
+        self._of = duplex
 
     def readable(self) -> bool:
         return True

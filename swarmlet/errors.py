@@ -71,10 +71,10 @@ class OutOfSequence(SwarmletError):
 
     code, http_status, exit_status = "conflict", 500, 4
 
-    def __init__(self, what: str = "") -> None:
+    def __init__(self, subject: str = "") -> None:
         super().__init__(
             "rpc error: code = Unknown desc = update out of sequence",
-            advice=f"read {what or 'the object'} again and repeat the change on its new version",
+            advice=f"read {subject or 'the object'} again and repeat the change on its new version",
         )
 
 
@@ -189,9 +189,9 @@ class ReplicaBehind(Unavailable):
 
     code = "replica-behind"
 
-    def __init__(self, *, applied: int, known: int) -> None:
+    def __init__(self, *, applied: int, committed: int) -> None:
         super().__init__(
-            f"this manager is behind the others: it has applied {applied} of {known} entries",
+            f"this manager is behind the others: it has applied {applied} of {committed} entries",
             advice="use another manager (swarmlet node ls lists them); the log of this manager "
             "may say why it is behind",
         )
@@ -236,9 +236,9 @@ class ForwardingFailed(Unavailable):
 
     code = "forwarding-failed"
 
-    def __init__(self, what: str, reason: str) -> None:
+    def __init__(self, operation: str, reason: str) -> None:
         super().__init__(
-            f"{what}: {reason.strip()[:500]}",
+            f"{operation}: {reason.strip()[:500]}",
             advice="swarmlet tries again by itself; swarmlet network doctor shows what is missing",
         )
 

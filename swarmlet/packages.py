@@ -27,7 +27,7 @@ def manager() -> str:
     return DNF if shutil.which(DNF) and not shutil.which(APT) else APT
 
 
-def install(programs: Iterable[str], by: str) -> str:
+def install(programs: Iterable[str], package_manager: str) -> str:
     """The command that installs these programs with a package manager."""
-    names = dict.fromkeys(_PACKAGES[program][by == DNF] for program in programs)
-    return f"sudo {by} install {' '.join(names)}"
+    names = dict.fromkeys(_PACKAGES[program][package_manager == DNF] for program in programs)
+    return f"sudo {package_manager} install {' '.join(names)}"

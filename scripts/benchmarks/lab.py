@@ -76,7 +76,7 @@ class Lab:
             f"bench-{os.getpid()}",
             managers=len(MANAGERS),
             workers=len(WORKERS),
-            wish=Wish(init=init),
+            options=Wish(init=init),
             progress=Lines(),
         )
         try:

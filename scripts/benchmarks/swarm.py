@@ -22,7 +22,7 @@ def up() -> Iterator[Path]:
         f"bench-swarm-{os.getpid()}",
         managers=MANAGERS,
         workers=0,
-        wish=Wish(init=False, daemon=None),
+        options=Wish(init=False, daemon=None),
         progress=Lines(),
     )
     try:

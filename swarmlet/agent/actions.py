@@ -32,18 +32,18 @@ class Actions:
         self,
         engine: Engine,
         watch: EngineWatch,
-        places: Places,
+        endpoints: Places,
         files: Files,
-        keeper: Keeper,
+        persister: Keeper,
         *,
         calls: trio.CapacityLimiter,
     ) -> None:
         self._engine = engine
         self._watch = watch
-        self._places = places
+        self._places = endpoints
         self._files = files
         self._facts = FactFinder(engine)
-        self._keeper = keeper
+        self._keeper = persister
         self._pulls = Pulls(engine)
         self._calls = calls
         # Fewer creates at once than starts, so that the first tasks start while others are created.

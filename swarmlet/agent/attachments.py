@@ -192,13 +192,13 @@ class Attachments:
         """The identifier in the cluster of a container of this engine."""
         return identify(self._attached(), labels.get(ATTACHED_LABEL, ""), container_id)
 
-    async def network(self, wanted: str) -> NetworkRecord | None:
+    async def network(self, reference: str) -> NetworkRecord | None:
         """The network of the cluster that has this name or identifier, by what managers know now.
 
         This node's own news may be of before it was made, or of one that had the name before.
         Raises Unavailable.
         """
-        return (await self._answer(AskNetwork(wanted=wanted), NetworkIs)).network
+        return (await self._answer(AskNetwork(wanted=reference), NetworkIs)).network
 
     async def _answer(self, request: OfContainers, kind: type[_Told]) -> _Told:
         """Ask for an answer of this kind. Raises Unavailable when it is another."""
@@ -236,7 +236,7 @@ class Attachments:
                     with trio.CancelScope(
                         shield=True, deadline=trio.current_time() + GIVE_BACK_WITHIN
                     ):
-                        await self._give_back(container, kept=before)
+                        await self._give_back(container, retained=before)
                     raise
         finally:
             self._touched.add(ident)
@@ -271,31 +271,31 @@ class Attachments:
 
     async def _places(
         self,
-        given: AttachedContainer,
-        asked: AttachedContainer,
+        allocated: AttachedContainer,
+        requested: AttachedContainer,
         nameservers: tuple[str, ...],
     ) -> list[Endpoint]:
         """The places that were asked for, once this node knows of them and is ready."""
-        addresses = {a.network_id: a for a in given.attachments}
-        attachments = [addresses[a.network_id] for a in asked.attachments]
+        addresses = {a.network_id: a for a in allocated.attachments}
+        attachments = [addresses[a.network_id] for a in requested.attachments]
         with trio.move_on_after(NEWS_WITHIN):
-            while not self._knows(given.id, attachments):
+            while not self._knows(allocated.id, attachments):
                 await self._news.wait()
-            return await self._networks.places(given.id, attachments, nameservers)
+            return await self._networks.places(allocated.id, attachments, nameservers)
         raise Unavailable(
             "the managers gave the container an address, but this node did not receive it in time",
             advice="try again; swarmlet node ls shows whether this node is Ready",
         )
 
-    def _knows(self, ident: str, wanted: Sequence[Attachment]) -> bool:
+    def _knows(self, ident: str, attachments: Sequence[Attachment]) -> bool:
         record = self._attached().get(ident)
-        return record is not None and set(wanted) <= set(record.attachments)
+        return record is not None and set(attachments) <= set(record.attachments)
 
-    async def _give_back(self, container: AttachedContainer, *, kept: frozenset[str]) -> None:
+    async def _give_back(self, container: AttachedContainer, *, retained: frozenset[str]) -> None:
         """Give places back, but for those that it had before."""
         try:
             for attachment in container.attachments:
-                if attachment.network_id not in kept:
+                if attachment.network_id not in retained:
                     await self._detach(container.id, attachment.network_id)
         except SwarmletError as exc:
             log.info("place-not-given-back", container=container.name, reason=exc.message)
@@ -354,11 +354,11 @@ class Attachments:
             for container in containers
         ]
 
-    async def _inspected(self, one: Found) -> Found:
+    async def _inspected(self, container: Found) -> Found:
         try:
-            return attached.inspected(one, await self._engine.inspect(one.container_id))
+            return attached.inspected(container, await self._engine.inspect(container.container_id))
         except NotFound:
-            return replace(one, running=False)  # the engine will tell that it is gone
+            return replace(container, running=False)  # the engine will tell that it is gone
 
     async def _by_quorum(self) -> dict[str, TaskRecord]:
         """This node's attached containers: what was said last may be an old leader's word."""
@@ -368,10 +368,10 @@ class Attachments:
             container.id: container_on(container, own_number) for container in answer.containers
         }
 
-    async def _expel(self, intruders: Sequence[Intruder]) -> None:
+    async def _expel(self, unauthorized: Sequence[Intruder]) -> None:
         """Disconnect containers; one that the engine keeps does not keep the others."""
         failures: list[EngineError] = []
-        for attachment in intruders:
+        for attachment in unauthorized:
             log.warning(
                 "container-disconnected",
                 container=attachment.name,
@@ -387,26 +387,27 @@ class Attachments:
             raise failures[0]
         self._look()
 
-    async def _tell(self, known: Differences) -> None:
-        for start in range(0, len(known.gone), MAX_TOLD):
-            await self._ask(AskDetach(ids=known.gone[start : start + MAX_TOLD]))
-        for ident, network_id in known.left:
+    async def _tell(self, diff: Differences) -> None:
+        for start in range(0, len(diff.gone), MAX_TOLD):
+            await self._ask(AskDetach(ids=diff.gone[start : start + MAX_TOLD]))
+        for ident, network_id in diff.left:
             await self._detach(ident, network_id)
-        for start in range(0, len(known.news), MAX_TOLD):
-            await self._ask(TellContainers(reports=known.news[start : start + MAX_TOLD]))
+        for start in range(0, len(diff.news), MAX_TOLD):
+            await self._ask(TellContainers(reports=diff.news[start : start + MAX_TOLD]))
 
     # --- leaving --------------------------------------------------------------------------------
 
-    async def leave(self, *, known: bool) -> None:
+    async def leave(self, *, notify_managers: bool) -> None:
         """Take all containers out of the cluster's networks: the node leaves.
 
-        ``known``: managers know this node still, and are told. What cannot be done is said.
+        ``notify_managers``: managers know this node still, and are told. What cannot be done is
+        said.
         """
         self._leaving = True
         try:
             with trio.fail_after(LEFT_WITHIN):
                 await self._let_go()
-                if known:
+                if notify_managers:
                     await self._tell(Differences(gone=tuple(sorted(self._attached()))))
         except (SwarmletError, trio.TooSlowError) as exc:
             log.warning("containers-not-detached", reason=str(exc) or "the engine hangs")

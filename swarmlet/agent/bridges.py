@@ -83,18 +83,18 @@ class Bridges:
         self._bare: set[str] = set()
 
     async def copy(
-        self, record: NetworkRecord, known: Callable[[], Mapping[str, NetworkRecord]]
+        self, record: NetworkRecord, get_networks: Callable[[], Mapping[str, NetworkRecord]]
     ) -> str:
         """The engine's identifier of its copy of a network; made when it is not there.
 
-        ``known`` are all networks of the cluster at any moment. Raises EngineError,
+        ``get_networks`` returns all networks of the cluster at any moment. Raises EngineError,
         EngineRulesGone, EngineUnavailable, ForwardingFailed.
         """
         async with self._making[record.id]:
-            return await self._copy(record, known)
+            return await self._copy(record, get_networks)
 
     async def _copy(
-        self, record: NetworkRecord, known: Callable[[], Mapping[str, NetworkRecord]]
+        self, record: NetworkRecord, get_networks: Callable[[], Mapping[str, NetworkRecord]]
     ) -> str:
         bridge = self._kernel.bridge(record)
         for network in await self._engine.copies():
@@ -104,7 +104,7 @@ class Bridges:
                     continue
                 await self._equip(record)
                 return str(network["Id"])
-            other = known().get(network["Labels"][NETWORK_LABEL])
+            other = get_networks().get(network["Labels"][NETWORK_LABEL])
             if other is None or other is record:
                 # Of a network that was removed: a new one may have its name and its addresses.
                 await self._remove(network)
@@ -130,26 +130,26 @@ class Bridges:
         await self._equip(record)
         return created
 
-    async def _is_outdated(self, found: Json, record: NetworkRecord, bridge: Bridge) -> bool:
+    async def _is_outdated(self, network: Json, record: NetworkRecord, bridge: Bridge) -> bool:
         """Whether a copy has another MTU than its network asks for, and no container is in it.
 
         The first release made copies without a look at that option. Containers know a copy by its
         identifier.
         """
-        if not record.mtu or networks.mtu(found) == str(bridge.mtu):
+        if not record.mtu or networks.mtu(network) == str(bridge.mtu):
             return False
-        return not await self._engine.containers(networks=(str(found["Id"]), record.name))
+        return not await self._engine.containers(networks=(str(network["Id"]), record.name))
 
     async def _build(self, record: NetworkRecord) -> None:
         """Make the bridge if it is not there and not the engine's to make: a boot takes it."""
         if not (await self._engine.dialect()).makes_bridges and await self._kernel.build(record):
             self._bare.add(record.id)
 
-    async def _remove(self, found: Json) -> None:
+    async def _remove(self, network: Json) -> None:
         """Remove a copy, and its bridge if the engine does not do that."""
-        await self._engine.remove_network(str(found["Id"]))
+        await self._engine.remove_network(str(network["Id"]))
         if not (await self._engine.dialect()).makes_bridges:
-            await self._discard(found["Labels"][NETWORK_LABEL])
+            await self._discard(network["Labels"][NETWORK_LABEL])
 
     async def _discard(self, network_id: str) -> None:
         with contextlib.suppress(ForwardingFailed):
@@ -169,15 +169,15 @@ class Bridges:
             async with lock:
                 await self._equip(record)
 
-    async def sweep(self, kept: Callable[[], Mapping[str, NetworkRecord]]) -> bool:
+    async def sweep(self, get_networks: Callable[[], Mapping[str, NetworkRecord]]) -> bool:
         """Remove the copies of networks that are gone; says whether one is still in use.
 
-        A task's container may outlive the records of its network. ``kept`` is asked after the
-        engine: what has been made meanwhile stays.
+        A task's container may outlive the records of its network. ``get_networks`` is asked after
+        the engine: what has been made meanwhile stays.
         """
         in_use = False
         for network in await self._engine.copies():
-            if record := kept().get(network["Labels"][NETWORK_LABEL]):
+            if record := get_networks().get(network["Labels"][NETWORK_LABEL]):
                 await self._restore(record)
                 continue
             try:
@@ -185,22 +185,24 @@ class Bridges:
             except (EngineError, EngineRulesGone) as exc:
                 log.info("network-not-removed", network=network["Name"], reason=exc.message)
                 in_use = True
-        self._forget(kept())
+        self._forget(get_networks())
         return in_use
 
-    def _forget(self, kept: Collection[str]) -> None:
+    def _forget(self, retained_ids: Collection[str]) -> None:
         """What was known of networks that are gone; but not who waits for one at this moment."""
         for ident in [i for i, lock in self._making.items() if not lock.locked()]:
-            if ident not in kept:
+            if ident not in retained_ids:
                 del self._making[ident]
-        self._unmade = {ident: reason for ident, reason in self._unmade.items() if ident in kept}
-        self._bare.intersection_update(kept)
+        self._unmade = {
+            ident: reason for ident, reason in self._unmade.items() if ident in retained_ids
+        }
+        self._bare.intersection_update(retained_ids)
 
     def ailment(self) -> str:
         """What ails the engine's own firewall rules, or nothing."""
         rules_missing = self._refused and not self._kernel.engine_has_rules
         return RULES_GONE if rules_missing or self._kernel.engine_rules_gone else ""
 
-    def unmade(self, known: Collection[str]) -> tuple[str, ...]:
+    def unmade(self, network_ids: Collection[str]) -> tuple[str, ...]:
         """The networks, of these, that the engine would not make, and why."""
-        return tuple(reason for ident, reason in self._unmade.items() if ident in known)
+        return tuple(reason for ident, reason in self._unmade.items() if ident in network_ids)

@@ -40,12 +40,12 @@ class Differences(msgspec.Struct, frozen=True, kw_only=True):
 
 def differences(
     attached: Mapping[str, TaskRecord],
-    found: Iterable[Found],
+    containers: Iterable[Found],
     networks: Mapping[str, str],
     *,
     busy: Container[str],
 ) -> Differences:
-    """Compare this node's ``attached`` containers with those that were ``found`` on its engine.
+    """Compare this node's ``attached`` containers with the ``containers`` on its engine.
 
     ``networks`` are the engine's copies: the cluster's identifier by name. Whoever is ``busy`` is
     being attached at this moment, and left alone.
@@ -54,7 +54,7 @@ def differences(
     detached: list[tuple[str, str]] = []
     reports: list[ContainerReport] = []
     unauthorized: list[Intruder] = []
-    for container in found:
+    for container in containers:
         ident = identify(attached, container.label, container.container_id)
         removed.discard(ident)
         if ident in busy:

@@ -190,7 +190,7 @@ def disks(text: str) -> dict[str, tuple[int, int]]:
 # --- the engine ---------------------------------------------------------------------------------
 
 
-def of_engine(stats: Json, at: Seconds) -> Counters:
+def of_engine(stats: Json, timestamp: Seconds) -> Counters:
     """The same from the answer of an engine (``/containers/ID/stats``)."""
     memory = stats.get("memory_stats") or {}
     parts = memory.get("stats") or {}
@@ -201,7 +201,7 @@ def of_engine(stats: Json, at: Seconds) -> Counters:
     for entry in (stats.get("blkio_stats") or {}).get("io_service_bytes_recursive") or ():
         io_bytes[_MOVED.get(entry["op"], "")] += entry["value"]
     return Counters(
-        at=at,
+        at=timestamp,
         cpu=stats["cpu_stats"]["cpu_usage"]["total_usage"],
         memory=max(0, memory.get("usage", 0) - dropped),
         received=received,

@@ -49,9 +49,9 @@ def description(
     )
 
 
-def _generic(shown: list[dict[str, Any]]) -> tuple[GenericResource, ...]:
+def _generic(resources: list[dict[str, Any]]) -> tuple[GenericResource, ...]:
     """Each once and in order: the engine shows them in another one at each start."""
-    return tuple(sorted(set(msgspec.convert(shown, list[GenericResource])), key=repr))
+    return tuple(sorted(set(msgspec.convert(resources, list[GenericResource])), key=repr))
 
 
 def _labels(lines: list[str]) -> dict[str, str]:

@@ -180,7 +180,7 @@ class Files:
     def _found(self, ident: str | None) -> str | None:
         return _text(self._data[ident]) if ident in self._data else None
 
-    def _write(self, place: Path, file: File, data: bytes) -> None:
+    def _write(self, path: Path, file: File, data: bytes) -> None:
         """Whole or not at all, and nobody else's for a moment."""
         half = self._shared / "half"
         half.unlink(missing_ok=True)
@@ -189,7 +189,7 @@ class Files:
             output.write(data)
             os.fchown(output.fileno(), file.uid, file.gid)
             os.fchmod(output.fileno(), file.mode)
-        half.rename(place)
+        half.rename(path)
 
     def _unshare(self, shared: Path) -> None:
         with suppress(FileNotFoundError):

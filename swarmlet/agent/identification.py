@@ -53,7 +53,7 @@ class Kernel(Protocol):
         """Return when other ports are found than before, or owners of some become known."""
         ...
 
-    async def identify(self, guests: Sequence[Guest]) -> None:
+    async def identify(self, containers: Sequence[Guest]) -> None:
         """Take in who is plugged in. Raises ForwardingFailed."""
         ...
 
@@ -150,7 +150,7 @@ class Identification:
         }
 
     async def _meet(
-        self, container: str, copies: Mapping[str, str], files: ExitStack, guests: list[Guest]
+        self, container: str, copies: Mapping[str, str], files: ExitStack, namespaces: list[Guest]
     ) -> None:
         """Open a container's network namespace, if it is sure to be its."""
         async with self._calls:
@@ -165,7 +165,7 @@ class Identification:
                 if networks.process(rechecked) == process:
                     forwarded = (await self._engine.dialect()).forwards_ports
                     mappings = () if forwarded else tuple(_port_mappings(rechecked))
-                    guests.append(Guest(namespace, _places(rechecked, copies, mappings)))
+                    namespaces.append(Guest(namespace, _places(rechecked, copies, mappings)))
 
 
 def _open(process: int) -> int | None:
@@ -175,9 +175,9 @@ def _open(process: int) -> int | None:
         return None  # it has ended
 
 
-def _port_mappings(inspected: Json) -> Iterator[PortMapping]:
+def _port_mappings(details: Json) -> Iterator[PortMapping]:
     """The ports that a container publishes at IPv4 addresses."""
-    for target, bindings in (inspected["NetworkSettings"].get("Ports") or {}).items():
+    for target, bindings in (details["NetworkSettings"].get("Ports") or {}).items():
         port, _, protocol = target.partition("/")
         for binding in bindings or ():
             address = binding.get("HostIp") or _ANY_ADDRESS

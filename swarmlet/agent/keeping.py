@@ -34,11 +34,11 @@ class _OnDisk(NamedTuple):
 
 
 class Keeper:
-    """Writes what ``kept`` returns soon after it changed."""
+    """Writes what ``get_records`` returns soon after it changed."""
 
-    def __init__(self, storage: Storage, kept: Callable[[], list[Kept]]) -> None:
+    def __init__(self, storage: Storage, get_records: Callable[[], list[Kept]]) -> None:
         self._storage = storage
-        self._kept = kept
+        self._kept = get_records
         self._dirty = trio.Event()
         self._hurry = trio.Event()
         self._tried = trio.Event()  # set, and replaced, after each write
@@ -69,8 +69,8 @@ class Keeper:
                     return
         log.warning("task-starts-unkept", task=unit.task.task_id)
 
-    def _holds(self, unit: Unit, wanted: _OnDisk) -> bool:
-        return self._on_disk.get(unit.task.task_id) == wanted
+    def _holds(self, unit: Unit, expected: _OnDisk) -> bool:
+        return self._on_disk.get(unit.task.task_id) == expected
 
     async def run(self) -> NoReturn:
         """Write until cancelled; what changes last is the caller's to :meth:`save`."""

@@ -43,21 +43,21 @@ class KernelCounters:
         self._clock = clock
         self._places: dict[Process, Group] = {}
 
-    def read(self, wanted: Mapping[str, Process]) -> tuple[Counters, dict[str, Counters]]:
+    def read(self, processes: Mapping[str, Process]) -> tuple[Counters, dict[str, Counters]]:
         """The host's, and the containers' by whatever names them; of some there may be none."""
         cached = self._places  # two threads may read at once
         self._places = {
-            process: cached[process] for process in wanted.values() if process in cached
+            process: cached[process] for process in processes.values() if process in cached
         }
         host_namespace = self._namespace("self")
         samples = {
-            name: self._container(process, host_namespace) for name, process in wanted.items()
+            name: self._container(process, host_namespace) for name, process in processes.items()
         }
         return self._host(), {
             name: sample for name, sample in samples.items() if sample is not None
         }
 
-    def _container(self, process: Process, own: int) -> Counters | None:
+    def _container(self, process: Process, host_namespace: int) -> Counters | None:
         """None: it has ended, or its control group is not to be seen from here."""
         try:
             group = self._place(process)
@@ -66,7 +66,7 @@ class KernelCounters:
             timestamp, cpu = Seconds(self._clock()), self._group(group.cpu)
             memory, parts = self._group(group.memory), self._group(group.memory_parts)
             # One in its host's network has no traffic of its own.
-            shared = self._namespace(process.pid) == own
+            shared = self._namespace(process.pid) == host_namespace
             devices = {} if shared else counters.traffic(self._of(process.pid, "net/dev"))
         except OSError:
             return None

@@ -37,7 +37,9 @@ class Tunnels(Protocol):
         """Why this host can have no tunnels, or nothing."""
         ...
 
-    def set_tunnel(self, own: OwnTunnel | None, private: Mapping[str, str], why: str = "") -> None:
+    def set_tunnel(
+        self, tunnel: OwnTunnel | None, private: Mapping[str, str], reason: str = ""
+    ) -> None:
         """Encrypt with these keys from now on."""
         ...
 

@@ -67,29 +67,31 @@ class Step(msgspec.Struct, frozen=True):
     status: TaskStatus | None = None
 
 
-def step(task: Assignment, known: Known, now: Instant) -> Step:
+def step(task: Assignment, observed: Known, now: Instant) -> Step:
     """Decide the next step of one task."""
-    if known.state(task).ended:
-        return _ended(task, known)
+    if observed.state(task).ended:
+        return _ended(task, observed)
     if task.desired > TaskState.RUNNING:
-        return _stopping(known, now)
-    container = known.container
+        return _stopping(observed, now)
+    container = observed.container
     if container is None:
-        return _absent(task, known, now)
+        return _absent(task, observed, now)
     if container.running:
-        return _running(task, known, now)
-    if container.created or (known.failure is not None and known.failure.action is Action.START):
-        return _created(task, known, now)
-    return _exited(task, known, container, now)
+        return _running(task, observed, now)
+    if container.created or (
+        observed.failure is not None and observed.failure.action is Action.START
+    ):
+        return _created(task, observed, now)
+    return _exited(task, observed, container, now)
 
 
-def settled(task: Assignment, known: Known) -> bool:
+def settled(task: Assignment, observed: Known) -> bool:
     """Whether a task that is gone leaves nothing behind."""
-    return known.container is None and known.state(task).ended
+    return observed.container is None and observed.state(task).ended
 
 
-def _ended(task: Assignment, known: Known) -> Step:
-    container = known.container
+def _ended(task: Assignment, observed: Known) -> Step:
+    container = observed.container
     if container is None:
         return Step(Action.WAIT)
     if container.running:
@@ -98,93 +100,100 @@ def _ended(task: Assignment, known: Known) -> Step:
     return Step(Action.REMOVE if task.desired >= TaskState.REMOVE else Action.WAIT)
 
 
-def _stopping(known: Known, now: Instant) -> Step:
-    if known.container is not None and known.container.running:
+def _stopping(observed: Known, now: Instant) -> Step:
+    if observed.container is not None and observed.container.running:
         return Step(Action.STOP)
-    return _report(known, now, TaskState.SHUTDOWN, "shutdown", Action.WAIT)
+    return _report(observed, now, TaskState.SHUTDOWN, "shutdown", Action.WAIT)
 
 
-def _absent(task: Assignment, known: Known, now: Instant) -> Step:
+def _absent(task: Assignment, observed: Known, now: Instant) -> Step:
     """No container yet, or no more."""
-    state = known.state(task)
+    state = observed.state(task)
     if state >= TaskState.STARTING:
-        return _fail(known, now, "the container was removed, but not by swarmlet")
+        return _fail(observed, now, "the container was removed, but not by swarmlet")
     if state < TaskState.ACCEPTED:
-        return _report(known, now, TaskState.ACCEPTED, "accepted", Action.WAIT)
+        return _report(observed, now, TaskState.ACCEPTED, "accepted", Action.WAIT)
     if state < TaskState.PREPARING:
-        return _report(known, now, TaskState.PREPARING, "preparing", Action.WAIT)
-    if known.failure is not None:
+        return _report(observed, now, TaskState.PREPARING, "preparing", Action.WAIT)
+    if observed.failure is not None:
         return _report(
-            known, now, TaskState.REJECTED, "preparing", Action.WAIT, err=known.failure.message
+            observed,
+            now,
+            TaskState.REJECTED,
+            "preparing",
+            Action.WAIT,
+            err=observed.failure.message,
         )
-    if known.hold:
+    if observed.hold:
         return Step(Action.WAIT)
-    return Step(Action.PULL if known.image_missing else Action.CREATE)
+    return Step(Action.PULL if observed.image_missing else Action.CREATE)
 
 
-def _created(task: Assignment, known: Known, now: Instant) -> Step:
+def _created(task: Assignment, observed: Known, now: Instant) -> Step:
     """A container that was not started, or could not be."""
-    state = known.state(task)
-    if known.failure is not None:
-        err = f"starting container failed: {known.failure.message}"
-        return _report(known, now, TaskState.FAILED, "starting", Action.WAIT, err=err)
+    state = observed.state(task)
+    if observed.failure is not None:
+        err = f"starting container failed: {observed.failure.message}"
+        return _report(observed, now, TaskState.FAILED, "starting", Action.WAIT, err=err)
     if state < TaskState.READY:
-        return _report(known, now, TaskState.READY, "prepared", Action.WAIT)
-    if task.desired <= TaskState.READY or known.hold or known.slot_busy:
+        return _report(observed, now, TaskState.READY, "prepared", Action.WAIT)
+    if task.desired <= TaskState.READY or observed.hold or observed.slot_busy:
         return Step(Action.WAIT)
     if state < TaskState.STARTING:
-        return _report(known, now, TaskState.STARTING, "starting", Action.START)
+        return _report(observed, now, TaskState.STARTING, "starting", Action.START)
     return Step(Action.START)
 
 
-def _running(task: Assignment, known: Known, now: Instant) -> Step:
+def _running(task: Assignment, observed: Known, now: Instant) -> Step:
     """A container with a process: running, unless its health check has yet to say so."""
-    container = known.container
+    container = observed.container
     match container and container.health:
         case "unhealthy":
             return Step(Action.STOP)
-        case "starting" if known.state(task) > TaskState.STARTING:
+        case "starting" if observed.state(task) > TaskState.STARTING:
             return Step(Action.WAIT)  # it was started again in place
         case "starting":
-            return _report(known, now, TaskState.STARTING, "starting", Action.WAIT)
+            return _report(observed, now, TaskState.STARTING, "starting", Action.WAIT)
         case _:
-            return _report(known, now, TaskState.RUNNING, "started", Action.WAIT, err=known.remark)
+            return _report(
+                observed, now, TaskState.RUNNING, "started", Action.WAIT, err=observed.remark
+            )
 
 
-def _exited(task: Assignment, known: Known, found: Container, now: Instant) -> Step:
-    succeeded = found.exit_code == 0 and not found.error and not found.oom_killed
+def _exited(task: Assignment, observed: Known, container: Container, now: Instant) -> Step:
+    succeeded = container.exit_code == 0 and not container.error and not container.oom_killed
     # What completed a job is never started again, not even if its engine stopped at that time.
-    if known.host_ended and found.health != "unhealthy" and not (task.job and succeeded):
-        should_run = task.desired is TaskState.RUNNING and not (known.hold or known.slot_busy)
+    if observed.host_ended and container.health != "unhealthy" and not (task.job and succeeded):
+        should_run = task.desired is TaskState.RUNNING and not (observed.hold or observed.slot_busy)
         return Step(Action.START if should_run else Action.WAIT)
-    if found.health == "unhealthy":
-        return _fail(known, now, UNHEALTHY)
+    if container.health == "unhealthy":
+        return _fail(observed, now, UNHEALTHY)
     if succeeded:
-        return _report(known, now, TaskState.COMPLETE, "finished", Action.WAIT)
-    return _fail(known, now, _cause(found))
+        return _report(observed, now, TaskState.COMPLETE, "finished", Action.WAIT)
+    return _fail(observed, now, _cause(container))
 
 
-def _cause(found: Container) -> str:
+def _cause(container: Container) -> str:
     """Why a container failed, as Docker words it and a little more."""
-    message = f"task: non-zero exit ({found.exit_code})"
-    if found.error:
-        message += f": {found.error}"
-    if found.oom_killed:
-        limit = f" of {found.memory_limit} bytes" if found.memory_limit else ""
+    message = f"task: non-zero exit ({container.exit_code})"
+    if container.error:
+        message += f": {container.error}"
+    if container.oom_killed:
+        limit = f" of {container.memory_limit} bytes" if container.memory_limit else ""
         message += f": out of memory, its limit{limit} was reached"
     return message
 
 
-def _fail(known: Known, now: Instant, err: str) -> Step:
-    return _report(known, now, TaskState.FAILED, "started", Action.WAIT, err=err)
+def _fail(observed: Known, now: Instant, err: str) -> Step:
+    return _report(observed, now, TaskState.FAILED, "started", Action.WAIT, err=err)
 
 
 def _report(
-    known: Known, now: Instant, state: TaskState, message: str, action: Action, *, err: str = ""
+    observed: Known, now: Instant, state: TaskState, message: str, action: Action, *, err: str = ""
 ) -> Step:
     """Act, and report unless the managers were told: forward only, or the container changed."""
-    last_status = known.status
-    container_status = known.container.status if known.container is not None else None
+    last_status = observed.status
+    container_status = observed.container.status if observed.container is not None else None
     if last_status is not None and (
         last_status.state > state
         or (

@@ -37,13 +37,13 @@ class Answers:
     def __init__(self) -> None:
         self._missed: dict[int, int] = {}
 
-    def take(self, answered: Mapping[int, bool]) -> frozenset[int]:
+    def take(self, replies: Mapping[int, bool]) -> frozenset[int]:
         """Take in a round: returns who was heard before and is silent now.
 
         Who was never heard may have a firewall that lets other packets pass.
         """
         missed: dict[int, int] = {}
-        for number, reachable in answered.items():
+        for number, reachable in replies.items():
             if reachable:
                 missed[number] = 0
             elif number in self._missed:
@@ -55,19 +55,19 @@ class Answers:
 class Lookout:
     """Asks.
 
-    ``alone`` is for how long no manager was there, ``ask`` has all nodes asked, by their numbers,
-    ``tell`` takes those that are silent.
+    ``disconnected_for`` is for how long no manager was there, ``ask`` has all nodes asked, by their
+    numbers, ``on_change`` takes those that are silent.
     """
 
     def __init__(
         self,
-        alone: Callable[[], Seconds],
+        disconnected_for: Callable[[], Seconds],
         ask: Callable[[], Awaitable[Mapping[int, bool]]],
-        tell: Callable[[frozenset[int]], None],
+        on_change: Callable[[frozenset[int]], None],
     ) -> None:
-        self._alone = alone
+        self._alone = disconnected_for
         self._ask = ask
-        self._tell = tell
+        self._tell = on_change
 
     async def run(self) -> NoReturn:
         """Look out until cancelled."""

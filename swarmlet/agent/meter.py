@@ -68,13 +68,13 @@ class Meter:
         engine: Counting,
         *,
         clock: WallClock,
-        read: Read | None = None,
+        reader: Read | None = None,
     ) -> None:
         self._node_id = node_id
         self._running = running
         self._engine = engine
         self._clock = clock
-        self._read = read or _in_thread(KernelCounters())
+        self._read = reader or _in_thread(KernelCounters())
         self._last: Look | None = None
         self._marked: Look | None = None  # where the next sample of the past begins
         self._now: Sample | None = None
@@ -128,34 +128,36 @@ class Meter:
             tasks |= await self._ask_engine(unseen, host.at)
         return running, Look(host, tasks)
 
-    async def _ask_engine(self, unseen: Mapping[str, Process], at: Seconds) -> dict[str, Counters]:
+    async def _ask_engine(
+        self, unseen: Mapping[str, Process], timestamp: Seconds
+    ) -> dict[str, Counters]:
         """What the engine says of containers whose files are not to be seen from here."""
         by_task: dict[str, Counters] = {}
         with trio.move_on_after(ENGINE_WITHIN), suppress(EngineUnavailable):
             for ident, process in unseen.items():
                 with suppress(NotFound, EngineError):  # it has ended meanwhile
                     stats = await self._engine.stats(process.container_id)
-                    by_task[ident] = counters.of_engine(stats, at)
+                    by_task[ident] = counters.of_engine(stats, timestamp)
         return by_task
 
-    def _note(self, look: Look, owners: Mapping[str, str]) -> None:
+    def _note(self, reading: Look, owners: Mapping[str, str]) -> None:
         timestamp = self._clock()
-        self._now = self._sample(timestamp, self._last, look, owners)
-        self._last = look
-        self._marked = self._marked or look
+        self._now = self._sample(timestamp, self._last, reading, owners)
+        self._last = reading
+        self._marked = self._marked or reading
         step = Instant(timestamp - timestamp % PAST_STEP)
-        if self._marked is not look and step != self._step:
-            past = self._sample(step, self._marked, look, owners)
+        if self._marked is not reading and step != self._step:
+            past = self._sample(step, self._marked, reading, owners)
             self._past.append(msgspec.structs.replace(past, tasks={}))
             self._samples += 1
-            self._marked = look
+            self._marked = reading
         self._step = step
         self._looks += 1
         self._news.set()
         self._news = trio.Event()
 
     def _sample(
-        self, at: Instant, before: Look | None, after: Look, owners: Mapping[str, str]
+        self, timestamp: Instant, before: Look | None, after: Look, owners: Mapping[str, str]
     ) -> Sample:
         tasks = {
             ident: counters.between(before.tasks.get(ident) if before else None, task_counters)
@@ -165,7 +167,7 @@ class Meter:
         for ident, usage in tasks.items():
             services[owners[ident]] = services.get(owners[ident], Usage()) + usage
         host = counters.between(before.host if before else None, after.host)
-        return Sample(at=at, nodes={self._node_id: host}, services=services, tasks=tasks)
+        return Sample(at=timestamp, nodes={self._node_id: host}, services=services, tasks=tasks)
 
     @contextmanager
     def watching(self) -> Iterator[Callable[[], Awaitable[NodeUsage]]]:
@@ -198,13 +200,13 @@ class Meter:
 
 
 def _in_thread(kernel: KernelCounters) -> Read:
-    async def read(wanted: Mapping[str, Process]) -> tuple[Counters, dict[str, Counters]]:
-        return await trio.to_thread.run_sync(kernel.read, wanted)
+    async def read(processes: Mapping[str, Process]) -> tuple[Counters, dict[str, Counters]]:
+        return await trio.to_thread.run_sync(kernel.read, processes)
 
     return read
 
 
-def pause(now: Instant, step: Nanos, least: Nanos) -> Seconds:
-    """How long to wait for the next multiple of a step, which is ``least`` away or more."""
-    earliest = now + max(least, SHORTEST)
+def pause(now: Instant, step: Nanos, minimum: Nanos) -> Seconds:
+    """How long to wait for the next multiple of a step, which is ``minimum`` away or more."""
+    earliest = now + max(minimum, SHORTEST)
     return Seconds((-(-earliest // step) * step - now) / SECOND)

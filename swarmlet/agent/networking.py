@@ -320,9 +320,9 @@ class Networking:
                 await trio.sleep(SAVE_EVERY)
 
 
-async def _ready(waited_for: Coroutine[object, object, None]) -> None:
+async def _ready(awaitable: Coroutine[object, object, None]) -> None:
     """Wait for it, but not for ever. Raises EngineUnavailable."""
     with trio.move_on_after(READY_WITHIN):
-        await waited_for
+        await awaitable
         return
     raise EngineUnavailable("this node's network is not ready; the log says why")

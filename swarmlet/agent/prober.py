@@ -69,12 +69,12 @@ class Prober:
         self._clock = clock
         self._checked: dict[str, _Checked] = {}
 
-    def seen(self, found: Container) -> Container:
+    def seen(self, container: Container) -> Container:
         """A container that the engine showed, with the health that it really has."""
-        probe = self._checked.get(found.id)
-        if probe is None or not probe.is_same(found):
-            return found
-        return replace(found, health=probe.health.status)
+        probe = self._checked.get(container.id)
+        if probe is None or not probe.is_same(container):
+            return container
+        return replace(container, health=probe.health.status)
 
     async def run(self, containers: Iterable[Container]) -> None:
         """Check these until they end or are started anew, and no others any more."""
@@ -95,8 +95,8 @@ class Prober:
                 )
                 nursery.start_soon(self._check, probe)
 
-    async def _check(self, checked: "_Checked") -> None:
-        container, check = checked.container, checked.container.check
+    async def _check(self, probe: "_Checked") -> None:
+        container, check = probe.container, probe.container.check
         assert check is not None
         running: str | None = None  # a check that did not end in time, and may still run
         with suppress(NotFound):  # it is gone
@@ -107,8 +107,8 @@ class Prober:
                 except (EngineError, EngineUnavailable):
                     continue  # it is paused, or about to end, or the engine is slow
                 age = Nanos(self._clock() - container.started_at)
-                health = after(checked.health, check, passed=passed, age=age)
-                changed, checked.health = health.status != checked.health.status, health
+                health = after(probe.health, check, passed=passed, age=age)
+                changed, probe.health = health.status != probe.health.status, health
                 if changed:
                     self._changed(container)
 

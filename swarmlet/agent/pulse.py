@@ -60,10 +60,10 @@ class Pulse:
         self._fall_silent(trio.current_time())
         self._doubted.set()
 
-    def failed(self, began: float) -> None:
+    def failed(self, started_at: float) -> None:
         """A look at all containers, begun at that time, failed."""
         if self._silent_since is None and self._blind_since is None:
-            self._blind_since = began
+            self._blind_since = started_at
 
     def seen(self) -> None:
         """A look at all containers succeeded."""

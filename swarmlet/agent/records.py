@@ -40,10 +40,10 @@ def merged(tables: Tables, message: Forwarding) -> Tables:
     )
 
 
-def _merged(table: dict[str, R], changed: tuple[R, ...], gone: tuple[str, ...]) -> dict[str, R]:
-    if not changed and not any(ident in table for ident in gone):
+def _merged(table: dict[str, R], changed: tuple[R, ...], removed: tuple[str, ...]) -> dict[str, R]:
+    if not changed and not any(ident in table for ident in removed):
         return table
     new = table | {record.id: record for record in changed}
-    for ident in gone:
+    for ident in removed:
         new.pop(ident, None)
     return new

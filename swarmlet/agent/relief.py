@@ -24,9 +24,9 @@ def patience(task: Assignment) -> Seconds:
     return Seconds(defaults.drain(task.spec.container) / SECOND)
 
 
-def pause(took: Seconds) -> Seconds:
+def pause(elapsed: Seconds) -> Seconds:
     """How long to wait after a look that took so long."""
-    return Seconds(max(LOOK_EVERY, REST * took))
+    return Seconds(max(LOOK_EVERY, REST * elapsed))
 
 
 def others_serve(tables: Tables, task: Assignment) -> bool:

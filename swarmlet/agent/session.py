@@ -207,7 +207,7 @@ class NodeSide(Protocol):
 class AgentSession:
     """Keeps one session with whichever manager leads.
 
-    ``noted`` says which addresses to try beside those that managers name: theirs may be old.
+    ``saved_addrs`` says which addresses to try beside those that managers name: theirs may be old.
     """
 
     def __init__(
@@ -215,12 +215,12 @@ class AgentSession:
         node: NodeSide,
         *,
         managers: Sequence[Peer],
-        noted: Callable[[], Sequence[str]] = tuple,
+        saved_addrs: Callable[[], Sequence[str]] = tuple,
         rng: Rng,
     ) -> None:
         self._node = node
         self._managers = list(managers)
-        self._noted = noted
+        self._noted = saved_addrs
         self._told: dict[str, str] = {}
         self._dialling = trio.CancelScope()
         self._rng = rng
@@ -539,16 +539,16 @@ class AgentSession:
             await channel.send(await self._reporter.next())
 
     async def _send_descriptions(
-        self, channel: Channel[FromManager], known: NodeDescription
+        self, channel: Channel[FromManager], last_sent: NodeDescription
     ) -> None:
         while True:
             with trio.move_on_after(DESCRIBE_AGAIN):
                 await self._changed.wait()
             self._changed = trio.Event()
             description = await self._node.describe()
-            if description != known:
+            if description != last_sent:
                 await channel.send(Described(description=description))
-                known = description
+                last_sent = description
 
     async def _answer_probe(self, channel: Channel[FromManager], request: ProbeRequest) -> None:
         healthy = await self._node.finds_fit(request.node_id, request.addr)
@@ -562,11 +562,11 @@ async def _answer(channel: Channel[FromManager]) -> FromManager:
     raise ConnectionLost(f"{channel.peer} does not answer hello")
 
 
-def _refusal(refused: Refused) -> SwarmletError:
+def _refusal(refusal: Refused) -> SwarmletError:
     """What a refusal means: who was removed, or is a copy, has to let its tasks go."""
-    if refused.code in {NodeRemoved.code, IdentityInUse.code}:
-        return NodeRemoved(refused.message)
-    return RemoteProtocolError(f"the manager refuses this session: {refused.message}")
+    if refusal.code in {NodeRemoved.code, IdentityInUse.code}:
+        return NodeRemoved(refusal.message)
+    return RemoteProtocolError(f"the manager refuses this session: {refusal.message}")
 
 
 def _seconds(period: Nanos) -> float:

@@ -61,9 +61,11 @@ class Storage:
             )
             return []
 
-    def save(self, kept: list[Kept]) -> None:
+    def save(self, records: list[Kept]) -> None:
         """Replace the file atomically; it is on disk when this returns. Raises DiskFailed."""
-        public = [replace(record, task=replace(record.task, registry_auth="")) for record in kept]
+        public = [
+            replace(record, task=replace(record.task, registry_auth="")) for record in records
+        ]
         durable.keep_file(self.path, bytes([VERSION]) + _ENCODER.encode(public))
 
 

@@ -51,7 +51,7 @@ def own_subnets() -> tuple[str, ...]:
     except (OSError, UnicodeDecodeError):
         return ()
     # A bridge that comes or goes has an address for a moment, and no route.
-    return subnets(routes, trie, ours=before | _own_bridges())
+    return subnets(routes, trie, bridge_addresses=before | _own_bridges())
 
 
 def _own_bridges() -> set[ipaddress.IPv4Address]:
@@ -96,10 +96,13 @@ def among_nodes(trie: str) -> tuple[str, ...]:
 
 
 def subnets(
-    routes: str, trie: str, *, ours: Collection[ipaddress.IPv4Address] = ()
+    routes: str, trie: str, *, bridge_addresses: Collection[ipaddress.IPv4Address] = ()
 ) -> tuple[str, ...]:
-    """Read ``/proc/net/route`` and ``/proc/net/fib_trie``. ``ours`` are addresses of overlays."""
-    overlays = [ipaddress.IPv4Network(address) for address in ours]
+    """Read ``/proc/net/route`` and ``/proc/net/fib_trie``.
+
+    ``bridge_addresses`` are addresses of overlays.
+    """
+    overlays = [ipaddress.IPv4Network(address) for address in bridge_addresses]
     networks: list[ipaddress.IPv4Network] = []
     for interface, network, gateway in _routes(routes.splitlines()[1:_LINES]):
         if interface.startswith(_OURS):

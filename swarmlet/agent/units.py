@@ -16,9 +16,9 @@ from swarmlet.rpc.messages import Assignment
 class Unit:
     """One task: what is known of it, and its supervisor's alarm clock."""
 
-    def __init__(self, task: Assignment, known: Known, *, seen_in: str = "") -> None:
+    def __init__(self, task: Assignment, observed: Known, *, seen_in: str = "") -> None:
         self.task = task
-        self.known = known
+        self.known = observed
         self.seen_in = seen_in  # the engine's incarnation under which its container last ran
         self.gone = False
         self.stale = False  # the engine hinted at a change of the container: inspect it

@@ -102,12 +102,12 @@ class EngineWatch:
         if container is None or container.task_id == unit.task.task_id:
             self.see(unit, container)
 
-    def see(self, unit: Unit, found: Container | None) -> None:
+    def see(self, unit: Unit, container: Container | None) -> None:
         """Take over what the engine showed of a unit's container; None: there is none."""
-        found = self._prober.seen(found) if found else None
-        unit.learn(container=found)
-        self._see_process(unit, found)
-        if found is not None and found.running:
+        container = self._prober.seen(container) if container else None
+        unit.learn(container=container)
+        self._see_process(unit, container)
+        if container is not None and container.running:
             unit.learn(host_ended=False)
             if unit.seen_in != self._incarnation.name:
                 unit.seen_in = self._incarnation.name
@@ -121,15 +121,15 @@ class EngineWatch:
         """Its container is about to get a process; returns whether it had lost one."""
         return self._set_halted(unit, halted=False)
 
-    def _see_process(self, unit: Unit, found: Container | None) -> None:
-        if found is None or found.created:
+    def _see_process(self, unit: Unit, container: Container | None) -> None:
+        if container is None or container.created:
             return
-        if not found.running:
+        if not container.running:
             self._set_halted(unit, halted=True)
-        elif not unit.stale and found.pid != unit.ended_pid:
+        elif not unit.stale and container.pid != unit.ended_pid:
             # Else it may have ended since the engine was asked, or the engine does not know yet.
             self._set_halted(unit, halted=False)
-            self._watch_process(unit, found)
+            self._watch_process(unit, container)
 
     def _set_halted(self, unit: Unit, *, halted: bool) -> bool:
         if unit.halted is halted:
@@ -138,28 +138,28 @@ class EngineWatch:
         self._halted(unit)
         return True
 
-    def _watch_process(self, unit: Unit, found: Container) -> None:
-        if self._nursery is not None and unit.watched_pid != found.pid:
-            unit.watched_pid = found.pid
-            self._nursery.start_soon(self._await_end, unit, found)
-            if found.check is not None and not self._checked_by_engine:
-                self._nursery.start_soon(self._check_when_due, unit, found)
+    def _watch_process(self, unit: Unit, container: Container) -> None:
+        if self._nursery is not None and unit.watched_pid != container.pid:
+            unit.watched_pid = container.pid
+            self._nursery.start_soon(self._await_end, unit, container)
+            if container.check is not None and not self._checked_by_engine:
+                self._nursery.start_soon(self._check_when_due, unit, container)
 
-    async def _await_end(self, unit: Unit, found: Container) -> None:
+    async def _await_end(self, unit: Unit, container: Container) -> None:
         """Nothing follows for the task: why it ended only the engine can tell."""
-        if await processes.ended(found.pid, found.id):
-            unit.ended_pid = found.pid
-            if unit.known.container is not None and unit.known.container.pid == found.pid:
+        if await processes.ended(container.pid, container.id):
+            unit.ended_pid = container.pid
+            if unit.known.container is not None and unit.known.container.pid == container.pid:
                 self._set_halted(unit, halted=True)
 
-    async def _check_when_due(self, unit: Unit, found: Container) -> None:
+    async def _check_when_due(self, unit: Unit, container: Container) -> None:
         """Have the engine check a container's health as long as it has this process."""
 
         def runs() -> bool:
             current = unit.known.container
-            return current is not None and current.running and current.pid == found.pid
+            return current is not None and current.running and current.pid == container.pid
 
-        await check_when_due(self._engine, found, runs=runs)
+        await check_when_due(self._engine, container, runs=runs)
 
     # --- all containers -------------------------------------------------------------------------
 
@@ -250,9 +250,9 @@ class EngineWatch:
         if self._nursery is not None:
             self._nursery.start_soon(self._check_health, forgotten, self._checking)
 
-    async def _check_health(self, of: list[Container], scope: trio.CancelScope) -> None:
+    async def _check_health(self, containers: list[Container], scope: trio.CancelScope) -> None:
         with scope:
-            await self._prober.run(of)
+            await self._prober.run(containers)
 
     def _health_changed(self, container: Container) -> None:
         if unit := self._units.get(container.task_id):
@@ -282,7 +282,7 @@ class EngineWatch:
             raise failures[0]
         return containers
 
-    def _attribute_deaths(self, found: dict[str, Container]) -> None:
+    def _attribute_deaths(self, containers: dict[str, Container]) -> None:
         """Note which tasks went down with the host or the engine, and for no fault of their own."""
         deaths = [
             Death(
@@ -291,7 +291,7 @@ class EngineWatch:
                 finished_at=container.finished_at,
                 seen_in=unit.seen_in,
             )
-            for task_id, container in found.items()
+            for task_id, container in containers.items()
             if not (container.running or container.created)
             and (unit := self._units.get(task_id)) is not None
             and not unit.known.state(unit.task).ended

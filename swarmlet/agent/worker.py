@@ -62,7 +62,7 @@ class Worker:
         engine: Engine,
         storage: Storage,
         report: Report,
-        places: Places,
+        endpoints: Places,
         files: Files,
         *,
         clock: WallClock,
@@ -74,7 +74,7 @@ class Worker:
     ) -> None:
         self.parallel = parallel
         self._report = report
-        self._places = places
+        self._places = endpoints
         self._files = files
         self._awaits_leader = awaits_leader
         self._engine_back = engine_back
@@ -98,7 +98,7 @@ class Worker:
         self._supervisor = Supervisor(
             self._units,
             self._watch,
-            Actions(engine, self._watch, places, files, self._keeper, calls=calls),
+            Actions(engine, self._watch, endpoints, files, self._keeper, calls=calls),
             publish=self._publish,
             clock=clock,
             rng=rng,
@@ -197,14 +197,14 @@ class Worker:
             self._supervisor.release()
         self._keeper.changed()
 
-    def _remember(self, kept: Kept) -> None:
+    def _remember(self, record: Kept) -> None:
         """Take over what was on disk; a manager may have spoken before."""
-        unit = self._units.get(kept.task.task_id)
+        unit = self._units.get(record.task.task_id)
         if unit is not None:
-            unit.learn(status=kept.status)
-            unit.seen_in = kept.seen_in
+            unit.learn(status=record.status)
+            unit.seen_in = record.seen_in
             return
-        unit = Unit(kept.task, Known(status=kept.status), seen_in=kept.seen_in)
+        unit = Unit(record.task, Known(status=record.status), seen_in=record.seen_in)
         self._units.add(unit)
         if self._told.is_set():
             self._dismiss(unit)
@@ -236,10 +236,10 @@ class Worker:
         if self._told.is_set():
             self._adopt_strangers()
 
-    def _adopt_strangers(self, named: Collection[str] = ()) -> None:
+    def _adopt_strangers(self, assigned_ids: Collection[str] = ()) -> None:
         """Containers of tasks that a full assignment does not name: stop and remove them."""
         for task_id, unit in list(self._units.strangers.items()):
-            if task_id in named:
+            if task_id in assigned_ids:
                 continue
             del self._units.strangers[task_id]
             self._units.add(unit)

@@ -38,17 +38,17 @@ class Named(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 def with_changed_networks(
-    spec: ServiceSpec, named: Named, stored: ServiceSpec, view: View
+    spec: ServiceSpec, resolved: Named, stored: ServiceSpec, view: View
 ) -> ServiceSpec:
     """The spec with its networks in the place where the client changed them, if it names both.
 
     Where it changed both, they stay as they came, and those of the template count.
     """
-    if named.networks is None or named.task_template.networks is None:
+    if resolved.networks is None or resolved.task_template.networks is None:
         return spec
     service_networks, within = (
-        _known(view, named.networks),
-        _known(view, named.task_template.networks),
+        _known(view, resolved.networks),
+        _known(view, resolved.task_template.networks),
     )
     service_changed, changed = (
         service_networks != _known(view, stored.networks),
@@ -85,15 +85,15 @@ async def with_network_ids(call: Call, spec: ServiceSpec) -> ServiceSpec:
     return spec
 
 
-async def _id_of(call: Call, wanted: str) -> str:
-    if wanted in NODE_LOCAL:
-        return wanted
+async def _id_of(call: Call, reference: str) -> str:
+    if reference in NODE_LOCAL:
+        return reference
     view = await fresh_view(call)
-    network = find_network(view, wanted)
+    network = find_network(view, reference)
     if network is not None:
         return network.id
     try:
-        engine_network = await EngineNetworks(call).named(wanted)
+        engine_network = await EngineNetworks(call).named(reference)
     except EngineUnavailable:
         engine_network = None
     if engine_network is not None and engine_network["Name"] in NODE_LOCAL:
@@ -101,7 +101,7 @@ async def _id_of(call: Call, wanted: str) -> str:
     if engine_network is not None and not network_shapes.is_copy(engine_network):
         raise NotAllowed(wording.NOT_FOR_SERVICES.format(name=engine_network["Name"]))
     raise NotFound(
-        f"network {wanted} not found",
-        advice=f"swarmlet network ls lists the networks; swarmlet network create {wanted} creates "
-        "this one",
+        f"network {reference} not found",
+        advice=f"swarmlet network ls lists the networks; swarmlet network create {reference} "
+        "creates this one",
     )

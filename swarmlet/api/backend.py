@@ -132,7 +132,7 @@ class ClusterUsage(Protocol):
         """What nodes and services used in the last minutes, by time."""
         ...
 
-    def now(self, at: Instant) -> Sample:
+    def now(self, timestamp: Instant) -> Sample:
         """What is used, by all nodes that answer."""
         ...
 
@@ -264,7 +264,7 @@ class Backend(Protocol):
         """Forget a node; refuses one that is up, or a manager, as the Engine API does."""
         ...
 
-    async def overlay(self, wanted: str) -> NetworkRecord | None:
+    async def overlay(self, reference: str) -> NetworkRecord | None:
         """The network of the cluster that has this name or identifier, by what managers know.
 
         Raises Unavailable when none answers.

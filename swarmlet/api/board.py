@@ -79,19 +79,19 @@ class _Telling:
             if sampled:
                 tick = trio.current_time() + TICK
             if change or sampled:
-                line = self._line(change, usage if sampled else None, whole=was_reset)
+                line = self._line(change, usage if sampled else None, full=was_reset)
                 await streaming.send(self._call, line)
             await trio.sleep(PACE)
 
-    def _line(self, change: Change, usage: ClusterUsage | None, *, whole: bool) -> Fragments:
+    def _line(self, change: Change, usage: ClusterUsage | None, *, full: bool) -> Fragments:
         """What is news, as an encoded :class:`Board`."""
         view, raft = self._backend.view(), self._backend.raft()
-        change = everything(view) if whole else change
+        change = everything(view) if full else change
         delta = self._tables.news(view, change, self._backend.manager_health())
         previous_raft, self._raft = self._raft, raft
         head = Board(
             at=self._backend.now(),
-            whole=whole,
+            whole=full,
             cluster=cluster_of(self._backend).spec.name or "default",
             doubt=stale_reason(self._backend) or self._doubt,
             raft=None if raft == previous_raft else raft,
@@ -99,7 +99,7 @@ class _Telling:
         body = {
             "rows": json_object({table: json_array(rows) for table, rows in delta.rows.items()}),
             "gone": delta.gone,
-            "samples": json_array(self._samples(usage, with_past=whole) if usage else ()),
+            "samples": json_array(self._samples(usage, with_past=full) if usage else ()),
             "events": json_array(self._events(view, delta.troubled)),
         }
         yield from json_object(msgspec.to_builtins(head) | body)
@@ -110,9 +110,9 @@ class _Telling:
             yield from usage.past()
         yield usage.now(self._backend.now())
 
-    def _events(self, view: View, troubled: list[Task]) -> Iterator[Happening | None]:
+    def _events(self, view: View, problem_tasks: list[Task]) -> Iterator[Happening | None]:
         events = self._told(view)
-        for task in troubled:
+        for task in problem_tasks:
             events.append(happenings.of_task(task, view))
             if len(events) > 2 * MOST_EVENTS:
                 events = _newest(events)

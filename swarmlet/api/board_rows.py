@@ -11,37 +11,37 @@ from swarmlet.model.specs import PortConfig, Resources, Role, ServiceSpec
 from swarmlet.state.store import View
 
 
-def node(of: Node, health: ManagerHealth | None) -> NodeRow:
+def node(node: Node, health: ManagerHealth | None) -> NodeRow:
     """A node; ``health`` is that of a manager, if Raft has it."""
-    description = of.description
+    description = node.description
     resources = description.resources if description else Resources()
     return NodeRow(
-        id=of.id,
-        name=of.hostname or of.id,
-        role=of.spec.role,
-        state=of.status.state,
-        availability=of.spec.availability,
-        manager=of.role is Role.MANAGER,
+        id=node.id,
+        name=node.hostname or node.id,
+        role=node.spec.role,
+        state=node.status.state,
+        availability=node.spec.availability,
+        manager=node.role is Role.MANAGER,
         leader=health is not None and health.leader,
         reachable=health is not None and health.reachable,
-        message=of.status.message,
-        addr=of.status.addr,
+        message=node.status.message,
+        addr=node.status.addr,
         engine=description.engine_version if description else "",
         nano_cpus=resources.nano_cpus,
         memory=resources.memory_bytes,
-        labels=of.spec.labels,
+        labels=node.spec.labels,
     )
 
 
-def service(of: Service, health: Health) -> ServiceRow:
+def service(service: Service, health: Health) -> ServiceRow:
     """A service."""
-    spec, before, update = of.spec, of.previous_spec, of.update_status
+    spec, before, update = service.spec, service.previous_spec, service.update_status
     counts, reason = health.counts, health.main_reason
     return ServiceRow(
-        id=of.id,
+        id=service.id,
         name=spec.name,
         mode=_mode(spec),
-        wanted=total(of, counts) if spec.is_job else counts.wanted,
+        wanted=total(service, counts) if spec.is_job else counts.wanted,
         health=HealthSummary(
             running=counts.running,
             completed=counts.completed,
@@ -51,14 +51,14 @@ def service(of: Service, health: Health) -> ServiceRow:
             reason=reason.message if reason else "",
         ),
         image=short_image(spec.task_template.container.image),
-        version=of.written or of.version,
-        created=of.created_at,
+        version=service.written or service.version,
+        created=service.created_at,
         stack=spec.labels.get(STACK_LABEL, ""),
         before=short_image(before.task_template.container.image) if before else "",
         update=update.state if update else "",
         message=update.message if update else "",
-        ports=tuple(_port(port) for port in of.ports or spec.ports),
-        networks=tuple(attachment.network_id for attachment in of.attachments),
+        ports=tuple(_port(port) for port in service.ports or spec.ports),
+        networks=tuple(attachment.network_id for attachment in service.attachments),
     )
 
 
@@ -78,42 +78,42 @@ def _port(port: PortConfig) -> str:
     return f"{text} host" if port.publish_mode == "host" else text
 
 
-def task(of: Task, template: Template | None) -> TaskRow:
+def task(task: Task, template: Template | None) -> TaskRow:
     """A task; ``template`` is that of its service, None if that was removed."""
-    limits = of.spec.limits
+    limits = task.spec.limits
     return TaskRow(
-        id=of.id,
-        service=of.service_id,
-        state=of.status.state.word,
-        desired=of.goal.word,
-        since=_since(of),
-        created=of.created_at,
-        node=of.node_id,
-        slot=of.number,
-        image=short_image(of.spec.container.image),
-        error=of.status.err,
-        current=template is not None and template.fits(of),
+        id=task.id,
+        service=task.service_id,
+        state=task.status.state.word,
+        desired=task.goal.word,
+        since=_since(task),
+        created=task.created_at,
+        node=task.node_id,
+        slot=task.number,
+        image=short_image(task.spec.container.image),
+        error=task.status.err,
+        current=template is not None and template.fits(task),
         nano_cpus=limits.nano_cpus,
         memory=limits.memory_bytes,
     )
 
 
-def _since(of: Task) -> Instant:
+def _since(task: Task) -> Instant:
     """When it reached its state: of the two that last, when managers heard of it."""
-    state = of.status.state
-    timestamp = of.running_at if state is TaskState.RUNNING else of.ended_at
-    return timestamp or of.status.at
+    state = task.status.state
+    timestamp = task.running_at if state is TaskState.RUNNING else task.ended_at
+    return timestamp or task.status.at
 
 
-def network(of: Network, view: View) -> NetworkRow:
+def network(network: Network, view: View) -> NetworkRow:
     """A network."""
     return NetworkRow(
-        id=of.id,
-        name=of.spec.name,
-        subnet=of.subnet,
-        taken=view.taken_addresses(of.id),
-        ingress=of.spec.ingress,
-        internal=of.spec.internal,
-        attachable=of.spec.attachable,
-        encrypted=of.spec.encrypted,
+        id=network.id,
+        name=network.spec.name,
+        subnet=network.subnet,
+        taken=view.taken_addresses(network.id),
+        ingress=network.spec.ingress,
+        internal=network.spec.internal,
+        attachable=network.spec.attachable,
+        encrypted=network.spec.encrypted,
     )

@@ -57,7 +57,7 @@ class Tables:
         return delta
 
     def _differing(
-        self, table: str, rows: Iterable[Row | str | None], gone: dict[str, list[str]]
+        self, table: str, rows: Iterable[Row | str | None], removed: dict[str, list[str]]
     ) -> RowStream:
         """Compare rows with those that were sent. A bare identifier is of a deleted object."""
         hashes = self._hashes[table]
@@ -69,11 +69,11 @@ class Tables:
                     yield msgspec.Raw(encoded)
                     continue
             elif row is not None and hashes.pop(row, None) is not None:
-                gone.setdefault(table, []).append(row)
+                removed.setdefault(table, []).append(row)
             yield None
 
     def _tasks(
-        self, view: View, change: Change, troubled: list[Task]
+        self, view: View, change: Change, problem_tasks: list[Task]
     ) -> Iterator[Row | str | None]:
         dirty, template = set(change.tasks), cache(partial(template_of, view))
         for tasks in self._affected_tasks(view, change):
@@ -89,7 +89,7 @@ class Tables:
                 self._errors[ident] = row.state
                 # Other words in the same state are no news: nodes come and go while a task waits.
                 if row.state != before:
-                    troubled.append(task)
+                    problem_tasks.append(task)
             yield row
 
     def _affected_tasks(self, view: View, change: Change) -> Iterator[Iterable[Task]]:

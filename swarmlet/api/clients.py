@@ -84,7 +84,7 @@ async def _create(call: Call, body: CreateBody) -> Answer:
         )
     lifetime = Nanos(body.life or DEFAULT_LIFE)
     request = body.signing_request.encode()
-    cert = access.issue_client(cluster, request, body.name, now=now, life=lifetime)
+    cert = access.issue_client(cluster, request, body.name, now=now, lifetime=lifetime)
     client = ApiClient(
         name=body.name,
         serial=access.serial_of_pem(cert),

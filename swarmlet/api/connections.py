@@ -49,11 +49,11 @@ async def of_service(call: Call) -> Answer:
 
 
 async def _ask(
-    backend: Backend, node_id: str, tasks: list[str], counted: dict[str, int], silent: list[str]
+    backend: Backend, node_id: str, tasks: list[str], counts: dict[str, int], silent: list[str]
 ) -> None:
     try:
         with trio.fail_after(ANSWERED_WITHIN):
-            counted |= await backend.connections(node_id, tasks)
+            counts |= await backend.connections(node_id, tasks)
     except (SwarmletError, trio.TooSlowError) as exc:
         log.info("connections-not-known", node=node_id, reason=str(exc))
         silent.append(node_id)

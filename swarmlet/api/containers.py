@@ -91,10 +91,10 @@ def _places(container: Json) -> Json:
     return (container.get("NetworkSettings") or {}).get("Networks") or {}
 
 
-def _of_engine(wanted: filters.Filters, copies: Mapping[str, str]) -> str:
+def _of_engine(criteria: filters.Filters, copies: Mapping[str, str]) -> str:
     """Filters of containers as the engine understands them."""
     ids = {original: copy for copy, original in copies.items()}
-    rest = {name: values for name, values in wanted.items() if name != "is-task"}
+    rest = {name: values for name, values in criteria.items() if name != "is-task"}
     if "network" in rest:
         rest["network"] = tuple(ids.get(value, value) for value in rest["network"])
     return msgspec.json.encode(rest).decode()
@@ -151,17 +151,17 @@ async def create(call: Call) -> Answer | None:
 
 
 async def _create(
-    call: Call, own: Json, further: Mapping[str, Json], warnings: list[str]
+    call: Call, body: Json, extra_endpoints: Mapping[str, Json], warnings: list[str]
 ) -> Answer:
     """Have the engine create the container, and connect it to further networks.
 
     Raises EngineError when there is none then.
     """
-    answer = await call.ask_engine("POST", f"/containers/create?{urlencode(call.query)}", own)
+    answer = await call.ask_engine("POST", f"/containers/create?{urlencode(call.query)}", body)
     created = msgspec.json.decode(answer.body)
     container_id = quote(str(created["Id"]), safe="")
     try:
-        for name, config in further.items():
+        for name, config in extra_endpoints.items():
             connected = {"Container": container_id, "EndpointConfig": config}
             await call.ask_engine("POST", f"/networks/{quote(name, safe='')}/connect", connected)
     except SwarmletError:
@@ -286,20 +286,20 @@ def _demand_attachable(network: NetworkRecord) -> None:
         raise NotAllowed(wording.NOT_ATTACHABLE.format(name=network.name))
 
 
-async def _overlay(call: Call, wanted: str) -> NetworkRecord | None:
+async def _overlay(call: Call, reference: str) -> NetworkRecord | None:
     """The network of the cluster that a user means; None for one of the engine's."""
-    network = await networks.find(call, wanted)
+    network = await networks.find(call, reference)
     if isinstance(network, Network):
         return forwarding.network(network)
-    if call.backend.local().state == "inactive" or await _is_of_engine(call, wanted):
+    if call.backend.local().state == "inactive" or await _is_of_engine(call, reference):
         return None
     # On a worker, which may not have heard of it yet. A copy may be of one that is gone.
-    return await call.backend.overlay(wanted)
+    return await call.backend.overlay(reference)
 
 
-async def _is_of_engine(call: Call, wanted: str) -> bool:
+async def _is_of_engine(call: Call, reference: str) -> bool:
     try:
-        engine_network = await EngineNetworks(call).named(wanted)
+        engine_network = await EngineNetworks(call).named(reference)
     except EngineUnavailable:
         return True  # it will say so itself
     return engine_network is not None and not network_shapes.is_copy(engine_network)

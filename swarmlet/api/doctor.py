@@ -41,24 +41,24 @@ async def _checked(call: Call, *, fix: bool) -> Answer:
     return Answer(_shape(node_id, check))
 
 
-def _shape(node_id: str, found: NodeCheck) -> Json:
+def _shape(node_id: str, check: NodeCheck) -> Json:
     return {
         "NodeID": node_id,
-        "ClockOffset": found.offset / SECOND,
-        "Differences": found.differences,
-        "MoreDifferences": found.more,
-        "Repaired": found.repaired,
-        "Failure": found.failure,
-        "Unmade": found.unmade,
-        "Problems": found.problems,
-        "Resolver": found.resolver,
-        "Refusals": [{"Chain": r.chain, "Traffic": r.traffic.value} for r in found.refusals],
-        "Suspects": found.suspects,
-        "Engine": found.engine,
-        "MTU": found.mtu,
-        "DataPathPort": found.data_port,
-        "ControlPort": found.control_port,
-        "EncryptedPorts": lane_ports(found.data_port),
+        "ClockOffset": check.offset / SECOND,
+        "Differences": check.differences,
+        "MoreDifferences": check.more,
+        "Repaired": check.repaired,
+        "Failure": check.failure,
+        "Unmade": check.unmade,
+        "Problems": check.problems,
+        "Resolver": check.resolver,
+        "Refusals": [{"Chain": r.chain, "Traffic": r.traffic.value} for r in check.refusals],
+        "Suspects": check.suspects,
+        "Engine": check.engine,
+        "MTU": check.mtu,
+        "DataPathPort": check.data_port,
+        "ControlPort": check.control_port,
+        "EncryptedPorts": lane_ports(check.data_port),
         "Peers": [
             {
                 "NodeID": peer.id,
@@ -69,6 +69,6 @@ def _shape(node_id: str, found: NodeCheck) -> Json:
                 "Encrypted": peer.encrypted.value,
                 "Heard": peer.heard.value,
             }
-            for peer in found.peers
+            for peer in check.peers
         ],
     }

@@ -20,34 +20,36 @@ class EngineNetworks:
     def __init__(self, call: Call) -> None:
         self._call = call
 
-    async def listing(self, wanted: str) -> list[Json]:
+    async def listing(self, filter_json: str) -> list[Json]:
         """The networks that match a client's ``filters``, copies included."""
-        return msgspec.json.decode(await self._ask("", wanted), type=list[Json])
+        return msgspec.json.decode(await self._ask("", filter_json), type=list[Json])
 
     async def copies(self) -> list[Json]:
         """The overlays that this engine knows."""
         return await self.listing(msgspec.json.encode(_COPIES).decode())
 
-    async def named(self, wanted: str) -> Json | None:
+    async def named(self, reference: str) -> Json | None:
         """The network that the engine finds by identifier, name or the start of an identifier."""
         try:
-            raw = await self._ask("/" + quote(wanted, safe=""))
+            raw = await self._ask("/" + quote(reference, safe=""))
         except EngineError as exc:
             if exc.status < 500:
                 return None
             raise
         return msgspec.json.decode(raw, type=Json)
 
-    async def copy(self, wanted: str) -> Json | None:
+    async def copy(self, reference: str) -> Json | None:
         """The overlay that a worker's user means: by its identifier in the cluster, or its name."""
         copies = await self.copies()
-        exact = [c for c in copies if wanted in {shapes.original(c), c["Name"], c["Id"]}]
-        matches = exact or [c for c in copies if wanted and shapes.original(c).startswith(wanted)]
+        exact = [c for c in copies if reference in {shapes.original(c), c["Name"], c["Id"]}]
+        matches = exact or [
+            c for c in copies if reference and shapes.original(c).startswith(reference)
+        ]
         if len(matches) > 1:
-            raise InvalidInput(f"network {wanted} is ambiguous ({len(matches)} matches found)")
+            raise InvalidInput(f"network {reference} is ambiguous ({len(matches)} matches found)")
         return matches[0] if matches else None
 
-    async def _ask(self, path: str, wanted: str = "") -> bytes:
-        query = f"?filters={quote(wanted)}" if wanted else ""
+    async def _ask(self, path: str, filter_json: str = "") -> bytes:
+        query = f"?filters={quote(filter_json)}" if filter_json else ""
         target = await self._call.engine_path(f"/networks{path}{query}")
         return (await self._call.engine.get(target)).body

@@ -115,14 +115,14 @@ class _Telling:
     """One client that listens."""
 
     def __init__(
-        self, call: Call, asked: Wanted, chronicle: Chronicle | None, now: Instant
+        self, call: Call, options: Wanted, event_log: Chronicle | None, now: Instant
     ) -> None:
         self.engine = EngineEvents(call)
         self.form = form(call)
         self._call = call
-        self._asked = asked
-        self._chronicle = chronicle
-        self._known = chronicle.page() if chronicle else None
+        self._asked = options
+        self._chronicle = event_log
+        self._known = event_log.page() if event_log else None
         self._now = now
         self._sending = trio.Lock()
         self._half_sent = False
@@ -147,11 +147,11 @@ class _Telling:
         if self._half_sent:
             raise AnswerCut("the client's time limit ended before it had read an event")
 
-    async def _send(self, told: Told) -> None:
+    async def _send(self, event: Told) -> None:
         async with self._sending:
             self._half_sent = True
             separator = b"\x1e" if self.form == _SEQUENCE else b""
-            await self._call.exchange.send(separator + told.line + b"\n")
+            await self._call.exchange.send(separator + event.line + b"\n")
             self._half_sent = False
 
     async def _follow_engine(self) -> None:
@@ -174,14 +174,14 @@ class _Telling:
             last_reason = reason
             await trio.sleep(RETRY)
 
-    async def _follow_cluster(self, chronicle: Chronicle, place: int) -> None:
-        while self._call.backend.chronicle() is chronicle:
-            page = chronicle.page(place)
-            if page.first != place:
+    async def _follow_cluster(self, event_log: Chronicle, cursor: int) -> None:
+        while self._call.backend.chronicle() is event_log:
+            page = event_log.page(cursor)
+            if page.first != cursor:
                 raise AnswerCut("the client reads events more slowly than they happen")
             for event in self._asked.told(page.events):
                 await self._send(event)
-            place = page.end
+            cursor = page.end
             if not page.events:
-                await chronicle.wait()
+                await event_log.wait()
         raise AnswerCut("this node is no longer a manager")

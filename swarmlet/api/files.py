@@ -51,14 +51,14 @@ class Files(Generic[_F]):
         *,
         find: Callable[[View, str], _F],
         table: Callable[[View], Lookup[_F]],
-        read: Callable[[bytes, str], _F],
+        decode: Callable[[bytes, str], _F],
         problems: Callable[[_F], list[Problem]],
         put: Callable[[_F, int], AnyCommand],
         delete: Callable[[str], AnyCommand],
     ) -> None:
         self._find: Callable[[View, str], _F] = find
         self._table: Callable[[View], Lookup[_F]] = table
-        self._read: Callable[[bytes, str], _F] = read
+        self._read: Callable[[bytes, str], _F] = decode
         self._problems: Callable[[_F], list[Problem]] = problems
         self._put: Callable[[_F, int], AnyCommand] = put
         self._delete = delete
@@ -146,7 +146,7 @@ def _config(raw: bytes, ident: str) -> Config:
 SECRETS: Final = Files(
     find=find_secret,
     table=lambda view: view.secrets,
-    read=_secret,
+    decode=_secret,
     problems=lambda secret: secret_problems(secret.spec, secret.data),
     put=lambda secret, expect: PutSecret(secret=secret, expect=expect),
     delete=lambda ident: DeleteSecret(id=ident),
@@ -155,7 +155,7 @@ SECRETS: Final = Files(
 CONFIGS: Final = Files(
     find=find_config,
     table=lambda view: view.configs,
-    read=_config,
+    decode=_config,
     problems=lambda config: config_problems(config.spec, config.data),
     put=lambda config, expect: PutConfig(config=config, expect=expect),
     delete=lambda ident: DeleteConfig(id=ident),

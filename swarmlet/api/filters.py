@@ -36,10 +36,10 @@ _MODES: Final = frozenset({"replicated", "global", "replicated-job", "global-job
 _DESIRED: Final = {state.word: state for state in TaskState}
 
 
-def parse(text: str, known: frozenset[str] | None = None) -> Filters:
+def parse(text: str, allowed: frozenset[str] | None = None) -> Filters:
     """Read ``{"name": {"a": true}}`` (Go clients) or ``{"name": ["a"]}`` (all others).
 
-    ``known`` None: any name will do.
+    ``allowed`` None: any name will do.
     """
     if not text:
         return {}
@@ -49,27 +49,27 @@ def parse(text: str, known: frozenset[str] | None = None) -> Filters:
         raise InvalidInput(f"invalid filter: {exc}") from exc
     if not isinstance(raw, dict):
         raise InvalidInput("invalid filter: an object is needed")
-    unknown = sorted(set(raw) - known) if known is not None else ()
+    unknown = sorted(set(raw) - allowed) if allowed is not None else ()
     if unknown:
         raise InvalidInput(f"Invalid filter '{unknown[0]}'")
     return {name: _values(name, raw_values) for name, raw_values in raw.items()}
 
 
-def _values(name: str, given: object) -> tuple[str, ...]:
-    if not isinstance(given, dict | list) or not all(isinstance(v, str) for v in given):
+def _values(name: str, raw_values: object) -> tuple[str, ...]:
+    if not isinstance(raw_values, dict | list) or not all(isinstance(v, str) for v in raw_values):
         raise InvalidInput(f"Invalid filter '{name}': names or a list of names is needed")
-    return tuple(given)
+    return tuple(raw_values)
 
 
-def _prefixed(wanted: Filters, key: str, *actual: str) -> bool:
+def _prefixed(criteria: Filters, key: str, *actual: str) -> bool:
     """Whether the filter is absent, or one of its values begins one of the actual ones."""
-    values = wanted.get(key)
+    values = criteria.get(key)
     return not values or any(a.startswith(value) for a in actual for value in values)
 
 
-def _labelled(wanted: Filters, key: str, labels: Mapping[str, str]) -> bool:
+def _labelled(criteria: Filters, key: str, labels: Mapping[str, str]) -> bool:
     """Whether all of ``k`` (present) and ``k=v`` (equal) hold."""
-    return all(_has_label(labels, term) for term in wanted.get(key, ()))
+    return all(_has_label(labels, term) for term in criteria.get(key, ()))
 
 
 def _has_label(labels: Mapping[str, str], term: str) -> bool:
@@ -77,28 +77,28 @@ def _has_label(labels: Mapping[str, str], term: str) -> bool:
     return labels.get(name) == value if equals else name in labels
 
 
-def _checked(wanted: Filters, key: str, allowed: Iterable[str]) -> tuple[str, ...]:
+def _checked(criteria: Filters, key: str, allowed: Iterable[str]) -> tuple[str, ...]:
     """The values of a filter that knows some words only, in any case."""
-    values = tuple(value.lower() for value in wanted.get(key, ()) if value)
+    values = tuple(value.lower() for value in criteria.get(key, ()) if value)
     for value in values:
         if value not in allowed:
             raise InvalidInput(f"Invalid {key} filter: '{value}'")
     return values
 
 
-def nodes(view: View, wanted: Filters) -> list[Node]:
+def nodes(view: View, criteria: Filters) -> list[Node]:
     """The nodes that match."""
-    roles = _checked(wanted, "role", [role.value for role in Role])
-    memberships = _checked(wanted, "membership", ["accepted", "pending"])
+    roles = _checked(criteria, "role", [role.value for role in Role])
+    memberships = _checked(criteria, "membership", ["accepted", "pending"])
     if memberships and "accepted" not in memberships:
         return []  # a node that may not join is never stored
     return [
         node
         for node in view.nodes()
-        if _prefixed(wanted, "id", node.id)
-        and _prefixed(wanted, "name", node.hostname, node.spec.name)
-        and _labelled(wanted, "label", node.description.engine_labels if node.description else {})
-        and _labelled(wanted, "node.label", node.spec.labels)
+        if _prefixed(criteria, "id", node.id)
+        and _prefixed(criteria, "name", node.hostname, node.spec.name)
+        and _labelled(criteria, "label", node.description.engine_labels if node.description else {})
+        and _labelled(criteria, "node.label", node.spec.labels)
         and (not roles or node.spec.role.value in roles)
     ]
 
@@ -109,54 +109,54 @@ def mode_of(service: Service) -> str:
     return f"{kind}-job" if service.spec.is_job else kind
 
 
-def services(view: View, wanted: Filters) -> list[Service]:
+def services(view: View, criteria: Filters) -> list[Service]:
     """The services that match."""
-    if not wanted:  # as in most lists
+    if not criteria:  # as in most lists
         return list(view.services())
-    modes = _checked(wanted, "mode", _MODES)
-    runtimes = wanted.get("runtime", ())
+    modes = _checked(criteria, "mode", _MODES)
+    runtimes = criteria.get("runtime", ())
     if runtimes and "container" not in runtimes:
         return []
     return [
         service
         for service in view.services()
-        if _prefixed(wanted, "id", service.id)
-        and _prefixed(wanted, "name", service.spec.name)
-        and _labelled(wanted, "label", service.spec.labels)
+        if _prefixed(criteria, "id", service.id)
+        and _prefixed(criteria, "name", service.spec.name)
+        and _labelled(criteria, "label", service.spec.labels)
         and (not modes or mode_of(service) in modes)
     ]
 
 
-def tasks(view: View, wanted: Filters) -> Iterator[Task | None]:
+def tasks(view: View, criteria: Filters) -> Iterator[Task | None]:
     """The tasks that match, by identifier and in steps (see :mod:`.streaming`).
 
     ``service`` and ``node`` hold identifiers here (see lookup).
     """
-    desired = {_DESIRED[word] for word in _checked(wanted, "desired-state", _DESIRED)}
-    runtimes = wanted.get("runtime", ())
+    desired = {_DESIRED[word] for word in _checked(criteria, "desired-state", _DESIRED)}
+    runtimes = criteria.get("runtime", ())
     if runtimes and "container" not in runtimes:
         return iter(())
-    if not wanted:
+    if not criteria:
         return in_order(view.tasks())
-    node_ids, template = set(wanted.get("node", ())), cache(partial(template_of, view))
+    node_ids, template = set(criteria.get("node", ())), cache(partial(template_of, view))
 
     def matches(task: Task) -> bool:
         return (
-            _prefixed(wanted, "id", task.id)
-            and _prefixed(wanted, "name", task.name, task.service_name)
+            _prefixed(criteria, "id", task.id)
+            and _prefixed(criteria, "name", task.name, task.service_name)
             and (not node_ids or task.node_id in node_ids)
             and (not desired or lost_nodes.shown(view, task).goal in desired)
-            and _fits_service(view, wanted, task, template)
+            and _fits_service(view, criteria, task, template)
         )
 
-    return (t if t and matches(t) else None for t in in_order(_candidates(view, wanted)))
+    return (t if t and matches(t) else None for t in in_order(_candidates(view, criteria)))
 
 
-def _candidates(view: View, wanted: Filters) -> Iterable[Task]:
+def _candidates(view: View, criteria: Filters) -> Iterable[Task]:
     """Tasks to look at: clients ask for those of one service five times a second."""
     for name, index in (("service", view.tasks_of_service), ("node", view.tasks_on_node)):
-        if wanted.get(name):
-            return chain.from_iterable(map(index, set(wanted[name])))
+        if criteria.get(name):
+            return chain.from_iterable(map(index, set(criteria[name])))
     return view.tasks()
 
 
@@ -167,17 +167,19 @@ def template_of(view: View, service_id: str) -> Template | None:
 
 
 def _fits_service(
-    view: View, wanted: Filters, task: Task, templates: Callable[[str], Template | None]
+    view: View, criteria: Filters, task: Task, templates: Callable[[str], Template | None]
 ) -> bool:
     """Filters that look at the task's service: its labels, and whether the task is current.
 
     Clients wait for the tasks of a removed stack by its label.
     """
-    labels, current = wanted.get("label"), wanted.get("_up-to-date")
+    labels, current = criteria.get("label"), criteria.get("_up-to-date")
     if not labels and not current:
         return True
     service = view.service(task.service_id)
-    if not _labelled(wanted, "label", service.spec.labels if service else _last_labels(view, task)):
+    if not _labelled(
+        criteria, "label", service.spec.labels if service else _last_labels(view, task)
+    ):
         return False
     template = templates(task.service_id)
     is_current = "true" if template and template.fits(task) else "false"
@@ -197,16 +199,16 @@ def _word(flag: str) -> str:
 # --- secrets and configs ------------------------------------------------------------------------
 
 
-def file(one: Secret | Config, wanted: Filters) -> bool:
+def file(obj: Secret | Config, criteria: Filters) -> bool:
     """Whether a secret or a config matches: any of what names it, and all of the labels."""
     matchers = (
-        ("id", one.id.startswith),
-        ("name", one.spec.name.startswith),
-        ("names", one.spec.name.__eq__),
+        ("id", obj.id.startswith),
+        ("name", obj.spec.name.startswith),
+        ("names", obj.spec.name.__eq__),
     )
-    active = [(fits, wanted[key]) for key, fits in matchers if wanted.get(key)]
+    active = [(fits, criteria[key]) for key, fits in matchers if criteria.get(key)]
     name_matches = not active or any(fits(value) for fits, values in active for value in values)
-    return name_matches and _labelled(wanted, "label", one.spec.labels)
+    return name_matches and _labelled(criteria, "label", obj.spec.labels)
 
 
 # --- events -------------------------------------------------------------------------------------
@@ -217,13 +219,13 @@ _SUBJECTS: Final = (
 )  # fmt: skip
 
 
-def event(told: Event, wanted: Filters) -> bool:
+def event(event: Event, criteria: Filters) -> bool:
     """Whether an event of the cluster matches; filters that nobody knows do not count."""
-    exact = {"type": told.kind, "event": told.action, "scope": "swarm", "image": told.id}
+    exact = {"type": event.kind, "event": event.action, "scope": "swarm", "image": event.id}
     return (
-        all(not wanted.get(key) or value in wanted[key] for key, value in exact.items())
-        and all(_prefixed(wanted, key, told.id, told.attributes["name"]) for key in _SUBJECTS)
-        and _labelled(wanted, "label", told.attributes)
+        all(not criteria.get(key) or value in criteria[key] for key, value in exact.items())
+        and all(_prefixed(criteria, key, event.id, event.attributes["name"]) for key in _SUBJECTS)
+        and _labelled(criteria, "label", event.attributes)
     )
 
 
@@ -233,26 +235,26 @@ _YES: Final = frozenset({"1", "true", "t"})
 _NO: Final = frozenset({"0", "false", "f"})
 
 
-def network(shape: Mapping[str, Any], wanted: Filters, *, used: bool) -> bool:
+def network(shape: Mapping[str, Any], criteria: Filters, *, in_use: bool) -> bool:
     """Whether an overlay network, in the Engine API's form, matches."""
-    types = _checked(wanted, "type", ["custom", "builtin"])
+    types = _checked(criteria, "type", ["custom", "builtin"])
     return (
-        _contained(wanted, "id", str(shape["Id"]))
-        and _contained(wanted, "name", str(shape["Name"]))
-        and _labelled(wanted, "label", shape["Labels"] or {})
-        and shape["Driver"] in (wanted.get("driver") or {shape["Driver"]})
-        and shape["Scope"] in (wanted.get("scope") or {shape["Scope"]})
+        _contained(criteria, "id", str(shape["Id"]))
+        and _contained(criteria, "name", str(shape["Name"]))
+        and _labelled(criteria, "label", shape["Labels"] or {})
+        and shape["Driver"] in (criteria.get("driver") or {shape["Driver"]})
+        and shape["Scope"] in (criteria.get("scope") or {shape["Scope"]})
         and (not types or "custom" in types)
-        and flag(wanted, "dangling") in {None, not used}
+        and flag(criteria, "dangling") in {None, not in_use}
     )
 
 
-def _contained(wanted: Filters, key: str, actual: str) -> bool:
+def _contained(criteria: Filters, key: str, actual: str) -> bool:
     """Whether one of the values is a part of the actual one; ``^`` and ``$`` hold it to an end.
 
     The engine takes any regular expression; clients send names, some with these anchors.
     """
-    values = wanted.get(key)
+    values = criteria.get(key)
     return not values or any(_is_part(value, actual) for value in values)
 
 
@@ -266,25 +268,25 @@ def _is_part(value: str, actual: str) -> bool:
     )
 
 
-def flag(wanted: Filters, name: str) -> bool | None:
+def flag(criteria: Filters, name: str) -> bool | None:
     """A filter that is a yes or no; None without it."""
-    values = wanted.get(name, ())
+    values = criteria.get(name, ())
     word = values[0].lower() if len(values) == 1 else ""
     if values and word not in _YES | _NO:
         raise InvalidInput(f"Invalid filter '{name}={list(values)}'")
     return word in _YES if values else None
 
 
-def spares(labels: Mapping[str, str], wanted: Filters) -> bool:
+def spares(labels: Mapping[str, str], criteria: Filters) -> bool:
     """Whether the label filters of a prune leave this object alone."""
-    return not _labelled(wanted, "label", labels) or any(
-        _has_label(labels, term) for term in wanted.get("label!", ())
+    return not _labelled(criteria, "label", labels) or any(
+        _has_label(labels, term) for term in criteria.get("label!", ())
     )
 
 
-def until(wanted: Filters, now: Instant) -> Instant:
+def until(criteria: Filters, now: Instant) -> Instant:
     """The time before which a prune removes: a duration ago, or a date, or seconds since 1970."""
-    values = wanted.get("until", ())
+    values = criteria.get("until", ())
     if len(values) > 1:
         raise InvalidInput("more than one until filter specified")
     if not values:

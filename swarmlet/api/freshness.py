@@ -67,11 +67,11 @@ async def _doubts(backend: Backend) -> list[str]:
     return []
 
 
-def demand_unedited(view: View, found: Node | Cluster, version: int) -> None:
+def demand_unedited(view: View, stored: Node | Cluster, version: int) -> None:
     """Refuse a change of what a person changed since ``version``, which its client read.
 
     What managers noted there meanwhile is no reason: the change is made on the present version.
     Raises OutOfSequence.
     """
-    if not view.edited(found.id) <= version <= found.version:
-        raise OutOfSequence("the swarm" if isinstance(found, Cluster) else f"node {found.id}")
+    if not view.edited(stored.id) <= version <= stored.version:
+        raise OutOfSequence("the swarm" if isinstance(stored, Cluster) else f"node {stored.id}")

@@ -32,21 +32,21 @@ def of_event(event: Event, view: View) -> Happening:
     return Happening(at=event.at, kind=event.kind, name=name, text=text, bad=is_problem)
 
 
-def _changes(known: Mapping[str, str]) -> Iterator[str]:
+def _changes(attributes: Mapping[str, str]) -> Iterator[str]:
     """Those that :mod:`swarmlet.state.events` tells, each in its words."""
-    if state := known.get("state.new"):
+    if state := attributes.get("state.new"):
         yield state
-    if availability := known.get("availability.new"):
+    if availability := attributes.get("availability.new"):
         yield f"availability {availability}"
-    if role := known.get("role.new"):
+    if role := attributes.get("role.new"):
         yield f"is a {role}"
-    if leads := known.get("leader.new"):
+    if leads := attributes.get("leader.new"):
         yield "leads" if leads == "true" else "no longer leads"
-    if replicas := known.get("replicas.new"):
-        yield f"scaled from {known.get('replicas.old', '0')} to {replicas}"
-    if image := known.get("image.new"):
-        yield f"image {short_image(known.get('image.old', ''))} → {short_image(image)}"
-    if update := known.get("updatestate.new"):
+    if replicas := attributes.get("replicas.new"):
+        yield f"scaled from {attributes.get('replicas.old', '0')} to {replicas}"
+    if image := attributes.get("image.new"):
+        yield f"image {short_image(attributes.get('image.old', ''))} → {short_image(image)}"
+    if update := attributes.get("updatestate.new"):
         yield _updates(update)
 
 

@@ -38,15 +38,15 @@ def _shape(step: Step, view: View) -> Json:
     }
 
 
-def _author(of: Author, view: View) -> Json:
-    node = view.node(of.node_id)
+def _author(author: Author, view: View) -> Json:
+    node = view.node(author.node_id)
     return {
-        "User": of.user,
-        "Login": of.login,
-        "Client": of.client,
-        "Address": of.address,
-        "Program": of.program,
-        "NodeID": of.node_id,
+        "User": author.user,
+        "Login": author.login,
+        "Client": author.client,
+        "Address": author.address,
+        "Program": author.program,
+        "NodeID": author.node_id,
         "Node": node.hostname if node else "",
     }
 
@@ -58,8 +58,8 @@ def _differences(step: Step) -> Iterator[Difference] | None:
     return differences(before, comparable(shapes.service_spec(step.after)))
 
 
-def _difference(of: Difference) -> Json:
-    return {"Path": of.path, "Before": of.before, "After": of.after}
+def _difference(difference: Difference) -> Json:
+    return {"Path": difference.path, "Before": difference.before, "After": difference.after}
 
 
 def spec_of(view: View, service: Service, version: int) -> ServiceSpec:

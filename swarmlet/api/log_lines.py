@@ -80,9 +80,14 @@ def context(pairs: Iterable[tuple[str, str]]) -> list[bytes]:
 
 
 def worded(
-    line: Line, of: Iterable[bytes], *, details: bool, timestamps: bool, has_details: bool = True
+    line: Line,
+    task_details: Iterable[bytes],
+    *,
+    details: bool,
+    timestamps: bool,
+    has_details: bool = True,
 ) -> Line:
-    """A line as the client asked for it; ``of`` is whose it is (:func:`context`).
+    """A line as the client asked for it; ``task_details`` is whose it is (:func:`context`).
 
     The engine was asked for timestamps, and for details as the client did. ``has_details``: it has
     put them there.
@@ -91,7 +96,7 @@ def worded(
     parts = [time] if timestamps else []
     if details:
         line_details, _, text = text.partition(b" ") if has_details else (b"", b"", text)
-        parts.append(b",".join(sorted([*of, *filter(None, line_details.split(b","))])))
+        parts.append(b",".join(sorted([*task_details, *filter(None, line_details.split(b","))])))
     return Line(line.stream, b" ".join([*parts, text]))
 
 

@@ -121,16 +121,16 @@ class _Reading:
     def __init__(
         self,
         call: Call,
-        asked: Wanted,
+        options: Wanted,
         tasks: Callable[[View], Iterable[Task]],
-        over: Callable[[View], bool],
+        is_finished: Callable[[View], bool],
         *,
         tty: bool,
     ) -> None:
         self._call = call
-        self._asked = asked
+        self._asked = options
         self._tasks = tasks
-        self._over = over
+        self._over = is_finished
         self._tty = tty
         self._failures: dict[str, str] = {}
 
@@ -167,9 +167,9 @@ class _Reading:
                     if not self._asked.follow or finished:
                         break
 
-    def _unread(self, begun: set[str]) -> Iterator[Task | None]:
+    def _unread(self, started_ids: set[str]) -> Iterator[Task | None]:
         for task in list(self._tasks(self._call.backend.view())):
-            yield task if task.id not in begun and task.status.container is not None else None
+            yield task if task.id not in started_ids and task.status.container is not None else None
 
     async def _read(
         self, task: Task, send: trio.MemorySendChannel[Line], limit: trio.Semaphore
@@ -209,9 +209,9 @@ class _Reading:
 class _Log:
     """The log of one task's container; read again, it goes on where it broke off."""
 
-    def __init__(self, call: Call, asked: Wanted, task: Task, *, tty: bool) -> None:
+    def __init__(self, call: Call, options: Wanted, task: Task, *, tty: bool) -> None:
         self._call = call
-        self._asked = asked
+        self._asked = options
         self._task = task
         self._tty = tty
         self._last = b""

@@ -21,11 +21,11 @@ MADE_EVERY: Final = 1.0
 
 
 class Exposition:
-    """What a daemon shows; ``served`` is what its API counts."""
+    """What a daemon shows; ``server_stats`` is what its API counts."""
 
-    def __init__(self, backend: Backend, served: Callable[[], Statistics]) -> None:
+    def __init__(self, backend: Backend, server_stats: Callable[[], Statistics]) -> None:
         self._backend = backend
-        self._served = served
+        self._served = server_stats
         self._metrics = Metrics()
         self.answered = self._metrics.answered
         self._making = trio.Lock()
@@ -53,8 +53,8 @@ class Exposition:
         await exchange.respond(200, [kind], await self.text())
 
 
-def _of_server(served: Statistics) -> Iterator[Reading]:
-    yield Reading(metrics.API_CONNECTIONS, served.connections)
-    yield Reading(metrics.API_REQUESTS, served.requests)
-    yield Reading(metrics.API_REFUSED, served.refused)
-    yield Reading(metrics.API_FAILURES, served.broken_handlers + served.broken_connections)
+def _of_server(stats: Statistics) -> Iterator[Reading]:
+    yield Reading(metrics.API_CONNECTIONS, stats.connections)
+    yield Reading(metrics.API_REQUESTS, stats.requests)
+    yield Reading(metrics.API_REFUSED, stats.refused)
+    yield Reading(metrics.API_FAILURES, stats.broken_handlers + stats.broken_connections)

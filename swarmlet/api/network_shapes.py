@@ -19,16 +19,16 @@ COPY_LABEL: Final = NETWORK_LABEL
 _OVERLAY: Final = {"Scope": "swarm", "Driver": "overlay"}
 
 
-def network(of: Network) -> Json:
+def network(network: Network) -> Json:
     """A network of the cluster."""
-    spec = of.spec
+    spec = network.spec
     return {
         "Name": spec.name,
-        "Id": of.id,
-        "Created": rfc3339(of.created_at),
+        "Id": network.id,
+        "Created": rfc3339(network.created_at),
         **_OVERLAY,
         "EnableIPv6": False,
-        "IPAM": {"Driver": "default", "Options": None, "Config": [ipam_config(of)]},
+        "IPAM": {"Driver": "default", "Options": None, "Config": [ipam_config(network)]},
         "Internal": spec.internal,
         "Attachable": spec.attachable,
         "Ingress": spec.ingress,
@@ -105,73 +105,73 @@ def containers(copy: Json) -> Json:
     return {**copy["Containers"], f"lb-{copy['Name']}": endpoint}
 
 
-def status(of: Network, view: View, now: Instant) -> Json:
+def status(network: Network, view: View, now: Instant) -> Json:
     """How many addresses of a network are in use, and how many can still be given.
 
     A subnet's first and last address are nobody's, and count as in use.
     """
-    reserved = {of.gateway, *of.spec.addresses.auxiliary_addresses.values()}
+    reserved = {network.gateway, *network.spec.addresses.auxiliary_addresses.values()}
     counts = {
-        "IPsInUse": view.taken_addresses(of.id) + len(reserved) + 2,
-        "DynamicIPsAvailable": view.free_addresses(of.id, now),
+        "IPsInUse": view.taken_addresses(network.id) + len(reserved) + 2,
+        "DynamicIPsAvailable": view.free_addresses(network.id, now),
     }
-    return {"IPAM": {"Subnets": {of.subnet: counts}}}
+    return {"IPAM": {"Subnets": {network.subnet: counts}}}
 
 
-def is_used(of: Network, view: View) -> bool:
+def is_used(network: Network, view: View) -> bool:
     """Whether a service, a task or a container is in a network."""
-    return any(view.services_in(of.id)) or view.taken_addresses(of.id) > 0
+    return any(view.services_in(network.id)) or view.taken_addresses(network.id) > 0
 
 
-def peers(of: Network, view: View) -> Iterator[Json | None]:
+def peers(network: Network, view: View) -> Iterator[Json | None]:
     """The nodes that take part in a network, in steps: those with a task or a container in it.
 
     Published ports are on every node.
     """
     for node in sorted(view.nodes(), key=lambda n: n.id):
         up = node.status.state is not NodeState.DOWN
-        is_peer = up if of.spec.ingress else of.id in networks_on(view, node.id)
+        is_peer = up if network.spec.ingress else network.id in networks_on(view, node.id)
         name = f"{node.hostname}-{node.id[:12]}"
         yield {"Name": name, "IP": node.status.addr} if is_peer else None
 
 
-def services(of: Network, view: View) -> Fragments:
+def services(network: Network, view: View) -> Fragments:
     """What ``verbose`` adds: the services of a network, with their addresses and tasks.
 
     Plain containers are those of a service without a name, as in Docker.
     """
-    members = sorted(view.services_in(of.id), key=lambda s: s.spec.name)
-    entries: Json = {s.spec.name: _service(of, s, view) for s in members}
+    members = sorted(view.services_in(network.id), key=lambda s: s.spec.name)
+    entries: Json = {s.spec.name: _service(network, s, view) for s in members}
     attached = (c for node in view.nodes() for c in view.containers_on_node(node.id))
     standalone = sorted(attached, key=lambda c: (c.name, c.id))
-    if tasks := [shape for c in standalone for shape in _places(of, c, view)]:
+    if tasks := [shape for c in standalone for shape in _places(network, c, view)]:
         entries[""] = {"VIP": "", "Ports": [], "LocalLBIndex": 0, "Tasks": tasks}
     yield from json_object(entries)
 
 
-def _service(of: Network, service: Service, view: View) -> Fragments:
+def _service(network: Network, service: Service, view: View) -> Fragments:
     ports = (p for p in service.ports if p.publish_mode != "host")
     document = {
-        "VIP": next((a.address for a in service.attachments if a.network_id == of.id), ""),
+        "VIP": next((a.address for a in service.attachments if a.network_id == network.id), ""),
         "Ports": [f"Target: {p.target_port}, Publish: {p.published_port}" for p in ports],
         "LocalLBIndex": 0,
-        "Tasks": json_array(_tasks(of, service, view)),
+        "Tasks": json_array(_tasks(network, service, view)),
     }
     yield from json_object(document)
 
 
-def _tasks(of: Network, service: Service, view: View) -> Iterator[Json | None]:
+def _tasks(network: Network, service: Service, view: View) -> Iterator[Json | None]:
     for task in in_order(view.tasks_of_service(service.id), key=lambda t: (t.slot, t.id)):
         yield None
         if task is not None and not task.status.state.ended:
-            yield from _places(of, task, view)
+            yield from _places(network, task, view)
 
 
-def _places(of: Network, one: Task | AttachedContainer, view: View) -> list[Json]:
-    node = view.node(one.node_id)
+def _places(network: Network, owner: Task | AttachedContainer, view: View) -> list[Json]:
+    node = view.node(owner.node_id)
     info = {"Host IP": node.status.addr} if node else {}
     return [
-        {"Name": one.name, "EndpointID": "", "EndpointIP": a.address, "Info": info}
-        for a in one.attachments
-        if a.network_id == of.id and a.address
+        {"Name": owner.name, "EndpointID": "", "EndpointIP": a.address, "Info": info}
+        for a in owner.attachments
+        if a.network_id == network.id and a.address
     ]

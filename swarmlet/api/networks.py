@@ -116,14 +116,20 @@ async def listing(call: Call) -> Answer | None:
 
 
 def _overlays(
-    view: View | None, copies: list[Json], wanted: filters.Filters
+    view: View | None, copies: list[Json], criteria: filters.Filters
 ) -> Iterator[Json | None]:
     if view is None:
-        yield from (n for n in map(shapes.of_copy, copies) if filters.network(n, wanted, used=True))
+        yield from (
+            n for n in map(shapes.of_copy, copies) if filters.network(n, criteria, in_use=True)
+        )
         return
     for network in sorted(view.networks(), key=lambda n: n.spec.name):
         shape = shapes.network(network)
-        yield shape if filters.network(shape, wanted, used=shapes.is_used(network, view)) else None
+        yield (
+            shape
+            if filters.network(shape, criteria, in_use=shapes.is_used(network, view))
+            else None
+        )
 
 
 def _as_of(call: Call, shape: Json) -> Json:
@@ -179,7 +185,7 @@ async def _known(call: Call) -> View | None:
         return None
 
 
-async def find(call: Call, wanted: str, *, scope: str = "") -> Network | Json | None:
+async def find(call: Call, reference: str, *, scope: str = "") -> Network | Json | None:
     """What a user means: a network of the cluster, a copy on a worker, or None for the engine's.
 
     An identifier or a whole name comes before the beginning of an identifier.
@@ -190,23 +196,23 @@ async def find(call: Call, wanted: str, *, scope: str = "") -> Network | Json | 
     if scope == "local":
         return None
     if view is None:
-        return await EngineNetworks(call).copy(wanted)
-    exact = network_named(view, wanted)
+        return await EngineNetworks(call).copy(reference)
+    exact = network_named(view, reference)
     if exact is not None:
         return exact
-    engine_network = None if scope else await _of_engine(call, wanted)
+    engine_network = None if scope else await _of_engine(call, reference)
     view = call.backend.view()
     if engine_network is not None:
         return view.network(shapes.original(engine_network))
-    network = network_of_prefix(view, wanted)
+    network = network_of_prefix(view, reference)
     if network is None and scope:
-        raise NotFound(f"network {wanted} not found")
+        raise NotFound(f"network {reference} not found")
     return network
 
 
-async def _of_engine(call: Call, wanted: str) -> Json | None:
+async def _of_engine(call: Call, reference: str) -> Json | None:
     try:
-        return await EngineNetworks(call).named(wanted)
+        return await EngineNetworks(call).named(reference)
     except EngineUnavailable:
         return None  # who asked for a network of the engine's is told that later
 
@@ -345,14 +351,14 @@ async def prune(call: Call) -> Answer | None:
     return Answer({"NetworksDeleted": removed or None})
 
 
-def _prunable(call: Call, view: View, wanted: filters.Filters) -> list[Network]:
+def _prunable(call: Call, view: View, criteria: filters.Filters) -> list[Network]:
     """Unused networks; never the one of published ports, which nobody would miss before it is."""
-    before = filters.until(wanted, call.backend.now())
+    before = filters.until(criteria, call.backend.now())
     return [
         network
         for network in sorted(view.networks(), key=lambda n: n.spec.name)
         if not network.spec.ingress
         and network.created_at < before
-        and not filters.spares(network.spec.labels, wanted)
+        and not filters.spares(network.spec.labels, criteria)
         and (not shapes.is_used(network, view) or _stopping(view, network.id))
     ]

@@ -59,16 +59,18 @@ async def _write(call: Call, version: int, spec: NodeSpec) -> Answer:
     return Answer()
 
 
-def _spec_of(given: NodeUpdate) -> NodeSpec:
+def _spec_of(requested: NodeUpdate) -> NodeSpec:
     try:
-        role = Role(given.role.lower())
+        role = Role(requested.role.lower())
     except ValueError:
-        raise InvalidInput(f'invalid Role: "{given.role}"') from None
+        raise InvalidInput(f'invalid Role: "{requested.role}"') from None
     try:
-        availability = Availability(given.availability.lower())
+        availability = Availability(requested.availability.lower())
     except ValueError:
-        raise InvalidInput(f'invalid Availability: "{given.availability}"') from None
-    return NodeSpec(name=given.name, labels=given.labels, role=role, availability=availability)
+        raise InvalidInput(f'invalid Availability: "{requested.availability}"') from None
+    return NodeSpec(
+        name=requested.name, labels=requested.labels, role=role, availability=availability
+    )
 
 
 async def lead(call: Call) -> Answer:

@@ -51,16 +51,16 @@ _SINCE: Final[dict[type[Spec], dict[str, Version]]] = {
 }
 
 
-def with_newer_fields(given: _S, stored: _S, body: Json, version: Version) -> _S:
+def with_newer_fields(requested: _S, stored: _S, body: Json, version: Version) -> _S:
     """A part of a spec with what a client of that version could not say; ``body`` is what it said.
 
     A part that either side lacks is the client's to give or to take.
     """
     if not isinstance(body, dict):
-        return given
-    since, changed = _SINCE.get(type(given), {}), dict[str, Any]()
-    for field in structs.fields(given):
-        raw_value, new, old = body.get(field.encode_name), *_of(field.name, given, stored)
+        return requested
+    since, changed = _SINCE.get(type(requested), {}), dict[str, Any]()
+    for field in structs.fields(requested):
+        raw_value, new, old = body.get(field.encode_name), *_of(field.name, requested, stored)
         if since.get(field.name, version) > version:
             changed[field.name] = old if raw_value is None else new
         elif field.name == "mounts" and isinstance(raw_value, list):
@@ -70,15 +70,19 @@ def with_newer_fields(given: _S, stored: _S, body: Json, version: Version) -> _S
             )
         elif isinstance(new, Spec) and isinstance(old, Spec):
             changed[field.name] = with_newer_fields(new, old, raw_value, version)
-    return replace(given, **changed)
+    return replace(requested, **changed)
 
 
 def _of(field: str, *specs: Spec) -> list[Any]:
     return [getattr(spec, field) for spec in specs]
 
 
-def _mount(given: Mount, stored: tuple[Mount, ...], body: Json, version: Version) -> Mount:
+def _mount(requested: Mount, stored: tuple[Mount, ...], body: Json, version: Version) -> Mount:
     for old in stored:
-        if (old.type, old.source, old.target) == (given.type, given.source, given.target):
-            return with_newer_fields(given, old, body, version)
-    return given
+        if (old.type, old.source, old.target) == (
+            requested.type,
+            requested.source,
+            requested.target,
+        ):
+            return with_newer_fields(requested, old, body, version)
+    return requested

@@ -38,10 +38,10 @@ async def settled(
     return spec, list(map(str, port_conflicts))
 
 
-def _refusal(found: Conflict) -> FailedPrecondition:
-    port = f"{found.port}/{found.protocol}"
+def _refusal(conflict: Conflict) -> FailedPrecondition:
+    port = f"{conflict.port}/{conflict.protocol}"
     return FailedPrecondition(
-        f"port {port} is the ssh port of {found.where} ({found.program} listens there): if a "
+        f"port {port} is the ssh port of {conflict.where} ({conflict.program} listens there): if a "
         "service publishes it, no node can be reached by ssh on this port",
         advice="publish another port; to publish this one all the same, add the service label "
         f"{OVERRIDE_LABEL}=true",
@@ -66,7 +66,7 @@ def _listing(services: list[Service], hosts: list[Host]) -> Iterator[dict[str, s
 def _conflicts(
     spec: ServiceSpec, ports: Collection[PortKey], hosts: Collection[Host]
 ) -> list[Conflict]:
-    return conflicts(ports, hosts, at=spec.labels.get(PUBLISH_ADDRESS_LABEL, ""))
+    return conflicts(ports, hosts, address=spec.labels.get(PUBLISH_ADDRESS_LABEL, ""))
 
 
 async def _hosts(backend: Backend) -> list[Host]:
@@ -88,9 +88,9 @@ Chosen = dict[PortKey, tuple[int, bool]]
 
 
 def with_free_ports(
-    view: View, spec: ServiceSpec, chosen: Chosen, taken: Collection[PortKey]
+    view: View, spec: ServiceSpec, old_ports: Chosen, occupied: Collection[PortKey]
 ) -> ServiceSpec:
-    """Name other ports than those ``taken`` ones that the state machine would choose.
+    """Name other ports than the ``occupied`` ones that the state machine would choose.
 
     It knows nothing of hosts' programs. Where it chooses well, the spec stays as it was asked for.
     """
@@ -99,15 +99,15 @@ def with_free_ports(
     for port in spec.ports:
         number, protocol = 0, port.protocol or "tcp"
         if _is_open(port):
-            before, was_explicit = chosen.get(_target(port), (0, False))
+            before, was_explicit = old_ports.get(_target(port), (0, False))
             free = (
                 n
                 for n in range(FIRST_PORT, LAST_PORT + 1)
                 if (protocol, n) not in own_ports and view.publisher((protocol, n)) is None
             )
             preferred = before or next(free, 0)
-            if not before and (protocol, preferred) in taken:
-                number = next((n for n in free if (protocol, n) not in taken), 0)
+            if not before and (protocol, preferred) in occupied:
+                number = next((n for n in free if (protocol, n) not in occupied), 0)
             elif was_explicit:
                 number = before
             own_ports.add((protocol, number or preferred))

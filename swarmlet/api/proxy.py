@@ -88,21 +88,21 @@ class _Relay:
         if self._error is not None:
             raise self._error
 
-    async def _upload(self, everything: trio.CancelScope) -> None:
+    async def _upload(self, relay_scope: trio.CancelScope) -> None:
         """Send the body; then watch whether the client is still there."""
         with self._uploader:
             try:
                 await self._send_body()
                 if not self._exchange.request.upgrade:  # else its end is that of its input
                     await self._exchange.wait_gone()
-                    await self._leave(everything)
+                    await self._leave(relay_scope)
             except EngineUnavailable:
                 return  # it took no more of the body; its answer says why
             except (ClientGone, RequestTooSlow, h11.RemoteProtocolError) as exc:
                 self._error = exc
-                everything.cancel()
+                relay_scope.cancel()
 
-    async def _leave(self, everything: trio.CancelScope) -> None:
+    async def _leave(self, relay_scope: trio.CancelScope) -> None:
         """The client has ended its side. One that sent a GET is gone for good.
 
         Others may still read: the engine is told, and ends what it ends for clients of its own
@@ -112,7 +112,7 @@ class _Relay:
             await self._tunnel.send_eof()
             return
         self._error = ClientGone()
-        everything.cancel()
+        relay_scope.cancel()
 
     async def _send_body(self) -> None:
         if self._body is not None:

@@ -31,8 +31,8 @@ async def listed(call: Call, path: str, **query: str) -> list[Json]:
 class Pruning:
     """One prune: what a client means by it, and the engine that it is about."""
 
-    def __init__(self, call: Call, known: frozenset[str] = filters.PRUNE_FILTERS) -> None:
-        self.wanted = filters.parse(call.query.get("filters", ""), known)
+    def __init__(self, call: Call, allowed_filters: frozenset[str] = filters.PRUNE_FILTERS) -> None:
+        self.wanted = filters.parse(call.query.get("filters", ""), allowed_filters)
         self._call = call
         self._before = filters.until(self.wanted, call.backend.now())
 

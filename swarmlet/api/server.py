@@ -143,7 +143,7 @@ class Api:
         target = b"/v" + dotted(engine_version).encode() + path + (b"?" + query if query else b"")
         await self._proxy.forward(exchange, self._engine, target, body)
 
-    async def _inspect(self, call: Call, place: Place, query: bytes) -> Answer:
+    async def _inspect(self, call: Call, location: Place, query: bytes) -> Answer:
         """A container; with its task if that was named: each client finds what it looks for.
 
         Raises NotFound where a task's container cannot be seen: then clients ask for the task.
@@ -151,11 +151,11 @@ class Api:
         task, engine, version = self._elsewhere.task(call.params["id"]), self._engine, call.version
         requested_task = task if task is not None and task.id == call.params["id"] else None
         try:
-            if place.node_id:
-                engine = await self._backend.engine_of(place.node_id)
+            if location.node_id:
+                engine = await self._backend.engine_of(location.node_id)
             else:
                 version = clamp(version, await engine.versions())
-            target = f"/v{dotted(version)}{place.path}{'?' * bool(query)}{query.decode()}"
+            target = f"/v{dotted(version)}{location.path}{'?' * bool(query)}{query.decode()}"
             answer = await engine.ask("GET", target, seconds=COMMAND_SECONDS)
         except Unavailable as exc:
             if requested_task is None:
@@ -163,24 +163,24 @@ class Api:
             raise NotFound(f"No such container: {requested_task.id}: {exc.message}") from exc
         details = msgspec.json.decode(answer.body, type=dict[str, Any])
         details = await containers.with_listed_networks(
-            call, details, task if place.node_id else None
+            call, details, task if location.node_id else None
         )
         if requested_task is not None:
             details = shapes.task(requested_task, self._backend.view()) | details
         return Answer(details)
 
     async def _ask_elsewhere(
-        self, exchange: Exchange, place: Place, version: Version, query: bytes
+        self, exchange: Exchange, location: Place, version: Version, query: bytes
     ) -> None:
         """Pass a call on to another node's engine, which is asked in a version that it speaks."""
-        engine = await self._backend.engine_of(place.node_id)
-        target = f"/v{dotted(version)}{place.path}".encode() + (b"?" + query if query else b"")
-        if not (exchange.request.method == "POST" and place.makes_command):
+        engine = await self._backend.engine_of(location.node_id)
+        target = f"/v{dotted(version)}{location.path}".encode() + (b"?" + query if query else b"")
+        if not (exchange.request.method == "POST" and location.makes_command):
             await self._proxy.forward(exchange, engine, target)
             return
         body = await exchange.read_body(limit=BODY_BYTES, seconds=BODY_SECONDS)
         answer = await engine.ask("POST", target.decode(), seconds=COMMAND_SECONDS, body=body)
-        self._elsewhere.remember(answer.body, place.node_id)
+        self._elsewhere.remember(answer.body, location.node_id)
         await self._respond(exchange, Answer(answer.body, answer.status))
 
     def _marked(self, route: Route, call: Call, answer: Answer) -> Answer:

@@ -15,9 +15,9 @@ from swarmlet.state.store import View
 Json = dict[str, Any]
 
 
-def counts(of: Service, view: View) -> health.Steps[Json]:
+def counts(service: Service, view: View) -> health.Steps[Json]:
     """How many tasks a service has and wants (``status=true``)."""
-    task_counts = yield from health.count(view, of)
+    task_counts = yield from health.count(view, service)
     return {
         "RunningTasks": task_counts.running,
         "DesiredTasks": task_counts.wanted,
@@ -25,12 +25,12 @@ def counts(of: Service, view: View) -> health.Steps[Json]:
     }
 
 
-def document(of: Service, view: View, *, detailed: bool) -> Fragments:
+def document(service: Service, view: View, *, detailed: bool) -> Fragments:
     """Where a service stands, and why (``health=true``, which is not Docker's).
 
     ``detailed`` (``health=why``) looks at all nodes for those tasks that have no place.
     """
-    status = yield from health.judge(view, of)
+    status = yield from health.judge(view, service)
     fields = {
         "State": status.state,
         "RunningTasks": status.counts.running,
@@ -61,16 +61,16 @@ def _reasons(reasons: Iterable[Reason], view: View, *, detailed: bool) -> Iterat
         yield _reason(reason, view) | {"Lacking": shortages[key] if placeless else ()}
 
 
-def _reason(of: Reason, view: View) -> Json:
-    task = of.task
+def _reason(reason: Reason, view: View) -> Json:
+    task = reason.task
     return {
-        "Cause": of.cause,
+        "Cause": reason.cause,
         "Task": f"{task.service_name}.{task.number if task.slot else task.node_id}",
         "TaskID": task.id,
         "TaskState": task.status.state.word,
         "Node": _host(task, view),
-        "Message": of.message,
-        "Times": of.times,
+        "Message": reason.message,
+        "Times": reason.times,
     }
 
 

@@ -65,8 +65,8 @@ async def listing(call: Call) -> Answer:
     return await streaming.answer(call, streaming.json_array(entries))
 
 
-def _listing(view: View, wanted: filters.Filters, *, with_status: bool) -> Iterator[Json | None]:
-    for service in sorted(filters.services(view, wanted), key=attrgetter("id")):
+def _listing(view: View, criteria: filters.Filters, *, with_status: bool) -> Iterator[Json | None]:
+    for service in sorted(filters.services(view, criteria), key=attrgetter("id")):
         encoded = _listed(service, view)
         if with_status:
             status = msgspec.json.encode((yield from service_status.counts(service, view)))
@@ -135,16 +135,22 @@ async def update(call: Call) -> Answer:
     )
 
 
-async def _write(call: Call, version: int, given: ServiceSpec, author: Author, back: str) -> Answer:
+async def _write(
+    call: Call, version: int, requested: ServiceSpec, author: Author, rollback: str
+) -> Answer:
     """Raises OutOfSequence, also when only the progress of an update is news."""
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
     if (service.written or service.version) != version:
         raise OutOfSequence(f"service {service.spec.name}")
     reason, port_warnings = "", list[str]()
-    if back:
-        reason = MANUAL_ROLLBACK if back == _PREVIOUS else f"{MANUAL_ROLLBACK} to version {back}"
-        revision_spec = None if back == _PREVIOUS else history.spec_of(view, service, int(back))
+    if rollback:
+        reason = (
+            MANUAL_ROLLBACK if rollback == _PREVIOUS else f"{MANUAL_ROLLBACK} to version {rollback}"
+        )
+        revision_spec = (
+            None if rollback == _PREVIOUS else history.spec_of(view, service, int(rollback))
+        )
         spec, changed = (
             service.spec,
             rolled_back(service, call.backend.now(), revision_spec, reason),
@@ -152,18 +158,23 @@ async def _write(call: Call, version: int, given: ServiceSpec, author: Author, b
         await _demand_allowance(call, changed.spec)
     else:
         body = msgspec.json.decode(await call.raw_body())
-        given = with_newer_fields(given, service.spec, body, call.version)
+        requested = with_newer_fields(requested, service.spec, body, call.version)
         if call.version < _HAS_SWAP:
-            given = _with_swap(given, service.spec)
-        refuse(problems(given) + service_change_problems(service.spec, given))
-        _demand_storable(view, given)
-        await _demand_allowance(call, given)
+            requested = _with_swap(requested, service.spec)
+        refuse(problems(requested) + service_change_problems(service.spec, requested))
+        _demand_storable(view, requested)
+        await _demand_allowance(call, requested)
         network_fields = await call.body(Named)
-        given = with_changed_networks(given, network_fields, service.spec, call.backend.view())
-        given = await with_network_ids(call, given)
-        given, port_warnings = await port_conflicts.settled(call.backend, given, service)
+        requested = with_changed_networks(
+            requested, network_fields, service.spec, call.backend.view()
+        )
+        requested = await with_network_ids(call, requested)
+        requested, port_warnings = await port_conflicts.settled(call.backend, requested, service)
         view = call.backend.view()
-        spec, changed = given, updated(service, shapes.accepted(given), view, call.backend.now())
+        spec, changed = (
+            requested,
+            updated(service, shapes.accepted(requested), view, call.backend.now()),
+        )
         changed = replace(changed, registry_auth=_auth_of_update(call, service))
     await call.backend.propose(
         PutService(service=changed, expect=service.version, author=author, reason=reason)
@@ -171,19 +182,19 @@ async def _write(call: Call, version: int, given: ServiceSpec, author: Author, b
     return Answer({"Warnings": [*_warnings(spec, await call.raw_body()), *port_warnings] or None})
 
 
-def _with_swap(given: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
+def _with_swap(requested: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
     """The spec of a client that has no words for swap: what it cannot say stays as it was."""
     old_resources = old.task_template.resources or ResourceRequirements()
-    needs = given.task_template.resources or ResourceRequirements()
+    needs = requested.task_template.resources or ResourceRequirements()
     swap, swappiness = needs.swap_bytes, needs.memory_swappiness
-    if swap is None and given.task_template.limits.memory_bytes:
+    if swap is None and requested.task_template.limits.memory_bytes:
         swap = old_resources.swap_bytes
     if swappiness is None:
         swappiness = old_resources.memory_swappiness
     merged = replace(needs, swap_bytes=swap, memory_swappiness=swappiness)
     if merged == needs:
-        return given
-    return replace(given, task_template=replace(given.task_template, resources=merged))
+        return requested
+    return replace(requested, task_template=replace(requested.task_template, resources=merged))
 
 
 def _demand_storable(view: View, spec: ServiceSpec) -> None:

@@ -65,11 +65,11 @@ _UPDATE: Final = {
 }
 
 
-def rfc3339(at: Instant) -> str:
+def rfc3339(instant: Instant) -> str:
     """Go's RFC3339Nano: no trailing zeros; its zero time for 0."""
-    if not at:
+    if not instant:
         return "0001-01-01T00:00:00Z"
-    seconds, nanos = divmod(at, SECOND)
+    seconds, nanos = divmod(instant, SECOND)
     fraction = f".{nanos:09}".rstrip("0") if nanos else ""
     return f"{_whole_seconds(seconds)}{fraction}Z"
 
@@ -84,9 +84,9 @@ def _spec(spec: Spec) -> Json:
     return document
 
 
-def _number(of: float) -> float:
+def _number(value: float) -> float:
     """As Go writes it: 0, not 0.0."""
-    return int(of) if of == int(of) else of
+    return int(value) if value == int(value) else value
 
 
 def _head(stored: Stored) -> Json:
@@ -116,12 +116,12 @@ def _tls_info(trusted: str, issuer: str) -> Json:
     }
 
 
-def _tls_of(of: NodeDescription, cluster: Cluster) -> Json:
+def _tls_of(description: NodeDescription, cluster: Cluster) -> Json:
     """The same of a node, by what it says of itself. A root that is gone is not shown.
 
     One that left needs nothing; the stock client would wait for it for ever, so it has all.
     """
-    credentials, root, successor = of.credentials, cluster.root_ca, cluster.next_ca
+    credentials, root, successor = description.credentials, cluster.root_ca, cluster.next_ca
     if credentials is None:
         return _tls_info(root.cert, root.cert)
     if credentials == Credentials():
@@ -134,61 +134,61 @@ def _tls_of(of: NodeDescription, cluster: Cluster) -> Json:
 # --- node ---------------------------------------------------------------------------------------
 
 
-def node(of: Node, cluster: Cluster | None, health: dict[str, ManagerHealth]) -> Json:
+def node(node: Node, cluster: Cluster | None, health: dict[str, ManagerHealth]) -> Json:
     """A node."""
-    status = {"State": of.status.state.value}
-    status |= {"Message": of.status.message} if of.status.message else {}
-    status |= {"Addr": of.status.addr} if of.status.addr else {}
+    status = {"State": node.status.state.value}
+    status |= {"Message": node.status.message} if node.status.message else {}
+    status |= {"Addr": node.status.addr} if node.status.addr else {}
     document = {
-        **_head(of),
-        "Spec": _spec(of.spec),
-        "Description": _description(of.description, cluster),
+        **_head(node),
+        "Spec": _spec(node.spec),
+        "Description": _description(node.description, cluster),
         "Status": status,
     }
-    if of.role is Role.MANAGER:
-        document["ManagerStatus"] = _manager_status(of, health.get(of.id))
+    if node.role is Role.MANAGER:
+        document["ManagerStatus"] = _manager_status(node, health.get(node.id))
     return document
 
 
-def _description(of: NodeDescription | None, cluster: Cluster | None) -> Json:
-    if of is None:
+def _description(description: NodeDescription | None, cluster: Cluster | None) -> Json:
+    if description is None:
         return {"Platform": {}, "Resources": {}, "Engine": {}, "TLSInfo": {}}
-    engine: Json = {"EngineVersion": of.engine_version}
-    engine |= {"Labels": of.engine_labels} if of.engine_labels else {}
-    engine |= {"Plugins": [{"Type": p.type, "Name": p.name} for p in of.plugins]}
+    engine: Json = {"EngineVersion": description.engine_version}
+    engine |= {"Labels": description.engine_labels} if description.engine_labels else {}
+    engine |= {"Plugins": [{"Type": p.type, "Name": p.name} for p in description.plugins]}
     return {
-        "Hostname": of.hostname,
-        "Platform": _spec(of.platform),
-        "Resources": _spec(of.resources),
+        "Hostname": description.hostname,
+        "Platform": _spec(description.platform),
+        "Resources": _spec(description.resources),
         "Engine": engine,
-        "TLSInfo": _tls_of(of, cluster) if cluster else {},
+        "TLSInfo": _tls_of(description, cluster) if cluster else {},
     }
 
 
-def _manager_status(of: Node, health: ManagerHealth | None) -> Json:
+def _manager_status(node: Node, health: ManagerHealth | None) -> Json:
     reachability = "unknown"
     if health is not None:
         reachability = "reachable" if health.reachable else "unreachable"
     leader = {"Leader": True} if health is not None and health.leader else {}
-    return {**leader, "Reachability": reachability, "Addr": of.manager_addr}
+    return {**leader, "Reachability": reachability, "Addr": node.manager_addr}
 
 
 # --- service ------------------------------------------------------------------------------------
 
 
-def service(of: Service, view: View, *, with_defaults: bool = False) -> Json:
+def service(service: Service, view: View, *, with_defaults: bool = False) -> Json:
     """A service; ``with_defaults`` fills what its spec leaves open (``insertDefaults``)."""
-    document = {**_head(of), "Spec": service_spec(of.spec, with_defaults=with_defaults)}
-    document["Version"] = {"Index": of.written or of.version}
-    if of.previous_spec is not None:
-        document["PreviousSpec"] = service_spec(of.previous_spec)
-    document["Endpoint"] = _endpoint(of, view)
-    if of.update_status is not None:
-        document["UpdateStatus"] = _update_status(of.update_status)
-    if of.job_status is not None:
+    document = {**_head(service), "Spec": service_spec(service.spec, with_defaults=with_defaults)}
+    document["Version"] = {"Index": service.written or service.version}
+    if service.previous_spec is not None:
+        document["PreviousSpec"] = service_spec(service.previous_spec)
+    document["Endpoint"] = _endpoint(service, view)
+    if service.update_status is not None:
+        document["UpdateStatus"] = _update_status(service.update_status)
+    if service.job_status is not None:
         document["JobStatus"] = {
-            "JobIteration": _index(of.job_status.iteration),
-            "LastExecution": rfc3339(of.job_status.began_at),
+            "JobIteration": _index(service.job_status.iteration),
+            "LastExecution": rfc3339(service.job_status.began_at),
         }
     return document
 
@@ -197,22 +197,22 @@ def _index(number: int) -> Json:
     return {"Index": number} if number else {}
 
 
-def service_spec(of: ServiceSpec, *, with_defaults: bool = False) -> Json:
+def service_spec(spec: ServiceSpec, *, with_defaults: bool = False) -> Json:
     """A service's spec."""
-    document = _spec(of)
-    template = replace(of.task_template, networks=of.joined)  # where the newest clients look
+    document = _spec(spec)
+    template = replace(spec.task_template, networks=spec.joined)  # where the newest clients look
     document["TaskTemplate"] = {**_task_spec(template), "Runtime": "container"}
     for key in ("UpdateConfig", "RollbackConfig"):
         if key in document:
             document[key] = _UPDATE | document[key]
             document[key]["MaxFailureRatio"] = _number(document[key]["MaxFailureRatio"])
     if with_defaults:
-        _fill(document, of)
+        _fill(document, spec)
     return document
 
 
-def _task_spec(of: TaskSpec) -> Json:
-    document = {"ForceUpdate": 0, **_spec(of)}
+def _task_spec(spec: TaskSpec) -> Json:
+    document = {"ForceUpdate": 0, **_spec(spec)}
     if "RestartPolicy" in document:
         document["RestartPolicy"].setdefault("MaxAttempts", 0)
     container = document.get("ContainerSpec")
@@ -244,28 +244,28 @@ def _make_readable(container: Json) -> None:
             del mount["TmpfsOptions"]["Mode"]
 
 
-def _fill(shaped: Json, of: ServiceSpec) -> None:
+def _fill(document: Json, spec: ServiceSpec) -> None:
     """Write out what the absent parts of a spec mean."""
-    template = shaped["TaskTemplate"]
+    template = document["TaskTemplate"]
     container = template.setdefault("ContainerSpec", {})
-    container["StopGracePeriod"] = defaults.stop_grace(of.task_template.container)
+    container["StopGracePeriod"] = defaults.stop_grace(spec.task_template.container)
     container.setdefault("DNSConfig", {})
     template.setdefault("Resources", {"Limits": {}, "Reservations": {}})
-    restart = defaults.restart_policy(of.task_template)
+    restart = defaults.restart_policy(spec.task_template)
     policy = {
         "Condition": restart.condition,
         "Delay": restart.delay,
         "MaxAttempts": restart.attempts,
     }
     template["RestartPolicy"] = policy | ({"Window": restart.window} if restart.window else {})
-    if not of.is_job:  # they may not have these
-        shaped["UpdateConfig"] = _full_update(of.update_config)
-        shaped["RollbackConfig"] = _full_update(of.rollback_config)
-    shaped["EndpointSpec"] = {"Mode": "vip", **shaped.get("EndpointSpec", {})}
+    if not spec.is_job:  # they may not have these
+        document["UpdateConfig"] = _full_update(spec.update_config)
+        document["RollbackConfig"] = _full_update(spec.rollback_config)
+    document["EndpointSpec"] = {"Mode": "vip", **document.get("EndpointSpec", {})}
 
 
-def _full_update(given: UpdateConfig | None) -> Json:
-    config = given or UpdateConfig(parallelism=1)
+def _full_update(update: UpdateConfig | None) -> Json:
+    config = update or UpdateConfig(parallelism=1)
     delay = {"Delay": config.delay} if config.delay else {}
     return {
         "Parallelism": config.parallelism,
@@ -277,17 +277,17 @@ def _full_update(given: UpdateConfig | None) -> Json:
     }
 
 
-def _endpoint(of: Service, view: View) -> Json:
+def _endpoint(service: Service, view: View) -> Json:
     """What was asked for, and what was given: published ports, and an address in each network."""
-    spec = of.spec.endpoint_spec or EndpointSpec()
-    if not of.attachments and spec in {EndpointSpec(), EndpointSpec(mode="vip")}:
+    spec = service.spec.endpoint_spec or EndpointSpec()
+    if not service.attachments and spec in {EndpointSpec(), EndpointSpec(mode="vip")}:
         return {"Spec": {}}
     requested, allocated = (
-        [_spec(p) for p in ports] for ports in (spec.ports, of.ports or spec.ports)
+        [_spec(p) for p in ports] for ports in (spec.ports, service.ports or spec.ports)
     )
     addresses = [
         {"NetworkID": a.network_id, "Addr": _with_length(a, view)}
-        for a in of.attachments
+        for a in service.attachments
         if a.address
     ]
     return {
@@ -297,30 +297,32 @@ def _endpoint(of: Service, view: View) -> Json:
     }
 
 
-def _with_length(of: Attachment, view: View) -> str:
+def _with_length(attachment: Attachment, view: View) -> str:
     """``10.0.1.2/24``: an address with the length of its subnet.
 
     Ended tasks outlive their network. Nobody remembers its length, and clients refuse a whole list
     over an address without one: it is then the length that the cluster gives its networks.
     """
-    network = view.network(of.network_id)
+    network = view.network(attachment.network_id)
     if network is not None:
-        return f"{of.address}/{network.subnet.rpartition('/')[2]}"
-    return f"{of.address}/{view.cluster.subnet_size if view.cluster else DEFAULT_SUBNET_SIZE}"
+        return f"{attachment.address}/{network.subnet.rpartition('/')[2]}"
+    return (
+        f"{attachment.address}/{view.cluster.subnet_size if view.cluster else DEFAULT_SUBNET_SIZE}"
+    )
 
 
-def _update_status(of: UpdateStatus) -> Json:
-    document = {"State": of.state.value, "StartedAt": rfc3339(of.started_at)}
-    document |= {"CompletedAt": rfc3339(of.completed_at)} if of.completed_at else {}
-    return {**document, "Message": of.message}
+def _update_status(status: UpdateStatus) -> Json:
+    document = {"State": status.state.value, "StartedAt": rfc3339(status.started_at)}
+    document |= {"CompletedAt": rfc3339(status.completed_at)} if status.completed_at else {}
+    return {**document, "Message": status.message}
 
 
 # --- task ---------------------------------------------------------------------------------------
 
 
-def task(of: Task, view: View) -> Json:
+def task(task: Task, view: View) -> Json:
     """A task."""
-    return TaskShaper(view).shape(of)
+    return TaskShaper(view).shape(task)
 
 
 class TaskShaper:
@@ -331,50 +333,57 @@ class TaskShaper:
         self._specs: dict[tuple[str, int], Json] = {}
         self._networks: dict[str, Json] = {}
 
-    def shape(self, of: Task) -> Json:
+    def shape(self, task: Task) -> Json:
         """A task."""
-        of = lost_nodes.shown(self._view, of)
-        resources = [_spec(resource) for resource in of.generic_resources]
+        task = lost_nodes.shown(self._view, task)
+        resources = [_spec(resource) for resource in task.generic_resources]
         document = {
-            **_head(of),
+            **_head(task),
             "Labels": {},
-            "Spec": self._spec(of),
-            "ServiceID": of.service_id,
-            **({"Slot": of.number} if of.number else {}),
-            **({"NodeID": of.node_id} if of.node_id else {}),
+            "Spec": self._spec(task),
+            "ServiceID": task.service_id,
+            **({"Slot": task.number} if task.number else {}),
+            **({"NodeID": task.node_id} if task.node_id else {}),
             **({"AssignedGenericResources": resources} if resources else {}),
-            "Status": _task_status(of.status, of.ports),
-            "DesiredState": of.goal.word,
-            **({} if of.job_iteration is None else {"JobIteration": _index(of.job_iteration)}),
+            "Status": _task_status(task.status, task.ports),
+            "DesiredState": task.goal.word,
+            **({} if task.job_iteration is None else {"JobIteration": _index(task.job_iteration)}),
         }
-        attachments = [self._attachment(a) for a in of.attachments if a.address]
+        attachments = [self._attachment(a) for a in task.attachments if a.address]
         return document | ({"NetworksAttachments": attachments} if attachments else {})
 
-    def _spec(self, of: Task) -> Json:
-        key = of.service_id, of.spec_version
+    def _spec(self, task: Task) -> Json:
+        key = task.service_id, task.spec_version
         if key not in self._specs:
-            self._specs[key] = _task_spec(of.spec)
+            self._specs[key] = _task_spec(task.spec)
         return self._specs[key]
 
-    def _attachment(self, of: Attachment) -> Json:
-        ident = of.network_id
+    def _attachment(self, attachment: Attachment) -> Json:
+        ident = attachment.network_id
         if ident not in self._networks:
             network = self._view.network(ident)
             self._networks[ident] = _swarm_network(network) if network else {"ID": ident}
-        return {"Network": self._networks[ident], "Addresses": [_with_length(of, self._view)]}
+        return {
+            "Network": self._networks[ident],
+            "Addresses": [_with_length(attachment, self._view)],
+        }
 
 
-def _swarm_network(of: Network) -> Json:
+def _swarm_network(network: Network) -> Json:
     """A network as tasks show it: swarmkit's object, not the Engine API's."""
-    spec = of.spec
+    spec = network.spec
     # Not the Engine API's words for them, and fewer.
-    config = {"Subnet": of.subnet, "Range": spec.addresses.ip_range, "Gateway": of.gateway}
+    config = {
+        "Subnet": network.subnet,
+        "Range": spec.addresses.ip_range,
+        "Gateway": network.gateway,
+    }
     set_fields = {name: value for name, value in config.items() if value}
     addresses = {"Driver": {"Name": "default"}, "Configs": [set_fields]}
     flags = {"Internal": spec.internal, "Attachable": spec.attachable, "Ingress": spec.ingress}
     options = {"Options": spec.options} if spec.options else {}
     return {
-        **_head(of),
+        **_head(network),
         "Spec": {
             "Name": spec.name,
             "Labels": spec.labels,
@@ -388,68 +397,68 @@ def _swarm_network(of: Network) -> Json:
     }
 
 
-def ipam_config(of: Network) -> Json:
+def ipam_config(network: Network) -> Json:
     """The addresses of a network."""
-    requested = of.spec.addresses
+    requested = network.spec.addresses
     return {
-        "Subnet": of.subnet,
+        "Subnet": network.subnet,
         **({"IPRange": requested.ip_range} if requested.ip_range else {}),
-        "Gateway": of.gateway,
+        "Gateway": network.gateway,
         **({"AuxiliaryAddresses": a} if (a := requested.auxiliary_addresses) else {}),
     }
 
 
-def _task_status(of: TaskStatus, ports: tuple[PortConfig, ...]) -> Json:
-    document: Json = {"Timestamp": rfc3339(of.at), "State": of.state.word}
-    document |= {"Message": of.message} if of.message else {}
-    document |= {"Err": of.err} if of.err else {}
-    if of.container is not None:
+def _task_status(status: TaskStatus, ports: tuple[PortConfig, ...]) -> Json:
+    document: Json = {"Timestamp": rfc3339(status.at), "State": status.state.word}
+    document |= {"Message": status.message} if status.message else {}
+    document |= {"Err": status.err} if status.err else {}
+    if status.container is not None:
         document["ContainerStatus"] = {
-            "ContainerID": of.container.container_id,
-            "PID": of.container.pid,
-            "ExitCode": of.container.exit_code or 0,
+            "ContainerID": status.container.container_id,
+            "PID": status.container.pid,
+            "ExitCode": status.container.exit_code or 0,
         }
     bound = [_spec(p) for p in ports if p.publish_mode == "host"]
-    running = of.state is TaskState.RUNNING
+    running = status.state is TaskState.RUNNING
     return {**document, "PortStatus": {"Ports": bound} if bound and running else {}}
 
 
 # --- secret, config -----------------------------------------------------------------------------
 
 
-def file(of: Secret | Config) -> Json:
+def file(obj: Secret | Config) -> Json:
     """A secret, without its data, or a config, with it."""
-    spec = _spec(of.spec)
-    if isinstance(of, Config):
-        spec["Data"] = base64.b64encode(of.data).decode()
-    return {**_head(of), "Spec": spec}
+    spec = _spec(obj.spec)
+    if isinstance(obj, Config):
+        spec["Data"] = base64.b64encode(obj.data).decode()
+    return {**_head(obj), "Spec": spec}
 
 
 # --- swarm --------------------------------------------------------------------------------------
 
 
-def event(of: Event) -> Json:
+def event(event: Event) -> Json:
     """An event. Go's encoder sorts attributes, and so do we."""
     return {
-        "Type": of.kind,
-        "Action": of.action,
-        "Actor": {"ID": of.id, "Attributes": dict(sorted(of.attributes.items()))},
+        "Type": event.kind,
+        "Action": event.action,
+        "Actor": {"ID": event.id, "Attributes": dict(sorted(event.attributes.items()))},
         "scope": "swarm",
-        "time": of.at // SECOND,
-        "timeNano": of.at,
+        "time": event.at // SECOND,
+        "timeNano": event.at,
     }
 
 
-def cluster_spec(of: ClusterSpec) -> Json:
+def cluster_spec(spec: ClusterSpec) -> Json:
     """The cluster's spec: every section is always there."""
-    document = _spec(of)
+    document = _spec(spec)
     return {
-        "Name": of.name or "default",
-        "Labels": of.labels,
-        "Orchestration": {"TaskHistoryRetentionLimit": defaults.history_limit(of)},
+        "Name": spec.name or "default",
+        "Labels": spec.labels,
+        "Orchestration": {"TaskHistoryRetentionLimit": defaults.history_limit(spec)},
         "Raft": {**_RAFT, **document.get("Raft", {})},
-        "Dispatcher": {"HeartbeatPeriod": defaults.heartbeat(of)},
-        "CAConfig": {**document.get("CAConfig", {}), "NodeCertExpiry": defaults.cert_expiry(of)},
+        "Dispatcher": {"HeartbeatPeriod": defaults.heartbeat(spec)},
+        "CAConfig": {**document.get("CAConfig", {}), "NodeCertExpiry": defaults.cert_expiry(spec)},
         "TaskDefaults": document.get("TaskDefaults", {}),
         "EncryptionConfig": {"AutoLockManagers": False, **document.get("EncryptionConfig", {})},
     }
@@ -464,23 +473,23 @@ def raft_warnings(spec: ClusterSpec) -> list[str]:
     ]
 
 
-def cluster(of: Cluster) -> Json:
+def cluster(cluster: Cluster) -> Json:
     """The cluster, without its secrets (``/info``)."""
     return {
-        **_head(of),
-        "Spec": cluster_spec(of.spec),
-        "TLSInfo": _tls_info(of.root_ca.cert, (of.next_ca or of.root_ca).cert),
-        "RootRotationInProgress": of.next_ca is not None,
-        "DefaultAddrPool": of.address_pools or None,
-        "SubnetSize": of.subnet_size,
-        "DataPathPort": of.data_port,
+        **_head(cluster),
+        "Spec": cluster_spec(cluster.spec),
+        "TLSInfo": _tls_info(cluster.root_ca.cert, (cluster.next_ca or cluster.root_ca).cert),
+        "RootRotationInProgress": cluster.next_ca is not None,
+        "DefaultAddrPool": cluster.address_pools or None,
+        "SubnetSize": cluster.subnet_size,
+        "DataPathPort": cluster.data_port,
     }
 
 
-def swarm(of: Cluster) -> Json:
+def swarm(stored: Cluster) -> Json:
     """The cluster with its join tokens (``GET /swarm``)."""
-    tokens = {"Worker": of.tokens.worker, "Manager": of.tokens.manager}
-    return {**cluster(of), "JoinTokens": tokens}
+    tokens = {"Worker": stored.tokens.worker, "Manager": stored.tokens.manager}
+    return {**cluster(stored), "JoinTokens": tokens}
 
 
 def swarm_info(local: LocalState, view: View | None) -> Json:

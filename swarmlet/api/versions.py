@@ -32,18 +32,18 @@ def split_version(path: bytes) -> tuple[Version | None, bytes]:
     return parse_version(match[1].decode()), path[match.end() :]
 
 
-def check_version(asked: Version | None) -> Version:
+def check_version(requested: Version | None) -> Version:
     """The version to answer in: the newest unless the client names one. Raises InvalidInput."""
-    if asked is None:
+    if requested is None:
         return NEWEST
-    if asked > NEWEST:
-        raise InvalidInput(wording.TOO_NEW.format(asked=dotted(asked), newest=dotted(NEWEST)))
-    if asked < OLDEST:
-        raise InvalidInput(wording.TOO_OLD.format(asked=dotted(asked), oldest=dotted(OLDEST)))
-    return asked
+    if requested > NEWEST:
+        raise InvalidInput(wording.TOO_NEW.format(asked=dotted(requested), newest=dotted(NEWEST)))
+    if requested < OLDEST:
+        raise InvalidInput(wording.TOO_OLD.format(asked=dotted(requested), oldest=dotted(OLDEST)))
+    return requested
 
 
-async def demand_known(engine: EngineGate, client: Version, wishes: Iterable[older.Wish]) -> None:
+async def demand_known(engine: EngineGate, client: Version, features: Iterable[older.Wish]) -> None:
     """Raise InvalidInput for what a client's version has, and the engine would ignore."""
-    if unsupported := older.ignored(wishes, client, (await engine.versions()).newest):
+    if unsupported := older.ignored(features, client, (await engine.versions()).newest):
         raise InvalidInput("; ".join(unsupported))

@@ -52,9 +52,9 @@ class App:
         self.explained: set[str] = set()
         self._collected: Collected | None = None
 
-    def configure(self, *, given: contexts.Given, color: str, style: str, quiet: bool) -> None:
+    def configure(self, *, flags: contexts.Given, color: str, style: str, quiet: bool) -> None:
         """Take the global options."""
-        self.given = given
+        self.given = flags
         self.color, self.style, self.quiet = color, style, quiet
 
     @cached_property
@@ -113,9 +113,9 @@ class App:
         stream.write(data)
         stream.flush()
 
-    def hush(self, wanted: bool) -> None:  # noqa: FBT001 - click's callbacks
+    def hush(self, quiet: bool) -> None:  # noqa: FBT001 - click's callbacks
         """Leave out progress and hints, if that is wanted."""
-        self.quiet = self.quiet or wanted
+        self.quiet = self.quiet or quiet
 
     def note(self, text: str) -> None:
         """Print chatter: progress, hints."""
@@ -159,9 +159,9 @@ class App:
         """Columns of the terminal on stdout; None on a pipe: nothing is cut there."""
         return shutil.get_terminal_size().columns if self.terminal() else None
 
-    def confirm(self, question: str, *, yes: bool) -> None:
+    def confirm(self, question: str, *, assume_yes: bool) -> None:
         """Ask before something that cannot be undone; on a pipe only ``--yes`` will do."""
-        if yes:
+        if assume_yes:
             return
         if not isinstance(self.path, Path):  # a context is easily forgotten
             question = f"{question}  This applies to {self.path}."
@@ -198,7 +198,7 @@ def example(*lines: str) -> str:
     return "\b\nExample:\n" + "\n".join(f"  {line}" for line in lines)
 
 
-def each(app: App, names: Sequence[str], act: Callable[[str], None]) -> None:
+def each(app: App, names: Sequence[str], action: Callable[[str], None]) -> None:
     """Do something to each name; report failures as they come, then fail if there were any."""
     from swarmlet.cli.problems import Partial, render
     from swarmlet.errors import SwarmletError
@@ -206,7 +206,7 @@ def each(app: App, names: Sequence[str], act: Callable[[str], None]) -> None:
     failed: list[SwarmletError] = []
     for name in names:
         try:
-            act(name)
+            action(name)
         except SwarmletError as error:
             if len(names) == 1:
                 raise

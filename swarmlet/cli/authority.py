@@ -134,16 +134,16 @@ def _standing(app: App) -> str:
     return _progress(pending, len(nodes)) if in_progress else ""
 
 
-def _has(node: Json, wanted: Json) -> bool:
+def _has(node: Json, expected: Json) -> bool:
     """Whether a node has what the cluster's ``TLSInfo`` says."""
-    return bool((node["Description"].get("TLSInfo") or {}) == wanted)
+    return bool((node["Description"].get("TLSInfo") or {}) == expected)
 
 
-def _progress(behind: Sequence[Json], total: int) -> str:
-    names = [f"{_name(node)} ({node['Status']['State']})" for node in behind[:SHOWN]]
-    suffix = f" and {len(behind) - SHOWN} more" if len(behind) > SHOWN else ""
-    waits = f"; waiting for {', '.join(names)}{suffix}" if behind else ""
-    return f"certificates replaced: {total - len(behind)} of {total} nodes{waits}"
+def _progress(pending: Sequence[Json], total: int) -> str:
+    names = [f"{_name(node)} ({node['Status']['State']})" for node in pending[:SHOWN]]
+    suffix = f" and {len(pending) - SHOWN} more" if len(pending) > SHOWN else ""
+    waits = f"; waiting for {', '.join(names)}{suffix}" if pending else ""
+    return f"certificates replaced: {total - len(pending)} of {total} nodes{waits}"
 
 
 def _name(node: Json) -> str:

@@ -48,9 +48,9 @@ def backup(app: App, file: str, secret: str | None) -> None:
     path = writable(file)
     state = base64.b64decode(app.client_with(timeout=FORMING).get("/swarmlet/backup")["State"])
     taken_at = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
-    passphrase = _passphrase(secret, anew=True)
+    passphrase = _passphrase(secret, confirm=True)
     with app.slowly("computing the key from the passphrase; this is slow on purpose …"):
-        write(path, backups.seal(state, passphrase, taken=taken_at))
+        write(path, backups.seal(state, passphrase, taken_at=taken_at))
     app.note(
         f"The cluster was saved in {path}. Keep the passphrase elsewhere: nothing else opens the "
         "file."
@@ -88,9 +88,9 @@ def restore(app: App, /, file: str, secret: str | None, **rest: str | bool) -> N
     if rest["force"]:
         app.confirm(
             "--force makes a second cluster: services that still run in the old one run twice.",
-            yes=bool(rest["yes"]),
+            assume_yes=bool(rest["yes"]),
         )
-    state = backups.open_state(raw, _passphrase(secret, anew=False))
+    state = backups.open_state(raw, _passphrase(secret, confirm=False))
     body = {
         "State": base64.b64encode(state).decode(),
         "ListenAddr": rest["listen_addr"] or "0.0.0.0:2377",
@@ -117,13 +117,13 @@ def _read(path: Path) -> bytes:
         raise BadValue(f"cannot read {path}", why=exc.strerror or str(exc)) from exc
 
 
-def _passphrase(file: str | None, *, anew: bool) -> str:
+def _passphrase(file: str | None, *, confirm: bool) -> str:
     """The passphrase of a backup; a new one is asked for twice."""
     if file is not None:
         passphrase = _read(Path(file)).decode(errors="replace").partition("\n")[0].rstrip("\r")
     elif sys.stdin.isatty():
         passphrase = str(
-            click.prompt("Passphrase", hide_input=True, confirmation_prompt=anew, err=True)
+            click.prompt("Passphrase", hide_input=True, confirmation_prompt=confirm, err=True)
         )
     else:
         raise Refused(

@@ -117,7 +117,7 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
         for client in app.client.get("/swarmlet/clients") or ()
     ]
     names = [row["Name"] for row in rows] if quiet or app.quiet else None
-    show(app, COLUMNS, rows, style=style, ids=names, whole=no_trunc)
+    show(app, COLUMNS, rows, style=style, ids=names, no_trunc=no_trunc)
 
 
 @click.command(epilog=example("swarmlet client rm laptop"))
@@ -126,8 +126,8 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
 def rm(app: App, name: tuple[str, ...]) -> None:
     """Revoke the certificates of clients. Their connections end within a second."""
 
-    def remove(one: str) -> None:
-        app.client.delete(f"/swarmlet/clients/{segment(one)}")
-        app.out(one)
+    def remove(client_name: str) -> None:
+        app.client.delete(f"/swarmlet/clients/{segment(client_name)}")
+        app.out(client_name)
 
     each(app, name, remove)

@@ -106,7 +106,7 @@ def init(
     if force:
         app.confirm(
             "--force-new-cluster makes this node the only manager; the others become workers.",
-            yes=bool(rest["yes"]),
+            assume_yes=bool(rest["yes"]),
         )
     body = {
         "ListenAddr": listen_addr or "0.0.0.0:2377",
@@ -232,7 +232,7 @@ def _warn_of_routes(app: App) -> None:
     except (SwarmletError, msgspec.ValidationError):
         return  # it joined, and the doctor can be asked later
     case = checks.Case(facts, Instant(0), "")
-    for verdict in checks.judge(case, only=("addresses",)):
+    for verdict in checks.judge(case, selected=("addresses",)):
         if verdict.result != checks.OK:
             app.warn(f"{verdict.detail}; {verdict.fix}")
 
@@ -254,14 +254,14 @@ def leave(app: App, *, force: bool, yes: bool) -> None:
     """Leave the cluster. The tasks of this node move to others."""
     swarm_info = (app.client.get("/info").get("Swarm") or {}) if force else {}
     if swarm_info.get("ControlAvailable"):
-        app.confirm(_effect(swarm_info), yes=yes)
+        app.confirm(_effect(swarm_info), assume_yes=yes)
     with app.slowly("waiting until the tasks of this node have stopped …"):
         app.client_with(timeout=FORMING).post("/swarm/leave", query={"force": str(int(force))})
     app.note("This node left the cluster.")
 
 
-def _effect(here: Json) -> str:
-    managers = int(here.get("Managers") or 0)
+def _effect(swarm_info: Json) -> str:
+    managers = int(swarm_info.get("Managers") or 0)
     if managers <= 1:
         return "This is the last manager: the cluster is deleted, with all services and secrets."
     return f"This is one of {managers} managers; changes need {managers // 2 + 1} of them."

@@ -87,7 +87,7 @@ def _app(ctx: click.Context) -> App:
     params = ctx.find_root().params
     flags = (params.get(name) or "" for name in ("host", "certs", "context_name"))
     app = _Silent()
-    app.configure(given=contexts.Given(*flags), color="never", style="", quiet=True)
+    app.configure(flags=contexts.Given(*flags), color="never", style="", quiet=True)
     app.timeout = PATIENCE
     return app
 

@@ -98,12 +98,12 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
         context = store.get(name)
         rows.append(_row(name, ", ".join(context.hosts), context.description, choice))
     names = [row["Name"] for row in rows] if quiet or app.quiet else None
-    show(app, COLUMNS, rows, style=style, ids=names, whole=no_trunc)
+    show(app, COLUMNS, rows, style=style, ids=names, no_trunc=no_trunc)
 
 
-def _row(name: str, where: str, description: str, choice: contexts.Choice) -> dict[str, str]:
+def _row(name: str, host_list: str, description: str, choice: contexts.Choice) -> dict[str, str]:
     selected_by = (choice.by or "nothing else") if name == choice.context else ""
-    return {"Name": name, "Hosts": where, "Description": description, "ChosenBy": selected_by}
+    return {"Name": name, "Hosts": host_list, "Description": description, "ChosenBy": selected_by}
 
 
 @click.command(epilog=example("swarmlet context inspect prod"))
@@ -133,13 +133,13 @@ def rm(app: App, name: tuple[str, ...], *, force: bool) -> None:
     """Remove contexts with their certificates. Their clusters continue."""
     store = contexts.store(os.environ)
 
-    def remove(one: str) -> None:
-        if one == store.current() != contexts.DEFAULT and not force:
+    def remove(context_name: str) -> None:
+        if context_name == store.current() != contexts.DEFAULT and not force:
             raise BadValue(
-                f"the context {one} is in use",
+                f"the context {context_name} is in use",
                 advice="run swarmlet context use default first, or add --force",
             )
-        store.remove(one)
-        app.out(one)
+        store.remove(context_name)
+        app.out(context_name)
 
     each(app, name, remove)

@@ -61,18 +61,18 @@ class Choice(NamedTuple):
     by: str
 
 
-def chosen(given: Given, env: Mapping[str, str], current: str) -> Choice:
+def chosen(flags: Given, env: Mapping[str, str], current: str) -> Choice:
     """The first that says something: flags, the environment, ``context use``. Pure.
 
     In either of the first two a host comes before a context, as in Docker.
     """
-    if given.host and given.context:
+    if flags.host and flags.context:
         raise BadValue("-H and --context cannot be used together", advice="leave out one of them")
     host = env.get("SWARMLET_HOST", "")
-    if given.host:
-        return Choice(DEFAULT, given.host, "-H")
-    if given.context:
-        return Choice(given.context, host if given.context == DEFAULT else "", "--context")
+    if flags.host:
+        return Choice(DEFAULT, flags.host, "-H")
+    if flags.context:
+        return Choice(flags.context, host if flags.context == DEFAULT else "", "--context")
     if host:
         return Choice(DEFAULT, host, "SWARMLET_HOST")
     if env_context := env.get("SWARMLET_CONTEXT"):
@@ -80,9 +80,9 @@ def chosen(given: Given, env: Mapping[str, str], current: str) -> Choice:
     return Choice(current, "", "" if current == DEFAULT else "context use")
 
 
-def certificates(given: str, env: Mapping[str, str]) -> Path:
+def certificates(option: str, env: Mapping[str, str]) -> Path:
     """The directory that ``--certs``, the environment or Docker's habit names."""
-    candidates = (given, *map(env.get, ("SWARMLET_CERT_PATH", "DOCKER_CERT_PATH")))
+    candidates = (option, *map(env.get, ("SWARMLET_CERT_PATH", "DOCKER_CERT_PATH")))
     return Path(next(filter(None, candidates), "~/.docker")).expanduser()
 
 
@@ -141,7 +141,7 @@ class Store:
             ) from exc
 
     def create(
-        self, name: str, wanted: Sequence[str], description: str, files: Mapping[str, bytes]
+        self, name: str, urls: Sequence[str], description: str, files: Mapping[str, bytes]
     ) -> None:
         """Make one. Raises BadValue for a name that will not do, or is taken."""
         if not re.fullmatch(_NAME, name) or name == DEFAULT:
@@ -155,7 +155,7 @@ class Store:
                 f"the context {name} already exists",
                 advice=f"remove it first: swarmlet context rm {name}",
             )
-        encoded = json.dumps({"Hosts": list(wanted), "Description": description}).encode()
+        encoded = json.dumps({"Hosts": list(urls), "Description": description}).encode()
         with self._writing(), self._aside(name) as staging:
             for file, data in {_FILE: encoded, **files}.items():
                 _write(staging / file, data)
@@ -206,12 +206,12 @@ def store(env: Mapping[str, str]) -> Store:
     return Store(Path(base).expanduser() / "swarmlet")
 
 
-def places(given: Given, env: Mapping[str, str]) -> tuple[Place, ...]:
+def places(flags: Given, env: Mapping[str, str]) -> tuple[Place, ...]:
     """Where a command goes: one place, or several managers of which one will do."""
     context_store = store(env)
-    choice = chosen(given, env, context_store.current())
+    choice = chosen(flags, env, context_store.current())
     if choice.context != DEFAULT:
         return context_store.get(choice.context).places
     if choice.host:
-        return (hosts.place(choice.host, certificates(given.certs, env)),)
+        return (hosts.place(choice.host, certificates(flags.certs, env)),)
     return (DEFAULT_SOCKET,)

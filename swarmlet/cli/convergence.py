@@ -172,10 +172,10 @@ def _trouble(reason: Json) -> Trouble:
     )
 
 
-def _remarks(name: str, said: Sequence[Json]) -> list[Trouble]:
+def _remarks(name: str, warnings: Sequence[Json]) -> list[Trouble]:
     """One for all tasks whose nodes say the same."""
     hosts: dict[str, set[str]] = {}
-    for warning in said:
+    for warning in warnings:
         hosts.setdefault(warning["Message"], set()).add(warning["Node"])
     return [
         Trouble(name, ", ".join(sorted(hostnames)), message) for message, hostnames in hosts.items()
@@ -188,8 +188,8 @@ def _paused(service: Json) -> str:
     return f"the {operation} was paused: {status.get('Message', '')}" if operation else ""
 
 
-def _for_good(failed: int, wanted: int) -> str:
-    return f"{failed} of {wanted} tasks failed and will not be started again" if failed else ""
+def _for_good(failed: int, desired: int) -> str:
+    return f"{failed} of {desired} tasks failed and will not be started again" if failed else ""
 
 
 def _undone(service: Json) -> str:

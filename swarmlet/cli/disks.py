@@ -67,7 +67,7 @@ def used(disk: Json) -> Usage:
     )
 
 
-def unused(disk: Json, live: Collection[str], wish: Wish) -> Usage:
+def unused(disk: Json, live: Collection[str], options: Wish) -> Usage:
     """What a prune would remove. ``live`` are tasks that have not ended: theirs stays."""
     prunable = [
         container for container in disk.get("Containers") or () if _is_over(container, live)
@@ -77,11 +77,11 @@ def unused(disk: Json, live: Collection[str], wish: Wish) -> Usage:
     released.update(
         str(m.get("Name")) for container in prunable for m in container.get("Mounts") or ()
     )
-    images = (image for image in disk.get("Images") or () if _is_free(image, released, wish))
+    images = (image for image in disk.get("Images") or () if _is_free(image, released, options))
     volumes = (
         volume
         for volume in disk.get("Volumes") or ()
-        if wish.volumes and _is_left(volume, released)
+        if options.volumes and _is_left(volume, released)
     )
     return Usage(
         containers=_sum(container.get("SizeRw") for container in prunable),
@@ -105,21 +105,21 @@ def _is_over(container: Json, live: Collection[str]) -> bool:
     return container["State"] in _STOPPED and _labels(container).get(_TASK) not in live
 
 
-def _is_free(image: Json, freed: Mapping[str, int], wish: Wish) -> bool:
-    if (image.get("Containers") or 0) > freed.get(str(image.get("Id")), 0):
+def _is_free(image: Json, released: Mapping[str, int], options: Wish) -> bool:
+    if (image.get("Containers") or 0) > released.get(str(image.get("Id")), 0):
         return False
     names = [name for name in image.get("RepoTags") or () if name != "<none>:<none>"]
-    if not wish.every:
+    if not options.every:
         return not names
-    return wish.keep.isdisjoint([*names, *(image.get("RepoDigests") or ())])
+    return options.keep.isdisjoint([*names, *(image.get("RepoDigests") or ())])
 
 
-def _is_left(volume: Json, freed: Mapping[str, int]) -> bool:
+def _is_left(volume: Json, released: Mapping[str, int]) -> bool:
     """Whether it has no name that somebody gave it, and nobody uses it."""
     users, _ = _volume(volume)
     name = str(volume["Name"])
     is_nameless = _ANONYMOUS in _labels(volume) or _is_digest(name)
-    return is_nameless and users == freed.get(name, 0)
+    return is_nameless and users == released.get(name, 0)
 
 
 def _is_digest(name: str) -> bool:
@@ -136,5 +136,5 @@ def _cache(disk: Json) -> Iterable[Json]:
     return disk.get("BuildCache") or ()
 
 
-def _labels(one: Json) -> Mapping[str, str]:
-    return one.get("Labels") or {}
+def _labels(obj: Json) -> Mapping[str, str]:
+    return obj.get("Labels") or {}

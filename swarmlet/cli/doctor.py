@@ -107,11 +107,13 @@ def doctor(
     _tell(app, findings, style=style or app.style, changed=bool(mend))
 
 
-def _known(names: Sequence[str], known: Collection[str] = CHECKS) -> Sequence[str]:
+def _known(names: Sequence[str], available: Collection[str] = CHECKS) -> Sequence[str]:
     """These, if there are such checks."""
     for name in names:
-        if name not in known:
-            raise BadValue(f"there is no check {name}", advice=f"the checks are {', '.join(known)}")
+        if name not in available:
+            raise BadValue(
+                f"there is no check {name}", advice=f"the checks are {', '.join(available)}"
+            )
     return names
 
 
@@ -125,17 +127,17 @@ def examine(app: App) -> Sequence[Finding]:
 # --- this machine --------------------------------------------------------------------------------
 
 
-def _here(app: App, mend: Sequence[str], only: Sequence[str]) -> list[Finding]:
+def _here(app: App, to_fix: Sequence[str], selected: Sequence[str]) -> list[Finding]:
     facts = _facts(app)
-    if mend:
-        _mend(app, mend, _judged(facts))
+    if to_fix:
+        _mend(app, to_fix, _judged(facts))
         facts = _facts(app)
-    return [Finding(facts.hostname, *verdict) for verdict in _judged(facts, only)]
+    return [Finding(facts.hostname, *verdict) for verdict in _judged(facts, selected)]
 
 
-def _judged(facts: Facts, only: Collection[str] = ()) -> list[Verdict]:
+def _judged(facts: Facts, selected: Collection[str] = ()) -> list[Verdict]:
     program = str(unit.program())
-    return checks.judge(Case(facts, wall_clock(), __version__, program), only)
+    return checks.judge(Case(facts, wall_clock(), __version__, program), selected)
 
 
 def _facts(app: App) -> Facts:
@@ -164,10 +166,10 @@ def _look() -> Facts:
     return trio.run(looking.look_alone, load({}, os.environ, DEFAULT_FILE).config)
 
 
-def _mend(app: App, names: Sequence[str], found: Sequence[Verdict]) -> None:
+def _mend(app: App, names: Sequence[str], results: Sequence[Verdict]) -> None:
     from swarmlet.host.mending import MENDERS
 
-    passing = {verdict.check for verdict in found if verdict.result == OK}
+    passing = {verdict.check for verdict in results if verdict.result == OK}
     for name in _known(names):
         if name not in MENDERS:
             raise BadValue(
@@ -182,7 +184,7 @@ def _mend(app: App, names: Sequence[str], found: Sequence[Verdict]) -> None:
 # --- all nodes -----------------------------------------------------------------------------------
 
 
-def _cluster(app: App, only: Sequence[str]) -> list[Finding]:
+def _cluster(app: App, selected: Sequence[str]) -> list[Finding]:
     """What nodes find on themselves, what managers say of all, and then their networks."""
     nodes = nodes_of(app)
     up = [node for node in nodes if node.up]
@@ -202,7 +204,7 @@ def _cluster(app: App, only: Sequence[str]) -> list[Finding]:
     available = dict.fromkeys(
         [*CHECKS, _PORTS, _IDENTITY, _STATE, *(finding.check for finding in findings)]
     )
-    check_names = _known(only, available) or available
+    check_names = _known(selected, available) or available
     return [finding for finding in findings if finding.check in check_names]
 
 
@@ -269,9 +271,11 @@ def _ask(app: App, node: Node) -> tuple[Facts | None, Json | Silent]:
 # --- what is printed -----------------------------------------------------------------------------
 
 
-def _tell(app: App, found: Sequence[Finding], *, style: str, changed: bool) -> None:
-    results = [finding.result for finding in found]
-    rows = [{c.field: cell for c, cell in zip(COLUMNS, finding, strict=True)} for finding in found]
+def _tell(app: App, findings: Sequence[Finding], *, style: str, changed: bool) -> None:
+    results = [finding.result for finding in findings]
+    rows = [
+        {c.field: cell for c, cell in zip(COLUMNS, finding, strict=True)} for finding in findings
+    ]
     if style in {"", "table"}:
         _table(app, rows)
     else:
@@ -279,7 +283,7 @@ def _tell(app: App, found: Sequence[Finding], *, style: str, changed: bool) -> N
     if PROBLEM in results:
         raise Unwell(checks.counted(results), advice="the lines above say what to do")
     end = "" if changed else " Nothing was changed."
-    number = "1 check" if len(found) == 1 else f"{len(found)} checks"
+    number = "1 check" if len(findings) == 1 else f"{len(findings)} checks"
     app.note(f"{number}, {checks.counted(results)}.{end}")
 
 

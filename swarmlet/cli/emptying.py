@@ -14,15 +14,18 @@ def until_gone(
     app: App,
     count: Callable[[], int],
     *,
-    say: Callable[[int], str],
+    describe: Callable[[int], str],
     late: Callable[[int], DidNotConverge],
     limit: float | None,
 ) -> None:
-    """Ask ``count`` until it is 0. ``say`` words each change, ``late`` that ``limit`` is over."""
+    """Ask ``count`` until it is 0.
+
+    ``describe`` words each change, ``late`` that ``limit`` is over.
+    """
     start, before = app.monotonic(), -1
     while (remaining := count()) > 0:
         if remaining != before:
-            app.note(say(remaining))
+            app.note(describe(remaining))
             before = remaining
         if limit is not None and app.monotonic() - start > limit:
             raise late(remaining)

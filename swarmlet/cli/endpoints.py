@@ -50,8 +50,8 @@ def endpoints(app: App, service: str, style: str) -> None:
     show(app, COLUMNS, rows, style=style)
 
 
-def _row(network: str, address: str, endpoint: str, *more: str) -> Row:
-    cells = (network, address, endpoint, *more)
+def _row(network: str, address: str, endpoint: str, *extra_cells: str) -> Row:
+    cells = (network, address, endpoint, *extra_cells)
     padded = (*cells, *("" for _ in range(len(COLUMNS) - len(cells))))
     return {column.field: cell for column, cell in zip(COLUMNS, padded, strict=True)}
 
@@ -79,9 +79,7 @@ def _published(service: Json) -> list[Row]:
     ]
 
 
-def _of_task(
-    task: Json, service: str, nodes: dict[str, Json], counted: dict[str, int]
-) -> list[Row]:
+def _of_task(task: Json, service: str, nodes: dict[str, Json], counts: dict[str, int]) -> list[Row]:
     state = str((task.get("Status") or {}).get("State", ""))
     if state in _ENDED:
         return []
@@ -98,7 +96,7 @@ def _of_task(
             host,
             "node down" if is_lost else _word(state, str(task.get("DesiredState", ""))),
             str(labels.get(_WEIGHT, "1")),
-            str(counted.get(str(task["ID"]), "?")),
+            str(counts.get(str(task["ID"]), "?")),
         )
         for attachment in task.get("NetworksAttachments") or ()
         for network in (attachment.get("Network") or {},)

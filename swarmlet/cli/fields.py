@@ -50,8 +50,10 @@ def in_words(changed: Iterable[Difference]) -> str:
     return ", ".join([*with_values, *forced, *_names(by_path)])
 
 
-def _values(one: Difference) -> str:
-    before, after = (str(value).partition("@sha256:")[0] for value in (one.before, one.after))
+def _values(difference: Difference) -> str:
+    before, after = (
+        str(value).partition("@sha256:")[0] for value in (difference.before, difference.after)
+    )
     return f"{before} → {after}" if before != after else f"{after} (another digest)"
 
 

@@ -136,7 +136,7 @@ def _ls(kind: Kind) -> click.Command:
             for obj in sorted(objects, key=lambda f: str(f["Spec"]["Name"]))
         ]
         ids = [row["ID"] for row in rows] if quiet or app.quiet else None
-        show(app, COLUMNS, rows, style=style, ids=ids, whole=no_trunc)
+        show(app, COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
 
     return ls
 
@@ -164,12 +164,12 @@ def _inspect(kind: Kind) -> click.Command:
     return inspect
 
 
-def _print_pretty(app: App, found: Json) -> None:
+def _print_pretty(app: App, obj: Json) -> None:
     """What is known of one, and the data of a config."""
-    for line in facts_of_file(found):
+    for line in facts_of_file(obj):
         app.out(line)
-    if "Data" in found["Spec"]:
-        data = base64.b64decode(found["Spec"]["Data"])
+    if "Data" in obj["Spec"]:
+        data = base64.b64decode(obj["Spec"]["Data"])
         app.out("Data:")
         if app.terminal():
             data = b"".join(map(harmless, data.splitlines()))

@@ -31,9 +31,9 @@ def place(host: str, certs: Path) -> Place:
     return _socket(host)
 
 
-def text(of: Place) -> str:
+def text(address: Place) -> str:
     """How a user writes it."""
-    return f"{_UNIX}{of}" if isinstance(of, Path) else str(of)
+    return f"{_UNIX}{address}" if isinstance(address, Path) else str(address)
 
 
 def _socket(host: str) -> Path:

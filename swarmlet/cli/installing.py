@@ -143,11 +143,9 @@ def install(app: App) -> None:
 class Installer:
     """Checks everything first, then writes files, then starts the daemon. It can run again."""
 
-    def __init__(
-        self, app: App, places: Places, program: Path, manage: Callable[..., None]
-    ) -> None:
+    def __init__(self, app: App, paths: Places, program: Path, manage: Callable[..., None]) -> None:
         self._app = app
-        self._places = places
+        self._places = paths
         self._program = program
         self._manage = manage
 

@@ -36,14 +36,14 @@ class Live:
         self,
         kind: type[BaseException] | None,
         error: BaseException | None,
-        at: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> None:
-        self._live.__exit__(kind, error, at)
+        self._live.__exit__(kind, error, traceback)
 
-    def show(self, standings: Sequence[Standing], *, stable_in: float | None) -> None:
+    def show(self, statuses: Sequence[Standing], *, stable_in: float | None) -> None:
         """Draw the bars."""
         unicode = self._console.encoding.lower().startswith("utf")
-        text = draw(standings, stable_in=stable_in, height=self._console.height, unicode=unicode)
+        text = draw(statuses, stable_in=stable_in, height=self._console.height, unicode=unicode)
         self._live.update(text, refresh=True)
 
     def say(self, text: str) -> None:
@@ -52,13 +52,13 @@ class Live:
 
 
 def draw(
-    standings: Sequence[Standing], *, stable_in: float | None, height: int, unicode: bool = True
+    statuses: Sequence[Standing], *, stable_in: float | None, height: int, unicode: bool = True
 ) -> Text:
     """The lines of one frame. Data goes in as text, never as markup."""
     full, empty = ("█", "░") if unicode else ("#", ".")
-    name = max((len(status.name) for status in standings), default=0)
+    name = max((len(status.name) for status in statuses), default=0)
     max_lines = max(3, height - 3)
-    visible = list(standings)
+    visible = list(statuses)
     if len(visible) > max_lines:
         visible = sorted(visible, key=lambda status: status.converged)[: max_lines - 1]
     text = Text(no_wrap=True, overflow="ellipsis")
@@ -71,8 +71,8 @@ def draw(
         text.append(f" {status.line}\n")
         for problem in status.troubles[:SHOWN_TROUBLES]:
             text.append(f"  {plain(str(problem))}\n", style="yellow")
-    if len(visible) < len(standings):
-        text.append(f"… and {len(standings) - len(visible)} more\n")
+    if len(visible) < len(statuses):
+        text.append(f"… and {len(statuses) - len(visible)} more\n")
     if stable_in is not None:
         text.append(
             f"checking for {stable_in:.0f} s that the tasks keep running … ctrl-c ends only this "

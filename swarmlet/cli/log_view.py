@@ -21,10 +21,10 @@ _STDERR: Final = 2
 class LogView:
     """Prints lines of many tasks; what was an error there is one here."""
 
-    def __init__(self, app: App, *, timestamps: bool, named: bool) -> None:
+    def __init__(self, app: App, *, timestamps: bool, show_names: bool) -> None:
         self._app = app
         self._timestamps = timestamps
-        self._named = named
+        self._named = show_names
         self._heads: dict[str, tuple[str, str]] = {}  # by task: its name, and its colour
         self._names: Names | None = None
         self._missing = ""
@@ -44,23 +44,23 @@ class LogView:
             reasons = self._missing.rpartition("reasons: ")[2].strip()
             raise Partial("some logs could not be read", why=reasons, advice="swarmlet node ls")
 
-    def _worded(self, said: Said, *, err: bool) -> bytes:
-        head = self._head(said, err=err) if self._named and said.task else ""
-        time = said.time + b" " if self._timestamps and said.time else b""
-        text = harmless(said.text) if self._app.terminal(err=err) else said.text
+    def _worded(self, line: Said, *, err: bool) -> bytes:
+        head = self._head(line, err=err) if self._named and line.task else ""
+        time = line.time + b" " if self._timestamps and line.time else b""
+        text = harmless(line.text) if self._app.terminal(err=err) else line.text
         return head.encode() + time + text
 
-    def _head(self, said: Said, *, err: bool) -> str:
+    def _head(self, line: Said, *, err: bool) -> str:
         """``web.1@wrk-1 | ``, as wide as the widest so far."""
-        if said.task not in self._heads:
+        if line.task not in self._heads:
             colour = COLOURS[len(self._heads) % len(COLOURS)]
-            self._heads[said.task] = (plain(self._name(said)), colour)
-        name, colour = self._heads[said.task]
+            self._heads[line.task] = (plain(self._name(line)), colour)
+        name, colour = self._heads[line.task]
         width = max(len(other) for other, _ in self._heads.values())
         return self._app.paint(f"{name:<{width}} | ", colour, err=err)
 
-    def _name(self, said: Said) -> str:
+    def _name(self, line: Said) -> str:
         self._names = self._names or Names(self._app)
-        node = self._names.node({"NodeID": said.node})
-        task = self._app.client.find(f"/tasks/{segment(said.task)}")
-        return f"{self._names.task(task) if task else said.task}@{node}"
+        node = self._names.node({"NodeID": line.node})
+        task = self._app.client.find(f"/tasks/{segment(line.task)}")
+        return f"{self._names.task(task) if task else line.task}@{node}"

@@ -87,17 +87,17 @@ def stack(app: App, /, stack: str, **how: Json) -> None:
 @pass_app
 def task(app: App, /, task: tuple[str, ...], **how: Json) -> None:
     """Show the logs of tasks, also of tasks that have ended."""
-    _show(app, [of_task(places.latest(app, name)) for name in task], how, named=len(task) > 1)
+    _show(app, [of_task(places.latest(app, name)) for name in task], how, show_names=len(task) > 1)
 
 
-def of_service(found: Json) -> Source:
+def of_service(service: Json) -> Source:
     """The log of a service."""
-    return Source(f"/services/{segment(found['ID'])}/logs", _tty(found["Spec"]["TaskTemplate"]))
+    return Source(f"/services/{segment(service['ID'])}/logs", _tty(service["Spec"]["TaskTemplate"]))
 
 
-def of_task(found: Json) -> Source:
+def of_task(task: Json) -> Source:
     """The log of a task."""
-    return Source(f"/tasks/{segment(found['ID'])}/logs", _tty(found["Spec"]))
+    return Source(f"/tasks/{segment(task['ID'])}/logs", _tty(task["Spec"]))
 
 
 def _tty(template: Json) -> bool:
@@ -105,25 +105,27 @@ def _tty(template: Json) -> bool:
 
 
 def _show(
-    app: App, sources: Sequence[Source], how: Mapping[str, Json], *, named: bool = True
+    app: App, sources: Sequence[Source], options: Mapping[str, Json], *, show_names: bool = True
 ) -> None:
-    if not _TAIL.fullmatch(how["tail"]):
+    if not _TAIL.fullmatch(options["tail"]):
         raise BadValue(
-            f"--tail: {how['tail']!r} is not a number of lines", advice="use a number, or all"
+            f"--tail: {options['tail']!r} is not a number of lines", advice="use a number, or all"
         )
     query = {
         **EVERYTHING,
-        "follow": str(int(how["follow"])),
-        "tail": how["tail"],
-        "since": since_1970("--since", how["since"]),
+        "follow": str(int(options["follow"])),
+        "tail": options["tail"],
+        "since": since_1970("--since", options["since"]),
     }
-    view = LogView(app, timestamps=how["timestamps"], named=named and not how["raw"])
+    view = LogView(
+        app, timestamps=options["timestamps"], show_names=show_names and not options["raw"]
+    )
     readers = [partial(_lines, app, source, query) for source in sources]
-    if how["follow"]:
+    if options["follow"]:
         batches = _at_once(readers)
     else:
         batches = (lines for reader in readers for lines in reader())
-        if how["tail"] != "all":  # few enough to be put in order
+        if options["tail"] != "all":  # few enough to be put in order
             all_lines = [line for lines in batches for line in lines]
             batches = iter([sorted(all_lines, key=attrgetter("time"))])
     for lines in batches:

@@ -35,7 +35,7 @@ def _root(
     host: str,
     certs: str,
     context_name: str,
-    **given: Any,  # noqa: ANN401 - App knows
+    **options: Any,  # noqa: ANN401 - App knows
 ) -> None:
     context = click.get_current_context()
     if show_version:
@@ -45,7 +45,7 @@ def _root(
         context.exit()
     del debug  # run() reads it: it must work for errors in the options too
     app = context.ensure_object(App)
-    app.configure(given=Given(host, certs, context_name), **given)
+    app.configure(flags=Given(host, certs, context_name), **options)
     context.call_on_close(app.close)
     if context.invoked_subcommand is None:
         click.echo(context.get_help())

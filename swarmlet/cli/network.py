@@ -69,14 +69,15 @@ def create(app: App, /, name: str, **given: Json) -> None:
     app.out(str(answer["Id"]))
 
 
-def _ranges(given: Json) -> list[Json]:
+def _ranges(options: Json) -> list[Json]:
     """One range of addresses for each subnet; what belongs to it is found by its order."""
-    count = max(len(given[key]) for key in ("subnets", "ranges", "gateways"))
+    count = max(len(options[key]) for key in ("subnets", "ranges", "gateways"))
     fields = (("Subnet", "subnets"), ("IPRange", "ranges"), ("Gateway", "gateways"))
     configs: list[Json] = [
-        {name: given[key][i] for name, key in fields if i < len(given[key])} for i in range(count)
+        {name: options[key][i] for name, key in fields if i < len(options[key])}
+        for i in range(count)
     ]
-    aux = pairs("--aux-address", given["aux"])
+    aux = pairs("--aux-address", options["aux"])
     if aux:
         configs = configs or [{}]
         configs[0]["AuxiliaryAddresses"] = aux
@@ -100,7 +101,7 @@ def ls(app: App, wanted: Wanted, style: str, *, quiet: bool, no_trunc: bool) -> 
         for network in sorted(networks, key=lambda n: str(n["Name"]))
     ]
     ids = [row["ID"] for row in rows] if quiet or app.quiet else None
-    show(app, COLUMNS, rows, style=style, ids=ids, whole=no_trunc)
+    show(app, COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
 
 
 @click.command(
@@ -142,7 +143,7 @@ def rm(app: App, network: tuple[str, ...], *, force: bool) -> None:
 @pass_app
 def prune(app: App, wanted: Wanted, *, yes: bool) -> None:
     """Remove all unused networks: of the cluster, and of this node's engine."""
-    app.confirm("This removes every network that no service and no container uses.", yes=yes)
+    app.confirm("This removes every network that no service and no container uses.", assume_yes=yes)
     answer = app.client_with(timeout=REMOVING).post("/networks/prune", query=query(wanted) or None)
     for name in (answer or {}).get("NetworksDeleted") or ():
         app.out(str(name))

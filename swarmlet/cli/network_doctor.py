@@ -101,25 +101,25 @@ def nodes_of(app: App) -> list[Node]:
     return [_node(node) for node in app.client.get("/nodes") or ()]
 
 
-def _node(one: Json) -> Node:
-    status = one.get("Status") or {}
+def _node(node: Json) -> Node:
+    status = node.get("Status") or {}
     message = str(status.get("Message", "")) if status.get("State") == "ready" else ""
-    name = str((one.get("Description") or {}).get("Hostname", "")) or str(one["ID"])
+    name = str((node.get("Description") or {}).get("Hostname", "")) or str(node["ID"])
     return Node(
-        str(one["ID"]),
+        str(node["ID"]),
         name,
         str(status.get("Addr", "")),
         up=status.get("State") != "down",
         heard=status.get("State") == "ready" or status.get("Message") == HEARD_BY_OTHERS,
-        manager=one["Spec"]["Role"] == "manager",
+        manager=node["Spec"]["Role"] == "manager",
         copied=message if message != STATE_DIFFERS else "",
         differs=message == STATE_DIFFERS,
     )
 
 
-def _peer(one: Json) -> Node:
+def _peer(peer: Json) -> Node:
     """A node that only its peer spoke of."""
-    return Node(str(one["NodeID"]), str(one["Hostname"] or one["NodeID"]), asked=False)
+    return Node(str(peer["NodeID"]), str(peer["Hostname"] or peer["NodeID"]), asked=False)
 
 
 def check_network(app: App, node: str = "", *, fix: bool = False) -> Json:
@@ -168,15 +168,17 @@ def ask_all(
     return reports, silent
 
 
-def _tell(app: App, found: Sequence[Finding], *, style: str) -> None:
-    rows = [{c.field: cell for c, cell in zip(COLUMNS, finding, strict=True)} for finding in found]
+def _tell(app: App, findings: Sequence[Finding], *, style: str) -> None:
+    rows = [
+        {c.field: cell for c, cell in zip(COLUMNS, finding, strict=True)} for finding in findings
+    ]
     hidden = 0
     if style in {"", "table"} and len(rows) > SHOWN:
         rows = [row for row in rows if row["Result"] != verdicts.OK]
-        hidden = len(found) - len(rows)
-    show(app, COLUMNS, rows, style=style, whole=True)
+        hidden = len(findings) - len(rows)
+    show(app, COLUMNS, rows, style=style, no_trunc=True)
     if hidden:
         app.note(f"{hidden} more checks are ok; --format json shows them")
-    if any(finding.result == verdicts.PROBLEM for finding in found):
-        raise Unwell(verdicts.count(found), advice="the last column says what to do")
-    app.note(f"{len(found)} checks, no problem.")
+    if any(finding.result == verdicts.PROBLEM for finding in findings):
+        raise Unwell(verdicts.count(findings), advice="the last column says what to do")
+    app.note(f"{len(findings)} checks, no problem.")

@@ -35,12 +35,12 @@ def ls(app: App, wanted: Wanted, style: str, *, quiet: bool, no_trunc: bool) -> 
     style = style or app.style or "table"
     cells = [_row(node, own_id, mark=style == "table") for node in nodes]
     ids = [str(node["ID"]) for node in nodes] if quiet or app.quiet else None
-    show(app, COLUMNS, cells, style=style, ids=ids, whole=no_trunc)
+    show(app, COLUMNS, cells, style=style, ids=ids, no_trunc=no_trunc)
 
 
-def _row(node: Json, here: str, *, mark: bool) -> Row:
+def _row(node: Json, own_id: str, *, mark: bool) -> Row:
     spec = node.get("Spec") or {}
-    self_ = node["ID"] == here
+    self_ = node["ID"] == own_id
     return {
         "ID": f"{node['ID']} *" if self_ and mark else node["ID"],
         "Hostname": str((node.get("Description") or {}).get("Hostname", "")),

@@ -73,16 +73,16 @@ def update(app: App, /, node: str, **given: Json) -> None:
     app.out(node)
 
 
-def _edit(spec: Json, given: Mapping[str, Any]) -> None:
+def _edit(spec: Json, options: Mapping[str, Any]) -> None:
     labels = dict(spec.get("Labels") or {})
-    for key in given["label_rm"]:
+    for key in options["label_rm"]:
         labels.pop(key, None)
-    labels |= {k: v for k, _, v in (label.partition("=") for label in given["label_add"])}
+    labels |= {k: v for k, _, v in (label.partition("=") for label in options["label_add"])}
     spec["Labels"] = labels
-    if given["availability"]:
-        spec["Availability"] = given["availability"]
-    if given["role"]:
-        spec["Role"] = given["role"]
+    if options["availability"]:
+        spec["Availability"] = options["availability"]
+    if options["role"]:
+        spec["Role"] = options["role"]
 
 
 def _set(key: str, value: str) -> Callable[[Json], bool]:
@@ -153,7 +153,7 @@ def _wait_empty(app: App, name: str, limit: float | None) -> None:
     emptying.until_gone(
         app,
         live,
-        say=lambda remaining: f"{name}: {emptying.tasks(remaining)} still running",
+        describe=lambda remaining: f"{name}: {emptying.tasks(remaining)} still running",
         late=lambda remaining: DidNotConverge(
             f"{name} still runs {remaining} tasks", advice=f"swarmlet node ps {name}"
         ),

@@ -117,12 +117,12 @@ def lists(*keys: str) -> Callable[[F], F]:
 
     def decorate(function: F) -> F:
         @wraps(function)
-        def run(*args: Any, watch: bool, **given: Any) -> object:  # noqa: ANN401 - click's
+        def run(*args: Any, watch: bool, **kwargs: Any) -> object:  # noqa: ANN401 - click's
             if not watch:
-                return function(*args, **given)
+                return function(*args, **kwargs)
             from swarmlet.cli.watching import watch as go_on
 
-            go_on(partial(function, *args), given)
+            go_on(partial(function, *args), kwargs)
             return None
 
         options = (FORMAT, QUIET, NO_TRUNC, WATCH, *((filtered(*keys),) if keys else ()))
@@ -143,16 +143,16 @@ def pairs(flag: str, texts: Sequence[str]) -> dict[str, str]:
         raise BadValue(f"{flag}: {exc}") from exc
 
 
-def _wanted(given: Sequence[str], known: Sequence[str]) -> Wanted:
+def _wanted(terms: Sequence[str], allowed: Sequence[str]) -> Wanted:
     """What ``-f key=value`` was given. Raises BadValue: an unknown key lists the known ones."""
     criteria: dict[str, list[str]] = {}
-    for term in given:
+    for term in terms:
         key, equals, value = term.partition("=")
-        if not equals or key not in known:
+        if not equals or key not in allowed:
             raise BadValue(
                 f"cannot filter by {term!r}",
                 why="" if equals else "a filter is written KEY=VALUE",
-                advice=f"the keys are {', '.join(known)}",
+                advice=f"the keys are {', '.join(allowed)}",
             )
         criteria.setdefault(key, []).append(value)
     return criteria
@@ -166,6 +166,6 @@ def _filter_offers(
     return completion.filter_offers(ctx, keys, incomplete)
 
 
-def query(wanted: Wanted) -> dict[str, str]:
+def query(criteria: Wanted) -> dict[str, str]:
     """The ``filters`` parameter of the API; none where nothing is wanted."""
-    return filters(**wanted) if wanted else {}
+    return filters(**criteria) if criteria else {}

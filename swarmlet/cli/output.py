@@ -31,5 +31,5 @@ def write(path: Path, data: bytes) -> None:
         raise _refused(path, exc.strerror or str(exc)) from exc
 
 
-def _refused(path: Path, why: str) -> BadValue:
-    return BadValue(f"cannot write {path}", why=why)
+def _refused(path: Path, reason: str) -> BadValue:
+    return BadValue(f"cannot write {path}", why=reason)

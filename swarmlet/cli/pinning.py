@@ -51,9 +51,9 @@ def same_name(image: str, other: str) -> bool:
     return tagged(image.partition("@")[0]) == tagged(other.partition("@")[0])
 
 
-def ask(app: App, wanted: Mapping[str, Headers]) -> dict[str, Answer]:
-    """Ask the registries for images; ``wanted`` has the login for each. Pinned ones are skipped."""
-    open_ = {image: headers for image, headers in wanted.items() if image and not is_pinned(image)}
+def ask(app: App, images: Mapping[str, Headers]) -> dict[str, Answer]:
+    """Ask the registries for images; ``images`` has the login for each. Pinned ones are skipped."""
+    open_ = {image: headers for image, headers in images.items() if image and not is_pinned(image)}
     client = app.client_with(timeout=PATIENCE)
     if len(open_) < 2:
         return {image: _one(client, image, headers) for image, headers in open_.items()}
@@ -83,8 +83,8 @@ def _one(client: Client, image: str, headers: Headers) -> Answer:
     return Pinned(f"{name}@{digest}", platforms)
 
 
-def _platform(found: Json) -> Json:
-    return {"Architecture": found.get("architecture", ""), "OS": found.get("os", "")}
+def _platform(platform: Json) -> Json:
+    return {"Architecture": platform.get("architecture", ""), "OS": platform.get("os", "")}
 
 
 def put(spec: Json, answer: Answer | None) -> None:
@@ -102,9 +102,14 @@ def put(spec: Json, answer: Answer | None) -> None:
             }
 
 
-def unknown(image: str, answer: Unknown, *, kept: bool = False) -> str:
-    """What to warn of when a digest is not known; ``kept`` when an older one goes on to count."""
+def unknown(image: str, answer: Unknown, *, keeps_digest: bool = False) -> str:
+    """What to warn of when a digest is not known.
+
+    ``keeps_digest`` when an older one goes on to count.
+    """
     effect = (
-        "the service keeps its old digest" if kept else "nodes may run different versions of it"
+        "the service keeps its old digest"
+        if keeps_digest
+        else "nodes may run different versions of it"
     )
     return f"image {tagged(image)} could not be accessed on a registry: {effect} ({answer.why})"

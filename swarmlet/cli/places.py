@@ -14,40 +14,42 @@ Json = Any
 RUNNING: Final = ("starting", "running")
 
 
-def running(app: App, wanted: str) -> Json | None:
+def running(app: App, reference: str) -> Json | None:
     """The task that is meant; None for what only an engine can know: a container.
 
     A service stands for one of its tasks. Raises Absent when it has none that runs.
     """
-    return _find(app, wanted, runs=True)
+    return _find(app, reference, runs=True)
 
 
-def latest(app: App, wanted: str) -> Json:
+def latest(app: App, reference: str) -> Json:
     """The task that is meant, also one that has ended. Raises Absent."""
-    task = _find(app, wanted, runs=False)
+    task = _find(app, reference, runs=False)
     if task is None:
-        raise Absent(f"there is no task {wanted}", advice="swarmlet task ls lists the tasks")
+        raise Absent(f"there is no task {reference}", advice="swarmlet task ls lists the tasks")
     return task
 
 
-def _find(app: App, wanted: str, *, runs: bool) -> Json | None:
-    service, _, slot = wanted.partition(".")
+def _find(app: App, reference: str, *, runs: bool) -> Json | None:
+    service, _, slot = reference.partition(".")
     if "." in slot:  # web.1.IDENTIFIER
         return _get(app, f"/tasks/{segment(slot.rpartition('.')[2])}")
     owner = _get(app, f"/services/{segment(service)}")
     if owner is None or service not in (owner["ID"], owner["Spec"]["Name"]):
-        return _get(app, f"/tasks/{segment(wanted)}")
+        return _get(app, f"/tasks/{segment(reference)}")
     candidates = tasks.fetch(app, filters(service=[owner["ID"]]))
     by_name = slot and not slot.isdigit()
     task = best(candidates, slot, tasks.Names(app).nodes if by_name else {}, runs=runs)
     if task is None:
         problem = "does not run" if runs else "has no tasks"
-        raise Absent(f"{wanted} {problem}", advice=f"swarmlet service ps {service} shows its tasks")
+        raise Absent(
+            f"{reference} {problem}", advice=f"swarmlet service ps {service} shows its tasks"
+        )
     return task
 
 
 def best(
-    found: Sequence[Json], place: str, hostnames: Mapping[str, str], *, runs: bool
+    candidates: Sequence[Json], slot: str, hostnames: Mapping[str, str], *, runs: bool
 ) -> Json | None:
     """The newest task in a slot, or on a node by name or identifier; "" is anywhere. Pure.
 
@@ -60,9 +62,9 @@ def best(
 
     def is_in_slot(task: Json) -> bool:
         node = str(task.get("NodeID", ""))
-        return place in ("", str(task.get("Slot") or ""), node, hostnames.get(node))
+        return slot in ("", str(task.get("Slot") or ""), node, hostnames.get(node))
 
-    fit = [task for task in found if is_in_slot(task) and not (runs and rank(task)[0] < 0)]
+    fit = [task for task in candidates if is_in_slot(task) and not (runs and rank(task)[0] < 0)]
     return max(fit, key=rank, default=None)
 
 

@@ -47,16 +47,16 @@ def facts(service: Json) -> list[str]:
     return _lines(values)
 
 
-def facts_of_file(found: Json) -> list[str]:
+def facts_of_file(obj: Json) -> list[str]:
     """What a secret or a config is, but for its data."""
-    spec = found["Spec"]
+    spec = obj["Spec"]
     values = {
-        "ID": found["ID"],
+        "ID": obj["ID"],
         "Name": spec["Name"],
         "Labels": _pairs(spec.get("Labels")),
         "Template": (spec.get("Templating") or {}).get("Name", ""),
-        "Created": ago.age(found["CreatedAt"]),
-        "Updated": ago.age(found["UpdatedAt"]),
+        "Created": ago.age(obj["CreatedAt"]),
+        "Updated": ago.age(obj["UpdatedAt"]),
     }
     return _lines(values)
 
@@ -83,16 +83,16 @@ def _mount(mount: Json) -> str:
     return f"{mount.get('Type')} {mount.get('Source', '')}->{mount.get('Target')}{mode}"
 
 
-def _amounts(found: Json) -> str:
-    found = found or {}
+def _amounts(resources: Json) -> str:
+    resources = resources or {}
     parts = []
-    if found.get("NanoCPUs"):
-        parts.append(f"{found['NanoCPUs'] / quantities.NANOS:g} CPUs")
-    if found.get("MemoryBytes"):
-        parts.append(quantities.short_size(found["MemoryBytes"]))
-    if found.get("Pids"):
-        parts.append(f"{found['Pids']} processes")
-    for generic in found.get("GenericResources") or ():
+    if resources.get("NanoCPUs"):
+        parts.append(f"{resources['NanoCPUs'] / quantities.NANOS:g} CPUs")
+    if resources.get("MemoryBytes"):
+        parts.append(quantities.short_size(resources["MemoryBytes"]))
+    if resources.get("Pids"):
+        parts.append(f"{resources['Pids']} processes")
+    for generic in resources.get("GenericResources") or ():
         resource = generic.get("DiscreteResourceSpec") or generic.get("NamedResourceSpec") or {}
         parts.append(f"{resource.get('Kind')}={resource.get('Value', 0)}")
     return ", ".join(parts)

@@ -82,13 +82,13 @@ _TELLING: Final = tuple(
 )
 
 
-def shown(found: Json) -> Json:
+def shown(document: Json) -> Json:
     """An answer of the API with what is harmless of it. Of variables and labels the names stay."""
-    if isinstance(found, list):
-        return [shown(element) for element in found]
-    if not isinstance(found, dict):
-        return found
-    return {k: shown(v) if k in SHOWN else _names(k, v) for k, v in found.items()}
+    if isinstance(document, list):
+        return [shown(element) for element in document]
+    if not isinstance(document, dict):
+        return document
+    return {k: shown(v) if k in SHOWN else _names(k, v) for k, v in document.items()}
 
 
 def _names(key: str, value: Json) -> Json:
@@ -99,13 +99,13 @@ def _names(key: str, value: Json) -> Json:
     return HIDDEN if value and isinstance(value, str | list | dict) else value
 
 
-def private_values(found: Json) -> Iterator[str]:
+def private_values(document: Json) -> Iterator[str]:
     """What users wrote in answers of the API: values of variables and labels, commands, options."""
-    if isinstance(found, list):
-        for element in found:
+    if isinstance(document, list):
+        for element in document:
             yield from private_values(element)
-    elif isinstance(found, dict):
-        for key, value in found.items():
+    elif isinstance(document, dict):
+        for key, value in document.items():
             yield from _texts(value) if key in _PRIVATE else private_values(value)
 
 
@@ -147,17 +147,17 @@ class Cleaner:
             text = pattern.sub(rf"\1{HIDDEN}", text)
         return text
 
-    def tree(self, found: Json, *, key: str = "") -> Json:
+    def tree(self, document: Json, *, key: str = "") -> Json:
         """What :func:`shown` left, with its texts cleaned.
 
         Names are not: a service may be called as one of its variables says.
         """
-        if isinstance(found, list):
-            return [self.tree(element, key=key) for element in found]
-        if isinstance(found, dict):
-            return {name: self.tree(value, key=name) for name, value in found.items()}
-        if not isinstance(found, str):
-            return found
+        if isinstance(document, list):
+            return [self.tree(element, key=key) for element in document]
+        if isinstance(document, dict):
+            return {name: self.tree(value, key=name) for name, value in document.items()}
+        if not isinstance(document, str):
+            return document
         if key in _FREE:
-            return self.text(found)
-        return _TELLING[0].sub(rf"\1{HIDDEN}", found)
+            return self.text(document)
+        return _TELLING[0].sub(rf"\1{HIDDEN}", document)

@@ -63,7 +63,7 @@ def _create(context: click.Context, /, image: str, args: tuple[str, ...], **give
     timeout = seconds(given["timeout"])
     spec = service_edit.created(image, args, given)
     files.identify(app, spec)
-    headers = service_edit.registry_headers(image, wanted=given["with_registry_auth"])
+    headers = service_edit.registry_headers(image, with_auth=given["with_registry_auth"])
     _pin(app, {**given, "image": image})(spec)
     answer = app.client.post("/services/create", spec, headers=headers)
     pass_on_warnings(app, answer)
@@ -123,7 +123,7 @@ update: Final = click.Command(
 )
 
 
-def _with_network_ids(app: App, given: Json) -> Json:
+def _with_network_ids(app: App, options: Json) -> Json:
     """Options with networks by identifier, as a service's spec has them."""
     from swarmlet.cli import service_values
 
@@ -132,26 +132,26 @@ def _with_network_ids(app: App, given: Json) -> Json:
         # the daemon knows whether a service can join another one, and says why not
         return str(network["Id"]) if network else name
 
-    changed = dict(given)
+    changed = dict(options)
     try:
         changed["f_network_add"] = [
-            service_values.network_renamed(text, ident) for text in given["f_network_add"]
+            service_values.network_renamed(text, ident) for text in options["f_network_add"]
         ]
     except ValueError as exc:
         raise BadValue(f"--network-add: {exc}") from exc
-    changed["f_network_rm"] = [ident(name) for name in given["f_network_rm"]]
+    changed["f_network_rm"] = [ident(name) for name in options["f_network_rm"]]
     return changed
 
 
-def change(app: App, name: str, given: Json) -> None:
+def change(app: App, name: str, options: Json) -> None:
     """Read a service, apply options to its spec, write it back."""
-    pin = _pin(app, given)
+    pin = _pin(app, options)
     for attempt in range(ATTEMPTS):
         service = services.get(app, name)
-        spec = service_edit.updated(service["Spec"], given)
+        spec = service_edit.updated(service["Spec"], options)
         files.identify(app, spec)
         image = service_edit.image_of(spec)
-        headers = service_edit.registry_headers(image, wanted=given.get("with_registry_auth"))
+        headers = service_edit.registry_headers(image, with_auth=options.get("with_registry_auth"))
         pin(spec)
         query = {"version": str(service["Version"]["Index"]), "registryAuthFrom": "spec"}
         try:
@@ -162,21 +162,21 @@ def change(app: App, name: str, given: Json) -> None:
             if not out_of_sequence(error) or attempt == ATTEMPTS - 1:
                 raise
         else:
-            for warning in service_edit.removal_warnings(service["Spec"], given):
+            for warning in service_edit.removal_warnings(service["Spec"], options):
                 app.warn(warning)
             pass_on_warnings(app, answer)
             return
 
 
-def _pin(app: App, given: Json) -> Callable[[Json], None]:
+def _pin(app: App, options: Json) -> Callable[[Json], None]:
     """Ask once for the digest of a new image; returns what writes the answer into a spec."""
-    image = given.get("image")
+    image = options.get("image")
     if image is None:
         return lambda _: None
     from swarmlet.cli import pinning
 
-    headers = service_edit.registry_headers(image, wanted=given.get("with_registry_auth"))
-    images = {} if given.get("no_resolve_image") else {image: headers}
+    headers = service_edit.registry_headers(image, with_auth=options.get("with_registry_auth"))
+    images = {} if options.get("no_resolve_image") else {image: headers}
     answer = pinning.ask(app, images).get(image)
     if isinstance(answer, pinning.Unknown):
         app.warn(pinning.unknown(image, answer))
@@ -236,9 +236,9 @@ def rollback(app: App, service: str, to: int | None, timeout: str, *, detach: bo
     _settle_one(app, service, detach=detach, timeout=limit)
 
 
-def _roll_back(app: App, name: str, to: int | None = None) -> None:
+def _roll_back(app: App, name: str, revision: int | None = None) -> None:
     service = services.get(app, name)
-    target = "previous" if to is None else str(to)
+    target = "previous" if revision is None else str(revision)
     query = {"version": str(service["Version"]["Index"]), "rollback": target}
     app.client.post(f"/services/{segment(service['ID'])}/update", service["Spec"], query)
 

@@ -27,60 +27,64 @@ _MODES: Final = {
 }
 
 
-def created(image: str, args: Sequence[str], given: Given) -> Json:
+def created(image: str, args: Sequence[str], options: Given) -> Json:
     """The spec of a new service."""
     container: dict[str, Json] = {"Image": image}
     if args:
         container["Args"] = list(args)
-    spec: Json = {"Name": given["name"], "Labels": {}, "TaskTemplate": {"ContainerSpec": container}}
-    spec["Mode"] = copy.deepcopy(_MODES[given["mode"]])
+    spec: Json = {
+        "Name": options["name"],
+        "Labels": {},
+        "TaskTemplate": {"ContainerSpec": container},
+    }
+    spec["Mode"] = copy.deepcopy(_MODES[options["mode"]])
     if not spec["Name"]:
         del spec["Name"]
-    _apply(spec, given)
+    _apply(spec, options)
     job = spec["Mode"].get("ReplicatedJob")
     if job is not None:
         job.setdefault("MaxConcurrent", job["TotalCompletions"])
     return spec
 
 
-def updated(before: Json, given: Given) -> Json:
+def updated(before: Json, options: Given) -> Json:
     """A spec with the options of an update applied."""
     spec = copy.deepcopy(before)
     container = _at(spec, CONTAINER)
     # other clients name them there: the template's count
     if legacy_networks := spec.pop("Networks", None):
         spec["TaskTemplate"].setdefault("Networks", legacy_networks)
-    if given.get("image") is not None:
-        container["Image"] = given["image"]
-    if given.get("args") is not None:
-        container["Args"] = _read("--args", words, given["args"])
+    if options.get("image") is not None:
+        container["Image"] = options["image"]
+    if options.get("args") is not None:
+        container["Args"] = _read("--args", words, options["args"])
     for list_flag in MANY:
-        _remove(spec, list_flag, given.get(keyword(list_flag.flag + "-rm")) or ())
-    _remove_superseded(spec, given)
-    _apply(spec, given)
-    if given.get("force"):
+        _remove(spec, list_flag, options.get(keyword(list_flag.flag + "-rm")) or ())
+    _remove_superseded(spec, options)
+    _apply(spec, options)
+    if options.get("force"):
         template = spec["TaskTemplate"]
         template["ForceUpdate"] = int(template.get("ForceUpdate") or 0) + 1
     return spec
 
 
-def _remove_superseded(spec: Json, given: Given) -> None:
+def _remove_superseded(spec: Json, options: Given) -> None:
     """Remove old values that would defeat the new ones."""
     container = _at(spec, CONTAINER)
     for flag, opposite in (("--cap-add", "CapabilityDrop"), ("--cap-drop", "CapabilityAdd")):
-        names = {_read(flag, capability, text) for text in given.get(keyword(flag)) or ()}
+        names = {_read(flag, capability, text) for text in options.get(keyword(flag)) or ()}
         if names and container.get(opposite):
             old = container[opposite]
             container[opposite] = [n for n in old if _read(flag, capability, n) not in names]
     logging = spec["TaskTemplate"].get("LogDriver") or {}
-    if logging.get("Name") and given.get(keyword("--log-driver")) not in (None, logging["Name"]):
+    if logging.get("Name") and options.get(keyword("--log-driver")) not in (None, logging["Name"]):
         logging.pop("Options", None)  # another driver would refuse them
 
 
-def removal_warnings(spec: Json, given: Given) -> Iterator[str]:
+def removal_warnings(spec: Json, options: Given) -> Iterator[str]:
     """A warning for each ``-rm`` option that names something which the service does not have."""
     for list_flag in MANY:
-        for text in given.get(keyword(f"{list_flag.flag}-rm")) or ():
+        for text in options.get(keyword(f"{list_flag.flag}-rm")) or ():
             items = _at(copy.deepcopy(spec), list_flag.path)
             keys = items if list_flag.is_map else map(list_flag.rm_key or list_flag.key, items)
             if _read(f"{list_flag.flag}-rm", list_flag.rm, text) not in keys:
@@ -88,11 +92,11 @@ def removal_warnings(spec: Json, given: Given) -> Iterator[str]:
                 yield f"{list_flag.flag}-rm {text} has no effect: the service has no such {noun}"
 
 
-def anything(given: Given) -> bool:
+def anything(options: Given) -> bool:
     """Whether an update was given an option that changes the spec."""
     return any(
         value not in (None, (), False) or (value is False and key.startswith("f_"))
-        for key, value in given.items()
+        for key, value in options.items()
         if key not in _NOT_SPEC
     )
 
@@ -102,10 +106,10 @@ def image_of(spec: Json) -> str:
     return str(((spec.get("TaskTemplate") or {}).get("ContainerSpec") or {}).get("Image", ""))
 
 
-def _apply_scalars(spec: Json, given: Given) -> None:
+def _apply_scalars(spec: Json, options: Given) -> None:
     absent = [section for section in ("UpdateConfig", "RollbackConfig") if not spec.get(section)]
     for scalar in SCALARS:
-        text = given.get(keyword(scalar.flag))
+        text = options.get(keyword(scalar.flag))
         if text is not None:
             _at(spec, scalar.path[:-1])[scalar.path[-1]] = _read(scalar.flag, scalar.parse, text)
     for section in absent:
@@ -113,30 +117,30 @@ def _apply_scalars(spec: Json, given: Given) -> None:
             spec[section].setdefault("Parallelism", 1)
 
 
-def _apply(spec: Json, given: Given) -> None:
-    _apply_scalars(spec, given)
+def _apply(spec: Json, options: Given) -> None:
+    _apply_scalars(spec, options)
     for flag, path, _ in SWITCHES:
-        switch = given.get(keyword(flag))
+        switch = options.get(keyword(flag))
         if switch is not None:
             _at(spec, path[:-1])[path[-1]] = switch
-    _apply_labels(spec, given)
-    for name in given.get("env_file") or ():
+    _apply_labels(spec, options)
+    for name in options.get("env_file") or ():
         _add(spec, MANY[0], _env_file(name))
     for list_flag in MANY:
         for suffix in ("", "-add"):
-            _add(spec, list_flag, given.get(keyword(list_flag.flag + suffix)) or ())
-    if given.get("no_healthcheck"):
-        _no_healthcheck(spec, given)
-    if given.get("replicas") is not None:
-        _replicas(spec, given["replicas"])
-    if given.get("max_concurrent") is not None:
-        _at_a_time(spec, given["max_concurrent"])
+            _add(spec, list_flag, options.get(keyword(list_flag.flag + suffix)) or ())
+    if options.get("no_healthcheck"):
+        _no_healthcheck(spec, options)
+    if options.get("replicas") is not None:
+        _replicas(spec, options["replicas"])
+    if options.get("max_concurrent") is not None:
+        _at_a_time(spec, options["max_concurrent"])
 
 
-def _apply_labels(spec: Json, given: Given) -> None:
+def _apply_labels(spec: Json, options: Given) -> None:
     """Options that are labels of the containers; several values are one, with commas."""
     for flag, label, _, _ in LABELS:
-        value = given.get(keyword(flag))
+        value = options.get(keyword(flag))
         if value in (None, ()):
             continue
         text = ",".join(value) if isinstance(value, tuple) else "true" if value else ""
@@ -146,8 +150,8 @@ def _apply_labels(spec: Json, given: Given) -> None:
             _at(spec, (*CONTAINER, "Labels"))[label] = text
 
 
-def _no_healthcheck(spec: Json, given: Given) -> None:
-    if any(value for key, value in given.items() if key.startswith("f_health_")):
+def _no_healthcheck(spec: Json, options: Given) -> None:
+    if any(value for key, value in options.items() if key.startswith("f_health_")):
         raise BadValue("--no-healthcheck and --health-… cannot be used together")
     _at(spec, CONTAINER)["Healthcheck"] = {"Test": ["NONE"]}
 
@@ -192,33 +196,33 @@ def _read(flag: str, parse: Any, text: str) -> Json:  # noqa: ANN401 - readers d
         raise BadValue(f"{flag}: {exc}") from exc
 
 
-def _add(spec: Json, many: Many, texts: Sequence[str]) -> None:
+def _add(spec: Json, list_flag: Many, texts: Sequence[str]) -> None:
     """Add items; one with the key of an old one takes its place."""
     if not texts:
         return
-    parsed = [_read(many.flag, many.parse, text) for text in texts]
+    parsed = [_read(list_flag.flag, list_flag.parse, text) for text in texts]
     # A text may stand for several items: a range of ports.
     items = [item for entry in parsed for item in (entry if isinstance(entry, list) else [entry])]
-    parent = _at(spec, many.path[:-1])
-    if many.is_map:
-        parent[many.path[-1]] = (parent.get(many.path[-1]) or {}) | dict(items)
+    parent = _at(spec, list_flag.path[:-1])
+    if list_flag.is_map:
+        parent[list_flag.path[-1]] = (parent.get(list_flag.path[-1]) or {}) | dict(items)
         return
-    merged = {many.key(item): item for item in parent.get(many.path[-1]) or ()}
-    merged |= {many.key(item): item for item in items}
-    parent[many.path[-1]] = list(merged.values())
+    merged = {list_flag.key(item): item for item in parent.get(list_flag.path[-1]) or ()}
+    merged |= {list_flag.key(item): item for item in items}
+    parent[list_flag.path[-1]] = list(merged.values())
 
 
-def _remove(spec: Json, many: Many, texts: Sequence[str]) -> None:
+def _remove(spec: Json, list_flag: Many, texts: Sequence[str]) -> None:
     if not texts:
         return
-    parent = _at(spec, many.path[:-1])
-    removed = {_read(f"{many.flag}-rm", many.rm, text) for text in texts}
-    before: Json = parent.get(many.path[-1]) or {}
-    if many.is_map:
-        parent[many.path[-1]] = {k: v for k, v in before.items() if k not in removed}
+    parent = _at(spec, list_flag.path[:-1])
+    removed = {_read(f"{list_flag.flag}-rm", list_flag.rm, text) for text in texts}
+    before: Json = parent.get(list_flag.path[-1]) or {}
+    if list_flag.is_map:
+        parent[list_flag.path[-1]] = {k: v for k, v in before.items() if k not in removed}
     else:
-        key = many.rm_key or many.key
-        parent[many.path[-1]] = [item for item in before if key(item) not in removed]
+        key = list_flag.rm_key or list_flag.key
+        parent[list_flag.path[-1]] = [item for item in before if key(item) not in removed]
 
 
 def _env_file(name: str) -> list[str]:
@@ -233,9 +237,9 @@ def _env_file(name: str) -> list[str]:
     return [_read(name, env, e) for e in entries if not e.isidentifier() or e in os.environ]
 
 
-def registry_headers(image: str, *, wanted: bool | None) -> dict[str, str]:
+def registry_headers(image: str, *, with_auth: bool | None) -> dict[str, str]:
     """The header that carries the user's login at the image's registry, if it is wanted."""
-    if not wanted:
+    if not with_auth:
         return {}
     from swarmlet.cli.registry import auth_header
 

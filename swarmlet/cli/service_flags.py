@@ -282,13 +282,15 @@ def _common_options() -> list[click.Option]:
     ]
 
 
-def _many(many: Many, suffix: str = "", help_: str = "") -> click.Option:
-    names = [many.flag + suffix, keyword(many.flag + suffix)]
-    if many.short and not suffix:
-        names.insert(0, many.short)
-    metavar = "KEY" if suffix == "-rm" else many.metavar
-    kind = _KINDS.get(many.flag)
-    return click.Option(names, multiple=True, metavar=metavar, help=help_ or many.help, type=kind)
+def _many(list_flag: Many, suffix: str = "", help_: str = "") -> click.Option:
+    names = [list_flag.flag + suffix, keyword(list_flag.flag + suffix)]
+    if list_flag.short and not suffix:
+        names.insert(0, list_flag.short)
+    metavar = "KEY" if suffix == "-rm" else list_flag.metavar
+    kind = _KINDS.get(list_flag.flag)
+    return click.Option(
+        names, multiple=True, metavar=metavar, help=help_ or list_flag.help, type=kind
+    )
 
 
 def create_params() -> list[click.Parameter]:

@@ -40,12 +40,12 @@ def _natural(name: str) -> list[tuple[int, str]]:
 
 
 def print_services(
-    app: App, found: Sequence[Json], *, style: str, quiet: bool, no_trunc: bool
+    app: App, services: Sequence[Json], *, style: str, quiet: bool, no_trunc: bool
 ) -> None:
     """Print services as a list command prints them."""
-    cells = [_row(service, no_trunc=no_trunc) for service in found]
+    cells = [_row(service, no_trunc=no_trunc) for service in services]
     ids = [row["ID"] for row in cells] if quiet or app.quiet else None
-    show(app, COLUMNS, cells, style=style, ids=ids, whole=no_trunc)
+    show(app, COLUMNS, cells, style=style, ids=ids, no_trunc=no_trunc)
 
 
 def _row(service: Json, *, no_trunc: bool) -> Row:
@@ -55,16 +55,16 @@ def _row(service: Json, *, no_trunc: bool) -> Row:
         "Name": spec["Name"],
         "Mode": mode(spec),
         "Replicas": replicas(service),
-        "Image": image(service, whole=no_trunc),
+        "Image": image(service, with_digest=no_trunc),
         "Ports": ports(service),
     }
 
 
-def image(service: Json, *, whole: bool = False) -> str:
-    """What its containers are made of; the digest only if it is wanted ``whole``."""
+def image(service: Json, *, with_digest: bool = False) -> str:
+    """What its containers are made of; the digest only if ``with_digest`` is set."""
     template = service["Spec"].get("TaskTemplate") or {}
     name = str((template.get("ContainerSpec") or {}).get("Image", ""))
-    return name if whole else name.partition("@sha256:")[0]
+    return name if with_digest else name.partition("@sha256:")[0]
 
 
 def port_conflicts(app: App) -> Json:

@@ -113,19 +113,19 @@ def _warn_of_times(app: App, spec: Json) -> None:
         app.warn(f"--down-after is shorter than --suspect-after: {suspect}s is used for both")
 
 
-def first_spec(history: int | None, **given: str | None) -> Json:
+def first_spec(history: int | None, **options: str | None) -> Json:
     """The settings of a new cluster."""
     spec: Json = {}
     _keep_history(spec, history)
-    for key, value in _times(given).items():
+    for key, value in _times(options).items():
         _set(spec, key, value)
     return spec
 
 
-def _times(given: Mapping[str, str | None]) -> dict[str, int]:
+def _times(options: Mapping[str, str | None]) -> dict[str, int]:
     return {
         key: nanos("--" + key.replace("_", "-"), value)
-        for key, value in given.items()
+        for key, value in options.items()
         if value is not None
     }
 

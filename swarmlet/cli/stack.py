@@ -42,7 +42,7 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
     counts = Counter(str((s["Spec"].get("Labels") or {}).get(LABEL, "")) for s in stack_services)
     rows = [{"Name": name, "Services": str(n)} for name, n in sorted(counts.items())]
     ids = [row["Name"] for row in rows] if quiet or app.quiet else None
-    show(app, COLUMNS, rows, style=style, ids=ids, whole=no_trunc)
+    show(app, COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
 
 
 @click.command(epilog=example("swarmlet stack services shop"))
@@ -99,7 +99,7 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
         count = f"{len(stack_services)} service{'s' if len(stack_services) != 1 else ''}"
         data = ", and all their data" if how["volumes"] else ""
         question = f"This removes the stack {name} with {count} and all containers{data}."
-        app.confirm(question, yes=how["yes"])
+        app.confirm(question, assume_yes=how["yes"])
         for service in stack_services:
             if stack_sharing.remove(app.client, f"/services/{segment(service['ID'])}"):
                 app.note(f"Removing service {service['Spec']['Name']}")
@@ -130,7 +130,7 @@ def _wait_gone(app: App, ids: list[str], name: str, limit: float | None) -> None
     emptying.until_gone(
         app,
         running,
-        say=lambda remaining: f"stack {name}: {emptying.tasks(remaining)} still stopping",
+        describe=lambda remaining: f"stack {name}: {emptying.tasks(remaining)} still stopping",
         late=lambda remaining: DidNotConverge(
             f"{name} still has {remaining} tasks", advice="swarmlet task ls"
         ),

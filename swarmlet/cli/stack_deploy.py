@@ -115,19 +115,19 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
         app.note(line)
 
 
-def _prepared(app: App, found: Read, name: str, *, dry: bool) -> list[Json]:
+def _prepared(app: App, loaded: Read, name: str, *, dry: bool) -> list[Json]:
     """The specs of a stack's services, having made what they need, unless it is a ``dry`` run."""
-    stack = found.stack
-    desired = stack_data.wanted(stack.files, found.data)
+    stack = loaded.stack
+    desired = stack_data.wanted(stack.files, loaded.data)
     networks, files = stack_externals.find(app, stack.networks, desired)
     files |= stack_files.make(app, desired, dry=dry)
     networks |= stack_networks.make(app, name, stack.networks, dry=dry)
     return stack_networks.joined(stack_files.joined(stack.services, files), networks)
 
 
-def _leave(app: App, gone: Mapping[str, Json], *, prune: bool) -> None:
+def _leave(app: App, obsolete: Mapping[str, Json], *, prune: bool) -> None:
     """Remove services that are not in the files any more, or name them."""
-    for name, service in gone.items():
+    for name, service in obsolete.items():
         if prune:
             if stack_sharing.remove(app.client, f"/services/{segment(service['ID'])}"):
                 app.note(f"service {name}  removed")

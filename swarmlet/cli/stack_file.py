@@ -47,13 +47,13 @@ class Read(NamedTuple):
 
 
 def read(
-    app: App, given: Given, name: str, *, after: str, deploys: bool = False, named: bool = True
+    app: App, sources: Given, name: str, *, after: str, deploys: bool = False, has_name: bool = True
 ) -> Read:
     """Read stack files; prints every problem, then fails. Warns of the rest.
 
     ``after`` says what did not happen because of them. Data of secrets and configs that cannot be
     had is a problem for who ``deploys``; others may do without. Files can use the stack's name if
-    it is ``named``, and not only called something.
+    ``has_name`` is set: the name is no placeholder.
     """
     data: list[bytes] = []
     try:
@@ -62,11 +62,11 @@ def read(
         raise BadValue(f"the name of the stack: {exc}") from exc
     with explained(app, after=after):
         project = load_project(
-            [*chain.from_iterable(map(_listed, given.files))],
+            [*chain.from_iterable(map(_listed, sources.files))],
             os.environ,
-            name=name if named else "",
-            env_files=given.env_files,
-            profiles=given.profiles,
+            name=name if has_name else "",
+            env_files=sources.env_files,
+            profiles=sources.profiles,
         )
 
         def data_problems(files: Sequence[StackFile]) -> Sequence[Problem]:
@@ -147,7 +147,9 @@ def config(app: App, /, name: str, **given: tuple[str, ...]) -> None:
 
     With --format json: the services of the stack NAME, in the form of the API.
     """
-    loaded = read(app, Given(**given), name or UNNAMED, after="nothing to show", named=bool(name))
+    loaded = read(
+        app, Given(**given), name or UNNAMED, after="nothing to show", has_name=bool(name)
+    )
     if app.style == "json":
         app.out(json.dumps(loaded.stack.services, indent=4, ensure_ascii=False))
     else:

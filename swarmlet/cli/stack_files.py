@@ -37,59 +37,59 @@ class Wanted(NamedTuple):
         return {self.kind.ident: str(ident), self.kind.name: self.name}
 
 
-def make(app: App, wanted: Sequence[Wanted], *, dry: bool = False) -> dict[tuple[Kind, str], Json]:
+def make(app: App, objects: Sequence[Wanted], *, dry: bool = False) -> dict[tuple[Kind, str], Json]:
     """Make what is missing; references to each by the stack's name for it.
 
     A ``dry`` run only says what it would make.
     """
     return {
         (desired.kind, desired.called): desired.reference(_made(app, desired, dry=dry))
-        for desired in wanted
+        for desired in objects
         if desired.body is not None
     }
 
 
-def _made(app: App, one: Wanted, *, dry: bool) -> Json:
+def _made(app: App, desired: Wanted, *, dry: bool) -> Json:
     """Its identifier."""
-    path = one.kind.path
-    existing = _named(app, one)
+    path = desired.kind.path
+    existing = _named(app, desired)
     if existing is None and dry:
-        app.out(f"{one.kind.noun} {one.name}  would be created")
+        app.out(f"{desired.kind.noun} {desired.name}  would be created")
         return ""
     if existing is None:
-        lookup = partial(_named, app, one)
-        created, existing = stack_sharing.create(app.client, f"{path}/create", one.body, lookup)
+        lookup = partial(_named, app, desired)
+        created, existing = stack_sharing.create(app.client, f"{path}/create", desired.body, lookup)
         if created is not None:
-            app.note(f"{one.kind.noun} {one.name}  created")
+            app.note(f"{desired.kind.noun} {desired.name}  created")
             return created["ID"]
-    if one.fixed and not dry:
+    if desired.fixed and not dry:
         version = {"version": str(existing["Version"]["Index"])}
         try:
-            app.client.post(f"{path}/{segment(existing['ID'])}/update", one.body, version)
+            app.client.post(f"{path}/{segment(existing['ID'])}/update", desired.body, version)
         except RemoteError as error:
             raise Unfit(
-                f"the {one.kind.noun} {one.name} cannot be changed as the file says: "
+                f"the {desired.kind.noun} {desired.name} cannot be changed as the file says: "
                 f"{error.message}",
                 advice="remove its name: from the file; each new content then gets a new version",
             ) from error
     return existing["ID"]
 
 
-def _named(app: App, one: Wanted) -> Json:
+def _named(app: App, desired: Wanted) -> Json:
     """The one that has its name already, or None."""
-    candidates = app.client.get(one.kind.path, filters(name=[one.name]))
+    candidates = app.client.get(desired.kind.path, filters(name=[desired.name]))
     return next(
-        (candidate for candidate in candidates if candidate["Spec"]["Name"] == one.name), None
+        (candidate for candidate in candidates if candidate["Spec"]["Name"] == desired.name), None
     )
 
 
-def joined(specs: Sequence[Json], made: Mapping[tuple[Kind, str], Json]) -> list[Json]:
+def joined(specs: Sequence[Json], ids: Mapping[tuple[Kind, str], Json]) -> list[Json]:
     """Specs with secrets and configs as the cluster knows them."""
     resolved = copy.deepcopy(list(specs))
     for spec in resolved:
         for kind in (SECRET, CONFIG):
             for reference in spec["TaskTemplate"]["ContainerSpec"].get(kind.field) or ():
-                reference.update(made[kind, reference[kind.name]])
+                reference.update(ids[kind, reference[kind.name]])
     return resolved
 
 

@@ -44,14 +44,14 @@ def of_stack(app: App, name: str) -> list[Json]:
     return sorted(networks or (), key=lambda n: str(n["Name"]))
 
 
-def make(app: App, name: str, wanted: Sequence[Wanted], *, dry: bool = False) -> dict[str, str]:
+def make(app: App, name: str, networks: Sequence[Wanted], *, dry: bool = False) -> dict[str, str]:
     """Make the networks of the stack that are missing; identifiers by name.
 
     A ``dry`` run only says what it would make.
     """
     ids: dict[str, str] = {}
     existing = {n["Name"]: n for n in of_stack(app, name)}
-    for desired in wanted:
+    for desired in networks:
         if desired.body is None:
             continue
         actual = existing.get(desired.name)
@@ -83,11 +83,11 @@ def _named(app: App, stack: str, name: str) -> Json:
     return next((network for network in of_stack(app, stack) if network["Name"] == name), None)
 
 
-def _differs(body: Json, found: Json) -> bool:
-    if any(body.get(key, empty) != (found.get(key) or empty) for key, empty in _FIXED):
+def _differs(body: Json, actual: Json) -> bool:
+    if any(body.get(key, empty) != (actual.get(key) or empty) for key, empty in _FIXED):
         return True
     desired_ipam = ((body.get("IPAM") or {}).get("Config") or [{}])[0]
-    actual_ipam = ((found.get("IPAM") or {}).get("Config") or [{}])[0]
+    actual_ipam = ((actual.get("IPAM") or {}).get("Config") or [{}])[0]
     return any(actual_ipam.get(key) != value for key, value in desired_ipam.items())
 
 

@@ -54,9 +54,9 @@ def givers(
     return previous_owners
 
 
-def doors(found: Sequence[Json]) -> Iterator[str]:
+def doors(deployed: Sequence[Json]) -> Iterator[str]:
     """For people who deployed: where to find each service that published ports on every node."""
-    for service in found:
+    for service in deployed:
         runs = services.side_by_side((service.get("Endpoint") or {}).get("Ports") or ())
         ports = [
             services.span(run[0].published, run[-1].published)
@@ -78,14 +78,14 @@ def _published(endpoint: Json) -> Iterator[tuple[Port, str]]:
 
 
 def sequence(
-    after: Mapping[str, Sequence[Dependency]], given: Mapping[str, Sequence[str]]
+    after: Mapping[str, Sequence[Dependency]], previous_owners: Mapping[str, Sequence[str]]
 ) -> Mapping[str, Sequence[Dependency]]:
     """What each service waits for: also for those that have its ports, unless they wait for it."""
-    names = after.keys() | given.keys()
+    names = after.keys() | previous_owners.keys()
     combined = {
         name: (
             *after.get(name, ()),
-            *(Dependency(owner, required=False) for owner in given.get(name, ())),
+            *(Dependency(owner, required=False) for owner in previous_owners.get(name, ())),
         )
         for name in names
     }

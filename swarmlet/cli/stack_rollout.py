@@ -59,7 +59,8 @@ def wishes(
     ``when`` to ask: ``changed`` is for those whose image is another one than before, as in Docker.
     """
     headers = {
-        image: service_edit.registry_headers(image, wanted=auth) for image in map(image_of, specs)
+        image: service_edit.registry_headers(image, with_auth=auth)
+        for image in map(image_of, specs)
     }
     to_resolve: dict[str, str] = {}
     # whether every service of an image has a digest to go on with
@@ -76,7 +77,7 @@ def wishes(
     answers = pinning.ask(app, {image: headers[image] for image in to_resolve.values()})
     for image, answer in answers.items():
         if isinstance(answer, pinning.Unknown):
-            app.warn(pinning.unknown(image, answer, kept=keeps_digest[image]))
+            app.warn(pinning.unknown(image, answer, keeps_digest=keeps_digest[image]))
     return {
         spec["Name"]: Wish(
             spec,
@@ -91,9 +92,9 @@ def wishes(
 # --- what would be done -------------------------------------------------------------------------
 
 
-def explain(app: App, wanted: Mapping[str, Wish], *, fields: bool) -> None:
+def explain(app: App, changes: Mapping[str, Wish], *, fields: bool) -> None:
     """Print what would become of each service; with ``fields`` what changes in it."""
-    for name, change in wanted.items():
+    for name, change in changes.items():
         if change.found is None:
             app.out(f"service {name}  would be created")
         elif (changed := change.changed) is None:
@@ -124,13 +125,13 @@ class Rollout:
         self,
         app: App,
         stack: str,
-        wanted: Mapping[str, Wish],
+        changes: Mapping[str, Wish],
         after: Mapping[str, Sequence[Dependency]],
         limit: float | None,
     ) -> None:
         self._app = app
         self._stack = stack
-        self._wanted = wanted
+        self._wanted = changes
         self._after = after
         self._ends = None if limit is None else app.monotonic() + limit
         self.unchanged: set[str] = set()
@@ -164,8 +165,8 @@ class Rollout:
             return
         strictest = max((dependency.condition for dependency in needs), key=_ORDER.index)
 
-        def is_satisfied(standing: Standing) -> bool:
-            return standing.started if strictest == Condition.STARTED else standing.converged
+        def is_satisfied(status: Standing) -> bool:
+            return status.started if strictest == Condition.STARTED else status.converged
 
         try:
             follow = f"swarmlet stack ps {self._stack}"
@@ -174,7 +175,7 @@ class Rollout:
                 [ident],
                 timeout=self.left,
                 follow=follow,
-                enough=is_satisfied,
+                until=is_satisfied,
                 unchanged=self.unchanged,
             )
         except DidNotConverge as error:

@@ -13,17 +13,17 @@ def create(
     client: Client,
     path: str,
     body: Json,
-    look: Callable[[], Json],
+    lookup: Callable[[], Json],
     headers: Mapping[str, str] | None = None,
 ) -> tuple[Json, Json]:
     """Create an object: the answer and None, or None and what somebody else has made meanwhile.
 
-    ``look`` finds that by its name; None if it is not the stack's. Raises RemoteError.
+    ``lookup`` finds that by its name; None if it is not the stack's. Raises RemoteError.
     """
     try:
         return client.post(path, body, headers=headers), None
     except RemoteError as error:
-        existing = look() if error.remote_code == AlreadyExists.code else None
+        existing = lookup() if error.remote_code == AlreadyExists.code else None
         if existing is None:
             raise
         return None, existing

@@ -54,7 +54,7 @@ def stats(app: App, names: tuple[str, ...], style: str, *, no_stream: bool, no_t
         max_rows = shutil.get_terminal_size().lines - _OTHER_LINES if redraw else len(rows)
         if redraw:
             app.pour(_ANEW)
-        show(app, COLUMNS, rows[:max_rows], style=style, whole=no_trunc)
+        show(app, COLUMNS, rows[:max_rows], style=style, no_trunc=no_trunc)
         if len(rows) > max_rows:
             app.note(f"… and {len(rows) - max_rows} more")
         if no_stream:
@@ -102,9 +102,9 @@ class Known:
         visible.sort(key=lambda pair: (-self._used.get(pair[0]["id"], (0,))[0], pair[1]))
         return [self._row(task, task_name) for task, task_name in visible]
 
-    def _is_meant(self, task: Json, called: str, name: str) -> bool:
+    def _is_meant(self, task: Json, task_name: str, name: str) -> bool:
         service = self._tables["services"].get(task["service"], {})
-        return name in {called, task["id"], task["service"], service.get("name")}
+        return name in {task_name, task["id"], task["service"], service.get("name")}
 
     def _name(self, task: Json) -> str:
         service = self._tables["services"].get(task["service"], {}).get("name", task["service"])
@@ -114,8 +114,8 @@ class Known:
         node = task.get("node", "")
         return str(self._tables["nodes"].get(node, {}).get("name", node))
 
-    def _row(self, task: Json, called: str) -> Row:
-        row = {"ID": task["id"], "Name": called, "Node": self._node(task)}
+    def _row(self, task: Json, task_name: str) -> Row:
+        row = {"ID": task["id"], "Name": task_name, "Node": self._node(task)}
         usage = self._used.get(task["id"])
         if usage is None:  # its node does not answer, or has not looked yet
             return row | dict.fromkeys(("CPUPerc", "MemUsage", "NetIO", "BlockIO"), "-")

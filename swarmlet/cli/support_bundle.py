@@ -114,11 +114,11 @@ class _Collector:
         files = {name: self._try(name, make) for name, make in parts.items()}
         return {name: text for name, text in files.items() if text}, self._missing
 
-    def _try(self, what: str, make: Callable[[], Json]) -> Json:
+    def _try(self, part: str, make: Callable[[], Json]) -> Json:
         try:
             return make()
         except Exception as exc:  # noqa: BLE001 - a daemon that talks nonsense is what it is for
-            self._missing.append(self._cleaner.text(f"{what}: {str(exc) or repr(exc)}"))
+            self._missing.append(self._cleaner.text(f"{part}: {str(exc) or repr(exc)}"))
             return None
 
     def _services(self) -> Json:

@@ -116,18 +116,18 @@ def prune(app: App, style: str, *, every: bool, volumes: bool, yes: bool) -> Non
     _name_missing(app, missing)
 
 
-def _preview(app: App, wish: Wish) -> None:
+def _preview(app: App, options: Wish) -> None:
     """Show what would go, and ask. Raises Refused."""
     by_node, missing = _ask(app, _disk, "measured")
     live = _live(app)
-    usages = {name: disks.unused(disk, live, wish) for name, disk in by_node.items()}
+    usages = {name: disks.unused(disk, live, options) for name, disk in by_node.items()}
     rows = [_row(name, usage) for name, usage in usages.items()]
     for line in render(_UNUSED, rows, width=app.width()):
         app.note(line)
     for name, reason in missing.items():
         app.warn(f"{name} does not answer, so nothing is removed there: {reason.message}")
     size = amount(disks.total(usages.values()).size)
-    app.confirm(f"This removes all of the above ({size}), and unused networks.", yes=False)
+    app.confirm(f"This removes all of the above ({size}), and unused networks.", assume_yes=False)
 
 
 # --- asking --------------------------------------------------------------------------------------
@@ -165,8 +165,8 @@ def _names(nodes: Sequence[Node]) -> Mapping[str, str]:
     }
 
 
-def _disk(client: Client, way: str) -> Json:
-    return client.get(f"{way}/system/df")
+def _disk(client: Client, prefix: str) -> Json:
+    return client.get(f"{prefix}/system/df")
 
 
 def _manages(app: App) -> bool:
@@ -196,18 +196,18 @@ def _live(app: App) -> frozenset[str]:
     return frozenset(str(task["ID"]) for task in tasks if task["Status"]["State"] not in _ENDED)
 
 
-def _prune(client: Client, way: str, wish: Wish) -> _Gone:
+def _prune(client: Client, prefix: str, options: Wish) -> _Gone:
     """In the order in which one thing frees the next."""
 
     def remove(kind: str, body: Json = None, **filters: str) -> Json:
         query = {"filters": json.dumps({key: [value] for key, value in filters.items()})}
-        return client.post(f"{way}/{kind}/prune", body, query) or {}
+        return client.post(f"{prefix}/{kind}/prune", body, query) or {}
 
     containers = remove("containers")
     networks = remove("networks")
-    volumes = remove("volumes") if wish.volumes else {}
-    keep = {"Keep": sorted(wish.keep)} if wish.keep else None
-    images = remove("images", keep, dangling="false" if wish.every else "true")
+    volumes = remove("volumes") if options.volumes else {}
+    keep = {"Keep": sorted(options.keep)} if options.keep else None
+    images = remove("images", keep, dangling="false" if options.every else "true")
     cache = remove("build")
     reports = (containers, networks, volumes, images, cache)
     return _Gone(
@@ -233,8 +233,8 @@ def _row(name: str, usage: Usage) -> dict[str, str]:
     }
 
 
-def _amount(one: Amount) -> str:
-    return f"{one.number} ({amount(one.size)})" if one.number else "0"
+def _amount(total: Amount) -> str:
+    return f"{total.number} ({amount(total.size)})" if total.number else "0"
 
 
 def _name_missing(app: App, missing: Mapping[str, Silent]) -> None:

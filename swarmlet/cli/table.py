@@ -56,11 +56,11 @@ def show(
     *,
     style: str = "",
     ids: Sequence[str] | None = None,
-    whole: bool = False,
+    no_trunc: bool = False,
 ) -> None:
     """Print rows as the user asked. ``ids`` is what ``-q`` prints, when it was given.
 
-    ``whole`` (``--no-trunc``) cuts nothing, however narrow the terminal is.
+    ``no_trunc`` (``--no-trunc``) cuts nothing, however narrow the terminal is.
     """
     style = style or app.style or "table"
     if ids is not None:
@@ -70,7 +70,7 @@ def show(
         for row in rows:
             app.out(json.dumps(dict(row)))
     elif style == "table":
-        width = None if whole else app.width()
+        width = None if no_trunc else app.width()
         for line in render(columns, rows, width=width, color=app.colorful()):
             app.out(line)
     else:

@@ -160,7 +160,7 @@ def print_tasks(
     cells = rows(tasks, names, no_trunc=no_trunc)
     ids = [row["ID"] for row in cells] if quiet or app.quiet else None
     columns = COLUMNS if any(row["Ports"] for row in cells) else COLUMNS[:-1]
-    show(app, columns, cells, style=style, ids=ids, whole=no_trunc)
+    show(app, columns, cells, style=style, ids=ids, no_trunc=no_trunc)
 
 
 def _with_last_words(app: App, tasks: Sequence[Json], names: Names) -> list[Json]:

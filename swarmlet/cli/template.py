@@ -130,9 +130,9 @@ def _text(value: Json) -> str:
     return json.dumps(value)
 
 
-def _bad(source: str, why: str) -> BadValue:
+def _bad(source: str, reason: str) -> BadValue:
     return BadValue(
         f"--format does not understand {source!r}",
-        why=why,
+        why=reason,
         advice="use table, json, or a template such as '{{.Name}}\\t{{.Image}}'",
     )

@@ -52,7 +52,7 @@ def resizes() -> Generator[int]:
 
 def relay(
     client: Client,
-    there: Duplex,
+    connection: Duplex,
     deliver: Callable[[bytes], None],
     *,
     source: int | None,
@@ -64,22 +64,22 @@ def relay(
     Raises DaemonUnreachable when the connection breaks, and what ``deliver`` raises.
     """
     while True:
-        deliver(there.take())
-        if there.over:
+        deliver(connection.take())
+        if connection.over:
             return
-        readers = [there, *bells, *(() if source is None or there.unsent else (source,))]
-        ready, writable, _ = select(readers, [there] if there.unsent else (), ())
+        readers = [connection, *bells, *(() if source is None or connection.unsent else (source,))]
+        ready, writable, _ = select(readers, [connection] if connection.unsent else (), ())
         for bell in bells.keys() & set(ready):
             os.read(bell, CHUNK)
             bells[bell]()
         if source is not None and source in ready:
             data = os.read(source, CHUNK)
-            there.write(data)
+            connection.write(data)
             if not data:
-                there.end()
+                connection.end()
                 source = None
-        if writable and not there.send():
+        if writable and not connection.send():
             source = None
-        if there in ready:
+        if connection in ready:
             with client.reached():
-                there.receive()
+                connection.receive()

@@ -39,18 +39,18 @@ def uninstall(app: App, *, force: bool, yes: bool) -> None:
         raise Refused("only root can remove swarmlet", advice="sudo swarmlet uninstall")
     paths = here()
     refuse_others(app, "uninstall", paths.socket)
-    Remover(app, paths, systemctl).run(force=force, yes=yes)
+    Remover(app, paths, systemctl).run(force=force, assume_yes=yes)
 
 
 class Remover:
     """Takes it away step by step; after an interruption, the next one goes on."""
 
-    def __init__(self, app: App, places: Places, manage: Callable[..., None]) -> None:
+    def __init__(self, app: App, paths: Places, manage: Callable[..., None]) -> None:
         self._app = app
-        self._places = places
+        self._places = paths
         self._manage = manage
 
-    def run(self, *, force: bool, yes: bool) -> None:
+    def run(self, *, force: bool, assume_yes: bool) -> None:
         """See :func:`uninstall`."""
         paths = self._places
         installed = [str(path) for path in paths.found()]
@@ -65,7 +65,7 @@ class Remover:
                 advice="run sudo swarmlet leave first, or add --force",
             )
         self._tell(installed, member=member)
-        self._app.confirm("This cannot be undone.", yes=yes)
+        self._app.confirm("This cannot be undone.", assume_yes=assume_yes)
         if member:
             self._leave()
         self._stop()
@@ -86,13 +86,13 @@ class Remover:
         except DaemonUnreachable:
             return self._places.member.exists()
 
-    def _tell(self, found: list[str], *, member: bool) -> None:
+    def _tell(self, installed: list[str], *, member: bool) -> None:
         note = self._app.note
         note("This removes from this machine:\n")
         if member:
             note("    its place in the cluster: tasks, their containers and networks, certificates")
             note("    (on the last manager, the whole cluster: run swarmlet system backup before)")
-        for path in found:
+        for path in installed:
             note(f"    {path}")
         note("\nThe engine, volumes, images, other containers and /etc/swarmlet stay.")
         note(f"The program stays in {sys.prefix}.\n")

@@ -101,14 +101,14 @@ def judge(
     return findings
 
 
-def _of_lost(node: Node, called: str) -> Finding:
+def _of_lost(node: Node, reference: str) -> Finding:
     if node.heard:
         detail = "the node cannot reach the leader, but other nodes received its heartbeats"
         fix = f"allow tcp from {node.addr or node.name} to the managers' ports"
         return Finding(node.name, CONTROL, PROBLEM, detail, fix)
-    lost = f"swarmlet node rm {called}"
+    lost = f"swarmlet node rm {reference}"
     if node.manager:  # its removal is refused otherwise
-        lost = f"swarmlet node demote {called} && {lost}"
+        lost = f"swarmlet node demote {reference} && {lost}"
     fix = f"run sudo swarmlet doctor on {node.name}; if the node is permanently lost: {lost}"
     return Finding(node.name, CONTROL, PROBLEM, "the node is down", fix)
 
@@ -200,14 +200,14 @@ def _opened(traffic: str, chain: str, report: Json) -> tuple[str, str]:
     )
 
 
-def _suspects(node: Node, report: Json, opened: str) -> str:
+def _suspects(node: Node, report: Json, port: str) -> str:
     """Who may refuse packets on a node, and what opens it."""
     if not report or not report["Suspects"]:
         return ""
     names = ", ".join(report["Suspects"])
     hints = {
-        "ufw": f" (sudo ufw allow {opened})",
-        "firewalld": f" (sudo firewall-cmd --add-port={opened})",
+        "ufw": f" (sudo ufw allow {port})",
+        "firewalld": f" (sudo firewall-cmd --add-port={port})",
     }
     return f"; on {node.name}, check {names}{hints.get(names, '')}"
 
@@ -244,16 +244,16 @@ def _clocks(offsets: Mapping[Node, float]) -> Iterator[Finding]:
         )
 
 
-def _of_pair(one: Node, other: Node, reports: Mapping[str, Json]) -> Iterator[Finding]:
+def _of_pair(first: Node, other: Node, reports: Mapping[str, Json]) -> Iterator[Finding]:
     """What two nodes say of each other; nothing when neither could be asked."""
     views = [
         (a, b, report, peer)
-        for a, b in ((one, other), (other, one))
+        for a, b in ((first, other), (other, first))
         for report in (reports.get(a.id),)
         for peer in (_peer(report, b),)
         if report is not None and peer is not None
     ]
-    subject = f"{one.name} <-> {other.name}"
+    subject = f"{first.name} <-> {other.name}"
     probed = [(a, b, p) for a, b, _, p in views if p["Control"] != "untried"]
     if probed:
         yield _control(subject, probed)
@@ -269,20 +269,20 @@ def _peer(report: Json, node: Node) -> Json:
     return next((p for p in report["Peers"] if p["NodeID"] == node.id), None) if report else None
 
 
-def _control(where: str, tried: Sequence[tuple[Node, Node, Json]]) -> Finding:
-    lost = [(a, b, p) for a, b, p in tried if p["Control"] != "well"]
+def _control(subject: str, probed: Sequence[tuple[Node, Node, Json]]) -> Finding:
+    lost = [(a, b, p) for a, b, p in probed if p["Control"] != "well"]
     if not lost:
-        return Finding(where, CONTROL)
+        return Finding(subject, CONTROL)
     detail = "; ".join(f"{a.name} cannot reach {b.name} at {p['Addr']}" for a, b, p in lost)
     ports = sorted({str(p["Addr"]).rpartition(":")[2] for _, _, p in lost})
     fix = f"allow tcp {', '.join(ports)} {_between(lost[0][0], lost[0][1])}"
-    return Finding(where, CONTROL, PROBLEM, detail, fix)
+    return Finding(subject, CONTROL, PROBLEM, detail, fix)
 
 
-def _encrypted(where: str, views: Sequence[View]) -> Finding:
+def _encrypted(subject: str, views: Sequence[View]) -> Finding:
     failing = [view for view in views if view[3]["Encrypted"] != "well"]
     if not failing:
-        return Finding(where, ENCRYPTED, detail="large packets pass")
+        return Finding(subject, ENCRYPTED, detail="large packets pass")
     a, b, report, peer = failing[0]
     if peer["Encrypted"] == "small":
         detail = "large packets do not pass, small ones do"
@@ -291,29 +291,29 @@ def _encrypted(where: str, views: Sequence[View]) -> Finding:
         detail = f"{a.name} receives no answer"
         ports = " and ".join(map(str, report["EncryptedPorts"]))
         fix = f"allow udp {ports} in both directions {_between(a, b)}"
-    return Finding(where, ENCRYPTED, PROBLEM, detail, fix)
+    return Finding(subject, ENCRYPTED, PROBLEM, detail, fix)
 
 
-def _vxlan(where: str, views: Sequence[View]) -> Finding:
+def _vxlan(subject: str, views: Sequence[View]) -> Finding:
     """Each question is answered: so it went both ways. If it was only heard, it went one way."""
     failing = [view for view in views if view[3]["Overlay"] != "well"]
     if not failing:
-        return Finding(where, VXLAN, detail=f"{min(int(v[2]['MTU']) for v in views)} bytes pass")
+        return Finding(subject, VXLAN, detail=f"{min(int(v[2]['MTU']) for v in views)} bytes pass")
     unknown_pairs = [(a, b) for a, b, _, peer in failing if peer["Overlay"] == "unknown"]
     if unknown_pairs:
         a, b = unknown_pairs[0]
         return Finding(
-            *(where, VXLAN, PROBLEM, f"{a.name} does not know {b.name} yet"),
+            *(subject, VXLAN, PROBLEM, f"{a.name} does not know {b.name} yet"),
             f"if this does not change, {_LOG.format(a.name)}",
         )
     lost = [view for view in failing if view[3]["Overlay"] == "none"]
-    return _lost(where, views, lost) if lost else _too_big(where, views, failing)
+    return _lost(subject, views, lost) if lost else _too_big(subject, views, failing)
 
 
-def _lost(where: str, views: Sequence[View], lost: Sequence[View]) -> Finding:
+def _lost(subject: str, views: Sequence[View], lost: Sequence[View]) -> Finding:
     first, other, report, _ = lost[0]
     port = report["DataPathPort"]
-    if direction := _one_way(views, arrives={"well", "small"}):
+    if direction := _one_way(views, passing={"well", "small"}):
         sender, receiver = direction
         detail = (
             f"no packet passes from {sender.name} to {receiver.name}, only in the other direction"
@@ -326,17 +326,17 @@ def _lost(where: str, views: Sequence[View], lost: Sequence[View]) -> Finding:
         path = f"in both directions {_between(first, other)}"
     fix = f"allow udp {port} {path}: in both hosts' firewalls, and on the network between them"
     fix += "".join(_suspects(node, node_report, f"{port}/udp") for node, _, node_report, _ in views)
-    return Finding(where, VXLAN, PROBLEM, detail, fix)
+    return Finding(subject, VXLAN, PROBLEM, detail, fix)
 
 
-def _too_big(where: str, views: Sequence[View], bad: Sequence[View]) -> Finding:
-    first, other, _, _ = bad[0]
-    size = max(int(view[2]["MTU"]) for view in bad)
-    direction = _one_way(views, arrives={"well"})
+def _too_big(subject: str, views: Sequence[View], failing: Sequence[View]) -> Finding:
+    first, other, _, _ = failing[0]
+    size = max(int(view[2]["MTU"]) for view in failing)
+    direction = _one_way(views, passing={"well"})
     direction_text = f" from {direction[0].name} to {direction[1].name}" if direction else ""
     return Finding(
         *(
-            where,
+            subject,
             VXLAN,
             PROBLEM,
             f"packets of {size} bytes do not pass{direction_text}, small ones do",
@@ -345,22 +345,22 @@ def _too_big(where: str, views: Sequence[View], bad: Sequence[View]) -> Finding:
     )
 
 
-def _smaller(one: Node, other: Node) -> str:
+def _smaller(first: Node, other: Node) -> str:
     """The way out where the path carries less than the links at its ends."""
     return (
-        f"lower the MTU of their interfaces to what the path {_between(one, other)} carries, or "
+        f"lower the MTU of their interfaces to what the path {_between(first, other)} carries, or "
         "set it for a network: swarmlet network create --opt com.docker.network.driver.mtu=BYTES"
     )
 
 
-def _one_way(views: Sequence[View], *, arrives: Collection[str]) -> tuple[Node, Node] | None:
+def _one_way(views: Sequence[View], *, passing: Collection[str]) -> tuple[Node, Node] | None:
     """From whom to whom nothing arrives, if it does the other way: each listens while all ask."""
-    open_pairs = [(b, a) for a, b, _, peer in views if peer["Heard"] in arrives]
+    open_pairs = [(b, a) for a, b, _, peer in views if peer["Heard"] in passing]
     blocked_pairs = [
-        (b, a) for a, b, _, peer in views if peer["Heard"] not in {*arrives, "untried"}
+        (b, a) for a, b, _, peer in views if peer["Heard"] not in {*passing, "untried"}
     ]
     return blocked_pairs[0] if len(open_pairs) == len(blocked_pairs) == 1 else None
 
 
-def _between(one: Node, other: Node) -> str:
-    return f"between {one.addr or one.name} and {other.addr or other.name}"
+def _between(first: Node, other: Node) -> str:
+    return f"between {first.addr or first.name} and {other.addr or other.name}"

@@ -46,10 +46,10 @@ class View(Protocol):
         self,
         kind: type[BaseException] | None,
         error: BaseException | None,
-        at: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> None: ...
 
-    def show(self, standings: Sequence[Standing], *, stable_in: float | None) -> None:
+    def show(self, statuses: Sequence[Standing], *, stable_in: float | None) -> None:
         """Show where the services stand; ``stable_in`` counts down once all have converged."""
         ...
 
@@ -78,13 +78,13 @@ class Lines:
         self,
         kind: type[BaseException] | None,
         error: BaseException | None,
-        at: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> None:
         pass
 
-    def show(self, standings: Sequence[Standing], *, stable_in: float | None) -> None:
+    def show(self, statuses: Sequence[Standing], *, stable_in: float | None) -> None:
         """Print what changed since last time."""
-        for status in standings:
+        for status in statuses:
             if self._before.get(status.name) != status.line:
                 self._before[status.name] = status.line
                 self._seldom(f"service {status.name}: {status.line}")
@@ -100,12 +100,12 @@ class Lines:
         if times.bit_count() == 1:
             self.say(f"{text} ({times} times)" if times > 1 else text)
 
-    def _trouble(self, trouble: Trouble) -> None:
+    def _trouble(self, problem: Trouble) -> None:
         """Tell a reason at its first, second, fourth … time, whatever numbers it holds."""
-        key = (trouble.task, _DIGITS.sub("", trouble.words), trouble.times.bit_length())
+        key = (problem.task, _DIGITS.sub("", problem.words), problem.times.bit_length())
         if key not in self._told:
             self._told.add(key)
-            self._app.note(plain(f"  {trouble}"))
+            self._app.note(plain(f"  {problem}"))
 
     def say(self, text: str) -> None:
         """Print one line."""
@@ -118,18 +118,18 @@ def wait(
     *,
     timeout: float | None,
     follow: str,
-    enough: Callable[[Standing], bool] | None = None,
+    until: Callable[[Standing], bool] | None = None,
     unchanged: Container[str] = (),
 ) -> list[Standing]:
     """Wait until all services have converged and stayed so. Raises DidNotConverge.
 
     ``follow`` is the command that shows the progress to somebody who interrupts the wait. With
-    ``enough`` the wait ends as soon as it is true of each. Services that are ``unchanged`` have
+    ``until`` the wait ends as soon as it is true of each. Services that are ``unchanged`` have
     stayed up already if their tasks are old enough; what is undone there was another's.
     """
     if not ids:
         return []
-    watch = _Watch(app, ids, enough, unchanged)
+    watch = _Watch(app, ids, until, unchanged)
     with _view(app) as view:
         try:
             return watch.run(view, timeout)
@@ -142,9 +142,9 @@ def wait(
             raise
 
 
-def last_words(app: App, troubles: Iterable[Trouble]) -> list[str]:
+def last_words(app: App, problems: Iterable[Trouble]) -> list[str]:
     """What the task said last that failed last, if it can be had."""
-    idents = [problem.ident for problem in troubles if problem.ident]
+    idents = [problem.ident for problem in problems if problem.ident]
     if not idents:
         return []
     from swarmlet.cli.logs import last_lines  # it costs, and is rarely needed
@@ -171,9 +171,9 @@ def _dumb() -> bool:
 class Patience:
     """Asks the daemon again and again: a lost leader or a restart is silence, for a while."""
 
-    def __init__(self, app: App, say: Callable[[str], None]) -> None:
+    def __init__(self, app: App, notify: Callable[[str], None]) -> None:
         self._app = app
-        self._say = say
+        self._say = notify
         self._silent_since: float | None = None
 
     def ask(self, read: Callable[[], T]) -> T | None:
@@ -207,20 +207,20 @@ class _ProgressDeadline:
         self._troubled_since: float | None = None
         self._ended: defaultdict[str, set[str]] = defaultdict(set)
 
-    def observe(self, service: Json, standing: Standing, now: float) -> None:
+    def observe(self, service: Json, status: Standing, now: float) -> None:
         """Take one answer of the manager."""
-        if standing.progress > self._best:
-            self._best, self._troubled_since = standing.progress, None
+        if status.progress > self._best:
+            self._best, self._troubled_since = status.progress, None
             self._ended.clear()
         self.exceeded = 0.0
-        if standing.converged or not standing.troubles:
+        if status.converged or not status.troubles:
             return
         if self._troubled_since is None:
             self._troubled_since = now
-        all_wait = standing.others.keys() <= {"pending", "waiting", "complete"}
-        unplaced = all_wait and all(problem.placeless for problem in standing.troubles)
+        all_wait = status.others.keys() <= {"pending", "waiting", "complete"}
+        unplaced = all_wait and all(problem.placeless for problem in status.troubles)
         stuck = self._ended_again(service) or unplaced
-        limit = _update_deadline(service["Spec"]) if standing.updating else PROGRESS_DEADLINE
+        limit = _update_deadline(service["Spec"]) if status.updating else PROGRESS_DEADLINE
         if stuck and now - self._troubled_since > limit:
             self.exceeded = now - self._troubled_since
 
@@ -251,12 +251,12 @@ class _Watch:
         self,
         app: App,
         ids: Sequence[str],
-        enough: Callable[[Standing], bool] | None,
+        until: Callable[[Standing], bool] | None,
         unchanged: Container[str],
     ) -> None:
         self.app = app
         self.ids = ids
-        self._enough = enough
+        self._enough = until
         self._unchanged = unchanged
         self.monitor = MONITOR
         self._troubles: dict[str, Trouble] = {}
@@ -287,8 +287,8 @@ class _Watch:
                 raise _late(statuses, timeout, self._troubles)
             self.app.sleep(POLL)
 
-    def _demand_progress(self, standings: Sequence[Standing]) -> None:
-        for status in standings:
+    def _demand_progress(self, statuses: Sequence[Standing]) -> None:
+        for status in statuses:
             if seconds := self._deadlines[status.name].exceeded:
                 raise DidNotConverge(
                     f"{status.name} made no progress for {seconds:.0f} s: {status.count}",
@@ -297,42 +297,42 @@ class _Watch:
                     "and --timeout waits longer",
                 )
 
-    def _settled(self, standings: list[Standing], now: float, view: View) -> bool:
-        for status in standings:
+    def _settled(self, statuses: list[Standing], now: float, view: View) -> bool:
+        for status in statuses:
             if status.undone:
                 self._undone.setdefault(status.name, status.undone)  # the first one says why
             failed = status.failed or ("" if status.updating else self._undone.get(status.name, ""))
             if failed:
-                view.show(standings, stable_in=None)
+                view.show(statuses, stable_in=None)
                 raise _broken(status, failed)
         if self._enough is not None:
-            view.show(standings, stable_in=None)
-            return all(map(self._enough, standings))
-        if not all(self._fine(status, now) for status in standings):
+            view.show(statuses, stable_in=None)
+            return all(map(self._enough, statuses))
+        if not all(self._fine(status, now) for status in statuses):
             self._all_since = None
-            view.show(standings, stable_in=None)
+            view.show(statuses, stable_in=None)
             return False
-        if all(status.job or status.idle or status.name in self._proven for status in standings):
-            view.show(standings, stable_in=None)
+        if all(status.job or status.idle or status.name in self._proven for status in statuses):
+            view.show(statuses, stable_in=None)
             return True
         if self._all_since is None:
             self._all_since = now
         remaining = self.monitor - (now - self._all_since)
-        view.show(standings, stable_in=max(0.0, remaining))
+        view.show(statuses, stable_in=max(0.0, remaining))
         return remaining <= 0
 
     def troubles(self) -> list[Trouble]:
         """The worst of each service that was seen."""
         return list(self._troubles.values())
 
-    def _fine(self, one: Standing, now: float) -> bool:
-        if one.wanted == 0 and one.others == {} and not one.updating and not one.idle:
+    def _fine(self, status: Standing, now: float) -> bool:
+        if status.wanted == 0 and status.others == {} and not status.updating and not status.idle:
             return now - self._started >= min(NO_NODE, self.monitor)
-        return one.converged
+        return status.converged
 
-    def _with_lacking(self, service_id: str, standing: Standing) -> Standing:
+    def _with_lacking(self, service_id: str, status: Standing) -> Standing:
         """Name what no node has. The manager checks all nodes for it, so it is asked only once."""
-        problems = list(standing.troubles)
+        problems = list(status.troubles)
         for index, problem in enumerate(problems[:SHOWN]):
             if not problem.placeless:
                 continue
@@ -344,7 +344,7 @@ class _Watch:
             problems[index] = replace(
                 problem, words="; ".join([problem.words, *self._lacking[key]])
             )
-        return replace(standing, troubles=problems)
+        return replace(status, troubles=problems)
 
     def _judge_all(self) -> list[Standing]:
         now = dt.datetime.now(dt.UTC)
@@ -371,27 +371,27 @@ class _Watch:
         return statuses
 
 
-def _broken(one: Standing, failed: str) -> DidNotConverge:
-    worst = str(one.troubles[0]) if one.troubles else ""
+def _broken(status: Standing, failed: str) -> DidNotConverge:
+    worst = str(status.troubles[0]) if status.troubles else ""
     return DidNotConverge(
-        f"{one.name} did not converge: {failed}",
+        f"{status.name} did not converge: {failed}",
         why=worst,
-        advice=f"swarmlet service why {one.name}",
+        advice=f"swarmlet service why {status.name}",
     )
 
 
 def _late(
-    standings: Sequence[Standing], timeout: float, troubles: Mapping[str, Trouble]
+    statuses: Sequence[Standing], timeout: float, problems: Mapping[str, Trouble]
 ) -> DidNotConverge:
-    """The error of a wait that took too long. ``troubles`` are the latest that were seen."""
+    """The error of a wait that took too long. ``problems`` are the latest that were seen."""
     limit = ceil(timeout)
-    pending = [status for status in standings if not status.converged]
+    pending = [status for status in statuses if not status.converged]
     if not pending:
-        failing = next((status.name for status in standings if status.name in troubles), "")
+        failing = next((status.name for status in statuses if status.name in problems), "")
         if failing:
             return DidNotConverge(
                 f"{failing} did not keep running within {limit} s",
-                why=str(troubles[failing]),
+                why=str(problems[failing]),
                 advice=f"swarmlet service why {failing}; the cluster keeps trying",
             )
         return DidNotConverge(
@@ -404,7 +404,7 @@ def _late(
     )
     return DidNotConverge(
         f"{first.name} did not converge within {limit} s: {first.count}{rest}",
-        why=str(troubles.get(first.name, first.line)),
+        why=str(problems.get(first.name, first.line)),
         advice=f"swarmlet service why {first.name}; the cluster keeps trying",
     )
 

@@ -22,14 +22,14 @@ PERIOD: Final = 1.0
 _AGE: Final = re.compile(r"(less than a second|about an? \w+|\d+ \w+) ago")
 
 
-def watch(read: Callable[..., object], given: Mapping[str, Json]) -> None:
-    """Run a list command again and again, for ever. ``given`` are its options."""
+def watch(read: Callable[..., object], options: Mapping[str, Json]) -> None:
+    """Run a list command again and again, for ever. ``options`` are its options."""
     app = click.get_current_context().ensure_object(App)
-    style = given["style"] or app.style or "table"
-    if app.terminal() and style.startswith("table") and not (given["quiet"] or app.quiet):
-        _redraw(app, lambda: read(**given))
+    style = options["style"] or app.style or "table"
+    if app.terminal() and style.startswith("table") and not (options["quiet"] or app.quiet):
+        _redraw(app, lambda: read(**options))
     else:
-        _follow(app, lambda: read(**{**given, "style": "json", "quiet": False}), style, given)
+        _follow(app, lambda: read(**{**options, "style": "json", "quiet": False}), style, options)
 
 
 def _redraw(app: App, read: Callable[[], object]) -> None:
@@ -71,9 +71,9 @@ class Frame:
         return f"{up}\x1b[?7l{text}\x1b[J\x1b[?7h"
 
 
-def _follow(app: App, read: Callable[[], object], style: str, given: Mapping[str, Json]) -> None:
+def _follow(app: App, read: Callable[[], object], style: str, options: Mapping[str, Json]) -> None:
     compiled = None if style.startswith("table") or style == "json" else template.parse(style)
-    quiet = given["quiet"] or app.quiet
+    quiet = options["quiet"] or app.quiet
     retry = Patience(app, app.note)
     before: dict[str, Json] = {}
     warnings: list[str] = []
@@ -93,10 +93,12 @@ def _follow(app: App, read: Callable[[], object], style: str, given: Mapping[str
         app.sleep(PERIOD)
 
 
-def changes(before: Mapping[str, Json], now: Mapping[str, Json]) -> list[Json]:
+def changes(before: Mapping[str, Json], current: Mapping[str, Json]) -> list[Json]:
     """Rows that are new, other than before, or gone, each with that as ``Change``. Pure."""
-    changed_rows = [{**row, "Change": "removed"} for key, row in before.items() if key not in now]
-    for key, row in now.items():
+    changed_rows = [
+        {**row, "Change": "removed"} for key, row in before.items() if key not in current
+    ]
+    for key, row in current.items():
         if key not in before:
             changed_rows.append({**row, "Change": "added"})
         elif _timeless(row) != _timeless(before[key]):

@@ -31,41 +31,41 @@ def service(app: App, name: str) -> None:
             app.out(plain(f"Its {conflict['Conflict']}."))
 
 
-def told(standing: Standing, found: Json) -> list[str]:
+def told(status: Standing, details: Json) -> list[str]:
     """The explanation, a line each."""
-    warnings = (f"  {warning}" for warning in standing.remarks)
-    return [*_told(standing, found), *warnings, *_unheard(standing)]
+    warnings = (f"  {warning}" for warning in status.remarks)
+    return [*_told(status, details), *warnings, *_unheard(status)]
 
 
-def _told(standing: Standing, found: Json) -> list[str]:
-    name = standing.name
-    if standing.converged and standing.wanted and not standing.endings and not standing.released:
-        return [f"{name} {'is complete' if standing.job else 'runs as asked'}: {standing.count}."]
-    if standing.converged and not standing.wanted and not standing.endings:
-        mode = services.mode(found["Spec"])
+def _told(status: Standing, details: Json) -> list[str]:
+    name = status.name
+    if status.converged and status.wanted and not status.endings and not status.released:
+        return [f"{name} {'is complete' if status.job else 'runs as asked'}: {status.count}."]
+    if status.converged and not status.wanted and not status.endings:
+        mode = services.mode(details["Spec"])
         if mode.startswith("global"):
             return [f"{name} is global, and no node can run it: check its constraints and node ls."]
         return [f"{name} runs as asked: it is set to 0 tasks."]
-    lines = [f"{name}: {standing.count}."]
-    if standing.failed:
-        lines.append(f"{standing.failed[0].upper()}{standing.failed[1:]}.")
-    if standing.updating:
-        message = (found.get("UpdateStatus") or {}).get("Message")
+    lines = [f"{name}: {status.count}."]
+    if status.failed:
+        lines.append(f"{status.failed[0].upper()}{status.failed[1:]}.")
+    if status.updating:
+        message = (details.get("UpdateStatus") or {}).get("Message")
         lines.append(f"It is being updated: {message}." if message else "It is being updated.")
-    others = [f"{count} {state}" for state, count in standing.others.items()]
+    others = [f"{count} {state}" for state, count in status.others.items()]
     if others:
         lines.append(f"Other tasks: {', '.join(others)}.")
-    for problem in standing.troubles:
+    for problem in status.troubles:
         lines += [f"  {problem}", *(f"    {shortage}" for shortage in problem.lacking)]
-    lines += [f"  {completion.task} {_ending(found)}" for completion in standing.endings]
-    if not standing.troubles and not standing.endings:
+    lines += [f"  {completion.task} {_ending(details)}" for completion in status.endings]
+    if not status.troubles and not status.endings:
         lines.append("There is no error so far: the change is in progress.")
-    return [*lines, *_advice(standing, found)]
+    return [*lines, *_advice(status, details)]
 
 
-def _ending(found: Json) -> str:
+def _ending(details: Json) -> str:
     """Why a task that ended with success is not started again."""
-    condition = (found["Spec"]["TaskTemplate"].get("RestartPolicy") or {}).get("Condition")
+    condition = (details["Spec"]["TaskTemplate"].get("RestartPolicy") or {}).get("Condition")
     restarts = condition in (None, "", "any")
     reason = (
         "it has reached its maximum number of restarts"
@@ -75,28 +75,28 @@ def _ending(found: Json) -> str:
     return f"ended with exit code 0; {reason}"
 
 
-def _advice(standing: Standing, found: Json) -> Iterator[str]:
+def _advice(status: Standing, details: Json) -> Iterator[str]:
     """What of the spec keeps tasks from finding a place."""
-    placement = found["Spec"]["TaskTemplate"].get("Placement") or {}
+    placement = details["Spec"]["TaskTemplate"].get("Placement") or {}
     constraints = placement.get("Constraints") or ()
-    unmet = [problem for problem in standing.troubles if problem.placeless and not problem.lacking]
+    unmet = [problem for problem in status.troubles if problem.placeless and not problem.lacking]
     if constraints and unmet:
         yield f"Its constraints: {', '.join(constraints)}."
-    order = (found["Spec"].get("UpdateConfig") or {}).get("Order")
-    starts_first = standing.updating and standing.running >= standing.wanted
+    order = (details["Spec"].get("UpdateConfig") or {}).get("Order")
+    starts_first = status.updating and status.running >= status.wanted
     if (
         starts_first
         and order == "start-first"
-        and any(problem.placeless for problem in standing.troubles)
+        and any(problem.placeless for problem in status.troubles)
     ):
         yield "Its update order is start-first: a new task needs room beside the old one."
-        command = f"swarmlet service update --update-order stop-first {standing.name}"
+        command = f"swarmlet service update --update-order stop-first {status.name}"
         yield f"To stop the old task first: {command}"
 
 
-def _unheard(standing: Standing) -> Iterator[str]:
+def _unheard(status: Standing) -> Iterator[str]:
     """What managers cannot know: tasks may run on a node that they do not hear."""
-    for name, count in standing.unheard.items():
+    for name, count in status.unheard.items():
         task_count = "1 task" if count == 1 else f"{count} tasks"
         yield f"Node {name} is down, but may still run {task_count}."
         yield "When the node returns, one task remains in each slot."

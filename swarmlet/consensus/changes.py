@@ -54,11 +54,11 @@ class MemberChanges:
                 raise NotLeader(self._core.leader_id)
             await self._change(members - {member})
 
-    async def transfer(self, to: str | None) -> None:
-        """Let ``to`` (or the member that is most up to date) take over."""
+    async def transfer(self, target: str | None) -> None:
+        """Let ``target`` (or the member that is most up to date) take over."""
         async with self._one:
             self._turns.require_leader()
-            await self._transfer(to)
+            await self._transfer(target)
 
     async def _change(self, members: set[str]) -> None:
         term = self._core.term
@@ -70,9 +70,9 @@ class MemberChanges:
         self._turns.wake()
         await waiter.wait()
 
-    async def _transfer(self, to: str | None) -> None:
+    async def _transfer(self, target: str | None) -> None:
         core, time_limit = self._core, 2 * self._settings.election_max
-        successor = await self._successor(to, time_limit)
+        successor = await self._successor(target, time_limit)
         now = trio.current_time()
         core.start_transfer(successor, until=now + time_limit)
         self._turns.wake()
@@ -82,17 +82,17 @@ class MemberChanges:
         if core.leads:
             raise Unavailable(f"{successor} did not take over in time")
 
-    async def _successor(self, to: str | None, patience: float) -> str:
+    async def _successor(self, target: str | None, time_limit: float) -> str:
         """Who takes over. A member whose connection was just replaced is waited for."""
         core = self._core
-        if to and (to == core.me or to not in core.configuration.members):
-            raise NoSuccessor(to)
-        with trio.move_on_after(patience):
+        if target and (target == core.me or target not in core.configuration.members):
+            raise NoSuccessor(target)
+        with trio.move_on_after(time_limit):
             while True:
                 others = core.successors()
-                successor = to or next(iter(others), None)
-                if successor in others and (not to or core.is_dialable(to)):
+                successor = target or next(iter(others), None)
+                if successor in others and (not target or core.is_dialable(target)):
                     return successor
                 await self._turns.next()
                 self._turns.require_leader()
-        raise NoSuccessor(to)
+        raise NoSuccessor(target)

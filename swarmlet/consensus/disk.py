@@ -126,8 +126,8 @@ class FileDisk:
         log = self._logs[name] = _OpenLog(fd, os.fstat(fd).st_size)
         return log
 
-    def _grow(self, log: _OpenLog, needed: int) -> None:
-        grown = max(needed, min(FULL_GROWTH, max(FIRST_GROWTH, log.size)))
+    def _grow(self, log: _OpenLog, min_size: int) -> None:
+        grown = max(min_size, min(FULL_GROWTH, max(FIRST_GROWTH, log.size)))
         _write_at(log.fd, bytes(grown), log.size)
         os.fsync(log.fd)
         log.size += grown
@@ -138,7 +138,7 @@ class FileDisk:
             os.close(log.fd)
 
     @contextmanager
-    def _failing(self, what: str) -> Iterator[None]:
+    def _failing(self, operation: str) -> Iterator[None]:
         """Map OSError once, here, and refuse everything after the first one."""
         if self._failed is not None:
             raise self._failed
@@ -146,7 +146,7 @@ class FileDisk:
             yield
         except OSError as exc:
             self._failed = DiskFailed(
-                f"cannot {what} in {self.directory}: {exc.strerror or exc}",
+                f"cannot {operation} in {self.directory}: {exc.strerror or exc}",
                 advice=durable.way_out(exc),
             )
             raise self._failed from exc

@@ -262,9 +262,9 @@ class SyncObjConsensus:
         """Remove a voter; a leader asked to remove itself hands over and raises NotLeader."""
         await self._changes.remove(member)
 
-    async def transfer_leadership(self, to: str | None = None) -> None:
-        """Let ``to`` (or the member that is most up to date) take over."""
-        await self._changes.transfer(to)
+    async def transfer_leadership(self, target: str | None = None) -> None:
+        """Let ``target`` (or the member that is most up to date) take over."""
+        await self._changes.transfer(target)
 
     # -- files
 

@@ -41,9 +41,9 @@ class TooNew(Damaged):
 
     code = "too-new"
 
-    def __init__(self, what: str, version: int) -> None:
+    def __init__(self, subject: str, version: int) -> None:
         super().__init__(
-            f"{what} has format {version}, but this version reads only up to format {FORMAT}",
+            f"{subject} has format {version}, but this version reads only up to format {FORMAT}",
             advice="start the version of swarmlet that wrote it, or a newer one",
         )
 

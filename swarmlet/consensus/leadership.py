@@ -16,14 +16,14 @@ class LeadershipNews:
         self._changed = trio.Event()
         self._bound: dict[trio.CancelScope, str] = {}
 
-    def tell(self, news: Leadership) -> None:
+    def tell(self, leadership: Leadership) -> None:
         """Wake those who listen, if this is news."""
-        if news != self.now:
-            self.now = news
+        if leadership != self.now:
+            self.now = leadership
             self._changed.set()
             self._changed = trio.Event()
             for scope, leader in self._bound.items():
-                if leader != news.leader:
+                if leader != leadership.leader:
                     scope.cancel()
 
     @contextmanager

@@ -112,11 +112,11 @@ class Peers:
         """Whether the stream stands that the other one dialled."""
         return peer in self._inbound
 
-    def follow(self, wanted: set[str], nursery: trio.Nursery) -> None:
+    def follow(self, peers: set[str], nursery: trio.Nursery) -> None:
         """Dial exactly these members."""
-        for peer in self._dialers.keys() - wanted:
+        for peer in self._dialers.keys() - peers:
             self._dialers.pop(peer).cancel()
-        for peer in sorted(wanted - self._dialers.keys()):
+        for peer in sorted(peers - self._dialers.keys()):
             scope = self._dialers[peer] = trio.CancelScope()
             nursery.start_soon(self._keep_dialled, peer, scope)
 

@@ -27,11 +27,11 @@ class NotLeader(Unavailable):
 
 
 class NoSuccessor(FailedPrecondition):
-    """No other member (or not ``wanted``) can lead: it is not there, not reached, or too late."""
+    """No other member (or not ``target``) can lead: it is not there, not reached, or too late."""
 
-    def __init__(self, wanted: str | None) -> None:
+    def __init__(self, target: str | None) -> None:
         super().__init__(
-            f"{wanted} cannot take over now" if wanted else "no other manager can take over now",
+            f"{target} cannot take over now" if target else "no other manager can take over now",
             advice="swarmlet node ls shows which managers answer",
         )
 
@@ -200,6 +200,6 @@ class Consensus(Protocol):
         """Remove a voter or learner; a leader that removes itself hands over first."""
         ...
 
-    async def transfer_leadership(self, to: str | None = None) -> None:
-        """Let ``to`` (or the member that is most up to date) take over."""
+    async def transfer_leadership(self, target: str | None = None) -> None:
+        """Let ``target`` (or the member that is most up to date) take over."""
         ...

@@ -94,18 +94,18 @@ class Promises:
         """Note that the core has them."""
         self._tickets[ticket] = waiters
 
-    def placed(self, placed: Placed, *, term: int, refusal: SwarmletError) -> None:
+    def placed(self, placement: Placed, *, term: int, refusal: SwarmletError) -> None:
         """Note where an entry was appended, or refuse its waiters."""
-        waiters = self._tickets.pop(placed.ticket)
-        if placed.index is None:
+        waiters = self._tickets.pop(placement.ticket)
+        if placement.index is None:
             _fail(waiters, refusal)
         else:
-            self._committing[placed.index] = waiters
+            self._committing[placement.index] = waiters
             self._term = term
 
-    def answered(self, answered: Iterable[Answered]) -> None:
+    def answered(self, results: Iterable[Answered]) -> None:
         """Answer those whose entry was applied."""
-        for result in answered:
+        for result in results:
             waiters = self._committing.pop(result.index, [])
             for waiter, answer in zip(waiters, result.answers or [_DONE], strict=False):
                 waiter.answer(result.index, answer)

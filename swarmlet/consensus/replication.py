@@ -41,13 +41,13 @@ class Transfer:
         self._sent = offset + len(data)
         return offset, data
 
-    def acknowledge(self, have: int) -> None:
+    def acknowledge(self, received: int) -> None:
         """Note how far the follower is; one that lost its beginning starts again."""
-        if have > self._acked:
-            self._acked, self._moved = min(have, len(self.blob)), True
+        if received > self._acked:
+            self._acked, self._moved = min(received, len(self.blob)), True
             self._sent = max(self._sent, self._acked)
-        elif have < self._acked:
-            self._acked = self._sent = have
+        elif received < self._acked:
+            self._acked = self._sent = received
 
     def rewind_if_stuck(self) -> None:
         """Rewind if nothing moved since the last heartbeat."""

@@ -145,7 +145,7 @@ class RaftCore(SeamedSyncObj):
 
     def __init__(  # noqa: PLR0913 -- a core has that many parts; all but the first are by keyword
         self,
-        me: str,
+        own_id: str,
         *,
         bootstrap: Sequence[str] | None,
         disk: Disk,
@@ -157,8 +157,8 @@ class RaftCore(SeamedSyncObj):
         alone: bool = False,
     ) -> None:
         """``alone``: be the only member from now on, whoever else was one."""
-        self.me = me
-        self._me = Peer(me)
+        self.me = own_id
+        self._me = Peer(own_id)
         self._machine = machine
         self._sessions = Sessions()
         self._disk = disk
@@ -169,11 +169,11 @@ class RaftCore(SeamedSyncObj):
         if alone:
             self._forsake_others(wal)
         self._prepare(now)
-        super().__init__(me, wal=wal, settings=settings, rng=rng, now=now)
+        super().__init__(own_id, wal=wal, settings=settings, rng=rng, now=now)
         self._restore(snapshot)
         self.commit = max(self.commit, min(wal.committed, wal.last))
         self._reconfigure()
-        if self.configuration.members == (me,):
+        if self.configuration.members == (own_id,):
             self.deadline = now - 1.0  # alone: nobody to wait for
 
     def _prepare(self, now: float) -> None:
@@ -338,7 +338,7 @@ class RaftCore(SeamedSyncObj):
             placements.append(Placed(ticket, index))
         return placements
 
-    def _finish(self, placed: list[Placed], *, parallel: bool) -> Round:
+    def _finish(self, placements: list[Placed], *, parallel: bool) -> Round:
         out, self._out = self._out, []
         results, self._answered = self._answered, []
         jobs = self._jobs()
@@ -346,7 +346,7 @@ class RaftCore(SeamedSyncObj):
         if jobs and parallel:
             before_sync = [o for o in out if isinstance(o[1], Append)]
             after_sync = [o for o in out if not isinstance(o[1], Append)]
-        return Round(before_sync, jobs, after_sync, placed, results, self._background())
+        return Round(before_sync, jobs, after_sync, placements, results, self._background())
 
     def _jobs(self) -> list[Callable[[], None]]:
         jobs: list[Callable[[], None]] = []
@@ -760,13 +760,13 @@ class RaftCore(SeamedSyncObj):
             entries >= self.settings.snapshot_entries and grown * 4 >= last_size
         ) or grown >= max(self.settings.snapshot_bytes, last_size)
 
-    def snapshot_taken(self, taken: Taken) -> None:
+    def snapshot_taken(self, snapshot: Taken) -> None:
         """Note that the background work of an earlier round is done and durable."""
         self._taking = False
-        if taken.snapshot.mark.index <= self._store.mark.index:
+        if snapshot.snapshot.mark.index <= self._store.mark.index:
             return  # the leader's own came in between
-        mark = taken.snapshot.mark
-        self._store.adopt(taken.snapshot, taken.blob)
+        mark = snapshot.snapshot.mark
+        self._store.adopt(snapshot.snapshot, snapshot.blob)
         self.wal.trim(self._keep_from(mark), durable=mark)
         self._kept_bytes = self.wal.size
 
@@ -1019,7 +1019,7 @@ class RaftCore(SeamedSyncObj):
         peer = Peer(member)
         (self.reachable.add if dials or dialled else self.reachable.discard)(peer)
         (self._callers.add if dialled else self._callers.discard)(peer)
-        self._note_undialled(peer, so=dialled and not dials)
+        self._note_undialled(peer, undialable=dialled and not dials)
         self._note_own()
         if peer in self._progress:
             self._progress[peer].lost()
@@ -1060,8 +1060,8 @@ class RaftCore(SeamedSyncObj):
             (self._cannot_call.discard if dials else self._cannot_call.add)(peer)
             self._note_own()
 
-    def _note_undialled(self, peer: Peer, *, so: bool) -> None:
-        if so:
+    def _note_undialled(self, peer: Peer, *, undialable: bool) -> None:
+        if undialable:
             self._undialled.setdefault(peer, self.now)
         else:
             self._undialled.pop(peer, None)
@@ -1072,7 +1072,7 @@ class RaftCore(SeamedSyncObj):
         One without a majority knows nothing of that: the others may be off.
         """
         has_quorum = self._is_majority(self.voters & self.reachable)
-        self._note_undialled(self._me, so=has_quorum and not self.is_dialled)
+        self._note_undialled(self._me, undialable=has_quorum and not self.is_dialled)
 
     # -- leadership transfer
 

@@ -130,13 +130,15 @@ class SeamedSyncObj(SyncObj):  # type: ignore[misc]  # the library has no types
     _voted_for: Private[str | None] = Private("votedForNodeId")
     _load_dump: Private[bool] = Private("needLoadDumpFile")
 
-    def __init__(self, me: str, *, wal: Wal, settings: RaftSettings, rng: Rng, now: float) -> None:
+    def __init__(
+        self, own_id: str, *, wal: Wal, settings: RaftSettings, rng: Rng, now: float
+    ) -> None:
         self.wal = wal
         self.settings = settings
         self._rng = rng
         _TIME.now = now
         outlet = _Outlet()
-        super().__init__(Peer(me), [], conf=_library_settings(settings), transport=outlet)
+        super().__init__(Peer(own_id), [], conf=_library_settings(settings), transport=outlet)
         self._poller = _NoPoller()
         self._raft_log = wal
         self._load_dump = False

@@ -40,9 +40,9 @@ class Alarms:
         self._at: dict[Id, Instant] = {}
         self._sorted: list[tuple[Instant, Id]] = []
 
-    def note(self, decided: Iterable[Id], decision: Decision) -> None:
+    def note(self, decided_ids: Iterable[Id], decision: Decision) -> None:
         """These ids were decided, and the decision says when to look at some of them again."""
-        for ident in (*decided, *decision.again):
+        for ident in (*decided_ids, *decision.again):
             if ident in self._at:
                 del self._sorted[bisect_left(self._sorted, (self._at.pop(ident), ident))]
         for ident, deadline in decision.again.items():
@@ -59,16 +59,16 @@ class Alarms:
         return self._sorted[0][0] if self._sorted else None
 
 
-def decision(commands: Sequence[AnyCommand], again: Mapping[Id, Instant]) -> Decision:
-    """A decision that wakes at the earliest of ``again``."""
-    return Decision(tuple(commands), min(again.values(), default=None), again)
+def decision(commands: Sequence[AnyCommand], wakeups: Mapping[Id, Instant]) -> Decision:
+    """A decision that wakes at the earliest of ``wakeups``."""
+    return Decision(tuple(commands), min(wakeups.values(), default=None), wakeups)
 
 
-def earlier(one: Instant | None, other: Instant | None) -> Instant | None:
+def earlier(instant: Instant | None, other: Instant | None) -> Instant | None:
     """The earlier of two wake-up times; None is never."""
-    if one is None or other is None:
-        return other if one is None else one
-    return min(one, other)
+    if instant is None or other is None:
+        return other if instant is None else instant
+    return min(instant, other)
 
 
 def changing(changes: list[TaskChange]) -> tuple[AnyCommand, ...]:

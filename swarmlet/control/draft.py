@@ -77,18 +77,18 @@ class Draft:
         if task.desired < TaskState.REMOVE:
             self._changes.append(TaskChange(id=task.id, desired=TaskState.REMOVE))
 
-    def add(self, key: SlotKey, *, held: bool = False, not_before: Instant = AT_ONCE) -> None:
+    def add(self, key: SlotKey, *, on_hold: bool = False, not_before: Instant = AT_ONCE) -> None:
         """Make a task for a slot; one that is held is prepared, and waits to be let go."""
         self._new.append(
             NewTask(
                 id=self._new_id(),
                 slot=key[1],
                 node_id=key[2],
-                desired=TaskState.READY if held else TaskState.RUNNING,
+                desired=TaskState.READY if on_hold else TaskState.RUNNING,
                 not_before=not_before,
             )
         )
 
-    def look_again(self, at: Instant | None) -> None:
+    def look_again(self, deadline: Instant | None) -> None:
         """Something is due then; None is never."""
-        self.wake_at = earlier(self.wake_at, at)
+        self.wake_at = earlier(self.wake_at, deadline)

@@ -156,12 +156,12 @@ def _plugins(spec: TaskSpec) -> tuple[tuple[str, str], ...]:
     return tuple(sorted(need for need in required if need[1] not in {"", "local", "none"}))
 
 
-def _has_plugins(needed: tuple[tuple[str, str], ...], node: Node) -> bool:
+def _has_plugins(required: tuple[tuple[str, str], ...], node: Node) -> bool:
     """A node that reports no plugin of a type is not judged by it (older engines do not)."""
     plugins = node.description.plugins if node.description else ()
     reported_types = {plugin.type for plugin in plugins}
     present = {(plugin.type, plugin.name.removesuffix(":latest")) for plugin in plugins}
     return all(
         kind not in reported_types or (kind, name.removesuffix(":latest")) in present
-        for kind, name in needed
+        for kind, name in required
     )

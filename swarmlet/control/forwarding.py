@@ -57,95 +57,95 @@ def peer(node: Node) -> PeerRecord | None:
     )
 
 
-def network(of: Network) -> NetworkRecord:
+def network(network: Network) -> NetworkRecord:
     """A network."""
     return NetworkRecord(
-        id=of.id,
-        name=of.spec.name,
-        subnet=of.subnet,
-        gateway=of.gateway,
-        internal=of.spec.internal,
-        encrypted=of.spec.encrypted,
-        attachable=of.spec.attachable and not of.spec.ingress,
-        ingress=of.spec.ingress,
-        mtu=of.spec.mtu,
+        id=network.id,
+        name=network.spec.name,
+        subnet=network.subnet,
+        gateway=network.gateway,
+        internal=network.spec.internal,
+        encrypted=network.spec.encrypted,
+        attachable=network.spec.attachable and not network.spec.ingress,
+        ingress=network.spec.ingress,
+        mtu=network.spec.mtu,
     )
 
 
-def service(of: Service) -> ServiceRecord | None:
+def service(service: Service) -> ServiceRecord | None:
     """A service that has a network; None for others."""
-    if not of.attachments:
+    if not service.attachments:
         return None
     ports = tuple(
         PublishedPort(port.protocol or "tcp", port.published_port, port.target_port)
-        for port in of.ports
+        for port in service.ports
         if port.publish_mode != "host"
     )
     return ServiceRecord(
-        id=of.id,
-        name=of.spec.name,
-        attachments=of.attachments,
+        id=service.id,
+        name=service.spec.name,
+        attachments=service.attachments,
         ports=ports,
-        sticky=of.spec.labels.get(STICKY_LABEL) == "client-ip",
-        publish_address=of.spec.labels.get(PUBLISH_ADDRESS_LABEL, ""),
+        sticky=service.spec.labels.get(STICKY_LABEL) == "client-ip",
+        publish_address=service.spec.labels.get(PUBLISH_ADDRESS_LABEL, ""),
     )
 
 
-def task(view: View, of: Task) -> TaskRecord | None:
+def task(view: View, task: Task) -> TaskRecord | None:
     """A task that has addresses and has not ended; None for others."""
-    host = view.node(of.node_id)
-    if host is None or of.status.state.ended or not any(a.address for a in of.attachments):
+    host = view.node(task.node_id)
+    if host is None or task.status.state.ended or not any(a.address for a in task.attachments):
         return None
     return TaskRecord(
-        id=of.id,
-        service_id=of.service_id,
-        name=of.name,
-        slot=of.slot,
+        id=task.id,
+        service_id=task.service_id,
+        name=task.name,
+        slot=task.slot,
         node=host.number,
-        hostname=_hostname(view, of, host) or _default_hostname(of),
-        attachments=of.attachments,
-        serving=serves(of),
-        weight=_weight(of),
+        hostname=_hostname(view, task, host) or _default_hostname(task),
+        attachments=task.attachments,
+        serving=serves(task),
+        weight=_weight(task),
     )
 
 
-def container(view: View, of: AttachedContainer) -> TaskRecord | None:
+def container(view: View, attached: AttachedContainer) -> TaskRecord | None:
     """An attached container; all is ready for it before it runs."""
-    host = view.node(of.node_id)
-    return container_on(of, host.number) if host else None
+    host = view.node(attached.node_id)
+    return container_on(attached, host.number) if host else None
 
 
-def container_on(of: AttachedContainer, number: int) -> TaskRecord:
+def container_on(attached: AttachedContainer, number: int) -> TaskRecord:
     """An attached container on the node of that number."""
     return TaskRecord(
-        id=of.id,
+        id=attached.id,
         service_id="",
-        name=of.name,
+        name=attached.name,
         node=number,
-        hostname=of.hostname,
-        attachments=of.attachments,
-        serving=of.running,
-        container_id=of.container_id,
+        hostname=attached.hostname,
+        attachments=attached.attachments,
+        serving=attached.running,
+        container_id=attached.container_id,
     )
 
 
-def _hostname(view: View, of: Task, host: Node) -> str:
+def _hostname(view: View, task: Task, host: Node) -> str:
     """The one that was asked for; a template is filled in as the node does it."""
-    hostname = of.spec.container.hostname
+    hostname = task.spec.container.hostname
     if not is_template(hostname):
         return hostname
-    owner = view.service(of.service_id)
+    owner = view.service(task.service_id)
     facts = Facts(
-        service_id=of.service_id,
-        service_name=of.service_name,
+        service_id=task.service_id,
+        service_name=task.service_name,
         labels=owner.spec.labels if owner else {},
-        node_id=of.node_id,
+        node_id=task.node_id,
         hostname=host.hostname,
         platform=host.description.platform if host.description else Platform(),
-        task_id=of.id,
-        task_name=of.name,
-        slot=of.slot,
-        job=of.job_iteration is not None,
+        task_id=task.id,
+        task_name=task.name,
+        slot=task.slot,
+        job=task.job_iteration is not None,
     )
     try:
         return fill(hostname, Scope(facts.fields))
@@ -153,25 +153,25 @@ def _hostname(view: View, of: Task, host: Node) -> str:
         return ""  # no container comes of it
 
 
-def _default_hostname(of: Task) -> str:
+def _default_hostname(task: Task) -> str:
     """What a container calls itself unless told otherwise: programs tell it to their peers."""
-    return of.container_id[:SHORT_ID]
+    return task.container_id[:SHORT_ID]
 
 
-def serves(of: Task) -> bool:
+def serves(task: Task) -> bool:
     """Whether new connections may go to a task: it runs, is healthy, and shall go on."""
-    runs = of.status.state is TaskState.RUNNING and not of.status.halted
-    return runs and of.desired <= TaskState.RUNNING
+    runs = task.status.state is TaskState.RUNNING and not task.status.halted
+    return runs and task.desired <= TaskState.RUNNING
 
 
-def is_stopping(of: Task) -> bool:
+def is_stopping(task: Task) -> bool:
     """Whether a task is to stop and still answers connections."""
-    runs = of.status.state is TaskState.RUNNING and not of.status.halted
-    return runs and of.desired > TaskState.RUNNING
+    runs = task.status.state is TaskState.RUNNING and not task.status.halted
+    return runs and task.desired > TaskState.RUNNING
 
 
-def _weight(of: Task) -> int:
-    text = of.spec.container.labels.get(WEIGHT_LABEL, "1")
+def _weight(task: Task) -> int:
+    text = task.spec.container.labels.get(WEIGHT_LABEL, "1")
     return min(int(text), MAX_WEIGHT) if text.isascii() and text.isdigit() else 1
 
 
@@ -187,9 +187,9 @@ def networks_on(view: View, node_id: str) -> frozenset[str]:
     )
 
 
-def is_published(of: Service | None) -> bool:
+def is_published(service: Service | None) -> bool:
     """Whether every node forwards to a service."""
-    return of is not None and any(port.publish_mode != "host" for port in of.ports)
+    return service is not None and any(port.publish_mode != "host" for port in service.ports)
 
 
 def record(view: View, ident: str) -> Record | None:
@@ -206,13 +206,15 @@ def record(view: View, ident: str) -> Record | None:
     return network(overlay) if overlay else None
 
 
-def topics(view: View, of: Record) -> tuple[str, ...]:
+def topics(view: View, record: Record) -> tuple[str, ...]:
     """A node needs a record if it subscribes to one of these."""
-    if not isinstance(of, TaskRecord | ServiceRecord):
+    if not isinstance(record, TaskRecord | ServiceRecord):
         return (TOPOLOGY,)
-    if is_published(view.service(of.service_id if isinstance(of, TaskRecord) else of.id)):
+    if is_published(
+        view.service(record.service_id if isinstance(record, TaskRecord) else record.id)
+    ):
         return (PUBLISHED,)
-    return tuple(attachment.network_id for attachment in of.attachments)
+    return tuple(attachment.network_id for attachment in record.attachments)
 
 
 def subscriptions(view: View, node_id: str) -> frozenset[str]:

@@ -55,9 +55,9 @@ def _unmet(constraints: tuple[str, ...], loads: list[Load]) -> Iterator[str]:
         yield f"{count} of {len(loads)} nodes meet {constraint}, and none meets all constraints"
 
 
-def _missing(asked: Resources, loads: list[Load]) -> Iterator[str]:
+def _missing(reservations: Resources, loads: list[Load]) -> Iterator[str]:
     """Resources of which no node has enough; if each is to be had, that they are not together."""
-    required = {kind: quantity for kind, quantity in _amounts(asked).items() if quantity}
+    required = {kind: quantity for kind, quantity in _amounts(reservations).items() if quantity}
     free = {load.node.hostname: _free(load) for load in loads}
     any_shortage = False
     for kind, quantity in required.items():
@@ -78,10 +78,10 @@ def _free(load: Load) -> dict[str, float]:
     return {kind: max(0, quantity - reserved.get(kind, 0)) for kind, quantity in owned.items()}
 
 
-def _amounts(of: Resources) -> dict[str, float]:
-    generic = amounts(of.generic_resources)
-    return {_MEMORY: of.memory_bytes, _PROCESSORS: of.nano_cpus / 1e9, **generic}
+def _amounts(resources: Resources) -> dict[str, float]:
+    generic = amounts(resources.generic_resources)
+    return {_MEMORY: resources.memory_bytes, _PROCESSORS: resources.nano_cpus / 1e9, **generic}
 
 
-def _quantity(kind: str, much: float) -> str:
-    return f"{amount(much)} of memory" if kind == _MEMORY else f"{round(much, 2):g} {kind}"
+def _quantity(kind: str, quantity: float) -> str:
+    return f"{amount(quantity)} of memory" if kind == _MEMORY else f"{round(quantity, 2):g} {kind}"

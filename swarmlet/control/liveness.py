@@ -111,12 +111,12 @@ class _Record:
 class Detector:
     """The failure detector of one leadership. All times are monotonic seconds.
 
-    ``me`` is the leader's own node: it hears itself whatever happens to its network.
+    ``own_id`` is the leader's own node: it hears itself whatever happens to its network.
     """
 
-    def __init__(self, settings: Settings, started_at: float, *, me: str = "") -> None:
+    def __init__(self, settings: Settings, started_at: float, *, own_id: str = "") -> None:
         self.settings = settings
-        self._me = me
+        self._me = own_id
         self._records: dict[str, _Record] = {}
         self._expected = started_at + TICK
         #: Nodes of the first tick that have not been heard since, and when the last one arrived.
@@ -161,10 +161,10 @@ class Detector:
         record.silent = False
         record.asked_at = record.answered_until = float("-inf")
 
-    def probed(self, node_id: str, now: float, *, heard: bool) -> None:
+    def probed(self, node_id: str, now: float, *, reachable: bool) -> None:
         """A peer answered whether it hears the node. One that does outweighs any that do not."""
         record = self._records.get(node_id)
-        if record is not None and record.silent and heard:
+        if record is not None and record.silent and reachable:
             record.answered_until = now + ANSWER_COUNTS * self.settings.stretch
 
     def is_silent(self, node_id: str) -> bool:
@@ -177,10 +177,12 @@ class Detector:
         others = self._others()
         return bool(others) and not any(map(_is_heard, others))
 
-    def tick(self, now: float, nodes: Mapping[str, NodeState], *, linked: bool = True) -> Judgement:
+    def tick(
+        self, now: float, nodes: Mapping[str, NodeState], *, has_link: bool = True
+    ) -> Judgement:
         """Judge the nodes of the store, given the states they have there.
 
-        ``linked``: the leader's own network interface has a link.
+        ``has_link``: the leader's own network interface has a link.
         """
         self._forgive(now)
         if self._awaited is None:
@@ -189,7 +191,7 @@ class Detector:
             del self._records[removed_id]
         if self._is_overloaded(now):
             self._keep_suspect(self._records.values(), now)
-        elif not linked:
+        elif not has_link:
             _begin_anew(self._others(), now)
         unreached = self._spare_the_living(now)
         transitions, probes = [], []
@@ -323,16 +325,16 @@ _WORSE: Final = {
 }
 
 
-def _differs(record: _Record, known: NodeState, judged: NodeState) -> bool:
+def _differs(record: _Record, stored_state: NodeState, new_state: NodeState) -> bool:
     """Whether the judgement changes what the store says.
 
     Silence can make a node worse at any time. Better it gets only by being heard again: neither a
     peer's late answer nor time that was forgiven brings it back.
     """
-    if _WORSE[judged] > _WORSE[known]:
+    if _WORSE[new_state] > _WORSE[stored_state]:
         return True
     responsive = record.session is not Session.NONE and not record.silent
-    return judged is NodeState.READY and known is not NodeState.READY and responsive
+    return new_state is NodeState.READY and stored_state is not NodeState.READY and responsive
 
 
 def _message(record: _Record, state: NodeState, now: float) -> str:
@@ -347,11 +349,12 @@ def _message(record: _Record, state: NodeState, now: float) -> str:
     return ""
 
 
-def has_newer_certificate(status: NodeStatus, expired: Instant, *, heard: bool) -> bool:
+def has_newer_certificate(status: NodeStatus, expired: Instant, *, responsive: bool) -> bool:
     """Whether a node must have replaced a certificate that ended at ``expired``.
 
-    It was heard after that, which it cannot have been with this one. ``heard``: in this leadership.
+    It was heard after that, which it cannot have been with this one. ``responsive``: in this
+    leadership.
     """
-    if status.state is NodeState.READY and heard:
+    if status.state is NodeState.READY and responsive:
         return True
     return status.since > expired and status.message != UNHEARD

@@ -49,24 +49,27 @@ class Load:
 
     __hash__ = None  # type: ignore[assignment]  # mutable
 
-    def has_room(self, needed: Resources) -> bool:
+    def has_room(self, reservations: Resources) -> bool:
         """Whether these reservations fit beside the present ones. Nothing asked always fits."""
         description = self.node.description
         capacity = description.resources if description else _NO_RESOURCES
-        if needed.nano_cpus and needed.nano_cpus > capacity.nano_cpus - self.cpus:
+        if reservations.nano_cpus and reservations.nano_cpus > capacity.nano_cpus - self.cpus:
             return False
-        if needed.memory_bytes and needed.memory_bytes > capacity.memory_bytes - self.memory:
+        if (
+            reservations.memory_bytes
+            and reservations.memory_bytes > capacity.memory_bytes - self.memory
+        ):
             return False
-        if not needed.generic_resources:
+        if not reservations.generic_resources:
             return True
         owned = amounts(capacity.generic_resources)
-        if requested_names := names(needed.generic_resources):
+        if requested_names := names(reservations.generic_resources):
             free = names(capacity.generic_resources) - self.named.keys()
             if not requested_names <= free:
                 return False
         return all(
             count <= owned.get(kind, 0) - self.generic.get(kind, 0)
-            for kind, count in amounts(needed.generic_resources).items()
+            for kind, count in amounts(reservations.generic_resources).items()
         )
 
     def take(self, task: Task, sign: int = 1) -> None:

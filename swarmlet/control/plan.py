@@ -92,12 +92,12 @@ class Plan(Draft):
         """Make the next attempt at a slot whose restart policy allows one."""
         self._create(key, self._evaluator.next_start(key) or self.now)
 
-    def _create(self, key: SlotKey, start: Instant, *, beside: Task | None = None) -> None:
+    def _create(self, key: SlotKey, start: Instant, *, predecessor: Task | None = None) -> None:
         is_delayed = start > self.now
         if is_delayed:
             self.look_again(start)
-        on_hold = is_delayed or is_occupied(self.view, key, beside)
-        self.add(key, held=on_hold, not_before=start if is_delayed else AT_ONCE)
+        on_hold = is_delayed or is_occupied(self.view, key, predecessor)
+        self.add(key, on_hold=on_hold, not_before=start if is_delayed else AT_ONCE)
 
     def _count(self, condition: SlotCondition) -> int:
         return self.index.count(condition, self.cutoff)
@@ -161,7 +161,7 @@ class Plan(Draft):
                 break
             busy += SlotCondition.BUSY not in slot.conditions
             if terms.start_first and self.keeps_running(_task(slot)):
-                self._create(slot.key, self.now, beside=slot.task)
+                self._create(slot.key, self.now, predecessor=slot.task)
             else:
                 self._replace(_task(slot))
 

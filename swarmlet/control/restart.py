@@ -73,7 +73,7 @@ def wants_another(policy: Restart, last: Task) -> bool:
     return policy.condition == "any"
 
 
-def _exhausted(policy: Restart, mine: list[Task]) -> bool:
+def _exhausted(policy: Restart, history: list[Task]) -> bool:
     """Whether the attempts are used up. Each end but the first is that of a restarted task.
 
     The window reaches back from the last end, not from now: waiting does not bring attempts back.
@@ -81,16 +81,16 @@ def _exhausted(policy: Restart, mine: list[Task]) -> bool:
     """
     if not policy.attempts:
         return False
-    restarts = [task for task in mine if ended_by_itself(task)][1:]
+    restarts = [task for task in history if ended_by_itself(task)][1:]
     if policy.window:
-        last = mine[-1]
+        last = history[-1]
         since = max(last.status.at, last.created_at) - policy.window
         restarts = [task for task in restarts if task.created_at >= since]
     return len(restarts) >= policy.attempts
 
 
-def _guarded(mine: list[Task], now: Instant) -> int:
+def _guarded(history: list[Task], now: Instant) -> int:
     """The earliest start that the guard allows; bounded, whatever clocks did."""
-    if len(mine) < GUARD_STARTS:
+    if len(history) < GUARD_STARTS:
         return now
-    return min(mine[-GUARD_STARTS].created_at, now) + GUARD_PERIOD
+    return min(history[-GUARD_STARTS].created_at, now) + GUARD_PERIOD

@@ -137,11 +137,11 @@ class SlotEvaluator:
             self._policy, tasks, spec_version=version, now=self._now, from_end=from_end
         )
 
-    def _is_due(self, slot: SlotStatus, at: int | None) -> bool:
+    def _is_due(self, slot: SlotStatus, deadline: int | None) -> bool:
         """Whether a time has come. If it is yet to come, the status expires then."""
-        if at is not None and at > self._now:
-            slot.expires_at = earlier(slot.expires_at, Instant(at))
-        return at is not None and at <= self._now
+        if deadline is not None and deadline > self._now:
+            slot.expires_at = earlier(slot.expires_at, Instant(deadline))
+        return deadline is not None and deadline <= self._now
 
     def _takes_tasks(self, key: SlotKey) -> bool:
         """Whether the service may create a task in a slot. A paused node gets no new one."""
@@ -195,15 +195,15 @@ class SlotEvaluator:
             yield from self._of_filled(slot, slot.task, attempts, feasible=feasible)
             slot.followups = tuple(self._followups(slot, slot.task, lost))
 
-    def _choose(self, slot: SlotStatus, wanted: list[Task]) -> None:
+    def _choose(self, slot: SlotStatus, wanted_tasks: list[Task]) -> None:
         """Keep the best task, and its replacement while that starts; stop the others.
 
         There are more when a node is back whose tasks were replaced, or by mistake (two leaders).
         """
-        slot.task = next(iter(wanted), None)
-        if len(wanted) > 1:
+        slot.task = next(iter(wanted_tasks), None)
+        if len(wanted_tasks) > 1:
             groups: tuple[list[Task], list[Task]] = ([], [])
-            for task in wanted:
+            for task in wanted_tasks:
                 groups[self._template.fits(task)].append(task)
             old, new = (max(group, key=lost_nodes.merit, default=None) for group in groups)
             slot.task = new or old
@@ -212,8 +212,10 @@ class SlotEvaluator:
                 slot.beside = new if self._terms.start_first else None
         if self._global and slot.task is not None and not self._suits(slot.task.node_id):
             slot.task = slot.beside = None
-        if len(wanted) > 1 or slot.task is None:
-            slot.stops = tuple(shut_down(t.id) for t in wanted if t not in (slot.task, slot.beside))
+        if len(wanted_tasks) > 1 or slot.task is None:
+            slot.stops = tuple(
+                shut_down(t.id) for t in wanted_tasks if t not in (slot.task, slot.beside)
+            )
 
     def _followups(
         self, slot: SlotStatus, task: Task, lost: Iterable[Task]
@@ -290,7 +292,7 @@ class SlotEvaluator:
         given_up = updater.is_late(task, self._now) and not runs(task)
         return given_up or not self._template.fits(task)
 
-    def _keeps_waiting(self, slot: SlotStatus, coming: Task) -> bool:
+    def _keeps_waiting(self, slot: SlotStatus, starting: Task) -> bool:
         """Whether a task that does not run yet stays. No update waits for one for ever.
 
         After a long time without news it has a last grace, then it counts as failed. It stays all
@@ -298,13 +300,13 @@ class SlotEvaluator:
         """
         if not self._updating:
             return True
-        if updater.is_late(coming, self._now) and coming is slot.beside:
-            slot.stops += (shut_down(coming.id),)
+        if updater.is_late(starting, self._now) and starting is slot.beside:
+            slot.stops += (shut_down(starting.id),)
             slot.beside = None
             return False
-        if not coming.late_at and self._is_due(slot, updater.overdue(self._service, coming)):
+        if not starting.late_at and self._is_due(slot, updater.overdue(self._service, starting)):
             late_at = Instant(self._now + LAST_GRACE)
-            slot.stops += (TaskChange(id=coming.id, late_at=late_at),)
+            slot.stops += (TaskChange(id=starting.id, late_at=late_at),)
             slot.expires_at = earlier(slot.expires_at, late_at)
         return True
 
@@ -347,9 +349,9 @@ class SlotEvaluator:
             yield SlotCondition.RETRY
 
 
-def is_occupied(view: View, key: SlotKey, *kept: Task | None) -> bool:
+def is_occupied(view: View, key: SlotKey, *retained: Task | None) -> bool:
     """Whether another task than these may still run in a slot. A dead node does not block."""
-    return any(task not in kept and may_run(view, task) for task in view.tasks_in_slot(key))
+    return any(task not in retained and may_run(view, task) for task in view.tasks_in_slot(key))
 
 
 def runs(task: Task) -> bool:

@@ -79,10 +79,11 @@ class Template:
         service = self._service
         return task.ports == service.ports and self._networks(task) == self._networks(service)
 
-    def _networks(self, of: Task | Service) -> set[tuple[str, tuple[str, ...]]]:
+    def _networks(self, owner: Task | Service) -> set[tuple[str, tuple[str, ...]]]:
         """Those of published ports are as good as one."""
         pairs = (
-            (self._view.network(attachment.network_id), attachment) for attachment in of.attachments
+            (self._view.network(attachment.network_id), attachment)
+            for attachment in owner.attachments
         )
         return {
             ("" if network and network.spec.ingress else attachment.network_id, attachment.aliases)

@@ -66,28 +66,28 @@ class Place(msgspec.Struct, frozen=True, kw_only=True):
 # --- what an engine shows -----------------------------------------------------------------------
 
 
-def found(listed: Mapping[str, Json]) -> Found | None:
+def found(summary: Mapping[str, Json]) -> Found | None:
     """One entry of ``GET /containers/json``; None for a task's."""
-    labels = listed.get("Labels") or {}
+    labels = summary.get("Labels") or {}
     if TASK_LABEL in labels:
         return None
-    networks = (listed.get("NetworkSettings") or {}).get("Networks") or {}
+    networks = (summary.get("NetworkSettings") or {}).get("Networks") or {}
     return Found(
         label=labels.get(ATTACHED_LABEL, ""),
-        container_id=listed["Id"],
-        name=next(iter(listed.get("Names") or ["/"])).removeprefix("/"),
-        running=listed.get("State") in _RUNS,
+        container_id=summary["Id"],
+        name=next(iter(summary.get("Names") or ["/"])).removeprefix("/"),
+        running=summary.get("State") in _RUNS,
         places={name: _address(endpoint or {}) for name, endpoint in networks.items()},
         nameservers=nameservers(labels),
     )
 
 
-def inspected(one: Found, seen: Mapping[str, Json]) -> Found:
+def inspected(container: Found, details: Mapping[str, Json]) -> Found:
     """What ``GET /containers/ID/json`` knows better than a list: whether it runs, and its name."""
     return replace(
-        one,
-        name=str(seen["Name"]).removeprefix("/"),
-        running=(seen.get("State") or {}).get("Status") in _RUNS,
+        container,
+        name=str(details["Name"]).removeprefix("/"),
+        running=(details.get("State") or {}).get("Status") in _RUNS,
     )
 
 
@@ -96,10 +96,10 @@ def nameservers(labels: Mapping[str, str]) -> tuple[str, ...]:
     return tuple(filter(None, labels.get(DNS_LABEL, "").split(",")))
 
 
-def _address(place: Mapping[str, Json]) -> str:
+def _address(endpoint: Mapping[str, Json]) -> str:
     """The address of an endpoint: one that was asked for, also while it does not run."""
-    requested = (place.get("IPAMConfig") or {}).get("IPv4Address") or ""
-    return str(requested or place.get("IPAddress") or "")
+    requested = (endpoint.get("IPAMConfig") or {}).get("IPv4Address") or ""
+    return str(requested or endpoint.get("IPAddress") or "")
 
 
 # --- what a user asks for -----------------------------------------------------------------------
@@ -272,17 +272,17 @@ def with_address(config: Json, address: str) -> Json:
     return replaced(config, IPAMConfig=replaced(ipam, IPv4Address=address))
 
 
-def field(of: Mapping[str, Json], name: str) -> Json:
+def field(document: Mapping[str, Json], name: str) -> Json:
     """A field as Go's decoder finds it: spelled so, else in any case of letters."""
-    if name in of:
-        return of[name]
-    return next((v for k, v in of.items() if k.casefold() == name.casefold()), None)
+    if name in document:
+        return document[name]
+    return next((v for k, v in document.items() if k.casefold() == name.casefold()), None)
 
 
-def replaced(of: Mapping[str, Json], **fields: Json) -> dict[str, Json]:
+def replaced(document: Mapping[str, Json], **fields: Json) -> dict[str, Json]:
     """The object with these fields, and none of their other spellings."""
     folded_names = {name.casefold() for name in fields}
-    return {k: v for k, v in of.items() if k.casefold() not in folded_names} | fields
+    return {k: v for k, v in document.items() if k.casefold() not in folded_names} | fields
 
 
 def _host_config(body: Mapping[str, Json]) -> dict[str, Json]:

@@ -102,9 +102,9 @@ def create_body(
     return _present(body)
 
 
-def networks_of(inspected: Json) -> set[str]:
+def networks_of(details: Json) -> set[str]:
     """Identifiers of the engine's networks that a container has a place in."""
-    endpoints = (inspected.get("NetworkSettings") or {}).get("Networks") or {}
+    endpoints = (details.get("NetworkSettings") or {}).get("Networks") or {}
     return {str(endpoint.get("NetworkID") or "") for endpoint in endpoints.values()}
 
 
@@ -411,14 +411,14 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-def container(inspected: Json) -> Container:
+def container(details: Json) -> Container:
     """Read the answer to ``GET /containers/ID/json``."""
-    state = inspected.get("State") or {}
-    config = inspected.get("Config") or {}
+    state = details.get("State") or {}
+    config = details.get("Config") or {}
     health, check = state.get("Health") or {}, _check(config)
     checks = health.get("Log") or []
     return Container(
-        id=inspected["Id"],
+        id=details["Id"],
         task_id=(config.get("Labels") or {}).get(TASK_LABEL, ""),
         state=state.get("Status", ""),
         pid=state.get("Pid", 0),
@@ -430,7 +430,7 @@ def container(inspected: Json) -> Container:
         checked_at=instant(checks[-1].get("Start", "")) if checks else Instant(0),
         started_at=instant(state.get("StartedAt", "")),
         finished_at=instant(state.get("FinishedAt", "")),
-        memory_limit=(inspected.get("HostConfig") or {}).get("Memory", 0),
+        memory_limit=(details.get("HostConfig") or {}).get("Memory", 0),
     )
 
 
@@ -492,14 +492,14 @@ def _offset(text: str) -> int:
     return sign(int(hours) * 3600 + int(minutes) * 60)
 
 
-def task_of(listed: Mapping[str, Any]) -> str:
+def task_of(summary: Mapping[str, Any]) -> str:
     """The task of one entry of ``GET /containers/json``, "" when it is not swarmlet's."""
-    return str((listed.get("Labels") or {}).get(TASK_LABEL, ""))
+    return str((summary.get("Labels") or {}).get(TASK_LABEL, ""))
 
 
-def stranger(listed: Mapping[str, Any]) -> tuple[str, str, str]:
+def stranger(summary: Mapping[str, Any]) -> tuple[str, str, str]:
     """``(service id, service name, slot or node)`` of a listed container, from its labels."""
-    marks = listed.get("Labels") or {}
+    marks = summary.get("Labels") or {}
     service = marks.get(f"{_NAMED}service.name", "")
     rest = marks.get(f"{_NAMED}task.name", "").removeprefix(f"{service}.")
     return marks.get(f"{_NAMED}service.id", ""), service, rest.partition(".")[0]

@@ -69,9 +69,9 @@ class Dialect:
         """Its answer to ``GET /info``, as Docker gives it."""
         return info
 
-    def container(self, inspected: Json) -> Json:
+    def container(self, details: Json) -> Json:
         """A container of its answers, as Docker shows one."""
-        return inspected
+        return details
 
     def list_networks(self, label: str) -> Request:
         """Ask for all networks that have a label."""
@@ -81,9 +81,9 @@ class Dialect:
         """Ask for a bridge network; the body is Docker's."""
         return Request("POST", "/networks/create", body=body)
 
-    def network(self, shown: Json) -> Json:
+    def network(self, details: Json) -> Json:
         """A network of its answers, as Docker shows one."""
-        return shown
+        return details
 
 
 class Podman(Dialect):
@@ -115,16 +115,16 @@ class Podman(Dialect):
         drivers = sorted({"json-file", *(plugins.get("Log") or ())})
         return info | {"Plugins": plugins | {"Log": drivers}}
 
-    def container(self, inspected: Json) -> Json:
+    def container(self, details: Json) -> Json:
         """One that went down with its host: Docker shows that it failed, with the exit code 255.
 
         Podman shows 0, and as its end that of an earlier run, or none.
         """
-        state = inspected["State"]
+        state = details["State"]
         started_at, finished_at = (instant(state[key]) for key in ("StartedAt", "FinishedAt"))
         if state["Status"] != "exited" or finished_at >= started_at - _LATE_START:
-            return inspected
-        return inspected | {"State": state | {"ExitCode": 255, "FinishedAt": ""}}
+            return details
+        return details | {"State": state | {"ExitCode": 255, "FinishedAt": ""}}
 
     def list_networks(self, label: str) -> Request:
         """Docker's API does not show the bridge."""
@@ -151,22 +151,22 @@ class Podman(Dialect):
         }
         return _own("POST", "/networks/create", body=libpod_body)
 
-    def network(self, shown: Json) -> Json:
+    def network(self, details: Json) -> Json:
         """Without a bridge if it means to make that itself: such a network is not ours."""
-        options = shown.get("options") or {}
+        options = details.get("options") or {}
         unmanaged = options.get("mode") == "unmanaged"
         return {
-            "Id": shown["id"],
-            "Name": shown["name"],
-            "Labels": shown.get("labels") or {},
+            "Id": details["id"],
+            "Name": details["name"],
+            "Labels": details.get("labels") or {},
             "IPAM": {
                 "Config": [
                     {"Subnet": subnet.get("subnet"), "Gateway": subnet.get("gateway")}
-                    for subnet in shown.get("subnets") or ()
+                    for subnet in details.get("subnets") or ()
                 ]
             },
             "Options": {
-                _BRIDGE_NAME: shown.get("network_interface") if unmanaged else "",
+                _BRIDGE_NAME: details.get("network_interface") if unmanaged else "",
                 MTU: options.get("mtu", ""),
             },
         }

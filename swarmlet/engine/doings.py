@@ -97,8 +97,8 @@ class Doings:
         return ident in self._commands
 
 
-def _remember(known: OrderedDict[str, _V], key: str, value: _V) -> None:
-    known[key] = value
-    known.move_to_end(key)
-    while len(known) > REMEMBERED:
-        known.popitem(last=False)
+def _remember(cache: OrderedDict[str, _V], key: str, value: _V) -> None:
+    cache[key] = value
+    cache.move_to_end(key)
+    while len(cache) > REMEMBERED:
+        cache.popitem(last=False)

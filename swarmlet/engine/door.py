@@ -98,21 +98,21 @@ Tell = Callable[[trio.abc.SendStream], Awaitable[None]]
 class Door:
     """Serves managers, one connection after the other has been let in.
 
-    ``own`` is what the node answers to a GET of a path, instead of its engine; ``api`` leads to its
-    own API.
+    ``local_routes`` is what the node answers to a GET of a path, instead of its engine; ``api``
+    leads to its own API.
     """
 
     def __init__(
         self,
         engine: Inspector,
         gate: EngineGate,
-        own: Mapping[str, Tell] | None = None,
+        local_routes: Mapping[str, Tell] | None = None,
         *,
         api: Connect | None = None,
     ) -> None:
         self._engine = engine
         self._gate = gate
-        self._own = own or {}
+        self._own = local_routes or {}
         self._api = api
 
     async def serve(self, stream: trio.abc.HalfCloseableStream) -> None:
@@ -208,10 +208,10 @@ def _split(target: str) -> tuple[tuple[int, int] | None, str]:
     return (parse_version(match[1]), match[2]) if match else (None, target)
 
 
-async def _tell(stream: trio.abc.HalfCloseableStream, tell: Tell) -> None:
+async def _tell(stream: trio.abc.HalfCloseableStream, handler: Tell) -> None:
     """Answer for the node."""
     await stream.send_all(_HEAD)
-    await tell(stream)
+    await handler(stream)
     await stream.send_eof()
 
 

@@ -53,21 +53,21 @@ def network_body(
     }
 
 
-def fits(found: Json, record: NetworkRecord, bridge: str) -> bool:
+def fits(network: Json, record: NetworkRecord, bridge: str) -> bool:
     """Whether the engine's network is the one that :func:`network_body` asks for."""
-    pools = (found.get("IPAM") or {}).get("Config") or [{}]
-    options = found.get("Options") or {}
+    pools = (network.get("IPAM") or {}).get("Config") or [{}]
+    options = network.get("Options") or {}
     return (
-        (found.get("Labels") or {}).get(NETWORK_LABEL) == record.id
+        (network.get("Labels") or {}).get(NETWORK_LABEL) == record.id
         and pools[0].get("Subnet") == record.subnet
         and pools[0].get("Gateway") == record.gateway
         and options.get("com.docker.network.bridge.name") == bridge
     )
 
 
-def mtu(found: Json) -> str:
+def mtu(network: Json) -> str:
     """The size of packets that an engine's network was made for, "" if it does not say."""
-    return str((found.get("Options") or {}).get(MTU, ""))
+    return str((network.get("Options") or {}).get(MTU, ""))
 
 
 def plugged(container: Json) -> dict[str, tuple[str, str]]:
@@ -89,7 +89,7 @@ def plugged(container: Json) -> dict[str, tuple[str, str]]:
     }
 
 
-def process(inspected: Json) -> int:
+def process(details: Json) -> int:
     """The process of a container, 0 if it has none."""
-    state = inspected.get("State") or {}
+    state = details.get("State") or {}
     return int(state.get("Pid") or 0) if state.get("Running") else 0

@@ -48,8 +48,8 @@ class _Option(NamedTuple):
     wish: Wish
 
 
-def _option(request: str, word: str, since: Version, what: str) -> _Option:
-    return _Option(re.compile(request), word, Wish(since, what))
+def _option(request: str, word: str, since: Version, description: str) -> _Option:
+    return _Option(re.compile(request), word, Wish(since, description))
 
 
 _OPTIONS: Final = (
@@ -81,11 +81,11 @@ def of_query(method: str, path: str, query: str) -> list[Wish]:
     ]
 
 
-def ignored(wishes: Iterable[Wish], client: Version, engine: Version) -> list[str]:
+def ignored(features: Iterable[Wish], client: Version, engine: Version) -> list[str]:
     """What an engine would ignore though the client's version has it, each as a sentence."""
     return [
         f"{feature.what} needs Docker Engine {_RELEASES[feature.since]} or newer"
-        for feature in wishes
+        for feature in features
         if client >= feature.since > engine
     ]
 

@@ -26,10 +26,10 @@ def main(pid: str, source: str, *targets: str) -> None:
     """Mount the ``source`` of here at ``targets`` of there, in place of what is mounted there."""
     libc = ctypes.CDLL(None, use_errno=True)
 
-    def done(result: int, what: str) -> int:
+    def done(result: int, operation: str) -> int:
         if result < 0:
             number = ctypes.get_errno()
-            raise OSError(number, os.strerror(number), what)
+            raise OSError(number, os.strerror(number), operation)
         return result
 
     copies = [

@@ -66,14 +66,14 @@ class PushbackStream(trio.abc.HalfCloseableStream):
 class Tunnel:
     """One connection to the engine, for one request.
 
-    ``heard`` gets the headers of its answer.
+    ``on_headers`` gets the headers of its answer.
     """
 
     def __init__(
-        self, stream: trio.abc.HalfCloseableStream, heard: Callable[[Headers], None]
+        self, stream: trio.abc.HalfCloseableStream, on_headers: Callable[[Headers], None]
     ) -> None:
         self._stream = stream
-        self._heard = heard
+        self._heard = on_headers
         self._http = h11.Connection(h11.CLIENT, max_incomplete_event_size=_HEADER_BYTES)
         self._call = ""
 

@@ -25,9 +25,9 @@ class EngineVersions(msgspec.Struct, frozen=True):
     experimental: bool = False
 
 
-def clamp(asked: Version, engine: EngineVersions) -> Version:
+def clamp(requested: Version, engine: EngineVersions) -> Version:
     """The API version to ask an engine in."""
-    return min(max(asked, engine.oldest), engine.newest)
+    return min(max(requested, engine.oldest), engine.newest)
 
 
 def parse_version(text: str) -> Version:

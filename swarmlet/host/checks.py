@@ -90,18 +90,18 @@ class Case(NamedTuple):
 Judged = tuple[str, str, str] | None
 
 
-def judge(case: Case, only: Collection[str] = ()) -> list[Verdict]:
-    """Every check that says something, or ``only`` those of these names."""
+def judge(case: Case, selected: Collection[str] = ()) -> list[Verdict]:
+    """Every check that says something, or only the ``selected`` ones."""
     return [
         Verdict(name, *outcome)
         for name, check in CHECKS.items()
-        if (not only or name in only) and (outcome := check(case)) is not None
+        if (not selected or name in selected) and (outcome := check(case)) is not None
     ]
 
 
 def hindrances(facts: Facts) -> list[Verdict]:
     """What would keep this machine from being a node of any cluster."""
-    verdicts = judge(Case(facts, Instant(0), ""), only=_NEEDED)
+    verdicts = judge(Case(facts, Instant(0), ""), selected=_NEEDED)
     return [verdict for verdict in verdicts if verdict.result == PROBLEM]
 
 
@@ -120,9 +120,12 @@ def say_address(*, installed: bool) -> str:
     )
 
 
-def cannot_listen(place: str, reason: str, option: str = "--listen-addr") -> tuple[str, str]:
+def cannot_listen(address: str, reason: str, option: str = "--listen-addr") -> tuple[str, str]:
     """That a port of ours is not to be had, and the way out."""
-    return f"cannot listen on {place}: {reason}", f"free the port, or choose another with {option}"
+    return (
+        f"cannot listen on {address}: {reason}",
+        f"free the port, or choose another with {option}",
+    )
 
 
 # --- the machine ---------------------------------------------------------------------------------
@@ -157,17 +160,17 @@ def _programs(case: Case) -> Judged:
     return OK, f"{', '.join(PROGRAMS)} are installed", ""
 
 
-def _made(what: str) -> Callable[[Case], Judged]:
+def _made(kind: str) -> Callable[[Case], Judged]:
     """A check of what the kernel was asked to make."""
 
     def check(case: Case) -> Judged:
         errors = case.facts.refused
         if errors is None:
             return None
-        if reason := errors.get(what):
+        if reason := errors.get(kind):
             fix = _KERNEL_PARTS[case.facts.packager == packages.DNF]
-            return PROBLEM, f"the kernel cannot create {what} devices: {reason}", fix
-        return OK, f"the kernel can create {what} devices", ""
+            return PROBLEM, f"the kernel cannot create {kind} devices: {reason}", fix
+        return OK, f"the kernel can create {kind} devices", ""
 
     return check
 

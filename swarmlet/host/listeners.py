@@ -67,8 +67,8 @@ def listeners() -> tuple[Listener, ...]:
     )
 
 
-def _is_for_containers(one: Listener) -> bool:
-    return one.program == _PROXY or (one.program == _OURS and one.port == _DNS)
+def _is_for_containers(listener: Listener) -> bool:
+    return listener.program == _PROXY or (listener.program == _OURS and listener.port == _DNS)
 
 
 def bound(table: str, protocol: str) -> Iterator[Bound]:

@@ -56,7 +56,7 @@ class Agreement:
 
     def __init__(
         self,
-        me: str,
+        own_id: str,
         replica: Replica,
         proposer: Proposer,
         members: Members,
@@ -64,7 +64,7 @@ class Agreement:
         *,
         reads: Callable[[], Mapping[str, int]],
     ) -> None:
-        self._me = me
+        self._me = own_id
         self._replica = replica
         self._proposer = proposer
         self._members = members

@@ -34,28 +34,28 @@ class Attaching:
         self._replica = replica
         self._proposer = proposer
 
-    async def answer(self, request: OfContainers, who: RemoteNode) -> Answer:
+    async def answer(self, request: OfContainers, caller: RemoteNode) -> Answer:
         """Do it, and answer once it is committed. A certificate outlives its node's removal."""
-        if self._replica.view.node(who.node_id) is None:
+        if self._replica.view.node(caller.node_id) is None:
             await self._proposer.barrier()
-        if self._replica.view.node(who.node_id) is None:
+        if self._replica.view.node(caller.node_id) is None:
             raise NotAllowed("this node was removed from the cluster")
         match request:
             case AskAttach():
-                return await self._attach(request, who.node_id)
+                return await self._attach(request, caller.node_id)
             case AskDetach():
                 await self._proposer.propose(
                     DetachContainers(
-                        node_id=who.node_id, ids=request.ids, network_id=request.network_id
+                        node_id=caller.node_id, ids=request.ids, network_id=request.network_id
                     )
                 )
                 return Done()
             case TellContainers():
-                await self._proposer.propose(*hearing.observations(who.node_id, request.reports))
+                await self._proposer.propose(*hearing.observations(caller.node_id, request.reports))
                 return Done()
             case AskContainers():
                 await self._proposer.barrier()
-                containers = self._replica.view.containers_on_node(who.node_id)
+                containers = self._replica.view.containers_on_node(caller.node_id)
                 return ContainersAre(
                     containers=tuple(sorted(containers, key=lambda container: container.id))
                 )
@@ -63,8 +63,8 @@ class Attaching:
                 await self._proposer.barrier()
                 return NetworkIs(network=self._network(request.wanted))
 
-    def _network(self, wanted: str) -> NetworkRecord | None:
-        network = lookup.find_network(self._replica.view, wanted)
+    def _network(self, reference: str) -> NetworkRecord | None:
+        network = lookup.find_network(self._replica.view, reference)
         return forwarding.network(network) if network else None
 
     async def _attach(self, request: AskAttach, node_id: str) -> ContainersAre:

@@ -72,10 +72,10 @@ class Committer:
             else:
                 return
 
-    async def _commit_one_by_one(self, commands: list[AnyCommand], why: SwarmletError) -> None:
+    async def _commit_one_by_one(self, commands: list[AnyCommand], error: SwarmletError) -> None:
         """One command that Raft will not take must not take the others, or the leader, with it."""
         if len(commands) == 1:
-            log.error("command-dropped", reason=why.message, command=type(commands[0]).__name__)
+            log.error("command-dropped", reason=error.message, command=type(commands[0]).__name__)
             return
         for command in commands:
             await self._commit([command])

@@ -91,7 +91,7 @@ class Ears(Protocol):
         """A node's session ended, with a goodbye or without."""
         ...
 
-    def probed(self, number: int, *, heard: bool) -> None:
+    def probed(self, number: int, *, reachable: bool) -> None:
         """An agent answered a probe."""
         ...
 
@@ -106,15 +106,15 @@ class Dispatcher:
         *,
         now: WallClock,
         barrier: Callable[[], Awaitable[None]],
-        reaches: Callable[[str, str], Awaitable[bool]],
-        ears: Ears,
+        is_reachable: Callable[[str, str], Awaitable[bool]],
+        liveness: Ears,
     ) -> None:
         self._replica = replica
         self._committer = committer
         self._now = now
         self._barrier = barrier
-        self._reaches = reaches
-        self._ears = ears
+        self._reaches = is_reachable
+        self._ears = liveness
         self._fanout = Fanout(replica)
         #: Where the daemons of nodes that said hello listen.
         self.ports: dict[str, int] = {}
@@ -404,7 +404,7 @@ class Dispatcher:
 
     def _hear_answer(self, session: Session, answer: ProbeAnswer) -> None:
         if not session.hear_answer(answer):
-            self._ears.probed(answer.seq, heard=answer.heard)
+            self._ears.probed(answer.seq, reachable=answer.heard)
 
     async def _report(self, session: Session, report: Report, open_reports: set[int]) -> None:
         view, node_id = self._replica.view, session.node_id

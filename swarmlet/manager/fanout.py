@@ -86,10 +86,10 @@ class Fanout:
                         await self._watch.wait()
                     await self._catch_up()
 
-    async def serve(self, session: Session, known: Settings) -> None:
+    async def serve(self, session: Session, sent_settings: Settings) -> None:
         """Send all that a node works by, then each change. Raises ConnectionLost.
 
-        ``known`` are the settings that the node was welcomed with.
+        ``sent_settings`` are the settings that the node was welcomed with.
         """
         node_id, holds = session.node_id, self._withdrawals.holds
         feed = Feed(node_id, self._table)
@@ -101,7 +101,7 @@ class Fanout:
             while True:
                 await session.wait_changed()
                 await self._send(session, lambda view: session.changes(view, feed, holds))
-                known = await session.send_settings(known)
+                sent_settings = await session.send_settings(sent_settings)
         finally:
             if self._feed_of(session):
                 self._disconnect(node_id)
@@ -208,7 +208,7 @@ class Fanout:
         self._other_backlog.update(container.id for container in view.containers_on_node(ident))
         container = view.container(ident)
         if container is not None and (session := self._session_of(container.node_id)):
-            session.flush_records(at=trio.current_time())  # its start waits for the record
+            session.flush_records(deadline=trio.current_time())  # its start waits for the record
 
     def _refresh_task(self, view: View, task: Task) -> None:
         session, current = self._session_of(task.node_id), view.task(task.id)
@@ -235,7 +235,7 @@ class Fanout:
             now = trio.current_time()
             slot = max(self._last_slot, now - RECORD_BURST * spacing) + spacing
             self._last_slot = min(slot, now + spacing * len(self._sessions))
-            session.flush_records(at=self._last_slot)
+            session.flush_records(deadline=self._last_slot)
 
     # --- withdrawals ----------------------------------------------------------------------------
 

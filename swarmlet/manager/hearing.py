@@ -161,22 +161,22 @@ def _cut(text: str) -> str:
     return text.encode()[:MAX_TEXT].decode(errors="ignore")
 
 
-def attachment(node_id: str, asked: AttachedContainer) -> AttachContainer:
+def attachment(node_id: str, requested: AttachedContainer) -> AttachContainer:
     """What a node asks for a container, as a command about its own. Raises InvalidInput."""
     container = AttachedContainer(
-        id=asked.id,
+        id=requested.id,
         node_id=node_id,
-        name=asked.name,
-        container_id=asked.container_id,
-        hostname=asked.hostname,
-        attachments=asked.attachments,
+        name=requested.name,
+        container_id=requested.container_id,
+        hostname=requested.hostname,
+        attachments=requested.attachments,
     )
-    names = [asked.name, asked.container_id, asked.hostname]
-    names += [name for a in asked.attachments for name in (a.network_id, a.address, *a.aliases)]
-    if not _IDENT.fullmatch(asked.id) or not asked.attachments:
+    names = [requested.name, requested.container_id, requested.hostname]
+    names += [name for a in requested.attachments for name in (a.network_id, a.address, *a.aliases)]
+    if not _IDENT.fullmatch(requested.id) or not requested.attachments:
         raise InvalidInput("a container needs an identifier and a network")
     if any(len(n) > MAX_NAME for n in names) or _size(container) > MAX_CONTAINER:
-        raise InvalidInput(f"container {_cut(asked.name)[:MAX_NAME]}: its names are too long")
+        raise InvalidInput(f"container {_cut(requested.name)[:MAX_NAME]}: its names are too long")
     return AttachContainer(container=container)
 
 

@@ -80,7 +80,7 @@ class Leader:
         self._now = now
         self._rng = rng
         self._committer = Committer(proposer)
-        self._detector = Detector(self._settings(), trio.current_time(), me=reach.me)
+        self._detector = Detector(self._settings(), trio.current_time(), own_id=reach.me)
         self._judge = trio.Event()
         self._warned: set[str] = set()
         self._recorded: dict[str, trio.Event] = {}
@@ -98,8 +98,8 @@ class Leader:
             self._committer,
             now=now,
             barrier=proposer.barrier,
-            reaches=members.probe,
-            ears=self,
+            is_reachable=members.probe,
+            liveness=self,
         )
 
     async def _expect_little_of(self, previous: str) -> None:
@@ -168,7 +168,7 @@ class Leader:
         if (session and await session.answers(within=ANSWER)) or await probe(node_id, addr):
             raise IdentityInUse(node_id)
         responsive = self._detector.has_heard(node_id)
-        if has_newer_certificate(node.status, expired, heard=responsive):
+        if has_newer_certificate(node.status, expired, responsive=responsive):
             raise NotAllowed(
                 f"the managers heard node {node_id} after this certificate had expired, so the "
                 "node had a newer one: this machine seems to have an old copy of its disk",
@@ -196,11 +196,11 @@ class Leader:
             self._detector.goodbye(node_id, now, restart=restart)
             self._judge.set()
 
-    def probed(self, number: int, *, heard: bool) -> None:
+    def probed(self, number: int, *, reachable: bool) -> None:
         """See :class:`.dispatcher.Ears`."""
         node_id = self._probes.pop(number, None)
         if node_id is not None:
-            self._detector.probed(node_id, trio.current_time(), heard=heard)
+            self._detector.probed(node_id, trio.current_time(), reachable=reachable)
 
     async def _detect_failures(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -209,7 +209,7 @@ class Leader:
                 self._detector.configure(self._settings(), trio.current_time())
                 states = {node.id: node.status.state for node in self._replica.view.nodes()}
                 has_link = not self._detector.hears_nobody() or self._reach.linked()
-                judgement = self._detector.tick(trio.current_time(), states, linked=has_link)
+                judgement = self._detector.tick(trio.current_time(), states, has_link=has_link)
                 if self._reach.may_judge():
                     self._record(judgement)
                 if self._reach.note(unreached=judgement.unreached):
@@ -258,7 +258,7 @@ class Leader:
             self._queued_probes.remove(node_id)
             if self._detector.is_silent(node_id):
                 reachable = await self._reach.lives(node_id, self.dispatcher.probe_addr(node_id))
-                self._detector.probed(node_id, trio.current_time(), heard=reachable)
+                self._detector.probed(node_id, trio.current_time(), reachable=reachable)
 
     async def _probe(self, suspects: Sequence[str]) -> None:
         renewed = set(suspects)
@@ -296,8 +296,8 @@ def _scheduling(queue: TaskQueue) -> Rule:
         queue.update(view, change)
         return {_WAITING} if queue.has_work else set()
 
-    def decide(view: View, wanted: AbstractSet[str], now: Instant) -> Decision:
-        decision = queue.decide(view, now, STEP_ITEMS) if wanted else Decision()
+    def decide(view: View, dirty_ids: AbstractSet[str], now: Instant) -> Decision:
+        decision = queue.decide(view, now, STEP_ITEMS) if dirty_ids else Decision()
         return replace(
             decision,
             again={_WAITING: decision.wake_at} if decision.wake_at else {},

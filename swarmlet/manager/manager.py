@@ -92,8 +92,8 @@ class Manager:
         member: RaftMember,
         dial: DialManager,
         probe: Probe,
-        finds_fit: FindsFit,
-        linked: Callable[[], bool],
+        probe_health: FindsFit,
+        has_link: Callable[[], bool],
         now: WallClock,
         rng: Rng,
     ) -> None:
@@ -107,7 +107,7 @@ class Manager:
         self.attaching = Attaching(replica, self.proposer)
         self.members = Members(replica, member, self.proposer, probe=probe, now=now, rng=rng)
         self.rivals = Rivals(replica, member)
-        self.reach = Reach(node_id, replica, member, finds_fit=finds_fit, linked=linked)
+        self.reach = Reach(node_id, replica, member, probe_health=probe_health, has_link=has_link)
         self._now = now
         self._rng = rng
         #: Whether the member has been a voter since it was started.
@@ -251,9 +251,11 @@ class Manager:
                     self._tell_leader(previous, leadership.leader or "")
                     previous = leadership.leader or ""
 
-    def _tell_leader(self, before: str, now: str) -> None:
+    def _tell_leader(self, before: str, current: str) -> None:
         """Another one leads: events of both. The first that is heard of is no news."""
-        for ident, leads in ((before, False), (now, True)) if before not in {"", now} else ():
+        for ident, leads in (
+            ((before, False), (current, True)) if before not in {"", current} else ()
+        ):
             node = self.replica.view.node(ident)
             if node is not None:
                 event = events.of_leader(node, self._now(), leads=leads)
@@ -289,25 +291,25 @@ class Manager:
 
     # What arrives on this node's port.
 
-    async def serve_agent(self, stream: trio.abc.Stream, who: RemoteNode) -> None:
+    async def serve_agent(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
         """Hold an agent's session, or name the leader."""
-        if not who.node_id:
+        if not caller.node_id:
             raise NotAllowed("an agent needs a certificate")
         leader = self._leader
         if leader is not None:
-            with self.rivals.admitted(who):
-                host = self._host_of(who)
-                await leader.dispatcher.serve(stream, who.node_id, host, caller=who.host)
+            with self.rivals.admitted(caller):
+                host = self._host_of(caller)
+                await leader.dispatcher.serve(stream, caller.node_id, host, caller=caller.host)
             return
-        channel: Channel[FromAgent] = Channel(stream, FromAgent, peer=who.node_id)
+        channel: Channel[FromAgent] = Channel(stream, FromAgent, peer=caller.node_id)
         await channel.receive()
         await channel.send(self._redirect())
 
-    def _host_of(self, who: RemoteNode) -> str:
+    def _host_of(self, caller: RemoteNode) -> str:
         """Where others reach a caller. This node calls itself by a way that is no way for them."""
-        node = self.replica.view.node(self.node_id) if who.node_id == self.node_id else None
+        node = self.replica.view.node(self.node_id) if caller.node_id == self.node_id else None
         host = node.manager_addr.rpartition(":")[0].strip("[]") if node else ""
-        return host or who.host
+        return host or caller.host
 
     def _redirect(self) -> Redirect:
         view = self.replica.view
@@ -318,36 +320,36 @@ class Manager:
         size = defaults.cluster_size(len(view.nodes()))
         return Redirect(leader=None if is_self else leader, managers=peers, cluster_size=size)
 
-    async def serve_manager(self, stream: trio.abc.Stream, who: RemoteNode) -> None:
+    async def serve_manager(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
         """Answer a node's calls."""
-        if not who.node_id:
+        if not caller.node_id:
             raise NotAllowed("these calls need a certificate")
-        manager = who.role is Role.MANAGER  # a worker has small questions only
+        manager = caller.role is Role.MANAGER  # a worker has small questions only
         await serve_calls(
             stream,
-            lambda request: self._answer(request, who),
-            peer=who.node_id,
+            lambda request: self._answer(request, caller),
+            peer=caller.node_id,
             limit=MAX_FRAME if manager else STRANGER_FRAME,
             calls=MAX_OPEN_CALLS if manager else STRANGER_CALLS,
         )
 
-    async def _answer(self, request: Request, who: RemoteNode) -> Answer:
-        self.rivals.refuse(who)
-        if who.expired is not None:
-            await self._demand_renewal(request, who.node_id, who.expired)
+    async def _answer(self, request: Request, caller: RemoteNode) -> Answer:
+        self.rivals.refuse(caller)
+        if caller.expired is not None:
+            await self._demand_renewal(request, caller.node_id, caller.expired)
         if isinstance(request, AskAddresses):
-            self.members.demand_manager(who)
+            self.members.demand_manager(caller)
             return AddressesAre(peers=tuple(self._known_addresses()))
         if isinstance(request, AskDigest):
-            self.members.demand_manager(who)
+            self.members.demand_manager(caller)
             return DigestIs(digest=await self._digest(request.index))
         if isinstance(request, BeginAnew):
-            self.members.demand_manager(who)
+            self.members.demand_manager(caller)
             self.differs.set()
             return Done()
         if isinstance(request, OfContainers):
-            return await self.attaching.answer(request, who)
-        return await self.members.answer_node(request, who)
+            return await self.attaching.answer(request, caller)
+        return await self.members.answer_node(request, caller)
 
     async def _digest(self, index: int) -> bytes:
         """A digest of the state at an entry that was just committed; empty if it is not known."""
@@ -367,34 +369,34 @@ class Manager:
             node_id, expired, instance=request.instance, probe=self._probe
         )
 
-    async def serve_stranger(self, stream: trio.abc.Stream, who: RemoteNode) -> None:
+    async def serve_stranger(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
         """Answer a machine that wants to join; one that dawdles or says too much is cut off."""
         with trio.move_on_after(STRANGER_TIMEOUT):
             await serve_calls(
                 stream,
-                lambda request: self.members.answer_stranger(request, who),
-                peer=who.host,
+                lambda request: self.members.answer_stranger(request, caller),
+                peer=caller.host,
                 limit=STRANGER_FRAME,
                 calls=STRANGER_CALLS,
             )
 
-    async def serve_raft(self, stream: trio.abc.Stream, who: RemoteNode) -> None:
+    async def serve_raft(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
         """Take Raft messages from another manager."""
-        if who.role is not Role.MANAGER:
-            raise NotAllowed(f"node {who.node_id or who.host} is not a manager")
-        if not self._is_peer(who.node_id):
-            await self._dismiss(stream, who)
+        if caller.role is not Role.MANAGER:
+            raise NotAllowed(f"node {caller.node_id or caller.host} is not a manager")
+        if not self._is_peer(caller.node_id):
+            await self._dismiss(stream, caller)
             return
-        with self._peers.admitted(who.node_id):
-            await self.member.serve_peer(who.node_id, stream)
+        with self._peers.admitted(caller.node_id):
+            await self.member.serve_peer(caller.node_id, stream)
 
-    async def _dismiss(self, stream: trio.abc.Stream, who: RemoteNode) -> None:
+    async def _dismiss(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
         """Tell a former manager that it is none: several that come back might elect each other.
 
         Its stream stays open for a moment: closed at once, it could lose what was said.
         """
-        with stream_errors(who.host), trio.move_on_after(DISMISSAL):
-            await self.member.dismiss(who.node_id, stream)
+        with stream_errors(caller.host), trio.move_on_after(DISMISSAL):
+            await self.member.dismiss(caller.node_id, stream)
 
     def _is_peer(self, node_id: str) -> bool:
         """Whether a node may speak Raft: a certificate outlives a demotion and a removal."""

@@ -111,7 +111,7 @@ class Members:
 
     # What strangers may ask (JOIN).
 
-    async def answer_stranger(self, request: Request, who: RemoteNode) -> Answer:
+    async def answer_stranger(self, request: Request, caller: RemoteNode) -> Answer:
         """Answer a machine that has no certificate yet."""
         match request:
             case AskCa():
@@ -119,11 +119,11 @@ class Members:
             case AskKnown():
                 return KnownIs(known=await self._is_known(request.node_id))
             case AskJoin():
-                return await self._join(request, who)
+                return await self._join(request, caller)
             case _:
                 raise NotAllowed("a machine without a certificate can only ask to join")
 
-    async def _join(self, request: AskJoin, who: RemoteNode) -> Joined:
+    async def _join(self, request: AskJoin, caller: RemoteNode) -> Joined:
         role = await self._role_of(request.token)
         if role is Role.MANAGER:
             self._demand_readable(request.reads)
@@ -132,19 +132,21 @@ class Members:
             raise _cluster_full()
         node_id = ids.new_id(self._rng)
         try:
-            return await self._admit(node_id, role, request, who)
+            return await self._admit(node_id, role, request, caller)
         except BaseException:  # a caller that hangs up cancels this
             self._failed_joins[node_id] = trio.current_time() + JOIN_EXPIRY
             self._join_failed.set()
             raise
 
-    async def _admit(self, node_id: str, role: Role, request: AskJoin, who: RemoteNode) -> Joined:
+    async def _admit(
+        self, node_id: str, role: Role, request: AskJoin, caller: RemoteNode
+    ) -> Joined:
         node = Node(
             id=node_id,
             spec=NodeSpec(role=role, availability=request.availability),
             role=role,
             status=NodeStatus(
-                addr=_advertised(request.addr) or who.host, since=self._now(), message="joining"
+                addr=_advertised(request.addr) or caller.host, since=self._now(), message="joining"
             ),
         )
         await self._proposer.propose(PutNode(node=node, expect=0))
@@ -154,7 +156,7 @@ class Members:
             raise _cluster_full()
         cluster = self._cluster()
         cert = self._issue(cluster, request.csr, node_id, role)
-        log.info("node-joined", node=node_id, role=role, host=who.host)
+        log.info("node-joined", node=node_id, role=role, host=caller.host)
         return Joined(
             node_id=node_id,
             cluster_id=cluster.id,
@@ -216,11 +218,11 @@ class Members:
 
     # What nodes may ask (MANAGER).
 
-    async def answer_node(self, request: Request, who: RemoteNode) -> Answer:
+    async def answer_node(self, request: Request, caller: RemoteNode) -> Answer:
         """Answer a node; what only managers may ask is refused to others."""
         if isinstance(request, AskRenew):
-            return await self._renew(request, who)
-        self.demand_manager(who)
+            return await self._renew(request, caller)
+        self.demand_manager(caller)
         match request:
             case Forward():
                 check_readable(request.command)
@@ -228,31 +230,31 @@ class Members:
                 applied = await self._consensus.propose(request.command, ident=ident)
                 return Committed(index=applied.index, value=applied.value)
             case AskReadIndex():
-                witness = Witness(who.node_id, request.term)
+                witness = Witness(caller.node_id, request.term)
                 return ReadIndexIs(index=await self._consensus.read_index(witness))
             case BecomeMember():
-                await self._become_member(request, who)
+                await self._become_member(request, caller)
             case RemoveMember():
                 await self._remove_member(request.member)
                 await written_anew(lambda: self._retire(request.member))
             case LeaveRaft():
-                await self._remove_for_sure(who.node_id)
+                await self._remove_for_sure(caller.node_id)
             case HandOver():
                 await self._consensus.transfer_leadership(request.member)
             case _:
                 raise NotAllowed("this request belongs to another protocol")
         return Done()
 
-    def demand_manager(self, who: RemoteNode) -> None:
+    def demand_manager(self, caller: RemoteNode) -> None:
         """Refuse whoever is not a manager, by its certificate and by the store's word."""
-        node = self._replica.view.node(who.node_id)
+        node = self._replica.view.node(caller.node_id)
         trusted = node is not None and roles.acting_role(node) is Role.MANAGER
-        if who.role is not Role.MANAGER or not trusted:
-            raise NotAllowed(f"node {who.node_id} is not a manager")
+        if caller.role is not Role.MANAGER or not trusted:
+            raise NotAllowed(f"node {caller.node_id} is not a manager")
 
-    async def _renew(self, request: AskRenew, who: RemoteNode) -> Renewed:
+    async def _renew(self, request: AskRenew, caller: RemoteNode) -> Renewed:
         await self._proposer.barrier()
-        node = self._replica.view.node(who.node_id)
+        node = self._replica.view.node(caller.node_id)
         if node is None:
             raise NotAllowed("this node was removed from the cluster")
         role = roles.acting_role(node)
@@ -266,14 +268,14 @@ class Members:
     def _issue(self, cluster: Cluster, csr: bytes, node_id: str, role: Role) -> str:
         subject = ca.CertificateSubject(node_id, role, cluster.id)
         lifetime = defaults.cert_expiry(cluster.spec)
-        return ca.issue(cluster.issuer, csr, subject, now=self._now(), life=lifetime)
+        return ca.issue(cluster.issuer, csr, subject, now=self._now(), lifetime=lifetime)
 
-    async def _become_member(self, request: BecomeMember, who: RemoteNode) -> None:
+    async def _become_member(self, request: BecomeMember, caller: RemoteNode) -> None:
         leadership = self._consensus.leadership
         if not leadership.is_leader:
             raise NotLeader(leadership.leader)
-        addr = complete_addr(request.addr, who.host)
-        if not await self.probe(who.node_id, addr):
+        addr = complete_addr(request.addr, caller.host)
+        if not await self.probe(caller.node_id, addr):
             # Checked first: a member that nobody reaches would hold up every later change.
             raise InvalidInput(
                 f"the leader cannot connect to {addr}, the address that the new manager advertises",
@@ -281,11 +283,11 @@ class Members:
                 "--advertise-addr",
             )
         self._demand_readable(request.reads)
-        change = NodeChange(id=who.node_id, manager_addr=addr, role=Role.MANAGER)
+        change = NodeChange(id=caller.node_id, manager_addr=addr, role=Role.MANAGER)
         await self._proposer.propose(ChangeNodes(changes=(change,)))
         with trio.move_on_after(MEMBERSHIP_TIMEOUT):
-            await self._consensus.add_member(who.node_id)
-            log.info("member-added", node=who.node_id, addr=addr)
+            await self._consensus.add_member(caller.node_id)
+            log.info("member-added", node=caller.node_id, addr=addr)
             return
         raise Unavailable(
             "the new manager did not catch up in time", advice="look at the log of that manager"
@@ -328,19 +330,19 @@ class Members:
             ChangeNodes(changes=(_no_manager(node_id),)),
         )
 
-    async def retire_others(self, me: str, addr: str) -> None:
+    async def retire_others(self, own_id: str, addr: str) -> None:
         """Record that this is the only manager, and where it is; the others are workers now.
 
         One that comes back is told so by its agent's session, and begins anew as a worker.
         """
         await self._proposer.barrier()
         for node in list(self._replica.view.nodes()):
-            if node.id != me and roles.acting_role(node) is Role.MANAGER:
+            if node.id != own_id and roles.acting_role(node) is Role.MANAGER:
                 await written_anew(partial(self._retire, node.id))
-        await written_anew(partial(self._be_the_only, me, addr))
+        await written_anew(partial(self._be_the_only, own_id, addr))
 
-    async def _be_the_only(self, me: str, addr: str) -> None:
-        node = self._node(me)
+    async def _be_the_only(self, own_id: str, addr: str) -> None:
+        node = self._node(own_id)
         spec = replace(node.spec, role=Role.MANAGER)
         sole_manager = replace(node, spec=spec, role=Role.MANAGER, manager_addr=addr)
         await self._proposer.propose(PutNode(node=sole_manager, expect=node.version))
@@ -416,7 +418,7 @@ class Members:
             if node and node.spec.role is Role.WORKER and node.role is Role.MANAGER
         ]
 
-    async def _let_go(self, node_id: str, again: Callable[[], None]) -> None:
+    async def _let_go(self, node_id: str, retry: Callable[[], None]) -> None:
         try:
             await self._remove_member(node_id)
             await self._proposer.propose(ChangeNodes(changes=(_no_manager(node_id),)))
@@ -424,7 +426,7 @@ class Members:
         except SwarmletError as exc:
             log.warning("member-not-removed", node=node_id, reason=exc.message)
             await trio.sleep(RECONCILE_RETRY)
-            again()
+            retry()
 
     def _cluster(self) -> Cluster:
         cluster = self._replica.view.cluster

@@ -39,13 +39,13 @@ class PayloadFeed:
         in_use = set(self._users)
         return list(_messages(view, sorted(in_use - before), sorted(before - in_use)))
 
-    def _note(self, task_id: str, needed: frozenset[str]) -> None:
+    def _note(self, task_id: str, payload_ids: frozenset[str]) -> None:
         old_ids = self._of_task.pop(task_id, frozenset())
-        if needed:
-            self._of_task[task_id] = needed
-        for ident in needed - old_ids:
+        if payload_ids:
+            self._of_task[task_id] = payload_ids
+        for ident in payload_ids - old_ids:
             self._users.setdefault(ident, set()).add(task_id)
-        for ident in old_ids - needed:
+        for ident in old_ids - payload_ids:
             users = self._users[ident]
             users.discard(task_id)
             if not users:
@@ -59,7 +59,7 @@ def _needed(task: Task | None) -> frozenset[str]:
     return payloads_of(task.spec.container)
 
 
-def _messages(view: View, new: Sequence[str], gone: Sequence[str]) -> Iterator[Payloads]:
+def _messages(view: View, new: Sequence[str], removed: Sequence[str]) -> Iterator[Payloads]:
     """Nothing, or one message or several. What was removed meanwhile is missing: tasks say so."""
     piece: list[Secret | Config] = []
     bytes_left = MAX_DATA
@@ -73,8 +73,8 @@ def _messages(view: View, new: Sequence[str], gone: Sequence[str]) -> Iterator[P
             piece, bytes_left = [], MAX_DATA
         piece.append(payload)
         bytes_left -= len(payload.data)
-    if piece or gone:
-        yield replace(_message(piece), gone=tuple(gone))
+    if piece or removed:
+        yield replace(_message(piece), gone=tuple(removed))
 
 
 def _message(piece: Sequence[Secret | Config]) -> Payloads:

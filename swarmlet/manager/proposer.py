@@ -146,7 +146,7 @@ class Proposer:
             await self._consensus.wait_applied(index)
             return
         self._note_lag(index)
-        raise ReplicaBehind(applied=self._consensus.applied, known=index)
+        raise ReplicaBehind(applied=self._consensus.applied, committed=index)
 
     def no_quorum(self) -> NoQuorum:
         """The error that says how many managers are missing."""
@@ -160,7 +160,7 @@ class Proposer:
         applied = self._consensus.applied
         if applied >= self._missed:
             return ""
-        return ReplicaBehind(applied=applied, known=self._missed).message
+        return ReplicaBehind(applied=applied, committed=self._missed).message
 
     def _note_lag(self, index: int) -> None:
         """The local replica had time to apply an entry: if it has not, say so once."""
@@ -171,7 +171,7 @@ class Proposer:
             log.warning("replica-behind", applied=applied, known=index)
         self._missed = max(self._missed, index)
 
-    async def _pause(self, begun: float) -> None:
+    async def _pause(self, started_at: float) -> None:
         """Wait a moment before the next try. Raises NoQuorum when there was time for an election.
 
         Whoever waits for a leader that is lost, or has lost its majority, comes by here: such a
@@ -179,7 +179,7 @@ class Proposer:
         """
         await trio.sleep(RETRY)
         missing = self._missing_quorum()
-        if missing is not None and trio.current_time() >= begun + NO_QUORUM_AFTER:
+        if missing is not None and trio.current_time() >= started_at + NO_QUORUM_AFTER:
             raise missing
 
     def _missing_quorum(self) -> NoQuorum | None:

@@ -44,16 +44,16 @@ class Reach:
 
     def __init__(
         self,
-        me: str,
+        own_id: str,
         replica: Replica,
         member: Consensus,
         *,
-        finds_fit: FindsFit,
-        linked: Callable[[], bool],
+        probe_health: FindsFit,
+        has_link: Callable[[], bool],
     ) -> None:
-        self.me = me
-        self._finds_fit = finds_fit
-        self.linked = linked
+        self.me = own_id
+        self._finds_fit = probe_health
+        self.linked = has_link
         self._replica = replica
         self._member = member
         self._unreached_since: float | None = None

@@ -83,18 +83,19 @@ class Rivals:
     def _is_ours(self, node_id: str) -> bool:
         return node_id not in self._member.rivals()
 
-    def refuse(self, who: RemoteNode) -> None:
+    def refuse(self, caller: RemoteNode) -> None:
         """Raise NotAllowed for a manager of the other cluster."""
-        if not self._is_ours(who.node_id):
+        if not self._is_ours(caller.node_id):
             raise NotAllowed(
-                f"node {who.node_id} is a manager of another cluster, which separated from this one"
+                f"node {caller.node_id} is a manager of another cluster, which separated from "
+                "this one"
             )
 
     @contextmanager
-    def admitted(self, who: RemoteNode) -> Iterator[None]:
+    def admitted(self, caller: RemoteNode) -> Iterator[None]:
         """Serve an agent inside, unless or until its node is such a manager. Raises NotAllowed."""
-        self.refuse(who)
-        with self._agents.admitted(who.node_id):
+        self.refuse(caller)
+        with self._agents.admitted(caller.node_id):
             yield
 
     async def watch(self) -> None:

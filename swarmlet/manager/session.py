@@ -129,9 +129,9 @@ class Session:
         """Whether a time is set to send the records that changed."""
         return self._records_due < math.inf
 
-    def flush_records(self, *, at: float) -> None:
+    def flush_records(self, *, deadline: float) -> None:
         """Send the records that changed at this time, unless a task needs them earlier."""
-        self._records_due = min(self._records_due, max(at, trio.current_time() + FLUSH_DELAY))
+        self._records_due = min(self._records_due, max(deadline, trio.current_time() + FLUSH_DELAY))
         self._timer.deadline = min(self._work_due, self._records_due)
 
     async def wait_changed(self) -> None:
@@ -176,10 +176,13 @@ class Session:
         self._records_due = math.inf
         return chain(feed.next(view), messages)
 
-    async def send_settings(self, known: Settings) -> Settings:
-        """Send the settings unless they are ``known``, and return them. Raises ConnectionLost."""
-        settings = self._settings or known
-        if settings != known:
+    async def send_settings(self, sent_settings: Settings) -> Settings:
+        """Send the settings unless they are ``sent_settings``, and return them.
+
+        Raises ConnectionLost.
+        """
+        settings = self._settings or sent_settings
+        if settings != sent_settings:
             await self.channel.send(settings)
         return settings
 

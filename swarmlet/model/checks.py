@@ -85,6 +85,6 @@ class NodeCheck(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     peers: tuple[PeerCheck, ...] = ()
 
 
-def clock_offset(sent: Instant, began: Instant, ended: Instant, received: Instant) -> Nanos:
+def clock_offset(sent: Instant, started_at: Instant, ended: Instant, received: Instant) -> Nanos:
     """How far another's clock is ahead, as NTP has it: what the way took cancels out."""
-    return Nanos(((began - sent) + (ended - received)) // 2)
+    return Nanos(((started_at - sent) + (ended - received)) // 2)

@@ -60,10 +60,10 @@ def _without_common(before: Json, after: Json) -> tuple[Json, Json]:
     return (removed or None, new or None) if removed or new else (before, after)
 
 
-def comparable(value: Json, filled: Json = _FILLED) -> Json:
+def comparable(value: Json, default_values: Json = _FILLED) -> Json:
     """A spec without zero values and without the server's defaults: equal if they mean the same.
 
-    ``filled`` are the defaults of the fields of this mapping.
+    ``default_values`` are the defaults of the fields of this mapping.
     """
     if isinstance(value, list | tuple):
         return [comparable(element) for element in value]
@@ -77,7 +77,9 @@ def comparable(value: Json, filled: Json = _FILLED) -> Json:
         normalized[_PORTS] = sorted(
             normalized[_PORTS], key=lambda port: port.get("PublishedPort", 0)
         )
-    return {key: v for key, v in normalized.items() if _says(key, v) and filled.get(key) != v}
+    return {
+        key: v for key, v in normalized.items() if _says(key, v) and default_values.get(key) != v
+    }
 
 
 def _says(key: str, value: Json) -> bool:

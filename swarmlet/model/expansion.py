@@ -42,7 +42,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
         }
 
 
-def template_problems(at: str, container: ContainerSpec) -> Problems:
+def template_problems(path: str, container: ContainerSpec) -> Problems:
     """Templates of a spec that cannot be read."""
     for field, text in _texts(container):
         if is_template(text):
@@ -50,7 +50,7 @@ def template_problems(at: str, container: ContainerSpec) -> Problems:
                 Template(text)
             except BadTemplate as exc:
                 kind = field.partition("[")[0].lower()
-                yield Problem(f"{at}.{field}", f"expanding {kind} failed: {exc}")
+                yield Problem(f"{path}.{field}", f"expanding {kind} failed: {exc}")
 
 
 def has_templates(container: ContainerSpec) -> bool:

@@ -44,13 +44,13 @@ class Inventory:
             if (discrete_spec := resource.discrete_resource_spec) is not None:
                 self._counts[discrete_spec.kind] += discrete_spec.value
 
-    def take(self, held: Iterable[GenericResource]) -> bool:
+    def take(self, claimed: Iterable[GenericResource]) -> bool:
         """Take away what a task holds. Returns whether all of it was there.
 
         It may not be: an engine can be started again with other resources.
         """
         complete = True
-        for resource in held:
+        for resource in claimed:
             if (named_spec := resource.named_resource_spec) is not None:
                 names = self._names.get(named_spec.kind, {})
                 complete &= named_spec.value in names
@@ -60,19 +60,21 @@ class Inventory:
                 complete &= self._counts[discrete_spec.kind] >= 0
         return complete
 
-    def choose(self, wanted: tuple[GenericResource, ...]) -> tuple[GenericResource, ...] | None:
+    def choose(self, requests: tuple[GenericResource, ...]) -> tuple[GenericResource, ...] | None:
         """Free ones as they are asked for: these names, so many; None if there are too few.
 
         Of those that have names the first are chosen.
         """
-        requested_names = names(wanted)
+        requested_names = names(requests)
         if any(name.value not in self._names.get(name.kind, {}) for name in requested_names):
             return None
         # In the order of what was asked: every member must choose the same, in the same order.
         claimed = [
-            request for request in dict.fromkeys(wanted) if request.named_resource_spec is not None
+            request
+            for request in dict.fromkeys(requests)
+            if request.named_resource_spec is not None
         ]
-        numbers = tuple(request for request in wanted if request.named_resource_spec is None)
+        numbers = tuple(request for request in requests if request.named_resource_spec is None)
         for kind, count in amounts(numbers).items():
             free = (NamedResource(kind=kind, value=name) for name in self._names.get(kind, ()))
             selected = list(islice((name for name in free if name not in requested_names), count))
@@ -86,19 +88,19 @@ class Inventory:
         return tuple(claimed)
 
 
-def names(held: Iterable[GenericResource]) -> frozenset[NamedResource]:
+def names(resources: Iterable[GenericResource]) -> frozenset[NamedResource]:
     """The resources that have a name: two tasks never use one at a time."""
     return frozenset(
         resource.named_resource_spec
-        for resource in held
+        for resource in resources
         if resource.named_resource_spec is not None
     )
 
 
-def environment(held: Iterable[GenericResource]) -> list[str]:
+def environment(resources: Iterable[GenericResource]) -> list[str]:
     """How a container learns what it has: ``DOCKER_RESOURCE_GPU=UUID1,UUID2``."""
     values: dict[str, list[str]] = {}
-    for resource in held:
+    for resource in resources:
         if (named_spec := resource.named_resource_spec) is not None:
             values.setdefault(named_spec.kind, []).append(named_spec.value)
         if (discrete_spec := resource.discrete_resource_spec) is not None:

@@ -73,7 +73,7 @@ class Conflict(NamedTuple):
 
 
 def conflicts(
-    ports: Collection[tuple[str, int]], hosts: Iterable[Host], *, at: str = ""
+    ports: Collection[tuple[str, int]], hosts: Iterable[Host], *, address: str = ""
 ) -> list[Conflict]:
     """Who loses these ports (each a protocol and a number), published at one address or ("") all.
 
@@ -84,10 +84,10 @@ def conflicts(
     for host in hosts:
         for listener in host.listeners:
             key = (listener.protocol, listener.port)
-            if key not in ports or (at and at != (listener.address or host.addr)):
+            if key not in ports or (address and address != (listener.address or host.addr)):
                 continue
             nodes[*key, listener.program].add(host.name)
-            if listener.is_ssh and not at:
+            if listener.is_ssh and not address:
                 ssh.add(key)
     return [
         Conflict(protocol, port, program, tuple(sorted(names)), (protocol, port) in ssh)

@@ -123,9 +123,9 @@ class Place(enum.IntEnum):
 LANE_POOL: Final = "100.64.32.0/19"
 
 
-def node_address(number: int, place: Place = Place.OVERLAY) -> str:
+def node_address(number: int, location: Place = Place.OVERLAY) -> str:
     """The address of a node inside the overlay (its VTEP), or another one that it has."""
-    return str(ipaddress.IPv4Address(_FIRST_ADDRESS + place * 4096 + number))
+    return str(ipaddress.IPv4Address(_FIRST_ADDRESS + location * 4096 + number))
 
 
 _FIRST_ADDRESS: Final = int(ipaddress.IPv4Network(NODE_POOL)[0])

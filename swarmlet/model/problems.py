@@ -33,9 +33,9 @@ def refuse(problems: Sequence[Problem]) -> None:
 Problems = Iterator[Problem]
 
 
-def only_if(wrong: bool, path: str, message: str) -> Problems:  # noqa: FBT001 - reads as a sentence
+def only_if(condition: bool, path: str, message: str) -> Problems:  # noqa: FBT001 - reads as a sentence
     """One problem, if it is one."""
-    if wrong:
+    if condition:
         yield Problem(path, message)
 
 

@@ -140,8 +140,10 @@ class _Reader:
             raise self._bad(terminator[0], "there is no if to which this belongs")
         return pieces
 
-    def _bad(self, at: _Token | int, reason: str) -> BadTemplate:
-        return BadTemplate(self._text, at if isinstance(at, int) else at.position, reason)
+    def _bad(self, location: _Token | int, reason: str) -> BadTemplate:
+        return BadTemplate(
+            self._text, location if isinstance(location, int) else location.position, reason
+        )
 
     def _split(self) -> Iterator[str | list[_Token]]:
         """Text and actions in turn; an action is its tokens."""
@@ -159,26 +161,26 @@ class _Reader:
             tokens, position, trim = self._action(start + 2 + trims_before)
             yield tokens
 
-    def _action(self, at: int) -> tuple[list[_Token], int, bool]:
+    def _action(self, position: int) -> tuple[list[_Token], int, bool]:
         """The tokens of an action, where it ends, and whether it trims what follows."""
-        text, tokens, start = self._text, list[_Token](), at
-        comment = _COMMENT.match(text, at)
-        at = comment.end() if comment else at
+        text, tokens, start = self._text, list[_Token](), position
+        comment = _COMMENT.match(text, position)
+        position = comment.end() if comment else position
         while True:
-            if end := _TRIMMED_END.match(text, at):
+            if end := _TRIMMED_END.match(text, position):
                 return tokens, end.end(), True
-            if text.startswith("}}", at):
-                return tokens, at + 2, False
-            match = _TOKEN.match(text, at)
+            if text.startswith("}}", position):
+                return tokens, position + 2, False
+            match = _TOKEN.match(text, position)
             if match is None or comment:
-                if at >= len(text):
+                if position >= len(text):
                     raise self._bad(start, "the closing }} is missing")
-                raise self._bad(at, "this is not supported in templates")
+                raise self._bad(position, "this is not supported in templates")
             if match.lastgroup != "space":
-                tokens.append(_Token(match.lastgroup or "", match[0], at))
+                tokens.append(_Token(match.lastgroup or "", match[0], position))
             if len(tokens) > _TOKENS:
                 raise self._bad(start, f"more than {_TOKENS} words in one action")
-            at = match.end()
+            position = match.end()
 
     def _body(self, depth: int) -> tuple[list[_Piece], list[_Token] | None]:
         """Pieces up to the ``else`` or ``end`` that belongs to another action, and that."""
@@ -364,9 +366,9 @@ def _constant(value: str | int | bool) -> _Term:  # noqa: FBT001
     return lambda _: value
 
 
-def _if(asked: _Term, then: list[_Piece], otherwise: list[_Piece]) -> _Piece:
+def _if(condition: _Term, then_body: list[_Piece], else_body: list[_Piece]) -> _Piece:
     def render_branch(scope: Scope) -> Iterable[str]:
-        pieces = then if asked(scope) else otherwise
+        pieces = then_body if condition(scope) else else_body
         return chain.from_iterable(piece(scope) for piece in pieces)
 
     return render_branch

@@ -75,9 +75,9 @@ def service_problems(spec: ServiceSpec) -> list[Problem]:
     )
 
 
-def _host_access(at: str, labels: Labels) -> Problems:
+def _host_access(path: str, labels: Labels) -> Problems:
     for label, reason in host_access.problems(labels):
-        yield Problem(f"{at}.{label}", reason)
+        yield Problem(f"{path}.{label}", reason)
 
 
 def service_change_problems(old: ServiceSpec, new: ServiceSpec) -> list[Problem]:
@@ -159,18 +159,18 @@ def _template(task: TaskSpec) -> Problems:
     yield from whole(path, task, "force_update")
 
 
-def _restart(at: str, policy: RestartPolicy | None) -> Problems:
-    yield from whole(at, policy, "delay", "max_attempts", "window", option="restart")
+def _restart(path: str, policy: RestartPolicy | None) -> Problems:
+    yield from whole(path, policy, "delay", "max_attempts", "window", option="restart")
 
 
 # --- update, warnings ---------------------------------------------------------------------------
 
 
-def _update(at: str, config: UpdateConfig | None, option: str) -> Problems:
-    yield from whole(at, config, "parallelism", "delay", "monitor", option=option)
+def _update(path: str, config: UpdateConfig | None, option: str) -> Problems:
+    yield from whole(path, config, "parallelism", "delay", "monitor", option=option)
     if config is not None and not 0 <= config.max_failure_ratio <= 1:
         message = f"{option}-maxfailureratio cannot be less than 0 or bigger than 1"
-        yield Problem(f"{at}.MaxFailureRatio", message)
+        yield Problem(f"{path}.MaxFailureRatio", message)
 
 
 def service_warnings(spec: ServiceSpec) -> list[str]:
@@ -230,19 +230,19 @@ def _swappiness_warnings(needs: ResourceRequirements | None) -> Iterator[str]:
         )
 
 
-def _order_warnings(at: str, config: UpdateConfig | None, spec: ServiceSpec) -> Iterator[str]:
+def _order_warnings(path: str, config: UpdateConfig | None, spec: ServiceSpec) -> Iterator[str]:
     """Two tasks on one node cannot bind the same port of it."""
     bound = any(port.publish_mode == "host" and port.published_port for port in spec.ports)
     if config is None or config.order != "start-first" or not bound:
         return
     if spec.is_global:
         yield (
-            f"{at}.Order: start-first is not possible if a task binds a port of its node; "
+            f"{path}.Order: start-first is not possible if a task binds a port of its node; "
             "swarmlet updates this global service stop-first"
         )
     else:
         yield (
-            f"{at}.Order: start-first needs a node where the published ports are free; the "
+            f"{path}.Order: start-first needs a node where the published ports are free; the "
             "update waits until there is one"
         )
 

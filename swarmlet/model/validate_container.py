@@ -53,38 +53,38 @@ _SIGNAL: Final = re.compile(r"[0-9]{1,2}|(SIG)?[A-Z][A-Z0-9]*([+-][0-9]{1,2})?",
 _IMAGE_ID: Final = re.compile(r"sha256:[0-9a-f]{64}|[0-9a-f]{64}")
 
 
-def container_problems(at: str, container: ContainerSpec) -> Problems:
+def container_problems(path: str, container: ContainerSpec) -> Problems:
     """Everything that is wrong with a container's spec."""
-    yield from _image(at, container.image)
-    yield from label_problems(f"{at}.Labels", container.labels)
-    yield from _unsupported(at, container)
-    yield from _mounts(f"{at}.Mounts", container.mounts)
-    yield from file_problems(at, container)
-    yield from _health(f"{at}.Healthcheck", container.healthcheck)
-    yield from whole(at, container, "stop_grace_period")
-    yield from _name_servers(f"{at}.DNSConfig", container.dns_config)
-    yield from _settings(at, container)
-    yield from _security(f"{at}.Privileges", container.privileges)
+    yield from _image(path, container.image)
+    yield from label_problems(f"{path}.Labels", container.labels)
+    yield from _unsupported(path, container)
+    yield from _mounts(f"{path}.Mounts", container.mounts)
+    yield from file_problems(path, container)
+    yield from _health(f"{path}.Healthcheck", container.healthcheck)
+    yield from whole(path, container, "stop_grace_period")
+    yield from _name_servers(f"{path}.DNSConfig", container.dns_config)
+    yield from _settings(path, container)
+    yield from _security(f"{path}.Privileges", container.privileges)
 
 
-def _image(at: str, image: str) -> Problems:
+def _image(path: str, image: str) -> Problems:
     if not image:
-        yield Problem(f"{at}.Image", "image reference must be provided")
+        yield Problem(f"{path}.Image", "image reference must be provided")
     elif not (_IMAGE.fullmatch(image) or _IMAGE_ID.fullmatch(image)) or len(image) > 4096:
-        yield Problem(f"{at}.Image", f'"{image[:200]}" is not a valid repository/tag')
+        yield Problem(f"{path}.Image", f'"{image[:200]}" is not a valid repository/tag')
 
 
-def _unsupported(at: str, container: ContainerSpec) -> Problems:
+def _unsupported(path: str, container: ContainerSpec) -> Problems:
     yield from only_if(
         container.isolation not in {"", "default"},
-        f"{at}.Isolation",
+        f"{path}.Isolation",
         f'"{container.isolation[:40]}" exists only on Windows, and nodes of swarmlet run Linux',
     )
-    yield from template_problems(at, container)
+    yield from template_problems(path, container)
     privileges = container.privileges
     yield from only_if(
         privileges is not None and privileges.credential_spec is not None,
-        f"{at}.Privileges.CredentialSpec",
+        f"{path}.Privileges.CredentialSpec",
         f"credential specs are {NOT_YET}",
     )
 
@@ -98,67 +98,67 @@ def is_name_server(text: str) -> bool:
     return True
 
 
-def _name_servers(at: str, config: DnsConfig | None) -> Problems:
+def _name_servers(path: str, config: DnsConfig | None) -> Problems:
     for i, server in enumerate(config.nameservers if config else ()):
         yield from only_if(
             not is_name_server(server),
-            f"{at}.Nameservers[{i}]",
+            f"{path}.Nameservers[{i}]",
             f'"{server[:80]}": a name server needs an IP address',
         )
 
 
-def _settings(at: str, container: ContainerSpec) -> Problems:
+def _settings(path: str, container: ContainerSpec) -> Problems:
     for i, entry in enumerate(container.env):
         name = entry.partition("=")[0]
-        yield from only_if(not name or "\0" in entry, f"{at}.Env[{i}]", "a variable needs a name")
+        yield from only_if(not name or "\0" in entry, f"{path}.Env[{i}]", "a variable needs a name")
     for i, line in enumerate(container.hosts):
         names = len(line.replace(":", " ", 1).split()) > 1
-        yield from only_if(not names, f"{at}.Hosts[{i}]", f'"{line}": ADDRESS NAME... is needed')
+        yield from only_if(not names, f"{path}.Hosts[{i}]", f'"{line}": ADDRESS NAME... is needed')
     yield from only_if(
         bool(container.stop_signal) and not _SIGNAL.fullmatch(container.stop_signal),
-        f"{at}.StopSignal",
+        f"{path}.StopSignal",
         f'invalid signal: "{container.stop_signal[:40]}"',
     )
     for i, ulimit in enumerate(container.ulimits):
         is_invalid = not ulimit.name or (ulimit.hard != -1 and ulimit.soft > ulimit.hard)
-        yield from only_if(is_invalid, f"{at}.Ulimits[{i}]", "needs a name, and soft <= hard")
+        yield from only_if(is_invalid, f"{path}.Ulimits[{i}]", "needs a name, and soft <= hard")
     yield from only_if(
         not is_template(container.hostname)
         and (len(container.hostname) > 63 or " " in container.hostname),
-        f"{at}.Hostname",
+        f"{path}.Hostname",
         f'"{container.hostname[:80]}" is not a host name',
     )
     yield from only_if(
-        bool(container.dir) and not container.dir.startswith("/"), f"{at}.Dir", "must be absolute"
+        bool(container.dir) and not container.dir.startswith("/"), f"{path}.Dir", "must be absolute"
     )
     yield from only_if(
         not -1000 <= container.oom_score_adj <= 1000,
-        f"{at}.OomScoreAdj",
+        f"{path}.OomScoreAdj",
         "must be between -1000 and 1000",
     )
 
 
-def _security(at: str, given: Privileges | None) -> Problems:
-    seccomp = (given and given.seccomp) or Seccomp()
+def _security(path: str, privileges: Privileges | None) -> Problems:
+    seccomp = (privileges and privileges.seccomp) or Seccomp()
     yield from only_if(
         seccomp.mode not in {"", "default", "unconfined", "custom"},
-        f"{at}.Seccomp.Mode",
+        f"{path}.Seccomp.Mode",
         f'"{seccomp.mode}": default, unconfined or custom is needed',
     )
     yield from only_if(
         seccomp.mode == "custom" and not _is_profile(seccomp.profile),
-        f"{at}.Seccomp.Profile",
+        f"{path}.Seccomp.Profile",
         "a custom profile must be JSON in base64",
     )
     yield from only_if(
         seccomp.mode != "custom" and bool(seccomp.profile),
-        f"{at}.Seccomp.Profile",
+        f"{path}.Seccomp.Profile",
         "a profile needs the mode custom",
     )
-    apparmor = (given and given.app_armor) or AppArmor()
+    apparmor = (privileges and privileges.app_armor) or AppArmor()
     yield from only_if(
         apparmor.mode not in {"", "default", "disabled"},
-        f"{at}.AppArmor.Mode",
+        f"{path}.AppArmor.Mode",
         f'"{apparmor.mode}": default or disabled is needed',
     )
 
@@ -170,42 +170,42 @@ def _is_profile(text: str) -> bool:
         return False
 
 
-def _mounts(at: str, mounts: Sequence[Mount]) -> Problems:
+def _mounts(path: str, mounts: Sequence[Mount]) -> Problems:
     targets: set[str] = set()
     for i, mount in enumerate(mounts):
-        yield from _mount(f"{at}[{i}]", mount)
+        yield from _mount(f"{path}[{i}]", mount)
         target = mount.target.rstrip("/")
         yield from only_if(
-            bool(target) and target in targets, f"{at}[{i}]", f"duplicate mount point: {target}"
+            bool(target) and target in targets, f"{path}[{i}]", f"duplicate mount point: {target}"
         )
         targets.add(target)
 
 
-def _mount(at: str, mount: Mount) -> Problems:
+def _mount(path: str, mount: Mount) -> Problems:
     yield from only_if(  # a named pipe is of Windows: its service waits for such a node
         mount.type != "npipe" and not mount.target.startswith("/"),
-        f"{at}.Target",
+        f"{path}.Target",
         f'invalid mount target, must be an absolute path: "{mount.target}"',
     )
     yield from only_if(
-        mount.type in {"cluster", "image"}, f"{at}.Type", f"{mount.type} is {NOT_YET}"
+        mount.type in {"cluster", "image"}, f"{path}.Type", f"{mount.type} is {NOT_YET}"
     )
     kind = mount.type or "bind"
     yield from only_if(
-        mount.type == "tmpfs" and bool(mount.source), f"{at}.Source", "a tmpfs has no source"
+        mount.type == "tmpfs" and bool(mount.source), f"{path}.Source", "a tmpfs has no source"
     )
     if mount.type == "volume" and mount.source and not is_template(mount.source):
         fits = re.fullmatch(r"[a-zA-Z0-9][a-zA-Z0-9_.-]*", mount.source)
-        yield from only_if(not fits, f"{at}.Source", f'invalid volume name: "{mount.source}"')
+        yield from only_if(not fits, f"{path}.Source", f'invalid volume name: "{mount.source}"')
     for other, options in _mount_options(mount):
         yield from only_if(
             options is not None and other != kind,
-            at,
+            path,
             f"{other} options need a mount of type {other}",
         )
-    yield from whole(f"{at}.TmpfsOptions", mount.tmpfs_options, "size_bytes")
+    yield from whole(f"{path}.TmpfsOptions", mount.tmpfs_options, "size_bytes")
     mode = mount.tmpfs_options.mode if mount.tmpfs_options else 0
-    yield from only_if(not 0 <= mode <= MODE_MAX, f"{at}.TmpfsOptions.Mode", f"cannot be {mode}")
+    yield from only_if(not 0 <= mode <= MODE_MAX, f"{path}.TmpfsOptions.Mode", f"cannot be {mode}")
 
 
 def mount_warnings(mounts: tuple[Mount, ...]) -> list[str]:
@@ -234,61 +234,61 @@ def _mount_options(mount: Mount) -> Iterable[tuple[str, object]]:
     )
 
 
-def _health(at: str, health: HealthConfig | None) -> Problems:
+def _health(path: str, health: HealthConfig | None) -> Problems:
     if health is None:
         return
     for field in ("interval", "timeout", "start_period", "start_interval"):
         value, name = getattr(health, field), api_name(health, field)
         yield from only_if(
             value != 0 and not _HEALTH_MIN <= value <= INT64_MAX,
-            f"{at}.{name}",
+            f"{path}.{name}",
             f"{name} in HealthConfig cannot be less than 1ms",
         )
     yield from only_if(
-        health.retries < 0, f"{at}.Retries", "Retries in HealthConfig cannot be negative"
+        health.retries < 0, f"{path}.Retries", "Retries in HealthConfig cannot be negative"
     )
     kind, command = health.test[:1], health.test[1:]
     yield from only_if(
         bool(kind) and kind[0] not in {"NONE", "CMD", "CMD-SHELL"},
-        f"{at}.Test",
+        f"{path}.Test",
         f'unknown health check type "{"".join(kind)}": NONE, CMD or CMD-SHELL is needed',
     )
     yield from only_if(
-        kind in {("CMD",), ("CMD-SHELL",)} and not command, f"{at}.Test", "a command is needed"
+        kind in {("CMD",), ("CMD-SHELL",)} and not command, f"{path}.Test", "a command is needed"
     )
 
 
-def resource_problems(at: str, needs: ResourceRequirements | None) -> Problems:
+def resource_problems(path: str, needs: ResourceRequirements | None) -> Problems:
     """Everything that is wrong with limits and reservations."""
     if needs is None:
         return
     for name, amounts in (("Limits", needs.limits), ("Reservations", needs.reservations)):
         if amounts is not None:
-            yield from _amounts(f"{at}.{name}", amounts)
+            yield from _amounts(f"{path}.{name}", amounts)
     yield from only_if(
         needs.limits is not None and bool(needs.limits.generic_resources),
-        f"{at}.Limits.GenericResources",
+        f"{path}.Limits.GenericResources",
         "can be reserved, not limited",
     )
     swap, swappiness = needs.swap_bytes, needs.memory_swappiness
     yield from only_if(
         swap is not None and not -1 <= swap <= INT64_MAX,
-        f"{at}.SwapBytes",
+        f"{path}.SwapBytes",
         "needs a size, or -1 for no limit",
     )
     yield from only_if(
         swap is not None and not (needs.limits and needs.limits.memory_bytes),
-        f"{at}.SwapBytes",
+        f"{path}.SwapBytes",
         "memory swap provided, but no memory-limit was set",
     )
     yield from only_if(
         swappiness is not None and not -1 <= swappiness <= 100,
-        f"{at}.MemorySwappiness",
+        f"{path}.MemorySwappiness",
         f"invalid value {swappiness}: 0 to 100 is needed, or -1 for the host's own",
     )
 
 
-def _amounts(at: str, amounts: Resources) -> Problems:
+def _amounts(path: str, amounts: Resources) -> Problems:
     cpus, memory = amounts.nano_cpus, amounts.memory_bytes
     yield from only_if(
         cpus != 0 and not _CPU_MIN <= cpus <= INT64_MAX,
@@ -300,17 +300,17 @@ def _amounts(at: str, amounts: Resources) -> Problems:
         "",
         f"invalid memory value {memory}: Must be at least 4MiB",
     )
-    yield from only_if(not -1 <= amounts.pids <= INT64_MAX, f"{at}.Pids", "cannot be negative")
+    yield from only_if(not -1 <= amounts.pids <= INT64_MAX, f"{path}.Pids", "cannot be negative")
     for i, resource in enumerate(amounts.generic_resources):
-        yield from _generic(f"{at}.GenericResources[{i}]", resource)
+        yield from _generic(f"{path}.GenericResources[{i}]", resource)
 
 
-def _generic(at: str, wanted: GenericResource) -> Problems:
-    spec = wanted.discrete_resource_spec or wanted.named_resource_spec
+def _generic(path: str, resource: GenericResource) -> Problems:
+    spec = resource.discrete_resource_spec or resource.named_resource_spec
     if spec is None:
-        yield Problem(at, "a DiscreteResourceSpec or a NamedResourceSpec is needed")
+        yield Problem(path, "a DiscreteResourceSpec or a NamedResourceSpec is needed")
         return
     yield from only_if(
-        not spec.kind or any(c in spec.kind for c in "=\n\0"), f"{at}.Kind", "needs a name"
+        not spec.kind or any(c in spec.kind for c in "=\n\0"), f"{path}.Kind", "needs a name"
     )
-    yield from whole(at, wanted.discrete_resource_spec, "value")
+    yield from whole(path, resource.discrete_resource_spec, "value")

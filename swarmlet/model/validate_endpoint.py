@@ -67,13 +67,13 @@ def endpoint_warnings(spec: ServiceSpec) -> list[str]:
     ]
 
 
-def _networks(at: str, networks: tuple[NetworkAttachment, ...]) -> Problems:
+def _networks(path: str, networks: tuple[NetworkAttachment, ...]) -> Problems:
     for i, network in enumerate(networks):
-        yield from only_if(not network.target, f"{at}[{i}].Target", "a network must be named")
+        yield from only_if(not network.target, f"{path}[{i}].Target", "a network must be named")
         for alias in network.aliases:
             yield from only_if(
                 not alias or alias != alias.strip(),
-                f"{at}[{i}].Aliases",
+                f"{path}[{i}].Aliases",
                 f'"{alias}" is not a valid name',
             )
 
@@ -98,15 +98,15 @@ def _ports(endpoint: EndpointSpec) -> Problems:
     )
 
 
-def _port(at: str, port: PortConfig) -> Problems:
+def _port(path: str, port: PortConfig) -> Problems:
     yield from only_if(
         not 1 <= port.target_port <= 65_535,
-        f"{at}.TargetPort",
+        f"{path}.TargetPort",
         f"invalid port {port.target_port}: must be between 1 and 65535",
     )
     yield from only_if(
         not 0 <= port.published_port <= 65_535,
-        f"{at}.PublishedPort",
+        f"{path}.PublishedPort",
         f"invalid port {port.published_port}: must be between 0 and 65535",
     )
 
@@ -164,14 +164,14 @@ def _publish_address(text: str | None, ports: tuple[PortConfig, ...]) -> Problem
         )
 
 
-def _whole(spec: ServiceSpec, name: str, most: int) -> Problems:
+def _whole(spec: ServiceSpec, name: str, maximum: int) -> Problems:
     """A label of the container that is a number."""
     text = spec.task_template.container.labels.get(name)
     if text is None:
         return
-    is_integer = text.isascii() and text.isdigit() and len(text) <= len(str(most))
+    is_integer = text.isascii() and text.isdigit() and len(text) <= len(str(maximum))
     yield from only_if(
-        not is_integer or int(text) > most,
+        not is_integer or int(text) > maximum,
         f"TaskTemplate.ContainerSpec.Labels.{name}",
-        f'"{text}": a whole number between 0 and {most} is needed',
+        f'"{text}": a whole number between 0 and {maximum} is needed',
     )

@@ -115,27 +115,27 @@ def _ipam(spec: NetworkSpec) -> Problems:
         yield from _range(f"IPAM.Config[{i}]", config)
 
 
-def _range(at: str, config: IpamConfig) -> Problems:
+def _range(prefix: str, config: IpamConfig) -> Problems:
     if not config.subnet:
         needs_subnet = config.gateway or config.ip_range or config.auxiliary_addresses
-        yield from only_if(bool(needs_subnet), f"{at}.Subnet", "Invalid subnet: one is needed")
+        yield from only_if(bool(needs_subnet), f"{prefix}.Subnet", "Invalid subnet: one is needed")
         return
     try:
         subnet = _network(config.subnet)
     except ValueError as exc:
         reason = str(exc) or f" : invalid CIDR address: {config.subnet}"
-        yield Problem(f"{at}.Subnet", f"Invalid subnet {config.subnet}{reason}")
+        yield Problem(f"{prefix}.Subnet", f"Invalid subnet {config.subnet}{reason}")
         return
     if not WIDEST <= subnet.prefixlen <= NARROWEST:
         text = f"subnet {subnet} must be between a /{WIDEST} and a /{NARROWEST}"
-        yield Problem(f"{at}.Subnet", text)
+        yield Problem(f"{prefix}.Subnet", text)
         return  # there may not even be room for a gateway
-    yield from _of_hosts(f"{at}.Subnet", subnet)
-    yield from _part(f"{at}.IPRange", subnet, config.ip_range)
+    yield from _of_hosts(f"{prefix}.Subnet", subnet)
+    yield from _part(f"{prefix}.IPRange", subnet, config.ip_range)
     if config.gateway:
-        yield from _address(f"{at}.Gateway", subnet, "gateway", config.gateway)
+        yield from _address(f"{prefix}.Gateway", subnet, "gateway", config.gateway)
     for name, address in sorted(config.auxiliary_addresses.items()):
-        path = f"{at}.AuxiliaryAddresses.{name}"
+        path = f"{prefix}.AuxiliaryAddresses.{name}"
         yield from _address(path, subnet, "auxiliary address", address)
         yield from only_if(
             address == (config.gateway or str(subnet[1])), path, f"{address} is the gateway"
@@ -183,15 +183,15 @@ def _part(path: str, subnet: ipaddress.IPv4Network, text: str) -> Problems:
     )
 
 
-def _address(path: str, subnet: ipaddress.IPv4Network, what: str, text: str) -> Problems:
+def _address(path: str, subnet: ipaddress.IPv4Network, kind: str, text: str) -> Problems:
     try:
         address = ipaddress.IPv4Address(text)
     except ValueError:
-        yield Problem(path, f"ipam configuration: invalid {what} {text}")
+        yield Problem(path, f"ipam configuration: invalid {kind} {text}")
         return
     usable = subnet.network_address < address < subnet.broadcast_address
     yield from only_if(
-        not usable, path, f"ipam configuration: subnet {subnet} does not contain {what} {text}"
+        not usable, path, f"ipam configuration: subnet {subnet} does not contain {kind} {text}"
     )
 
 

@@ -13,53 +13,53 @@ _ID_MAX: Final = 2**32 - 2
 MODE_MAX: Final = 2**32 - 1
 
 
-def file_problems(at: str, container: ContainerSpec) -> Problems:
+def file_problems(path: str, container: ContainerSpec) -> Problems:
     """Everything that is wrong with a container's secrets and configs."""
     for i, secret in enumerate(container.secrets):
-        yield from _secret(f"{at}.Secrets[{i}]", secret)
+        yield from _secret(f"{path}.Secrets[{i}]", secret)
     for i, config in enumerate(container.configs):
-        yield from _config(f"{at}.Configs[{i}]", config)
+        yield from _config(f"{path}.Configs[{i}]", config)
     secrets = [(secret.secret_name, secret.file) for secret in container.secrets]
     configs = [(config.config_name, config.file) for config in container.configs]
     conflicts = [*_conflicts("secret", secrets), *_conflicts("config", configs)]
     yield from conflicts
     if not conflicts:
-        yield from _collisions(at, container)
+        yield from _collisions(path, container)
 
 
-def _secret(at: str, reference: SecretReference) -> Problems:
+def _secret(path: str, reference: SecretReference) -> Problems:
     if not (reference.secret_id and reference.secret_name):
         yield Problem("", "malformed secret reference")
     elif reference.file is None:
         yield Problem("", "malformed secret reference, no target provided")
     else:
-        yield from _target("secret", f"{at}.File", reference.file)
+        yield from _target("secret", f"{path}.File", reference.file)
 
 
-def _config(at: str, reference: ConfigReference) -> Problems:
+def _config(path: str, reference: ConfigReference) -> Problems:
     if not (reference.config_id and reference.config_name):
         yield Problem("", "malformed config reference")
     elif reference.runtime is not None:
-        yield Problem(f"{at}.Runtime", f"configs as credential specs are {NOT_YET}")
+        yield Problem(f"{path}.Runtime", f"configs as credential specs are {NOT_YET}")
     elif reference.file is None:
         yield Problem("", "malformed config reference, no target provided")
     else:
-        yield from _target("config", f"{at}.File", reference.file)
+        yield from _target("config", f"{path}.File", reference.file)
 
 
-def _target(kind: str, at: str, file: FileTarget) -> Problems:
+def _target(kind: str, path: str, file: FileTarget) -> Problems:
     yield from only_if(
         not file.name, "", f"malformed file {kind} reference, invalid target file name provided"
     )
     yield from only_if(
         "\0" in file.name or file.name.endswith(("/", "/.", "/..")) or file.name in {".", ".."},
-        f"{at}.Name",
+        f"{path}.Name",
         f'"{file.name[:200]}" is not the name of a file',
     )
     for field, text in (("UID", file.uid), ("GID", file.gid)):
         is_valid = not text or (text.isascii() and text.isdigit() and int(text[:20]) <= _ID_MAX)
-        yield from only_if(not is_valid, f"{at}.{field}", f'"{text[:40]}": a number is needed')
-    yield from only_if(not 0 <= file.mode <= MODE_MAX, f"{at}.Mode", f"cannot be {file.mode}")
+        yield from only_if(not is_valid, f"{path}.{field}", f'"{text[:40]}": a number is needed')
+    yield from only_if(not 0 <= file.mode <= MODE_MAX, f"{path}.Mode", f"cannot be {file.mode}")
 
 
 def _conflicts(kind: str, references: list[tuple[str, FileTarget | None]]) -> Problems:
@@ -75,12 +75,12 @@ def _conflicts(kind: str, references: list[tuple[str, FileTarget | None]]) -> Pr
         owners[target] = name
 
 
-def _collisions(at: str, container: ContainerSpec) -> Problems:
+def _collisions(prefix: str, container: ContainerSpec) -> Problems:
     """Two things in one place: the engine would refuse them, or hide one."""
     targets = {mount.target.rstrip("/") for mount in container.mounts}
     references: list[SecretReference | ConfigReference] = [*container.secrets, *container.configs]
     for reference in references:
         path = path_of(reference)
         kind = "Secrets" if isinstance(reference, SecretReference) else "Configs"
-        yield from only_if(path in targets, f"{at}.{kind}", f"duplicate mount point: {path}")
+        yield from only_if(path in targets, f"{prefix}.{kind}", f"duplicate mount point: {path}")
         targets.add(path)

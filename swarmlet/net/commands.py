@@ -51,10 +51,10 @@ class Commands:
         if ident not in self._ours:
             self._ours.append(ident)
 
-    async def run(self, *words: str, stdin: str = "", patience: float = PATIENCE) -> Output:
+    async def run(self, *words: str, stdin: str = "", time_limit: float = PATIENCE) -> Output:
         """Run a program to its end; a failure of it is for the caller to judge."""
         return await trio.to_thread.run_sync(
-            self._run, words, stdin, patience, limiter=self.limiter
+            self._run, words, stdin, time_limit, limiter=self.limiter
         )
 
     async def must(self, *words: str, stdin: str = "") -> bytes:
@@ -64,7 +64,7 @@ class Commands:
             raise ForwardingFailed(" ".join(words), output.stderr.decode(errors="replace"))
         return output.stdout
 
-    def _run(self, words: tuple[str, ...], stdin: str, patience: float) -> Output:
+    def _run(self, words: tuple[str, ...], stdin: str, time_limit: float) -> Output:
         # In a thread, not with trio's own: those cost several times as much CPU for each program.
         try:
             with subprocess.Popen(  # noqa: S603  # no shell, and the words are ours
@@ -75,7 +75,7 @@ class Commands:
             ) as process:
                 self._ours.append(process.pid)
                 try:
-                    out, err = process.communicate(stdin.encode(), timeout=patience)
+                    out, err = process.communicate(stdin.encode(), timeout=time_limit)
                 except subprocess.TimeoutExpired as exc:
                     process.kill()
                     raise ForwardingFailed(

@@ -61,7 +61,7 @@ def _count(addresses: Collection[str]) -> dict[str, Connections]:
     return counts
 
 
-def is_established(found: dict[int, bytes]) -> bool:
+def is_established(entry: dict[int, bytes]) -> bool:
     """Whether a flow is an open TCP connection."""
-    info = dict(attributes(found.get(_PROTOCOL_INFO, b"")))
+    info = dict(attributes(entry.get(_PROTOCOL_INFO, b"")))
     return dict(attributes(info.get(_TCP, b""))).get(_STATE) == bytes([_ESTABLISHED])

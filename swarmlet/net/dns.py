@@ -108,7 +108,7 @@ class Server:
 
     async def _serve(
         self,
-        place: tuple[str, int],
+        sockaddr: tuple[str, int],
         scope: trio.CancelScope,
         forwards: trio.Nursery,
         *,
@@ -119,8 +119,8 @@ class Server:
 
         with scope:
             async with trio.open_nursery() as nursery:
-                await nursery.start(_keep, place, socket.SOCK_DGRAM, udp)
-                await nursery.start(_keep, place, socket.SOCK_STREAM, self._serve_tcp)
+                await nursery.start(_keep, sockaddr, socket.SOCK_DGRAM, udp)
+                await nursery.start(_keep, sockaddr, socket.SOCK_STREAM, self._serve_tcp)
                 task_status.started()
 
     # --- UDP ------------------------------------------------------------------------------------
@@ -243,15 +243,15 @@ class _Forward:
 
     __slots__ = ("asker", "question", "wire")
 
-    def __init__(self, wire: bytes, question: Question, asker: Asker) -> None:
-        self.wire, self.question, self.asker = wire, question, asker
+    def __init__(self, wire: bytes, question: Question, client: Asker) -> None:
+        self.wire, self.question, self.asker = wire, question, client
 
 
 class _Bound:
     """Counts what is under way, in all and for each asker."""
 
-    def __init__(self, most: int, most_for_one: int) -> None:
-        self._most, self._most_for_one = most, most_for_one
+    def __init__(self, limit: int, per_host: int) -> None:
+        self._most, self._most_for_one = limit, per_host
         self._for: Counter[str] = Counter()
         self._total = 0
         self._none = trio.Event()
@@ -281,7 +281,7 @@ class _Bound:
 
 
 async def _keep(
-    place: tuple[str, int],
+    sockaddr: tuple[str, int],
     kind: socket.SocketKind,
     serve: Callable[[socket.socket], Awaitable[None]],
     *,
@@ -291,8 +291,8 @@ async def _keep(
     last_error = ""
     while True:
         try:
-            with _open(place, kind) as sock:
-                log.info("listening address=%s port=%d kind=%s", *place, kind.name)
+            with _open(sockaddr, kind) as sock:
+                log.info("listening address=%s port=%d kind=%s", *sockaddr, kind.name)
                 last_error = ""
                 task_status.started()
                 task_status = trio.TASK_STATUS_IGNORED
@@ -301,14 +301,17 @@ async def _keep(
             if last_error != str(exc):
                 last_error = str(exc)
                 log.warning(
-                    "address-not-had address=%s port=%d kind=%s reason=%s", *place, kind.name, exc
+                    "address-not-had address=%s port=%d kind=%s reason=%s",
+                    *sockaddr,
+                    kind.name,
+                    exc,
                 )
         task_status.started()
         task_status = trio.TASK_STATUS_IGNORED
         await trio.sleep(LISTEN_AGAIN_AFTER)
 
 
-def _open(place: tuple[str, int], kind: socket.SocketKind) -> socket.socket:
+def _open(sockaddr: tuple[str, int], kind: socket.SocketKind) -> socket.socket:
     sock = socket.socket(socket.AF_INET, kind)
     try:
         sock.settimeout(0.0)
@@ -317,7 +320,7 @@ def _open(place: tuple[str, int], kind: socket.SocketKind) -> socket.socket:
         # The next version listens before this one ends, so that no question meets a closed port.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
-        sock.bind(place)
+        sock.bind(sockaddr)
         if kind is socket.SOCK_STREAM:
             sock.listen(_BACKLOG)
     except OSError:

@@ -37,19 +37,19 @@ class Doubts:
         """Whatever is known may be wrong: look at once."""
         self._news, self._look_at = _ALL, -math.inf
 
-    def heard(self, news: News, now: float) -> bool:
+    def heard(self, changes: News, now: float) -> bool:
         """Somebody changed something; says whether a look became due that was not before."""
-        if not news:
+        if not changes:
             return False
-        self._news |= news
+        self._news |= changes
         if not math.isinf(self._look_at):
             return False
         self._look_at = max(now + SETTLE, self._looked_at + BREATH)
         return True
 
-    def due(self, now: float, *, all_of_it: bool) -> News:
-        """What to look at now; ``all_of_it``, whether or not it is time."""
-        if all_of_it or now >= self._looked_at + RECONCILE:
+    def due(self, now: float, *, full: bool) -> News:
+        """What to look at now; with ``full`` everything, whether or not it is time."""
+        if full or now >= self._looked_at + RECONCILE:
             return _ALL
         return self._news if now >= self._look_at else News.NONE
 

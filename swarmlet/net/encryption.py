@@ -34,9 +34,9 @@ class Encryption:
         self._broken = ""
         self.mend_at = math.inf
 
-    def use(self, own: OwnTunnel | None, private: Mapping[str, str], why: str) -> None:
+    def use(self, tunnel: OwnTunnel | None, private: Mapping[str, str], reason: str) -> None:
         """Encrypt with these keys from now on, ``private`` ones by public ones; or say why not."""
-        self._own, self._private, self._unable = own, dict(private), why
+        self._own, self._private, self._unable = tunnel, dict(private), reason
         self._broken, self.mend_at = "", math.inf
 
     def added(self, facts: HostFacts) -> HostFacts:
@@ -70,16 +70,16 @@ class Encryption:
 
 
 async def handshakes(
-    kernel: Kernel, peers: Iterable[PeerRecord], made: Iterable[str]
+    kernel: Kernel, peers: Iterable[PeerRecord], devices: Iterable[str]
 ) -> tuple[dict[int, int], dict[int, int]]:
     """When tunnels of each lane last agreed on session keys, by node, in seconds (epoch).
 
-    Of the devices that were ``made``.
+    Only ``devices`` are read.
     """
     numbers = {key: peer.number for peer in peers if peer.tunnel for key in peer.tunnel.lanes}
     by_lane: list[dict[int, int]] = []
     for name in LANE_DEVICES:
-        by_key = await kernel.wireguard.handshakes(name) if name in made else {}
+        by_key = await kernel.wireguard.handshakes(name) if name in devices else {}
         latest: dict[int, int] = {}
         for key, handshake_at in by_key.items():
             number = numbers.get(key, 0)

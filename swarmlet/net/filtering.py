@@ -306,14 +306,14 @@ def _leave(*, encrypted: bool) -> Chain:
 _NAMES: Final = f"ip daddr @overlay {_QUESTIONS} return"
 
 
-def _nat(hook: str, priority: str, own: tuple[str, ...]) -> Chain:
+def _nat(hook: str, priority: str, cluster_rules: tuple[str, ...]) -> Chain:
     """Virtual addresses and published ports, before the engine's own rules (priority -100).
 
-    Not what the cluster itself lives by (``own``): whoever published that would cut it off, and
-    with it every way to take that back.
+    Not what the cluster itself lives by (``cluster_rules``): whoever published that would cut it
+    off, and with it every way to take that back.
     """
     return Chain(
-        ("ip daddr vmap @vips", *own, "fib daddr type local jump published"),
+        ("ip daddr vmap @vips", *cluster_rules, "fib daddr type local jump published"),
         f"type nat hook {hook} priority {priority}",
     )
 

@@ -114,21 +114,21 @@ class Ruleset:
                 key = (rule["family"], rule["table"], rule["chain"])
                 self._rules.setdefault(key, []).append(rule["expr"])
 
-    def refusals(self, wanted: Collection[Packet]) -> tuple[Refusal, ...]:
+    def refusals(self, samples: Collection[Packet]) -> tuple[Refusal, ...]:
         """The chains that refuse these for certain."""
         blocked = {
             Refusal(chain=f"nft table {family} {table}, chain {name}", traffic=packet.traffic)
-            for packet in wanted
+            for packet in samples
             for (family, table, name), policy in self._met_by(packet)
             if self._verdicts((family, table, name), policy, packet) == {_DROP}
         }
         return tuple(sorted(blocked, key=lambda r: (r.chain, r.traffic)))
 
-    def suspects(self, wanted: Collection[Packet]) -> tuple[str, ...]:
+    def suspects(self, samples: Collection[Packet]) -> tuple[str, ...]:
         """Who may refuse one of these: what to look at when packets do not come in."""
         programs = {
             self._program(family, table) or f"nft table {family} {table}, chain {name}"
-            for packet in wanted
+            for packet in samples
             for (family, table, name), policy in self._met_by(packet)
             if _DROP in self._verdicts((family, table, name), policy, packet)
         }
@@ -209,8 +209,8 @@ def _holds(match: Json, fields: Mapping[str, str | int]) -> bool | None:
 _OTHER: Final = object()
 
 
-def _value(left: Json, fields: Mapping[str, str | int]) -> object:
-    match left:
+def _value(expression: Json, fields: Mapping[str, str | int]) -> object:
+    match expression:
         case {"meta": {"key": key}}:
             return fields.get(f"meta {key}")
         case {"ct": {"key": key}}:

@@ -130,16 +130,16 @@ def dump(sock: socket.socket) -> Iterator[dict[int, bytes]]:
             yield dict(attributes(message.body[len(_IPV4) :]))
 
 
-def who_answers(found: dict[int, bytes]) -> bytes:
+def who_answers(entry: dict[int, bytes]) -> bytes:
     """The address that a flow's replies come from, 4 bytes; b"" for another family."""
-    reply = dict(attributes(found.get(_REPLY, b"")))
+    reply = dict(attributes(entry.get(_REPLY, b"")))
     address = dict(attributes(reply.get(_TUPLE_IP, b""))).get(_IP_SOURCE, b"")
     return address if len(address) == 4 else b""
 
 
-def asked(found: dict[int, bytes]) -> tuple[bytes, int, bytes, int]:
+def asked(entry: dict[int, bytes]) -> tuple[bytes, int, bytes, int]:
     """Who began a flow, and whom it asked: addresses of 4 bytes, each with its port."""
-    original = dict(attributes(found[_ORIGINAL]))
+    original = dict(attributes(entry[_ORIGINAL]))
     addresses = dict(attributes(original[_TUPLE_IP]))
     ports = dict(attributes(original[_TUPLE_PROTOCOL]))
     source, destination = (
@@ -176,21 +176,21 @@ def _unless_absent(refusal: Message) -> None:
         raise OSError(code, os.strerror(code))
 
 
-def _flow(found: dict[int, bytes]) -> Flow | None:
+def _flow(entry: dict[int, bytes]) -> Flow | None:
     """A flow, if it is of UDP or was redirected."""
-    original = dict(attributes(found.get(_ORIGINAL, b"")))
+    original = dict(attributes(entry.get(_ORIGINAL, b"")))
     addresses = dict(attributes(original.get(_TUPLE_IP, b"")))
     transport = dict(attributes(original.get(_TUPLE_PROTOCOL, b"")))
     protocol = int.from_bytes(transport.get(_PROTOCOL_NUMBER, b""), "big")
-    server, answers = addresses.get(_IP_DESTINATION, b""), who_answers(found)
+    server, answers = addresses.get(_IP_DESTINATION, b""), who_answers(entry)
     if not answers or (server == answers and protocol != socket.IPPROTO_UDP):
         return None
-    reply = dict(attributes(found[_REPLY]))
+    reply = dict(attributes(entry[_REPLY]))
     answering = dict(attributes(reply.get(_TUPLE_PROTOCOL, b"")))
-    key = attribute(_ORIGINAL, found[_ORIGINAL], nested=True)
+    key = attribute(_ORIGINAL, entry[_ORIGINAL], nested=True)
     for kind in (_ID, _ZONE):
-        if kind in found:
-            key += attribute(kind, found[kind])
+        if kind in entry:
+            key += attribute(kind, entry[kind])
     return Flow(
         protocol=protocol,
         client=socket.inet_ntoa(addresses[_IP_SOURCE]),
@@ -199,6 +199,6 @@ def _flow(found: dict[int, bytes]) -> Flow | None:
         answers=socket.inet_ntoa(answers),
         answers_from=int.from_bytes(answering.get(_SOURCE_PORT, b""), "big"),
         seen_client=socket.inet_ntoa(dict(attributes(reply[_TUPLE_IP]))[_IP_DESTINATION]),
-        mark=int.from_bytes(found.get(_MARK, b""), "big"),
+        mark=int.from_bytes(entry.get(_MARK, b""), "big"),
         key=key,
     )

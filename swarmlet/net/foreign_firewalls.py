@@ -9,9 +9,9 @@ from swarmlet.net.nft import Nft
 
 
 async def refusals(
-    nft: Nft, wanted: Collection[Packet]
+    nft: Nft, samples: Collection[Packet]
 ) -> tuple[tuple[Refusal, ...], tuple[str, ...]]:
-    """Chains of other programs that refuse ``wanted`` packets; who may refuse other nodes' ones.
+    """Chains of other programs that refuse ``samples``; who may refuse other nodes' packets.
 
     Raises ForwardingFailed.
     """
@@ -20,5 +20,5 @@ async def refusals(
         ruleset = Ruleset(listing or b'{"nftables": []}')
     except (ValueError, KeyError, TypeError) as exc:
         raise ForwardingFailed("nft", f"unexpected output: {exc!r}") from exc
-    from_nodes = [p for p in wanted if p.hook == "input" and p.traffic is not Traffic.NAMES]
-    return ruleset.refusals(wanted), ruleset.suspects(from_nodes)
+    from_nodes = [p for p in samples if p.hook == "input" and p.traffic is not Traffic.NAMES]
+    return ruleset.refusals(samples), ruleset.suspects(from_nodes)

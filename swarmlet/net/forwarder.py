@@ -155,9 +155,11 @@ class Forwarder:
         self._given += 1
         self._wake.set()
 
-    def set_tunnel(self, own: OwnTunnel | None, private: Mapping[str, str], why: str = "") -> None:
+    def set_tunnel(
+        self, tunnel: OwnTunnel | None, private: Mapping[str, str], reason: str = ""
+    ) -> None:
         """Encrypt with these keys from now on, ``private`` ones by public ones; or say why not."""
-        self._encryption.use(own, private, why)
+        self._encryption.use(tunnel, private, reason)
         self._facts = self._added(self._facts)
         self._doubts.everything()
         self.set_tables(self._tables)
@@ -192,14 +194,14 @@ class Forwarder:
         """Return when other ports are found than before, or owners of some become known."""
         await self._ports_changed.wait()
 
-    async def identify(self, guests: Sequence[Guest]) -> None:
+    async def identify(self, containers: Sequence[Guest]) -> None:
         """Take in who is plugged in now. Raises ForwardingFailed."""
         async with self._lock:
             ports = await self._kernel.ports()
             numbers = await namespaces.numbers(
-                self._commands, [guest.namespace for guest in guests]
+                self._commands, [guest.namespace for guest in containers]
             )
-            namespace_owners = zip(numbers, (guest.places for guest in guests), strict=True)
+            namespace_owners = zip(numbers, (guest.places for guest in containers), strict=True)
             if not self._owners.meet(ports, namespace_owners):
                 return
             self._know(self._owners.added(replace(self._facts, ports=ports)))
@@ -263,13 +265,13 @@ class Forwarder:
                 functools.partial(
                     watch_links,
                     self._doubted,
-                    ours=is_own_pid,
+                    is_own_pid=is_own_pid,
                     port=self._commands.port,
                     indexes=lambda: self._indexes,
                 ),
             )
             nursery.start_soon(
-                self._hear, functools.partial(watch_rules, self._doubted, ours=is_own_pid)
+                self._hear, functools.partial(watch_rules, self._doubted, is_own_pid=is_own_pid)
             )
             nursery.start_soon(self._mind_settings)
             await self._look_first()
@@ -415,9 +417,7 @@ class Forwarder:
         """Make the kernel what these records want."""
         was_in_sync, self._sure = self._sure, False
         now = trio.current_time()
-        to_check = self._doubts.due(
-            now, all_of_it=not was_in_sync or now >= self._encryption.mend_at
-        )
+        to_check = self._doubts.due(now, full=not was_in_sync or now >= self._encryption.mend_at)
         facts = self._facts
         if not to_check and tables is self._plan.tables and facts is self._planned_by:
             self._sure = was_in_sync
@@ -427,7 +427,7 @@ class Forwarder:
             self._planned_by = facts
             return
         self._doubts.looking(now)
-        await self._check(tables, to_check, sure=was_in_sync)
+        await self._check(tables, to_check, in_sync=was_in_sync)
 
     async def _advance(self, new: Plan) -> None:
         """From the plan that the kernel holds to a new one."""
@@ -445,13 +445,13 @@ class Forwarder:
                 # Somebody changed what the script builds on, and what the tables noted is gone.
                 await self._nft.run(replacement(new.rules))
                 self._seated, full_reload = frozenset(), True
-        await self._end_flows(new, anew=full_reload)
+        await self._end_flows(new, full_reload=full_reload)
         await self._seat()
         await self._kernel.finish(todo)
         self._plan, self._sure = new, True
         self._journal.left_out(new.problems)
 
-    async def _check(self, tables: Tables, doubt: News, *, sure: bool) -> None:
+    async def _check(self, tables: Tables, to_check: News, *, in_sync: bool) -> None:
         """Look at the host, and make it as planned, whatever it is now."""
         old = self._plan
         desired = plan(tables, self._facts, old)
@@ -461,13 +461,13 @@ class Forwarder:
         self._know(facts := self._added(observed.facts))
         self._indexes = observed.indexes
         new = plan(tables, facts, desired)
-        listings = await self._listings(new) if News.RULES in doubt else None
-        if sure:
+        listings = await self._listings(new) if News.RULES in to_check else None
+        if in_sync:
             self._report(old, observed, listings)
         todo = changes(observed.links, new.links)
         await self._encryption.make(self._kernel, todo, planned=self._facts)
         await self._kernel.apply(todo)
-        full_reload = not sure or listings is not None
+        full_reload = not in_sync or listings is not None
         if listings is not None and listings == _expected(new):
             pass
         elif listings is not None or (script := update(old.rules, new.rules)) is None:
@@ -476,17 +476,20 @@ class Forwarder:
             self._seated, full_reload = frozenset(), True
         elif script:
             await self._nft.run(script)
-        await self._end_flows(new, anew=full_reload)
+        await self._end_flows(new, full_reload=full_reload)
         await self._seat()
         await self._kernel.finish(todo)
         self._plan, self._planned_by, self._sure = new, facts, True
         self._bridges, self._ports = observed.bridges, frozenset(observed.facts.ports)
         self._journal.left_out(new.problems)
 
-    async def _end_flows(self, new: Plan, *, anew: bool) -> None:
-        """End the flows to what left. ``anew``: the tables may not know where flows went so far."""
+    async def _end_flows(self, new: Plan, *, full_reload: bool) -> None:
+        """End the flows to what left.
+
+        ``full_reload``: the tables may not know where flows went so far.
+        """
         waiting = await prompting.waiting(self._commands, self._plan, new)
-        if anew:
+        if full_reload:
             await stale_flows.end_all(self._commands, new)
         else:
             await stale_flows.end_changed(
@@ -504,28 +507,30 @@ class Forwarder:
         await self._kernel.seat({n: p for n, p in ports.items() if p.number not in self._seated})
         self._seated = frozenset(port.number for port in ports.values())
 
-    async def _listings(self, wanted: Plan) -> dict[str, Seen]:
+    async def _listings(self, desired: Plan) -> dict[str, Seen]:
         listings: dict[str, Seen] = {}
-        for key, table in wanted.rules.items():
+        for key, table in desired.rules.items():
             listing = await self._nft.listing(f"table {table.ref}")
             if listing is not None:
                 listings[key] = seen(listing, table)
         return listings
 
-    def _report(self, old: Plan, look: Look, listings: dict[str, Seen] | None) -> None:
+    def _report(self, old: Plan, observed: Look, listings: dict[str, Seen] | None) -> None:
         """Name what others changed; what is only newly wanted, or gone, is no difference."""
         rules = _expected(old) if listings is None else listings
-        baseline = standing(old, self._bridges, self._ports & look.facts.ports.keys())
-        self._journal.repaired(differences(baseline, Observed(look.links, rules, look.bridges)))
+        baseline = standing(old, self._bridges, self._ports & observed.facts.ports.keys())
+        self._journal.repaired(
+            differences(baseline, Observed(observed.links, rules, observed.bridges))
+        )
 
     def _reached(self, number: int) -> None:
         self._applied = number
         self._progress.set()
         self._progress = trio.Event()
 
-    def _doubted(self, news: News) -> None:
+    def _doubted(self, changed: News) -> None:
         """Somebody changed something: look at it soon."""
-        if self._doubts.heard(news, trio.current_time()):
+        if self._doubts.heard(changed, trio.current_time()):
             self._wake.set()
 
 
@@ -534,5 +539,5 @@ def _self(tables: Tables) -> tuple[int, str]:
     return tables.me, next((p.addr for p in tables.peers.values() if p.number == tables.me), "")
 
 
-def _expected(wanted: Plan) -> dict[str, Seen]:
-    return {key: expected(table) for key, table in wanted.rules.items()}
+def _expected(desired: Plan) -> dict[str, Seen]:
+    return {key: expected(table) for key, table in desired.rules.items()}

@@ -66,24 +66,28 @@ def frontends(
 
 
 def _publish(
-    made: Frontends, service: ServiceRecord, port: PublishedPort, backends: Backends
+    service_frontends: Frontends, service: ServiceRecord, port: PublishedPort, backends: Backends
 ) -> None:
     frontend, address = f"{port.protocol} . {port.published}", service.publish_address
     if port.protocol not in PROTOCOLS or (address and not is_address(address)):
-        made.problems.append(f"port {frontend} at {address or 'all addresses'}: not valid")
+        service_frontends.problems.append(
+            f"port {frontend} at {address or 'all addresses'}: not valid"
+        )
         return
-    port_map = made.ports
+    port_map = service_frontends.ports
     if address:
-        port_map, frontend = made.ports_at, f"{address} . {frontend}"
+        port_map, frontend = service_frontends.ports_at, f"{address} . {frontend}"
     if frontend in port_map:
-        made.problems.append(f"port {frontend}: service {service.name} publishes it twice")
+        service_frontends.problems.append(
+            f"port {frontend}: service {service.name} publishes it twice"
+        )
         return
     name = "p_" + frontend.replace(" . ", "_").replace(".", "_")
     port_map[frontend] = f"goto {name}"
-    made.balanced[frontend] = backends
-    made.chains[name] = _port_chain(port, backends, sticky=service.sticky)
+    service_frontends.balanced[frontend] = backends
+    service_frontends.chains[name] = _port_chain(port, backends, sticky=service.sticky)
     if port.protocol == "udp":
-        made.udp_targets[frontend] = port.target
+        service_frontends.udp_targets[frontend] = port.target
 
 
 def _backends(topology: Topology, serving: Iterable[Placed], network: str) -> Backends:

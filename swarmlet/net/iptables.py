@@ -46,15 +46,21 @@ async def look(commands: Commands) -> Chains:
     return judge(rules_by_chain)
 
 
-def judge(held: dict[str, list[str]]) -> Chains:
+def judge(rules_by_chain: dict[str, list[str]]) -> Chains:
     """What the rules of these chains mean for us."""
     installed = {
-        chain for chain, rules in held.items() if f"-A {_name(chain)} {_rule(chain)}" in rules
+        chain
+        for chain, rules in rules_by_chain.items()
+        if f"-A {_name(chain)} {_rule(chain)}" in rules
     }
     return Chains(
         accept=frozenset(installed),
-        accept_chain=next((c for c in ACCEPT_CHAINS if c in held and _decides(c, held[c])), ""),
-        guarded=frozenset(c for c in (INPUT_CHAIN, RAW_CHAIN) if _refuses(c, held.get(c, []))),
+        accept_chain=next(
+            (c for c in ACCEPT_CHAINS if c in rules_by_chain and _decides(c, rules_by_chain[c])), ""
+        ),
+        guarded=frozenset(
+            c for c in (INPUT_CHAIN, RAW_CHAIN) if _refuses(c, rules_by_chain.get(c, []))
+        ),
     )
 
 

@@ -24,13 +24,13 @@ class Journal:
         self.engine_rules_gone = False
         self._problems: frozenset[str] = frozenset()
 
-    def repaired(self, found: Sequence[str]) -> None:
+    def repaired(self, differences: Sequence[str]) -> None:
         """Name what others changed."""
-        self.repairs += len(found)
-        for difference in found[:NAMED]:
+        self.repairs += len(differences)
+        for difference in differences[:NAMED]:
             log.warning("forwarding-repaired", difference=difference)
-        if len(found) > NAMED:
-            log.warning("forwarding-repaired", more=len(found) - NAMED)
+        if len(differences) > NAMED:
+            log.warning("forwarding-repaired", more=len(differences) - NAMED)
 
     def left_out(self, problems: Iterable[str]) -> None:
         """Say what the plan leaves out."""
@@ -46,12 +46,12 @@ class Journal:
             log.error("forwarding-failed", reason=exc.message)
         self.failure = exc.message
 
-    def engine_chain(self, before: str, now: str) -> None:
+    def engine_chain(self, before: str, chain: str) -> None:
         """Say that a foreign flush took the engine's rules along: ours come back by us.
 
         The chains, before and now, where forwarded packets must be accepted.
         """
-        if now == ENGINE_CHAIN:
+        if chain == ENGINE_CHAIN:
             self.engine_rules_gone = False
         elif before == ENGINE_CHAIN:
             self.engine_rules_gone = True

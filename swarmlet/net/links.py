@@ -101,47 +101,50 @@ class Changes(msgspec.Struct, frozen=True, kw_only=True):
     no_accept: list[str] = msgspec.field(default_factory=list[str])
 
 
-def changes(have: Links, want: Links) -> Changes:
-    """Everything that must be done to get from ``have`` to ``want``."""
-    if have is want or have == want:
+def changes(actual: Links, desired: Links) -> Changes:
+    """Everything that must be done to get from ``actual`` to ``desired``."""
+    if actual is desired or actual == desired:
         return Changes()
-    tunnels, have = _tunnels(have, want)
+    tunnels, actual = _tunnels(actual, desired)
     ip: list[str] = []
-    for name, device in want.devices.items():
-        commands, have = _device(name, have, device)
+    for name, device in desired.devices.items():
+        commands, actual = _device(name, actual, device)
         ip += commands
-    ip += [f"address replace {address}" for address in want.addresses - have.addresses]
+    ip += [f"address replace {address}" for address in desired.addresses - actual.addresses]
     ip += [
         f"neigh replace {address} lladdr {mac} dev {device} nud permanent"
-        for key, mac in _new(have.neighbours, want.neighbours)
+        for key, mac in _new(actual.neighbours, desired.neighbours)
         for address, device in (key.split(" dev "),)
     ]
     ip += [
         f"route replace {dst} {nexthop} proto {PROTOCOL}"
-        for dst, nexthop in _new(have.routes, want.routes)
+        for dst, nexthop in _new(actual.routes, desired.routes)
     ]
     # From the last: the first one's "goto" needs its target.
-    for rule, action in sorted(_new(have.rules, want.rules), key=_preference, reverse=True):
-        ip += [_no_rule(rule, have.rules[rule])] if rule in have.rules else []
+    for rule, action in sorted(_new(actual.rules, desired.rules), key=_preference, reverse=True):
+        ip += [_no_rule(rule, actual.rules[rule])] if rule in actual.rules else []
         ip.append(f"rule add pref {rule} {action} protocol {PROTOCOL}")
-    ip += [f"link set {port} type bridge_slave hairpin on" for port in want.hairpin - have.hairpin]
-    retained = [key for key in have.fdb if _device_of(key) in want.devices]
+    ip += [
+        f"link set {port} type bridge_slave hairpin on" for port in desired.hairpin - actual.hairpin
+    ]
+    retained = [key for key in actual.fdb if _device_of(key) in desired.devices]
     return Changes(
         tunnels=tunnels,
         ip=ip,
         bridge=[
-            f"fdb replace {key} dst {host} self permanent" for key, host in _new(have.fdb, want.fdb)
+            f"fdb replace {key} dst {host} self permanent"
+            for key, host in _new(actual.fdb, desired.fdb)
         ]
-        + [f"fdb del {key} self" for key in retained if key not in want.fdb],
-        sysctls=dict(_new(have.sysctls, want.sysctls)),
-        accept=sorted(want.accept - have.accept),
-        removals=_removals(have, want),
+        + [f"fdb del {key} self" for key in retained if key not in desired.fdb],
+        sysctls=dict(_new(actual.sysctls, desired.sysctls)),
+        accept=sorted(desired.accept - actual.accept),
+        removals=_removals(actual, desired),
         gone_tunnels=[
             TunnelChange(name=name, wanted=None, exists=True)
-            for name in have.tunnels
-            if name not in want.tunnels
+            for name in actual.tunnels
+            if name not in desired.tunnels
         ],
-        no_accept=sorted(have.accept - want.accept),
+        no_accept=sorted(actual.accept - desired.accept),
     )
 
 
@@ -149,58 +152,60 @@ def _preference(rule: tuple[str, str]) -> int:
     return int(rule[0].split()[0])
 
 
-def _no_rule(rule: str, to: str) -> str:
+def _no_rule(rule: str, action: str) -> str:
     # All of it: by its preference alone somebody else's might be meant.
-    return f"rule del pref {rule} {to} protocol {PROTOCOL}"
+    return f"rule del pref {rule} {action} protocol {PROTOCOL}"
 
 
-def _removals(have: Links, want: Links) -> list[str]:
-    lines = [f"route del {dst} proto {PROTOCOL}" for dst in have.routes if dst not in want.routes]
+def _removals(actual: Links, desired: Links) -> list[str]:
+    lines = [
+        f"route del {dst} proto {PROTOCOL}" for dst in actual.routes if dst not in desired.routes
+    ]
     # From the first: once the skip is gone, nothing points at its target.
     lines += [
         _no_rule(rule, action)
-        for rule, action in sorted(have.rules.items(), key=_preference)
-        if rule not in want.rules
+        for rule, action in sorted(actual.rules.items(), key=_preference)
+        if rule not in desired.rules
     ]
-    lines += [f"link del {name}" for name in have.devices if name not in want.devices]
+    lines += [f"link del {name}" for name in actual.devices if name not in desired.devices]
     # With a device everything goes that is on it.
-    retained = want.devices.keys() | want.tunnels.keys()
+    retained = desired.devices.keys() | desired.tunnels.keys()
     lines += [
         f"neigh del {key}"
-        for key in have.neighbours
-        if key not in want.neighbours and _device_of(key) in retained
+        for key in actual.neighbours
+        if key not in desired.neighbours and _device_of(key) in retained
     ]
     lines += [
         f"address del {address}"
-        for address in have.addresses - want.addresses
+        for address in actual.addresses - desired.addresses
         if _device_of(address) in retained
     ]
     return lines
 
 
-def _device(name: str, have: Links, should: Vxlan) -> tuple[list[str], Links]:
-    """Commands for a VXLAN device, and what is left of ``have`` after them."""
-    existing = have.devices.get(name)
-    if existing == should:
-        return [], have
+def _device(name: str, actual: Links, desired: Vxlan) -> tuple[list[str], Links]:
+    """Commands for a VXLAN device, and what is left of ``actual`` after them."""
+    existing = actual.devices.get(name)
+    if existing == desired:
+        return [], actual
     # A device's identity cannot be changed; a new one starts with nothing. A new hardware address
     # takes all neighbours along, and an old number's address may be another node's by now.
-    if existing is not None and replace(existing, mtu=should.mtu, up=True) == should:
-        return [f"link set {name} mtu {should.mtu} up"], have
-    kind = f"type vxlan id {should.vni} dstport {should.port} nolearning ttl 64"
-    kind += f" local {should.local}" if should.local else ""
+    if existing is not None and replace(existing, mtu=desired.mtu, up=True) == desired:
+        return [f"link set {name} mtu {desired.mtu} up"], actual
+    kind = f"type vxlan id {desired.vni} dstport {desired.port} nolearning ttl 64"
+    kind += f" local {desired.local}" if desired.local else ""
     return [
         *([f"link del {name}"] if existing else []),
-        f"link add {name} address {should.mac} mtu {should.mtu} {kind}",
+        f"link add {name} address {desired.mac} mtu {desired.mtu} {kind}",
         f"link set {name} up",
-    ], without(have, name)
+    ], without(actual, name)
 
 
-def _tunnels(have: Links, want: Links) -> tuple[list[TunnelChange], Links]:
-    """Changes of tunnels that shall be, and what is left of ``have`` after them."""
+def _tunnels(actual: Links, desired: Links) -> tuple[list[TunnelChange], Links]:
+    """Changes of tunnels that shall be, and what is left of ``actual`` after them."""
     changed: list[TunnelChange] = []
-    for name, tunnel in want.tunnels.items():
-        existing = have.tunnels.get(name)
+    for name, tunnel in desired.tunnels.items():
+        existing = actual.tunnels.get(name)
         if existing == tunnel:
             continue
         recreate = (
@@ -208,7 +213,7 @@ def _tunnels(have: Links, want: Links) -> tuple[list[TunnelChange], Links]:
             or replace(existing, mtu=tunnel.mtu, up=True, peers=tunnel.peers) != tunnel
         )
         if recreate:
-            have = without(have, name)
+            actual = without(actual, name)
         old_peers = {} if existing is None or recreate else existing.peers
         changed.append(
             TunnelChange(
@@ -220,7 +225,7 @@ def _tunnels(have: Links, want: Links) -> tuple[list[TunnelChange], Links]:
                 gone=tuple(key for key in old_peers if key not in tunnel.peers),
             )
         )
-    return changed, have
+    return changed, actual
 
 
 def without(links: Links, device: str) -> Links:
@@ -239,5 +244,5 @@ def _device_of(key: str) -> str:
     return key.rpartition(" dev ")[2]
 
 
-def _new(have: Mapping[K, str], want: Mapping[K, str]) -> list[tuple[K, str]]:
-    return [(key, value) for key, value in want.items() if have.get(key) != value]
+def _new(actual: Mapping[K, str], desired: Mapping[K, str]) -> list[tuple[K, str]]:
+    return [(key, value) for key, value in desired.items() if actual.get(key) != value]

@@ -88,12 +88,14 @@ def live(addresses: Mapping[str, str]) -> dict[str, Elements]:
     return {"live": Elements("type ipv4_addr", addresses)}
 
 
-def frontend_maps(found: Frontends) -> dict[str, Elements]:
+def frontend_maps(frontends: Frontends) -> dict[str, Elements]:
     """Which chain each virtual address and port goes to."""
     return {
-        "vips": Elements("type ipv4_addr : verdict", found.vips),
-        "pub": Elements("type inet_proto . inet_service : verdict", found.ports),
-        "pub_at": Elements("type ipv4_addr . inet_proto . inet_service : verdict", found.ports_at),
+        "vips": Elements("type ipv4_addr : verdict", frontends.vips),
+        "pub": Elements("type inet_proto . inet_service : verdict", frontends.ports),
+        "pub_at": Elements(
+            "type ipv4_addr . inet_proto . inet_service : verdict", frontends.ports_at
+        ),
     }
 
 

@@ -127,19 +127,19 @@ class Names:
         networks = [n for n, subnet in self._subnets.items() if number in subnet]
         return self._asker(networks, ()) if networks else None
 
-    def answer(self, asker: Asker, name: str, rtype: int) -> Answer:
+    def answer(self, client: Asker, name: str, rtype: int) -> Answer:
         """Look ``name`` up, in any case of letters and without its final dot."""
         name = name.lower()
-        entry = self._find(asker, name)
+        entry = self._find(client, name)
         if entry is not None:
             if rtype in (A, ANY) and entry.addresses:
                 return Answer(Kind.ADDRESSES, entry.addresses, ttl=entry.ttl)
             return _EMPTY
         if rtype in (PTR, ANY) and (address := _reversed(name)):
-            pointer = self._pointer(asker, address)
+            pointer = self._pointer(client, address)
             if pointer is not None:
                 return pointer
-        return _CLOSED if asker.closed else _FOREIGN
+        return _CLOSED if client.closed else _FOREIGN
 
     def _asker(self, networks: Iterable[str], nameservers: tuple[str, ...]) -> Asker:
         zone_ids = tuple(n for n in networks if n in self._zones)
@@ -150,10 +150,10 @@ class Names:
             closed=bool(zone_ids) and all(self._networks[n].internal for n in zone_ids),
         )
 
-    def _find(self, asker: Asker, name: str) -> "_Entry | None":
+    def _find(self, client: Asker, name: str) -> "_Entry | None":
         """The first network whose entry has addresses, else any entry."""
         fallback = None
-        for label, networks in self._readings(asker, name):
+        for label, networks in self._readings(client, name):
             for network_id in networks:
                 entry = self._zones[network_id].get(label)
                 if entry is not None:
@@ -162,19 +162,19 @@ class Names:
                     fallback = entry
         return fallback
 
-    def _readings(self, asker: Asker, name: str) -> Iterator[tuple[str, Sequence[str]]]:
+    def _readings(self, client: Asker, name: str) -> Iterator[tuple[str, Sequence[str]]]:
         """``a.b.c`` may be a name, ``a.b`` in network ``c``, or ``a`` in network ``b.c``."""
-        yield name, asker.networks
+        yield name, client.networks
         dot = name.rfind(".")
         while dot > 0:
             suffix = name[dot + 1 :]
-            networks = [n for n in asker.networks if self._networks[n].name.lower() == suffix]
+            networks = [n for n in client.networks if self._networks[n].name.lower() == suffix]
             if networks:
                 yield name[:dot], networks
             dot = name.rfind(".", 0, dot)
 
-    def _pointer(self, asker: Asker, address: str) -> Answer | None:
-        for network_id in asker.networks:
+    def _pointer(self, client: Asker, address: str) -> Answer | None:
+        for network_id in client.networks:
             name = self._pointers[network_id].get(address)
             if name is not None:
                 full = f"{name}.{self._networks[network_id].name}"

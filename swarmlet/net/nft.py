@@ -42,8 +42,8 @@ class Nft(Protocol):
         """Do all of ``script``, or nothing of it and raise :class:`ForwardingFailed`."""
         ...
 
-    async def listing(self, what: str) -> bytes | None:
-        """List ``what`` ("table ip swarmlet") as JSON; None if there is none."""
+    async def listing(self, subject: str) -> bytes | None:
+        """List ``subject`` ("table ip swarmlet") as JSON; None if there is none."""
         ...
 
 
@@ -71,18 +71,18 @@ class Direct:
         else:
             await trio.to_thread.run_sync(self._run, batch, limiter=self._commands.limiter)
 
-    async def listing(self, what: str) -> bytes | None:
+    async def listing(self, subject: str) -> bytes | None:
         """List something as JSON; None if there is none."""
-        return await self._other.listing(what)
+        return await self._other.listing(subject)
 
-    def _run(self, usual: bytes) -> None:
+    def _run(self, batch: bytes) -> None:
         self._commands.note_thread()
         try:
             if self._socket is None:
                 # Made here: in the network namespace of the thread.
                 self._socket = _nftables()
-            self._socket.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, 2 * len(usual))
-            self._socket.send(usual)
+            self._socket.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, 2 * len(batch))
+            self._socket.send(batch)
             refusals = _refusals(self._socket)
         except OSError as exc:
             if self._socket is not None:
@@ -122,9 +122,9 @@ class LibNft:
         """Do all of ``script``, or nothing of it."""
         await trio.to_thread.run_sync(self._run, script, limiter=self._commands.limiter)
 
-    async def listing(self, what: str) -> bytes | None:
+    async def listing(self, subject: str) -> bytes | None:
         """List something as JSON; None if there is none."""
-        command = f"list {what}"
+        command = f"list {subject}"
         run = functools.partial(self._run, command, flags=_OUTPUT_JSON)
         try:
             return await trio.to_thread.run_sync(run, limiter=self._commands.limiter)
@@ -173,9 +173,9 @@ class NftProgram:
         """Do all of ``script``, or nothing of it."""
         await self._commands.must("nft", "-f", "-", stdin=script)
 
-    async def listing(self, what: str) -> bytes | None:
+    async def listing(self, subject: str) -> bytes | None:
         """List something as JSON; None if there is none."""
-        output = await self._commands.run("nft", "-j", "list", *what.split())
+        output = await self._commands.run("nft", "-j", "list", *subject.split())
         if output.status == 0:
             return output.stdout
         error = output.stderr.decode(errors="replace")

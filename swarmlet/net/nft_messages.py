@@ -70,15 +70,17 @@ class _Table(NamedTuple):
     family: str
     name: str
 
-    def message(self, kind: int, flags: int, *said: bytes) -> bytes:
+    def message(self, kind: int, flags: int, *attrs: bytes) -> bytes:
         body = struct.pack("!BBH", _FAMILIES[self.family], 0, 0) + _text(1, self.name)
-        return _message(_NFTABLES << 8 | kind, flags, body + b"".join(said))
+        return _message(_NFTABLES << 8 | kind, flags, body + b"".join(attrs))
 
-    def elements(self, kind: int, flags: int, of: bytes, found: Iterable[bytes]) -> Iterator[bytes]:
-        """Messages about elements of a set, which the attributes ``of`` name."""
-        rest = iter(found)
+    def elements(
+        self, kind: int, flags: int, set_attrs: bytes, encoded: Iterable[bytes]
+    ) -> Iterator[bytes]:
+        """Messages about elements of a set, which the attributes ``set_attrs`` name."""
+        rest = iter(encoded)
         while chunk := b"".join(islice(rest, _AT_ONCE)):
-            yield self.message(kind, flags, of, attribute(3, chunk, nested=True))
+            yield self.message(kind, flags, set_attrs, attribute(3, chunk, nested=True))
 
 
 def transaction(script: str) -> bytes | None:
@@ -129,14 +131,14 @@ def _listed(braced: str) -> list[str]:
     return braced.removeprefix("{ ").removesuffix(" }").split(", ")
 
 
-def _element(key: str, to: str = "") -> bytes:
+def _element(key: str, target: str = "") -> bytes:
     """An element of a set, or of a map to chains."""
     value = _value(key)
-    if not to:
+    if not target:
         return _heads(len(value)) + value
-    word, _, chain = to.partition(" ")
+    word, _, chain = target.partition(" ")
     if word != "goto":
-        raise _Unusual(to)
+        raise _Unusual(target)
     verdict = attribute(2, _GOTO + _text(2, chain), nested=True)
     payload = attribute(1, attribute(1, value), nested=True) + attribute(2, verdict, nested=True)
     return attribute(1, payload, nested=True)
@@ -175,7 +177,7 @@ def _bare(text: str) -> bytes:
 # --- rules --------------------------------------------------------------------------------------
 
 
-def _rule(where: _Table, chain: str, text: str, number: int) -> Iterator[bytes]:
+def _rule(table: _Table, chain: str, text: str, number: int) -> Iterator[bytes]:
     """A rule, and before it the map that is its own; ``number`` is the map's in this transaction.
 
     Values are in registers: the first one, of 16 bytes, has number 1, and its second four bytes 9.
@@ -192,14 +194,14 @@ def _rule(where: _Table, chain: str, text: str, number: int) -> Iterator[bytes]:
             steps += _redirect(address, match["port"])
         else:
             ranges = _RANGE.findall(match["map"])
-            yield from _ranges(where, number, ranges)
+            yield from _ranges(table, number, ranges)
             steps += _choice(match["among"], match["slots"], match["seed"])
             steps += (
                 _step("byteorder", (1, 1), (2, 1), (3, 1), (4, 4), (5, 4)),
                 _step("lookup", (2, 1), (3, 1), (1, _ANY_MAP), (4, number)),
                 _step("nat", (1, 1), (2, 2), (3, 1), *(((5, 9),) if ranges[0][3] else ())),
             )
-    yield where.message(
+    yield table.message(
         _NEW_RULE,
         _CREATE | _APPEND,
         _text(2, chain),
@@ -237,10 +239,10 @@ def _redirect(address: str, port: str | None) -> tuple[bytes, ...]:
     )
 
 
-def _choice(among: str | None, slots: str | None, seed: str | None) -> tuple[bytes, ...]:
+def _choice(modulus: str | None, slots: str | None, seed: str | None) -> tuple[bytes, ...]:
     """A number: random, or by the client's address."""
-    if among:
-        return (_step("numgen", (1, 1), (2, int(among)), (3, 1), (4, 0)),)
+    if modulus:
+        return (_step("numgen", (1, 1), (2, int(modulus)), (3, 1), (4, 0)),)
     return (
         _step("payload", (1, 2), (2, 1), (3, 12), (4, 4)),
         _step(
@@ -257,38 +259,39 @@ def _choice(among: str | None, slots: str | None, seed: str | None) -> tuple[byt
 
 
 @lru_cache(maxsize=4096)
-def _step(name: str, *said: tuple[int, int | bytes]) -> bytes:
+def _step(name: str, *attrs: tuple[int, int | bytes]) -> bytes:
     """One expression of a rule, with its attributes: numbers, names, or nested ones."""
     body = b"".join(
         attribute(kind, struct.pack("!I", value))
         if isinstance(value, int)
         else attribute(kind, value, nested=value is not _ANY_MAP)
-        for kind, value in said
+        for kind, value in attrs
     )
     return attribute(1, _text(1, name) + attribute(2, body, nested=True), nested=True)
 
 
-def _ranges(where: _Table, number: int, to: list[tuple[str, str, str, str]]) -> Iterator[bytes]:
+def _ranges(table: _Table, number: int, ranges: list[tuple[str, str, str, str]]) -> Iterator[bytes]:
     """The map of a rule: numbers from 0 on, without a gap, to addresses."""
-    has_ports = bool(to[0][3])
+    has_ports = bool(ranges[0][3])
     holds = (_ADDRESS_AND_PORT, 8) if has_ports else (_ADDRESS, 4)
     # How libnftables shall list it: its own notes of byte orders.
     notes = struct.pack("=BBIBBIBBI", 0, 4, 1, 1, 4, 0 if has_ports else 2, 6, 4, 0)
     ident = _number(4, number)
-    yield where.message(
+    yield table.message(
         _NEW_SET,
         _CREATE,
         attribute(2, _ANY_MAP),
         *map(_number, (3, 4, 5, 6, 7, 10), (_RANGES, _INTEGER, 4, *holds, number)),
-        attribute(9, _number(1, 2 * len(to)), nested=True),
+        attribute(9, _number(1, 2 * len(ranges)), nested=True),
         attribute(13, notes),
     )
-    end = int(to[-1][1] or to[-1][0]) + 1
+    end = int(ranges[-1][1] or ranges[-1][0]) + 1
     elements = [
-        attribute(1, _from(int(first)) + _to(*backend), nested=True) for first, _, *backend in to
+        attribute(1, _from(int(first)) + _to(*backend), nested=True)
+        for first, _, *backend in ranges
     ]
     elements.append(attribute(1, _number(3, 1) + _from(end), nested=True))
-    yield from where.elements(_NEW_ELEMENTS, _CREATE, attribute(2, _ANY_MAP) + ident, elements)
+    yield from table.elements(_NEW_ELEMENTS, _CREATE, attribute(2, _ANY_MAP) + ident, elements)
 
 
 @lru_cache(maxsize=4096)

@@ -38,12 +38,12 @@ class Owners:
         return replace(facts, ports=ports)
 
     def meet(
-        self, ports: Mapping[str, Port], guests: Iterable[tuple[int, Mapping[str, Owner]]]
+        self, ports: Mapping[str, Port], namespaces: Iterable[tuple[int, Mapping[str, Owner]]]
     ) -> bool:
         """Take in guests, by the numbers of their namespaces; says whether a port's was missing."""
         owner_by_link = {
             (number, bridge): owner
-            for number, owners in guests
+            for number, owners in namespaces
             if number != UNKNOWN
             for bridge, owner in owners.items()
         }

@@ -75,9 +75,12 @@ def parts(topology: Topology, tables: Tables, before: Parts) -> Parts:
     return replace(new_parts, tables=tables, disputes=tuple(disputes))
 
 
-def _made(topology: Topology, tables: Tables, known: Parts) -> Parts:
-    """The parts, of which some are ``known``. Of those that claim the same, the last one has it."""
-    by_service, touched = dict(known.each), _touched(known.tables, tables)
+def _made(topology: Topology, tables: Tables, cached: Parts) -> Parts:
+    """The parts, of which some are ``cached``.
+
+    Of those that claim the same, the last one has it.
+    """
+    by_service, touched = dict(cached.each), _touched(cached.tables, tables)
     removed: list[Part] = []
     added: list[Part] = []
     # The first one by its identifier comes last.
@@ -92,7 +95,7 @@ def _made(topology: Topology, tables: Tables, known: Parts) -> Parts:
             by_service[key] = _part(topology, tables.services.get(key), tasks, tables.halted)
             added.append(by_service[key])
     merged = (
-        _exchanged(known.whole, removed, added, by_service.values()) if touched else known.whole
+        _exchanged(cached.whole, removed, added, by_service.values()) if touched else cached.whole
     )
     return Parts(topology=topology, tables=tables, each=by_service, whole=merged)
 
@@ -123,15 +126,15 @@ def _key(task: TaskRecord) -> str:
 
 
 def _exchanged(
-    whole: Part, gone: Sequence[Part], come: Sequence[Part], each: Collection[Part]
+    merged: Part, removed: Sequence[Part], added: Sequence[Part], all_parts: Collection[Part]
 ) -> Part:
-    """The whole of ``each``: it was ``whole`` when some of them were others."""
+    """The whole of ``all_parts``: it was ``merged`` when some of them were others."""
 
-    def maps(of: Callable[[Part], dict[str, V]]) -> dict[str, V]:
-        previous, current = _merged(map(of, gone)), _merged(map(of, come))
+    def maps(field_of: Callable[[Part], dict[str, V]]) -> dict[str, V]:
+        previous, current = _merged(map(field_of, removed)), _merged(map(field_of, added))
         if previous == current:
-            return of(whole)
-        entries = of(whole).copy()
+            return field_of(merged)
+        entries = field_of(merged).copy()
         for key in previous:
             del entries[key]
         entries.update(current)
@@ -142,7 +145,7 @@ def _exchanged(
         local=maps(lambda part: part.local),
         live=maps(lambda part: part.live),
         routes=maps(lambda part: part.routes),
-        sealed=frozenset[int]().union(*(part.sealed for part in each)),
+        sealed=frozenset[int]().union(*(part.sealed for part in all_parts)),
         frontends=Frontends(
             balanced=maps(lambda part: part.frontends.balanced),
             chains=maps(lambda part: part.frontends.chains),
@@ -150,9 +153,9 @@ def _exchanged(
             ports=maps(lambda part: part.frontends.ports),
             ports_at=maps(lambda part: part.frontends.ports_at),
             udp_targets=maps(lambda part: part.frontends.udp_targets),
-            problems=sorted(text for part in each for text in part.frontends.problems),
+            problems=sorted(text for part in all_parts for text in part.frontends.problems),
         ),
-        claims=whole.claims + sum(p.claims for p in come) - sum(p.claims for p in gone),
+        claims=merged.claims + sum(p.claims for p in added) - sum(p.claims for p in removed),
     )
 
 

@@ -114,8 +114,8 @@ class _Pinger:
                     self._full[address].set()
 
 
-def _note(found: dict[str, Passage], address: str, *, full: bool) -> None:
+def _note(results: dict[str, Passage], address: str, *, full: bool) -> None:
     if full:
-        found[address] = Passage.WELL
-    elif found[address] is Passage.NONE:
-        found[address] = Passage.SMALL
+        results[address] = Passage.WELL
+    elif results[address] is Passage.NONE:
+        results[address] = Passage.SMALL

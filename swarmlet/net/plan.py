@@ -119,7 +119,7 @@ def plan(tables: Tables, host: HostFacts, before: Plan = _NO_PLAN) -> Plan:
 def _frame(basis: Basis) -> Frame:
     topology, control_port, host, local, sealed = basis
     bridges = {n: bridge_of(topology.networks[n], host.underlay_mtu) for n in _joined(local)}
-    encrypted = tunnels.links(topology, host.underlay_mtu, needed=sealed)
+    encrypted = tunnels.links(topology, host.underlay_mtu, required=sealed)
     return Frame(
         basis=basis,
         links=links(topology, host, bridges.values(), encrypted),

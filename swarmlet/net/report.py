@@ -130,35 +130,39 @@ def _missing_bridges(plan: Plan, observed: Observed) -> Iterator[str]:
             yield f"bridge {bridge.name} (network {network}) is missing"
 
 
-def _link_differences(want: Links, observed: Observed, names: Mapping[str, str]) -> Iterator[str]:
+def _link_differences(
+    desired: Links, observed: Observed, names: Mapping[str, str]
+) -> Iterator[str]:
     actual = observed.links
-    yield from _devices(actual.devices, want.devices)
-    yield from _devices(*map(_bare, (actual.tunnels, want.tunnels)))
-    for name in want.tunnels.keys() & actual.tunnels.keys():
-        peers = _peers(actual.tunnels[name]), _peers(want.tunnels[name])
+    yield from _devices(actual.devices, desired.devices)
+    yield from _devices(*map(_bare, (actual.tunnels, desired.tunnels)))
+    for name in desired.tunnels.keys() & actual.tunnels.keys():
+        peers = _peers(actual.tunnels[name]), _peers(desired.tunnels[name])
         yield from _unequal(f"peer of {name}", *peers, names=names)
-    yield from _odd("address", actual.addresses, want.addresses)
-    yield from _unequal("fdb entry", actual.fdb, want.fdb, names)
-    yield from _unequal("neighbour", actual.neighbours, want.neighbours, names)
-    yield from _unequal("rule", actual.rules, want.rules, names)
-    yield from _unequal("route", actual.routes, want.routes, names)
+    yield from _odd("address", actual.addresses, desired.addresses)
+    yield from _unequal("fdb entry", actual.fdb, desired.fdb, names)
+    yield from _unequal("neighbour", actual.neighbours, desired.neighbours, names)
+    yield from _unequal("rule", actual.rules, desired.rules, names)
+    yield from _unequal("route", actual.routes, desired.routes, names)
     # A setting that does not exist is that of a device which is missing, and named as such.
-    desired_sysctls = {key: value for key, value in want.sysctls.items() if key in actual.sysctls}
+    desired_sysctls = {
+        key: value for key, value in desired.sysctls.items() if key in actual.sysctls
+    }
     yield from _unequal("setting", actual.sysctls, desired_sysctls, names, extra=False)
-    yield from _odd("accepting rule in iptables chain", actual.accept, want.accept)
-    yield from (f"port {port} has no hairpin" for port in sorted(want.hairpin - actual.hairpin))
+    yield from _odd("accepting rule in iptables chain", actual.accept, desired.accept)
+    yield from (f"port {port} has no hairpin" for port in sorted(desired.hairpin - actual.hairpin))
 
 
 def _devices(
-    have: Mapping[str, msgspec.Struct], want: Mapping[str, msgspec.Struct]
+    actual: Mapping[str, msgspec.Struct], desired: Mapping[str, msgspec.Struct]
 ) -> Iterator[str]:
-    for name in sorted(have.keys() | want.keys()):
-        if name not in want:
+    for name in sorted(actual.keys() | desired.keys()):
+        if name not in desired:
             yield f"device {name} should not be there"
-        elif name not in have:
+        elif name not in actual:
             yield f"device {name} is missing"
-        elif have[name] != want[name]:
-            yield f"device {name} differs: {_unlike(have[name], want[name])}"
+        elif actual[name] != desired[name]:
+            yield f"device {name} differs: {_unlike(actual[name], desired[name])}"
 
 
 def _bare(tunnels: Mapping[str, Tunnel]) -> dict[str, Tunnel]:
@@ -171,13 +175,13 @@ def _peers(tunnel: Tunnel) -> dict[str, str]:
 
 
 def _rule_differences(
-    plan: Plan, seen: Mapping[str, Seen], names: Mapping[str, str]
+    plan: Plan, listings: Mapping[str, Seen], names: Mapping[str, str]
 ) -> Iterator[str]:
     for key, table in plan.rules.items():
-        if key not in seen:
+        if key not in listings:
             yield f"nft table {table.ref} is missing"
             continue
-        actual, desired = seen[key], expected(table)
+        actual, desired = listings[key], expected(table)
         yield from _odd(f"nft {key} set", frozenset(actual.sets), frozenset(desired.sets))
         yield from _odd(f"nft {key} chain", frozenset(actual.chains), frozenset(desired.chains))
         for name in desired.sets.keys() & actual.sets.keys():
@@ -190,33 +194,33 @@ def _rule_differences(
                 yield f"nft {key} chain {name}: its hook was changed"
 
 
-def _unlike(have: msgspec.Struct, want: msgspec.Struct) -> str:
+def _unlike(actual: msgspec.Struct, desired: msgspec.Struct) -> str:
     pairs = zip(
-        msgspec.structs.asdict(have).items(), msgspec.structs.asdict(want).items(), strict=True
+        msgspec.structs.asdict(actual).items(), msgspec.structs.asdict(desired).items(), strict=True
     )
     return ", ".join(f"{k} is {a}, not {b}" for (k, a), (_, b) in pairs if a != b)
 
 
-def _odd(what: str, have: frozenset[str], want: frozenset[str]) -> Iterator[str]:
-    yield from (f"{what} {item} is missing" for item in sorted(want - have))
-    yield from (f"{what} {item} should not be there" for item in sorted(have - want))
+def _odd(kind: str, actual: frozenset[str], desired: frozenset[str]) -> Iterator[str]:
+    yield from (f"{kind} {item} is missing" for item in sorted(desired - actual))
+    yield from (f"{kind} {item} should not be there" for item in sorted(actual - desired))
 
 
 def _unequal(
-    what: str,
-    have: Mapping[str, str],
-    want: Mapping[str, str],
+    kind: str,
+    actual: Mapping[str, str],
+    desired: Mapping[str, str],
     names: Mapping[str, str],
     *,
     extra: bool = True,
 ) -> Iterator[str]:
-    for key in sorted(want.keys() - have.keys()):
-        yield f"{what} {key}{_of(names, key)} is missing"
-    for key in sorted(have.keys() - want.keys()) if extra else ():
-        yield f"{what} {key}{_of(names, key)} should not be there"
-    for key in sorted(want.keys() & have.keys()):
-        if want[key] != have[key]:
-            yield f"{what} {key}{_of(names, key)} is {have[key] or 'empty'}, not {want[key]}"
+    for key in sorted(desired.keys() - actual.keys()):
+        yield f"{kind} {key}{_of(names, key)} is missing"
+    for key in sorted(actual.keys() - desired.keys()) if extra else ():
+        yield f"{kind} {key}{_of(names, key)} should not be there"
+    for key in sorted(desired.keys() & actual.keys()):
+        if desired[key] != actual[key]:
+            yield f"{kind} {key}{_of(names, key)} is {actual[key] or 'empty'}, not {desired[key]}"
 
 
 def _of(names: Mapping[str, str], key: str) -> str:

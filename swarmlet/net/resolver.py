@@ -141,9 +141,9 @@ class Follower:
             await trio.sleep(LOOK_EVERY)
 
 
-async def _follow(follower: Follower, server: Server, own: "_Own | None") -> None:
+async def _follow(follower: Follower, server: Server, own_record: "_Own | None") -> None:
     """Use each new table, until another process is the resolver."""
-    while own is None or own.holds():
+    while own_record is None or own_record.holds():
         table = follower.look()
         if table is not None:
             server.use(table)

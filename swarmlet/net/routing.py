@@ -105,10 +105,12 @@ def ways(topology: Topology) -> dict[str, dict[int, str]]:
     return by_network
 
 
-def _ways(me: int, nodes: Iterable[int], place: Place, device: str) -> dict[int, str]:
-    source = node_address(me, place)
-    by_node = {n: f"via {node_address(n, place)} dev {device} onlink src {source}" for n in nodes}
-    return by_node | {me: ""}
+def _ways(own_number: int, nodes: Iterable[int], location: Place, device: str) -> dict[int, str]:
+    source = node_address(own_number, location)
+    by_node = {
+        n: f"via {node_address(n, location)} dev {device} onlink src {source}" for n in nodes
+    }
+    return by_node | {own_number: ""}
 
 
 def _policy(peers: Iterable[int]) -> dict[str, str]:

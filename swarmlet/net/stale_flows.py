@@ -113,8 +113,8 @@ class Ways:
                 return key
         return ""
 
-    def _is(self, address: str, wanted: Destination) -> bool:
-        return self._destination(address) is wanted
+    def _is(self, address: str, expected: Destination) -> bool:
+        return self._destination(address) is expected
 
 
 def _within(subnets: Iterable[str]) -> Callable[[str], bool]:

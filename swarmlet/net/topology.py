@@ -97,16 +97,16 @@ class Topology:
 
     def __init__(
         self,
-        me: int,
+        own_number: int,
         data_port: int,
         peers: Iterable[PeerRecord],
         networks: Iterable[NetworkRecord],
-        own: OwnTunnel | None,
+        own_tunnel: OwnTunnel | None,
         underlay_mtu: int = DEFAULT_MTU,
     ) -> None:
-        self.me = me
+        self.me = own_number
         self.data_port = data_port
-        self.own = own
+        self.own = own_tunnel
         self.underlay_mtu = underlay_mtu
         self.problems: list[str] = []
         self.peers = {
@@ -115,11 +115,11 @@ class Topology:
             if 0 < peer.number < 4096 and is_address(peer.addr)
         }
         #: Nodes that get new connections.
-        self.ready = frozenset(n for n in (me, *self.peers) if self.reach(n) is Reach.READY)
+        self.ready = frozenset(n for n in (own_number, *self.peers) if self.reach(n) is Reach.READY)
         self.networks = dict(self._usable(networks))
         #: Networks whose packets between nodes are encrypted, and nodes they can be exchanged with.
         self.encrypted = frozenset(n for n, network in self.networks.items() if network.encrypted)
-        self.keyed = dict(self._keyed(own)) if self.encrypted and own else {}
+        self.keyed = dict(self._keyed(own_tunnel)) if self.encrypted and own_tunnel else {}
 
     def _usable(self, networks: Iterable[NetworkRecord]) -> Iterator[tuple[str, NetworkRecord]]:
         accepted: list[tuple[ipaddress.IPv4Network, NetworkRecord]] = []
@@ -143,8 +143,8 @@ class Topology:
             accepted.append((subnet, network))
             yield network.id, network
 
-    def _keyed(self, own: OwnTunnel) -> Iterator[tuple[int, PeerRecord]]:
-        key_owners = {key: "this node" for key in own.keys.lanes if key}
+    def _keyed(self, own_tunnel: OwnTunnel) -> Iterator[tuple[int, PeerRecord]]:
+        key_owners = {key: "this node" for key in own_tunnel.keys.lanes if key}
         for number, peer in sorted(self.peers.items()):
             tunnel = peer.tunnel
             if number == self.me or tunnel is None or not tunnel.usable:

@@ -45,7 +45,7 @@ KEEPALIVE: Final = 20
 _NOWHERE: Final = f"unreachable {LANE_POOL}"
 
 
-def troubles(topology: Topology, no_tunnel: str, hosting: AbstractSet[int]) -> Iterator[str]:
+def troubles(topology: Topology, no_tunnel: str, hosting_nodes: AbstractSet[int]) -> Iterator[str]:
     """Why tasks of encrypted networks, on these nodes, are not reached: one sentence for each.
 
     ``no_tunnel`` says why this node has no keys, where it has none.
@@ -56,7 +56,7 @@ def troubles(topology: Topology, no_tunnel: str, hosting: AbstractSet[int]) -> I
         if no_tunnel:
             yield f"this node cannot reach other nodes in encrypted networks: {no_tunnel}"
         return
-    for number in sorted(hosting - {topology.me} - topology.keyed.keys()):
+    for number in sorted(hosting_nodes - {topology.me} - topology.keyed.keys()):
         peer = topology.peers.get(number)
         name = (peer.hostname or peer.id) if peer else str(number)
         yield (
@@ -65,15 +65,15 @@ def troubles(topology: Topology, no_tunnel: str, hosting: AbstractSet[int]) -> I
 
 
 @functools.lru_cache(maxsize=8)
-def links(topology: Topology, underlay_mtu: int, *, needed: bool) -> Links:
+def links(topology: Topology, underlay_mtu: int, *, required: bool) -> Links:
     """What is there for encrypted networks, beside their bridges.
 
-    ``needed``: packets of them may have to go to other nodes, or come from there.
+    ``required``: packets of them may have to go to other nodes, or come from there.
     """
     if not topology.encrypted:
         return Links()
     own_tunnel = topology.own
-    if own_tunnel is None or not needed:
+    if own_tunnel is None or not required:
         return Links(routes={_NOWHERE: ""})
     vtep = node_address(topology.me, Place.ENCRYPTED)
     vteps = {n: node_address(n, Place.ENCRYPTED) for n in topology.keyed}
@@ -118,13 +118,15 @@ def links(topology: Topology, underlay_mtu: int, *, needed: bool) -> Links:
     )
 
 
-def _tunnels(topology: Topology, underlay_mtu: int, own: OwnTunnel) -> Iterator[tuple[str, Tunnel]]:
+def _tunnels(
+    topology: Topology, underlay_mtu: int, own_tunnel: OwnTunnel
+) -> Iterator[tuple[str, Tunnel]]:
     """An interface for each lane of this node, which knows both lanes of the others."""
     ports = lane_ports(topology.data_port)
-    for lane, key in enumerate(own.keys.lanes):
+    for lane, key in enumerate(own_tunnel.keys.lanes):
         if not key:
             continue
-        is_active = own.warming or lane == own.keys.lane
+        is_active = own_tunnel.warming or lane == own_tunnel.keys.lane
         yield (
             LANE_DEVICES[lane],
             Tunnel(

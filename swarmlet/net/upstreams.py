@@ -66,14 +66,16 @@ class Upstreams:
         self._looked = -math.inf
         self._slow: dict[str, float] = {}
 
-    def choose(self, named: Iterable[str], ourselves: Iterable[str]) -> list[str]:
-        """The resolvers to ask for a task whose service names ``named``, the quick ones first.
+    def choose(self, configured: Iterable[str], own_addresses: Iterable[str]) -> list[str]:
+        """The resolvers to ask for a task whose service names ``configured``, the quick ones first.
 
-        Never ``ourselves``: that would go round. Nor a loopback address that a service names: it
-        means the container's own, and here it would be the node's.
+        Never ``own_addresses``: that would go round. Nor a loopback address that a service names:
+        it means the container's own, and here it would be the node's.
         """
-        excluded = set(ourselves)
-        usable = [a for a in named if _is_address(a) and a not in excluded and not _is_loopback(a)]
+        excluded = set(own_addresses)
+        usable = [
+            a for a in configured if _is_address(a) and a not in excluded and not _is_loopback(a)
+        ]
         if not usable:
             usable = [address for address in self._of_host() if address not in excluded]
         now = trio.current_time()

@@ -86,19 +86,19 @@ class News(enum.Flag):
     LINKS = enum.auto()
 
 
-async def watch_rules(tell: Callable[[News], None], *, ours: Callable[[int], bool]) -> None:
+async def watch_rules(notify: Callable[[News], None], *, is_own_pid: Callable[[int], bool]) -> None:
     """Tell of changes to our nft tables, and to the iptables chain that lets our packets pass."""
-    reader = RuleNews(ours)
+    reader = RuleNews(is_own_pid)
     with _listening(_NETLINK_NETFILTER, _GROUP_NFTABLES) as sock:
         while True:
             for datagram in await _datagrams(sock):
-                tell(reader.read(datagram) if datagram else News.RULES | News.LINKS)
+                notify(reader.read(datagram) if datagram else News.RULES | News.LINKS)
 
 
 async def watch_links(
-    tell: Callable[[News], None],
+    notify: Callable[[News], None],
     *,
-    ours: Callable[[int], bool],
+    is_own_pid: Callable[[int], bool],
     port: int,
     indexes: "Callable[[], Indexes]",
 ) -> None:
@@ -108,13 +108,13 @@ async def watch_links(
     (``forwarding``, ``rp_filter``, ``proxy_arp``), and not who changed them. What is asked for at
     the netlink ``port`` is not even heard: it may be a thousand routes.
     """
-    reader = LinkNews(ours, indexes)
+    reader = LinkNews(is_own_pid, indexes)
     with _listening(_NETLINK_ROUTE, *_ROUTE_GROUPS) as sock:
         _ignore(sock, port)
         while True:
             for datagram in await _datagrams(sock):
                 if not datagram or reader.read(datagram):
-                    tell(News.LINKS)
+                    notify(News.LINKS)
 
 
 def _listening(protocol: int, *groups: int) -> socket.socket:
@@ -164,8 +164,8 @@ async def _datagrams(sock: socket.socket) -> list[bytes]:
 class RuleNews:
     """Reads nftables messages. A transaction's last datagram says who made it."""
 
-    def __init__(self, ours: Callable[[int], bool]) -> None:
-        self._ours = ours
+    def __init__(self, is_own_pid: Callable[[int], bool]) -> None:
+        self._ours = is_own_pid
         self._said: list[bytes] = []
 
     def read(self, datagram: bytes) -> News:
@@ -199,8 +199,8 @@ class Indexes(NamedTuple):
 class LinkNews:
     """Reads rtnetlink messages."""
 
-    def __init__(self, ours: Callable[[int], bool], indexes: Callable[[], Indexes]) -> None:
-        self._ours = ours
+    def __init__(self, is_own_pid: Callable[[int], bool], indexes: Callable[[], Indexes]) -> None:
+        self._ours = is_own_pid
         self._indexes = indexes
 
     def read(self, datagram: bytes) -> bool:
@@ -234,10 +234,10 @@ class LinkNews:
         return relevant
 
 
-def _is_ours(said: dict[int, bytes], indexes: Indexes) -> bool:
+def _is_ours(attrs: dict[int, bytes], indexes: Indexes) -> bool:
     """Whether a link is a device of ours, a bridge of ours, or a port of one."""
-    name = _text(said.get(_IFLA_IFNAME, b""))
-    master = int.from_bytes(said.get(_IFLA_MASTER, b""), sys.byteorder)
+    name = _text(attrs.get(_IFLA_IFNAME, b""))
+    master = int.from_bytes(attrs.get(_IFLA_MASTER, b""), sys.byteorder)
     return name in OUR_DEVICES or name.startswith(BRIDGE_PREFIX) or master in indexes.bridges
 
 

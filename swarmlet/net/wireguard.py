@@ -126,7 +126,7 @@ class WireGuard:
         # Silent: with another LOG_LEVEL of ours it would hold our pipes for as long as it lives.
         argv = ("env", "LOG_LEVEL=silent", _PROGRAM, name)
         try:
-            output = await self._commands.run(*argv, patience=ANSWERS_WITHIN)
+            output = await self._commands.run(*argv, time_limit=ANSWERS_WITHIN)
         except ForwardingFailed as exc:
             raise TunnelFailed(name, exc.message) from exc
         if output.status:
@@ -163,7 +163,7 @@ class WireGuard:
     async def _wg(self, *words: str, stdin: str = "") -> str:
         command = " ".join(("wg", *words[:2]))
         try:
-            output = await self._commands.run("wg", *words, stdin=stdin, patience=ANSWERS_WITHIN)
+            output = await self._commands.run("wg", *words, stdin=stdin, time_limit=ANSWERS_WITHIN)
         except ForwardingFailed as exc:
             raise TunnelFailed(command, exc.message) from exc
         if output.status:

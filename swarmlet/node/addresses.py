@@ -177,20 +177,20 @@ def _of_interface(name: str, kind: str) -> str:
     return socket.inet_ntoa(answer[20:24])
 
 
-def managers(given: str) -> tuple[str, ...]:
+def managers(text: str) -> tuple[str, ...]:
     """``host[:port],…`` of the settings, each as ``host:port``. Raises InvalidInput."""
     try:
-        return tuple(join(*split(addr.strip())) for addr in given.split(",") if addr.strip())
+        return tuple(join(*split(addr.strip())) for addr in text.split(",") if addr.strip())
     except InvalidInput as exc:
         raise InvalidInput(f"managers: {exc.message}", advice=exc.advice) from exc
 
 
-def api_hosts(given: str) -> list[str]:
+def api_hosts(text: str) -> list[str]:
     """By what clients reach this machine: its name, its addresses, and those given (``a,b``).
 
     Raises InvalidInput.
     """
-    extra = [host.strip() for host in given.split(",") if host.strip()]
+    extra = [host.strip() for host in text.split(",") if host.strip()]
     for host in extra:
         if not is_host(host):
             raise InvalidInput(

@@ -70,7 +70,7 @@ class Advertising:
             self._complain(f"{reason}; other nodes still use {file.advertise_addr}")
             return
         self._notes.change(asked_addr=resolved, setting_addr=setting)
-        self._take(addr, why="--advertise-addr")
+        self._take(addr, reason="--advertise-addr")
 
     async def listen_addr(self) -> str:
         """Where to listen at a start: not at an address that this machine has lost, if it can be.
@@ -103,7 +103,7 @@ class Advertising:
         host, port = addresses.split(file.advertise_addr)
         configured = self._asked()
         if configured not in ("", file.advertise_addr):
-            self._take(configured, why="this machine has the address of --advertise-addr")
+            self._take(configured, reason="this machine has the address of --advertise-addr")
         elif interfaces.has(host):
             self._found = []
             if not file.had_addr:
@@ -124,15 +124,16 @@ class Advertising:
             return ""  # an interface that is away, or has no address now
         return addr if interfaces.has(addresses.split(addr)[0]) else ""
 
-    async def _replace(self, gone: str, port: int) -> None:
+    async def _replace(self, lost_addr: str, port: int) -> None:
         """Take another address for one that this machine had, if there is no choice."""
-        candidates = await self._fitting(gone)
+        candidates = await self._fitting(lost_addr)
         self._found = [*self._found[-ALIKE + 1 :], candidates]
         if self._found != [candidates] * ALIKE:
             return
         if len(candidates) == 1:
             self._take(
-                addresses.join(candidates[0], port), why=f"this machine no longer has {gone}"
+                addresses.join(candidates[0], port),
+                reason=f"this machine no longer has {lost_addr}",
             )
             return
         others = (
@@ -141,18 +142,18 @@ class Advertising:
             else "this machine has no other address"
         )
         self._complain(
-            f"other nodes use the address {gone}, which this machine no longer has; {others}"
+            f"other nodes use the address {lost_addr}, which this machine no longer has; {others}"
         )
 
-    async def _fitting(self, gone: str) -> tuple[str, ...]:
-        version = 6 if ":" in gone else 4
+    async def _fitting(self, lost_addr: str) -> tuple[str, ...]:
+        version = 6 if ":" in lost_addr else 4
         others = [addresses.split(peer.addr)[0] for peer in self._notes.other_managers()]
         external_addr = "2001:db8::1" if version == 6 else "192.0.2.1"  # RFC 3849, RFC 5737
         source_addrs = interfaces.sources(others) or interfaces.sources([external_addr])
         devices = await interfaces.interfaces(self._commands, version=version)
         return interfaces.fitting(devices, source_addrs)
 
-    def _take(self, addr: str, *, why: str) -> None:
+    def _take(self, addr: str, *, reason: str) -> None:
         before, own_id = self._notes.file.advertise_addr, self._notes.node_id
         host = addresses.split(addr)[0]
         listen_host, port = addresses.split(self._notes.file.listen_addr)
@@ -171,17 +172,17 @@ class Advertising:
                 for peer in self._notes.file.managers
             ),
         )
-        log.warning("advertised-address-changed", before=before, now=addr, why=why)
+        log.warning("advertised-address-changed", before=before, now=addr, why=reason)
         if not is_local:
             addresses.warn_of_foreign(host)
         self._changed()
 
-    def _complain(self, trouble: str) -> None:
+    def _complain(self, problem: str) -> None:
         """Say it once in the log, and to whoever asks, for as long as it lasts."""
-        if trouble != self.trouble:
+        if problem != self.trouble:
             log.warning(
                 "advertised-address-in-doubt",
-                reason=trouble,
+                reason=problem,
                 advice=say_address(installed=unit.installed()),
             )
-        self.trouble = trouble
+        self.trouble = problem

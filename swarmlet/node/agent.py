@@ -54,33 +54,33 @@ STOP_TIMEOUT: Final = 20.0
 class Agent:
     """This node's agent, and its side of the session (:class:`swarmlet.agent.session.NodeSide`).
 
-    ``obey`` is given the leader's settings.
+    ``apply_settings`` is given the leader's settings.
     """
 
     def __init__(  # noqa: PLR0913 - the membership wires it once
         self,
         state: StateDir,
         notes: Notes,
-        keeper: IdentityKeeper,
+        identities: IdentityKeeper,
         port: NodePort,
         *,
         engine: Engine,
         files: Files,
-        obey: Callable[[Settings], None],
+        apply_settings: Callable[[Settings], None],
         now: WallClock,
         rng: Rng,
     ) -> None:
         self._notes = notes
-        self._keeper = keeper
+        self._keeper = identities
         self._port = port
         self._engine = engine
         self._files = files
-        self._obey = obey
+        self._obey = apply_settings
         self._description: NodeDescription | None = None
         #: Set once the leader has welcomed this node.
         self.welcomed = trio.Event()
         self.session = AgentSession(
-            self, managers=notes.file.managers, noted=notes.manager_addrs, rng=rng
+            self, managers=notes.file.managers, saved_addrs=notes.manager_addrs, rng=rng
         )
         self.forwarder = forwarder = Forwarder(state.forwarding)
         self.networking = Networking(
@@ -101,7 +101,7 @@ class Agent:
             files,
             clock=now,
             rng=rng,
-            awaits_leader=lambda: self.session.awaits_leader or keeper.awaits_leader,
+            awaits_leader=lambda: self.session.awaits_leader or identities.awaits_leader,
             engine_back=self.session.describe_again,  # it may be another version
         )
         port.is_fit = lambda: self._worker.engine_away() < ENGINE_GRACE
@@ -121,7 +121,7 @@ class Agent:
             nursery.start_soon(self.meter.run)
             task_status.started()
 
-    async def let_go(self, *, known: bool = True) -> None:
+    async def let_go(self, *, notify_managers: bool = True) -> None:
         """Stop and remove every container of this node's tasks, then their networks.
 
         Plain containers leave those; the cluster is told of that if it has this node still.
@@ -134,7 +134,7 @@ class Agent:
         if scope.cancelled_caught:
             log.warning("containers-left-behind", after_seconds=STOP_TIMEOUT)
         await self._files.clear()
-        await self.attachments.leave(known=known)
+        await self.attachments.leave(notify_managers=notify_managers)
         await self.networking.leave()
         self._keys.forget()
 
@@ -146,7 +146,7 @@ class Agent:
         async with trio.open_nursery() as nursery:
             await nursery.start(self.networking.run)
             await nursery.start(self._worker.run)
-            await self.let_go(known=False)
+            await self.let_go(notify_managers=False)
             nursery.cancel_scope.cancel()
 
     async def _ask_managers(self, request: OfContainers) -> Answer:

@@ -50,22 +50,22 @@ class Asking:
         self,
         notes: Notes,
         port: NodePort,
-        managing: Managing,
+        manager_role: Managing,
         *,
         engine: Engine,
         agent: Agent,
-        examiner: Examiner,
+        checker: Examiner,
     ) -> None:
         self._notes = notes
         self._port = port
-        self._managing = managing
+        self._managing = manager_role
         self._engine = engine
         self._networking = agent.networking
         self._meter = agent.meter
         self._session = agent.session
         #: What nodes use.
         self.metering = Metering(self._nodes, self._follow_usage)
-        self._examiner = examiner
+        self._examiner = checker
         self._door = Door(
             engine,
             engine.gate,
@@ -132,35 +132,35 @@ class Asking:
         await self._dials.wait()
         return _living(await self._nodes(), node_id)
 
-    async def _follow_usage(self, of: Peer, take: Callable[[NodeUsage], None]) -> None:
+    async def _follow_usage(self, peer: Peer, on_usage: Callable[[NodeUsage], None]) -> None:
         """See :data:`.metering.Follow`."""
-        if of.id == self._notes.node_id:
+        if peer.id == self._notes.node_id:
             with self._meter.watching() as next_usage:
                 while True:
-                    take(await next_usage())
-        gate = EngineGate(partial(self._port.dial_engine, of.id, of.addr))
+                    on_usage(await next_usage())
+        gate = EngineGate(partial(self._port.dial_engine, peer.id, peer.addr))
         lines = Lines(USAGE_BYTES)
         async with gate.stream(USAGE_PATH) as pieces:
             async for piece in pieces:
                 reports = (msgspec.json.decode(line, type=NodeUsage) for line in lines.feed(piece))
-                await self._pacer.collect(map(take, reports))
+                await self._pacer.collect(map(on_usage, reports))
 
     def dismiss(self) -> None:
         """Other nodes are managers now: end what is served to those that are none any more."""
         self._guests.keep(self._notes.is_manager)
 
-    async def _serve_engine(self, stream: trio.abc.HalfCloseableStream, who: RemoteNode) -> None:
+    async def _serve_engine(self, stream: trio.abc.HalfCloseableStream, caller: RemoteNode) -> None:
         """A certificate outlives a demotion: who is a manager, its settings say."""
-        if not self._notes.is_manager(who.node_id):
-            raise NotAllowed(f"node {who.node_id} is not a manager")
-        with self._guests.admitted(who.node_id):
+        if not self._notes.is_manager(caller.node_id):
+            raise NotAllowed(f"node {caller.node_id} is not a manager")
+        with self._guests.admitted(caller.node_id):
             await self._door.serve(stream)
 
-    async def _answer_check(self, request: Request, who: RemoteNode) -> Answer:
+    async def _answer_check(self, request: Request, caller: RemoteNode) -> Answer:
         managers = {peer.id for peer in self._notes.file.managers}
-        if isinstance(request, TellAddress) and who.node_id in managers:
-            return ManagersAt(managers=self._session.told(Peer(who.node_id, request.addr)))
-        return await self._examiner.answer(request, who, managers=managers)
+        if isinstance(request, TellAddress) and caller.node_id in managers:
+            return ManagersAt(managers=self._session.told(Peer(caller.node_id, request.addr)))
+        return await self._examiner.answer(request, caller, managers=managers)
 
 
 def _living(nodes: Sequence[Peer], node_id: str) -> Peer:

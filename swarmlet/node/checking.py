@@ -74,11 +74,11 @@ class Examiner:
         self._rng = rng
 
     async def answer(
-        self, request: Request, who: RemoteNode, *, managers: Container[str]
+        self, request: Request, caller: RemoteNode, *, managers: Container[str]
     ) -> Answer:
         """Answer another node: only managers may ask. A certificate outlives a demotion."""
-        if who.node_id not in managers:
-            raise NotAllowed(f"node {who.node_id} is not a manager")
+        if caller.node_id not in managers:
+            raise NotAllowed(f"node {caller.node_id} is not a manager")
         match request:
             case AskCheck():
                 return Checked(check=await self.look(request.peers, fix=request.fix))
@@ -140,19 +140,19 @@ class Examiner:
         return replace(check, offset=offset)
 
     async def _ping(
-        self, addresses: Mapping[str, str], mtu: int, found: Passages, device: str = DEVICE
+        self, addresses: Mapping[str, str], mtu: int, results: Passages, device: str = DEVICE
     ) -> None:
         replies = await passages(list(addresses.values()), mtu=mtu, rng=self._rng, device=device)
         for ident, address in addresses.items():
-            found.both_ways[ident] = replies.both_ways[address]
-            found.heard[ident] = replies.heard[address]
+            results.both_ways[ident] = replies.both_ways[address]
+            results.heard[ident] = replies.heard[address]
 
     async def _probe(
-        self, peer: Peer, limit: trio.CapacityLimiter, found: dict[str, Passage]
+        self, peer: Peer, limit: trio.CapacityLimiter, results: dict[str, Passage]
     ) -> None:
         async with limit:
             reachable = await self._port.probe(peer.id, peer.addr)
-            found[peer.id] = Passage.WELL if reachable else Passage.NONE
+            results[peer.id] = Passage.WELL if reachable else Passage.NONE
 
 
 def _overlay(tables: Tables, peers: Sequence[Peer]) -> dict[str, str]:

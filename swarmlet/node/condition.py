@@ -19,10 +19,10 @@ from swarmlet.security import ca
 
 
 async def look(
-    config: DaemonConfig, standing: Standing, local: LocalState, engine: Engine
+    config: DaemonConfig, membership_state: Standing, local: LocalState, engine: Engine
 ) -> Facts:
     """Everything that a doctor asks a machine."""
-    membership = standing.membership
+    membership = membership_state.membership
     data_port = membership.agent.networking.tables.data_port if membership else DEFAULT_DATA_PORT
     listen_addr = membership.file.listen_addr if membership else config.listen_addr
     _, control_port = addresses.listen(listen_addr)
@@ -35,13 +35,13 @@ async def look(
         facts,
         pools=cluster.address_pools if cluster else (),
         daemon=__version__,
-        member=_membership(standing, local),
+        member=_membership(membership_state, local),
     )
 
 
-def _membership(standing: Standing, local: LocalState) -> Membership:
-    membership = standing.membership
-    identity = membership.identity if membership else standing.locked
+def _membership(membership_state: Standing, local: LocalState) -> Membership:
+    membership = membership_state.membership
+    identity = membership.identity if membership else membership_state.locked
     if identity is None:
         return Membership(state=local.state)
     issued, expires = ca.validity(identity.cert)
@@ -59,11 +59,11 @@ def _membership(standing: Standing, local: LocalState) -> Membership:
     return facts if manager is None else _of_manager(facts, manager)
 
 
-def _of_manager(found: Membership, manager: Manager) -> Membership:
+def _of_manager(facts: Membership, manager: Manager) -> Membership:
     """What only managers know."""
     managers, view = health(manager).values(), manager.replica.view
     return replace(
-        found,
+        facts,
         managers=len(managers),
         reachable=sum(peer.answers for peer in managers),
         missed_at=manager.reach.missed_at(),

@@ -62,7 +62,7 @@ class Enrolment:
         self,
         config: DaemonConfig,
         state: StateDir,
-        standing: Standing,
+        membership_state: Standing,
         *,
         engine: Engine,
         now: WallClock,
@@ -70,7 +70,7 @@ class Enrolment:
     ) -> None:
         self._config = config
         self._state = state
-        self._standing = standing
+        self._standing = membership_state
         self._engine = engine
         self._clock = now
         self._rng = rng
@@ -215,7 +215,7 @@ class Enrolment:
                 await leaving.settle_demotion(membership.managing)
                 if (manager := membership.managing.manager) is not None:
                     leaving.refuse_manager(list(health(manager).values()))
-            await leaving.leave(membership, known=not self._standing.error)
+            await leaving.leave(membership, notify_managers=not self._standing.error)
             await self._standing.end()
             log.info("left-cluster")
 

@@ -190,10 +190,10 @@ class Notes:
     ``given`` are addresses of managers that the settings name, as ``host:port``.
     """
 
-    def __init__(self, state: StateDir, node_id: str, given: Sequence[str] = ()) -> None:
+    def __init__(self, state: StateDir, node_id: str, configured_addrs: Sequence[str] = ()) -> None:
         self.file = state.load_node()
         self.node_id = node_id
-        self.given = tuple(given)
+        self.given = tuple(configured_addrs)
         self._state = state
 
     def change(self, **changes: object) -> None:

@@ -47,7 +47,7 @@ def found(
         ca.signing_request(key),
         ca.CertificateSubject(node_id, Role.MANAGER, cluster_id),
         now=now(),
-        life=defaults.cert_expiry(request.spec),
+        lifetime=defaults.cert_expiry(request.spec),
     )
     cluster = Cluster(
         id=cluster_id,

@@ -50,14 +50,16 @@ def read(listing: bytes, *, version: int) -> list[Interface]:
     return [interface for interface in parsed if interface.addresses]
 
 
-def fitting(found: Sequence[Interface], sources: Collection[str]) -> tuple[str, ...]:
+def fitting(candidates: Sequence[Interface], sources: Collection[str]) -> tuple[str, ...]:
     """The addresses that other nodes may use.
 
     Where it is known by which of them this machine reaches others, only interfaces with one of
     these ``sources`` count.
     """
-    routed = [interface for interface in found if not set(interface.addresses).isdisjoint(sources)]
-    return tuple(address for interface in routed or found for address in interface.addresses)
+    routed = [
+        interface for interface in candidates if not set(interface.addresses).isdisjoint(sources)
+    ]
+    return tuple(address for interface in routed or candidates for address in interface.addresses)
 
 
 def sources(hosts: Iterable[str]) -> set[str]:

@@ -19,11 +19,11 @@ log = structlog.get_logger()
 MEMBER_TIMEOUT: Final = 5.0
 
 
-async def settle_demotion(managing: Managing) -> None:
+async def settle_demotion(manager_role: Managing) -> None:
     """Wait for a demotion that is under way: as a worker the node may go."""
-    if managing.is_demoted():
+    if manager_role.is_demoted():
         with trio.move_on_after(MEMBER_TIMEOUT):
-            await managing.manager_gone.wait()
+            await manager_role.manager_gone.wait()
 
 
 def refuse_manager(managers: Sequence[ManagerHealth]) -> NoReturn:
@@ -52,10 +52,11 @@ def refuse_manager(managers: Sequence[ManagerHealth]) -> NoReturn:
     raise Unavailable(text, advice=advice)
 
 
-async def leave(membership: Membership, *, known: bool = True) -> None:
+async def leave(membership: Membership, *, notify_managers: bool = True) -> None:
     """Let the cluster go on without this node, then stop its tasks. Never fails, never hangs.
 
-    One that it does not have, as another machine is that node, is not ``known``: it says nothing.
+    One that it does not have, as another machine is that node, has ``notify_managers`` off: it says
+    nothing.
     """
     with trio.move_on_after(MEMBER_TIMEOUT):
         try:
@@ -63,4 +64,4 @@ async def leave(membership: Membership, *, known: bool = True) -> None:
         except SwarmletError as exc:
             log.warning("left-as-raft-member", reason=exc.message)
     await membership.say_goodbye(GoodbyeReason.LEAVE)
-    await membership.agent.let_go(known=known)
+    await membership.agent.let_go(notify_managers=notify_managers)

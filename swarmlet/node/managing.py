@@ -66,7 +66,7 @@ class Managing:
         self,
         state: StateDir,
         notes: Notes,
-        keeper: IdentityKeeper,
+        identities: IdentityKeeper,
         port: NodePort,
         *,
         now: WallClock,
@@ -77,7 +77,7 @@ class Managing:
         self.manager_gone = trio.Event()
         self._state = state
         self._notes = notes
-        self._keeper = keeper
+        self._keeper = identities
         self._port = port
         self._now = now
         self._rng = rng
@@ -216,8 +216,8 @@ class Managing:
             member=member,
             dial=lambda peer: self._dial(self._port.dial_manager, peer),
             probe=self._port.probe,
-            finds_fit=self._finds_fit,
-            linked=lambda: addresses.has_link(self._notes.file.advertise_addr),
+            probe_health=self._finds_fit,
+            has_link=lambda: addresses.has_link(self._notes.file.advertise_addr),
             now=self._now,
             rng=self._rng,
         )

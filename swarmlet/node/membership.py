@@ -82,7 +82,7 @@ class Membership:
             port,
             engine=engine,
             files=files,
-            obey=self._obey,
+            apply_settings=self._obey,
             now=now,
             rng=rng,
         )
@@ -96,7 +96,7 @@ class Membership:
             self.managing,
             engine=engine,
             agent=self.agent,
-            examiner=Examiner(self.agent.networking, port, now=now, rng=rng),
+            checker=Examiner(self.agent.networking, port, now=now, rng=rng),
         )
 
     @property
@@ -166,15 +166,15 @@ class Membership:
                 return True
         return False
 
-    async def _until_removed(self, look: Callable[[], Awaitable[None]]) -> None:
+    async def _until_removed(self, check: Callable[[], Awaitable[None]]) -> None:
         """Serve the leader, or ask. Raises NodeRemoved once no task of this node runs any more.
 
         Others run them by now: to go on here would be two where one was asked for.
         """
         try:
-            await look()
+            await check()
         except NodeRemoved:
-            await self.agent.let_go(known=False)
+            await self.agent.let_go(notify_managers=False)
             raise
 
     async def _ask_whether_removed(self) -> None:

@@ -52,14 +52,14 @@ class Sums:
         self._past: dict[Instant, Sample] = {}
         self._until: dict[str, Instant] = {}
 
-    def take(self, node_id: str, said: NodeUsage) -> None:
+    def take(self, node_id: str, usage: NodeUsage) -> None:
         """Add what a node says; a part of its past that it says again counts once."""
         self.lose(node_id)
-        self._now[node_id] = said.now
-        _add(self._total, said.now)
-        self._reporters.update(said.now.services.keys())
+        self._now[node_id] = usage.now
+        _add(self._total, usage.now)
+        self._reporters.update(usage.now.services.keys())
         until = self._until.get(node_id, 0)
-        for sample in said.past:
+        for sample in usage.past:
             if sample.at > until:
                 total = self._past.setdefault(sample.at, _nothing(sample.at))
                 _add(total, sample)
@@ -86,22 +86,22 @@ class Sums:
         """The last minutes, by time."""
         return [self._past[timestamp] for timestamp in sorted(self._past)]
 
-    def now(self, at: Instant) -> Sample:
+    def now(self, timestamp: Instant) -> Sample:
         """What all nodes use that answer."""
-        total = _nothing(at)
+        total = _nothing(timestamp)
         _add(total, self._total)
         return total
 
 
-def _nothing(at: Instant) -> Sample:
-    return Sample(at=at, nodes={}, services={}, tasks={})
+def _nothing(timestamp: Instant) -> Sample:
+    return Sample(at=timestamp, nodes={}, services={}, tasks={})
 
 
-def _add(total: Sample, more: Sample) -> None:
+def _add(total: Sample, sample: Sample) -> None:
     """A service may have tasks on several nodes; a node and a task are there once."""
-    total.nodes.update(more.nodes)
-    total.tasks.update(more.tasks)
-    for ident, usage in more.services.items():
+    total.nodes.update(sample.nodes)
+    total.tasks.update(sample.tasks)
+    for ident, usage in sample.services.items():
         before = total.services.get(ident)
         total.services[ident] = before + usage if before else usage
 
@@ -144,9 +144,9 @@ class Following:
     async def _follow_one(self, peer: Peer) -> None:
         with trio.move_on_after(SILENCE) as timeout_scope:
 
-            def on_usage(said: NodeUsage) -> None:
+            def on_usage(usage: NodeUsage) -> None:
                 timeout_scope.deadline = trio.current_time() + SILENCE
-                self._sums.take(peer.id, said)
+                self._sums.take(peer.id, usage)
                 self._heard(peer.id)
 
             try:
@@ -173,9 +173,9 @@ class Following:
         """What was used in the last minutes, by time."""
         return self._sums.past()
 
-    def now(self, at: Instant) -> Sample:
+    def now(self, timestamp: Instant) -> Sample:
         """What is used, by all nodes that answer."""
-        return self._sums.now(at)
+        return self._sums.now(timestamp)
 
 
 class Metering:

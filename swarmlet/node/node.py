@@ -242,9 +242,9 @@ class Node:
         """Have a node look at its networks."""
         return await self._standing.member().asking.check(node_id, fix=fix)
 
-    async def overlay(self, wanted: str) -> NetworkRecord | None:
+    async def overlay(self, reference: str) -> NetworkRecord | None:
         """The network of the cluster that has this name or identifier, by what managers know."""
-        return await self._agent().attachments.network(wanted)
+        return await self._agent().attachments.network(reference)
 
     def publishing(self) -> Sequence[ServiceRecord]:
         """The services whose published ports lead from this host's addresses to their tasks."""

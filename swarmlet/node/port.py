@@ -128,18 +128,18 @@ class NodePort:
         }
         await serve(listener, self._server_context, guarded_handlers)
 
-    async def _admit(self, handler: Handler, stream: trio.abc.Stream, who: RemoteNode) -> None:
+    async def _admit(self, handler: Handler, stream: trio.abc.Stream, caller: RemoteNode) -> None:
         """Refuse nodes of another cluster with this CA: either may be made of the other's backup.
 
         Each would give the other's nodes orders, and tell them that they were removed.
         """
-        if who.node_id and who.cluster_id != self._cluster_id:
+        if caller.node_id and caller.cluster_id != self._cluster_id:
             raise NotAllowed(
-                f"node {who.node_id} belongs to another cluster, which has the same CA"
+                f"node {caller.node_id} belongs to another cluster, which has the same CA"
             )
-        if who.expired is not None and handler != self._on_manager:  # which renews it
-            raise NotAllowed(f"the certificate of node {who.node_id} has expired")
-        await handler(stream, who)
+        if caller.expired is not None and handler != self._on_manager:  # which renews it
+            raise NotAllowed(f"the certificate of node {caller.node_id} has expired")
+        await handler(stream, caller)
 
     def _server_context(self) -> ssl.SSLContext:
         if self._server is None:
@@ -151,51 +151,51 @@ class NodePort:
             raise NotAllowed("this node is not a manager")
         return self.manager
 
-    async def _on_join(self, stream: trio.abc.Stream, who: RemoteNode) -> None:
-        await self._while_it_manages(self._required().serve_stranger, stream, who)
+    async def _on_join(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
+        await self._while_it_manages(self._required().serve_stranger, stream, caller)
 
-    async def _on_agent(self, stream: trio.abc.Stream, who: RemoteNode) -> None:
-        await self._while_it_manages(self._required().serve_agent, stream, who)
+    async def _on_agent(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
+        await self._while_it_manages(self._required().serve_agent, stream, caller)
 
-    async def _on_manager(self, stream: trio.abc.Stream, who: RemoteNode) -> None:
-        await self._while_it_manages(self._required().serve_manager, stream, who)
+    async def _on_manager(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
+        await self._while_it_manages(self._required().serve_manager, stream, caller)
 
-    async def _on_raft(self, stream: trio.abc.Stream, who: RemoteNode) -> None:
-        await self._while_it_manages(self._required().serve_raft, stream, who)
+    async def _on_raft(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
+        await self._while_it_manages(self._required().serve_raft, stream, caller)
 
     async def _while_it_manages(
-        self, serve: Handler, stream: trio.abc.Stream, who: RemoteNode
+        self, serve: Handler, stream: trio.abc.Stream, caller: RemoteNode
     ) -> None:
         with trio.CancelScope() as scope:
             self._served.add(scope)
             try:
-                await serve(stream, who)
+                await serve(stream, caller)
             finally:
                 self._served.discard(scope)
 
-    async def _on_probe(self, stream: trio.abc.Stream, who: RemoteNode) -> None:
+    async def _on_probe(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
         """Say one byte: the daemon lives, and how. Any node of the cluster may ask.
 
         A manager may go on and ask how this node's networks are.
         """
-        if not who.node_id:
+        if not caller.node_id:
             raise NotAllowed("a probe needs a certificate")
-        self._probed_by.add(who.node_id)
-        with stream_errors(who.host):
+        self._probed_by.add(caller.node_id)
+        with stream_errors(caller.host):
             await stream.send_all(FIT if self.is_fit() else UNFIT)
-        if who.role is not Role.MANAGER or self.examiner is None:
+        if caller.role is not Role.MANAGER or self.examiner is None:
             return
         checker = self.examiner
         with trio.move_on_after(CHECK_TIMEOUT):
             await serve_calls(
-                stream, lambda request: checker(request, who), peer=who.node_id, calls=1
+                stream, lambda request: checker(request, caller), peer=caller.node_id, calls=1
             )
 
-    async def _on_engine(self, stream: trio.abc.Stream, who: RemoteNode) -> None:
-        if who.role is not Role.MANAGER or self.door is None:
+    async def _on_engine(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
+        if caller.role is not Role.MANAGER or self.door is None:
             raise NotAllowed("only managers may ask a node's engine")
-        with stream_errors(who.host):
-            await self.door(Halves(stream), who)
+        with stream_errors(caller.host):
+            await self.door(Halves(stream), caller)
 
     # Outbound.
 

@@ -145,7 +145,7 @@ class IdentityKeeper:
         )
         lifetime = defaults.cert_expiry(cluster.spec)
         cert = ca.issue(
-            cluster.issuer, ca.signing_request(key), subject, now=self._now(), life=lifetime
+            cluster.issuer, ca.signing_request(key), subject, now=self._now(), lifetime=lifetime
         )
         self._take(replace(self.identity, key=key.decode(), cert=cert))
         log.warning("expired-certificate-renewed", by="this manager itself")

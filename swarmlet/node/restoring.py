@@ -94,5 +94,5 @@ def _identity(cluster: Cluster, node_id: str, *, now: WallClock) -> Identity:
     key = ca.new_key()
     subject = ca.CertificateSubject(node_id, Role.MANAGER, cluster.id)
     lifetime = defaults.cert_expiry(cluster.spec)
-    cert = ca.issue(cluster.issuer, ca.signing_request(key), subject, now=now(), life=lifetime)
+    cert = ca.issue(cluster.issuer, ca.signing_request(key), subject, now=now(), lifetime=lifetime)
     return Identity(node_id, Role.MANAGER, cluster.id, key.decode(), cert, cluster.root_ca.cert)

@@ -20,13 +20,13 @@ def candidates() -> Iterator[IPv4Network]:
         yield from pool.subnets(new_prefix=24)
 
 
-def choose(taken: Iterable[IPv4Network]) -> IPv4Network:
+def choose(used_subnets: Iterable[IPv4Network]) -> IPv4Network:
     """Return the first candidate that overlaps nothing taken.
 
     A default route, or one as wide as a whole private range (a VPN's), takes nothing: ours is
     more specific and wins.
     """
-    narrow = [net for net in taken if net.prefixlen > 8]
+    narrow = [net for net in used_subnets if net.prefixlen > 8]
     for net in candidates():
         if not any(net.overlaps(other) for other in narrow):
             return net
@@ -46,16 +46,16 @@ def host_address(network: IPv4Network, index: int) -> IPv4Address:
     return network[index + 1]
 
 
-def another(network: IPv4Network, taken: Collection[str], wish: str = "") -> str:
+def another(network: IPv4Network, used_addresses: Collection[str], requested: str = "") -> str:
     """Return an address for a host that changes its own: the one wished for, or the first free."""
     free = [str(address) for address in network.hosts() if address != gateway(network)]
-    free = [address for address in free if address not in taken]
-    if wish and wish not in free:
+    free = [address for address in free if address not in used_addresses]
+    if requested and requested not in free:
         raise InvalidInput(
-            f"no host can have the address {wish}",
+            f"no host can have the address {requested}",
             advice=f"choose an unused address of {network}, for example {free[0]}",
         )
-    return wish or free[0]
+    return requested or free[0]
 
 
 __all__ = ["GATEWAY_OCTET", "POOLS", "another", "candidates", "choose", "gateway", "host_address"]

@@ -47,9 +47,9 @@ class DoesNotAnswer(FailedPrecondition):
 
     code = "playground-no-answer"
 
-    def __init__(self, what: str, host: str, socket: Path, log: Path) -> None:
+    def __init__(self, program: str, host: str, socket: Path, log: Path) -> None:
         super().__init__(
-            f"the {what} of {host} does not answer on {socket}",
+            f"the {program} of {host} does not answer on {socket}",
             advice=f"read {log}; if playground up failed, repeat it with --retain to keep this "
             "file",
         )
@@ -64,40 +64,40 @@ def plug_in(site: Site, record: Record, host: HostRecord) -> None:
         machine.run(command)
 
 
-def wipe_volatile(spot: Spot) -> None:
+def wipe_volatile(paths: Spot) -> None:
     """Remove what no boot finds again: the network stack with all its settings, and /run."""
-    machine.run_quietly(["ip", "link", "del", spot.cable])
-    machine.run_quietly(["ip", "netns", "del", spot.netns])
-    for mount in machine.mounts_below(spot.run_dir):
+    machine.run_quietly(["ip", "link", "del", paths.cable])
+    machine.run_quietly(["ip", "netns", "del", paths.netns])
+    for mount in machine.mounts_below(paths.run_dir):
         machine.run_quietly(["umount", "-l", str(mount)])
-    shutil.rmtree(spot.run_dir, ignore_errors=True)
+    shutil.rmtree(paths.run_dir, ignore_errors=True)
 
 
-def _make_run_dir(spot: Spot) -> None:
+def _make_run_dir(paths: Spot) -> None:
     """Make a host's /run, which is in memory, and the same for its engine and its daemon."""
-    if not spot.run_dir.exists():
-        spot.run_dir.mkdir(parents=True)
-        machine.run(["mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", str(spot.run_dir)])
+    if not paths.run_dir.exists():
+        paths.run_dir.mkdir(parents=True)
+        machine.run(["mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", str(paths.run_dir)])
 
 
-def start_engine(site: Site, record: Record, spot: Spot) -> None:
+def start_engine(site: Site, record: Record, paths: Spot) -> None:
     """Start a host's Docker Engine and wait until it answers."""
-    _make_run_dir(spot)
-    spot.data_dir.mkdir(parents=True, exist_ok=True)
-    containerd = spot.run_dir / "exec/containerd/containerd.pid"
+    _make_run_dir(paths)
+    paths.data_dir.mkdir(parents=True, exist_ok=True)
+    containerd = paths.run_dir / "exec/containerd/containerd.pid"
     exited = wait(
         CONTAINERD_ENDS_WITHIN,
-        lambda: machine.pid_in(containerd, cgroups.members(spot.processes_cgroup)) is None,
+        lambda: machine.pid_in(containerd, cgroups.members(paths.processes_cgroup)) is None,
     )
-    stale = [spot.run_dir / "docker.pid", spot.engine_socket, *([containerd] if exited else [])]
+    stale = [paths.run_dir / "docker.pid", paths.engine_socket, *([containerd] if exited else [])]
     for path in stale:
         path.unlink(missing_ok=True)
-    (spot.run_dir / "daemon.json").write_text("{}\n")
-    environ = {"PATH": _path(record.engine_of(spot.name)), "HOME": "/root"}
-    program = _Program("Docker Engine", spot.engine_pidfile, spot.engine_log, spot.engine_socket)
-    with _kin(spot) as namespaces:
-        program.launch(site, spot, commands.engine(record, spot), environ, beside=namespaces)
-    program.wait_answer(spot, ENGINE_WITHIN)
+    (paths.run_dir / "daemon.json").write_text("{}\n")
+    environ = {"PATH": _path(record.engine_of(paths.name)), "HOME": "/root"}
+    program = _Program("Docker Engine", paths.engine_pidfile, paths.engine_log, paths.engine_socket)
+    with _kin(paths) as namespaces:
+        program.launch(site, paths, commands.engine(record, paths), environ, namespaces=namespaces)
+    program.wait_answer(paths, ENGINE_WITHIN)
 
 
 def _path(engine: str) -> str:
@@ -108,14 +108,14 @@ def _path(engine: str) -> str:
 
 
 @contextmanager
-def _kin(spot: Spot) -> Iterator[dict[str, int] | None]:
+def _kin(paths: Spot) -> Iterator[dict[str, int] | None]:
     """Hold the namespaces of what an earlier engine left: its containerd, or who minds a container.
 
     Containers' namespaces are mounted where only these see them. The next engine must, too: it
     cleans up by them, as it would on a machine of its own. Descriptors, not a process's id: a
     containerd dies with its engine, a moment later.
     """
-    for pid in sorted(cgroups.members(spot.processes_cgroup)):
+    for pid in sorted(cgroups.members(paths.processes_cgroup)):
         with ExitStack() as stack:
             try:
                 if not Path(f"/proc/{pid}/comm").read_text().startswith(_MINDERS):
@@ -169,23 +169,27 @@ class _Program:
     def launch(
         self,
         site: Site,
-        spot: Spot,
+        paths: Spot,
         command: Sequence[str],
         environ: dict[str, str],
         *,
-        beside: Mapping[str, int] | None = None,
+        namespaces: Mapping[str, int] | None = None,
     ) -> None:
         """Start the program in its host, in these namespaces if any are given."""
         self.pidfile.unlink(missing_ok=True)
-        procs = cgroups.make(spot.processes_cgroup) / "cgroup.procs"
+        procs = cgroups.make(paths.processes_cgroup) / "cgroup.procs"
         argv = commands.inside(
-            site, spot, command, procs=procs, pidfile=self.pidfile, beside=beside
+            site, paths, command, procs=procs, pidfile=self.pidfile, namespace_fds=namespaces
         )
         machine.launch(
-            argv, log=self.log, env=environ, cwd=spot.data_dir, pass_fds=(beside or {}).values()
+            argv,
+            log=self.log,
+            env=environ,
+            cwd=paths.data_dir,
+            pass_fds=(namespaces or {}).values(),
         )
 
-    def wait_answer(self, spot: Spot, within: float) -> None:
+    def wait_answer(self, paths: Spot, within: float) -> None:
         """Wait until the program answers; one that ended is not waited for."""
         started = time.monotonic()
 
@@ -194,12 +198,12 @@ class _Program:
                 return True
             if not machine.is_written(self.pidfile):
                 return time.monotonic() - started > PIDFILE_WITHIN
-            alive = cgroups.members(spot.processes_cgroup)
+            alive = cgroups.members(paths.processes_cgroup)
             return machine.pid_in(self.pidfile, alive) is None
 
         wait(within, settled)
         if not engines.answers(self.socket):
-            raise DoesNotAnswer(self.what, spot.name, self.socket, self.log)
+            raise DoesNotAnswer(self.what, paths.name, self.socket, self.log)
 
 
 __all__ = [

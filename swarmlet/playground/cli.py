@@ -29,8 +29,8 @@ def _example(*lines: str) -> str:
     return "\b\nExample:\n" + "\n".join(f"  {line}" for line in lines)
 
 
-def _engines(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -> dict[str, str]:
-    pairs = [text.partition("=") for text in given]
+def _engines(_: click.Context, __: click.Parameter, options: tuple[str, ...]) -> dict[str, str]:
+    pairs = [text.partition("=") for text in options]
     for host, _sign, program in pairs:
         if not host or not program:
             raise click.BadParameter("write HOST=PROGRAM, for example w1=/opt/docker/dockerd")
@@ -89,7 +89,7 @@ def up(  # noqa: PLR0913 - one parameter an option
     if not daemon:
         options = msgspec.structs.replace(options, daemon=None)
     cluster = Playground.create(
-        name, managers=managers, workers=workers, wish=options, progress=Lines()
+        name, managers=managers, workers=workers, options=options, progress=Lines()
     )
     first = cluster.status()[0]
     option = "" if name == DEFAULT_NAME else f" --name {name}"

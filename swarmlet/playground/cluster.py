@@ -35,7 +35,7 @@ def form(site: Site, hosts: Sequence[HostRecord]) -> None:
     wait_ready(seed, {host.name for host in hosts})
 
 
-def wait_ready(client: Client, wanted: set[str]) -> None:
+def wait_ready(client: Client, expected: set[str]) -> None:
     """Wait until the cluster shows every host as a ready node."""
     deadline = time.monotonic() + READY_WITHIN
     seen: set[str] = set()
@@ -44,11 +44,11 @@ def wait_ready(client: Client, wanted: set[str]) -> None:
             seen = _ready(client.get("/nodes"))
         except (RemoteError, DaemonUnreachable):
             seen = set()
-        if wanted <= seen:
+        if expected <= seen:
             return
         time.sleep(0.05)
     raise FailedPrecondition(
-        f"these hosts are not ready after {READY_WITHIN:g} s: {', '.join(sorted(wanted - seen))}",
+        f"these hosts are not ready after {READY_WITHIN:g} s: {', '.join(sorted(expected - seen))}",
         advice="read the daemon's log: its path is in swarmlet playground status --format json",
     )
 

@@ -35,16 +35,16 @@ _FOLLOW: Final = 'if [ -n "$1" ]; then echo $$ > "$1"; fi; shift; exec "$@"'
 
 def inside(
     site: Site,
-    spot: Spot,
+    paths: Spot,
     command: Sequence[str],
     *,
     procs: Path,
     pidfile: Path | None = None,
-    beside: Mapping[str, int] | None = None,
+    namespace_fds: Mapping[str, int] | None = None,
 ) -> list[str]:
     """Return the command that runs ``command`` in a host's namespaces and cgroup.
 
-    ``beside`` are descriptors of the namespaces of a process whose mounts it shall see, as
+    ``namespace_fds`` are descriptors of the namespaces of a process whose mounts it shall see, as
     :data:`NAMESPACES` names them; the command must inherit them.
 
     ``ip netns exec`` would not do: it remounts /sys, which hides the cgroups from the engine.
@@ -52,8 +52,8 @@ def inside(
     The process keeps its id through every exec; the pid file holds it.
     """
     join_script = ["sh", "-c", _JOIN, "sh", str(procs)]
-    if beside is not None:
-        flags = [f"--{NAMESPACES[kind]}=/proc/self/fd/{fd}" for kind, fd in beside.items()]
+    if namespace_fds is not None:
+        flags = [f"--{NAMESPACES[kind]}=/proc/self/fd/{fd}" for kind, fd in namespace_fds.items()]
         return [
             *join_script,
             "nsenter",
@@ -66,14 +66,14 @@ def inside(
             str(pidfile or ""),
             *command,
         ]
-    namespaces = ["nsenter", f"--net=/run/netns/{spot.netns}", "--"]
+    namespaces = ["nsenter", f"--net=/run/netns/{paths.netns}", "--"]
     namespaces += ["unshare", "--uts", "--mount", "--propagation", "slave", "--"]
-    enter_script = ["sh", "-c", _ENTER, "sh", spot.name, str(site.resolv_conf)]
-    enter_script += [f"{spot.run_dir}/wireguard", str(pidfile or "")]
+    enter_script = ["sh", "-c", _ENTER, "sh", paths.name, str(site.resolv_conf)]
+    enter_script += [f"{paths.run_dir}/wireguard", str(pidfile or "")]
     return [*join_script, *namespaces, *enter_script, *command]
 
 
-def engine(record: Record, spot: Spot) -> list[str]:
+def engine(record: Record, paths: Spot) -> list[str]:
     """Return the Docker Engine's command.
 
     The empty configuration file keeps the machine's own /etc/docker/daemon.json out: an option
@@ -81,43 +81,43 @@ def engine(record: Record, spot: Spot) -> list[str]:
     systemd manages nothing.
     """
     return [
-        record.engine_of(spot.name),
-        f"--config-file={spot.run_dir}/daemon.json",
-        f"--data-root={spot.data_dir}/engine",
-        f"--exec-root={spot.run_dir}/exec",
-        f"--pidfile={spot.run_dir}/docker.pid",
-        f"--host=unix://{spot.engine_socket}",
+        record.engine_of(paths.name),
+        f"--config-file={paths.run_dir}/daemon.json",
+        f"--data-root={paths.data_dir}/engine",
+        f"--exec-root={paths.run_dir}/exec",
+        f"--pidfile={paths.run_dir}/docker.pid",
+        f"--host=unix://{paths.engine_socket}",
         "--exec-opt=native.cgroupdriver=cgroupfs",
-        f"--cgroup-parent=/{spot.containers_cgroup}",
+        f"--cgroup-parent=/{paths.containers_cgroup}",
         f"--insecure-registry={record.network}",
         *record.engine_args,
     ]
 
 
-def daemon(program: Sequence[str], spot: Spot, address: str) -> list[str]:
+def daemon(program: Sequence[str], paths: Spot, address: str) -> list[str]:
     """Return swarmletd's command.
 
     The configuration file is the host's own and need not exist: the machine's is not for it.
     """
     return [
         *program,
-        f"--state-dir={spot.state_dir}",
-        f"--socket={spot.socket}",
-        f"--engine-socket={spot.engine_socket}",
+        f"--state-dir={paths.state_dir}",
+        f"--socket={paths.socket}",
+        f"--engine-socket={paths.engine_socket}",
         f"--advertise-addr={address}",
         "--log-format=console",
-        f"--config={spot.data_dir}/swarmletd.toml",
+        f"--config={paths.data_dir}/swarmletd.toml",
     ]
 
 
-def plug_in(site: Site, spot: Spot, address: str, gateway: str) -> list[list[str]]:
+def plug_in(site: Site, paths: Spot, address: str, gateway: str) -> list[list[str]]:
     """Return the commands that make a host's namespace and its cable."""
-    inner = ["ip", "-n", spot.netns]
-    cable = ["ip", "link", "add", spot.cable, "type", "veth"]
+    inner = ["ip", "-n", paths.netns]
+    cable = ["ip", "link", "add", paths.cable, "type", "veth"]
     return [
-        ["ip", "netns", "add", spot.netns],
-        [*cable, "peer", "name", "eth0", "netns", spot.netns],
-        ["ip", "link", "set", spot.cable, "master", site.bridge, "up"],
+        ["ip", "netns", "add", paths.netns],
+        [*cable, "peer", "name", "eth0", "netns", paths.netns],
+        ["ip", "link", "set", paths.cable, "master", site.bridge, "up"],
         [*inner, "addr", "add", f"{address}/24", "dev", "eth0"],
         [*inner, "link", "set", "eth0", "up"],
         [*inner, "link", "set", "lo", "up"],
@@ -125,12 +125,12 @@ def plug_in(site: Site, spot: Spot, address: str, gateway: str) -> list[list[str
     ]
 
 
-def renumber(spot: Spot, before: str, now: str, gateway: str) -> list[list[str]]:
+def renumber(paths: Spot, before: str, address: str, gateway: str) -> list[list[str]]:
     """Return the commands that give a host that is on another address, as a new lease does."""
-    inner = ["ip", "-n", spot.netns]
+    inner = ["ip", "-n", paths.netns]
     return [
         [*inner, "addr", "del", f"{before}/24", "dev", "eth0"],
-        [*inner, "addr", "add", f"{now}/24", "dev", "eth0"],
+        [*inner, "addr", "add", f"{address}/24", "dev", "eth0"],
         [*inner, "route", "replace", "default", "via", gateway],  # it went with the old address
     ]
 

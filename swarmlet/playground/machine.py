@@ -22,9 +22,9 @@ class CommandFailed(SwarmletError):
 
     code = "playground-command"
 
-    def __init__(self, argv: Sequence[str], said: str) -> None:
+    def __init__(self, argv: Sequence[str], output: str) -> None:
         super().__init__(
-            f"{' '.join(argv)}: {said.strip() or 'failed without a message'}",
+            f"{' '.join(argv)}: {output.strip() or 'failed without a message'}",
             advice="see docs/playground.md; swarmlet playground down removes what was made",
         )
 

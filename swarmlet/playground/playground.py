@@ -103,25 +103,25 @@ class Playground:
         *,
         managers: int = 3,
         workers: int = 2,
-        wish: Wish | None = None,
+        options: Wish | None = None,
         progress: Progress | None = None,
     ) -> "Playground":
         """Make a playground and start its hosts. What fails half-way is taken down again."""
         preflight.check()
-        wish = wish or Wish()
+        options = options or Wish()
         site = Site(check_name(name), default_roots())
         hosts = host_names(managers, workers)
-        if unknown := wish.engines.keys() - {host for host, _ in hosts}:
+        if unknown := options.engines.keys() - {host for host, _ in hosts}:
             raise InvalidInput(
                 f"--engine-of names {', '.join(sorted(unknown))}, which is not a host",
                 advice=f"the hosts are {', '.join(host for host, _ in hosts)}",
             )
-        record = _reserve(site, hosts, wish)
+        record = _reserve(site, hosts, options)
         playground = cls(site, record, progress)
         try:
-            playground.build(init=wish.init)
+            playground.build(init=options.init)
         except BaseException:
-            if not wish.retain:
+            if not options.retain:
                 with playground.progress.step(f"removed playground {name}"):
                     cleanup.destroy(site)
             raise
@@ -135,10 +135,10 @@ class Playground:
         *,
         managers: int = 3,
         workers: int = 2,
-        wish: Wish | None = None,
+        options: Wish | None = None,
     ) -> Iterator["Playground"]:
         """Make a playground for the length of a ``with`` block."""
-        playground = cls.create(name, managers=managers, workers=workers, wish=wish)
+        playground = cls.create(name, managers=managers, workers=workers, options=options)
         try:
             yield playground
         finally:
@@ -184,7 +184,7 @@ class Playground:
     def host(self, name: str) -> HostStatus:
         """Return one host as it is now; NotFound if there is none of that name."""
         record, paths = self._find(name)
-        return look(record, paths, daemon_wanted=self.record.daemon is not None)
+        return look(record, paths, expects_daemon=self.record.daemon is not None)
 
     def client(self, host: str) -> Client:
         """Return a client of a host's API."""
@@ -406,13 +406,13 @@ class Playground:
         """Take the playground down, with all its data."""
         cleanup.destroy(self.site)
 
-    def _each(self, names: Sequence[str], act: Callable[[str], T]) -> list[T]:
+    def _each(self, names: Sequence[str], action: Callable[[str], T]) -> list[T]:
         """Do the same on several hosts at once; the first failure is raised when all ended."""
         with ThreadPoolExecutor(max_workers=len(names) or 1) as pool:
-            return list(pool.map(act, names))
+            return list(pool.map(action, names))
 
 
-def _reserve(site: Site, hosts: Sequence[tuple[str, Role]], wish: Wish) -> Record:
+def _reserve(site: Site, hosts: Sequence[tuple[str, Role]], options: Wish) -> Record:
     """Take a name and a network: state file first, then the bridge that others will see."""
     with machine.locked(site.roots):
         if cleanup.exists(site):
@@ -431,10 +431,10 @@ def _reserve(site: Site, hosts: Sequence[tuple[str, Role]], wish: Wish) -> Recor
                 for index, (host, role) in enumerate(hosts)
             ),
             data_root=str(site.roots.data),
-            daemon=wish.daemon,
-            engine=wish.engine,
-            engines=wish.engines,
-            engine_args=wish.engine_args,
+            daemon=options.daemon,
+            engine=options.engine,
+            engines=options.engines,
+            engine_args=options.engine_args,
         )
         records.save(site, record)
         try:

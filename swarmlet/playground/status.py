@@ -30,35 +30,35 @@ class HostStatus(msgspec.Struct, frozen=True):
     engine_log: Path
 
 
-def look(record: HostRecord, spot: Spot, *, daemon_wanted: bool) -> HostStatus:
+def look(record: HostRecord, paths: Spot, *, expects_daemon: bool) -> HostStatus:
     """Return a host as it is now."""
-    alive = cgroups.members(spot.processes_cgroup)
-    engine = machine.pid_in(spot.engine_pidfile, alive)
-    daemon = machine.pid_in(spot.daemon_pidfile, alive)
+    alive = cgroups.members(paths.processes_cgroup)
+    engine = machine.pid_in(paths.engine_pidfile, alive)
+    daemon = machine.pid_in(paths.daemon_pidfile, alive)
     return HostStatus(
         name=record.name,
         role=record.role,
-        state=state_of(engine, daemon, daemon_wanted=daemon_wanted),
+        state=state_of(engine, daemon, expects_daemon=expects_daemon),
         address=record.address,
-        cable="up" if machine.link_is_up(spot.cable) else "cut",
-        socket=spot.socket,
-        engine_socket=spot.engine_socket,
-        netns=spot.netns,
+        cable="up" if machine.link_is_up(paths.cable) else "cut",
+        socket=paths.socket,
+        engine_socket=paths.engine_socket,
+        netns=paths.netns,
         daemon_pid=daemon,
         engine_pid=engine,
-        state_dir=spot.state_dir,
-        log=spot.log,
-        engine_log=spot.engine_log,
+        state_dir=paths.state_dir,
+        log=paths.log,
+        engine_log=paths.engine_log,
     )
 
 
-def state_of(engine: int | None, daemon: int | None, *, daemon_wanted: bool) -> State:
+def state_of(engine: int | None, daemon: int | None, *, expects_daemon: bool) -> State:
     """Return the word for what runs."""
     if engine is None and daemon is None:
         return "off"
     if engine is None:
         return "engine stopped"
-    return "daemon stopped" if daemon is None and daemon_wanted else "running"
+    return "daemon stopped" if daemon is None and expects_daemon else "running"
 
 
 __all__ = ["HostStatus", "State", "look", "state_of"]

@@ -62,8 +62,8 @@ class _Holder:
 class Places:
     """So many places. When all are taken, the oldest holder goes if it has had its time."""
 
-    def __init__(self, places: int) -> None:
-        self._free = trio.Semaphore(places)
+    def __init__(self, capacity: int) -> None:
+        self._free = trio.Semaphore(capacity)
         #: Oldest first, without those that were sent away.
         self._holders: dict[_Holder, None] = {}
         #: Those who hold a place or wait for one.
@@ -107,9 +107,9 @@ class Places:
 class Handshakes:
     """Places for handshakes: so many in all, and few enough for each host to leave others some."""
 
-    def __init__(self, *, places: int = MAX_HANDSHAKES, of_a_host: int = MAX_OF_A_HOST) -> None:
-        self._all = Places(places)
-        self._of_a_host = of_a_host
+    def __init__(self, *, capacity: int = MAX_HANDSHAKES, per_host: int = MAX_OF_A_HOST) -> None:
+        self._all = Places(capacity)
+        self._of_a_host = per_host
         self._hosts: dict[str, Places] = {}
 
     @asynccontextmanager

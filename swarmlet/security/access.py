@@ -30,7 +30,9 @@ class Pair(NamedTuple):
     cert: str
 
 
-def issue_client(cluster: Cluster, csr_pem: bytes, name: str, *, now: Instant, life: Nanos) -> str:
+def issue_client(
+    cluster: Cluster, csr_pem: bytes, name: str, *, now: Instant, lifetime: Nanos
+) -> str:
     """A client's certificate for its signing request. Raises InvalidInput.
 
     Who gets it while the CA is replaced keeps it afterwards, see :func:`roots`.
@@ -42,7 +44,7 @@ def issue_client(cluster: Cluster, csr_pem: bytes, name: str, *, now: Instant, l
         names=(),
         uses=(ExtendedKeyUsageOID.CLIENT_AUTH,),
     )
-    return ca.sign(cluster.issuer, csr_pem, holder, now=now, life=life)
+    return ca.sign(cluster.issuer, csr_pem, holder, now=now, lifetime=lifetime)
 
 
 def roots(cluster: Cluster) -> tuple[str, ...]:
@@ -71,7 +73,7 @@ def server_pair(cluster: Cluster, hosts: Iterable[str], *, now: Instant) -> Pair
         uses=(ExtendedKeyUsageOID.SERVER_AUTH,),
     )
     request = ca.signing_request(key)
-    return Pair(key, ca.sign(cluster.root_ca, request, holder, now=now, life=_SERVER_LIFE))
+    return Pair(key, ca.sign(cluster.root_ca, request, holder, now=now, lifetime=_SERVER_LIFE))
 
 
 def _general(host: str) -> x509.GeneralName:

@@ -39,13 +39,13 @@ class Label(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     salt: str = ""
 
 
-def seal(state: bytes, passphrase: str, *, taken: str) -> bytes:
-    """The content of a backup's file; ``taken`` says when, for people."""
+def seal(state: bytes, passphrase: str, *, taken_at: str) -> bytes:
+    """The content of a backup's file; ``taken_at`` says when, for people."""
     salt = new_salt()
     label = Label(
         swarmlet_backup=FORMAT,
         version=__version__,
-        taken=taken,
+        taken=taken_at,
         salt=base64.b64encode(salt).decode(),
     )
     line = msgspec.json.encode(label) + b"\n"

@@ -203,7 +203,7 @@ class Holder(NamedTuple):
 
 
 def issue(
-    root: RootCa, csr_pem: bytes, subject: CertificateSubject, *, now: Instant, life: Nanos
+    root: RootCa, csr_pem: bytes, subject: CertificateSubject, *, now: Instant, lifetime: Nanos
 ) -> str:
     """Sign the request of a node, as :func:`sign` does."""
     unit = _OU[subject.role]
@@ -214,11 +214,11 @@ def issue(
         names=(x509.DNSName(unit), x509.DNSName(subject.node_id)),
         uses=(ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH),
     )
-    return sign(root, csr_pem, holder, now=now, life=life)
+    return sign(root, csr_pem, holder, now=now, lifetime=lifetime)
 
 
-def sign(root: RootCa, csr_pem: bytes, holder: Holder, *, now: Instant, life: Nanos) -> str:
-    """Sign a request: a PEM certificate for ``holder``, valid for ``life`` from ``now``.
+def sign(root: RootCa, csr_pem: bytes, holder: Holder, *, now: Instant, lifetime: Nanos) -> str:
+    """Sign a request: a PEM certificate for ``holder``, valid for ``lifetime`` from ``now``.
 
     The cross certificate of the CA follows it, if there is one. Raises as ``load_request`` does.
     """
@@ -232,7 +232,7 @@ def sign(root: RootCa, csr_pem: bytes, holder: Holder, *, now: Instant, life: Na
         .public_key(csr.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(start - BACKDATE)
-        .not_valid_after(start + dt.timedelta(microseconds=life // 1000))
+        .not_valid_after(start + dt.timedelta(microseconds=lifetime // 1000))
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(holder.uses), critical=False)

@@ -24,24 +24,24 @@ _HOW = (
 )
 
 
-def requested(cluster: Cluster, asked: ClusterSpec, now: Instant) -> Cluster:
+def requested(cluster: Cluster, spec: ClusterSpec, now: Instant) -> Cluster:
     """The cluster with these settings, and with a successor for its CA if they ask for one.
 
     A successor of before that has not taken over is dropped; naming the present CA does no more
     than that. Raises InvalidInput for a CA that cannot be one.
     """
-    config, before = asked.ca_config or CaConfig(), cluster.spec.ca_config or CaConfig()
+    config, before = spec.ca_config or CaConfig(), cluster.spec.ca_config or CaConfig()
     # Clients that know nothing of it send 0: that is no wish.
     count = config.force_rotate or before.force_rotate
     successor = cluster.next_ca
     if config.signing_ca_cert:
         is_present = _read(config).cert == cluster.root_ca.cert
-        successor = None if is_present else given_root(asked, now, cluster.root_ca)
+        successor = None if is_present else given_root(spec, now, cluster.root_ca)
     elif count != before.force_rotate:
         successor = ca.create_root(now)
     if count != config.force_rotate:
-        asked = replace(asked, ca_config=replace(config, force_rotate=count))
-    return replace(cluster, spec=without_key(asked), next_ca=successor)
+        spec = replace(spec, ca_config=replace(config, force_rotate=count))
+    return replace(cluster, spec=without_key(spec), next_ca=successor)
 
 
 def first(spec: ClusterSpec, now: Instant) -> RootCa:

@@ -176,11 +176,11 @@ class Keyring:
             advice=RESTORE_KEY,
         )
 
-    def _save(self, held: _Held, unlock_key: str) -> None:
-        plaintext = msgspec.msgpack.encode(held)
+    def _save(self, keys: _Held, unlock_key: str) -> None:
+        plaintext = msgspec.msgpack.encode(keys)
         if unlock_key:
             raw = _SEALED + seal_blob(_parse(unlock_key), plaintext, context=_SEALED)
         else:
             raw = _OPEN + plaintext
         durable.save_file(self.path, raw)
-        self._held, self.unlock_key = held, unlock_key
+        self._held, self.unlock_key = keys, unlock_key

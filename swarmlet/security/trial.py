@@ -66,7 +66,7 @@ def _certified(
     The certificate is over when it is made, so that nobody could use it: nodes check that later.
     """
     key, subject = ca.new_key(), ca.CertificateSubject("trial", role, "trial")
-    cert = ca.issue(issuer, ca.signing_request(key), subject, now=now, life=Nanos(0))
+    cert = ca.issue(issuer, ca.signing_request(key), subject, now=now, lifetime=Nanos(0))
     files = IdentityFiles(folder)
     folder.mkdir()
     files.node.write_text(key.decode() + cert)
@@ -74,16 +74,16 @@ def _certified(
     return files
 
 
-def _meet(caller: IdentityFiles, called: IdentityFiles, name: str) -> None:
-    shake_hands(client_context(caller, Protocol.PROBE), server_context(called), name)
+def _meet(caller: IdentityFiles, server: IdentityFiles, name: str) -> None:
+    shake_hands(client_context(caller, Protocol.PROBE), server_context(server), name)
 
 
-def shake_hands(caller: ssl.SSLContext, called: ssl.SSLContext, name: str) -> None:
+def shake_hands(caller: ssl.SSLContext, server: ssl.SSLContext, name: str) -> None:
     """A whole handshake in memory, both certificates checked. Raises SSLError."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = (
         caller.wrap_bio(to_client, to_server, server_hostname=name),
-        called.wrap_bio(to_server, to_client, server_side=True),
+        server.wrap_bio(to_server, to_client, server_side=True),
     )
     for _ in range(_TURNS):
         for end in ends:

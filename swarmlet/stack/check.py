@@ -123,11 +123,13 @@ def _sound(node: Node) -> bool:
 
 
 def _publish(
-    name: str, spec: Json, of: Reader, published: dict[tuple[str, int], tuple[str, str]]
+    name: str, spec: Json, reader: Reader, published: dict[tuple[str, int], tuple[str, str]]
 ) -> None:
     """Note the ports of a service; two services may share one in mode host only."""
     for port in (spec.get("EndpointSpec") or {}).get("Ports") or ():
         key = port["Protocol"], port.get("PublishedPort") or 0
         other, mode = published.setdefault(key, (name, port["PublishMode"]))
         if key[1] and other != name and {mode, port["PublishMode"]} != {"host"}:
-            of.refuse("ports", f"the service {other} has published port {key[1]}/{key[0]} already")
+            reader.refuse(
+                "ports", f"the service {other} has published port {key[1]}/{key[0]} already"
+            )

@@ -124,15 +124,15 @@ class Container:
         return dropped(health)
 
     @staticmethod
-    def _test(of: Reader) -> list[str]:
-        node = of.fields.get("test")
+    def _test(reader: Reader) -> list[str]:
+        node = reader.fields.get("test")
         if node is None or node.empty:
             return []
         if not isinstance(node.value, list):
             return ["CMD-SHELL", node.text]
         if node.value and node.value[0].text not in _FIRST_WORDS:
             message = "the first word must be CMD, CMD-SHELL or NONE"
-            of.findings.report(node.value[0].mark, f"{of.at('test')}[0]", message)
+            reader.findings.report(node.value[0].mark, f"{reader.at('test')}[0]", message)
         return [argument.text for argument in node.value]
 
     def _hosts(self) -> list[str]:

@@ -60,27 +60,27 @@ class _Written(NamedTuple):
 def variables(
     source: Source,
     text: str,
-    known: Mapping[str, str],
+    environ: Mapping[str, str],
     findings: Findings,
     *,
-    earlier: Mapping[str, str],
+    defaults: Mapping[str, str],
     raw: bool = False,
 ) -> list[Variable]:
-    """The variables of a file. ``known`` are those of the environment. Raises StackError.
+    """The variables of a file. ``environ`` are those of the environment. Raises StackError.
 
-    Values may use both, and those of ``earlier`` files. ``raw`` takes what follows the sign as it
-    stands, as ``docker run --env-file`` does.
+    Values may use both, and the ``defaults`` of earlier files. ``raw`` takes what follows the sign
+    as it stands, as ``docker run --env-file`` does.
     """
     parsed: list[Variable] = []
     values: dict[str, str] = {}
-    scope = ChainMap(dict(known), values, dict(earlier))
+    scope = ChainMap(dict(environ), values, dict(defaults))
     length = 0
     if "\n" not in text:
         text = text.replace("\r", "\n")  # as Macs once ended lines
     for line in _Lines(source, text, findings, raw=raw):
         value = line.value
         if value is None:
-            value = known.get(line.name)
+            value = environ.get(line.name)
         elif not line.literal:
             value = _filled(line.name, value, line.mark, scope, findings)
         if value is not None and not raw:

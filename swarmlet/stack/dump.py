@@ -48,11 +48,11 @@ def _readable(root: Node) -> Node:
     return root.with_value(fields)
 
 
-def _external(one: Node) -> Node:
+def _external(node: Node) -> Node:
     """What must exist already has a name and nothing else."""
-    if "external" not in one.fields or not one.fields["external"].value:
-        return one
-    return one.with_value({k: v for k, v in one.fields.items() if k in ("external", "name")})
+    if "external" not in node.fields or not node.fields["external"].value:
+        return node
+    return node.with_value({k: v for k, v in node.fields.items() if k in ("external", "name")})
 
 
 def _events(node: Node) -> Iterator[Event]:

@@ -57,12 +57,12 @@ class Extender:
             self._findings.adopt(error, extends.mark, path)
         return node  # with its wish, so that nobody asks for what would have come from there
 
-    def _below(self, file: str, wish: Node) -> Node:
+    def _below(self, file: str, extends: Node) -> Node:
         """The service that is extended. Raises ValueError, StackError."""
-        service_name = wish.fields.get("service") if wish.fields else wish
+        service_name = extends.fields.get("service") if extends.fields else extends
         if service_name is None or not service_name.text:
             raise ValueError("the name of a service, or service: and file:, is wanted")
-        other = wish.fields.get("file")
+        other = extends.fields.get("file")
         if other is not None and other.text:
             file = str(Path(other.mark.source.folder, other.text).resolve())
         if file not in self._files:

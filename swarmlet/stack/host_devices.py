@@ -32,8 +32,8 @@ def _source(node: Node) -> Node:
 def gpus(service: Reader) -> list[str]:
     """How many GPUs a container gets, by ``gpus:`` and by what ``deploy`` reserves."""
     reserved = service.sub("deploy").sub("resources").sub("reservations")
-    counts = service.every("gpus", lambda node: _number(node, service, asked=True))
-    counts += reserved.every("devices", lambda node: _number(node, reserved, asked=False))
+    counts = service.every("gpus", lambda node: _number(node, service, gpu_implied=True))
+    counts += reserved.every("devices", lambda node: _number(node, reserved, gpu_implied=False))
     sources = (_source(node) for node, _ in service.items("devices"))
     if cdi_devices := [source for source in sources if source.text.startswith(_CDI_GPU)]:
         counts.append(_count_named(cdi_devices, service))
@@ -42,8 +42,11 @@ def gpus(service: Reader) -> list[str]:
     return ["all" if "all" in counts else str(sum(map(int, counts)))]
 
 
-def _number(node: Node, of: Reader, *, asked: bool) -> str:
-    """The GPUs of one wish. Raises ValueError. ``asked``: it is for GPUs without saying so."""
+def _number(node: Node, reader: Reader, *, gpu_implied: bool) -> str:
+    """The GPUs of one wish.
+
+    Raises ValueError. ``gpu_implied``: it is for GPUs without saying so.
+    """
     if not isinstance(node.value, dict):
         return host_access.checked(host_access.GPUS, node.text)
     fields = own(node)
@@ -56,14 +59,14 @@ def _number(node: Node, of: Reader, *, asked: bool) -> str:
     ids = fields["device_ids"].items if "device_ids" in fields else []
     if driver == "cdi" and ids and all(item.text.startswith(_CDI_GPU) for item in ids):
         driver = "nvidia"
-    if _GPU not in capabilities and driver != "nvidia" and (capabilities or not asked):
+    if _GPU not in capabilities and driver != "nvidia" and (capabilities or not gpu_implied):
         raise ValueError("only GPUs can be reserved: capabilities: [gpu] is wanted")
     if driver not in ("", "nvidia"):
         raise ValueError(f"only the driver nvidia is known, not {quoted(driver)}")
     for capability in sorted({*capabilities} - _DEFAULT_CAPABILITIES):
         message = f"{capability} has no effect; name it in the variable NVIDIA_DRIVER_CAPABILITIES"
-        of.findings.warn(fields["capabilities"].mark, of.path, message)
-    id_count = _count_named(ids, of) if ids else ""
+        reader.findings.warn(fields["capabilities"].mark, reader.path, message)
+    id_count = _count_named(ids, reader) if ids else ""
     count = fields["count"].text if "count" in fields else id_count
     return "all" if count in _ALL else host_access.checked(host_access.GPUS, count)
 

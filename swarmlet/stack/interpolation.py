@@ -38,14 +38,15 @@ def substitute(
     text: str,
     variables: Mapping[str, str],
     unset: Callable[[str], None],
-    odd: list[str] | None = None,
+    warnings: list[str] | None = None,
 ) -> str:
     """The text with its variables filled in. ``unset`` hears of each that is empty for want of one.
 
-    Raises ValueError with words for a user. With ``odd`` a dollar sign that begins no variable, or
-    ``$NAME`` without braces that nobody set, stands for itself, and ``odd`` gets the reason.
+    Raises ValueError with words for a user. With ``warnings`` a dollar sign that begins no
+    variable, or ``$NAME`` without braces that nobody set, stands for itself, and ``warnings`` gets
+    the reason.
     """
-    return _Substitution(variables, unset, odd).of(text, 0)
+    return _Substitution(variables, unset, warnings).of(text, 0)
 
 
 class _Substitution(NamedTuple):

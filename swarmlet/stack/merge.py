@@ -57,42 +57,42 @@ def _settled(node: Node) -> Node:
     return Node(node.mark, fields, keys={key: node.keys[key] for key in fields})
 
 
-def _merge(key: str, below: Node, above: Node) -> Node:
-    if above.tag == OVERRIDE:
-        return _settled(above)
+def _merge(key: str, base: Node, override: Node) -> Node:
+    if override.tag == OVERRIDE:
+        return _settled(override)
     if key in _REPLACED:
-        return above
-    if above.empty:
-        return below
-    below, above = _alike(key, below, above)
-    if isinstance(below.value, dict) and isinstance(above.value, dict):
-        return _pairs(below, above) if key in _PAIRS else _fields(key, below, above)
-    if isinstance(below.value, list) and isinstance(above.value, list):
-        return above.with_value(_items(key, below.value, above.value))
-    return above
+        return override
+    if override.empty:
+        return base
+    base, override = _alike(key, base, override)
+    if isinstance(base.value, dict) and isinstance(override.value, dict):
+        return _pairs(base, override) if key in _PAIRS else _fields(key, base, override)
+    if isinstance(base.value, list) and isinstance(override.value, list):
+        return override.with_value(_items(key, base.value, override.value))
+    return override
 
 
-def _alike(key: str, below: Node, above: Node) -> tuple[Node, Node]:
+def _alike(key: str, base: Node, override: Node) -> tuple[Node, Node]:
     """Both in one form, where there are several that say the same."""
     if key in _PAIRS:
-        return paired(below), paired(above)
+        return paired(base), paired(override)
     if key in _MANY:
-        return _many(below), _many(above)
+        return _many(base), _many(override)
     if key == HOSTS:
-        return _alike_hosts(below, above)
-    if key in _NAMED and not isinstance(below.value, list) & isinstance(above.value, list):
-        return named(below, key), named(above, key)
-    return below, above
+        return _alike_hosts(base, override)
+    if key in _NAMED and not isinstance(base.value, list) & isinstance(override.value, list):
+        return named(base, key), named(override, key)
+    return base, override
 
 
-def _items(key: str, below: list[Node], above: list[Node]) -> list[Node]:
+def _items(key: str, base: list[Node], override: list[Node]) -> list[Node]:
     """A list that grows; an item takes the place of those that stand for the same thing."""
     identity = _SAME.get(key, _text)
     by_identity: dict[object, list[Node]] = {}
-    for entry in above:
+    for entry in override:
         by_identity.setdefault(identity(entry), []).append(entry)
     combined = []
-    for entry in below:
+    for entry in base:
         if (name := identity(entry)) not in by_identity:
             combined.append(entry)
             continue
@@ -103,38 +103,38 @@ def _items(key: str, below: list[Node], above: list[Node]) -> list[Node]:
     return [*combined, *(entry for rest in by_identity.values() for entry in rest)]
 
 
-def _pairs(below: Node, above: Node) -> Node:
+def _pairs(base: Node, override: Node) -> Node:
     """Variables, labels: an empty value is a value, and takes the place of another."""
-    fields = below.fields | above.fields
-    keys = below.keys | above.keys
+    fields = base.fields | override.fields
+    keys = base.keys | override.keys
     retained = {name: node for name, node in fields.items() if node.tag != RESET}
-    return Node(above.mark, retained, keys={name: keys[name] for name in retained})
+    return Node(override.mark, retained, keys={name: keys[name] for name in retained})
 
 
-def _fields(key: str, below: Node, above: Node) -> Node:
-    drivers = [node.fields["driver"].text for node in (below, above) if "driver" in node.fields]
+def _fields(key: str, base: Node, override: Node) -> Node:
+    drivers = [node.fields["driver"].text for node in (base, override) if "driver" in node.fields]
     if key == "logging" and len(set(drivers)) > 1:
-        return above  # options of one driver mean nothing to another
-    fields = dict(below.fields)
-    for name, node in above.fields.items():
+        return override  # options of one driver mean nothing to another
+    fields = dict(base.fields)
+    for name, node in override.fields.items():
         inner = "" if key in _OF_NAMES else name
         if node.tag == RESET or (inner in _REPLACED and node.empty):
             fields.pop(name, None)
         else:
             fields[name] = _merge(inner, fields[name], node) if name in fields else _settled(node)
-    keys = below.keys | above.keys
-    return Node(above.mark, fields, keys={name: keys[name] for name in fields})
+    keys = base.keys | override.keys
+    return Node(override.mark, fields, keys={name: keys[name] for name in fields})
 
 
-def _alike_hosts(below: Node, above: Node) -> tuple[Node, Node]:
+def _alike_hosts(base: Node, override: Node) -> tuple[Node, Node]:
     """Both as lists if one is a list, or if a name has several addresses."""
     has_duplicates = any(
-        name in below.fields and below.fields[name].text != address.text
-        for name, address in above.fields.items()
+        name in base.fields and base.fields[name].text != address.text
+        for name, address in override.fields.items()
     )
-    if isinstance(below.value, dict) and isinstance(above.value, dict) and not has_duplicates:
-        return below, above
-    return host_list(below), host_list(above)
+    if isinstance(base.value, dict) and isinstance(override.value, dict) and not has_duplicates:
+        return base, override
+    return host_list(base), host_list(override)
 
 
 def host_list(node: Node) -> Node:

@@ -50,15 +50,17 @@ class Mounts:
             options["DriverConfig"] = driver
 
 
-def external_name(of: Reader, name: str) -> str | None:
+def external_name(reader: Reader, name: str) -> str | None:
     """What something is called in the cluster that must exist already; None if the stack makes it.
 
     ``external`` may be a mapping with the name, as in old files.
     """
-    external = of.fields.get("external")
+    external = reader.fields.get("external")
     if external is None or external.value in (False, None):
         return None
-    for key in of.fields.keys() - {"external", "name"}:
+    for key in reader.fields.keys() - {"external", "name"}:
         if not key.startswith("x-"):
-            of.findings.warn(of.mark(key), of.at(key), "has no effect: external: it exists already")
-    return of.sub("external").text("name") or of.text("name") or name
+            reader.findings.warn(
+                reader.mark(key), reader.at(key), "has no effect: external: it exists already"
+            )
+    return reader.sub("external").text("name") or reader.text("name") or name

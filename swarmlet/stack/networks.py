@@ -65,11 +65,11 @@ class Networks:
         return {"Target": declared.name, "Aliases": aliases}
 
     @staticmethod
-    def _judge_driver(of: Reader, network: StackNetwork) -> None:
+    def _judge_driver(reader: Reader, network: StackNetwork) -> None:
         """Only of one that is used: nobody makes others, such as files for one machine have."""
-        driver = of.text("driver")
+        driver = reader.text("driver")
         if network.body is not None and driver not in ("overlay", "", None):
-            of.refuse("driver", f"services join overlay networks, not {driver} ones")
+            reader.refuse("driver", f"services join overlay networks, not {driver} ones")
 
     def _of(self, name: str) -> StackNetwork:
         reader = self._section.sub(name)
@@ -92,10 +92,10 @@ class Networks:
         return StackNetwork(full_name, dropped(body))
 
 
-def _ipam(of: Reader) -> Json:
+def _ipam(reader: Reader) -> Json:
     ranges = []
-    for node, path in of.items("config"):
-        part = Reader(node, path, of.findings)
+    for node, path in reader.items("config"):
+        part = Reader(node, path, reader.findings)
         texts = {
             "Subnet": part.text("subnet"),
             "IPRange": part.text("ip_range"),
@@ -103,4 +103,4 @@ def _ipam(of: Reader) -> Json:
             "AuxiliaryAddresses": part.pairs("aux_addresses"),
         }
         ranges.append(dropped(texts))
-    return dropped({"Driver": of.text("driver"), "Config": ranges})
+    return dropped({"Driver": reader.text("driver"), "Config": ranges})

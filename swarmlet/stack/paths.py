@@ -37,11 +37,11 @@ def _with(node: Node, fields: dict[str, Node]) -> Node:
     return node.with_value(fields) if isinstance(node.value, dict) else node
 
 
-def _file(one: Node) -> Node:
+def _file(entry: Node) -> Node:
     """A secret or config."""
-    if "file" not in one.fields or not one.fields["file"].text:
-        return one
-    return one.with_value({**one.fields, "file": _moved(one.fields["file"])})
+    if "file" not in entry.fields or not entry.fields["file"].text:
+        return entry
+    return entry.with_value({**entry.fields, "file": _moved(entry.fields["file"])})
 
 
 def _moved(node: Node) -> Node:
@@ -61,18 +61,18 @@ def _mounts(service: Node, path: str, findings: Findings) -> Node:
     return service.with_value({**service.fields, "volumes": mounts.with_value(items)})
 
 
-def _mount(one: Node, path: str, findings: Findings) -> Node:
+def _mount(mount: Node, path: str, findings: Findings) -> Node:
     """An item of ``volumes:``, in either form."""
-    source = one.fields.get("source", one)
-    if one is not source and _text(one, "type") == "bind":
+    source = mount.fields.get("source", mount)
+    if mount is not source and _text(mount, "type") == "bind":
         relative = source.text != "" and not source.text.startswith("/")
     else:
-        relative = source.text.startswith(_RELATIVE) and (one is not source or ":" in one.text)
+        relative = source.text.startswith(_RELATIVE) and (mount is not source or ":" in mount.text)
     if not relative:
-        return one
-    written, colon, rest = source.text.partition(":") if one is source else (source.text, "", "")
+        return mount
+    written, colon, rest = source.text.partition(":") if mount is source else (source.text, "", "")
     resolved = _on_each_node(source, written, path, findings, colon + rest)
-    return resolved if one is source else one.with_value({**one.fields, "source": resolved})
+    return resolved if mount is source else mount.with_value({**mount.fields, "source": resolved})
 
 
 def _on_each_node(node: Node, written: str, path: str, findings: Findings, rest: str = "") -> Node:

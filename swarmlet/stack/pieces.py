@@ -27,9 +27,9 @@ def split(text: str) -> list[str]:
         raise ValueError("a quote is not closed in this command") from exc
 
 
-def _kept(found: re.Match[str]) -> str:
+def _kept(match: re.Match[str]) -> str:
     """What stays of a quoted part, or of a comment."""
-    part = found[1] or ""
+    part = match[1] or ""
     return _BACKSLASH.sub(r"\1", part) if part.startswith('"') else part
 
 

@@ -115,12 +115,12 @@ def _report_none(root: Node, services: Node, findings: Findings) -> None:
     findings.report(root.keys.get("services", services.mark), "services", f"{message}; {hint}")
 
 
-def _size(node: Node, known: dict[int, int]) -> int:
+def _size(node: Node, cache: dict[int, int]) -> int:
     """Values in a tree, aliases resolved."""
-    if id(node) not in known:
+    if id(node) not in cache:
         inner = (*node.items, *node.fields.values())
-        known[id(node)] = 1 + sum(_size(child, known) for child in inner)
-    return known[id(node)]
+        cache[id(node)] = 1 + sum(_size(child, cache) for child in inner)
+    return cache[id(node)]
 
 
 def texts(node: Node | None) -> list[str]:
@@ -140,26 +140,26 @@ class _Reader:
         #: Files that are being read, the outermost first.
         self._open: list[Path] = []
 
-    def whole(self, files: Sequence[str], folder: str, known: Environment) -> Node:
+    def whole(self, files: Sequence[str], folder: str, environ: Environment) -> Node:
         """The tree of several files. Raises StackError, if one cannot be read, with all."""
         problems: list[Problem] = []
         roots = []
         for file in files:
             try:
-                roots.append(self._file(file, folder, known))
+                roots.append(self._file(file, folder, environ))
             except StackError as error:
                 problems += error.problems
         if problems:
             raise StackError([*self._findings.problems, *problems])
         return merged(roots)
 
-    def _file(self, file: str, folder: str, known: Environment) -> Node:
+    def _file(self, file: str, folder: str, environ: Environment) -> Node:
         """A file with its services whole, laid over the files that it includes."""
         resolved_path = Path(file).resolve()
-        root = self._read(file, folder, known)
+        root = self._read(file, folder, environ)
         self._open.append(resolved_path)
         try:
-            included = self._included(root, known)
+            included = self._included(root, environ)
         finally:
             self._open.pop()
         fields = {
@@ -169,19 +169,19 @@ class _Reader:
         }
         if "services" in fields:
             others = merged(included).fields.get("services") if included else None
-            extender = Extender(self._findings, partial(self._services, known))
+            extender = Extender(self._findings, partial(self._services, environ))
             fields["services"] = extender.extended(
                 str(resolved_path), fields["services"], others.fields if others else {}
             )
         own_tree = root.with_value(fields)
         return merged([*included, own_tree]) if included else own_tree
 
-    def _services(self, known: Environment, file: str) -> Node:
+    def _services(self, environ: Environment, file: str) -> Node:
         """The services of a file that others extend."""
-        root = self._read(file, "", known)
+        root = self._read(file, "", environ)
         return root.fields.get("services", Node(root.mark, {}))
 
-    def _read(self, file: str, folder: str, known: Environment) -> Node:
+    def _read(self, file: str, folder: str, environ: Environment) -> Node:
         """One file with its variables filled in."""
         self._count += 1
         if self._count > MAX_FILES or self._values > MAX_READ:
@@ -190,25 +190,25 @@ class _Reader:
         roots = load_file(file, folder, self._findings)
         if self._count > 1:  # one alone is within its limit
             self._values += sum(_size(root, {}) for root in roots)
-        return laid([interpolated(root, known, self._findings) for root in roots])
+        return laid([interpolated(root, environ, self._findings) for root in roots])
 
-    def _included(self, root: Node, known: Environment) -> list[Node]:
+    def _included(self, root: Node, environ: Environment) -> list[Node]:
         """The trees of the files that a file includes."""
         includes = root.fields.get("include")
         trees = []
         for i, entry in enumerate(includes.items if includes else ()):
             try:
-                trees.append(self._include(entry, known))
+                trees.append(self._include(entry, environ))
             except ValueError as exc:
                 self._findings.report(entry.mark, f"include[{i}]", str(exc))
             except StackError as error:
                 self._findings.adopt(error, entry.mark, f"include[{i}]")
         return trees
 
-    def _include(self, wish: Node, known: Environment) -> Node:
+    def _include(self, entry: Node, environ: Environment) -> Node:
         """The tree of one entry. Raises ValueError, StackError."""
-        folder = Path(wish.mark.source.folder)
-        include_paths = texts(wish.fields.get("path", wish))
+        folder = Path(entry.mark.source.folder)
+        include_paths = texts(entry.fields.get("path", entry))
         if url := next((text for text in include_paths if "://" in text), None):
             raise ValueError(f"a file of this machine is wanted, not {quoted(url)}")
         files = [str(folder / text) for text in include_paths]
@@ -217,11 +217,13 @@ class _Reader:
         for file in files:
             if Path(file).resolve() in self._open:
                 raise ValueError(f"{Path(file).name} includes itself")
-        directory_node = wish.fields.get("project_directory")
+        directory_node = entry.fields.get("project_directory")
         project_dir = (
             str(folder / directory_node.text) if directory_node is not None else folder_of(files[0])
         )
-        env_files = [str(folder / text) for text in texts(wish.fields.get("env_file"))]
+        env_files = [str(folder / text) for text in texts(entry.fields.get("env_file"))]
         return self.whole(
-            files, project_dir, variables.environment(project_dir, env_files, known, self._findings)
+            files,
+            project_dir,
+            variables.environment(project_dir, env_files, environ, self._findings),
         )

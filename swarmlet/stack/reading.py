@@ -71,15 +71,15 @@ class Reader:
             return [(node, self.at(key))]
         return [(o, f"{self.at(key)}[{i}]") for i, o in enumerate(node.value) if not o.bad]
 
-    def refuse(self, key: str, why: str) -> None:
+    def refuse(self, key: str, reason: str) -> None:
         """Report a field, if it is there."""
         if key in self.fields:
-            self.findings.report(self.mark(key), self.at(key), why)
+            self.findings.report(self.mark(key), self.at(key), reason)
 
-    def ignore(self, key: str, why: str) -> None:
+    def ignore(self, key: str, reason: str) -> None:
         """Warn that a field has no effect, if it is there."""
         if key in self.fields:
-            self.findings.warn(self.mark(key), self.at(key), f"has no effect: {why}")
+            self.findings.warn(self.mark(key), self.at(key), f"has no effect: {reason}")
 
     def text(self, key: str) -> str | None:
         """A scalar as it was written; None for nothing."""

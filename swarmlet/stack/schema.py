@@ -103,18 +103,18 @@ def _validator() -> Draft202012Validator:
     return Draft202012Validator(_schema())
 
 
-def _expanded(part: Json, whole: Json) -> Json:
+def _expanded(part: Json, document: Json) -> Json:
     """The schema without references, which take time, and with x- keys wherever keys are known."""
     if isinstance(part, list):
-        return [_expanded(child, whole) for child in part]
+        return [_expanded(child, document) for child in part]
     if not isinstance(part, dict):
         return part
     if "$ref" in part:
-        target = whole
+        target = document
         for step in str(part["$ref"]).split("/")[1:]:
             target = target[step]
-        return _expanded(target, whole)
-    inlined = {key: _expanded(child, whole) for key, child in part.items() if key != "$defs"}
+        return _expanded(target, document)
+    inlined = {key: _expanded(child, document) for key, child in part.items() if key != "$defs"}
     if inlined.get("additionalProperties") is False:
         inlined["patternProperties"] = {"^x-": {}}
     return inlined
@@ -268,8 +268,8 @@ def _wanted(kind: str, types: Json) -> str:
     return "something else"
 
 
-def _enum(node: Node, every: Sequence[str]) -> str:
-    choices = [word for word in every if word]  # "" is as good as no key: a variable was empty
+def _enum(node: Node, allowed: Sequence[str]) -> str:
+    choices = [word for word in allowed if word]  # "" is as good as no key: a variable was empty
     choice = " or ".join(filter(None, (", ".join(choices[:-1]), choices[-1])))
     return f"{choice} is wanted, this is {_described(node)}{meant(node.text, choices)}"
 
@@ -332,10 +332,10 @@ def _elsewhere(key: str, path: Sequence[str | int]) -> str:
     return ""
 
 
-def _unknown(known: Sequence[str]) -> str:
-    if len(known) > 9:
+def _unknown(allowed: Sequence[str]) -> str:
+    if len(allowed) > 9:
         return "unknown key"
-    return f"unknown key; there are {', '.join(known)}"
+    return f"unknown key; there are {', '.join(allowed)}"
 
 
 def _described(node: Node) -> str:

@@ -26,13 +26,13 @@ _CONDITIONS: Final = {"no": "none", "always": "any", "unless-stopped": "any"}
 
 
 class Service:
-    """Reads one service. ``of`` are its fields."""
+    """Reads one service. ``reader`` has its fields."""
 
     def __init__(
-        self, of: Reader, name: str, namespace: str, networks: Networks, container: Container
+        self, reader: Reader, name: str, namespace: str, networks: Networks, container: Container
     ) -> None:
-        self._of = of
-        self._deploy = of.sub("deploy")
+        self._of = reader
+        self._deploy = reader.sub("deploy")
         self._name = name
         self._namespace = namespace
         self._networks = networks
@@ -107,9 +107,9 @@ class Service:
             self._of.ignore(legacy_key, f"{section.at(key)} counts")
         return value
 
-    def _amounts(self, of: Reader, older: dict[str, str]) -> Json:
+    def _amounts(self, reader: Reader, legacy_keys: dict[str, str]) -> Json:
         def read(name: str, parse: Callable[[str], int | None]) -> int | None:
-            return self._setting(of, name, older.get(name, ""), parse)
+            return self._setting(reader, name, legacy_keys.get(name, ""), parse)
 
         return dropped(
             {
@@ -255,15 +255,15 @@ def _pids(text: str) -> int | None:
     return None if text == "-1" else quantities.count(text)
 
 
-def _update(of: Reader) -> Json:
+def _update(reader: Reader) -> Json:
     """How tasks are replaced: one at a time unless it says otherwise, as in Docker."""
     config = {
-        "Parallelism": of.read("parallelism", quantities.count),
-        "Delay": of.read("delay", quantities.duration),
-        "Monitor": of.read("monitor", quantities.duration),
-        "MaxFailureRatio": of.read("max_failure_ratio", quantities.ratio),
-        "FailureAction": of.text("failure_action"),
-        "Order": of.text("order"),
+        "Parallelism": reader.read("parallelism", quantities.count),
+        "Delay": reader.read("delay", quantities.duration),
+        "Monitor": reader.read("monitor", quantities.duration),
+        "MaxFailureRatio": reader.read("max_failure_ratio", quantities.ratio),
+        "FailureAction": reader.text("failure_action"),
+        "Order": reader.text("order"),
     }
     return {"Parallelism": 1} | dropped(config)
 

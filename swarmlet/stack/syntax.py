@@ -78,16 +78,16 @@ def _typed(mark: Mark) -> tuple[Mark, str] | None:
     return None
 
 
-def _begun(context: str, said: str, start: Mark, mark: Mark) -> tuple[Mark, str] | None:
+def _begun(context: str, parser_message: str, start: Mark, mark: Mark) -> tuple[Mark, str] | None:
     """What began at one place and was missed at another."""
     sign = _line(start)[start.col : start.col + 1]
-    if "while scanning a quoted" in context and "escape" not in said:
+    if "while scanning a quoted" in context and "escape" not in parser_message:
         return start, "this quote is not closed"
     if "while scanning a simple key" in context:
         return start, "a colon is missing after this key"
     if "while scanning an a" in context:  # an alias, an anchor
         return start, f"a value that begins with {sign} needs quotes"
-    if "while parsing a flow" in context and "',' or" in said:
+    if "while parsing a flow" in context and "',' or" in parser_message:
         close = {"[": "]", "{": "}"}.get(sign, "]")
         if start.line == mark.line:
             return mark, f"a comma or a {close} is missing before this"
@@ -98,15 +98,16 @@ def _begun(context: str, said: str, start: Mark, mark: Mark) -> tuple[Mark, str]
     return None
 
 
-def _here(said: str, mark: Mark) -> tuple[Mark, str]:
+def _here(parser_message: str, mark: Mark) -> tuple[Mark, str]:
     """What is wrong where the parser stopped, or with the line before that it took for one."""
-    if "cannot start any token" in said:
+    if "cannot start any token" in parser_message:
         sign = _line(mark)[mark.col : mark.col + 1]
         return mark, f"a value that begins with {sign} needs quotes"
-    if "mapping values are not allowed" in said and (close := _close_colon(mark)):
+    if "mapping values are not allowed" in parser_message and (close := _close_colon(mark)):
         return close, "a blank is missing after this colon"
     return mark, next(
-        (wording for fragment, wording in _WORDING if fragment in said), f"not YAML: {said}"
+        (wording for fragment, wording in _WORDING if fragment in parser_message),
+        f"not YAML: {parser_message}",
     )
 
 

@@ -241,12 +241,12 @@ _ALIASES: Final = {
 }
 
 
-def mount_of_fields(given: Iterable[tuple[str, str]]) -> Json:
+def mount_of_fields(raw_fields: Iterable[tuple[str, str]]) -> Json:
     """A mount of ``type``, ``source``, ``target``, ``readonly`` and the options of its type.
 
     An option may be repeated, as ``volume-opt`` is.
     """
-    pairs = [(_ALIASES.get(key, key), value) for key, value in given]
+    pairs = [(_ALIASES.get(key, key), value) for key, value in raw_fields]
     fields = dict(pairs)
     kind = fields.pop("type", "volume").lower()
     if kind == "image":

@@ -28,7 +28,7 @@ def environment(
     default = Path(folder, DOTENV)
     values: dict[str, str] = {}
     for file in files or ([str(default)] if default.is_file() else []):
-        lines = dotenv.variables(*_text(file), values | dict(outer), findings, earlier={})
+        lines = dotenv.variables(*_text(file), values | dict(outer), findings, defaults={})
         values |= {name: value for name, value, _ in lines if value is not None}
     return values | dict(outer)
 
@@ -48,18 +48,18 @@ def _text(file: str) -> tuple[Source, str]:
     return Source(called(file), lines_of(text)), text
 
 
-def with_values(services: Node, known: Environment, findings: Findings) -> Node:
+def with_values(services: Node, environ: Environment, findings: Findings) -> Node:
     """Services that name no such files any more, and have the values instead.
 
     A key alone has the value of the environment. Without one it has none: then the container does
     not get the variable, not even by its image. In a file such a key means nothing.
     """
-    return _Services(known, findings).of(services)
+    return _Services(environ, findings).of(services)
 
 
 class _Services:
-    def __init__(self, known: Environment, findings: Findings) -> None:
-        self._known = known
+    def __init__(self, environ: Environment, findings: Findings) -> None:
+        self._known = environ
         self._findings = findings
         self._count = 0
         #: Files without a variable in them, which say the same to every service.
@@ -102,43 +102,43 @@ class _Services:
         }
         return mapping.with_value(mapping.fields | inherited) if inherited else values
 
-    def _files(self, named: Node, path: str, earlier: dict[str, str]) -> list[Node]:
-        """The variables of each file, which may use those of ``earlier`` ones."""
-        is_list = isinstance(named.value, list)
+    def _files(self, file_list: Node, path: str, defaults: dict[str, str]) -> list[Node]:
+        """The variables of each file, which may use the ``defaults`` of earlier ones."""
+        is_list = isinstance(file_list.value, list)
         loaded = []
-        for i, entry in enumerate(named.items if is_list else [named]):
+        for i, entry in enumerate(file_list.items if is_list else [file_list]):
             entry_path = f"{path}[{i}]" if is_list else path
             try:
-                loaded.append(self._file(entry, earlier))
+                loaded.append(self._file(entry, defaults))
             except ValueError as exc:
                 self._findings.report(entry.mark, entry_path, str(exc))
             except StackError as error:
                 self._findings.adopt(error, entry.mark, entry_path)
         return loaded
 
-    def _file(self, wish: Node, earlier: dict[str, str]) -> Node:
+    def _file(self, entry: Node, defaults: dict[str, str]) -> Node:
         """The variables of one file as a mapping. Raises ValueError, StackError."""
         if self._count > MAX_NODES:
-            return Node(wish.mark, {})  # too many, which is told already
-        path_node = wish.fields.get("path", wish)
+            return Node(entry.mark, {})  # too many, which is told already
+        path_node = entry.fields.get("path", entry)
         if not path_node.text:
             raise ValueError("a path, or path: with required: and format:, is wanted")
         file = Path(path_node.mark.source.folder, path_node.text)
-        required = wish.fields.get("required")
+        required = entry.fields.get("required")
         if required is not None and required.text.lower() in _NO and not file.exists():
-            return Node(wish.mark, {})
-        form = wish.fields.get("format")
+            return Node(entry.mark, {})
+        form = entry.fields.get("format")
         if form is not None and form.text != "raw":
             raise ValueError(f"the only format is raw, not {form.text}")
-        variables = self._variables(str(file), earlier, raw=form is not None)
-        earlier |= {name: variable.value or "" for name, variable in variables.items()}
+        variables = self._variables(str(file), defaults, raw=form is not None)
+        defaults |= {name: variable.value or "" for name, variable in variables.items()}
         self._count += len(variables)
         if self._count > MAX_NODES:
             raise StackError(
-                [Problem(wish.mark, "", f"more than {MAX_NODES} values in such files")]
+                [Problem(entry.mark, "", f"more than {MAX_NODES} values in such files")]
             )
         return Node(
-            wish.mark,
+            entry.mark,
             {
                 name: Node(variable.mark, variable.value, variable.value or "")
                 for name, variable in variables.items()
@@ -146,13 +146,13 @@ class _Services:
             keys={name: variable.mark for name, variable in variables.items()},
         )
 
-    def _variables(self, file: str, earlier: Environment, *, raw: bool) -> dict[str, Variable]:
+    def _variables(self, file: str, defaults: Environment, *, raw: bool) -> dict[str, Variable]:
         """The variables of a file that have a value. Raises StackError."""
         if (file, raw) in self._fixed:
             return self._fixed[file, raw]
         source, text = _text(file)
         lines = dotenv.variables(
-            source, text, self._known, self._findings, earlier=earlier, raw=raw
+            source, text, self._known, self._findings, defaults=defaults, raw=raw
         )
         by_name = {variable.name: variable for variable in lines if variable.value is not None}
         if raw or "$" not in text:

@@ -117,12 +117,12 @@ class Pool:
         """What :meth:`thaw` needs."""
         return Rested(network_id, self._cursor, tuple(self._resting.items()))
 
-    def thaw(self, rested: Rested) -> None:
+    def thaw(self, quarantine: Rested) -> None:
         """Undo :meth:`freeze`; the owners come from their own objects."""
-        self._cursor = rested.cursor
-        self._resting = OrderedDict(rested.resting)
+        self._cursor = quarantine.cursor
+        self._resting = OrderedDict(quarantine.resting)
         self._release_times = sorted(
-            released_at for offset, released_at in rested.resting if self._in_ring(offset)
+            released_at for offset, released_at in quarantine.resting if self._in_ring(offset)
         )
 
     def _in_ring(self, offset: int) -> bool:
@@ -150,9 +150,9 @@ def _rests(since: Instant, now: Instant) -> bool:
     return since <= now < since + REST
 
 
-def first_free_subnet(pools: tuple[str, ...], size: int, taken: list[str]) -> str:
-    """The first subnet of ``size`` bits in the pools that overlaps none of ``taken``, or ""."""
-    others, step = sorted(map(_bounds, taken)), 1 << (32 - size)
+def first_free_subnet(pools: tuple[str, ...], size: int, used_subnets: list[str]) -> str:
+    """The first subnet of ``size`` bits in the pools that overlaps no used subnet, or ""."""
+    others, step = sorted(map(_bounds, used_subnets)), 1 << (32 - size)
     for start, end in map(_bounds, pools):
         candidate = start
         for other_start, other_end in others:
@@ -171,15 +171,15 @@ def _bounds(subnet: str) -> tuple[int, int]:
 
 
 def kept_clear(
-    pools: tuple[str, ...], size: int, foreign: Collection[str], taken: Collection[str] = ()
+    pools: tuple[str, ...], size: int, foreign: Collection[str], used_subnets: Collection[str] = ()
 ) -> tuple[str, ...]:
     """The subnets of hosts (``foreign``) that a new network must not overlap: all if there is room.
 
     Otherwise a route to half of a pool or more is taken for a default route of its kind. A network
-    inside of it has the more specific route, and hides no more of it than it covers. ``taken`` are
-    the subnets of other networks.
+    inside of it has the more specific route, and hides no more of it than it covers.
+    ``used_subnets`` are the subnets of other networks.
     """
-    if first_free_subnet(pools, size, [*taken, *foreign, NODE_POOL]):
+    if first_free_subnet(pools, size, [*used_subnets, *foreign, NODE_POOL]):
         return tuple(foreign)
     return tuple(
         subnet for subnet in foreign if not any(_covers_half(subnet, pool) for pool in pools)

@@ -56,21 +56,21 @@ def _stranger(
     return None
 
 
-def _refusal(store: Store, wanted: Attachment, has: Attachment | None) -> Refusal | None:
+def _refusal(store: Store, requested: Attachment, existing: Attachment | None) -> Refusal | None:
     """Why a container cannot be in a network as it asks for."""
-    network = store.network(wanted.network_id)
+    network = store.network(requested.network_id)
     if network is None:
-        return Refusal(NotFound.code, f"network {wanted.network_id} not found")
+        return Refusal(NotFound.code, f"network {requested.network_id} not found")
     name = network.spec.name
-    if has is not None and wanted.address not in {"", has.address}:
-        text = f"it is in network {name} already, as {has.address}"
+    if existing is not None and requested.address not in {"", existing.address}:
+        text = f"it is in network {name} already, as {existing.address}"
         return Refusal(FailedPrecondition.code, text)
-    if has is not None:
+    if existing is not None:
         return None
     if not network.spec.attachable or network.spec.ingress:
         return Refusal(NotAllowed.code, f"network {name} not manually attachable")
-    if wanted.address:
-        return _taken(store, network, wanted.address)
+    if requested.address:
+        return _taken(store, network, requested.address)
     full = not store.free_addresses(network.id, store.at)
     return Refusal(FailedPrecondition.code, _full(store, network)) if full else None
 

@@ -304,11 +304,11 @@ _outcome_decoder: Final = msgspec.msgpack.Decoder(tuple[Outcome, ...])
 _encoder: Final = msgspec.msgpack.Encoder()
 
 
-def encode(commands: tuple[AnyCommand, ...], at: Instant, level: int = FORMAT) -> bytes:
+def encode(commands: tuple[AnyCommand, ...], timestamp: Instant, level: int = FORMAT) -> bytes:
     """Encode a proposal for the log, in the format that the cluster writes."""
     if level < FORMAT and formats.SINCE:
         commands = formats.as_of(commands, level)
-    return _encoder.encode(Batch(level, at, commands))
+    return _encoder.encode(Batch(level, timestamp, commands))
 
 
 def decode(data: bytes) -> Batch:

@@ -151,11 +151,11 @@ def give(store: Store, new: Service, old: Service | None) -> Endpoint | Refusal:
     return attachments, ports
 
 
-def _given(store: Store, place: Attachment, owner: str) -> Attachment:
+def _given(store: Store, attachment: Attachment, owner: str) -> Attachment:
     """A place with an address."""
-    network_id = ingress.with_room(store, place.network_id)
+    network_id = ingress.with_room(store, attachment.network_id)
     address = store.take_address(network_id, owner)
-    return replace(place, network_id=network_id, address=address)
+    return replace(attachment, network_id=network_id, address=address)
 
 
 def obstacle(view: View, new: Service, old: Service, now: Instant) -> Refusal | None:
@@ -327,12 +327,12 @@ def _port_taken(port: PortConfig, other: Service) -> Refusal:
     )
 
 
-def _free_port(store: View, protocol: str, mine: set[PortKey]) -> int:
+def _free_port(store: View, protocol: str, own_ports: set[PortKey]) -> int:
     return next(
         (
             number
             for number in range(FIRST_PORT, LAST_PORT + 1)
-            if (protocol, number) not in mine and store.publisher((protocol, number)) is None
+            if (protocol, number) not in own_ports and store.publisher((protocol, number)) is None
         ),
         0,
     )

@@ -35,7 +35,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True):
     at: Instant
 
 
-def of(before: Subject | None, after: Subject | None, at: Instant) -> Event:
+def of(before: Subject | None, after: Subject | None, timestamp: Instant) -> Event:
     """The event of an object that was written or removed, one of the two not being there."""
     subject = after or before
     assert subject is not None
@@ -45,14 +45,14 @@ def of(before: Subject | None, after: Subject | None, at: Instant) -> Event:
         action=action,
         id=subject.id,
         attributes={"name": _name(subject), **_changed(_differences(before, after))},
-        at=at,
+        at=timestamp,
     )
 
 
-def _name(shown: Subject) -> str:
-    if isinstance(shown, Node):
-        return shown.spec.name or shown.hostname
-    return shown.spec.name
+def _name(subject: Subject) -> str:
+    if isinstance(subject, Node):
+        return subject.spec.name or subject.hostname
+    return subject.spec.name
 
 
 def _differences(before: Subject | None, after: Subject | None) -> _Pairs:
@@ -95,11 +95,11 @@ def _changed(pairs: _Pairs) -> dict[str, str]:
     }
 
 
-def of_leader(node: Node, at: Instant, *, leads: bool) -> Event:
+def of_leader(node: Node, timestamp: Instant, *, leads: bool) -> Event:
     """The event of a manager that begins or ceases to lead, which no object says."""
     changes = {"leader.old": str(not leads).lower(), "leader.new": str(leads).lower()}
     attributes = {"name": _name(node), **changes}
-    return Event(kind="node", action="update", id=node.id, attributes=attributes, at=at)
+    return Event(kind="node", action="update", id=node.id, attributes=attributes, at=timestamp)
 
 
 def between(old: View, new: View) -> list[Event]:

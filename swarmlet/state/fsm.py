@@ -80,35 +80,35 @@ def apply(store: Store, batch: Batch, index: int) -> list[Outcome]:
     return outcomes
 
 
-def _stamped(store: Store, new: msgspec.Struct, old: Stored | None, at: Instant) -> dict[str, Any]:
+def _stamped(store: Store, new: msgspec.Struct, old: Stored | None, now: Instant) -> dict[str, Any]:
     """Fields that every write sets."""
-    created = at if old is None else old.created_at
-    return {"version": store.index, "created_at": created, "updated_at": at}
+    created = now if old is None else old.created_at
+    return {"version": store.index, "created_at": created, "updated_at": now}
 
 
 def _fits(old: Stored | None, expect: int) -> bool:
     return (0 if old is None else old.version) == expect
 
 
-def _put_cluster(store: Store, command: PutCluster, at: Instant) -> Outcome:
+def _put_cluster(store: Store, command: PutCluster, now: Instant) -> Outcome:
     old = store.cluster
     if not _fits(old, command.expect):
         return _STALE
-    store.put_cluster(replace(command.cluster, **_stamped(store, command.cluster, old, at)))
+    store.put_cluster(replace(command.cluster, **_stamped(store, command.cluster, old, now)))
     return None
 
 
-def _put_node(store: Store, command: PutNode, at: Instant) -> Outcome:
+def _put_node(store: Store, command: PutNode, now: Instant) -> Outcome:
     old = store.node(command.node.id)
     if not _fits(old, command.expect):
         return _STALE
-    fields = _stamped(store, command.node, old, at)
+    fields = _stamped(store, command.node, old, now)
     fields["number"] = old.number if old is not None else endpoints.free_number(store)
     store.put_node(replace(command.node, **fields))
     return None
 
 
-def _change_nodes(store: Store, command: ChangeNodes, at: Instant) -> Outcome:
+def _change_nodes(store: Store, command: ChangeNodes, now: Instant) -> Outcome:
     for change in command.changes:
         old = store.node(change.id)
         if old is None:
@@ -119,21 +119,21 @@ def _change_nodes(store: Store, command: ChangeNodes, at: Instant) -> Outcome:
             if (value := getattr(change, name)) is not None and value != getattr(old, name)
         }
         if fields:  # a version that grows for nothing would fail an operator's update
-            store.put_node(replace(old, **fields, version=store.index, updated_at=at))
+            store.put_node(replace(old, **fields, version=store.index, updated_at=now))
     return None
 
 
-def _delete_node(store: Store, command: DeleteNode, at: Instant) -> Outcome:
+def _delete_node(store: Store, command: DeleteNode, now: Instant) -> Outcome:
     old = store.node(command.id)
     if old is None:
         return Refusal(NotFound.code, f"node {command.id} not found")
     if not _fits(old, command.expect):
         return _STALE
     store.delete_node(command.id)
-    orphaned = TaskStatus(state=TaskState.ORPHANED, at=at, message="its node was removed")
+    orphaned = TaskStatus(state=TaskState.ORPHANED, at=now, message="its node was removed")
     for task in _in_order(store, store.tasks_on_node(command.id)):
         if not task.status.state.ended:  # what ended before keeps its reason
-            _set(store, task, at, status=_forward(task.status, orphaned))
+            _set(store, task, now, status=_forward(task.status, orphaned))
     for container in _in_order(store, store.containers_on_node(command.id)):
         store.delete_container(container.id)
     return None
@@ -147,7 +147,7 @@ def _in_order(store: Store, objects: Iterable[_O]) -> list[_O]:
     return sorted(objects, key=lambda obj: obj.id) if store.meaning > 5 else list(objects)
 
 
-def _put_service(store: Store, command: PutService, at: Instant) -> Outcome:
+def _put_service(store: Store, command: PutService, now: Instant) -> Outcome:
     new = command.service
     old = store.service(new.id)
     if not _fits(old, command.expect):
@@ -166,26 +166,30 @@ def _put_service(store: Store, command: PutService, at: Instant) -> Outcome:
     endpoint = endpoints.give(store, new, old)
     if isinstance(endpoint, Refusal):
         return endpoint
-    fields = _stamped(store, new, old, at)
+    fields = _stamped(store, new, old, now)
     fields["attachments"], fields["ports"] = endpoint
     fields["spec_version"] = fields["written"] = store.index
     if old is not None and not _restarts(store, old, new) and not _begins(old, new):
         fields["spec_version"] = old.spec_version
-    fields["job_status"] = _execution(new, old, at, begins=fields["spec_version"] == store.index)
+    fields["job_status"] = _execution(
+        new, old, now, starts_update=fields["spec_version"] == store.index
+    )
     store.put_service(replace(new, **fields))
     if command.author is not None:
         history.note(store, new, old, command.author, command.reason)
     return None
 
 
-def _execution(new: Service, old: Service | None, at: Instant, *, begins: bool) -> JobStatus | None:
+def _execution(
+    new: Service, old: Service | None, now: Instant, *, starts_update: bool
+) -> JobStatus | None:
     """The execution of a job after a write: each version of its tasks is one."""
     if not new.spec.is_job:
         return None
     before = None if old is None else old.job_status
     if before is None:
-        return JobStatus(began_at=at)
-    return JobStatus(iteration=before.iteration + 1, began_at=at) if begins else before
+        return JobStatus(began_at=now)
+    return JobStatus(iteration=before.iteration + 1, began_at=now) if starts_update else before
 
 
 def _restarts(store: Store, old: Service, new: Service) -> bool:
@@ -208,17 +212,17 @@ def _begins(old: Service, new: Service) -> bool:
     return before is None or (before.state, before.started_at) != (after.state, after.started_at)
 
 
-def _set_update_status(store: Store, command: SetUpdateStatus, at: Instant) -> Outcome:
+def _set_update_status(store: Store, command: SetUpdateStatus, now: Instant) -> Outcome:
     old = store.service(command.id)
     if old is None or not _fits(old, command.expect):
         return _STALE
     store.put_service(
-        replace(old, update_status=command.update_status, version=store.index, updated_at=at)
+        replace(old, update_status=command.update_status, version=store.index, updated_at=now)
     )
     return None
 
 
-def _delete_service(store: Store, command: DeleteService, at: Instant) -> Outcome:
+def _delete_service(store: Store, command: DeleteService, now: Instant) -> Outcome:
     old = store.service(command.id)
     if old is None:
         return Refusal(NotFound.code, f"service {command.id} not found")
@@ -229,20 +233,20 @@ def _delete_service(store: Store, command: DeleteService, at: Instant) -> Outcom
         if len(tasks) > REMOVED_AT_ONCE:
             return None
     for task in list(tasks):
-        _set(store, task, at, desired=TaskState.REMOVE)
+        _set(store, task, now, desired=TaskState.REMOVE)
     return None
 
 
-def _put_network(store: Store, command: PutNetwork, at: Instant) -> Outcome:
+def _put_network(store: Store, command: PutNetwork, now: Instant) -> Outcome:
     network = endpoints.settle_network(store, command.network, command.avoid)
     if isinstance(network, Refusal):
         return network
-    store.put_network(replace(network, **_stamped(store, network, None, at)))
+    store.put_network(replace(network, **_stamped(store, network, None, now)))
     return None
 
 
-def _delete_network(store: Store, command: DeleteNetwork, at: Instant) -> Outcome:
-    del at
+def _delete_network(store: Store, command: DeleteNetwork, now: Instant) -> Outcome:
+    del now
     network_ids = ingress.together(store, command.id)
     for network_id in network_ids:
         refusal = endpoints.network_in_use(store, network_id)
@@ -253,16 +257,16 @@ def _delete_network(store: Store, command: DeleteNetwork, at: Instant) -> Outcom
     return None
 
 
-def _put_secret(store: Store, command: PutSecret, at: Instant) -> Outcome:
-    return _put_named(store, "secret", store.secrets, command.secret, command.expect, at)
+def _put_secret(store: Store, command: PutSecret, now: Instant) -> Outcome:
+    return _put_named(store, "secret", store.secrets, command.secret, command.expect, now)
 
 
-def _put_config(store: Store, command: PutConfig, at: Instant) -> Outcome:
-    return _put_named(store, "config", store.configs, command.config, command.expect, at)
+def _put_config(store: Store, command: PutConfig, now: Instant) -> Outcome:
+    return _put_named(store, "config", store.configs, command.config, command.expect, now)
 
 
 def _put_named(
-    store: Store, kind: str, table: Named[_N], new: _N, expect: int, at: Instant
+    store: Store, kind: str, table: Named[_N], new: _N, expect: int, now: Instant
 ) -> Outcome:
     """Of one that is there only the labels change."""
     old = table.get(new.id)
@@ -276,17 +280,17 @@ def _put_named(
         )
     if old is not None:
         new = replace(old, spec=replace(old.spec, labels=new.spec.labels))
-    table.put(replace(new, **_stamped(store, new, old, at)))
+    table.put(replace(new, **_stamped(store, new, old, now)))
     return None
 
 
-def _delete_secret(store: Store, command: DeleteSecret, at: Instant) -> Outcome:
-    del at
+def _delete_secret(store: Store, command: DeleteSecret, now: Instant) -> Outcome:
+    del now
     return _delete_named(store, "secret", store.secrets, command.id)
 
 
-def _delete_config(store: Store, command: DeleteConfig, at: Instant) -> Outcome:
-    del at
+def _delete_config(store: Store, command: DeleteConfig, now: Instant) -> Outcome:
+    del now
     return _delete_named(store, "config", store.configs, command.id)
 
 
@@ -306,7 +310,7 @@ def _delete_named(store: Store, kind: str, table: Named[_N], ident: str) -> Outc
     return None
 
 
-def _create_tasks(store: Store, command: CreateTasks, at: Instant) -> Outcome:
+def _create_tasks(store: Store, command: CreateTasks, now: Instant) -> Outcome:
     service = store.service(command.service_id)
     if service is None or service.spec_version != command.spec_version:
         return _STALE
@@ -316,7 +320,7 @@ def _create_tasks(store: Store, command: CreateTasks, at: Instant) -> Outcome:
         lost = new.node_id and store.node(new.node_id) is None
         if store.task(new.id) is not None or lost:
             continue
-        task = _settled(_task_of(store, service, spec, new, at), at)
+        task = _settled(_task_of(store, service, spec, new, now), now)
         if slots is not None:
             if not slots.takes(task.slot_key):
                 continue  # decided on an older state: the slot is taken, or the job is full
@@ -325,12 +329,12 @@ def _create_tasks(store: Store, command: CreateTasks, at: Instant) -> Outcome:
     return None
 
 
-def _task_of(store: Store, service: Service, spec: TaskSpec, new: NewTask, at: Instant) -> Task:
+def _task_of(store: Store, service: Service, spec: TaskSpec, new: NewTask, now: Instant) -> Task:
     return Task(
         id=new.id,
         version=store.index,
-        created_at=at,
-        updated_at=at,
+        created_at=now,
+        updated_at=now,
         service_id=service.id,
         service_name=service.spec.name,
         slot=new.slot,
@@ -339,18 +343,18 @@ def _task_of(store: Store, service: Service, spec: TaskSpec, new: NewTask, at: I
         spec_version=service.spec_version,
         ports=service.ports,
         attachments=endpoints.of_task(service),
-        status=TaskStatus(state=TaskState.PENDING, at=at, message="pending task scheduling"),
+        status=TaskStatus(state=TaskState.PENDING, at=now, message="pending task scheduling"),
         desired=new.desired,
         not_before=new.not_before,
         job_iteration=service.job_status.iteration if service.job_status else None,
     )
 
 
-def _change_tasks(store: Store, command: ChangeTasks, at: Instant) -> Outcome:
+def _change_tasks(store: Store, command: ChangeTasks, now: Instant) -> Outcome:
     for change in command.changes:
         task = store.task(change.id)
         if task is not None:
-            _set(store, task, at, **_decided(store, task, change))
+            _set(store, task, now, **_decided(store, task, change))
     return None
 
 
@@ -386,39 +390,39 @@ def _may_place(store: Store, task: Task, node_id: str) -> bool:
     return task.node_id in {"", node_id} and task.wanted and store.node(node_id) is not None
 
 
-def _report_tasks(store: Store, command: ReportTasks, at: Instant) -> Outcome:
+def _report_tasks(store: Store, command: ReportTasks, now: Instant) -> Outcome:
     for report in command.reports:
         task = store.task(report.id)
         if task is None or task.node_id != command.node_id:
             continue
         # A node's clock may run ahead; restart windows count in the managers' time.
-        status = _forward(task.status, replace(report.status, at=min(report.status.at, at)))
-        in_time = status != task.status and task.late_at > at
-        _set(store, task, at, status=status, late_at=Instant(0) if in_time else task.late_at)
+        status = _forward(task.status, replace(report.status, at=min(report.status.at, now)))
+        in_time = status != task.status and task.late_at > now
+        _set(store, task, now, status=status, late_at=Instant(0) if in_time else task.late_at)
     return None
 
 
-def _delete_tasks(store: Store, command: DeleteTasks, at: Instant) -> Outcome:
-    del at
+def _delete_tasks(store: Store, command: DeleteTasks, now: Instant) -> Outcome:
+    del now
     for task_id in command.ids:
         if store.task(task_id) is not None:
             store.delete_task(task_id)
     return None
 
 
-def _attach_container(store: Store, command: AttachContainer, at: Instant) -> Outcome:
+def _attach_container(store: Store, command: AttachContainer, now: Instant) -> Outcome:
     new = command.container
     old = store.container(new.id)
     attachments = attaching.attach(store, new, old)
     if isinstance(attachments, Refusal):
         return attachments
     if old is None or attachments != old.attachments:
-        fields = _stamped(store, new, old, at)
+        fields = _stamped(store, new, old, now)
         store.put_container(replace(old or new, attachments=attachments, **fields))
     return None
 
 
-def _detach_containers(store: Store, command: DetachContainers, at: Instant) -> Outcome:
+def _detach_containers(store: Store, command: DetachContainers, now: Instant) -> Outcome:
     for ident in command.ids:
         old = store.container(ident)
         if old is None or old.node_id != command.node_id:
@@ -430,12 +434,12 @@ def _detach_containers(store: Store, command: DetachContainers, at: Instant) -> 
             store.delete_container(ident)
         elif remaining != old.attachments:
             store.put_container(
-                replace(old, attachments=remaining, version=store.index, updated_at=at)
+                replace(old, attachments=remaining, version=store.index, updated_at=now)
             )
     return None
 
 
-def _report_containers(store: Store, command: ReportContainers, at: Instant) -> Outcome:
+def _report_containers(store: Store, command: ReportContainers, now: Instant) -> Outcome:
     for report in command.reports:
         old = store.container(report.id)
         if old is None or old.node_id != command.node_id:
@@ -444,7 +448,7 @@ def _report_containers(store: Store, command: ReportContainers, at: Instant) -> 
             old, container_id=report.container_id, name=report.name, running=report.running
         )
         if new != old:
-            store.put_container(replace(new, version=store.index, updated_at=at))
+            store.put_container(replace(new, version=store.index, updated_at=now))
     return None
 
 
@@ -460,28 +464,28 @@ def _forward(old: TaskStatus, new: TaskStatus) -> TaskStatus:
     return new
 
 
-def _set(store: Store, task: Task, at: Instant, **fields: Any) -> None:  # noqa: ANN401 - struct fields
+def _set(store: Store, task: Task, now: Instant, **fields: Any) -> None:  # noqa: ANN401 - struct fields
     """Write a task if anything of it changes."""
     if all(getattr(task, name) == value for name, value in fields.items()):
         return
-    store.put_task(_settled(replace(task, **fields, version=store.index, updated_at=at), at))
+    store.put_task(_settled(replace(task, **fields, version=store.index, updated_at=now), now))
 
 
-def _settled(task: Task, at: Instant) -> Task:
+def _settled(task: Task, now: Instant) -> Task:
     """Close what follows by itself, so that no loop has to.
 
     Nobody wants a task that has ended; one that no agent has seen ends when nobody wants it.
     """
     if task.status.state.ended:
-        ended_at = task.ended_at or at
+        ended_at = task.ended_at or now
         return replace(task, desired=max(task.desired, TaskState.SHUTDOWN), ended_at=ended_at)
     if task.desired >= TaskState.SHUTDOWN and task.status.state < TaskState.ASSIGNED:
         never_started = TaskStatus(
-            state=TaskState.SHUTDOWN, at=at, message="shut down before it started"
+            state=TaskState.SHUTDOWN, at=now, message="shut down before it started"
         )
-        return replace(task, status=never_started, ended_at=at)
+        return replace(task, status=never_started, ended_at=now)
     if task.status.state is TaskState.RUNNING and not task.running_at:
-        return replace(task, running_at=at)
+        return replace(task, running_at=now)
     return task
 
 

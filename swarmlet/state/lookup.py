@@ -10,64 +10,64 @@ from swarmlet.state.store import View
 S = TypeVar("S", bound=Stored)
 
 
-def find_node(view: View, wanted: str) -> Node:
+def find_node(view: View, reference: str) -> Node:
     """The node of that identifier, hostname or unique prefix of an identifier."""
-    return view.node(wanted) or _find("node", view.nodes(), wanted, lambda n: n.hostname)
+    return view.node(reference) or _find("node", view.nodes(), reference, lambda n: n.hostname)
 
 
-def find_service(view: View, wanted: str) -> Service:
+def find_service(view: View, reference: str) -> Service:
     """The service of that identifier, name or unique prefix of an identifier."""
-    service = view.service(wanted) or view.service_named(wanted)
-    return service or _find("service", view.services(), wanted, lambda s: s.spec.name)
+    service = view.service(reference) or view.service_named(reference)
+    return service or _find("service", view.services(), reference, lambda s: s.spec.name)
 
 
-def find_secret(view: View, wanted: str) -> Secret:
+def find_secret(view: View, reference: str) -> Secret:
     """The secret of that identifier, name or unique prefix of an identifier."""
-    secret = view.secrets.get(wanted) or view.secrets.named(wanted)
-    return secret or _find("secret", view.secrets.all(), wanted, lambda s: s.spec.name)
+    secret = view.secrets.get(reference) or view.secrets.named(reference)
+    return secret or _find("secret", view.secrets.all(), reference, lambda s: s.spec.name)
 
 
-def find_config(view: View, wanted: str) -> Config:
+def find_config(view: View, reference: str) -> Config:
     """The config of that identifier, name or unique prefix of an identifier."""
-    config = view.configs.get(wanted) or view.configs.named(wanted)
-    return config or _find("config", view.configs.all(), wanted, lambda c: c.spec.name)
+    config = view.configs.get(reference) or view.configs.named(reference)
+    return config or _find("config", view.configs.all(), reference, lambda c: c.spec.name)
 
 
-def find_network(view: View, wanted: str) -> Network | None:
+def find_network(view: View, reference: str) -> Network | None:
     """The network of that identifier, name or unique prefix of an identifier; None if none."""
-    return network_named(view, wanted) or network_of_prefix(view, wanted)
+    return network_named(view, reference) or network_of_prefix(view, reference)
 
 
-def network_named(view: View, wanted: str) -> Network | None:
+def network_named(view: View, reference: str) -> Network | None:
     """The network of that whole identifier or name."""
-    return view.network(wanted) or view.network_named(wanted)
+    return view.network(reference) or view.network_named(reference)
 
 
-def network_of_prefix(view: View, wanted: str) -> Network | None:
+def network_of_prefix(view: View, prefix: str) -> Network | None:
     """The network whose identifier begins so; None if there is none."""
-    if not any(wanted and network.id.startswith(wanted) for network in view.networks()):
+    if not any(prefix and network.id.startswith(prefix) for network in view.networks()):
         return None
-    return _find("network", view.networks(), wanted, lambda n: n.spec.name)
+    return _find("network", view.networks(), prefix, lambda n: n.spec.name)
 
 
-def find_task(view: View, wanted: str) -> Task:
+def find_task(view: View, reference: str) -> Task:
     """The task of that identifier, full name or unique prefix of an identifier."""
-    task = view.task(wanted.rpartition(".")[2])  # a task's name ends with its identifier
-    if task is not None and wanted in {task.id, task.name}:
+    task = view.task(reference.rpartition(".")[2])  # a task's name ends with its identifier
+    if task is not None and reference in {task.id, task.name}:
         return task
-    prefixed = [task for task in view.tasks() if task.id.startswith(wanted)]
-    return _find("task", prefixed, wanted, lambda t: t.name)
+    prefixed = [task for task in view.tasks() if task.id.startswith(reference)]
+    return _find("task", prefixed, reference, lambda t: t.name)
 
 
-def _find(kind: str, objects: Iterable[S], wanted: str, name: Callable[[S], str]) -> S:
+def _find(kind: str, objects: Iterable[S], reference: str, name: Callable[[S], str]) -> S:
     candidates = list(objects)
-    name_matches = [o for o in candidates if wanted and name(o) == wanted]
-    matches = name_matches or [o for o in candidates if wanted and o.id.startswith(wanted)]
+    name_matches = [o for o in candidates if reference and name(o) == reference]
+    matches = name_matches or [o for o in candidates if reference and o.id.startswith(reference)]
     if not matches:
-        raise NotFound(f"{kind} {wanted} not found")
+        raise NotFound(f"{kind} {reference} not found")
     if len(matches) > 1:
         raise InvalidInput(
-            f"{kind} {wanted} is ambiguous ({len(matches)} matches found)",
+            f"{kind} {reference} is ambiguous ({len(matches)} matches found)",
             advice="use the identifier: " + ", ".join(sorted(o.id for o in matches)[:5]),
         )
     return matches[0]

@@ -528,9 +528,9 @@ class Store:
         """What a snapshot keeps of the networks' addresses, beside the objects."""
         return [self._pools[k].freeze(k) for k in sorted(self._pools)]
 
-    def rest(self, rested: Iterable[Rested]) -> None:
+    def rest(self, quarantines: Iterable[Rested]) -> None:
         """Take over what a snapshot kept."""
-        for quarantine in rested:
+        for quarantine in quarantines:
             self._pools[quarantine.network_id].thaw(quarantine)
 
     def put_service(self, service: Service) -> None:
@@ -539,7 +539,7 @@ class Store:
         self._wrote(old, service)
         if old is not None:
             self.service_names.free(old.spec.name)
-            self._unindex_service(old, kept=service.attachments)
+            self._unindex_service(old, retained=service.attachments)
         self._hold(service.id, service.attachments)
         for attachment in service.attachments:
             self._members.setdefault(attachment.network_id, {})[service.id] = service
@@ -566,8 +566,8 @@ class Store:
         self._globals.pop(service_id, None)
         self.change.services.add(service_id)
 
-    def _unindex_service(self, old: Service, *, kept: tuple[Attachment, ...] = ()) -> None:
-        addresses = {attachment.address for attachment in kept}
+    def _unindex_service(self, old: Service, *, retained: tuple[Attachment, ...] = ()) -> None:
+        addresses = {attachment.address for attachment in retained}
         self.give_back(old.id, (a for a in old.attachments if a.address not in addresses))
         for attachment in old.attachments:
             _discard(self._members, attachment.network_id, old.id)

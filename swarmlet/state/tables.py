@@ -63,11 +63,11 @@ class Lookup(Protocol[_C_co]):
 class Named(Generic[_S]):
     """The table. Only :mod:`swarmlet.state.fsm` and snapshots write to it.
 
-    ``wrote`` is told of each object as it was and as it is; None: not there.
+    ``on_write`` is told of each object as it was and as it is; None: not there.
     """
 
-    def __init__(self, wrote: Callable[[_S | None, _S | None], None]) -> None:
-        self._wrote: Callable[[_S | None, _S | None], None] = wrote
+    def __init__(self, on_write: Callable[[_S | None, _S | None], None]) -> None:
+        self._wrote: Callable[[_S | None, _S | None], None] = on_write
         self._objects: dict[str, _S] = {}
         self.names = Names()
 

@@ -26,23 +26,23 @@ _TOLD: Final = {
 }
 
 
-def act(state: State, what: str, table: str, rows: Sequence[Any]) -> Step:
+def act(state: State, verb: str, table: str, rows: Sequence[Any]) -> Step:
     """Do something to rows of a table, as its key or command would."""
     if not rows:
         return going.noted(state, "no row is selected", "warn"), ()
     if table == "events":
         return _event(state, rows[0])
     first = rows[0]
-    if what == "logs" or (what == "open" and table == "tasks"):
+    if verb == "logs" or (verb == "open" and table == "tasks"):
         page = pages.log(table, first, state.shown, state.readers + 1)
         kind, ident, _ = page.scope
         return _reading(state, page, Follow(state.readers + 1, kind, ident))
-    if what == "open":
+    if verb == "open":
         return going.entered(state, pages.of(table, first))
-    if (table, what) in _TOLD:
+    if (table, verb) in _TOLD:
         title = tasks.name(state.shown, first) if table == "tasks" else actions.name(first)
-        return told(state, (*_TOLD[table, what], first.id), title)
-    return _change(state, what, table, rows)
+        return told(state, (*_TOLD[table, verb], first.id), title)
+    return _change(state, verb, table, rows)
 
 
 def _event(state: State, row: EventRow) -> Step:
@@ -69,15 +69,15 @@ def _reading(state: State, page: Page, effect: Follow | Tell) -> Step:
     return going.entered(replace(state, readers=effect.number), page, effect)
 
 
-def _change(state: State, what: str, table: str, rows: Sequence[Row]) -> Step:
+def _change(state: State, verb: str, table: str, rows: Sequence[Row]) -> Step:
     """What needs managers that answer, and is asked about before."""
     if state.cut_off:
         return going.noted(
             state, "actions are disabled until the managers answer again", "warn"
         ), ()
-    if what == "shell":
+    if verb == "shell":
         return state, (Outside(("exec", rows[0].id), pause=False),)
-    action = what if what in actions.ACTIONS else f"{what} {table}"
+    action = verb if verb in actions.ACTIONS else f"{verb} {table}"
     dialog = actions.ask(action, state.shown, rows)
     if isinstance(dialog, str):
         return going.noted(state, dialog, "warn"), ()

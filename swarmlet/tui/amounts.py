@@ -28,9 +28,9 @@ def cores(nano_cpus: int) -> str:
     return f"{nano_cpus / 1e7:.0f} %"
 
 
-def share(part: float, whole: float) -> str:
+def share(part: float, total: float) -> str:
     """``43 %``; "" of nothing."""
-    return f"{100 * part / whole:.0f} %" if whole else ""
+    return f"{100 * part / total:.0f} %" if total else ""
 
 
 def span(nanos: int) -> str:
@@ -47,9 +47,9 @@ def span(nanos: int) -> str:
     return f"{seconds // _DAY}d"
 
 
-def age(then: Instant, now: Instant) -> str:
+def age(since: Instant, now: Instant) -> str:
     """How long ago something was; "" when it never was."""
-    return span(now - then) if then else ""
+    return span(now - since) if since else ""
 
 
 def count(number: int, noun: str) -> str:

@@ -67,18 +67,18 @@ def state(board: Board, view: str, *, readonly: bool) -> State:
     return started(take(Cluster(zone=zone), board), view, readonly=readonly)
 
 
-def snapshot(shown: State, theme: Theme, width: int | None) -> str:
+def snapshot(state: State, theme: Theme, width: int | None) -> str:
     """All that a view shows now, as text."""
-    return picture.text(views.whole(shown, width or PIPE), theme).rstrip()
+    return picture.text(views.whole(state, width or PIPE), theme).rstrip()
 
 
-def show(places: Sequence[Place], first: State, theme: Theme, refresh: float) -> None:
+def show(addresses: Sequence[Place], first: State, theme: Theme, refresh: float) -> None:
     """Show the dashboard on this terminal until the user leaves it."""
     terminal = Terminal(sys.stdin.fileno(), sys.stdout.fileno())
     # A window that is closed is noticed by reading, too. If that comes first, trio hands the signal
     # on when all is over, and it would kill us.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    trio.run(Dashboard(places, terminal, theme, first, refresh).run)
+    trio.run(Dashboard(addresses, terminal, theme, first, refresh).run)
 
 
 class Dashboard:
@@ -88,7 +88,7 @@ class Dashboard:
 
     def __init__(
         self,
-        places: Sequence[Place],
+        addresses: Sequence[Place],
         terminal: Terminal,
         theme: Theme,
         first: State,
@@ -99,7 +99,7 @@ class Dashboard:
         self._painter = Painter(theme)
         self._refresh = refresh
         self._send, self._receive = trio.open_memory_channel[Message | Mouse](WAITING)
-        self._feed = Feed(places, self._send)
+        self._feed = Feed(addresses, self._send)
         self._screen = views.Screen([])
         self._stale = trio.Event()
         self._log = trio.CancelScope()
@@ -246,22 +246,22 @@ class Dashboard:
             case _:
                 assert_never(effect)
 
-    async def _follow(self, wanted: Follow, wished: trio.CancelScope) -> None:
+    async def _follow(self, effect: Follow, cancel_scope: trio.CancelScope) -> None:
         def name(task: str, node: str) -> str:
             row = self._state.cluster.tasks.get(task)
             return tasks.name(self._state.cluster, row) if row else f"{task[:12]}@{node[:12]}"
 
-        with wished:
-            name_of = name if wanted.kind == "service" else lambda *_: ""
-            await logs.follow(Client(self._feed.place), wanted, name_of, self._send)
+        with cancel_scope:
+            name_of = name if effect.kind == "service" else lambda *_: ""
+            await logs.follow(Client(self._feed.place), effect, name_of, self._send)
 
-    async def _tell(self, wanted: Tell) -> None:
-        output = await self._ran(wanted.command)
+    async def _tell(self, effect: Tell) -> None:
+        output = await self._ran(effect.command)
         lines = tuple(Said(line) for line in output.text.splitlines())
-        await self._send.send(Read(wanted.number, lines, "end" if output.ok else "failed"))
+        await self._send.send(Read(effect.number, lines, "end" if output.ok else "failed"))
 
-    async def _run(self, wanted: Run) -> None:
-        for command in wanted.commands:
+    async def _run(self, effect: Run) -> None:
+        for command in effect.commands:
             output = await self._ran(command)
             words = output.text.split()
             if output.ok and len(words) < 2:  # some print the name alone: what was done to it?
@@ -272,19 +272,19 @@ class Dashboard:
         call = partial(running.run, self._feed.place, command)
         return await trio.to_thread.run_sync(call, abandon_on_cancel=True)
 
-    async def _outside(self, wanted: Outside) -> None:
+    async def _outside(self, effect: Outside) -> None:
         """Give the terminal away, as a shell does, until the command has ended."""
         if self._away:  # one has it already: a key was pressed twice
             return
         self._away = True
         self._keyboard.cancel()
         self._terminal.leave()
-        self._terminal.write(f"$ swarmlet {shlex.join(wanted.command)}\n".encode())
+        self._terminal.write(f"$ swarmlet {shlex.join(effect.command)}\n".encode())
         try:
             done = await trio.run_process(
-                running.argv(self._feed.place, wanted.command), stdin=None, check=False
+                running.argv(self._feed.place, effect.command), stdin=None, check=False
             )
-            if wanted.pause or done.returncode:
+            if effect.pause or done.returncode:
                 self._terminal.write(b"\n[Enter] back to the dashboard ")
                 await trio.lowlevel.wait_readable(self._terminal.source)
                 self._terminal.read()
@@ -293,12 +293,12 @@ class Dashboard:
         self._nursery.start_soon(self._keys)
         self._back()
 
-    def _saved(self, wanted: Save) -> Done:
+    def _saved(self, effect: Save) -> Done:
         """Save in the working directory, over nothing that is there."""
         now = dt.datetime.now().astimezone().strftime("%H%M%S")
-        stem = f"swarmlet-{_UNNAMED.sub('-', wanted.name)}-{now}"
-        path = Path(f"{stem}.{'txt' if wanted.text else 'svg'}")
-        text = wanted.text or picture.svg(
+        stem = f"swarmlet-{_UNNAMED.sub('-', effect.name)}-{now}"
+        path = Path(f"{stem}.{'txt' if effect.text else 'svg'}")
+        text = effect.text or picture.svg(
             self._screen.lines, self._painter.theme, title="swarmlet top"
         )
         try:

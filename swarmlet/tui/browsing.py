@@ -62,9 +62,9 @@ def _cursor(table: Table, pane: Pane, rows: Sequence[Row]) -> int:
     return next(matches, max(0, min(cursor, len(rows) - 1)))
 
 
-def to(pane: Pane, at: int) -> Pane:
+def to(pane: Pane, index: int) -> Pane:
     """A pane with the cursor on a row, or as near as there are rows."""
-    return replace(pane, look=pane.look._replace(at=max(0, min(at, len(pane.rows) - 1))))
+    return replace(pane, look=pane.look._replace(at=max(0, min(index, len(pane.rows) - 1))))
 
 
 def moved(pane: Pane, key: str) -> Pane:

@@ -113,18 +113,22 @@ _PARTS: Final[tuple[tuple[str, Callable[[Usage], int], Callable[[int], str]], ..
 
 
 def usage_lines(
-    cluster: Cluster, now: Usage, of: Callable[[Period], Usage], width: int, limits: Usage = NOTHING
+    cluster: Cluster,
+    current: Usage,
+    usage_of: Callable[[Period], Usage],
+    width: int,
+    limits: Usage = NOTHING,
 ) -> list[Line]:
     """What one object uses, and has used in the last minutes."""
     cells = max(1, min(LONGEST, width - 30))
     lines = []
     for title, part, formatter in _PARTS:
-        values = _part(cluster, of, part, cells)
+        values = _part(cluster, usage_of, part, cells)
         peak = max(values)
         line = (
             Span(f" {title:<8}", "dim"),
             Span(spark(values, part(limits) or peak), "busy"),
-            Span(f" {formatter(part(now)):>8}"),
+            Span(f" {formatter(part(current)):>8}"),
             Span(f"  max {formatter(int(peak))}", "dim"),
         )
         lines.append(fill(line, width))
@@ -132,9 +136,9 @@ def usage_lines(
 
 
 def _part(
-    cluster: Cluster, of: Callable[[Period], Usage], part: Callable[[Usage], int], cells: int
+    cluster: Cluster, usage_of: Callable[[Period], Usage], part: Callable[[Usage], int], cells: int
 ) -> Sequence[float]:
-    return trend(cluster, lambda period: part(of(period)), cells)
+    return trend(cluster, lambda period: part(usage_of(period)), cells)
 
 
 def strip(cluster: Cluster, width: int) -> Line:

@@ -106,12 +106,12 @@ def take(before: Cluster, board: Board) -> Cluster:
     )
 
 
-def _merged(before: Mapping[str, R], rows: Sequence[R], gone: Sequence[str]) -> Mapping[str, R]:
+def _merged(before: Mapping[str, R], rows: Sequence[R], removed: Sequence[str]) -> Mapping[str, R]:
     """A table with what changed; the same one if nothing did."""
-    if not rows and not gone:
+    if not rows and not removed:
         return before
     after = {**before, **{row.id: row for row in rows}}
-    for ident in gone:
+    for ident in removed:
         after.pop(ident, None)
     return after
 
@@ -139,28 +139,31 @@ def _counted(periods: tuple[Period, ...], sample: Sample) -> tuple[Period, ...]:
     return (*periods[:-1], Period(last.number, _more(last.total, total), nodes, services))
 
 
-def _most(before: Mapping[str, Usage], now: Mapping[str, Usage]) -> Mapping[str, Usage]:
-    return {**before, **{key: _more(before.get(key, NOTHING), usage) for key, usage in now.items()}}
+def _most(before: Mapping[str, Usage], current: Mapping[str, Usage]) -> Mapping[str, Usage]:
+    return {
+        **before,
+        **{key: _more(before.get(key, NOTHING), usage) for key, usage in current.items()},
+    }
 
 
-def _more(one: Usage, other: Usage) -> Usage:
-    return Usage(*map(max, astuple(one), astuple(other)))
+def _more(usage: Usage, other: Usage) -> Usage:
+    return Usage(*map(max, astuple(usage), astuple(other)))
 
 
 def trend(
-    cluster: Cluster, of: Callable[[Period], float], cells: int, each: int = 1
+    cluster: Cluster, value_of: Callable[[Period], float], cells: int, periods_per_cell: int = 1
 ) -> list[float]:
-    """The most of something in the last so many times ``each`` periods, the newest last.
+    """The peak of a value in each cell of ``periods_per_cell`` periods, the newest last.
 
     A cell keeps its periods until it is the first and leaves: charts move, they do not flicker.
     """
     values = [0.0] * cells
     if not cluster.periods:
         return values
-    last = cluster.periods[-1].number // each
+    last = cluster.periods[-1].number // periods_per_cell
     for period in reversed(cluster.periods):
-        index = cells - 1 - last + period.number // each
+        index = cells - 1 - last + period.number // periods_per_cell
         if index < 0:
             break
-        values[index] = max(values[index], of(period))
+        values[index] = max(values[index], value_of(period))
     return values

@@ -50,13 +50,13 @@ def wants(table: Table, cluster: Cluster, rows: Sequence[Row]) -> tuple[int, ...
     )
 
 
-def layout(table: Table, wanted: Sequence[int], room: int, *, wide: bool) -> Layout:
+def layout(table: Table, preferred: Sequence[int], available: int, *, wide: bool) -> Layout:
     """The columns that fit, and their widths."""
-    room -= MARGIN - GAP
-    visible = [(c, w) for c, w in zip(table.columns, wanted, strict=True) if wide or not c.wide]
-    while sum(c.least + GAP for c, _ in visible) > room and len(visible) > 1:
+    available -= MARGIN - GAP
+    visible = [(c, w) for c, w in zip(table.columns, preferred, strict=True) if wide or not c.wide]
+    while sum(c.least + GAP for c, _ in visible) > available and len(visible) > 1:
         visible.remove(max(visible, key=lambda pair: pair[0].rank))
-    spare = room - sum(c.least + GAP for c, _ in visible)
+    spare = available - sum(c.least + GAP for c, _ in visible)
     widths = {column.title: column.least for column, _ in visible}
     for column, preferred_width in sorted(visible, key=lambda pair: pair[0].rank):
         extra = max(0, min(spare, min(preferred_width, column.most) - column.least))
@@ -65,10 +65,10 @@ def layout(table: Table, wanted: Sequence[int], room: int, *, wide: bool) -> Lay
     return [(column, widths[column.title]) for column, _ in visible]
 
 
-def draw(sheet: Sheet, wanted: Sequence[int], height: int) -> Drawn:
+def draw(sheet: Sheet, preferred: Sequence[int], height: int) -> Drawn:
     """A table in at most so many lines: titles, and the rows around the cursor."""
     table, viewport, width = sheet.table, sheet.look, sheet.width
-    columns = layout(table, wanted, width, wide=viewport.wide)
+    columns = layout(table, preferred, width, wide=viewport.wide)
     head = fill(tuple(_titles(columns, viewport)), width)
     if not sheet.rows:
         return Drawn([head, fill((Span(" " * MARGIN + table.empty, "dim"),), width)], 0, [])
@@ -83,10 +83,10 @@ def draw(sheet: Sheet, wanted: Sequence[int], height: int) -> Drawn:
     return Drawn(lines, top, numbers)
 
 
-def _titles(columns: Layout, look: Look) -> Iterator[Span]:
+def _titles(columns: Layout, viewport: Look) -> Iterator[Span]:
     yield Span(" " * (MARGIN - GAP))
     for column, width in columns:
-        mark = ("▴" if look.backwards else "▾") if column.title == look.sort else ""
+        mark = ("▴" if viewport.backwards else "▾") if column.title == viewport.sort else ""
         text = fit(column.title + mark, width, right=column.right)
         yield Span(" " * GAP + text, "sorted" if mark else "head")
 

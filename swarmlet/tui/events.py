@@ -17,9 +17,9 @@ class EventRow(Row, frozen=True):
     event: Happening
 
 
-def clock(at: Instant, zone: dt.tzinfo) -> str:
+def clock(instant: Instant, zone: dt.tzinfo) -> str:
     """A time of the day, where the user is."""
-    return dt.datetime.fromtimestamp(at // 1_000_000_000, zone).strftime("%H:%M:%S")
+    return dt.datetime.fromtimestamp(instant // 1_000_000_000, zone).strftime("%H:%M:%S")
 
 
 def rows(cluster: Cluster, scope: Scope) -> Sequence[EventRow]:

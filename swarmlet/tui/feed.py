@@ -58,11 +58,11 @@ def first(client: Client) -> Board:
     return first_line
 
 
-def others(place: Place, addresses: Iterable[str]) -> list[Place]:
+def others(daemon: Place, addresses: Iterable[str]) -> list[Place]:
     """Where the board can be had too. A socket is this machine's only."""
-    if not isinstance(place, Remote):
+    if not isinstance(daemon, Remote):
         return []
-    return [place._replace(host=address) for address in addresses if address != place.host]
+    return [daemon._replace(host=address) for address in addresses if address != daemon.host]
 
 
 async def read(
@@ -81,9 +81,9 @@ async def read(
 class Feed:
     """Follows the board of a manager that was named, or of another one when that is silent."""
 
-    def __init__(self, places: Sequence[Place], send: trio.abc.SendChannel[Message]) -> None:
-        self.place = places[0]
-        self._named = places
+    def __init__(self, addresses: Sequence[Place], send: trio.abc.SendChannel[Message]) -> None:
+        self.place = addresses[0]
+        self._named = addresses
         self._send = send
         self._heard = 0
         self._addresses: dict[str, str] = {}
@@ -114,7 +114,7 @@ class Feed:
         reason = f"{self.place} has not answered for {SILENCE:g} s"
         try:
             with trio.move_on_after(SILENCE) as self._patience:
-                await read(lambda on_open: client.stream(PATH, opened=on_open), self._take)
+                await read(lambda on_open: client.stream(PATH, on_open=on_open), self._take)
                 reason = f"{self.place} closed the connection"
         except SwarmletError as error:
             reason = ours(error.message)

@@ -16,12 +16,12 @@ from swarmlet.tui.table import Column, Table
 Test = Callable[[str], bool]
 
 
-def rows(table: Table, cluster: Cluster, sought: str) -> Callable[[Row], bool]:
+def rows(table: Table, cluster: Cluster, query: str) -> Callable[[Row], bool]:
     """Whether a row fits all words of a filter."""
     tests: list[Test] = []
     fields: list[Callable[[Row], bool]] = []
     titles = {column.title.lower(): column for column in table.columns}
-    for word in sought.split():
+    for word in query.split():
         key, equals, value = word.partition("=")
         column = titles.get(key.lower())
         if not equals:
@@ -49,9 +49,9 @@ def _labelled(table: Table, key: str, value: str, row: Row) -> bool:
     return table.labels(row).get(key) == value
 
 
-def text(sought: str) -> Test:
+def text(query: str) -> Test:
     """Whether a line of text fits all words of a filter."""
-    tests = [_test(word) for word in sought.split()]
+    tests = [_test(word) for word in query.split()]
 
     def fits(line: str) -> bool:
         line = line.lower()

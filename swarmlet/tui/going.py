@@ -67,9 +67,9 @@ def left(state: State) -> Step:
     return settled(replace(state, pages=state.pages[:-1])), _hushed(state.page)
 
 
-def _hushed(*gone: Page) -> tuple[Effect, ...]:
+def _hushed(*closed: Page) -> tuple[Effect, ...]:
     """What is to be done when pages go: a log that nobody sees is not read on."""
-    return (Hush(),) if any(page.name == "log" for page in gone) else ()
+    return (Hush(),) if any(page.name == "log" for page in closed) else ()
 
 
 def noted(state: State, text: str, style: str = "") -> State:

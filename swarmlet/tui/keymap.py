@@ -102,15 +102,15 @@ def written(bind: Bind) -> str:
     return " ".join(keys) if len(keys) < 3 else f"{keys[0]} to {keys[-1]}"
 
 
-def binds(place: str, *, readonly: bool) -> list[Bind]:
+def binds(context: str, *, readonly: bool) -> list[Bind]:
     """What keys do in a list (``text`` where one reads), the special ones first."""
     return [
         bind
         for bind in KEYS
-        if (not bind.where or place in bind.where) and not (readonly and bind.changes)
+        if (not bind.where or context in bind.where) and not (readonly and bind.changes)
     ]
 
 
-def find(key: str, place: str, *, readonly: bool) -> Bind | None:
+def find(key: str, context: str, *, readonly: bool) -> Bind | None:
     """What a key does there."""
-    return next((bind for bind in binds(place, readonly=readonly) if key in bind.keys), None)
+    return next((bind for bind in binds(context, readonly=readonly) if key in bind.keys), None)

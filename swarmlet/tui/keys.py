@@ -123,9 +123,9 @@ class Decoder:
         return Pasted(" ".join(text.split())[:PASTE_LIMIT]), end + len(_PASTED)
 
 
-def _meaning(found: re.Match[bytes]) -> Event | None:
+def _meaning(match: re.Match[bytes]) -> Event | None:
     """What a control sequence says; None if it is not for us."""
-    console, private, numbers, final, single = (part.decode() for part in found.groups(b""))
+    console, private, numbers, final, single = (part.decode() for part in match.groups(b""))
     if console:
         return Key(f"f{ord(console) - ord('A') + 1}")
     if single:

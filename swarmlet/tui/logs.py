@@ -29,35 +29,35 @@ Namer = Callable[[str, str], str]
 
 
 async def follow(
-    client: Client, wanted: Follow, name: Namer, send: trio.abc.SendChannel[Message]
+    client: Client, effect: Follow, name: Namer, send: trio.abc.SendChannel[Message]
 ) -> None:
     """Hand on a log until it ends, and say why it did."""
 
     def use(source: logs.Source, pieces: Iterator[bytes]) -> None:
         for lines in logs.lines_of(source, pieces):
-            batch = Read(wanted.number, tuple(_said(line, name) for line in lines))
+            batch = Read(effect.number, tuple(_said(line, name) for line in lines))
             trio.from_thread.run(send.send, batch)
 
     try:
-        source = await trio.to_thread.run_sync(_source, client, wanted, abandon_on_cancel=True)
+        source = await trio.to_thread.run_sync(_source, client, effect, abandon_on_cancel=True)
         query = {**logs.EVERYTHING, "follow": "1", "tail": str(TAIL)}
         await feed.read(partial(_open, client, source, query), partial(use, source))
         end_message = "end of the log"
     except SwarmletError as error:
         end_message = ours(error.message)
-    await send.send(Read(wanted.number, (), end_message))
+    await send.send(Read(effect.number, (), end_message))
 
 
 def _open(
-    client: Client, source: logs.Source, query: dict[str, str], opened: feed.Opened
+    client: Client, source: logs.Source, query: dict[str, str], on_open: feed.Opened
 ) -> Iterator[bytes]:
-    return client.stream(source.path, query, opened=opened)
+    return client.stream(source.path, query, on_open=on_open)
 
 
-def _source(client: Client, wanted: Follow) -> logs.Source:
+def _source(client: Client, effect: Follow) -> logs.Source:
     """Where the log is, and whether its containers have terminals."""
-    details = client.get(f"/{wanted.kind}s/{segment(wanted.id)}")
-    return logs.of_service(details) if wanted.kind == "service" else logs.of_task(details)
+    details = client.get(f"/{effect.kind}s/{segment(effect.id)}")
+    return logs.of_service(details) if effect.kind == "service" else logs.of_task(details)
 
 
 def _said(line: log_lines.Said, name: Namer) -> Said:

@@ -51,7 +51,7 @@ TABLE: Final[Table] = Table(
         Column("ROLE", part, 13),
         Column("NODE", lambda _, r: Span(r.state, "good" if r.state == "ready" else "bad"), 12),
         Column("ADDRESS", lambda _, r: Span(r.addr), 11, 24, 1),
-        figure("BEHIND", _lag, lag, least=7, rank=2),
+        figure("BEHIND", _lag, lag, min_width=7, rank=2),
     ),
     rows=rows,
     words=lambda _, r: f"{r.name} {r.addr}",

@@ -149,20 +149,20 @@ def _acted(state: State, key: str) -> Step:
     return acting.act(state, bind.act, pane.table, browsing.chosen(pane))
 
 
-def _reader(state: State, act: str) -> State:
+def _reader(state: State, action: str) -> State:
     """Keys where one reads."""
     reader = state.page.reader
     if reader is None:
         return state
-    if act in _MOVES:
-        reader = reading.moved(reader, act)
-    elif act in ("left", "right"):
-        reader = reading.aside(reader, act)
-    elif act == "follow":
+    if action in _MOVES:
+        reader = reading.moved(reader, action)
+    elif action in ("left", "right"):
+        reader = reading.aside(reader, action)
+    elif action == "follow":
         reader = replace(reader, top=reader.first if reader.top < 0 else -1)
-    elif act == "times":
+    elif action == "times":
         reader = replace(reader, times=not reader.times)
-    elif act == "wrap":
+    elif action == "wrap":
         reader = replace(reader, wrap=not reader.wrap, left=0)
     return going.with_page(state, replace(state.page, reader=reader))
 

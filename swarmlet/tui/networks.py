@@ -48,8 +48,10 @@ TABLE: Final[Table] = Table(
     columns=(
         Column("NETWORK", lambda _, r: Span(r.name, "bold"), 14, 40),
         Column("SUBNET", lambda _, r: Span(r.subnet), 12, 24, 1),
-        figure("SERVICES", lambda c, r: Span(str(_services(c, r))), _services, least=8, rank=2),
-        figure("ADDRESSES", lambda _, r: Span(str(r.taken)), lambda _, r: r.taken, least=9, rank=3),
+        figure("SERVICES", lambda c, r: Span(str(_services(c, r))), _services, min_width=8, rank=2),
+        figure(
+            "ADDRESSES", lambda _, r: Span(str(r.taken)), lambda _, r: r.taken, min_width=9, rank=3
+        ),
         figure(
             "USED",
             lambda _, r: Span(amounts.share(r.taken, room(r))),

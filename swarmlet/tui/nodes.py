@@ -37,13 +37,13 @@ def usage(cluster: Cluster, row: NodeRow) -> Usage:
     return cluster.sample.nodes.get(row.id, NOTHING)
 
 
-def loaded(part: float, whole: float) -> Span:
+def loaded(part: float, total: float) -> Span:
     """A share, in the colour of how much that is."""
-    if not whole or not part:
+    if not total or not part:
         return Span("–", "dim")
-    ratio = part / whole
+    ratio = part / total
     return Span(
-        amounts.share(part, whole), "bad" if ratio > FULL else "warn" if ratio > BUSY else ""
+        amounts.share(part, total), "bad" if ratio > FULL else "warn" if ratio > BUSY else ""
     )
 
 

@@ -27,13 +27,13 @@ INSIDE: Final = {
 }
 
 
-def view(called: str) -> Page:
+def view(view_name: str) -> Page:
     """A view as one sees it first. The overview has what is in trouble on top."""
-    panes = tuple(Pane(table=table) for table in _LISTS.get(called, (called,)))
-    if called == "overview":
+    panes = tuple(Pane(table=table) for table in _LISTS.get(view_name, (view_name,)))
+    if view_name == "overview":
         first = panes[0]
         panes = (replace(first, look=first.look._replace(sort="STATE")), *panes[1:])
-    return Page(name=called, panes=panes)
+    return Page(name=view_name, panes=panes)
 
 
 def of(table: str, row: Row) -> Page:
@@ -51,15 +51,15 @@ def log(table: str, row: Any, cluster: Cluster, number: int) -> Page:  # noqa: A
     return Page(name="log", scope=Scope(kind, row.id), title=title, reader=reader)
 
 
-def keys(place: str, *, readonly: bool) -> Page:
+def keys(context: str, *, readonly: bool) -> Page:
     """What keys do: those of a place, and those that work everywhere."""
-    binds = keymap.binds(place, readonly=readonly)
+    binds = keymap.binds(context, readonly=readonly)
     page_keys = [Said(bind.help, keymap.written(bind)) for bind in binds if bind.where]
     global_keys = [Said(bind.help, keymap.written(bind)) for bind in binds if not bind.where]
     lines = (*page_keys, Said(""), *global_keys)
     sources = tuple(dict.fromkeys(line.who for line in lines))
     reader = Reader(lines=lines, speakers=sources, ended="esc: back")
-    return Page(name="keys", title=f"keys for {place}", reader=reader)
+    return Page(name="keys", title=f"keys for {context}", reader=reader)
 
 
 def settled(page: Page, cluster: Cluster) -> Page:

@@ -14,13 +14,13 @@ KEPT: Final = 10_000
 ASIDE: Final = 20
 
 
-def more(reader: Reader, came: Read) -> Reader:
+def more(reader: Reader, batch: Read) -> Reader:
     """A reader with what came."""
-    lines = (reader.lines + came.lines)[-KEPT:]
-    lost = len(reader.lines) + len(came.lines) - len(lines)
+    lines = (reader.lines + batch.lines)[-KEPT:]
+    lost = len(reader.lines) + len(batch.lines) - len(lines)
     top = reader.top if reader.top < 0 else max(0, reader.top - lost)
-    sources = tuple(dict.fromkeys([*reader.speakers, *(line.who for line in came.lines)]))
-    end_message = came.ended or reader.ended
+    sources = tuple(dict.fromkeys([*reader.speakers, *(line.who for line in batch.lines)]))
+    end_message = batch.ended or reader.ended
     return replace(reader, lines=lines, top=top, ended=end_message, speakers=sources)
 
 

@@ -86,13 +86,13 @@ def state(cluster: Cluster, row: ServiceRow) -> Span:
     return Span(summary.cause, "bad") if failed else _on_its_way(cluster, standing(cluster, row))
 
 
-def _on_its_way(cluster: Cluster, now: Standing) -> Span:
+def _on_its_way(cluster: Cluster, health: Standing) -> Span:
     """What the tasks do that do not run yet, and since when."""
-    states = ("pending", *(task.state for task in now.live if task.state != "running"))
-    word = next((word for word in states if now.states.get(word)), "")
+    states = ("pending", *(task.state for task in health.live if task.state != "running"))
+    word = next((word for word in states if health.states.get(word)), "")
     if not word:
         return Span("waiting", "busy")
-    since = min(task.since for task in now.live if task.state == word)
+    since = min(task.since for task in health.live if task.state == word)
     age = amounts.age(since, cluster.at)
     return Span(f"{word} {age}", "warn" if word == "pending" else "busy")
 
@@ -135,8 +135,8 @@ def ports(row: ServiceRow) -> str:
     return " ".join(_PORT.sub(_port, port) for port in row.ports)
 
 
-def _port(found: re.Match[str]) -> str:
-    published, target, protocol = found.groups()
+def _port(match: re.Match[str]) -> str:
+    published, target, protocol = match.groups()
     text = published if published == target else f"{published}→{target}"
     return text if protocol == "tcp" else f"{text}/{protocol}"
 
@@ -169,10 +169,10 @@ TABLE: Final[Table] = Table(
     columns=(
         Column("SERVICE", lambda _, r: Span(r.name, "bold"), 12, 40),
         Column("MODE", _mode, 10, rank=6),
-        figure("REPLICAS", replicas, done, least=8, rank=1),
+        figure("REPLICAS", replicas, done, min_width=8, rank=1),
         Column("STATE", state, 14, 18, 2, key=_urgency, high_first=True),
         Column("IMAGE", _image, 12, 50, 5, end=True),
-        figure("CPU", _cpu, lambda c, r: usage(c, r).cpu, least=6, rank=3),
+        figure("CPU", _cpu, lambda c, r: usage(c, r).cpu, min_width=6, rank=3),
         figure("MEM", _memory, lambda c, r: usage(c, r).memory, rank=3),
         Column("5 MIN", _trend, TREND, rank=4),
         Column("PORTS", lambda _, r: Span(ports(r)), 5, 24, 7),

@@ -63,13 +63,15 @@ TABLE: Final[Table] = Table(
     name="stacks",
     columns=(
         Column("STACK", lambda _, r: Span(r.id, "bold"), 12, 40),
-        figure("SERVICES", _services, lambda _, r: len(r.services), least=8, rank=1),
-        figure("TASKS", _tasks, lambda _, r: sum(s.wanted for s in r.services), least=9, rank=2),
+        figure("SERVICES", _services, lambda _, r: len(r.services), min_width=8, rank=1),
+        figure(
+            "TASKS", _tasks, lambda _, r: sum(s.wanted for s in r.services), min_width=9, rank=2
+        ),
         figure(
             "CPU",
             lambda c, r: Span(amounts.cores(_usage(c, r).cpu)),
             lambda c, r: _usage(c, r).cpu,
-            least=7,
+            min_width=7,
             rank=3,
         ),
         figure(

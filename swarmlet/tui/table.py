@@ -44,11 +44,11 @@ def figure(
     cell: Callable[[Cluster, Any], Span],
     key: Callable[[Cluster, Any], float],
     *,
-    least: int = 5,
+    min_width: int = 5,
     rank: int = 0,
 ) -> Column:
     """A column of numbers, of which high ones matter most."""
-    return Column(title, cell, least, rank=rank, right=True, key=key, high_first=True)
+    return Column(title, cell, min_width, rank=rank, right=True, key=key, high_first=True)
 
 
 class Table(NamedTuple):

@@ -123,7 +123,7 @@ TABLE: Final[Table] = Table(
             right=True,
             key=lambda _, t: -t.since,
         ),
-        figure("CPU", _cpu, lambda c, t: usage(c, t).cpu, least=6, rank=4),
+        figure("CPU", _cpu, lambda c, t: usage(c, t).cpu, min_width=6, rank=4),
         figure("MEM", _memory, lambda c, t: usage(c, t).memory, rank=4),
         Column(
             "IMAGE",

@@ -37,18 +37,18 @@ def size(text: str) -> int:
     return len(text) if text.isascii() else cell_len(text)
 
 
-def cut(text: str, room: int) -> str:
+def cut(text: str, width: int) -> str:
     """As much of a text as fits, with a mark where it was cut."""
     text = clean(text)
-    if size(text) <= room:
+    if size(text) <= width:
         return text
-    return set_cell_size(text, room - 1) + CUT if room > 0 else ""
+    return set_cell_size(text, width - 1) + CUT if width > 0 else ""
 
 
-def fit(text: str, room: int, *, right: bool = False) -> str:
+def fit(text: str, width: int, *, right: bool = False) -> str:
     """A text in exactly so many cells."""
-    text = cut(text, room)
-    gap = " " * (room - size(text))
+    text = cut(text, width)
+    gap = " " * (width - size(text))
     return gap + text if right else text + gap
 
 
@@ -57,27 +57,29 @@ def length(line: Iterable[Span]) -> int:
     return sum(size(span.text) for span in line)
 
 
-def fill(line: Sequence[Span], room: int, *, style: str = "") -> Line:
+def fill(line: Sequence[Span], width: int, *, style: str = "") -> Line:
     """A line in exactly so many cells: the end is cut off, or filled."""
     used_width = length(line)
-    if used_width <= room:
-        return (*line, Span(" " * (room - used_width), style)) if used_width < room else tuple(line)
+    if used_width <= width:
+        return (
+            (*line, Span(" " * (width - used_width), style)) if used_width < width else tuple(line)
+        )
     spans: list[Span] = []
     for span in line:
         span_width = size(span.text)
-        if span_width >= room:
-            spans.append(Span(cut(span.text, room), span.style))
+        if span_width >= width:
+            spans.append(Span(cut(span.text, width), span.style))
             break
         spans.append(span)
-        room -= span_width
+        width -= span_width
     return tuple(spans)
 
 
-def spread(left: Sequence[Span], right: Sequence[Span], room: int) -> Line:
+def spread(left: Sequence[Span], right: Sequence[Span], width: int) -> Line:
     """Two ends of a line. The left one is cut when both do not fit."""
-    rest = room - length(right)
+    rest = width - length(right)
     if rest <= 0:
-        return fill(right, room)
+        return fill(right, width)
     return (*fill(left, rest), *right)
 
 
@@ -95,25 +97,25 @@ def beside(blocks: Sequence[tuple[Sequence[Line], int]], gap: int = 2) -> list[L
     return result
 
 
-def rule(title: str, note: str, room: int, *, style: str = "title") -> Line:
+def rule(title: str, note: str, width: int, *, style: str = "title") -> Line:
     """The head of a section: its title, a line, and what is to be said of all of it."""
     left = (Span(f" {clean(title)} ", style),)
     right = (Span(f" {clean(note)} ", "dim"), Span("─", "line")) if note else ()
-    rest = room - length(left) - length(right)
+    rest = width - length(left) - length(right)
     if rest < 0:
-        return fill(left, room)
+        return fill(left, width)
     return (*left, Span("─" * rest, "line"), *right)
 
 
-def boxed(title: str, lines: Sequence[Line], room: int, *, style: str = "title") -> list[Line]:
-    """Lines in a frame that is ``room`` cells wide."""
-    inner = room - 4
+def boxed(title: str, lines: Sequence[Line], width: int, *, style: str = "title") -> list[Line]:
+    """Lines in a frame that is ``width`` cells wide."""
+    inner = width - 4
     head = cut(title, inner - 2)
     side = Span("│", "line")
-    line = Span(" " + "─" * (room - size(head) - 5) + "╮", "line")
+    line = Span(" " + "─" * (width - size(head) - 5) + "╮", "line")
     top = (Span("╭─ ", "line"), Span(head, style), line)
     body = [(side, Span(" "), *fill(line, inner), Span(" "), side) for line in lines]
-    return [top, *body, (Span("╰" + "─" * (room - 2) + "╯", "line"),)]
+    return [top, *body, (Span("╰" + "─" * (width - 2) + "╯", "line"),)]
 
 
 def laid_over(screen: Sequence[Line], lines: Sequence[Line], top: int, left: int) -> list[Line]:

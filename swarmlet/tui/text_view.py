@@ -45,14 +45,16 @@ def draw(reader: Reader, width: int, height: int) -> Seen:
     return Seen(drawn[-height:], first, len(visible) - first)
 
 
-def _lines(reader: Reader, line: Said, voice: str, room: tuple[int, int]) -> Iterator[Line]:
+def _lines(
+    reader: Reader, line: Said, source_style: str, widths: tuple[int, int]
+) -> Iterator[Line]:
     """A line in one line, or wrapped in several."""
-    names, width = room
+    names, width = widths
     head = [Span(" ")]
     if reader.times and line.time:
         head.append(Span(f"{line.time[11:23]} ", "dim"))
     if names:
-        head.append(Span(f"{fit(line.who, names)} │ ", voice))
+        head.append(Span(f"{fit(line.who, names)} │ ", source_style))
     text_width = max(8, width - sum(size(span.text) for span in head) - 1)
     text, style = clean(line.text), "warn" if line.err else ""
     if not reader.wrap:

@@ -69,9 +69,9 @@ def _unchosen(line: Line) -> Line:
     return tuple(Span(span.text.replace("▸", " ", 1), span.style) for span in line)
 
 
-def hit(shown: Screen, mouse: Mouse) -> tuple[Message, ...]:
+def hit(drawn: Screen, mouse: Mouse) -> tuple[Message, ...]:
     """What a click or the wheel means."""
     if mouse.button in ("up", "down"):
         return (Key(mouse.button),) * WHEEL
-    hotspots = (s for s in shown.spots if s.y == mouse.y and s.left <= mouse.x < s.right)
+    hotspots = (s for s in drawn.spots if s.y == mouse.y and s.left <= mouse.x < s.right)
     return tuple(hotspot.message for hotspot in hotspots)[:1]

@@ -64,7 +64,7 @@ def engines_of(which: str) -> dict[str, str]:
 def _maker(stack: ExitStack) -> MakePlayground:
     def make(*, managers: int = 3, workers: int = 2, wish: Wish | None = None) -> Playground:
         return stack.enter_context(
-            Playground.up(unique_name(), managers=managers, workers=workers, wish=wish)
+            Playground.up(unique_name(), managers=managers, workers=workers, options=wish)
         )
 
     return make

@@ -76,7 +76,7 @@ def test_a_cluster_that_was_off_while_its_certificates_expired_comes_back(
             ca.subject_of_pem(identity.cert),
             ca.signing_request(identity.key.encode()),
         )
-        over = ca.issue(known.issuer, request, subject, now=wall_clock(), life=Nanos(0))
+        over = ca.issue(known.issuer, request, subject, now=wall_clock(), lifetime=Nanos(0))
         files.save(replace(identity, cert=over))
     cluster.playground.start_daemon(*cluster.hosts)
     cluster.wait_all_ready()

@@ -274,7 +274,7 @@ def test_a_host_finds_swarmlet_without_an_installation(
 
 def test_a_name_in_use_is_refused_and_what_has_it_is_left_alone(lab: Playground) -> None:
     with pytest.raises(AlreadyExists, match="already exists"):
-        Playground.create(lab.site.name, managers=1, workers=0, wish=ENGINES_ONLY)
+        Playground.create(lab.site.name, managers=1, workers=0, options=ENGINES_ONLY)
     assert [host.state for host in lab.status()] == ["running", "running"]
 
 
@@ -412,7 +412,7 @@ def test_a_daemon_that_does_not_start_is_told_with_its_last_words(
     defer(cleanup.destroy, site)
     wish = Wish(daemon=(str(program),))
     with pytest.raises(FailedPrecondition, match="no such option"):
-        Playground.create(site.name, managers=1, workers=0, wish=wish)
+        Playground.create(site.name, managers=1, workers=0, options=wish)
     assert traces(site) == {}
 
 
@@ -425,7 +425,7 @@ def test_playgrounds_made_at_once_are_strangers_and_leave_nothing(
         defer(cleanup.destroy, site)
     with ThreadPoolExecutor() as pool:
         made = list(
-            pool.map(partial(Playground.create, managers=1, workers=0, wish=ENGINES_ONLY), names)
+            pool.map(partial(Playground.create, managers=1, workers=0, options=ENGINES_ONLY), names)
         )
     assert made[0].record.network != made[1].record.network
     for site, playground in zip(sites, made, strict=True):

@@ -112,8 +112,8 @@ class FakeUsage:
     def past(self) -> list[Sample]:
         return self.samples
 
-    def now(self, at: Instant) -> Sample:
-        return replace(self.present, at=at)
+    def now(self, timestamp: Instant) -> Sample:
+        return replace(self.present, at=timestamp)
 
 
 class FakeBackend:
@@ -394,8 +394,8 @@ class FakeBackend:
         roles.check_removal(node, force=force)
         await self.propose(DeleteNode(id=node_id, expect=node.version))
 
-    async def overlay(self, wanted: str) -> NetworkRecord | None:
-        found = find_network(self.store, wanted)
+    async def overlay(self, reference: str) -> NetworkRecord | None:
+        found = find_network(self.store, reference)
         return forwarding.network(found) if found else None
 
     def publishing(self) -> list[ServiceRecord]:

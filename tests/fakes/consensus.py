@@ -144,13 +144,13 @@ class MemoryConsensus:
             self._members.remove(member)
             self._advance()
 
-    async def transfer_leadership(self, to: str | None = None) -> None:
+    async def transfer_leadership(self, target: str | None = None) -> None:
         """Let another member lead."""
         await trio.lowlevel.checkpoint()
         self._require_leader()
-        others = [m for m in self._members if m != self._me and to in {None, m}]
+        others = [m for m in self._members if m != self._me and target in {None, m}]
         if not others:
-            raise NoSuccessor(to)
+            raise NoSuccessor(target)
         self.lose_leadership(others[0])
 
     # -- inside

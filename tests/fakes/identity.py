@@ -14,7 +14,7 @@ def manager(folder: Path) -> tuple[IdentityFiles, RootCa]:
     root, key = ca.create_root(wall_clock()), ca.new_key()
     subject = ca.CertificateSubject("m1", Role.MANAGER, "c1")
     request, day = ca.signing_request(key), Nanos(24 * 3600 * SECOND)
-    cert = ca.issue(root, request, subject, now=wall_clock(), life=day)
+    cert = ca.issue(root, request, subject, now=wall_clock(), lifetime=day)
     files = IdentityFiles(folder)
     files.save(Identity("m1", Role.MANAGER, "c1", key.decode(), cert, root.cert))
     return files, root

@@ -278,12 +278,12 @@ class Host(Driven):
     def give(self, tables: Tables) -> None:
         self.order("tables", msgspec.to_builtins(replace(tables, me=self.number)))
 
-    def identify(self, guests: list["Container"]) -> None:
+    def identify(self, containers: list["Container"]) -> None:
         """Say who they are until it is known of each of their ports, as the agent does."""
 
         def known() -> bool:
-            self.order("identify", [one.as_guest() for one in guests])
-            return bool(self.order("owned") == sum(len(one.ports) for one in guests))
+            self.order("identify", [one.as_guest() for one in containers])
+            return bool(self.order("owned") == sum(len(one.ports) for one in containers))
 
         eventually(known)
 

@@ -72,7 +72,7 @@ class Swarm:
     def certified(self) -> tuple[str, str]:
         """What a node gets that asks now: whom to trust, and its certificate."""
         subject = ca.CertificateSubject("n", Role.WORKER, "c")
-        chain = ca.issue(self.cluster.issuer, REQUEST, subject, now=NOW, life=YEAR)
+        chain = ca.issue(self.cluster.issuer, REQUEST, subject, now=NOW, lifetime=YEAR)
         return self.cluster.root_ca.cert, chain
 
     def join(self, name: str) -> None:

@@ -350,7 +350,7 @@ async def test_who_leaves_takes_its_containers_out(rig: Rig) -> None:
     container_id = await rig.create()
     stray = await rig.put("stray", "10.9.0.7")
     await eventually(lambda: rig.known["box"].container_id)
-    await rig.attachments.leave(known=True)
+    await rig.attachments.leave(notify_managers=True)
     assert rig.places(container_id) == rig.places(stray) == {}
     assert rig.known == {}
 

@@ -37,9 +37,9 @@ class FakeKernel:
     async def ports_changed(self) -> None:
         await self._changed.wait()
 
-    async def identify(self, guests: Sequence[Guest]) -> None:
+    async def identify(self, containers: Sequence[Guest]) -> None:
         await trio.lowlevel.checkpoint()
-        self.met += [(os.fstat(one.namespace).st_ino, one.places) for one in guests]
+        self.met += [(os.fstat(one.namespace).st_ino, one.places) for one in containers]
 
 
 class Rig:

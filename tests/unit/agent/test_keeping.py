@@ -23,12 +23,12 @@ class FullStorage(Storage):
         super().__init__(directory)
         self.room, self.refused, self.kept = trio.Event(), trio.Event(), trio.Event()
 
-    def save(self, kept: list[Kept]) -> None:
+    def save(self, records: list[Kept]) -> None:
         """Save if there is room."""
         if not self.room.is_set():
             trio.from_thread.run_sync(self.refused.set)
             raise DiskFailed("no space left")
-        super().save(kept)
+        super().save(records)
         trio.from_thread.run_sync(self.kept.set)
 
 
@@ -50,9 +50,9 @@ async def test_what_changes_during_a_write_is_no_failure_of_the_disk(tmp_path: P
     """It is written soon, not when a disk that failed is tried again."""
 
     class Busy(Storage):
-        def save(self, kept: list[Kept]) -> None:
+        def save(self, records: list[Kept]) -> None:
             trio.from_thread.run_sync(keeper.changed)
-            super().save(kept)
+            super().save(records)
 
     keeper = Keeper(Busy(tmp_path), lambda: [Kept(task=task())])
     assert await keeper.save()

@@ -126,8 +126,10 @@ class FakeTunnels:
         await trio.lowlevel.checkpoint()
         return self.unable
 
-    def set_tunnel(self, own: OwnTunnel | None, private: Mapping[str, str], why: str = "") -> None:
-        self.given.append((own, dict(private), why))
+    def set_tunnel(
+        self, tunnel: OwnTunnel | None, private: Mapping[str, str], reason: str = ""
+    ) -> None:
+        self.given.append((tunnel, dict(private), reason))
 
     async def handshakes(self) -> tuple[dict[int, int], dict[int, int]]:
         await trio.lowlevel.checkpoint()

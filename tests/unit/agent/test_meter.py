@@ -55,7 +55,7 @@ class Bench:
         async def read(wanted: Mapping[str, Process]) -> tuple[Counters, dict[str, Counters]]:
             return self.kernel.counters.read(wanted)
 
-        return Meter("n1", running, self, clock=self.now, read=read)
+        return Meter("n1", running, self, clock=self.now, reader=read)
 
     def now(self) -> Instant:
         return Instant(START + round((self.kernel.now - 100) * SECOND))

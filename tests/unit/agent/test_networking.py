@@ -134,7 +134,7 @@ class FakeForwarder:
     async def ports_changed(self) -> None:
         await trio.sleep_forever()
 
-    async def identify(self, guests: Sequence[Guest]) -> None:
+    async def identify(self, containers: Sequence[Guest]) -> None:
         await trio.lowlevel.checkpoint()
 
     def cannot_tunnel(self) -> str:

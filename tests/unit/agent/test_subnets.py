@@ -54,7 +54,7 @@ def test_a_wide_route_does_not_hide_what_is_inside_of_it() -> None:
 @pytest.mark.skipif(sys.byteorder != "little", reason="the recording is of such a machine")
 def test_a_bridge_that_comes_or_goes_is_no_foreign_subnet() -> None:
     """It has an address for a moment, and no route."""
-    found = subnets(ROUTES, TRIE, ours={ipaddress.IPv4Address("10.9.9.9")})
+    found = subnets(ROUTES, TRIE, bridge_addresses={ipaddress.IPv4Address("10.9.9.9")})
     assert found == ("10.66.0.0/24", "172.17.0.0/16")
 
 

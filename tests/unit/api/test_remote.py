@@ -192,7 +192,7 @@ async def test_a_node_is_no_client(rig: Rig) -> None:
     key = ca.new_key()
     subject = ca.CertificateSubject("n1", Role.MANAGER, "c1")
     day = Nanos(24 * 3600 * SECOND)
-    cert = ca.issue(rig.root, ca.signing_request(key), subject, now=wall_clock(), life=day)
+    cert = ca.issue(rig.root, ca.signing_request(key), subject, now=wall_clock(), lifetime=day)
     with pytest.raises(RemoteError, match="belongs to a node"):
         await rig.call(rig.save("node", key, cert), "GET", "/nodes")
 
@@ -231,7 +231,7 @@ async def test_who_shows_no_certificate_or_a_foreign_one_does_not_get_in(rig: Ri
     other, key = ca.create_root(wall_clock()), ca.new_key()
     holder = ca.Holder("c1", "swarm-client", "laptop", names=(), uses=())
     day = Nanos(24 * 3600 * SECOND)
-    forged = ca.sign(other, ca.signing_request(key), holder, now=wall_clock(), life=day)
+    forged = ca.sign(other, ca.signing_request(key), holder, now=wall_clock(), lifetime=day)
     with pytest.raises(DaemonUnreachable) as refused:
         await rig.call(rig.save("forged", key, forged), "GET", "/nodes")
     assert "your certificate is not valid for its cluster" in refused.value.why

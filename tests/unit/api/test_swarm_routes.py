@@ -1079,7 +1079,7 @@ async def test_a_read_waits_for_writes_made_elsewhere(
 
 
 @pytest.mark.parametrize("path", ["/services", "/services/web", "/tasks", "/nodes", "/swarm"])
-@pytest.mark.parametrize("why", [LeaderSilent(), ReplicaBehind(applied=3, known=5)])
+@pytest.mark.parametrize("why", [LeaderSilent(), ReplicaBehind(applied=3, committed=5)])
 async def test_a_read_does_not_wait_long_for_a_leader_or_a_replica(
     api: Api,
     backend: FakeBackend,

@@ -27,7 +27,7 @@ def _cheap() -> Iterator[None]:
 
 def sealed(passphrase: str = "correct horse", *, taken: str = "") -> bytes:
     with CHEAP:
-        return backups.seal(STATE, passphrase, taken=taken)
+        return backups.seal(STATE, passphrase, taken_at=taken)
 
 
 @pytest.fixture

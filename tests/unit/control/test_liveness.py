@@ -27,7 +27,7 @@ class Bench:
 
     def __init__(self, *names: str, state: NodeState = NodeState.READY, me: str = "") -> None:
         self.now = 100.0
-        self.detector = Detector(SETTINGS, self.now, me=me)
+        self.detector = Detector(SETTINGS, self.now, own_id=me)
         self.linked = True
         self._unreached = False
         self.states = dict.fromkeys(names or ("n",), state)
@@ -37,7 +37,7 @@ class Bench:
         self.tick()
 
     def tick(self) -> None:
-        judgement = self.detector.tick(self.now, self.states, linked=self.linked)
+        judgement = self.detector.tick(self.now, self.states, has_link=self.linked)
         self._unreached = judgement.unreached
         for change in judgement.transitions:
             self.states[change.node_id] = change.state
@@ -53,7 +53,7 @@ class Bench:
             for name in self.states.keys() - {*silent, *dead}:
                 self.beat(name)
             for name in (*silent, *dead):
-                self.detector.probed(name, self.now, heard=name in silent)
+                self.detector.probed(name, self.now, reachable=name in silent)
 
     def advance(self, seconds: float) -> None:
         """Let time pass, with every tick on time."""
@@ -228,7 +228,7 @@ def test_a_leader_whose_own_node_does_not_work_finds_the_dead() -> None:
 
 def test_an_answer_that_comes_too_late_raises_nobody(bench: Bench) -> None:
     bench.advance(4)
-    bench.detector.probed("n", bench.now, heard=True)
+    bench.detector.probed("n", bench.now, reachable=True)
     bench.advance(10)
     assert [state for _, _, state in bench.history] == [SUSPECT, DOWN]
 
@@ -236,8 +236,8 @@ def test_an_answer_that_comes_too_late_raises_nobody(bench: Bench) -> None:
 def test_a_late_answer_about_a_node_that_speaks_is_forgotten(bench: Bench) -> None:
     bench.advance(2)
     bench.beat()
-    bench.detector.probed("n", bench.now, heard=True)
-    bench.detector.probed("nobody", bench.now, heard=True)
+    bench.detector.probed("n", bench.now, reachable=True)
+    bench.detector.probed("nobody", bench.now, reachable=True)
     bench.advance(5)
     assert bench.when(DOWN) == pytest.approx(105.3)
 
@@ -347,7 +347,7 @@ def test_whatever_was_said_silence_is_down_in_the_end(story: list[str]) -> None:
             case "lost":
                 bench.detector.lost("n", bench.now)
             case "heard":
-                bench.detector.probed("n", bench.now, heard=True)
+                bench.detector.probed("n", bench.now, reachable=True)
             case "wait":
                 bench.advance(1.0)
             case goodbye:
@@ -377,7 +377,7 @@ def test_a_certificate_was_replaced_if_its_node_was_heard_after_its_end(
 ) -> None:
     """Then it is that of an old copy of the disk."""
     status = NodeStatus(state=state, since=Instant(since), message=message)
-    assert has_newer_certificate(status, Instant(100), heard=heard) is newer
+    assert has_newer_certificate(status, Instant(100), responsive=heard) is newer
 
 
 def test_of_a_node_that_was_silent_from_the_beginning_that_is_said() -> None:

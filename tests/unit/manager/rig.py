@@ -84,8 +84,8 @@ class RigEars:
     def ended(self, node_id: str, goodbye: GoodbyeReason | None) -> None:
         self.goodbyes.append((node_id, goodbye))
 
-    def probed(self, number: int, *, heard: bool) -> None:
-        raise AssertionError(f"nobody was probed: {number} {heard}")
+    def probed(self, number: int, *, reachable: bool) -> None:
+        raise AssertionError(f"nobody was probed: {number} {reachable}")
 
 
 class Rig:
@@ -109,8 +109,8 @@ class Rig:
             self.committer,
             now=now,
             barrier=self.proposer.barrier,
-            reaches=_heard,
-            ears=self.ears,
+            is_reachable=_heard,
+            liveness=self.ears,
         )
 
     async def found(self) -> RootCa:

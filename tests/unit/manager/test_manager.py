@@ -89,8 +89,8 @@ class ManagerRig(Rig):
             member=self.member,
             dial=_no_link,
             probe=_silent,
-            finds_fit=finds_fit,
-            linked=lambda: True,
+            probe_health=finds_fit,
+            has_link=lambda: True,
             now=now,
             rng=Random(5),
         )

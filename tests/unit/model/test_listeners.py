@@ -33,7 +33,7 @@ def test_ssh_is_known_by_its_port_or_its_program() -> None:
 
 def test_a_port_at_one_address_takes_only_that() -> None:
     """From who listens there, or everywhere on the node that has it; all can still be reached."""
-    (found,) = conflicts({("tcp", 22)}, hosts(SSH, count=3), at="192.0.2.2")
+    (found,) = conflicts({("tcp", 22)}, hosts(SSH, count=3), address="192.0.2.2")
     assert (found.nodes, found.is_ssh) == (("m2",), False)
     elsewhere = Listener("tcp", 22, "sshd", "192.0.2.9")
-    assert conflicts({("tcp", 22)}, hosts(elsewhere), at="192.0.2.1") == []
+    assert conflicts({("tcp", 22)}, hosts(elsewhere), address="192.0.2.1") == []

@@ -29,7 +29,7 @@ class Refusing(Commands):
         super().__init__()
         self._words = words
 
-    async def run(self, *words: str, stdin: str = "", patience: float = 0) -> Output:
+    async def run(self, *words: str, stdin: str = "", time_limit: float = 0) -> Output:
         await trio.lowlevel.checkpoint()
         return Output(1, b"", self._words.encode())
 

@@ -16,7 +16,7 @@ class Kernel(Commands):
         super().__init__()
         self.endpoint = "(none)"
 
-    async def run(self, *words: str, stdin: str = "", patience: float = 0) -> Output:
+    async def run(self, *words: str, stdin: str = "", time_limit: float = 0) -> Output:
         if words[:2] == ("wg", "set"):
             self.endpoint = words[words.index("endpoint") + 1]
         peer = f"{KEY}\t(none)\t{self.endpoint}\t100.64.0.3/32\t0\t0\t0\t20"

@@ -30,7 +30,7 @@ NEXT = replace(PLAIN, cross=ca.cross_certify(OLD, PLAIN, NOW))
 def identity(node_id: str, trusted: RootCa, issuer: RootCa, life: Nanos = DAY) -> Identity:
     key = ca.new_key()
     subject = ca.CertificateSubject(node_id, Role.MANAGER, "c1")
-    cert = ca.issue(issuer, ca.signing_request(key), subject, now=NOW, life=life)
+    cert = ca.issue(issuer, ca.signing_request(key), subject, now=NOW, lifetime=life)
     return Identity(node_id, Role.MANAGER, "c1", key.decode(), cert, trusted.cert)
 
 

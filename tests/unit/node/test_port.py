@@ -27,7 +27,7 @@ class Part:
     def __init__(self) -> None:
         self.serving = 0
 
-    async def serve_manager(self, stream: trio.abc.Stream, who: RemoteNode) -> None:
+    async def serve_manager(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
         self.serving += 1
         try:
             await trio.sleep_forever()
@@ -125,7 +125,7 @@ def _node(folder: Path, name: str, *, begins: int, root: RootCa = ROOT) -> NodeP
     """A node with a certificate of 90 days, which began so many days from now."""
     key, subject = ca.new_key(), ca.CertificateSubject(name, Role.MANAGER, "c1")
     at = Instant(NOW + begins * DAY)
-    cert = ca.issue(root, ca.signing_request(key), subject, now=at, life=Nanos(90 * DAY))
+    cert = ca.issue(root, ca.signing_request(key), subject, now=at, lifetime=Nanos(90 * DAY))
     files = IdentityFiles(folder / name)
     files.save(Identity(name, Role.MANAGER, "c1", key.decode(), cert, root.cert))
     return NodePort(files, "c1")

@@ -24,7 +24,7 @@ DAY = Nanos(24 * 3600 * SECOND)
 def _issue(now: Instant) -> str:
     subject = ca.CertificateSubject("n1", Role.WORKER, "c1")
     request = ca.signing_request(ca.new_key())
-    return ca.issue(ROOT, request, subject, now=now, life=Nanos(90 * DAY))
+    return ca.issue(ROOT, request, subject, now=now, lifetime=Nanos(90 * DAY))
 
 
 ROOT = ca.create_root(START)
@@ -81,7 +81,7 @@ def _keeper(
     port = mock.Mock(call_any=mock.AsyncMock(side_effect=[answer]))
     key = ca.new_key()
     subject = ca.CertificateSubject("n1", role, "c1")
-    cert = ca.issue(ROOT, ca.signing_request(key), subject, now=START, life=Nanos(90 * DAY))
+    cert = ca.issue(ROOT, ca.signing_request(key), subject, now=START, lifetime=Nanos(90 * DAY))
     keeper = IdentityKeeper(
         Identity("n1", role, "c1", key.decode(), cert, ROOT.cert),
         IdentityFiles(folder),

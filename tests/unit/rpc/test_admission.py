@@ -117,7 +117,7 @@ async def test_many_who_wait_get_a_place_each(
 async def test_one_host_cannot_take_the_places_of_all(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    handshakes = Handshakes(places=10, of_a_host=4)
+    handshakes = Handshakes(capacity=10, per_host=4)
 
     async def flood() -> None:
         with trio.CancelScope() as scope:

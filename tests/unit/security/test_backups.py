@@ -10,7 +10,7 @@ from swarmlet.security import backups
 STATE = b"the key of the CA" * 100
 CHEAP = mock.patch.dict(backups._COST, n=2)
 with CHEAP:
-    SEALED = backups.seal(STATE, "correct horse", taken="2026-12-18T16:00:00+00:00")
+    SEALED = backups.seal(STATE, "correct horse", taken_at="2026-12-18T16:00:00+00:00")
 
 
 @pytest.fixture(autouse=True)

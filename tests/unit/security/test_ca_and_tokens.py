@@ -30,7 +30,7 @@ def _tokens(root: RootCa) -> JoinTokens:
 def _issue(root: RootCa, role: Role = Role.WORKER) -> tuple[bytes, str]:
     key = ca.new_key()
     subject = ca.CertificateSubject("n1", role, "c1")
-    return key, ca.issue(root, ca.signing_request(key), subject, now=NOW, life=DAY)
+    return key, ca.issue(root, ca.signing_request(key), subject, now=NOW, lifetime=DAY)
 
 
 @pytest.mark.parametrize("role", Role)
@@ -54,7 +54,11 @@ def test_request_signed_by_another_key_is_refused(root: RootCa) -> None:
     request[200] = ord("A") if request[200] != ord("A") else ord("B")
     with pytest.raises(InvalidInput):
         ca.issue(
-            root, bytes(request), ca.CertificateSubject("n", Role.WORKER, "c"), now=NOW, life=DAY
+            root,
+            bytes(request),
+            ca.CertificateSubject("n", Role.WORKER, "c"),
+            now=NOW,
+            lifetime=DAY,
         )
 
 

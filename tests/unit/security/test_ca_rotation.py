@@ -29,7 +29,7 @@ NEXT = replace(_NEXT, cross=ca.cross_certify(OLD, _NEXT, NOW))
 def _files(folder: Path, *, trusted: RootCa, issuer: RootCa) -> IdentityFiles:
     key = ca.new_key()
     subject = ca.CertificateSubject("m1", Role.MANAGER, "c1")
-    cert = ca.issue(issuer, ca.signing_request(key), subject, now=NOW, life=DAY)
+    cert = ca.issue(issuer, ca.signing_request(key), subject, now=NOW, lifetime=DAY)
     files = IdentityFiles(folder)
     files.save(Identity("m1", Role.MANAGER, "c1", key.decode(), cert, trusted.cert))
     loaded = files.load()

@@ -239,14 +239,14 @@ def test_a_name_alone_that_nobody_set_leaves_the_images_value() -> None:
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 def test_lines_end_as_on_every_system(end: str) -> None:
     text = end.join(["# first", "A=1", "B='x y'", ""])
-    found = variables(Source("e"), text, {}, Findings(), earlier={})
+    found = variables(Source("e"), text, {}, Findings(), defaults={})
     assert [(one.name, one.value) for one in found] == [("A", "1"), ("B", "x y")]
 
 
 @given(st.text(st.characters(codec="utf-8", exclude_characters="'\\\r\0"), max_size=30))
 def test_whatever_is_between_single_quotes_comes_back(value: str) -> None:
     findings = Findings()
-    [found] = variables(Source("e"), f"A='{value}'\n", {"x": "y"}, findings, earlier={})
+    [found] = variables(Source("e"), f"A='{value}'\n", {"x": "y"}, findings, defaults={})
     assert (found.value, findings.problems, findings.warnings) == (value, [], [])
 
 
