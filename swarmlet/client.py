@@ -60,7 +60,7 @@ class RemoteError(SwarmletError):
 
     def __init__(self, status: int, message: str, *, code: str, advice: str) -> None:
         super().__init__(message, advice=advice)
-        kind = _by_code(SwarmletError).get(code)
+        kind = _errors_by_code(SwarmletError).get(code)
         self.status = status
         self.remote_code = code or _CODE_BY_STATUS.get(status, "failed")
         self.remote_exit_status = kind.exit_status if kind else _EXIT_BY_STATUS.get(status, 1)
@@ -181,13 +181,13 @@ class Client:
         ``on_open`` is handed the socket: who shuts it down ends the wait for the next piece.
         """
         target = f"{path}?{urlencode(query)}" if query else path
-        connection = self._anywhere(dial)
+        connection = self._connect_any(dial)
         try:
             with self.reached():
                 connection.sock.settimeout(self.timeout)
                 connection.request("GET", target)
                 sock = connection.sock
-                response = self._accepted(connection.getresponse())
+                response = self._check_response(connection.getresponse())
                 sock.settimeout(None)  # silence may last
             if on_open is not None:
                 on_open(sock)
@@ -204,18 +204,18 @@ class Client:
     def upgraded(self, path: str, body: Json) -> Generator[Duplex]:
         """POST, and go on without HTTP. Raises as :meth:`post`; what the body does, it raises."""
         headers = {"Content-Type": "application/json", "Connection": "Upgrade", "Upgrade": "tcp"}
-        connection, duplex = self._anywhere(dial_duplex)
+        connection, duplex = self._connect_any(dial_duplex)
         try:
             with self.reached():
                 duplex.settimeout(self.timeout)
                 connection.request("POST", path, body=json.dumps(body), headers=headers)
-                self._accepted(connection.getresponse())
+                self._check_response(connection.getresponse())
                 duplex.settimeout(None)
             yield duplex
         finally:
             hang_up(connection)
 
-    def _accepted(self, response: http.client.HTTPResponse) -> http.client.HTTPResponse:
+    def _check_response(self, response: http.client.HTTPResponse) -> http.client.HTTPResponse:
         if response.status >= 400:
             raise _refusal(response.status, response.read())
         return response
@@ -223,7 +223,7 @@ class Client:
     def _exchange(
         self, method: str, target: str, data: bytes | None, headers: Mapping[str, str]
     ) -> tuple[int, str, bytes]:
-        connection = self._kept() or self._anywhere(dial)
+        connection = self._idle_connection() or self._connect_any(dial)
         keep = isinstance(self.path, Ssh)  # another one costs a third of a second
         try:
             with self.reached():
@@ -246,7 +246,7 @@ class Client:
             hang_up(connection)
         return summary
 
-    def _kept(self) -> http.client.HTTPConnection | None:
+    def _idle_connection(self) -> http.client.HTTPConnection | None:
         """A connection of an earlier call that is still good."""
         with suppress(IndexError):  # until there is none: threads that ask many nodes share them
             while True:
@@ -256,7 +256,7 @@ class Client:
                 hang_up(connection)  # it says something without being asked: that is its end
         return None
 
-    def _anywhere(self, connect: Callable[[Place, float], T]) -> T:
+    def _connect_any(self, connect: Callable[[Place, float], T]) -> T:
         """Go to the first daemon that answers. Raises the error of the only one, or of all."""
         failed: dict[Place, DaemonUnreachable] = {}
         addresses = dict.fromkeys((self.path, *self.others))
@@ -292,10 +292,10 @@ def filters(**criteria: list[str]) -> dict[str, str]:
     return {"filters": json.dumps(criteria)}
 
 
-def _by_code(cls: type[SwarmletError]) -> dict[str, type[SwarmletError]]:
+def _errors_by_code(cls: type[SwarmletError]) -> dict[str, type[SwarmletError]]:
     classes = {cls.code: cls}
     for sub in cls.__subclasses__():
-        classes |= _by_code(sub)
+        classes |= _errors_by_code(sub)
     return classes
 
 

@@ -315,9 +315,9 @@ def command(config: str, **flags: str | None) -> None:
         failure = first_error(group) or shortage(group)
         if failure is None:
             raise
-        _give_up(failure)
+        _report_fatal(failure)
     except SwarmletError as failure:
-        _give_up(failure)
+        _report_fatal(failure)
 
 
 def shortage(group: BaseExceptionGroup[BaseException]) -> SwarmletError | None:
@@ -337,7 +337,7 @@ def shortage(group: BaseExceptionGroup[BaseException]) -> SwarmletError | None:
     )
 
 
-def _give_up(failure: SwarmletError) -> None:
+def _report_fatal(failure: SwarmletError) -> None:
     """Say why the daemon cannot go on; systemd's restart will show it again if it lasts."""
     log.error("fatal", reason=failure.message, advice=failure.advice, code=failure.code)
     sys.exit(failure.exit_status)

@@ -28,7 +28,7 @@ DEFAULT_SOCKET: Final = Path("/run/swarmlet/swarmlet.sock")
 FAR_SIDE: Final = "dial-stdio"
 
 #: Seconds, and a number: a machine that is gone is noticed within a minute.
-_SIGNS_OF_LIFE: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
+_KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
 
 
 class Remote(NamedTuple):
@@ -39,7 +39,7 @@ class Remote(NamedTuple):
     certs: Path
 
     def __str__(self) -> str:
-        return f"tcp://{_bracketed(self.host)}:{self.port}"
+        return f"tcp://{_bracket_ipv6(self.host)}:{self.port}"
 
     def context(self) -> ssl.SSLContext:
         """Shows our certificate, and checks whose the other is. Raises CertificatesUnreadable."""
@@ -64,7 +64,7 @@ class Ssh(NamedTuple):
         user, at_sign, host = self.destination.rpartition("@")
         port = f":{self.port}" if self.port else ""
         path = "" if self.path == DEFAULT_SOCKET else self.path
-        return f"ssh://{user}{at_sign}{_bracketed(host)}{port}{path}"
+        return f"ssh://{user}{at_sign}{_bracket_ipv6(host)}{port}{path}"
 
     def command(self) -> list[str]:
         """What is run here; the last part is for the shell over there."""
@@ -85,7 +85,7 @@ class Ssh(NamedTuple):
         ]
 
 
-def _bracketed(host: str) -> str:
+def _bracket_ipv6(host: str) -> str:
     """An address of IPv6 as it stands before a port."""
     return f"[{host}]" if ":" in host else host
 
@@ -112,7 +112,9 @@ class DaemonUnreachable(Unavailable):
     code = "daemon-unreachable"
 
     def __init__(self, address: Place, why: str) -> None:
-        super().__init__(f"cannot reach the swarmlet daemon on {address}", advice=_way_out(address))
+        super().__init__(
+            f"cannot reach the swarmlet daemon on {address}", advice=_connection_hint(address)
+        )
         self.why = why
 
 
@@ -126,14 +128,14 @@ class NoAnswer(DaemonUnreachable):
             self.advice = f"if it hangs, {restart} (containers continue)"
 
 
-_BROKE_OFF: Final = "the connection ended in the middle of an answer"
+_TRUNCATED: Final = "the connection ended in the middle of an answer"
 
 
 class BrokenOff(DaemonUnreachable):
     """The daemon ended in the middle of an answer, or is no manager any more."""
 
     def __init__(self, address: Place) -> None:
-        super().__init__(address, _BROKE_OFF)
+        super().__init__(address, _TRUNCATED)
         self.message = f"lost the connection to the swarmlet daemon on {address}"
         self.advice = "swarmlet node ls shows whether the node is up, and still a manager"
 
@@ -186,7 +188,7 @@ class _SshConnection(http.client.HTTPConnection):
         super().__init__("swarmlet", timeout=timeout)
         self._place = address
         self._ssh: subprocess.Popen[bytes] | None = None
-        self._said: IO[bytes] | None = None
+        self._stderr: IO[bytes] | None = None
 
     def connect(self) -> None:
         """Begin, and see that the daemon answers: that ssh runs means little."""
@@ -196,13 +198,13 @@ class _SshConnection(http.client.HTTPConnection):
         self.sock, child_end = socket.socketpair()
         self.sock.settimeout(self.timeout)
         # A pipe could fill up: nobody reads it meanwhile.
-        self._said = tempfile.TemporaryFile()  # noqa: SIM115 - end() closes it
+        self._stderr = tempfile.TemporaryFile()  # noqa: SIM115 - end() closes it
         with child_end:
             self._ssh = subprocess.Popen(  # noqa: S603 - the user's own host, after "--"
                 self._place.command(),
                 stdin=child_end.fileno(),
                 stdout=child_end.fileno(),
-                stderr=self._said,
+                stderr=self._stderr,
                 start_new_session=True,
             )
         try:
@@ -211,18 +213,18 @@ class _SshConnection(http.client.HTTPConnection):
             if self.sock is None:
                 raise ConnectionResetError  # it goes, and takes no more
         except http.client.HTTPException as exc:
-            raise DaemonUnreachable(self._place, self._complaint() or _reason(exc)) from exc
+            raise DaemonUnreachable(self._place, self._last_error() or _reason(exc)) from exc
         except OSError as exc:
-            if not (reason := self._complaint()):
+            if not (reason := self._last_error()):
                 raise
             raise DaemonUnreachable(self._place, reason) from exc
 
-    def _complaint(self) -> str:
+    def _last_error(self) -> str:
         """What ssh said last; of an error of the swarmlet over there, the reason."""
-        if self._said is None:
+        if self._stderr is None:
             return ""
-        self._said.seek(0)
-        lines = [line.strip() for line in self._said.read().decode(errors="replace").splitlines()]
+        self._stderr.seek(0)
+        lines = [line.strip() for line in self._stderr.read().decode(errors="replace").splitlines()]
         reasons = [line.removeprefix("why:").strip() for line in lines if line.startswith("why:")]
         return next(filter(None, reversed(reasons or lines)), "")
 
@@ -231,8 +233,8 @@ class _SshConnection(http.client.HTTPConnection):
         if self._ssh is not None:
             self._ssh.terminate()
             self._ssh.wait()
-        if self._said is not None:
-            self._said.close()
+        if self._stderr is not None:
+            self._stderr.close()
 
 
 def dial(address: Place, timeout: float) -> http.client.HTTPConnection:
@@ -251,7 +253,7 @@ def dial(address: Place, timeout: float) -> http.client.HTTPConnection:
         try:
             connection.connect()
             if isinstance(address, Remote):
-                _notice_its_end(connection.sock)
+                _enable_keepalive(connection.sock)
         except BaseException:
             hang_up(connection)
             raise
@@ -268,7 +270,7 @@ def dial_duplex(address: Place, timeout: float) -> tuple[http.client.HTTPConnect
         with reached(address, timeout):
             try:
                 connection.connect()
-                _notice_its_end(connection.sock)
+                _enable_keepalive(connection.sock)
                 duplex = Duplex(connection.sock, address.context(), address.host)
             except BaseException:
                 connection.close()
@@ -277,10 +279,10 @@ def dial_duplex(address: Place, timeout: float) -> tuple[http.client.HTTPConnect
     return connection, duplex
 
 
-def _notice_its_end(sock: socket.socket) -> None:
+def _enable_keepalive(sock: socket.socket) -> None:
     """Answers may be silent for long; a machine that is gone is noticed all the same."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in _SIGNS_OF_LIFE.items():
+    for name, value in _KEEPALIVE_OPTIONS.items():
         if hasattr(socket, name):  # not every system lets us choose
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
@@ -306,7 +308,7 @@ def reached(address: Place, timeout: float) -> Generator[None]:
             raise SocketDenied(address) from exc
         raise DaemonUnreachable(address, _reason(exc)) from exc  # a firewall of this machine
     except ConnectionRefusedError as exc:
-        raise DaemonUnreachable(address, _refused(address)) from exc
+        raise DaemonUnreachable(address, _refusal_reason(address)) from exc
     except FileNotFoundError as exc:
         missing = "there is no ssh on this machine" if isinstance(address, Ssh) else _reason(exc)
         raise DaemonUnreachable(address, missing) from exc
@@ -327,7 +329,7 @@ def _reason(exc: OSError | http.client.HTTPException) -> str:
     if isinstance(exc, ssl.SSLCertVerificationError):
         return f"it has no valid certificate of a manager of this cluster: {exc.verify_message}"
     if isinstance(exc, ssl.SSLEOFError):
-        return _BROKE_OFF
+        return _TRUNCATED
     if isinstance(exc, ssl.SSLError):
         return f"the TLS handshake failed: {exc.reason or exc}"
     if isinstance(exc, OSError):
@@ -335,7 +337,7 @@ def _reason(exc: OSError | http.client.HTTPException) -> str:
     return f"the answer is not HTTP ({type(exc).__name__})"
 
 
-def _way_out(address: Place) -> str:
+def _connection_hint(address: Place) -> str:
     match address:
         case Remote():
             return (
@@ -352,7 +354,7 @@ def _way_out(address: Place) -> str:
             return f"{start}, or set its socket with -H unix://PATH"
 
 
-def _refused(address: Place) -> str:
+def _refusal_reason(address: Place) -> str:
     """Why nobody takes a connection."""
     if isinstance(address, Remote):
         return "no program listens on that port"

@@ -22,16 +22,16 @@ class Duplex:
         self, sock: socket.socket, context: ssl.SSLContext | None = None, name: str = ""
     ) -> None:
         self._socket = sock
-        self._ended = False
+        self._eof = False
         self._received = bytearray()
         self._unsent = bytearray()
-        self._from_there, self._to_there = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls: ssl.SSLObject | None = None
         if context is not None:
-            self._tls = context.wrap_bio(self._from_there, self._to_there, server_hostname=name)
-            self._shake_hands(self._tls)
+            self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=name)
+            self._handshake(self._tls)
 
-    def _shake_hands(self, tls: ssl.SSLObject) -> None:
+    def _handshake(self, tls: ssl.SSLObject) -> None:
         done = False
         while not done:
             try:
@@ -47,7 +47,7 @@ class Duplex:
     @property
     def over(self) -> bool:
         """Whether the other end has ended its direction, and all it sent was taken."""
-        return self._ended and not self._received
+        return self._eof and not self._received
 
     def take(self) -> bytes:
         """What has been received and not taken yet."""
@@ -66,21 +66,21 @@ class Duplex:
         except ConnectionResetError:  # a unix socket's end, if not all that we sent was read
             data = b""
         self._received += data
-        self._ended = not data
+        self._eof = not data
 
     def _feed_tls(self) -> None:
         data = self._socket.recv(CHUNK)
         if data:
-            self._from_there.write(data)
+            self._incoming.write(data)
         else:
-            self._from_there.write_eof()  # without a word of goodbye it is an error
+            self._incoming.write_eof()  # without a word of goodbye it is an error
 
     def _decrypt(self, tls: ssl.SSLObject) -> None:
         with suppress(ssl.SSLWantReadError):
             with suppress(ssl.SSLZeroReturnError):  # it said goodbye, and so did we
                 while piece := tls.read(CHUNK):
                     self._received += piece
-            self._ended = True
+            self._eof = True
 
     # -- what goes -------------------------------------------------------------------------------
 
@@ -96,7 +96,7 @@ class Duplex:
             return
         if data:
             self._tls.write(data)
-        self._unsent += self._to_there.read()
+        self._unsent += self._outgoing.read()
 
     def send(self) -> bool:
         """Send what can be sent without waiting. False: the other end takes nothing more."""
@@ -146,7 +146,7 @@ class Duplex:
 
     def fill(self, view: memoryview) -> int:
         """Take as many bytes as fit, waiting for them; fewer only at the end."""
-        while len(self._received) < len(view) and not self._ended:
+        while len(self._received) < len(view) and not self._eof:
             self.receive()
         count = min(len(view), len(self._received))
         view[:count] = self._received[:count]
@@ -158,10 +158,10 @@ class _Reader(io.RawIOBase):
     """The head of an answer, and a refusal's body."""
 
     def __init__(self, duplex: Duplex) -> None:
-        self._of = duplex
+        self._duplex = duplex
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: bytearray | memoryview) -> int:  # type: ignore[override]
-        return self._of.fill(memoryview(buffer))
+        return self._duplex.fill(memoryview(buffer))

@@ -40,10 +40,10 @@ class Actions:
     ) -> None:
         self._engine = engine
         self._watch = watch
-        self._places = endpoints
+        self._endpoints = endpoints
         self._files = files
         self._facts = FactFinder(engine)
-        self._keeper = persister
+        self._persister = persister
         self._pulls = Pulls(engine)
         self._calls = calls
         # Fewer creates at once than starts, so that the first tasks start while others are created.
@@ -62,7 +62,7 @@ class Actions:
         try:
             await self._call(unit, action)
         except (EngineError, PreparationFailed, NotFound) as exc:
-            await self._refused(unit, action, exc)
+            await self._handle_refusal(unit, action, exc)
         finally:
             unit.acting = False
 
@@ -76,9 +76,9 @@ class Actions:
                 await self._create(unit)
             case Action.START:
                 self._will_run(unit)
-                await self._keeper.keep(unit)
+                await self._persister.keep(unit)
                 if self._watch.revive(unit):
-                    await self._places.ready()  # else its own first connections would be refused
+                    await self._endpoints.ready()  # else its own first connections would be refused
                 async with self._calls:
                     await self._start(unit)
                 await self._watch.look(unit)
@@ -106,8 +106,8 @@ class Actions:
             if unsupported := convert.too_new(unit.task, parse_version(self._engine.api_version)):
                 raise PreparationFailed(unsupported)
             self._will_run(unit)  # so that it is on disk when the container is made
-            task = await self._filled_in(unit.task)
-            endpoints = await self._places.prepare(task)
+            task = await self._expand_templates(unit.task)
+            endpoints = await self._endpoints.prepare(task)
             mounted = await self._files.prepare(unit.task, self._facts.of)
             files = [(mount.source, mount.target) for mount in mounted]
             body = convert.create_body(task, endpoints, files, api=str(self._engine.api or ""))
@@ -116,7 +116,7 @@ class Actions:
         self._watch.see(unit, Container(id=container_id, task_id=task_id, state="created"))
         unit.learn(remark=await volumes.remark(self._engine, task.spec.container.mounts))
 
-    async def _filled_in(self, task: Assignment) -> Assignment:
+    async def _expand_templates(self, task: Assignment) -> Assignment:
         """A task with the templates of its spec filled in. Raises PreparationFailed."""
         container = task.spec.container
         if not has_templates(container):
@@ -134,7 +134,7 @@ class Actions:
         """
         if unit.seen_in != self._watch.incarnation:
             unit.seen_in = self._watch.incarnation
-            self._keeper.changed()
+            self._persister.changed()
 
     async def _start(self, unit: Unit) -> None:
         """Start a container in all of its networks: a daemon may have died after the create.
@@ -144,7 +144,7 @@ class Actions:
         await self._files.prepare(unit.task, self._facts.of)
         if len(unit.task.attachments) > 1 or not (await self._engine.dialect()).makes_bridges:
             connected = convert.networks_of(await self._engine.inspect(unit.container_ref))
-            for endpoint in await self._places.prepare(unit.task):
+            for endpoint in await self._endpoints.prepare(unit.task):
                 if endpoint.network not in connected:
                     await self._engine.connect(
                         endpoint.network, unit.container_ref, endpoint.address
@@ -155,17 +155,17 @@ class Actions:
         # Not under the limit: a stop waits for the grace period, not for the engine.
         has_spec = unit.task.spec.container_spec is not None  # else a stranger: the engine knows
         grace = convert.stop_seconds(unit.task.spec) if has_spec else None
-        if has_spec and _may_have_clients(unit):
+        if has_spec and _needs_draining(unit):
             with trio.CancelScope() as scope:
                 unit.relieving = scope
-                await self._places.relieve(unit.task)
+                await self._endpoints.relieve(unit.task)
             unit.relieving = None
         await self._engine.stop(unit.container_ref, grace=grace)
         await self._watch.look(unit)
 
     # --- refusals -------------------------------------------------------------------------------
 
-    async def _refused(
+    async def _handle_refusal(
         self, unit: Unit, action: Action, exc: EngineError | PreparationFailed | NotFound
     ) -> None:
         """Judge an answer that repeating will not change."""
@@ -195,7 +195,7 @@ class Actions:
             unit.learn(failure=Failure(action=Action.CREATE, message=conflict.message))
 
 
-def _may_have_clients(unit: Unit) -> bool:
+def _needs_draining(unit: Unit) -> bool:
     """Whether a manager took a task out of service; one that failed has nothing to answer with."""
     stop_requested = unit.task.desired > TaskState.RUNNING and not unit.gone
     return stop_requested and not unit.known.state(unit.task).ended

@@ -101,32 +101,32 @@ class Attachments:
     def __init__(self, engine: Engine, networks: Networks, ask: Ask, *, rng: Rng) -> None:
         self._engine = engine
         self._networks = networks
-        self._ask = ask
+        self._call_manager = ask
         self._rng = rng
-        self._told = False  # managers have said what this node forwards by, since the start
+        self._has_records = False  # managers have said what this node forwards by, since the start
         self._leaving = False
         self._busy: dict[str, int] = {}
-        self._turns: dict[str, trio.Lock] = {}  # one at a time for each container that is busy
-        self._touched: set[str] = set()  # were busy since the last look began
-        self._known: dict[str, TaskRecord] = {}
+        self._locks: dict[str, trio.Lock] = {}  # one at a time for each container that is busy
+        self._recently_busy: set[str] = set()  # were busy since the last look began
+        self._last_records: dict[str, TaskRecord] = {}
         self._stale: set[str] = set()  # containers that the engine told of since the last look
         self._wake = trio.Event()
-        self._comparing = False
-        self._compared = trio.Event()
-        self._news = trio.Event()
+        self._reconciling = False
+        self._reconciled = trio.Event()
+        self._records_changed = trio.Event()
 
     # --- who tells ------------------------------------------------------------------------------
 
     def told(self) -> None:
         """Managers have said what to forward by; the tables are whole."""
-        records = self._attached()
-        if not self._told or records != self._known:
-            self._told, self._known = True, records
-            self._look()
-        self._news.set()
-        self._news = trio.Event()
+        records = self._attached_records()
+        if not self._has_records or records != self._last_records:
+            self._has_records, self._last_records = True, records
+            self._schedule_reconcile()
+        self._records_changed.set()
+        self._records_changed = trio.Event()
 
-    def _attached(self) -> dict[str, TaskRecord]:
+    def _attached_records(self) -> dict[str, TaskRecord]:
         tables = self._networks.tables
         return {
             ident: record
@@ -134,7 +134,7 @@ class Attachments:
             if record.is_plain and record.node == tables.me
         }
 
-    def _look(self) -> None:
+    def _schedule_reconcile(self) -> None:
         self._wake.set()
 
     async def run(self) -> None:
@@ -149,22 +149,22 @@ class Attachments:
         while True:
             try:
                 async with self._engine.events(actions=ACTIONS) as events:
-                    self._look()  # at what happened meanwhile
+                    self._schedule_reconcile()  # at what happened meanwhile
                     retry.reset()
                     async for event in events:
-                        if self._concerns(event):
+                        if self._is_relevant(event):
                             self._stale.add(event.container_id)
-                            self._look()
+                            self._schedule_reconcile()
             except (EngineUnavailable, EngineError, NotFound) as exc:
                 log.debug("engine-events-broken", reason=exc.message)
             await retry.wait()
 
-    def _concerns(self, event: Event) -> bool:
+    def _is_relevant(self, event: Event) -> bool:
         """Whether an event is about a container that is attached, or says of itself that it is."""
         if TASK_LABEL in event.attributes:
             return False
         ident = self.identify(event.attributes, event.container_id)
-        return ATTACHED_LABEL in event.attributes or ident in self._known
+        return ATTACHED_LABEL in event.attributes or ident in self._last_records
 
     async def _follow_changes(self) -> NoReturn:
         retry = Backoff(self._rng)
@@ -172,25 +172,25 @@ class Attachments:
             await self._wake.wait()
             await trio.sleep(GATHER)
             self._wake = trio.Event()
-            self._comparing = True
+            self._reconciling = True
             try:
-                if self._told and not self._leaving:
+                if self._has_records and not self._leaving:
                     await self._compare()
             except SwarmletError as exc:
                 log.info("containers-not-compared", reason=exc.message)
-                self._look()
+                self._schedule_reconcile()
             else:
                 retry.reset()
             finally:
-                self._comparing = False
-                self._compared.set()
-                self._compared = trio.Event()
+                self._reconciling = False
+                self._reconciled.set()
+                self._reconciled = trio.Event()
             if self._wake.is_set():
                 await retry.wait()
 
     def identify(self, labels: Mapping[str, str], container_id: str) -> str:
         """The identifier in the cluster of a container of this engine."""
-        return identify(self._attached(), labels.get(ATTACHED_LABEL, ""), container_id)
+        return identify(self._attached_records(), labels.get(ATTACHED_LABEL, ""), container_id)
 
     async def network(self, reference: str) -> NetworkRecord | None:
         """The network of the cluster that has this name or identifier, by what managers know now.
@@ -202,7 +202,7 @@ class Attachments:
 
     async def _answer(self, request: OfContainers, kind: type[_Told]) -> _Told:
         """Ask for an answer of this kind. Raises Unavailable when it is another."""
-        answer = await self._ask(request)
+        answer = await self._call_manager(request)
         if not isinstance(answer, kind):
             request_type, response_type = type(request).__name__, type(answer).__name__
             raise Unavailable(
@@ -225,29 +225,29 @@ class Attachments:
         """
         ident = container.id
         self._busy[ident] = self._busy.get(ident, 0) + 1
-        lock = self._turns.setdefault(ident, trio.Lock())
+        lock = self._locks.setdefault(ident, trio.Lock())
         try:
             async with lock:
                 before = self._networks_of(ident)
                 allocated = await self._attach(container)
                 try:
-                    yield await self._places(allocated, container, nameservers)
+                    yield await self._await_endpoints(allocated, container, nameservers)
                 except (EngineError, NotFound):
                     with trio.CancelScope(
                         shield=True, deadline=trio.current_time() + GIVE_BACK_WITHIN
                     ):
-                        await self._give_back(container, retained=before)
+                        await self._release(container, retained=before)
                     raise
         finally:
-            self._touched.add(ident)
+            self._recently_busy.add(ident)
             self._busy[ident] -= 1
             if not self._busy[ident]:
-                del self._busy[ident], self._turns[ident]
-            self._look()
+                del self._busy[ident], self._locks[ident]
+            self._schedule_reconcile()
 
     def _networks_of(self, ident: str) -> frozenset[str]:
         """The networks that a container has places in, as far as this node was told."""
-        record = self._attached().get(ident)
+        record = self._attached_records().get(ident)
         return frozenset(a.network_id for a in record.attachments) if record else frozenset()
 
     async def _attach(self, container: AttachedContainer) -> AttachedContainer:
@@ -264,12 +264,12 @@ class Attachments:
 
     async def _settle(self) -> None:
         """Look at the engine, and wait until managers know of what was found."""
-        self._look()
+        self._schedule_reconcile()
         with trio.move_on_after(SETTLE_WITHIN):
-            while self._wake.is_set() or self._comparing:
-                await self._compared.wait()
+            while self._wake.is_set() or self._reconciling:
+                await self._reconciled.wait()
 
-    async def _places(
+    async def _await_endpoints(
         self,
         allocated: AttachedContainer,
         requested: AttachedContainer,
@@ -279,19 +279,19 @@ class Attachments:
         addresses = {a.network_id: a for a in allocated.attachments}
         attachments = [addresses[a.network_id] for a in requested.attachments]
         with trio.move_on_after(NEWS_WITHIN):
-            while not self._knows(allocated.id, attachments):
-                await self._news.wait()
+            while not self._has_attachments(allocated.id, attachments):
+                await self._records_changed.wait()
             return await self._networks.places(allocated.id, attachments, nameservers)
         raise Unavailable(
             "the managers gave the container an address, but this node did not receive it in time",
             advice="try again; swarmlet node ls shows whether this node is Ready",
         )
 
-    def _knows(self, ident: str, attachments: Sequence[Attachment]) -> bool:
-        record = self._attached().get(ident)
+    def _has_attachments(self, ident: str, attachments: Sequence[Attachment]) -> bool:
+        record = self._attached_records().get(ident)
         return record is not None and set(attachments) <= set(record.attachments)
 
-    async def _give_back(self, container: AttachedContainer, *, retained: frozenset[str]) -> None:
+    async def _release(self, container: AttachedContainer, *, retained: frozenset[str]) -> None:
         """Give places back, but for those that it had before."""
         try:
             for attachment in container.attachments:
@@ -306,20 +306,20 @@ class Attachments:
             await self._detach(ident, network_id)
         except SwarmletError as exc:
             log.info("not-detached-yet", reason=exc.message)
-            self._look()
+            self._schedule_reconcile()
 
     async def _detach(self, ident: str, network_id: str) -> None:
-        await self._ask(AskDetach(ids=(ident,), network_id=network_id))
+        await self._call_manager(AskDetach(ids=(ident,), network_id=network_id))
 
     # --- comparing ------------------------------------------------------------------------------
 
     async def _compare(self) -> None:
         """Look at the engine, and act on what differs."""
-        self._touched = set(self._busy)
+        self._recently_busy = set(self._busy)
         networks = await self._engine.copies()
         copies = {str(n["Name"]): str(n["Labels"][NETWORK_LABEL]) for n in networks}
-        containers = await self._found()
-        local_records = self._attached()
+        containers = await self._list_containers()
+        local_records = self._attached_records()
         self._networks.know_nameservers(
             {
                 identify(
@@ -329,17 +329,17 @@ class Attachments:
             }
         )
         local_diff = differences(
-            local_records, containers, copies, busy=self._touched | self._busy.keys()
+            local_records, containers, copies, busy=self._recently_busy | self._busy.keys()
         )
-        await self._tell(local_diff)
+        await self._report(local_diff)
         if local_diff.intruders:
-            quorum_records = await self._by_quorum()
+            quorum_records = await self._fetch_records()
             quorum_diff = differences(
-                quorum_records, containers, copies, busy=self._touched | self._busy.keys()
+                quorum_records, containers, copies, busy=self._recently_busy | self._busy.keys()
             )
-            await self._expel(quorum_diff.intruders)
+            await self._disconnect(quorum_diff.intruders)
 
-    async def _found(self) -> list[Found]:
+    async def _list_containers(self) -> list[Found]:
         """The engine's plain containers.
 
         It tells of an end before its list shows it; who inspects a container waits for that.
@@ -350,17 +350,17 @@ class Attachments:
             container for entry in entries if (container := attached.found(entry)) is not None
         ]
         return [
-            await self._inspected(container) if container.container_id in stale else container
+            await self._inspect(container) if container.container_id in stale else container
             for container in containers
         ]
 
-    async def _inspected(self, container: Found) -> Found:
+    async def _inspect(self, container: Found) -> Found:
         try:
             return attached.inspected(container, await self._engine.inspect(container.container_id))
         except NotFound:
             return replace(container, running=False)  # the engine will tell that it is gone
 
-    async def _by_quorum(self) -> dict[str, TaskRecord]:
+    async def _fetch_records(self) -> dict[str, TaskRecord]:
         """This node's attached containers: what was said last may be an old leader's word."""
         answer = await self._answer(AskContainers(), ContainersAre)
         own_number = self._networks.tables.me
@@ -368,7 +368,7 @@ class Attachments:
             container.id: container_on(container, own_number) for container in answer.containers
         }
 
-    async def _expel(self, unauthorized: Sequence[Intruder]) -> None:
+    async def _disconnect(self, unauthorized: Sequence[Intruder]) -> None:
         """Disconnect containers; one that the engine keeps does not keep the others."""
         failures: list[EngineError] = []
         for attachment in unauthorized:
@@ -385,15 +385,15 @@ class Attachments:
                 failures.append(exc)
         if failures:
             raise failures[0]
-        self._look()
+        self._schedule_reconcile()
 
-    async def _tell(self, diff: Differences) -> None:
+    async def _report(self, diff: Differences) -> None:
         for start in range(0, len(diff.gone), MAX_TOLD):
-            await self._ask(AskDetach(ids=diff.gone[start : start + MAX_TOLD]))
+            await self._call_manager(AskDetach(ids=diff.gone[start : start + MAX_TOLD]))
         for ident, network_id in diff.left:
             await self._detach(ident, network_id)
         for start in range(0, len(diff.news), MAX_TOLD):
-            await self._ask(TellContainers(reports=diff.news[start : start + MAX_TOLD]))
+            await self._call_manager(TellContainers(reports=diff.news[start : start + MAX_TOLD]))
 
     # --- leaving --------------------------------------------------------------------------------
 
@@ -406,15 +406,15 @@ class Attachments:
         self._leaving = True
         try:
             with trio.fail_after(LEFT_WITHIN):
-                await self._let_go()
+                await self._disconnect_all()
                 if notify_managers:
-                    await self._tell(Differences(gone=tuple(sorted(self._attached()))))
+                    await self._report(Differences(gone=tuple(sorted(self._attached_records()))))
         except (SwarmletError, trio.TooSlowError) as exc:
             log.warning("containers-not-detached", reason=str(exc) or "the engine hangs")
 
-    async def _let_go(self) -> None:
+    async def _disconnect_all(self) -> None:
         networks = await self._engine.copies()
-        for container in await self._found():
+        for container in await self._list_containers():
             for network in networks:
                 if network["Name"] in container.places:
                     await self._engine.disconnect(network["Id"], container.container_id)

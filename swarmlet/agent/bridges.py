@@ -75,12 +75,12 @@ class Bridges:
     def __init__(self, engine: Engine, kernel: Kernel) -> None:
         self._engine = engine
         self._kernel = kernel
-        self._making: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
-        self._refused = False  # the last bridge, for want of the engine's own rules
+        self._creation_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
+        self._last_refused = False  # the last bridge, for want of the engine's own rules
         #: Networks that the engine would not make, and why.
-        self._unmade: dict[str, str] = {}
+        self._creation_errors: dict[str, str] = {}
         #: Networks whose bridges are there, and not set up yet.
-        self._bare: set[str] = set()
+        self._unconfigured: set[str] = set()
 
     async def copy(
         self, record: NetworkRecord, get_networks: Callable[[], Mapping[str, NetworkRecord]]
@@ -90,7 +90,7 @@ class Bridges:
         ``get_networks`` returns all networks of the cluster at any moment. Raises EngineError,
         EngineRulesGone, EngineUnavailable, ForwardingFailed.
         """
-        async with self._making[record.id]:
+        async with self._creation_locks[record.id]:
             return await self._copy(record, get_networks)
 
     async def _copy(
@@ -102,7 +102,7 @@ class Bridges:
                 if await self._is_outdated(network, record, bridge):
                     await self._remove(network)
                     continue
-                await self._equip(record)
+                await self._configure(record)
                 return str(network["Id"])
             other = get_networks().get(network["Labels"][NETWORK_LABEL])
             if other is None or other is record:
@@ -115,19 +115,19 @@ class Bridges:
         try:
             created = await self._engine.create_copy(record, bridge=bridge.name, mtu=bridge.mtu)
         except EngineRulesGone:
-            self._refused = True
+            self._last_refused = True
             # The engine would leave it here, and take it for somebody else's from now on.
             await self._discard(record.id)
             raise
         except EngineError as exc:
             summary = f"network {record.name} ({record.subnet}) cannot be made on this node"
-            self._unmade[record.id] = f"{summary}: {exc.message}"
-            raise EngineError(self._unmade[record.id], status=exc.status) from exc
-        self._unmade.pop(record.id, None)
-        self._refused = False
+            self._creation_errors[record.id] = f"{summary}: {exc.message}"
+            raise EngineError(self._creation_errors[record.id], status=exc.status) from exc
+        self._creation_errors.pop(record.id, None)
+        self._last_refused = False
         log.info("network-made", network=record.name, bridge=bridge.name)
-        self._bare.add(record.id)
-        await self._equip(record)
+        self._unconfigured.add(record.id)
+        await self._configure(record)
         return created
 
     async def _is_outdated(self, network: Json, record: NetworkRecord, bridge: Bridge) -> bool:
@@ -143,7 +143,7 @@ class Bridges:
     async def _build(self, record: NetworkRecord) -> None:
         """Make the bridge if it is not there and not the engine's to make: a boot takes it."""
         if not (await self._engine.dialect()).makes_bridges and await self._kernel.build(record):
-            self._bare.add(record.id)
+            self._unconfigured.add(record.id)
 
     async def _remove(self, network: Json) -> None:
         """Remove a copy, and its bridge if the engine does not do that."""
@@ -155,19 +155,19 @@ class Bridges:
         with contextlib.suppress(ForwardingFailed):
             await self._kernel.discard(network_id)
 
-    async def _equip(self, record: NetworkRecord) -> None:
+    async def _configure(self, record: NetworkRecord) -> None:
         """See to it that the bridge of a copy is there, and set up."""
         await self._build(record)
-        if record.id in self._bare:
+        if record.id in self._unconfigured:
             await self._kernel.adopt(record)
-            self._bare.discard(record.id)
+            self._unconfigured.discard(record.id)
 
     async def _restore(self, record: NetworkRecord) -> None:
         """Give a copy its bridge back if a boot took it: a user may start a container there."""
-        lock = self._making[record.id]
+        lock = self._creation_locks[record.id]
         if not (await self._engine.dialect()).makes_bridges and not lock.locked():
             async with lock:
-                await self._equip(record)
+                await self._configure(record)
 
     async def sweep(self, get_networks: Callable[[], Mapping[str, NetworkRecord]]) -> bool:
         """Remove the copies of networks that are gone; says whether one is still in use.
@@ -190,19 +190,23 @@ class Bridges:
 
     def _forget(self, retained_ids: Collection[str]) -> None:
         """What was known of networks that are gone; but not who waits for one at this moment."""
-        for ident in [i for i, lock in self._making.items() if not lock.locked()]:
+        for ident in [i for i, lock in self._creation_locks.items() if not lock.locked()]:
             if ident not in retained_ids:
-                del self._making[ident]
-        self._unmade = {
-            ident: reason for ident, reason in self._unmade.items() if ident in retained_ids
+                del self._creation_locks[ident]
+        self._creation_errors = {
+            ident: reason
+            for ident, reason in self._creation_errors.items()
+            if ident in retained_ids
         }
-        self._bare.intersection_update(retained_ids)
+        self._unconfigured.intersection_update(retained_ids)
 
     def ailment(self) -> str:
         """What ails the engine's own firewall rules, or nothing."""
-        rules_missing = self._refused and not self._kernel.engine_has_rules
+        rules_missing = self._last_refused and not self._kernel.engine_has_rules
         return RULES_GONE if rules_missing or self._kernel.engine_rules_gone else ""
 
     def unmade(self, network_ids: Collection[str]) -> tuple[str, ...]:
         """The networks, of these, that the engine would not make, and why."""
-        return tuple(reason for ident, reason in self._unmade.items() if ident in network_ids)
+        return tuple(
+            reason for ident, reason in self._creation_errors.items() if ident in network_ids
+        )

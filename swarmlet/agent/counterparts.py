@@ -69,7 +69,7 @@ def differences(
         actual = {networks[name] for name in container.places if name in networks}
         detached += [(ident, network_id) for network_id in desired if network_id not in actual]
         report = ContainerReport(ident, container.container_id, container.name, container.running)
-        if report != _known(record):
+        if report != _report_from_record(record):
             reports.append(report)
     return Differences(
         gone=tuple(sorted(removed)),
@@ -90,5 +90,5 @@ def identify(attached: Mapping[str, TaskRecord], label: str, container_id: str) 
     return label if record is None or record.container_id in {"", container_id} else short_id
 
 
-def _known(record: TaskRecord) -> ContainerReport:
+def _report_from_record(record: TaskRecord) -> ContainerReport:
     return ContainerReport(record.id, record.container_id, record.name, record.serving)

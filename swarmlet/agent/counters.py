@@ -15,7 +15,7 @@ from swarmlet.model.board import Usage
 Json = dict[str, Any]
 
 #: What both versions of control groups, and engines, call bytes that were moved.
-_MOVED: Final = {
+_IO_FIELDS: Final = {
     "rbytes": "read",
     "Read": "read",
     "read": "read",
@@ -111,7 +111,7 @@ def group(text: str, container_id: str) -> Group | None:
 
 def cpu(text: str, *, unified: bool) -> int:
     """Nanoseconds, of cpu.stat or cpuacct.usage."""
-    return _named(text, "usage_usec") * 1000 if unified else int(text or 0)
+    return _parse_field(text, "usage_usec") * 1000 if unified else int(text or 0)
 
 
 def cache(text: str, *, unified: bool) -> int:
@@ -119,10 +119,10 @@ def cache(text: str, *, unified: bool) -> int:
 
     They count as used there, and not in what people are shown (as in ``docker stats``).
     """
-    return _named(text, "inactive_file" if unified else "total_inactive_file")
+    return _parse_field(text, "inactive_file" if unified else "total_inactive_file")
 
 
-def _named(text: str, name: str) -> int:
+def _parse_field(text: str, name: str) -> int:
     """The number behind a name, one a line; 0 if it is not there."""
     _, _, rest = f"\n{text}".partition(f"\n{name} ")
     return int(rest.partition("\n")[0] or 0)
@@ -138,8 +138,8 @@ def blocks(text: str, *, unified: bool) -> tuple[int, int]:
         else:  # "8:0 Read 123", and at the end "Total 123"
             pairs = [(words[0], words[1])] if len(words) == 2 else []
         for name, value in pairs:
-            if name in _MOVED:
-                sums[_MOVED[name]] += int(value)
+            if name in _IO_FIELDS:
+                sums[_IO_FIELDS[name]] += int(value)
     return sums["read"], sums["written"]
 
 
@@ -199,7 +199,7 @@ def of_engine(stats: Json, timestamp: Seconds) -> Counters:
     received, sent = total((network["rx_bytes"], network["tx_bytes"]) for network in networks)
     io_bytes: Counter[str] = Counter()
     for entry in (stats.get("blkio_stats") or {}).get("io_service_bytes_recursive") or ():
-        io_bytes[_MOVED.get(entry["op"], "")] += entry["value"]
+        io_bytes[_IO_FIELDS.get(entry["op"], "")] += entry["value"]
     return Counters(
         at=timestamp,
         cpu=stats["cpu_stats"]["cpu_usage"]["total_usage"],

@@ -25,7 +25,7 @@ REPAIRED_WITHIN: Final = Seconds(10.0)
 #: Named of one look's differences; a flushed table has thousands.
 NAMED: Final = 50
 
-_UNTOLD: Final = "no manager has sent this node its forwarding records yet"
+_NO_RECORDS: Final = "no manager has sent this node its forwarding records yet"
 
 
 class Forwarding(Protocol):
@@ -62,7 +62,7 @@ async def examine(
 ) -> NodeCheck:
     """Look at the kernel; with ``fix`` have it repaired first. ``resolver``: what ails names."""
     if not tables.me:
-        return NodeCheck(failure=_UNTOLD, resolver=resolver)
+        return NodeCheck(failure=_NO_RECORDS, resolver=resolver)
     failure, drift, remaining = "", list[str](), list[str]()
     refusals, suspects = tuple[Refusal, ...](), tuple[str, ...]()
     with trio.move_on_after(SETTLED_WITHIN):

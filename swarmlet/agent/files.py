@@ -47,10 +47,10 @@ class Files:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._shared = directory / _SHARED
+        self._shared_dir = directory / _SHARED
         self._data: dict[str, bytes] = {}
         self._templates: set[str] = set()
-        self._told = False  # managers said what this node may have
+        self._has_payloads = False  # managers said what this node may have
 
     # --- data -----------------------------------------------------------------------------------
 
@@ -64,14 +64,14 @@ class Files:
     def keep(self, idents: Collection[str]) -> None:
         """These are all that this node may have."""
         self._data = {ident: data for ident, data in self._data.items() if ident in idents}
-        self._told = True
+        self._has_payloads = True
 
     def awaits(self, task: Assignment) -> bool:
         """Whether managers have yet to say what a task needs: after a boot there is nothing here.
 
         Once they have, what is missing then is gone for good.
         """
-        return not self._told and bool(self._lacking(task))
+        return not self._has_payloads and bool(self._missing_files(task))
 
     # --- files ----------------------------------------------------------------------------------
 
@@ -89,11 +89,11 @@ class Files:
         if any(file.ident in self._templates for file in files):
             facts = await facts_of(task)
         await memory.make(self._directory)
-        if lost := self._lacking(task):
+        if lost := self._missing_files(task):
             names = ", ".join(sorted({f"{file.kind} {file.name}" for file in lost}))
             raise PreparationFailed(f"not found: {names}")
         try:
-            self._shared.mkdir(mode=0o700, exist_ok=True)
+            self._shared_dir.mkdir(mode=0o700, exist_ok=True)
             (self._directory / task.task_id).mkdir(mode=0o700, exist_ok=True)
             for file in files:
                 self._place(task, file, facts)
@@ -110,7 +110,7 @@ class Files:
         with suppress(FileNotFoundError):
             for link in list(task_dir.iterdir()):
                 link.unlink()
-                self._unshare(self._shared / link.name)
+                self._unshare(self._shared_dir / link.name)
             task_dir.rmdir()
 
     def sweep(self, task_ids: Iterable[str]) -> None:
@@ -120,15 +120,15 @@ class Files:
             for entry in list(self._directory.iterdir()):
                 if entry.name not in retained:
                     self.release(entry.name)
-            for file in list(self._shared.iterdir()):
+            for file in list(self._shared_dir.iterdir()):
                 self._unshare(file)
 
     async def clear(self) -> None:
         """Forget everything: this node is in no cluster any more."""
-        self._data, self._templates, self._told = {}, set(), False
+        self._data, self._templates, self._has_payloads = {}, set(), False
         await memory.remove(self._directory)
 
-    def _lacking(self, task: Assignment) -> list[File]:
+    def _missing_files(self, task: Assignment) -> list[File]:
         """The files of a task that are not there and cannot be made."""
         return [
             file
@@ -144,14 +144,14 @@ class Files:
         if link.exists():
             return
         if facts is not None and file.ident in self._templates:
-            self._write(link, file, self._filled(task, file, facts))
+            self._write(link, file, self._render(task, file, facts))
             return
-        shared = self._shared / file.key
+        shared = self._shared_dir / file.key
         if not shared.exists():
             self._write(shared, file, self._data[file.ident])
         link.hardlink_to(shared)
 
-    def _filled(self, task: Assignment, file: File, facts: Facts) -> bytes:
+    def _render(self, task: Assignment, file: File, facts: Facts) -> bytes:
         """A template, filled in. Raises PreparationFailed."""
         try:
             template = Template(_text(self._data[file.ident]), LOOKUPS)
@@ -173,16 +173,16 @@ class Files:
         }
         return {
             "env": lambda name: variables.get(name, ""),
-            "secret": lambda target: self._found(secrets.get(target)),
-            "config": lambda target: self._found(configs.get(target)),
+            "secret": lambda target: self._payload_text(secrets.get(target)),
+            "config": lambda target: self._payload_text(configs.get(target)),
         }
 
-    def _found(self, ident: str | None) -> str | None:
+    def _payload_text(self, ident: str | None) -> str | None:
         return _text(self._data[ident]) if ident in self._data else None
 
     def _write(self, path: Path, file: File, data: bytes) -> None:
         """Whole or not at all, and nobody else's for a moment."""
-        half = self._shared / "half"
+        half = self._shared_dir / "half"
         half.unlink(missing_ok=True)
         descriptor = os.open(half, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "wb") as output:

@@ -22,7 +22,7 @@ class ForwardingFile:
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / FILE
-        self._writing = trio.Lock()
+        self._write_lock = trio.Lock()
 
     def load(self) -> Tables:
         """What was kept; nothing if it is not there or damaged: managers will say it again."""
@@ -39,10 +39,10 @@ class ForwardingFile:
     async def save(self, tables: Tables) -> None:
         """Keep this. Raises DiskFailed."""
         data = bytes([VERSION]) + msgspec.msgpack.encode(tables)
-        async with self._writing:
+        async with self._write_lock:
             await trio.to_thread.run_sync(durable.keep_file, self._path, data)
 
     async def remove(self) -> None:
         """Keep nothing any more. A write that is under way would bring the file back."""
-        async with self._writing:
+        async with self._write_lock:
             self._path.unlink(missing_ok=True)

@@ -67,16 +67,16 @@ class Identification:
         self._rng = rng
         self._calls = trio.CapacityLimiter(AT_ONCE)
         self._started: set[str] = set()  # containers, since the last look
-        self._news = trio.Event()
+        self._wake = trio.Event()
 
     async def follow(self) -> None:
         """See to it that all are known, until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._hear_starts)
-            nursery.start_soon(self._hear_ports)
+            nursery.start_soon(self._watch_starts)
+            nursery.start_soon(self._watch_ports)
             await self._identify_all()
 
-    async def _hear_starts(self) -> NoReturn:
+    async def _watch_starts(self) -> NoReturn:
         """The engine tells sooner than the kernel's ports are looked at."""
         retry = Backoff(self._rng)
         while True:
@@ -85,20 +85,20 @@ class Identification:
                     retry.reset()
                     async for event in events:
                         self._started.add(event.container_id)
-                        self._news.set()
+                        self._wake.set()
             except SwarmletError:
                 await retry.wait()
 
-    async def _hear_ports(self) -> NoReturn:
+    async def _watch_ports(self) -> NoReturn:
         while True:
             await self._kernel.ports_changed()
-            self._news.set()
+            self._wake.set()
 
     async def _identify_all(self) -> NoReturn:
         """One that is not found is asked for again: a port may be there before its process is."""
         retry, attempted, search_at = Backoff(self._rng), frozenset[int](), -math.inf
         while True:
-            self._news = trio.Event()
+            self._wake = trio.Event()
             unknown = self._unknown()
             if unknown - attempted:
                 retry.reset()
@@ -115,7 +115,7 @@ class Identification:
                 log.info("ports-not-identified", reason=exc.message)
                 search_at = trio.current_time() + retry.delay()
             with trio.move_on_at(search_at if self._unknown() else math.inf):
-                await self._news.wait()
+                await self._wake.wait()
 
     def _unknown(self) -> frozenset[int]:
         return frozenset(port.number for port in strangers(self._kernel.ports).values())
@@ -124,16 +124,16 @@ class Identification:
         """Identify the containers that started and, with ``search``, all that are not known."""
         local_networks = await self._engine.copies()
         copies = {str(n["Id"]): bridge_name(n["Labels"][NETWORK_LABEL]) for n in local_networks}
-        containers = started | await self._missing(copies) if search else started
+        containers = started | await self._unidentified_containers(copies) if search else started
         with ExitStack() as files:
             namespaces: list[Guest] = []
             async with trio.open_nursery() as nursery:
                 for container in containers:
-                    nursery.start_soon(self._meet, container, copies, files, namespaces)
+                    nursery.start_soon(self._open_namespace, container, copies, files, namespaces)
             if namespaces:
                 await self._kernel.identify(namespaces)
 
-    async def _missing(self, copies: Mapping[str, str]) -> set[str]:
+    async def _unidentified_containers(self, copies: Mapping[str, str]) -> set[str]:
         """Containers of which a port is not known, if there is such a port."""
         if not self._unknown():
             return set()
@@ -145,11 +145,11 @@ class Identification:
             for container in containers
             if any(
                 (b, owner.address) not in identified
-                for b, owner in _places(container, copies).items()
+                for b, owner in _port_owners(container, copies).items()
             )
         }
 
-    async def _meet(
+    async def _open_namespace(
         self, container: str, copies: Mapping[str, str], files: ExitStack, namespaces: list[Guest]
     ) -> None:
         """Open a container's network namespace, if it is sure to be its."""
@@ -157,7 +157,7 @@ class Identification:
             with suppress(SwarmletError):  # it is asked for again
                 details = await self._engine.inspect(container)
                 process = networks.process(details)
-                if not _places(details, copies) or (namespace := _open(process)) is None:
+                if not _port_owners(details, copies) or (namespace := _open(process)) is None:
                     return
                 files.callback(os.close, namespace)
                 # Another process may have had that number by then.
@@ -165,7 +165,7 @@ class Identification:
                 if networks.process(rechecked) == process:
                     forwarded = (await self._engine.dialect()).forwards_ports
                     mappings = () if forwarded else tuple(_port_mappings(rechecked))
-                    namespaces.append(Guest(namespace, _places(rechecked, copies, mappings)))
+                    namespaces.append(Guest(namespace, _port_owners(rechecked, copies, mappings)))
 
 
 def _open(process: int) -> int | None:
@@ -186,7 +186,7 @@ def _port_mappings(details: Json) -> Iterator[PortMapping]:
                 yield PortMapping(protocol, host_address, int(binding["HostPort"]), int(port))
 
 
-def _places(
+def _port_owners(
     container: Json, copies: Mapping[str, str], mappings: tuple[PortMapping, ...] = ()
 ) -> dict[str, Owner]:
     """What a container was given at the bridges of these networks of the engine."""

@@ -38,10 +38,10 @@ class Keeper:
 
     def __init__(self, storage: Storage, get_records: Callable[[], list[Kept]]) -> None:
         self._storage = storage
-        self._kept = get_records
+        self._get_records = get_records
         self._dirty = trio.Event()
-        self._hurry = trio.Event()
-        self._tried = trio.Event()  # set, and replaced, after each write
+        self._flush_requested = trio.Event()
+        self._write_attempted = trio.Event()  # set, and replaced, after each write
         self._on_disk: dict[str, _OnDisk] = {}
 
     async def load(self) -> list[Kept]:
@@ -61,10 +61,10 @@ class Keeper:
         if self._holds(unit, expected):
             return
         self._dirty.set()
-        self._hurry.set()
+        self._flush_requested.set()
         with trio.move_on_after(KEPT_WITHIN):
             for _ in range(2):  # the write that is under way may have begun before
-                await self._tried.wait()
+                await self._write_attempted.wait()
                 if self._holds(unit, expected):
                     return
         log.warning("task-starts-unkept", task=unit.task.task_id)
@@ -78,12 +78,12 @@ class Keeper:
             await self._dirty.wait()
             saved = await self.save()
             with trio.move_on_after(SAVE_EVERY if saved else TRY_AGAIN):
-                await self._hurry.wait()
+                await self._flush_requested.wait()
 
     async def save(self) -> bool:
         """Write now. False if the disk did not take it, and it is still to be written."""
-        self._dirty, self._hurry = trio.Event(), trio.Event()
-        records, saved = self._kept(), False
+        self._dirty, self._flush_requested = trio.Event(), trio.Event()
+        records, saved = self._get_records(), False
         try:
             await trio.to_thread.run_sync(self._storage.save, records)
         except DiskFailed as exc:
@@ -93,6 +93,6 @@ class Keeper:
         else:
             self._on_disk = {k.task.task_id: _OnDisk(k.task.desired, k.seen_in) for k in records}
             saved = True
-        self._tried.set()
-        self._tried = trio.Event()
+        self._write_attempted.set()
+        self._write_attempted = trio.Event()
         return saved

@@ -41,12 +41,12 @@ class KernelCounters:
         self._proc = f"{root}/proc"
         self._sys = f"{root}/sys"
         self._clock = clock
-        self._places: dict[Process, Group] = {}
+        self._cgroups_by_process: dict[Process, Group] = {}
 
     def read(self, processes: Mapping[str, Process]) -> tuple[Counters, dict[str, Counters]]:
         """The host's, and the containers' by whatever names them; of some there may be none."""
-        cached = self._places  # two threads may read at once
-        self._places = {
+        cached = self._cgroups_by_process  # two threads may read at once
+        self._cgroups_by_process = {
             process: cached[process] for process in processes.values() if process in cached
         }
         host_namespace = self._namespace("self")
@@ -67,7 +67,7 @@ class KernelCounters:
             memory, parts = self._group(group.memory), self._group(group.memory_parts)
             # One in its host's network has no traffic of its own.
             shared = self._namespace(process.pid) == host_namespace
-            devices = {} if shared else counters.traffic(self._of(process.pid, "net/dev"))
+            devices = {} if shared else counters.traffic(self._read_proc(process.pid, "net/dev"))
         except OSError:
             return None
         received, sent = counters.total(devices.values())
@@ -84,11 +84,11 @@ class KernelCounters:
 
     def _place(self, process: Process) -> Group | None:
         """A container stays in its group."""
-        group = self._places.get(process)
+        group = self._cgroups_by_process.get(process)
         if group is None:
-            group = counters.group(self._of(process.pid, "cgroup"), process.container_id)
+            group = counters.group(self._read_proc(process.pid, "cgroup"), process.container_id)
             if group is not None:
-                self._places[process] = group
+                self._cgroups_by_process[process] = group
         return group
 
     def _blocks(self, group: Group) -> tuple[int, int]:
@@ -100,7 +100,9 @@ class KernelCounters:
 
     def _host(self) -> Counters:
         timestamp, processors = Seconds(self._clock()), _text(f"{self._proc}/stat")
-        received, sent = self._sum("class/net", counters.traffic(self._of("self", "net/dev")))
+        received, sent = self._sum(
+            "class/net", counters.traffic(self._read_proc("self", "net/dev"))
+        )
         read, written = self._sum("block", counters.disks(_text(f"{self._proc}/diskstats")))
         return Counters(
             at=timestamp,
@@ -124,7 +126,7 @@ class KernelCounters:
     def _namespace(self, pid: int | str) -> int:
         return os.stat(f"{self._proc}/{pid}/ns/net").st_ino  # noqa: PTH116 - as _text
 
-    def _of(self, pid: int | str, name: str) -> str:
+    def _read_proc(self, pid: int | str, name: str) -> str:
         return _text(f"{self._proc}/{pid}/{name}")
 
     def _group(self, name: str) -> str:

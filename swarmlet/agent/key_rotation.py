@@ -68,12 +68,14 @@ Handshakes = Sequence[Mapping[int, int]]
 def decide(ring: Ring, handshakes: Handshakes, now: Instant, pace: Pace) -> Step:
     """The next step. A clock that was set back counts as time that has passed."""
     if not ring.lanes[ring.idle]:
-        return Step.MAKE if _passed(ring.since, now, pace.period) else Step.WAIT
+        return Step.MAKE if _has_elapsed(ring.since, now, pace.period) else Step.WAIT
     if ring.coming:
-        ready = _passed(ring.made, now, pace.least) and _known(ring, handshakes, now)
-        return Step.SWITCH if ready or _passed(ring.made, now, pace.most) else Step.WAIT
-    unused = _passed(ring.since, now, pace.keep) and not _in_use(handshakes[ring.idle], now)
-    return Step.FORGET if unused or _passed(ring.since, now, pace.period) else Step.WAIT
+        ready = _has_elapsed(ring.made, now, pace.least) and _peers_have_key(ring, handshakes, now)
+        return Step.SWITCH if ready or _has_elapsed(ring.made, now, pace.most) else Step.WAIT
+    unused = _has_elapsed(ring.since, now, pace.keep) and not _active_peers(
+        handshakes[ring.idle], now
+    )
+    return Step.FORGET if unused or _has_elapsed(ring.since, now, pace.period) else Step.WAIT
 
 
 def made(ring: Ring, key: str, now: Instant) -> Ring:
@@ -96,13 +98,13 @@ def _lanes(ring: Ring, key: str) -> tuple[str, str]:
     return (active_key, key) if ring.lane == 0 else (key, active_key)
 
 
-def _passed(since: Instant, now: Instant, span: Nanos) -> bool:
+def _has_elapsed(since: Instant, now: Instant, span: Nanos) -> bool:
     return not 0 <= now - since < span
 
 
-def _known(ring: Ring, handshakes: Handshakes, now: Instant) -> bool:
+def _peers_have_key(ring: Ring, handshakes: Handshakes, now: Instant) -> bool:
     """Whether every node that packets are exchanged with has shown that it has the new key."""
-    busy = _in_use(handshakes[ring.lane], now)
+    busy = _active_peers(handshakes[ring.lane], now)
     return busy <= {
         n
         for n, handshake_at in handshakes[ring.idle].items()
@@ -110,6 +112,6 @@ def _known(ring: Ring, handshakes: Handshakes, now: Instant) -> bool:
     }
 
 
-def _in_use(lane: Mapping[int, int], now: Instant) -> set[int]:
+def _active_peers(lane: Mapping[int, int], now: Instant) -> set[int]:
     """The nodes that still use a lane."""
     return {n for n, handshake_at in lane.items() if now - handshake_at * SECOND < SESSION}

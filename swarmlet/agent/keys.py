@@ -66,8 +66,8 @@ class KeyKeeper:
         self._clock = clock
         self._pace = pace or Pace()
         self._ring: Ring | None = None
-        self._unable = ""
-        self._over = False
+        self._last_error = ""
+        self._stopped = False
 
     @property
     def public(self) -> TunnelKeys | None:
@@ -85,7 +85,7 @@ class KeyKeeper:
         while True:
             busy = self._ring is not None and self._ring.lanes[self._ring.idle]
             await trio.sleep(LOOK_SOON if busy else LOOK_LATER)
-            if self._over:
+            if self._stopped:
                 return
             if self._ring is None:
                 await self._try_to_begin()
@@ -116,22 +116,22 @@ class KeyKeeper:
 
     def forget(self) -> None:
         """Throw the keys away: the node leaves."""
-        self._over, self._ring = True, None
+        self._stopped, self._ring = True, None
         self._file.unlink(missing_ok=True)
 
     async def _try_to_begin(self) -> None:
         error = await self._tunnels.cannot_encrypt()
         if not error:
             try:
-                await self._use(self._load() or self._fresh())
+                await self._use(self._load() or self._new_ring())
             except DiskFailed as exc:
                 error = exc.message
-        if error and error != self._unable:
+        if error and error != self._last_error:
             log.info("no-encrypted-networks", reason=error)
             self._tunnels.set_tunnel(None, {}, error)
-        self._unable = error
+        self._last_error = error
 
-    def _fresh(self) -> Ring:
+    def _new_ring(self) -> Ring:
         return Ring(lanes=(tunnel_keys.new_key(), ""), since=self._clock())
 
     def _load(self) -> Ring | None:
@@ -154,7 +154,7 @@ class KeyKeeper:
         Raises DiskFailed.
         """
         await trio.to_thread.run_sync(durable.keep_file, self._file, msgspec.json.encode(ring))
-        if self._over:  # forgotten meanwhile
+        if self._stopped:  # forgotten meanwhile
             self._file.unlink(missing_ok=True)
             return
         self._ring = ring

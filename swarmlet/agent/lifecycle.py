@@ -70,19 +70,19 @@ class Step(msgspec.Struct, frozen=True):
 def step(task: Assignment, observed: Known, now: Instant) -> Step:
     """Decide the next step of one task."""
     if observed.state(task).ended:
-        return _ended(task, observed)
+        return _step_ended(task, observed)
     if task.desired > TaskState.RUNNING:
-        return _stopping(observed, now)
+        return _step_stopping(observed, now)
     container = observed.container
     if container is None:
-        return _absent(task, observed, now)
+        return _step_absent(task, observed, now)
     if container.running:
-        return _running(task, observed, now)
+        return _step_running(task, observed, now)
     if container.created or (
         observed.failure is not None and observed.failure.action is Action.START
     ):
-        return _created(task, observed, now)
-    return _exited(task, observed, container, now)
+        return _step_created(task, observed, now)
+    return _step_exited(task, observed, container, now)
 
 
 def settled(task: Assignment, observed: Known) -> bool:
@@ -90,7 +90,7 @@ def settled(task: Assignment, observed: Known) -> bool:
     return observed.container is None and observed.state(task).ended
 
 
-def _ended(task: Assignment, observed: Known) -> Step:
+def _step_ended(task: Assignment, observed: Known) -> Step:
     container = observed.container
     if container is None:
         return Step(Action.WAIT)
@@ -100,13 +100,13 @@ def _ended(task: Assignment, observed: Known) -> Step:
     return Step(Action.REMOVE if task.desired >= TaskState.REMOVE else Action.WAIT)
 
 
-def _stopping(observed: Known, now: Instant) -> Step:
+def _step_stopping(observed: Known, now: Instant) -> Step:
     if observed.container is not None and observed.container.running:
         return Step(Action.STOP)
     return _report(observed, now, TaskState.SHUTDOWN, "shutdown", Action.WAIT)
 
 
-def _absent(task: Assignment, observed: Known, now: Instant) -> Step:
+def _step_absent(task: Assignment, observed: Known, now: Instant) -> Step:
     """No container yet, or no more."""
     state = observed.state(task)
     if state >= TaskState.STARTING:
@@ -129,7 +129,7 @@ def _absent(task: Assignment, observed: Known, now: Instant) -> Step:
     return Step(Action.PULL if observed.image_missing else Action.CREATE)
 
 
-def _created(task: Assignment, observed: Known, now: Instant) -> Step:
+def _step_created(task: Assignment, observed: Known, now: Instant) -> Step:
     """A container that was not started, or could not be."""
     state = observed.state(task)
     if observed.failure is not None:
@@ -144,7 +144,7 @@ def _created(task: Assignment, observed: Known, now: Instant) -> Step:
     return Step(Action.START)
 
 
-def _running(task: Assignment, observed: Known, now: Instant) -> Step:
+def _step_running(task: Assignment, observed: Known, now: Instant) -> Step:
     """A container with a process: running, unless its health check has yet to say so."""
     container = observed.container
     match container and container.health:
@@ -160,7 +160,7 @@ def _running(task: Assignment, observed: Known, now: Instant) -> Step:
             )
 
 
-def _exited(task: Assignment, observed: Known, container: Container, now: Instant) -> Step:
+def _step_exited(task: Assignment, observed: Known, container: Container, now: Instant) -> Step:
     succeeded = container.exit_code == 0 and not container.error and not container.oom_killed
     # What completed a job is never started again, not even if its engine stopped at that time.
     if observed.host_ended and container.health != "unhealthy" and not (task.job and succeeded):

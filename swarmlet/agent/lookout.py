@@ -35,7 +35,7 @@ class Answers:
     """Who answered, round after round. Pure."""
 
     def __init__(self) -> None:
-        self._missed: dict[int, int] = {}
+        self._miss_counts: dict[int, int] = {}
 
     def take(self, replies: Mapping[int, bool]) -> frozenset[int]:
         """Take in a round: returns who was heard before and is silent now.
@@ -46,9 +46,9 @@ class Answers:
         for number, reachable in replies.items():
             if reachable:
                 missed[number] = 0
-            elif number in self._missed:
-                missed[number] = self._missed[number] + 1
-        self._missed = missed
+            elif number in self._miss_counts:
+                missed[number] = self._miss_counts[number] + 1
+        self._miss_counts = missed
         return frozenset(number for number, times in missed.items() if times >= MISSES)
 
 
@@ -65,24 +65,24 @@ class Lookout:
         ask: Callable[[], Awaitable[Mapping[int, bool]]],
         on_change: Callable[[frozenset[int]], None],
     ) -> None:
-        self._alone = disconnected_for
-        self._ask = ask
-        self._tell = on_change
+        self._disconnected_for = disconnected_for
+        self._probe_peers = ask
+        self._on_change = on_change
 
     async def run(self) -> NoReturn:
         """Look out until cancelled."""
         answers, next_round, pause = Answers(), trio.current_time(), FIRST_IDLE_ROUND
         while True:
-            is_disconnected = self._alone() >= ALONE_AFTER
+            is_disconnected = self._disconnected_for() >= ALONE_AFTER
             if not is_disconnected:
-                self._tell(frozenset())
+                self._on_change(frozenset())
             if is_disconnected or trio.current_time() >= next_round:
-                replies = await self._ask()
+                replies = await self._probe_peers()
                 silent = answers.take(replies)
                 next_round = trio.current_time() + pause * max(
                     1, len(replies) / PEERS_PER_IDLE_ROUND
                 )
                 pause = Seconds(min(2 * pause, IDLE_ROUND))
                 if is_disconnected:
-                    self._tell(silent)
+                    self._on_change(silent)
             await trio.sleep(ROUND)

@@ -31,7 +31,7 @@ def is_in_memory(path: Path) -> bool:
 async def make(directory: Path) -> None:
     """Make the directory, for root only, if it is not there. Raises PreparationFailed."""
     try:
-        if not _made(directory):
+        if not _ensure_memory_dir(directory):
             await trio.run_process([*_MOUNT, str(directory)], capture_stderr=True)
     except subprocess.CalledProcessError as exc:
         raise PreparationFailed(
@@ -41,21 +41,21 @@ async def make(directory: Path) -> None:
         raise PreparationFailed(f"{directory} cannot be made: {exc.strerror}") from exc
 
 
-def _made(directory: Path) -> bool:
+def _ensure_memory_dir(directory: Path) -> bool:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     return is_in_memory(directory)
 
 
 async def remove(directory: Path) -> None:
     """Remove the directory and what is in it; what a container sees of it stays with that."""
-    if _emptied(directory):
+    if _clear(directory):
         await trio.run_process(
             ["umount", "-l", str(directory)], check=False, capture_stderr=True, capture_stdout=True
         )
-        _emptied(directory)
+        _clear(directory)
 
 
-def _emptied(directory: Path) -> bool:
+def _clear(directory: Path) -> bool:
     """Remove what can be; whether a mount is left, which :func:`make` made."""
     shutil.rmtree(directory, ignore_errors=True)
     with suppress(FileNotFoundError):

@@ -74,16 +74,16 @@ class Meter:
         self._running = running
         self._engine = engine
         self._clock = clock
-        self._read = reader or _in_thread(KernelCounters())
+        self._read = reader or _threaded_reader(KernelCounters())
         self._last: Look | None = None
-        self._marked: Look | None = None  # where the next sample of the past begins
+        self._baseline: Look | None = None  # where the next sample of the past begins
         self._now: Sample | None = None
-        self._past: deque[Sample] = deque(maxlen=PAST_SAMPLES)
+        self._history: deque[Sample] = deque(maxlen=PAST_SAMPLES)
         self._step = Instant(0)
-        self._looks = self._samples = 0  # since the start
-        self._news = trio.Event()
+        self._sample_count = self._samples = 0  # since the start
+        self._sampled = trio.Event()
         self._watchers = 0
-        self._wanted = trio.Event()
+        self._requested = trio.Event()
 
     async def run(self) -> None:
         """Look again and again, until cancelled."""
@@ -101,12 +101,12 @@ class Meter:
             with trio.move_on_after(pause(self._clock(), step, min_interval)):
                 if self._watchers:
                     await trio.sleep_forever()
-                await self._wanted.wait()
+                await self._requested.wait()
 
     async def look(self) -> None:
         """See what is used now."""
         running, reading = await self._count()
-        self._note(reading, {ident: task.service_id for ident, (task, _) in running.items()})
+        self._record(reading, {ident: task.service_id for ident, (task, _) in running.items()})
 
     async def totals(self) -> dict[str, Counters]:
         """What tasks that run have used so far, by their names without identifiers.
@@ -125,10 +125,10 @@ class Meter:
         processes = {ident: Process(c.id, c.pid) for ident, (_, c) in running.items()}
         host, tasks = await self._read(processes)
         if unseen := {i: process for i, process in processes.items() if i not in tasks}:
-            tasks |= await self._ask_engine(unseen, host.at)
+            tasks |= await self._fetch_engine_stats(unseen, host.at)
         return running, Look(host, tasks)
 
-    async def _ask_engine(
+    async def _fetch_engine_stats(
         self, unseen: Mapping[str, Process], timestamp: Seconds
     ) -> dict[str, Counters]:
         """What the engine says of containers whose files are not to be seen from here."""
@@ -140,21 +140,21 @@ class Meter:
                     by_task[ident] = counters.of_engine(stats, timestamp)
         return by_task
 
-    def _note(self, reading: Look, owners: Mapping[str, str]) -> None:
+    def _record(self, reading: Look, owners: Mapping[str, str]) -> None:
         timestamp = self._clock()
         self._now = self._sample(timestamp, self._last, reading, owners)
         self._last = reading
-        self._marked = self._marked or reading
+        self._baseline = self._baseline or reading
         step = Instant(timestamp - timestamp % PAST_STEP)
-        if self._marked is not reading and step != self._step:
-            past = self._sample(step, self._marked, reading, owners)
-            self._past.append(msgspec.structs.replace(past, tasks={}))
+        if self._baseline is not reading and step != self._step:
+            past = self._sample(step, self._baseline, reading, owners)
+            self._history.append(msgspec.structs.replace(past, tasks={}))
             self._samples += 1
-            self._marked = reading
+            self._baseline = reading
         self._step = step
-        self._looks += 1
-        self._news.set()
-        self._news = trio.Event()
+        self._sample_count += 1
+        self._sampled.set()
+        self._sampled = trio.Event()
 
     def _sample(
         self, timestamp: Instant, before: Look | None, after: Look, owners: Mapping[str, str]
@@ -176,21 +176,21 @@ class Meter:
 
         async def next_usage() -> NodeUsage:
             nonlocal seen_count, samples
-            while self._now is None or seen_count == self._looks:
-                await self._news.wait()
-            missed = min(self._samples - samples, len(self._past))
-            past = tuple(islice(self._past, len(self._past) - missed, None))
-            seen_count, samples = self._looks, self._samples
+            while self._now is None or seen_count == self._sample_count:
+                await self._sampled.wait()
+            missed = min(self._samples - samples, len(self._history))
+            past = tuple(islice(self._history, len(self._history) - missed, None))
+            seen_count, samples = self._sample_count, self._samples
             return NodeUsage(past=past, now=self._now)
 
         self._watchers += 1
-        self._wanted.set()
+        self._requested.set()
         try:
             yield next_usage
         finally:
             self._watchers -= 1
             if not self._watchers:
-                self._wanted = trio.Event()
+                self._requested = trio.Event()
 
     async def tell(self, stream: trio.abc.SendStream) -> None:
         """Say what is new, a JSON line each, until the stream breaks."""
@@ -199,7 +199,7 @@ class Meter:
                 await stream.send_all(msgspec.json.encode(await next_usage()) + b"\n")
 
 
-def _in_thread(kernel: KernelCounters) -> Read:
+def _threaded_reader(kernel: KernelCounters) -> Read:
     async def read(processes: Mapping[str, Process]) -> tuple[Counters, dict[str, Counters]]:
         return await trio.to_thread.run_sync(kernel.read, processes)
 

@@ -53,7 +53,7 @@ class Naming:
         self._nameservers: dict[str, tuple[str, ...]] = {}
         self._version = 1  # of what names must show
         self._published = 0  # the version that names are answered by
-        self._turn = trio.Event()
+        self._progress = trio.Event()
 
     def changed(self) -> None:
         """The tables are others now."""
@@ -76,7 +76,7 @@ class Naming:
         """Return once names are answered by all that was said so far."""
         target_version = self._version
         while self._published < target_version:
-            await self._turn.wait()
+            await self._progress.wait()
 
     async def follow(self) -> None:
         """Publish what changed, until cancelled."""
@@ -84,7 +84,7 @@ class Naming:
         while True:
             with trio.move_on_after(TRY_AGAIN if failed else math.inf):
                 while self._published == self._version:
-                    await self._turn.wait()
+                    await self._progress.wait()
             version = self._version
             try:
                 await self._publish()
@@ -96,8 +96,8 @@ class Naming:
             self._wake()
 
     def _wake(self) -> None:
-        self._turn.set()
-        self._turn = trio.Event()
+        self._progress.set()
+        self._progress = trio.Event()
 
     async def _publish(self) -> None:
         tables = self._tables()

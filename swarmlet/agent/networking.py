@@ -97,7 +97,7 @@ class Networking:
         self._control_port = control_port
         self._forwarder = forwarder
         self._names = names
-        self._naming = Naming(names, self._avoiding)
+        self._dns = Naming(names, self._reachable_tables)
         self._bridges = Bridges(engine, forwarder)
         self._identification = Identification(engine, forwarder, rng=rng)
         self._file = ForwardingFile(directory)
@@ -106,8 +106,8 @@ class Networking:
         self._halted: frozenset[str] = frozenset()
         self._silent: frozenset[int] = frozenset()
         self._version = 1  # of what the disk must show
-        self._turn = trio.Event()
-        self._following = trio.CancelScope()
+        self._updated = trio.Event()
+        self._follow_scope = trio.CancelScope()
 
     @property
     def tables(self) -> Tables:
@@ -118,26 +118,26 @@ class Networking:
         """A manager said what to forward by."""
         if self._records.take(message):
             self._forward()
-            self._note()
+            self._notify_changed()
 
     def _forward(self) -> None:
         self._forwarder.set_tables(self._own_tables())
 
-    def _avoiding(self) -> Tables:
+    def _reachable_tables(self) -> Tables:
         return peers.avoiding(self.tables, self._silent)
 
     def _own_tables(self) -> Tables:
         return replace(
-            self._avoiding(),
+            self._reachable_tables(),
             control_port=self._control_port,
             halted=self._halted,
         )
 
-    def _note(self) -> None:
-        self._naming.changed()
+    def _notify_changed(self) -> None:
+        self._dns.changed()
         self._version += 1
-        self._turn.set()
-        self._turn = trio.Event()
+        self._updated.set()
+        self._updated = trio.Event()
 
     async def applied(self) -> None:
         """Return once the kernel forwards by all that was said so far."""
@@ -156,11 +156,11 @@ class Networking:
             task_status.started()
 
     async def _follow(self, *, task_status: trio.TaskStatus[None]) -> None:
-        with self._following:
+        with self._follow_scope:
             async with trio.open_nursery() as nursery:
                 await nursery.start(self._forwarder.run)
                 nursery.start_soon(self._identification.follow)
-                nursery.start_soon(self._naming.follow)
+                nursery.start_soon(self._dns.follow)
                 nursery.start_soon(self._follow_disk)
                 task_status.started()
 
@@ -169,7 +169,7 @@ class Networking:
 
         Nothing that managers say is followed any more, or it would all come back.
         """
-        self._following.cancel()
+        self._follow_scope.cancel()
         await self._names.stop()
         try:
             with trio.fail_after(SWEPT_WITHIN):
@@ -237,7 +237,7 @@ class Networking:
         await self.ready()  # the bridge's MTU is known then, too
         endpoints = [await self._endpoint(attachment) for attachment in attachments]
         self.know_nameservers({ident: nameservers})
-        await _ready(self._naming.published())
+        await _ready(self._dns.published())
         return endpoints
 
     def set_halted(self, task_ids: frozenset[str]) -> None:
@@ -248,7 +248,7 @@ class Networking:
 
     def know_nameservers(self, nameservers: Mapping[str, tuple[str, ...]]) -> None:
         """Ask these for what is not the cluster's, for those of the tasks and containers there."""
-        self._naming.know_nameservers(nameservers)
+        self._dns.know_nameservers(nameservers)
 
     async def relieve(self, task: Assignment) -> None:
         """See :class:`swarmlet.agent.places.Places`."""
@@ -273,7 +273,7 @@ class Networking:
                 )
             self._silent = numbers
             self._forward()
-            self._note()
+            self._notify_changed()
 
     # --- the engine's networks ------------------------------------------------------------------
 
@@ -284,11 +284,11 @@ class Networking:
                 f"network {attachment.network_id} is not known on this node yet"
             )
         if record.encrypted:
-            self._demand_tunnel(record)
+            self._require_tunnel(record)
         network = await self._bridges.copy(record, lambda: self.tables.networks)
         return Endpoint(network, attachment.address, record.gateway, record.name)
 
-    def _demand_tunnel(self, record: NetworkRecord) -> None:
+    def _require_tunnel(self, record: NetworkRecord) -> None:
         """Raises EngineError if this node cannot encrypt, EngineUnavailable if it cannot now."""
         summary = f"this node cannot encrypt packets of network {record.name}"
         if reason := self._forwarder.cannot_tunnel():
@@ -303,7 +303,7 @@ class Networking:
         while True:
             with trio.move_on_after(SWEEP_EVERY if in_use else math.inf):
                 while saved_version == self._version:
-                    await self._turn.wait()
+                    await self._updated.wait()
             version = self._version
             try:
                 if saved_version != version:

@@ -67,25 +67,25 @@ class Prober:
         self._engine = engine
         self._changed = changed
         self._clock = clock
-        self._checked: dict[str, _Checked] = {}
+        self._probes: dict[str, _Checked] = {}
 
     def seen(self, container: Container) -> Container:
         """A container that the engine showed, with the health that it really has."""
-        probe = self._checked.get(container.id)
+        probe = self._probes.get(container.id)
         if probe is None or not probe.is_same(container):
             return container
         return replace(container, health=probe.health.status)
 
     async def run(self, containers: Iterable[Container]) -> None:
         """Check these until they end or are started anew, and no others any more."""
-        before = self._checked
-        self._checked = {}
+        before = self._probes
+        self._probes = {}
         for container in containers:
             previous = before.get(container.id)
             is_same = previous is not None and previous.is_same(container)
-            self._checked[container.id] = previous if previous and is_same else _Checked(container)
+            self._probes[container.id] = previous if previous and is_same else _Checked(container)
         async with trio.open_nursery() as nursery:
-            for probe in self._checked.values():
+            for probe in self._probes.values():
                 log.info(
                     "health-checked-by-agent",
                     task=probe.container.task_id,

@@ -27,7 +27,7 @@ class Pulls:
         """Return when a task's image is here. Raises EngineError with what the registry said."""
         image = task.spec.container.image
         async with self._locks.setdefault(image, trio.Lock()), self._limit:
-            if not await self._is_here(image):
+            if not await self._is_present(image):
                 await self._pull(image, task)
 
     async def _pull(self, image: str, task: Assignment) -> None:
@@ -36,11 +36,11 @@ class Pulls:
             log.info("pulled", image=image, digest=digest)
         except (EngineError, NotFound) as exc:
             log.info("pull-failed", image=image, task=task.task_id, reason=exc.message)
-            if not await self._is_here(image):
+            if not await self._is_present(image):
                 # What a user asked for is not there; why the registry could not help comes second.
                 raise EngineError(f"No such image: {image}: {exc.message}", status=404) from exc
 
-    async def _is_here(self, image: str) -> bool:
+    async def _is_present(self, image: str) -> bool:
         try:
             await self._engine.image(image)
         except NotFound:

@@ -44,42 +44,43 @@ class Pulse:
 
     def __init__(self, engine: Pinged, *, missed: Callable[[], None]) -> None:
         self._engine = engine
-        self._missed = missed
+        self._on_missed = missed
         self._silent_since: float | None = None  # no sign of life since then
-        self._blind_since: float | None = None  # it lives, but shows no containers since then
-        self._doubted = trio.Event()
+        # it lives, but shows no containers since then
+        self._listing_failed_since: float | None = None
+        self._check_requested = trio.Event()
 
     def away(self) -> Seconds:
         """For how long the engine is of no use; 0 while it is."""
         now = trio.current_time()
-        since = [s for s in (self._silent_since, self._blind_since) if s is not None]
+        since = [s for s in (self._silent_since, self._listing_failed_since) if s is not None]
         return Seconds(now - min(since, default=now))
 
     def doubt(self) -> None:
         """A connection to the engine broke: it counts as silent until it answers, asked at once."""
-        self._fall_silent(trio.current_time())
-        self._doubted.set()
+        self._mark_unresponsive(trio.current_time())
+        self._check_requested.set()
 
     def failed(self, started_at: float) -> None:
         """A look at all containers, begun at that time, failed."""
-        if self._silent_since is None and self._blind_since is None:
-            self._blind_since = started_at
+        if self._silent_since is None and self._listing_failed_since is None:
+            self._listing_failed_since = started_at
 
     def seen(self) -> None:
         """A look at all containers succeeded."""
-        self._silent_since = self._blind_since = None
+        self._silent_since = self._listing_failed_since = None
 
     async def watch(self) -> NoReturn:
         """Ask, for good."""
-        self._fall_silent(trio.current_time())  # until it has answered once
+        self._mark_unresponsive(trio.current_time())  # until it has answered once
         while True:
             if await self._answers():
                 self._silent_since = None
                 with trio.move_on_after(PROBE_EVERY):
-                    await self._doubted.wait()
-                self._doubted = trio.Event()
+                    await self._check_requested.wait()
+                self._check_requested = trio.Event()
             else:
-                self._missed()
+                self._on_missed()
                 await trio.sleep(PROBE_AGAIN)
 
     async def _answers(self) -> bool:
@@ -87,15 +88,15 @@ class Pulse:
             try:
                 await self._engine.ping()
             except EngineUnavailable:
-                self._fall_silent(trio.current_time())
+                self._mark_unresponsive(trio.current_time())
                 return False
             except (EngineError, NotFound):
                 pass  # whatever it says: it lives
             return True
         # Not since the question was asked: this process may have stood still meanwhile.
-        self._fall_silent(trio.current_time() - PROBE_TIMEOUT)
+        self._mark_unresponsive(trio.current_time() - PROBE_TIMEOUT)
         return False
 
-    def _fall_silent(self, since: float) -> None:
+    def _mark_unresponsive(self, since: float) -> None:
         if self._silent_since is None:
             self._silent_since = since

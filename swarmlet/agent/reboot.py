@@ -49,19 +49,21 @@ class Death(msgspec.Struct, frozen=True):
 def ended_by_host(deaths: Sequence[Death], engine: Incarnation) -> frozenset[str]:
     """The tasks whose containers their host or engine took down. ``engine`` is the one now."""
     unknown = frozenset(death.task_id for death in deaths if not death.finished_at)
-    return unknown | _across([death for death in deaths if death.finished_at], engine)
+    return unknown | _killed_by_restart([death for death in deaths if death.finished_at], engine)
 
 
-def _across(deaths: Sequence[Death], engine: Incarnation) -> frozenset[str]:
+def _killed_by_restart(deaths: Sequence[Death], engine: Incarnation) -> frozenset[str]:
     earlier_deaths = [death for death in deaths if death.seen_in and death.seen_in != engine.name]
-    discovered_ids = {death.task_id for death in earlier_deaths if _found_dead(death, engine)}
+    discovered_ids = {
+        death.task_id for death in earlier_deaths if _was_discovered_dead(death, engine)
+    }
     if discovered_ids or not earlier_deaths:
         return frozenset(discovered_ids)
     last = max(death.finished_at for death in earlier_deaths)
     return frozenset(d.task_id for d in earlier_deaths if last - d.finished_at <= SHUTDOWN_SPAN)
 
 
-def _found_dead(death: Death, engine: Incarnation) -> bool:
+def _was_discovered_dead(death: Death, engine: Incarnation) -> bool:
     """Whether it ended under the present engine, which did not run it."""
     if death.exit_code == FOUND_DEAD:
         return death.finished_at >= engine.started_at - CLOCK_SLACK

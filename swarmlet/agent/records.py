@@ -33,14 +33,16 @@ def merged(tables: Tables, message: Forwarding) -> Tables:
         tables,
         me=message.me,
         data_port=message.data_port,
-        peers=_merged(tables.peers, message.peers, removed),
-        networks=_merged(tables.networks, message.networks, removed),
-        services=_merged(tables.services, message.services, removed),
-        tasks=_merged(tables.tasks, message.tasks, removed),
+        peers=_merge_table(tables.peers, message.peers, removed),
+        networks=_merge_table(tables.networks, message.networks, removed),
+        services=_merge_table(tables.services, message.services, removed),
+        tasks=_merge_table(tables.tasks, message.tasks, removed),
     )
 
 
-def _merged(table: dict[str, R], changed: tuple[R, ...], removed: tuple[str, ...]) -> dict[str, R]:
+def _merge_table(
+    table: dict[str, R], changed: tuple[R, ...], removed: tuple[str, ...]
+) -> dict[str, R]:
     if not changed and not any(ident in table for ident in removed):
         return table
     new = table | {record.id: record for record in changed}

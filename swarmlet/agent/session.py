@@ -103,7 +103,7 @@ class Reporter:
         self.delay = 0.0
         self._urgent = trio.Event()
         self._wake = trio.Event()
-        self._room = trio.Event()
+        self._has_capacity = trio.Event()
 
     def put(self, task_id: str, status: TaskStatus) -> None:
         """Queue a status."""
@@ -117,21 +117,21 @@ class Reporter:
         for seq in sorted(self._sent, reverse=True):
             self._pending = self._sent[seq] | self._pending
         self._sent.clear()
-        self._room.set()
-        self._room = trio.Event()
+        self._has_capacity.set()
+        self._has_capacity = trio.Event()
         if self._pending:
             self._wake.set()
 
     def acknowledged(self, seq: int) -> None:
         """The leader has committed a report."""
         self._sent.pop(seq, None)
-        self._room.set()
-        self._room = trio.Event()
+        self._has_capacity.set()
+        self._has_capacity = trio.Event()
 
     async def next(self) -> Report:
         """Wait for the next report to send."""
         while len(self._sent) >= REPORT_WINDOW:
-            await self._room.wait()
+            await self._has_capacity.wait()
         await self._wake.wait()
         if self.delay:
             with trio.move_on_after(self.delay):
@@ -220,9 +220,9 @@ class AgentSession:
     ) -> None:
         self._node = node
         self._managers = list(managers)
-        self._noted = saved_addrs
-        self._told: dict[str, str] = {}
-        self._dialling = trio.CancelScope()
+        self._saved_addrs = saved_addrs
+        self._announced_addrs: dict[str, str] = {}
+        self._dial_scope = trio.CancelScope()
         self._rng = rng
         self._reporter = Reporter()
         self._channel: Channel[FromManager] | None = None
@@ -233,22 +233,22 @@ class AgentSession:
         self._role = Role.WORKER
         self._leaving = False
         self._backoff_timer = trio.CancelScope()
-        self._patience = DIAL_FIRST
+        self._dial_timeout = DIAL_FIRST
         self._connected = trio.Event()
-        self._parted = trio.Event()
-        self._parted.set()
+        self._disconnected = trio.Event()
+        self._disconnected.set()
         self._changed = trio.Event()
-        self._moved = trio.Event()
-        self._over = False
+        self._address_changed = trio.Event()
+        self._stopped = False
         self._resumed = self._copy = False
         #: Whether there is a leader, which has not said yet whether it takes this node.
         self.awaits_leader = False
-        self._ended: set[tuple[str, str]] = set()  # manager and reason, since a session began
-        self._alone_since = -math.inf  # nobody knows how long: no session yet
+        self._logged_ends: set[tuple[str, str]] = set()  # manager and reason, since a session began
+        self._disconnected_since = -math.inf  # nobody knows how long: no session yet
 
     def alone(self) -> Seconds:
         """For how long there is no session; 0 while there is one."""
-        return Seconds(0 if self._channel else trio.current_time() - self._alone_since)
+        return Seconds(0 if self._channel else trio.current_time() - self._disconnected_since)
 
     @property
     def manager(self) -> str:
@@ -261,16 +261,16 @@ class AgentSession:
 
     def told(self, manager: Peer) -> tuple[Peer, ...]:
         """A manager says where it is. Returns all that said so since the last session began."""
-        if self._channel is None and self._told.get(manager.id) != manager.addr:
+        if self._channel is None and self._announced_addrs.get(manager.id) != manager.addr:
             log.info("manager-found", node=manager.id, address=manager.addr)
-            self._told[manager.id] = self._hint = manager.addr
-            self._dialling.cancel()  # an address of before
+            self._announced_addrs[manager.id] = self._hint = manager.addr
+            self._dial_scope.cancel()  # an address of before
             self._backoff_timer.cancel()
-        return tuple(Peer(*entry) for entry in self._told.items())
+        return tuple(Peer(*entry) for entry in self._announced_addrs.items())
 
     def say_hello_again(self) -> None:
         """This node is reached at another address: a session that there is began with the old."""
-        self._moved.set()
+        self._address_changed.set()
 
     def describe_again(self) -> None:
         """What this node says of itself has changed: tell the leader, if there is a session."""
@@ -291,18 +291,18 @@ class AgentSession:
         self._backoff_timer.cancel()
         with trio.move_on_after(GOODBYE_WAIT):
             await self._connected.wait()
-        self._over = True
+        self._stopped = True
         if self._channel is not None:
             try:
                 await self._channel.send(Goodbye(reason=reason))
             except ConnectionLost:
                 log.info("goodbye-not-sent")
             with trio.move_on_after(GOODBYE_WAIT):
-                await self._parted.wait()
+                await self._disconnected.wait()
 
     async def parted(self) -> None:
         """Wait until there is no session."""
-        await self._parted.wait()
+        await self._disconnected.wait()
 
     async def tell_of_copy(self) -> None:
         """Let operators know that this machine is a copy of its node. Never fails, never hangs."""
@@ -313,7 +313,7 @@ class AgentSession:
     async def run(self) -> None:
         """Hold sessions until cancelled or goodbye was said. Raises NodeRemoved."""
         failed: set[str] = set()
-        while not self._over:
+        while not self._stopped:
             for addr in self._candidates(last=failed):
                 if await self._attempt(addr) and self._spread():
                     await self._resume(addr)
@@ -322,7 +322,7 @@ class AgentSession:
                 failed.add(addr)
                 if self._hint in failed:
                     self._hint = None  # a follower that still believes in a dead leader
-                if self._hint is not None or self._over:
+                if self._hint is not None or self._stopped:
                     break
             else:
                 failed.clear()
@@ -330,19 +330,19 @@ class AgentSession:
 
     async def _attempt(self, addr: str) -> bool:
         """Hold a session if this manager gives one, and say whether it did. Raises NodeRemoved."""
-        parted, refusal = self._parted, ""
+        parted, refusal = self._disconnected, ""
         try:
-            await self._hold(addr)
+            await self._connect_and_run(addr)
         except* NodeRemoved as group:
             refusal = str(group.exceptions[0])
         except* SwarmletError as group:
             # The connection broke, the manager talks rubbish, or the local engine does not
             # answer: none of it ends the agent.
             self.awaits_leader = False
-            self._tell_end(addr, str(group.exceptions[0]))
+            self._log_disconnect(addr, str(group.exceptions[0]))
         if refusal:
             raise NodeRemoved(refusal)
-        return self._parted is not parted
+        return self._disconnected is not parted
 
     async def _resume(self, addr: str) -> None:
         """Stay with the leader of a large cluster while it leads, then wait for this node's turn.
@@ -352,9 +352,9 @@ class AgentSession:
         """
         while True:
             await self._sleep_until(trio.current_time() + self._spread() * self._rng.random() / 2)
-            if self._over or not await self._attempt(addr):
+            if self._stopped or not await self._attempt(addr):
                 break
-        await self._back_off(self._alone_since)
+        await self._back_off(self._disconnected_since)
 
     def _spread(self) -> float:
         """Seconds over which agents spread their tries. Managers are few, and do not wait."""
@@ -369,10 +369,10 @@ class AgentSession:
         with trio.move_on_at(deadline) as self._backoff_timer:
             await trio.sleep_forever()
 
-    def _tell_end(self, addr: str, reason: str) -> None:
+    def _log_disconnect(self, addr: str, reason: str) -> None:
         """Log it once: a night without an engine must not bury what came before it."""
-        if (addr, reason) not in self._ended:
-            self._ended.add((addr, reason))
+        if (addr, reason) not in self._logged_ends:
+            self._logged_ends.add((addr, reason))
             log.info("session-ended", manager=addr, reason=reason)
 
     def _candidates(self, *, last: Collection[str]) -> list[str]:
@@ -380,15 +380,17 @@ class AgentSession:
         addresses = [peer.addr for peer in self._managers]
         start = int(self._rng.random() * len(addresses)) if addresses else 0
         rotated = addresses[start:] + addresses[:start]
-        order = list(dict.fromkeys((*self._told.values(), *rotated, *self._noted())))
+        order = list(
+            dict.fromkeys((*self._announced_addrs.values(), *rotated, *self._saved_addrs()))
+        )
         order.sort(key=lambda addr: addr in last)
         hint, self._hint = self._hint, None
         return [hint, *(a for a in order if a != hint)] if hint else order
 
-    async def _hold(self, addr: str) -> None:
+    async def _connect_and_run(self, addr: str) -> None:
         """One session. Raises NodeRemoved, or another SwarmletError that ends only the session."""
         # First the engine, then the manager: who has dialled must not keep it waiting.
-        self._changed, self._moved = trio.Event(), trio.Event()
+        self._changed, self._address_changed = trio.Event(), trio.Event()
         description = await self._node.describe()
         running = await self._node.running()
         stream = await self._dial(addr)
@@ -405,42 +407,42 @@ class AgentSession:
                 copy=self._copy,
                 running=running,
             )
-            if not await self._introduce(channel, hello):
+            if not await self._handshake(channel, hello):
                 return
             log.info("session-started", manager=addr)
-            self._ended.clear()
-            self._told.clear()
+            self._logged_ends.clear()
+            self._announced_addrs.clear()
             self._channel = channel
-            self._parted = trio.Event()
+            self._disconnected = trio.Event()
             self._connected.set()
-            await self._converse(channel, description)
+            await self._run_session(channel, description)
         finally:
             if self._channel is not None:
                 self._channel = None
-                self._alone_since = trio.current_time()
-                self._parted.set()
+                self._disconnected_since = trio.current_time()
+                self._disconnected.set()
                 self._connected = trio.Event()
             await channel.aclose()
 
     async def _dial(self, addr: str) -> trio.abc.Stream:
         # A handshake that is given up has cost a busy manager as much as one that succeeds.
-        with trio.move_on_after(max(self._patience, self._spread())) as self._dialling:
+        with trio.move_on_after(max(self._dial_timeout, self._spread())) as self._dial_scope:
             return await self._node.dial(addr)
-        self._patience = min(self._patience * 1.5, DIAL_MOST)
+        self._dial_timeout = min(self._dial_timeout * 1.5, DIAL_MOST)
         raise ConnectionLost(f"{addr} does not answer")
 
-    async def _introduce(self, channel: Channel[FromManager], hello: Hello) -> bool:
+    async def _handshake(self, channel: Channel[FromManager], hello: Hello) -> bool:
         """Say hello; whether the other side is the leader and welcomes us."""
         await channel.send(hello)
         self.awaits_leader = True
         answer = await _answer(channel)
-        self._patience = DIAL_FIRST
+        self._dial_timeout = DIAL_FIRST
         match answer:
             case Welcome() if self._copy:  # an older version, which does not tell copies apart
                 raise NodeRemoved("another machine has the identity of this node")
             case Welcome():
                 self._resumed = True
-                self._learn(
+                self._apply_settings(
                     Settings(
                         heartbeat=answer.heartbeat,
                         managers=answer.managers,
@@ -461,7 +463,9 @@ class AgentSession:
             case _:
                 raise RemoteProtocolError("the manager did not answer hello")
 
-    async def _converse(self, channel: Channel[FromManager], description: NodeDescription) -> None:
+    async def _run_session(
+        self, channel: Channel[FromManager], description: NodeDescription
+    ) -> None:
         self._reporter.restart()
         for task_id, status in self._node.statuses().items():
             self._reporter.put(task_id, status)
@@ -470,9 +474,9 @@ class AgentSession:
             nursery.start_soon(self._send_reports, channel)
             nursery.start_soon(self._send_descriptions, channel, description)
             nursery.start_soon(self._end_without_engine)
-            nursery.start_soon(self._end_when_moved)
+            nursery.start_soon(self._end_on_address_change)
             while True:
-                self._take(await self._listen(channel), channel, nursery)
+                self._handle_message(await self._listen(channel), channel, nursery)
 
     async def _listen(self, channel: Channel[FromManager]) -> FromManager:
         """Wait for a message. Raises ConnectionLost after too long a silence."""
@@ -480,7 +484,7 @@ class AgentSession:
             return await channel.receive()
         raise ConnectionLost(f"{channel.peer} sends nothing")
 
-    def _take(
+    def _handle_message(
         self, message: FromManager, channel: Channel[FromManager], nursery: trio.Nursery
     ) -> None:
         match message:
@@ -493,7 +497,7 @@ class AgentSession:
             case Acknowledged():
                 self._reporter.acknowledged(message.seq)
             case Settings():
-                self._learn(message)
+                self._apply_settings(message)
             case ProbeRequest():
                 nursery.start_soon(self._answer_probe, channel, message)
             case Pulse():
@@ -503,7 +507,7 @@ class AgentSession:
             case Redirect() | Welcome():
                 raise RemoteProtocolError("the manager sent a second welcome")
 
-    def _learn(self, settings: Settings) -> None:
+    def _apply_settings(self, settings: Settings) -> None:
         self._managers = list(settings.managers) or self._managers
         if settings.heartbeat < self._period:
             # The leader judges by the new period from now on. All agents hear of it at once.
@@ -530,8 +534,8 @@ class AgentSession:
         await self._node.engine_lost()
         raise EngineUnavailable("the Docker Engine does not answer")
 
-    async def _end_when_moved(self) -> None:
-        await self._moved.wait()
+    async def _end_on_address_change(self) -> None:
+        await self._address_changed.wait()
         raise ConnectionLost("the address of this node changed")
 
     async def _send_reports(self, channel: Channel[FromManager]) -> None:

@@ -25,7 +25,7 @@ _ADDRESSES: Final = Path("/proc/net/fib_trie")
 _NODE_DEVICE: Final = Path(f"/proc/sys/net/ipv4/conf/{DEVICE}")
 
 #: Interfaces of swarmlet's own overlays begin with these; what they route is no foreign subnet.
-_OURS: Final = (BRIDGE_PREFIX, *sorted(OUR_DEVICES))
+_OWN_PREFIXES: Final = (BRIDGE_PREFIX, *sorted(OUR_DEVICES))
 
 #: Asks for the address of an interface (netdevice(7)).
 _SIOCGIFADDR: Final = 0x8915
@@ -37,10 +37,10 @@ _WIDEST: Final = 8
 #: A router with a full table says what its own networks are in fewer lines than this; and what a
 #: node says of itself must stay short.
 _LINES: Final = 4096
-_MOST: Final = 1000
+_MAX_SUBNETS: Final = 1000
 
 _NODES: Final = ipaddress.IPv4Network(NODE_POOL)
-_NEVER: Final = (ipaddress.IPv4Network("127.0.0.0/8"), _NODES)
+_EXCLUDED: Final = (ipaddress.IPv4Network("127.0.0.0/8"), _NODES)
 
 
 def own_subnets() -> tuple[str, ...]:
@@ -105,7 +105,7 @@ def subnets(
     overlays = [ipaddress.IPv4Network(address) for address in bridge_addresses]
     networks: list[ipaddress.IPv4Network] = []
     for interface, network, gateway in _routes(routes.splitlines()[1:_LINES]):
-        if interface.startswith(_OURS):
+        if interface.startswith(_OWN_PREFIXES):
             overlays.append(network)
             continue
         networks += [network] if network.prefixlen >= _WIDEST else []
@@ -115,13 +115,13 @@ def subnets(
         for local_address in _local_addresses(trie.splitlines())
         if not any(local_address.subnet_of(network) for network in overlays)
     ]
-    foreign = [n for n in networks if not any(n.overlaps(excluded) for excluded in _NEVER)]
+    foreign = [n for n in networks if not any(n.overlaps(excluded) for excluded in _EXCLUDED)]
     wide = {network for network in foreign if network.prefixlen < LAN_LENGTH}
     merged = [
         *ipaddress.collapse_addresses(network for network in foreign if network not in wide),
         *ipaddress.collapse_addresses(wide),
     ]
-    return tuple(str(network) for network in islice(merged, _MOST))
+    return tuple(str(network) for network in islice(merged, _MAX_SUBNETS))
 
 
 def _routes(

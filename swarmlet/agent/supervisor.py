@@ -37,7 +37,7 @@ class Supervisor:
         self._publish = publish
         self._clock = clock
         self._rng = rng
-        self._complained_of = ""
+        self._warned_incarnation = ""
         self._free = False  # a manager spoke, or none did for long enough
 
     def release(self) -> None:
@@ -61,7 +61,7 @@ class Supervisor:
                     retry.reset()  # not after each call: one may work and the next fail
                     await unit.wakeup.wait()
             except EngineUnavailable as exc:
-                self._complain(exc)
+                self._warn_once(exc)
                 log.info("engine-unavailable", task=unit.task.task_id, reason=exc.message)
                 unit.stale = True
                 await retry.wait()
@@ -76,11 +76,11 @@ class Supervisor:
                 unit.stale = True
                 await retry.wait()
 
-    def _complain(self, exc: EngineUnavailable) -> None:
+    def _warn_once(self, exc: EngineUnavailable) -> None:
         """Say once in an engine's life what only somebody else can put right."""
         incarnation = self._watch.incarnation
-        if isinstance(exc, EngineRulesGone) and self._complained_of != incarnation:
-            self._complained_of = incarnation
+        if isinstance(exc, EngineRulesGone) and self._warned_incarnation != incarnation:
+            self._warned_incarnation = incarnation
             log.error("engine-rules-gone", reason=exc.message, advice=exc.advice)
 
     async def _advance(self, unit: Unit) -> bool:

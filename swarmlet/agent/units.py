@@ -124,14 +124,14 @@ class Units:
 
         Managers give a resource away while it is in use only when the node was lost to them.
         """
-        return any(other.leaving for other in self._rivals(unit))
+        return any(other.leaving for other in self._conflicting(unit))
 
     def wake_slot(self, unit: Unit) -> None:
         """Let those look again that may have waited for a task to stop."""
-        for other in self._rivals(unit):
+        for other in self._conflicting(unit):
             other.wake()
 
-    def _rivals(self, unit: Unit) -> Iterator[Unit]:
+    def _conflicting(self, unit: Unit) -> Iterator[Unit]:
         claimed = names(unit.task.generic_resources)
         same_slot = self._by_slot.get(unit.slot, set())
         for other in self if claimed else list(same_slot):

@@ -24,7 +24,7 @@ async def remark(engine: Engine, mounts: Iterable[Mount]) -> str:
     """What differs, in a user's words; "" if nothing does, or if the engine does not say."""
     warnings = []
     with trio.move_on_after(WITHIN):
-        for mount in filter(_says_how, mounts):
+        for mount in filter(_has_volume_options, mounts):
             try:
                 volume = await engine.volume(mount.source)
             except SwarmletError:  # there is none yet, or the start itself will tell
@@ -37,7 +37,7 @@ async def remark(engine: Engine, mounts: Iterable[Mount]) -> str:
     return "; ".join(warnings)
 
 
-def _says_how(mount: Mount) -> bool:
+def _has_volume_options(mount: Mount) -> bool:
     """Whether a mount says how its volume is made."""
     options = mount.volume_options
     is_named = mount.type == "volume" and mount.source

@@ -61,16 +61,16 @@ class EngineWatch:
         self._rng = rng
         self._changed = changed
         self._halted = halted
-        self._resynced = resynced
+        self._on_resync = resynced
         self._incarnation = Incarnation(name="", started_at=convert.instant(""))
         self._ready = trio.Event()  # the event stream is up and the units know their containers
-        self._pulse = Pulse(engine, missed=self._missed)
+        self._health_monitor = Pulse(engine, missed=self._on_missed_ping)
         self._prober = Prober(engine, self._health_changed, clock=clock)
-        self._checking = trio.CancelScope()
-        self._checked_by_engine = True
+        self._check_scope = trio.CancelScope()
+        self._engine_runs_checks = True
         self._stream = trio.CancelScope()  # of the present try to hold a stream of events
         self._nursery: trio.Nursery | None = None
-        self._turn = 0  # counts resynchronisations: what was learnt across one is void
+        self._generation = 0  # counts resynchronisations: what was learnt across one is void
 
     async def wait_ready(self) -> None:
         """Wait until the units know their containers."""
@@ -83,20 +83,20 @@ class EngineWatch:
 
     def away(self) -> Seconds:
         """For how long the engine is of no use; 0 while it is."""
-        return self._pulse.away()
+        return self._health_monitor.away()
 
     # --- one container --------------------------------------------------------------------------
 
     async def look(self, unit: Unit) -> None:
         """Inspect a unit's container."""
-        generation = self._turn
+        generation = self._generation
         unit.stale = False
         container: Container | None
         try:
             container = convert.container(await self._engine.inspect(unit.container_ref))
         except NotFound:
             container = None
-        if generation != self._turn or not self._ready.is_set():
+        if generation != self._generation or not self._ready.is_set():
             unit.stale = True  # the engine was replaced meanwhile: whose doing is it?
             return
         if container is None or container.task_id == unit.task.task_id:
@@ -106,7 +106,7 @@ class EngineWatch:
         """Take over what the engine showed of a unit's container; None: there is none."""
         container = self._prober.seen(container) if container else None
         unit.learn(container=container)
-        self._see_process(unit, container)
+        self._track_process(unit, container)
         if container is not None and container.running:
             unit.learn(host_ended=False)
             if unit.seen_in != self._incarnation.name:
@@ -121,7 +121,7 @@ class EngineWatch:
         """Its container is about to get a process; returns whether it had lost one."""
         return self._set_halted(unit, halted=False)
 
-    def _see_process(self, unit: Unit, container: Container | None) -> None:
+    def _track_process(self, unit: Unit, container: Container | None) -> None:
         if container is None or container.created:
             return
         if not container.running:
@@ -142,7 +142,7 @@ class EngineWatch:
         if self._nursery is not None and unit.watched_pid != container.pid:
             unit.watched_pid = container.pid
             self._nursery.start_soon(self._await_end, unit, container)
-            if container.check is not None and not self._checked_by_engine:
+            if container.check is not None and not self._engine_runs_checks:
                 self._nursery.start_soon(self._check_when_due, unit, container)
 
     async def _await_end(self, unit: Unit, container: Container) -> None:
@@ -167,10 +167,10 @@ class EngineWatch:
         """Read the stream of events, for good; after each break look at everything anew."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            nursery.start_soon(self._pulse.watch)
-            await self._hold_streams()
+            nursery.start_soon(self._health_monitor.watch)
+            await self._follow_events()
 
-    async def _hold_streams(self) -> NoReturn:
+    async def _follow_events(self) -> NoReturn:
         retry = Backoff(self._rng)
         while True:
             started_at = trio.current_time()
@@ -178,27 +178,27 @@ class EngineWatch:
             reason = "silent"
             try:
                 with self._stream:
-                    await self._hold_stream(retry)
+                    await self._read_event_stream(retry)
             except (EngineUnavailable, EngineError, NotFound) as exc:
                 reason = exc.message
             log.info("engine-stream-broken", reason=reason)
             if self._ready.is_set():  # never replace one that supervisors wait for
                 self._ready = trio.Event()
-                self._pulse.doubt()
+                self._health_monitor.doubt()
             else:
-                self._pulse.failed(started_at)
+                self._health_monitor.failed(started_at)
             await retry.wait()
 
-    async def _hold_stream(self, retry: Backoff) -> None:
+    async def _read_event_stream(self, retry: Backoff) -> None:
         async with self._engine.events(labels=[convert.TASK_LABEL], actions=ACTIONS) as events:
             self._stream.deadline = math.inf
             await self._resync()
-            self._pulse.seen()
+            self._health_monitor.seen()
             retry.reset()
             async for event in events:
                 self._on_event(event)
 
-    def _missed(self) -> None:
+    def _on_missed_ping(self) -> None:
         """The engine gave no sign of life: what its stream says no more must be looked up.
 
         A look at everything that is under way goes on: its calls have time-outs of their own.
@@ -225,7 +225,7 @@ class EngineWatch:
     async def _resync(self) -> None:
         """Learn which containers there are, and who ended those that ended."""
         incarnation = await self._engine.incarnation()
-        self._checked_by_engine = await self._engine.checks_health()
+        self._engine_runs_checks = await self._engine.checks_health()
         entries = await self._engine.containers(labels=[convert.TASK_LABEL])
         containers = await self._inspect([entry["Id"] for entry in entries])
         for entry in entries:
@@ -236,19 +236,19 @@ class EngineWatch:
             unit.stale = False
             self.see(unit, containers.get(unit.task.task_id))
             unit.wake()
-        self._turn += 1
-        self._resynced()
+        self._generation += 1
+        self._on_resync()
         self._ready.set()
         self._check_forgotten(containers.values())
 
     def _check_forgotten(self, containers: Iterable[Container]) -> None:
         """Have the agent check what the engine does not: see :mod:`.probing`."""
-        self._checking.cancel()
-        self._checking = trio.CancelScope()
+        self._check_scope.cancel()
+        self._check_scope = trio.CancelScope()
         api = parse_version(self._engine.api_version)
         forgotten = probing.forgotten(containers, self._incarnation, api)
         if self._nursery is not None:
-            self._nursery.start_soon(self._check_health, forgotten, self._checking)
+            self._nursery.start_soon(self._check_health, forgotten, self._check_scope)
 
     async def _check_health(self, containers: list[Container], scope: trio.CancelScope) -> None:
         with scope:

@@ -74,16 +74,16 @@ class Worker:
     ) -> None:
         self.parallel = parallel
         self._report = report
-        self._places = endpoints
+        self._endpoints = endpoints
         self._files = files
         self._awaits_leader = awaits_leader
-        self._engine_back = engine_back
-        self._alone_after = alone_after
-        self._told = trio.Event()  # a manager named all tasks since the start
-        self._shown = trio.Event()  # the engine showed its containers since the start
+        self._on_engine_recovered = engine_back
+        self._assignment_timeout = alone_after
+        self._assignments_received = trio.Event()  # a manager named all tasks since the start
+        self._containers_listed = trio.Event()  # the engine showed its containers since the start
         self._nursery: trio.Nursery | None = None
         self._units = Units()
-        self._keeper = Keeper(storage, self._units.kept)
+        self._persister = Keeper(storage, self._units.kept)
         calls = trio.CapacityLimiter(parallel)
         self._watch = EngineWatch(
             engine,
@@ -91,14 +91,14 @@ class Worker:
             calls=calls,
             clock=clock,
             rng=rng,
-            changed=self._keeper.changed,
-            halted=self._halted,
-            resynced=self._resynced,
+            changed=self._persister.changed,
+            halted=self._on_halted,
+            resynced=self._on_resync,
         )
         self._supervisor = Supervisor(
             self._units,
             self._watch,
-            Actions(engine, self._watch, endpoints, files, self._keeper, calls=calls),
+            Actions(engine, self._watch, endpoints, files, self._persister, calls=calls),
             publish=self._publish,
             clock=clock,
             rng=rng,
@@ -109,13 +109,13 @@ class Worker:
 
         Started once the tasks on disk are known.
         """
-        for record in await self._keeper.load():
+        for record in await self._persister.load():
             self._remember(record)
         self._files.sweep(unit.task.task_id for unit in self._units if _may_start(unit))
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                nursery.start_soon(self._keeper.run)
+                nursery.start_soon(self._persister.run)
                 nursery.start_soon(self._watch.follow)
                 nursery.start_soon(self._wait_for_managers)
                 for unit in self._units:
@@ -124,7 +124,7 @@ class Worker:
         finally:
             self._nursery = None
             with trio.CancelScope(shield=True, deadline=trio.current_time() + 2):
-                await self._keeper.save()
+                await self._persister.save()
 
     # --- what is known --------------------------------------------------------------------------
 
@@ -155,7 +155,7 @@ class Worker:
 
     async def alive(self) -> tuple[str, ...]:
         """The tasks that have a process, as soon as the engine has shown its containers once."""
-        await self._shown.wait()
+        await self._containers_listed.wait()
         halted = self._units.halted()
         return tuple(task.task_id for task, _ in self.running() if task.task_id not in halted)
 
@@ -182,20 +182,20 @@ class Worker:
     def assign(self, assignments: Assignments) -> None:
         """Take over what a manager wants of this node."""
         for task in assignments.tasks:
-            self._take(task)
+            self._apply_assignment(task)
         removed = set(assignments.gone)
         if assignments.full:
             assigned_ids = {task.task_id for task in assignments.tasks} | set(assignments.others)
             removed |= self._units.ids() - assigned_ids
             self._files.keep(assignments.payloads)
-            self._told.set()
-            self._adopt_strangers(assigned_ids)
+            self._assignments_received.set()
+            self._adopt_orphans(assigned_ids)
         for task_id in removed:
             if unit := self._units.get(task_id):
-                self._dismiss(unit)
-        if self._told.is_set():
+                self._unassign(unit)
+        if self._assignments_received.is_set():
             self._supervisor.release()
-        self._keeper.changed()
+        self._persister.changed()
 
     def _remember(self, record: Kept) -> None:
         """Take over what was on disk; a manager may have spoken before."""
@@ -206,10 +206,10 @@ class Worker:
             return
         unit = Unit(record.task, Known(status=record.status), seen_in=record.seen_in)
         self._units.add(unit)
-        if self._told.is_set():
-            self._dismiss(unit)
+        if self._assignments_received.is_set():
+            self._unassign(unit)
 
-    def _take(self, task: Assignment) -> None:
+    def _apply_assignment(self, task: Assignment) -> None:
         unit = self._units.get(task.task_id)
         if unit is None:
             unit = self._units.strangers.pop(task.task_id, None) or Unit(task, Known())
@@ -224,34 +224,34 @@ class Worker:
         self._supervise_soon(unit)
         unit.wake()
 
-    def _dismiss(self, unit: Unit) -> None:
-        self._take(msgspec.structs.replace(unit.task, desired=TaskState.REMOVE))
+    def _unassign(self, unit: Unit) -> None:
+        self._apply_assignment(msgspec.structs.replace(unit.task, desired=TaskState.REMOVE))
         unit.gone = True
         if unit.relieving is not None:
             unit.relieving.cancel()  # its record is gone: nobody knows others to go to any more
 
-    def _resynced(self) -> None:
-        self._shown.set()
-        self._engine_back()
-        if self._told.is_set():
-            self._adopt_strangers()
+    def _on_resync(self) -> None:
+        self._containers_listed.set()
+        self._on_engine_recovered()
+        if self._assignments_received.is_set():
+            self._adopt_orphans()
 
-    def _adopt_strangers(self, assigned_ids: Collection[str] = ()) -> None:
+    def _adopt_orphans(self, assigned_ids: Collection[str] = ()) -> None:
         """Containers of tasks that a full assignment does not name: stop and remove them."""
         for task_id, unit in list(self._units.strangers.items()):
             if task_id in assigned_ids:
                 continue
             del self._units.strangers[task_id]
             self._units.add(unit)
-            self._dismiss(unit)
+            self._unassign(unit)
 
     async def _wait_for_managers(self) -> None:
-        with trio.move_on_after(self._alone_after):
-            await self._told.wait()
+        with trio.move_on_after(self._assignment_timeout):
+            await self._assignments_received.wait()
         with trio.move_on_after(JUDGED_WITHIN):
-            while self._awaits_leader() and not self._told.is_set():  # noqa: ASYNC110 - rare, short
+            while self._awaits_leader() and not self._assignments_received.is_set():  # noqa: ASYNC110 - rare, short
                 await trio.sleep(JUDGED_CHECK)
-        if not self._told.is_set():
+        if not self._assignments_received.is_set():
             log.warning("no-manager", consequence="this node runs the tasks that it has on disk")
             self._supervisor.release()
 
@@ -267,14 +267,14 @@ class Worker:
             await self._supervisor.supervise(unit)
             self._units.wake_slot(unit)
             self._units.forget(unit)
-            self._places.set_halted(self._units.halted())
-            self._keeper.changed()
+            self._endpoints.set_halted(self._units.halted())
+            self._persister.changed()
         finally:
             unit.supervised = False
 
-    def _halted(self, unit: Unit) -> None:
+    def _on_halted(self, unit: Unit) -> None:
         """A task lost its process, or has one again. When it serves again, its supervisor says."""
-        self._places.set_halted(self._units.halted())
+        self._endpoints.set_halted(self._units.halted())
         status = unit.known.status
         if status is None or status.state is not TaskState.RUNNING or status.halted:
             return
@@ -283,7 +283,7 @@ class Worker:
 
     def _publish(self, unit: Unit, status: TaskStatus) -> None:
         unit.learn(status=status)
-        self._keeper.changed()
+        self._persister.changed()
         if status.state.ended:
             self._files.release(unit.task.task_id)
             self._units.wake_slot(unit)

@@ -47,19 +47,19 @@ def with_changed_networks(
     if resolved.networks is None or resolved.task_template.networks is None:
         return spec
     service_networks, within = (
-        _known(view, resolved.networks),
-        _known(view, resolved.task_template.networks),
+        _resolve_targets(view, resolved.networks),
+        _resolve_targets(view, resolved.task_template.networks),
     )
     service_changed, changed = (
-        service_networks != _known(view, stored.networks),
-        within != _known(view, stored.joined),
+        service_networks != _resolve_targets(view, stored.networks),
+        within != _resolve_targets(view, stored.joined),
     )
     if service_networks == within or (service_changed and not changed):
         return replace(spec, task_template=replace(spec.task_template, networks=()))
     return replace(spec, networks=()) if changed and not service_changed else spec
 
 
-def _known(view: View, attachments: Attachments) -> Attachments:
+def _resolve_targets(view: View, attachments: Attachments) -> Attachments:
     """Attachments with identifiers, as far as their networks are the cluster's."""
     pairs = ((attachment, find_network(view, attachment.target)) for attachment in attachments)
     return tuple(

@@ -52,7 +52,7 @@ class _Telling:
     def __init__(self, call: Call) -> None:
         self._call = call
         self._backend = call.backend
-        self._doubt = next(iter(call.doubts), "")
+        self._stale_reason = next(iter(call.doubts), "")
         self._tables = Tables()
         self._place = 0  # in the chronicle
         self._raft: Raft | None = None
@@ -63,16 +63,16 @@ class _Telling:
             nursery.start_soon(self._call.exchange.watch_client)
             with self._backend.changes() as changed, self._backend.usage() as usage:
                 await usage.ready()
-                await self._tell(changed, usage)
+                await self._stream_changes(changed, usage)
 
-    async def _tell(self, changed: Changed, usage: ClusterUsage) -> None:
+    async def _stream_changes(self, changed: Changed, usage: ClusterUsage) -> None:
         tick = math.inf
         while True:
             change, was_reset = Change(), False
             with trio.move_on_at(tick) as timeout_scope:
                 change, was_reset = await changed()
             if timeout_scope.cancelled_caught:
-                self._doubt = await doubt(self._backend)
+                self._stale_reason = await doubt(self._backend)
             if was_reset:
                 self._tables, self._place, self._raft = Tables(), 0, None
             sampled = was_reset or timeout_scope.cancelled_caught
@@ -93,7 +93,7 @@ class _Telling:
             at=self._backend.now(),
             whole=full,
             cluster=cluster_of(self._backend).spec.name or "default",
-            doubt=stale_reason(self._backend) or self._doubt,
+            doubt=stale_reason(self._backend) or self._stale_reason,
             raft=None if raft == previous_raft else raft,
         )
         body = {
@@ -111,7 +111,7 @@ class _Telling:
         yield usage.now(self._backend.now())
 
     def _events(self, view: View, problem_tasks: list[Task]) -> Iterator[Happening | None]:
-        events = self._told(view)
+        events = self._new_events(view)
         for task in problem_tasks:
             events.append(happenings.of_task(task, view))
             if len(events) > 2 * MOST_EVENTS:
@@ -119,7 +119,7 @@ class _Telling:
             yield None
         yield from _newest(events)
 
-    def _told(self, view: View) -> list[Happening]:
+    def _new_events(self, view: View) -> list[Happening]:
         """What the chronicle has that is new. Who lost its place has missed what is old by now."""
         event_log = self._backend.chronicle()
         page = event_log.page(self._place) if event_log else Page(0, ())

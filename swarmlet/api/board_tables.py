@@ -41,7 +41,7 @@ class Tables:
         #: The state of each task that was shown with an error.
         self._errors: dict[str, str] = {}
         #: The template of each service by which its tasks were judged, by version.
-        self._judged: dict[str, int] = {}
+        self._evaluated: dict[str, int] = {}
 
     def news(self, view: View, change: Change, health: Mapping[str, ManagerHealth]) -> News:
         """Take over a change. ``health`` is that of all managers: no change tells of it."""
@@ -53,10 +53,10 @@ class Tables:
             "networks": _networks(view, change),
         }
         for table, rows in tables.items():
-            delta.rows[table] = self._differing(table, rows, delta.gone)
+            delta.rows[table] = self._changed_rows(table, rows, delta.gone)
         return delta
 
-    def _differing(
+    def _changed_rows(
         self, table: str, rows: Iterable[Row | str | None], removed: dict[str, list[str]]
     ) -> RowStream:
         """Compare rows with those that were sent. A bare identifier is of a deleted object."""
@@ -98,11 +98,11 @@ class Tables:
         for ident in change.services:
             service = view.service(ident)
             if service is None:
-                self._judged.pop(ident, None)
-            elif self._judged.get(ident) == service.spec_version:
+                self._evaluated.pop(ident, None)
+            elif self._evaluated.get(ident) == service.spec_version:
                 continue
             else:
-                self._judged[ident] = service.spec_version
+                self._evaluated[ident] = service.spec_version
             yield view.tasks_of_service(ident)
 
 

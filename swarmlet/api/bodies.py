@@ -25,7 +25,7 @@ Json = Any  # what JSON decodes to, before it has a type
 _DEPTH: Final = 32
 
 #: A word that Swarm takes every other one for: stack files say ``mode: overlay`` of a port.
-_OTHERWISE: Final = {"PublishMode": "ingress"}
+_FALLBACKS: Final = {"PublishMode": "ingress"}
 
 #: What every client can read: many a field has a sign in some of them.
 _SMALLEST: Final = -(2**63)
@@ -46,20 +46,22 @@ def decode(data: bytes, kind: type[T]) -> T:
         raise InvalidInput(f"invalid JSON: more than {_DEPTH} levels deep") from exc
     try:
         shape = _type_of(kind)  # type: ignore[arg-type]  # mypy doubts that classes are hashable
-        return msgspec.convert(_fitted(raw, shape, 0), kind)
+        return msgspec.convert(_normalize(raw, shape, 0), kind)
     except msgspec.ValidationError as exc:
         raise InvalidInput(_with_path(str(exc))) from exc
 
 
 def ignored_values(data: bytes, kind: type) -> list[str]:
     """Warnings of the values that :func:`decode` passed over in a body that it accepted."""
-    return list(islice(_ignored(msgspec.json.decode(data), _type_of(kind), ""), _MAX_WARNINGS))
+    return list(
+        islice(_ignored_fields(msgspec.json.decode(data), _type_of(kind), ""), _MAX_WARNINGS)
+    )
 
 
-def _ignored(raw: Json, kind: inspect.Type, path: str) -> Iterator[str]:
+def _ignored_fields(raw: Json, kind: inspect.Type, path: str) -> Iterator[str]:
     if isinstance(raw, list) and _struct(items := _item_type(kind)):
         for index, item in enumerate(raw):
-            yield from _ignored(item, items, f"{path}[{index}]")
+            yield from _ignored_fields(item, items, f"{path}[{index}]")
     elif isinstance(raw, dict) and (struct := _struct(kind)):
         fields, folded_names = _fields(struct)
         for key, value in raw.items():
@@ -71,10 +73,10 @@ def _ignored(raw: Json, kind: inspect.Type, path: str) -> Iterator[str]:
                 continue
             if name is None:
                 yield f"{key_path} has no effect: there is no such field"
-            elif name in _OTHERWISE and str(value).lower() not in _words(fields[name]):
-                yield f"{key_path}: the value is unknown and counts as {_OTHERWISE[name]}"
+            elif name in _FALLBACKS and str(value).lower() not in _literal_values(fields[name]):
+                yield f"{key_path}: the value is unknown and counts as {_FALLBACKS[name]}"
             else:
-                yield from _ignored(value, fields[name], key_path)
+                yield from _ignored_fields(value, fields[name], key_path)
 
 
 @functools.cache
@@ -82,30 +84,30 @@ def _type_of(kind: type) -> inspect.Type:
     return inspect.type_info(kind)
 
 
-def _fitted(raw: Json, kind: inspect.Type, depth: int) -> Json:
+def _normalize(raw: Json, kind: inspect.Type, depth: int) -> Json:
     """``raw`` with its keys spelled as ``kind`` spells them, and without what Go ignores."""
     if depth > _DEPTH:
         raise InvalidInput(f"invalid JSON: more than {_DEPTH} levels deep")
     if isinstance(raw, dict):
-        return _fitted_object(raw, kind, depth)
+        return _normalize_object(raw, kind, depth)
     if isinstance(raw, list):
         items = _item_type(kind)
         empty = "" if isinstance(items, inspect.StrType) else None
-        return [_fitted(empty if item is None else item, items, depth + 1) for item in raw]
+        return [_normalize(empty if item is None else item, items, depth + 1) for item in raw]
     if isinstance(raw, str):
-        return _word(_text(raw), kind)
+        return _normalize_literal(_text(raw), kind)
     if isinstance(raw, int) and not _SMALLEST <= raw <= _LARGEST:
         raise InvalidInput(f"invalid JSON: {raw} does not fit 64 bits with a sign")
     return raw
 
 
-def _fitted_object(raw: dict[str, Json], kind: inspect.Type, depth: int) -> dict[str, Json]:
+def _normalize_object(raw: dict[str, Json], kind: inspect.Type, depth: int) -> dict[str, Json]:
     struct = _struct(kind)
     if struct is None:
         values = _value_type(kind)
         empty = "" if isinstance(values, inspect.StrType) else None
         return {
-            _text(key): _fitted(empty if value is None else value, values, depth + 1)
+            _text(key): _normalize(empty if value is None else value, values, depth + 1)
             for key, value in raw.items()
         }
     fields, folded_names = _fields(struct)
@@ -113,9 +115,13 @@ def _fitted_object(raw: dict[str, Json], kind: inspect.Type, depth: int) -> dict
     for key in sorted(raw, key=lambda key: key in fields):  # the exact spelling comes last and wins
         name = key if key in fields else folded_names.get(key.casefold())
         if name is not None and raw[key] is not None:
-            value = _fitted(raw[key], fields[name], depth + 1)
-            if name in _OTHERWISE and isinstance(value, str) and value not in _words(fields[name]):
-                value = _OTHERWISE[name]
+            value = _normalize(raw[key], fields[name], depth + 1)
+            if (
+                name in _FALLBACKS
+                and isinstance(value, str)
+                and value not in _literal_values(fields[name])
+            ):
+                value = _FALLBACKS[name]
             normalized[name] = value
     return normalized
 
@@ -152,13 +158,13 @@ def _item_type(kind: inspect.Type) -> inspect.Type:
     return inspect.AnyType()
 
 
-def _words(kind: inspect.Type) -> tuple[object, ...]:
+def _literal_values(kind: inspect.Type) -> tuple[object, ...]:
     return next((t.values for t in _alternatives(kind) if isinstance(t, inspect.LiteralType)), ())
 
 
-def _word(text: str, kind: inspect.Type) -> str:
+def _normalize_literal(text: str, kind: inspect.Type) -> str:
     """``text``, or the one of a few words that it is in other letters."""
-    literals = _words(kind)
+    literals = _literal_values(kind)
     return text.lower() if text not in literals and text.lower() in literals else text
 
 

@@ -30,7 +30,7 @@ _PROGRAM_CHARS: Final = 120
 _NAME_WITHIN: Final = 0.3
 
 #: One at a time, for the same reason: threads that wait for a directory are not ours to end.
-_LOOKING_UP: Final = trio.CapacityLimiter(1)
+_LOOKUP_LIMITER: Final = trio.CapacityLimiter(1)
 
 #: Names of users, as they were when they were first told.
 _names: Final[dict[int, str]] = {0: "root"}
@@ -47,13 +47,13 @@ async def author(call: Call) -> Author:
     """Who asks for a change of a service, and with which program."""
     program = call.exchange.request.header(b"user-agent")[:_PROGRAM_CHARS]
     return Author(
-        **await _known(call.exchange.connection),
+        **await _identify_caller(call.exchange.connection),
         program=program,
         node_id=call.backend.local().node_id,
     )
 
 
-async def _known(stream: trio.abc.Stream) -> Mapping[str, str]:
+async def _identify_caller(stream: trio.abc.Stream) -> Mapping[str, str]:
     if isinstance(stream, SecuredStream):
         return {"client": stream.client, "address": stream.address}
     process = _process(stream)
@@ -83,7 +83,7 @@ async def _name(uid: int) -> str:
     if uid not in _names:
         with trio.move_on_after(_NAME_WITHIN), suppress(KeyError):
             user = await trio.to_thread.run_sync(
-                pwd.getpwuid, uid, abandon_on_cancel=True, limiter=_LOOKING_UP
+                pwd.getpwuid, uid, abandon_on_cancel=True, limiter=_LOOKUP_LIMITER
             )
             _names[uid] = user.pw_name
     return _names.get(uid, f"uid {uid}")

@@ -24,7 +24,7 @@ DEFAULT_LIFE: Final = Nanos(90 * 24 * 3600 * SECOND)
 _LONGEST: Final = Nanos(10 * 365 * 24 * 3600 * SECOND)
 
 #: All of them are in one object, which each change writes anew.
-_MOST: Final = 1000
+_MAX_CLIENTS: Final = 1000
 
 #: What fits the common name of a certificate, a file name, and a path of the API.
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,62}")
@@ -78,9 +78,10 @@ async def _create(call: Call, body: CreateBody) -> Answer:
         for client in cluster.api_clients
         if client.expires_at > now and client not in same_name
     ]
-    if len(retained) >= _MOST:
+    if len(retained) >= _MAX_CLIENTS:
         raise Unavailable(
-            f"there are {_MOST} clients already", advice="revoke one first: swarmlet client rm NAME"
+            f"there are {_MAX_CLIENTS} clients already",
+            advice="revoke one first: swarmlet client rm NAME",
         )
     lifetime = Nanos(body.life or DEFAULT_LIFE)
     request = body.signing_request.encode()

@@ -39,7 +39,7 @@ async def of_service(call: Call) -> Answer:
 
     async def ask_nodes() -> None:
         while tasks:
-            await _ask(call.backend, *tasks.popitem(), counts, silent)
+            await _fetch_counts(call.backend, *tasks.popitem(), counts, silent)
 
     await call.pacer.collect(group())
     async with trio.open_nursery() as nursery:
@@ -48,7 +48,7 @@ async def of_service(call: Call) -> Answer:
     return Answer({"Connections": counts, "Silent": sorted(silent)})
 
 
-async def _ask(
+async def _fetch_counts(
     backend: Backend, node_id: str, tasks: list[str], counts: dict[str, int], silent: list[str]
 ) -> None:
     try:

@@ -51,14 +51,14 @@ async def listing(call: Call) -> Answer | None:
         return None
     query = dict(call.query)
     if criteria:
-        query["filters"] = _of_engine(criteria, copies)
+        query["filters"] = _engine_filters(criteria, copies)
     limit = "" if tasks is None else query.pop("limit", "")
     last = int(limit) if limit.isdecimal() else 0  # of those that are left
     if last:
         query["all"] = "1"
     containers = await pruning.listed(call, "/containers/json", **query)
     for container in containers:
-        for endpoint in _places(container).values():
+        for endpoint in _endpoints(container).values():
             endpoint["NetworkID"] = copies.get(endpoint["NetworkID"], endpoint["NetworkID"])
     return Answer(
         [container for container in containers if tasks in {None, bool(task_of(container))}][
@@ -72,7 +72,7 @@ async def with_listed_networks(call: Call, container: Json, task: Task | None) -
 
     ``task``: it is that task's, on another node, whose engine's copies nobody knows here.
     """
-    endpoints = _places(container)
+    endpoints = _endpoints(container)
     if task is not None:
         view = call.backend.view()
         task_networks = (view.network(attachment.network_id) for attachment in task.attachments)
@@ -86,12 +86,12 @@ async def with_listed_networks(call: Call, container: Json, task: Task | None) -
     return container
 
 
-def _places(container: Json) -> Json:
+def _endpoints(container: Json) -> Json:
     """The networks of a container as the engine shows it, by name."""
     return (container.get("NetworkSettings") or {}).get("Networks") or {}
 
 
-def _of_engine(criteria: filters.Filters, copies: Mapping[str, str]) -> str:
+def _engine_filters(criteria: filters.Filters, copies: Mapping[str, str]) -> str:
     """Filters of containers as the engine understands them."""
     ids = {original: copy for copy, original in copies.items()}
     rest = {name: values for name, values in criteria.items() if name != "is-task"}
@@ -131,7 +131,7 @@ async def create(call: Call) -> Answer | None:
             f"a container with network mode {mode} cannot be in network {next(iter(overlays))}"
         )
     for record in overlays.values():
-        _demand_attachable(record)
+        _require_attachable(record)
     requested = {r.id: attached.place(body, name) for name, r in overlays.items()}
     container = AttachedContainer(
         id=call.backend.new_id(),
@@ -214,12 +214,12 @@ async def connect(call: Call) -> Answer | None:
     record = await _overlay(call, call.params["id"])
     if record is None:
         return None
-    _demand_attachable(record)
+    _require_attachable(record)
     details = await _inspect(call, body)
     labels = details["Config"].get("Labels") or {}
     name = str(details["Name"]).removeprefix("/")
     if TASK_LABEL in labels:
-        raise _of_a_service(name, "--network-add", record.name)
+        raise _task_container_error(name, "--network-add", record.name)
     if record.name in (details["NetworkSettings"].get("Networks") or {}):
         raise NotAllowed(wording.ALREADY_IN_NETWORK.format(container=name, network=record.name))
     attachment = attached.asked(record.name, config)
@@ -258,7 +258,9 @@ async def disconnect(call: Call) -> Answer | None:
     if TASK_LABEL in labels:
         if attached.field(body, "Force") and _is_leaving(call, labels):
             return Answer()
-        raise _of_a_service(str(details["Name"]).removeprefix("/"), "--network-rm", record.name)
+        raise _task_container_error(
+            str(details["Name"]).removeprefix("/"), "--network-rm", record.name
+        )
     network = quote(record.name, safe="")
     changed = attached.replaced(body, Container=details["Id"])
     await call.ask_engine("POST", f"/networks/{network}/disconnect", changed)
@@ -274,14 +276,14 @@ def _is_leaving(call: Call, labels: Mapping[str, str]) -> bool:
         return False
 
 
-def _of_a_service(name: str, flag: str, network: str) -> NotAllowed:
+def _task_container_error(name: str, flag: str, network: str) -> NotAllowed:
     return NotAllowed(
         f"container {name} belongs to a task: only its service can change its networks",
         advice=f"swarmlet service update {flag} {network} SERVICE",
     )
 
 
-def _demand_attachable(network: NetworkRecord) -> None:
+def _require_attachable(network: NetworkRecord) -> None:
     if not network.attachable:
         raise NotAllowed(wording.NOT_ATTACHABLE.format(name=network.name))
 

@@ -26,15 +26,15 @@ async def plan(call: Call) -> Answer:
 
 async def check(call: Call) -> Answer:
     """``GET /swarmlet/network/check``: look; ``?node=`` names another one, on a manager."""
-    return await _checked(call, fix=False)
+    return await _run_check(call, fix=False)
 
 
 async def repair(call: Call) -> Answer:
     """``POST /swarmlet/network/check``: have what differs repaired, and look again."""
-    return await _checked(call, fix=True)
+    return await _run_check(call, fix=True)
 
 
-async def _checked(call: Call, *, fix: bool) -> Answer:
+async def _run_check(call: Call, *, fix: bool) -> Answer:
     reference, own_id = call.query.get("node", ""), call.backend.local().node_id
     node_id = own_id if reference in {"", own_id} else find_node(call.backend.view(), reference).id
     check = await call.backend.check_network("" if node_id == own_id else node_id, fix=fix)

@@ -31,13 +31,13 @@ class EngineEvents:
     def __init__(self, call: Call) -> None:
         self._call = call
         self._filters = call.query.get("filters", "")
-        self._doings = call.backend.doings()
+        self._own_events = call.backend.doings()
 
     async def past(self, since: Instant, until: Instant) -> list[Told]:
         """What the engine remembers of a time that is over."""
         target = await self._target(since=since, until=until)
         answer = await self._call.engine.ask("GET", target, seconds=_PAST_SECONDS)
-        return list(self._shown(answer.body.splitlines()))
+        return list(self._filter_events(answer.body.splitlines()))
 
     @asynccontextmanager
     async def follow(self, since: Instant) -> AsyncIterator[AsyncIterator[Told]]:
@@ -45,19 +45,19 @@ class EngineEvents:
         target = await self._target(since=since)
         async with (
             self._call.engine.stream(target) as pieces,
-            aclosing(self._told(pieces)) as events,
+            aclosing(self._read_events(pieces)) as events,
         ):
             yield events
 
-    async def _told(self, pieces: AsyncIterator[bytes]) -> AsyncGenerator[Told, None]:
+    async def _read_events(self, pieces: AsyncIterator[bytes]) -> AsyncGenerator[Told, None]:
         lines = Lines()
         async for piece in pieces:
-            for event in self._shown(lines.feed(piece)):
+            for event in self._filter_events(lines.feed(piece)):
                 yield event
 
-    def _shown(self, lines: Iterable[bytes]) -> Iterable[Told]:
+    def _filter_events(self, lines: Iterable[bytes]) -> Iterable[Told]:
         for line in filter(None, lines):
-            visible = self._doings.shown(line)
+            visible = self._own_events.shown(line)
             if visible is not None:
                 yield Told(msgspec.json.decode(line, type=_Timed).at, visible)
 

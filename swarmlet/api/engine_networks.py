@@ -22,7 +22,7 @@ class EngineNetworks:
 
     async def listing(self, filter_json: str) -> list[Json]:
         """The networks that match a client's ``filters``, copies included."""
-        return msgspec.json.decode(await self._ask("", filter_json), type=list[Json])
+        return msgspec.json.decode(await self._get("", filter_json), type=list[Json])
 
     async def copies(self) -> list[Json]:
         """The overlays that this engine knows."""
@@ -31,7 +31,7 @@ class EngineNetworks:
     async def named(self, reference: str) -> Json | None:
         """The network that the engine finds by identifier, name or the start of an identifier."""
         try:
-            raw = await self._ask("/" + quote(reference, safe=""))
+            raw = await self._get("/" + quote(reference, safe=""))
         except EngineError as exc:
             if exc.status < 500:
                 return None
@@ -49,7 +49,7 @@ class EngineNetworks:
             raise InvalidInput(f"network {reference} is ambiguous ({len(matches)} matches found)")
         return matches[0] if matches else None
 
-    async def _ask(self, path: str, filter_json: str = "") -> bytes:
+    async def _get(self, path: str, filter_json: str = "") -> bytes:
         query = f"?filters={quote(filter_json)}" if filter_json else ""
         target = await self._call.engine_path(f"/networks{path}{query}")
         return (await self._call.engine.get(target)).body

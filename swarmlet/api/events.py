@@ -120,16 +120,16 @@ class _Telling:
         self.engine = EngineEvents(call)
         self.form = form(call)
         self._call = call
-        self._asked = options
-        self._chronicle = event_log
-        self._known = event_log.page() if event_log else None
+        self._options = options
+        self._event_log = event_log
+        self._backlog = event_log.page() if event_log else None
         self._now = now
-        self._sending = trio.Lock()
-        self._half_sent = False
+        self._send_lock = trio.Lock()
+        self._partial_write = False
 
     async def run(self, past: list[Told]) -> None:
         """Tell what was, and then what happens until the client leaves or its time is up."""
-        options, backlog = self._asked, self._known
+        options, backlog = self._options, self._backlog
         if backlog is not None:
             past = past + options.told([e for e in backlog.events if e.at >= options.since])
         for event in sorted(past, key=attrgetter("at")):
@@ -142,17 +142,17 @@ class _Telling:
                 nursery.cancel_scope.deadline = trio.current_time() + remaining
             nursery.start_soon(self._call.exchange.watch_client)
             nursery.start_soon(self._follow_engine)
-            if self._chronicle is not None and backlog is not None:
-                nursery.start_soon(self._follow_cluster, self._chronicle, backlog.end)
-        if self._half_sent:
+            if self._event_log is not None and backlog is not None:
+                nursery.start_soon(self._follow_cluster, self._event_log, backlog.end)
+        if self._partial_write:
             raise AnswerCut("the client's time limit ended before it had read an event")
 
     async def _send(self, event: Told) -> None:
-        async with self._sending:
-            self._half_sent = True
+        async with self._send_lock:
+            self._partial_write = True
             separator = b"\x1e" if self.form == _SEQUENCE else b""
             await self._call.exchange.send(separator + event.line + b"\n")
-            self._half_sent = False
+            self._partial_write = False
 
     async def _follow_engine(self) -> None:
         """On a manager for good: the engine's end is not that of the cluster's events."""
@@ -167,7 +167,7 @@ class _Telling:
                         await self._send(event)
             except (EngineUnavailable, EngineError, NotFound) as exc:
                 reason = exc.message
-            if self._chronicle is None:
+            if self._event_log is None:
                 raise AnswerCut(f"the Docker Engine sends no more events: {reason}")
             if reason != last_reason:
                 log.info("engine-events-broken", reason=reason)
@@ -179,7 +179,7 @@ class _Telling:
             page = event_log.page(cursor)
             if page.first != cursor:
                 raise AnswerCut("the client reads events more slowly than they happen")
-            for event in self._asked.told(page.events):
+            for event in self._options.told(page.events):
                 await self._send(event)
             cursor = page.end
             if not page.events:

@@ -195,7 +195,7 @@ class Exchange:
         self._wire = wire
         self._send_seconds = send_seconds
         self._silence_seconds = silence_seconds
-        self._whole: bytes | None = None
+        self._buffered_body: bytes | None = None
 
     @property
     def connection(self) -> trio.abc.HalfCloseableStream:
@@ -216,8 +216,8 @@ class Exchange:
 
     async def read_body(self, *, limit: int, seconds: float) -> bytes:
         """The whole body; the same again when called again. Raises RequestTooLarge or -Slow."""
-        if self._whole is not None:
-            return self._whole
+        if self._buffered_body is not None:
+            return self._buffered_body
         body = bytearray()
         with trio.move_on_after(seconds):
             while self._wire.http.their_state is h11.SEND_BODY:
@@ -228,8 +228,8 @@ class Exchange:
                 if len(body) > limit:
                     raise RequestTooLarge(f"the request's body is longer than {limit} bytes")
                 await trio.lowlevel.checkpoint()  # pieces may be many, and here already
-            self._whole = bytes(body)
-            return self._whole
+            self._buffered_body = bytes(body)
+            return self._buffered_body
         raise RequestTooSlow(f"the request's body did not arrive within {seconds:g} s")
 
     async def respond(self, status: int, headers: Headers, body: bytes = b"") -> None:

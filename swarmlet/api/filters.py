@@ -61,13 +61,13 @@ def _values(name: str, raw_values: object) -> tuple[str, ...]:
     return tuple(raw_values)
 
 
-def _prefixed(criteria: Filters, key: str, *actual: str) -> bool:
+def _matches_prefix(criteria: Filters, key: str, *actual: str) -> bool:
     """Whether the filter is absent, or one of its values begins one of the actual ones."""
     values = criteria.get(key)
     return not values or any(a.startswith(value) for a in actual for value in values)
 
 
-def _labelled(criteria: Filters, key: str, labels: Mapping[str, str]) -> bool:
+def _matches_labels(criteria: Filters, key: str, labels: Mapping[str, str]) -> bool:
     """Whether all of ``k`` (present) and ``k=v`` (equal) hold."""
     return all(_has_label(labels, term) for term in criteria.get(key, ()))
 
@@ -77,7 +77,7 @@ def _has_label(labels: Mapping[str, str], term: str) -> bool:
     return labels.get(name) == value if equals else name in labels
 
 
-def _checked(criteria: Filters, key: str, allowed: Iterable[str]) -> tuple[str, ...]:
+def _enum_values(criteria: Filters, key: str, allowed: Iterable[str]) -> tuple[str, ...]:
     """The values of a filter that knows some words only, in any case."""
     values = tuple(value.lower() for value in criteria.get(key, ()) if value)
     for value in values:
@@ -88,17 +88,19 @@ def _checked(criteria: Filters, key: str, allowed: Iterable[str]) -> tuple[str, 
 
 def nodes(view: View, criteria: Filters) -> list[Node]:
     """The nodes that match."""
-    roles = _checked(criteria, "role", [role.value for role in Role])
-    memberships = _checked(criteria, "membership", ["accepted", "pending"])
+    roles = _enum_values(criteria, "role", [role.value for role in Role])
+    memberships = _enum_values(criteria, "membership", ["accepted", "pending"])
     if memberships and "accepted" not in memberships:
         return []  # a node that may not join is never stored
     return [
         node
         for node in view.nodes()
-        if _prefixed(criteria, "id", node.id)
-        and _prefixed(criteria, "name", node.hostname, node.spec.name)
-        and _labelled(criteria, "label", node.description.engine_labels if node.description else {})
-        and _labelled(criteria, "node.label", node.spec.labels)
+        if _matches_prefix(criteria, "id", node.id)
+        and _matches_prefix(criteria, "name", node.hostname, node.spec.name)
+        and _matches_labels(
+            criteria, "label", node.description.engine_labels if node.description else {}
+        )
+        and _matches_labels(criteria, "node.label", node.spec.labels)
         and (not roles or node.spec.role.value in roles)
     ]
 
@@ -113,16 +115,16 @@ def services(view: View, criteria: Filters) -> list[Service]:
     """The services that match."""
     if not criteria:  # as in most lists
         return list(view.services())
-    modes = _checked(criteria, "mode", _MODES)
+    modes = _enum_values(criteria, "mode", _MODES)
     runtimes = criteria.get("runtime", ())
     if runtimes and "container" not in runtimes:
         return []
     return [
         service
         for service in view.services()
-        if _prefixed(criteria, "id", service.id)
-        and _prefixed(criteria, "name", service.spec.name)
-        and _labelled(criteria, "label", service.spec.labels)
+        if _matches_prefix(criteria, "id", service.id)
+        and _matches_prefix(criteria, "name", service.spec.name)
+        and _matches_labels(criteria, "label", service.spec.labels)
         and (not modes or mode_of(service) in modes)
     ]
 
@@ -132,7 +134,7 @@ def tasks(view: View, criteria: Filters) -> Iterator[Task | None]:
 
     ``service`` and ``node`` hold identifiers here (see lookup).
     """
-    desired = {_DESIRED[word] for word in _checked(criteria, "desired-state", _DESIRED)}
+    desired = {_DESIRED[word] for word in _enum_values(criteria, "desired-state", _DESIRED)}
     runtimes = criteria.get("runtime", ())
     if runtimes and "container" not in runtimes:
         return iter(())
@@ -142,8 +144,8 @@ def tasks(view: View, criteria: Filters) -> Iterator[Task | None]:
 
     def matches(task: Task) -> bool:
         return (
-            _prefixed(criteria, "id", task.id)
-            and _prefixed(criteria, "name", task.name, task.service_name)
+            _matches_prefix(criteria, "id", task.id)
+            and _matches_prefix(criteria, "name", task.name, task.service_name)
             and (not node_ids or task.node_id in node_ids)
             and (not desired or lost_nodes.shown(view, task).goal in desired)
             and _fits_service(view, criteria, task, template)
@@ -177,13 +179,13 @@ def _fits_service(
     if not labels and not current:
         return True
     service = view.service(task.service_id)
-    if not _labelled(
+    if not _matches_labels(
         criteria, "label", service.spec.labels if service else _last_labels(view, task)
     ):
         return False
     template = templates(task.service_id)
     is_current = "true" if template and template.fits(task) else "false"
-    return not current or is_current in {_word(value) for value in current}
+    return not current or is_current in {_normalize_bool(value) for value in current}
 
 
 def _last_labels(view: View, task: Task) -> Mapping[str, str]:
@@ -192,7 +194,7 @@ def _last_labels(view: View, task: Task) -> Mapping[str, str]:
     return task.spec.container.labels if saved_labels is None else saved_labels
 
 
-def _word(flag: str) -> str:
+def _normalize_bool(flag: str) -> str:
     return "true" if flag.lower() in {"1", "true"} else "false"
 
 
@@ -208,7 +210,7 @@ def file(obj: Secret | Config, criteria: Filters) -> bool:
     )
     active = [(fits, criteria[key]) for key, fits in matchers if criteria.get(key)]
     name_matches = not active or any(fits(value) for fits, values in active for value in values)
-    return name_matches and _labelled(criteria, "label", obj.spec.labels)
+    return name_matches and _matches_labels(criteria, "label", obj.spec.labels)
 
 
 # --- events -------------------------------------------------------------------------------------
@@ -224,8 +226,10 @@ def event(event: Event, criteria: Filters) -> bool:
     exact = {"type": event.kind, "event": event.action, "scope": "swarm", "image": event.id}
     return (
         all(not criteria.get(key) or value in criteria[key] for key, value in exact.items())
-        and all(_prefixed(criteria, key, event.id, event.attributes["name"]) for key in _SUBJECTS)
-        and _labelled(criteria, "label", event.attributes)
+        and all(
+            _matches_prefix(criteria, key, event.id, event.attributes["name"]) for key in _SUBJECTS
+        )
+        and _matches_labels(criteria, "label", event.attributes)
     )
 
 
@@ -237,11 +241,11 @@ _NO: Final = frozenset({"0", "false", "f"})
 
 def network(shape: Mapping[str, Any], criteria: Filters, *, in_use: bool) -> bool:
     """Whether an overlay network, in the Engine API's form, matches."""
-    types = _checked(criteria, "type", ["custom", "builtin"])
+    types = _enum_values(criteria, "type", ["custom", "builtin"])
     return (
-        _contained(criteria, "id", str(shape["Id"]))
-        and _contained(criteria, "name", str(shape["Name"]))
-        and _labelled(criteria, "label", shape["Labels"] or {})
+        _matches_substring(criteria, "id", str(shape["Id"]))
+        and _matches_substring(criteria, "name", str(shape["Name"]))
+        and _matches_labels(criteria, "label", shape["Labels"] or {})
         and shape["Driver"] in (criteria.get("driver") or {shape["Driver"]})
         and shape["Scope"] in (criteria.get("scope") or {shape["Scope"]})
         and (not types or "custom" in types)
@@ -249,7 +253,7 @@ def network(shape: Mapping[str, Any], criteria: Filters, *, in_use: bool) -> boo
     )
 
 
-def _contained(criteria: Filters, key: str, actual: str) -> bool:
+def _matches_substring(criteria: Filters, key: str, actual: str) -> bool:
     """Whether one of the values is a part of the actual one; ``^`` and ``$`` hold it to an end.
 
     The engine takes any regular expression; clients send names, some with these anchors.
@@ -279,7 +283,7 @@ def flag(criteria: Filters, name: str) -> bool | None:
 
 def spares(labels: Mapping[str, str], criteria: Filters) -> bool:
     """Whether the label filters of a prune leave this object alone."""
-    return not _labelled(criteria, "label", labels) or any(
+    return not _matches_labels(criteria, "label", labels) or any(
         _has_label(labels, term) for term in criteria.get("label!", ())
     )
 

@@ -50,16 +50,16 @@ async def fresh_view(call: Call) -> View:
     if call.exchange.request.method not in {"GET", "HEAD"}:
         await backend.barrier()
     elif not backend.stale():
-        call.doubts.extend(await _doubts(backend))
+        call.doubts.extend(await _stale_reasons(backend))
     return backend.view()
 
 
 async def doubt(backend: Backend) -> str:
     """Why the replica may be behind, as far as can be found out at once; "" when it is not."""
-    return stale_reason(backend) or next(iter(await _doubts(backend)), "")
+    return stale_reason(backend) or next(iter(await _stale_reasons(backend)), "")
 
 
-async def _doubts(backend: Backend) -> list[str]:
+async def _stale_reasons(backend: Backend) -> list[str]:
     try:
         await backend.barrier(within=READ_PATIENCE)
     except UNCONFIRMED as exc:

@@ -11,7 +11,7 @@ from swarmlet.state.events import Event
 from swarmlet.state.store import View
 
 #: States that want somebody's attention.
-_BAD: Final = frozenset(
+_PROBLEM_STATES: Final = frozenset(
     {"down", "disconnected", UpdateState.PAUSED, UpdateState.ROLLBACK_STARTED}
     | {UpdateState.ROLLBACK_PAUSED}
 )
@@ -28,7 +28,9 @@ def of_event(event: Event, view: View) -> Happening:
     node = view.node(event.id)
     name = attributes["name"] or (node.hostname if node else "") or event.id[:SHORT_ID]
     text = _DONE.get(event.action) or ", ".join(_changes(attributes)) or "changed"
-    is_problem = any(attributes.get(f"{name}.new") in _BAD for name in ("state", "updatestate"))
+    is_problem = any(
+        attributes.get(f"{name}.new") in _PROBLEM_STATES for name in ("state", "updatestate")
+    )
     return Happening(at=event.at, kind=event.kind, name=name, text=text, bad=is_problem)
 
 

@@ -22,11 +22,11 @@ _log: Final = structlog.get_logger("swarmlet.api")
 Handler = Callable[[Exchange], Awaitable[None]]
 
 #: Seconds between two lines of the log on refused connections.
-_REFUSALS_TOLD: Final = 30.0
+_REFUSAL_LOG_INTERVAL: Final = 30.0
 
 #: What accept(2) says when descriptors or memory run out, and seconds until the next try.
-_SHORT_OF_MEANS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
-_ACCEPT_AGAIN: Final = 0.1
+_RESOURCE_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
+_ACCEPT_RETRY_DELAY: Final = 0.1
 
 _JSON: Final = (b"content-type", b"application/json")
 
@@ -100,7 +100,7 @@ class Server:
         self._open = 0
         self._idle: set[trio.CancelScope] = set()
         self._draining = trio.Event()
-        self._refusals_told_at = float("-inf")
+        self._refusals_logged_at = float("-inf")
 
     def statistics(self) -> Statistics:
         """A snapshot of the counters."""
@@ -143,12 +143,12 @@ class Server:
             try:
                 stream = await listener.accept()
             except OSError as exc:
-                if exc.errno not in _SHORT_OF_MEANS:
+                if exc.errno not in _RESOURCE_ERRORS:
                     raise
                 if not warned:  # once, however long it lasts: a full log helps nobody
                     _log.error("accept-failed", reason=exc.strerror)
                 warned = True
-                await trio.sleep(_ACCEPT_AGAIN)
+                await trio.sleep(_ACCEPT_RETRY_DELAY)
             else:
                 warned = False
                 connections.start_soon(connection, stream)
@@ -191,10 +191,10 @@ class Server:
         """Say that there are too many connections, at once: waiting would cost a descriptor."""
         self._count.refused += 1
         now = trio.current_time()
-        if now - self._refusals_told_at >= _REFUSALS_TOLD:
-            self._refusals_told_at = now
+        if now - self._refusals_logged_at >= _REFUSAL_LOG_INTERVAL:
+            self._refusals_logged_at = now
             _log.warning("connections-refused", open=self._open, refused=self._count.refused)
-        await self._complain(wire, 503, "too many connections to the swarmlet daemon")
+        await self._reject(wire, 503, "too many connections to the swarmlet daemon")
 
     async def _requests(self, wire: Wire) -> None:
         while True:
@@ -214,9 +214,9 @@ class Server:
                     event = await wire.next_event()
             if event is not h11.NEED_DATA:
                 return wire.begin(event) if isinstance(event, h11.Request) else None
-            await self._complain(wire, 408, "the request's headers did not arrive in time")
+            await self._reject(wire, 408, "the request's headers did not arrive in time")
         except h11.RemoteProtocolError as exc:
-            await self._complain(wire, exc.error_status_hint, f"malformed request: {exc}")
+            await self._reject(wire, exc.error_status_hint, f"malformed request: {exc}")
         return None
 
     async def _wait_first_byte(self, wire: Wire) -> bool:
@@ -231,7 +231,7 @@ class Server:
                 self._idle.discard(scope)
         return False
 
-    async def _complain(self, wire: Wire, status: int, message: str) -> None:
+    async def _reject(self, wire: Wire, status: int, message: str) -> None:
         """Answer what cannot be handed to the handler; the connection ends after it."""
         self._count.bad_requests += 1
         if wire.http.our_state not in {h11.IDLE, h11.SEND_RESPONSE}:
@@ -269,13 +269,13 @@ class Server:
             await self._end_with(exchange, exc.error_status_hint, f"malformed request: {exc}")
             return False
         except Exception as exc:  # noqa: BLE001 - isolation of handlers
-            await self._broken(exchange, number, exc)
+            await self._handle_crash(exchange, number, exc)
             return False
         if wire.taken_over or self._draining.is_set():
             return False
         return await self._reusable(wire)
 
-    async def _broken(self, exchange: Exchange, number: int, exc: Exception) -> None:
+    async def _handle_crash(self, exchange: Exchange, number: int, exc: Exception) -> None:
         """A handler failed: log it, tell the client which log line is its own, go on serving."""
         self._count.broken_handlers += 1
         request = exchange.request

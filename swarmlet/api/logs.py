@@ -128,9 +128,9 @@ class _Reading:
         tty: bool,
     ) -> None:
         self._call = call
-        self._asked = options
+        self._options = options
         self._tasks = tasks
-        self._over = is_finished
+        self._is_finished = is_finished
         self._tty = tty
         self._failures: dict[str, str] = {}
 
@@ -159,24 +159,24 @@ class _Reading:
             with backend.changes() as changed:
                 while True:
                     await changed()
-                    finished = self._over(backend.view())
-                    for task in await self._call.pacer.collect(self._unread(started_ids)):
+                    finished = self._is_finished(backend.view())
+                    for task in await self._call.pacer.collect(self._unread_tasks(started_ids)):
                         started_ids.add(task.id)
                         await limit.acquire()
                         nursery.start_soon(self._read, task, send.clone(), limit)
-                    if not self._asked.follow or finished:
+                    if not self._options.follow or finished:
                         break
 
-    def _unread(self, started_ids: set[str]) -> Iterator[Task | None]:
+    def _unread_tasks(self, started_ids: set[str]) -> Iterator[Task | None]:
         for task in list(self._tasks(self._call.backend.view())):
             yield task if task.id not in started_ids and task.status.container is not None else None
 
     async def _read(
         self, task: Task, send: trio.MemorySendChannel[Line], limit: trio.Semaphore
     ) -> None:
-        log_of = _Log(self._call, self._asked, task, tty=self._tty)
+        log_of = _Log(self._call, self._options, task, tty=self._tty)
         async with send:
-            if self._asked.follow:
+            if self._options.follow:
                 limit.release()
                 await self._follow(log_of, task, send)
                 return
@@ -211,7 +211,7 @@ class _Log:
 
     def __init__(self, call: Call, options: Wanted, task: Task, *, tty: bool) -> None:
         self._call = call
-        self._asked = options
+        self._options = options
         self._task = task
         self._tty = tty
         self._last = b""
@@ -240,14 +240,14 @@ class _Log:
                     log_lines.worded(
                         line,
                         self._context,
-                        details=self._asked.details,
+                        details=self._options.details,
                         has_details=gate.dialect.details_logs,
-                        timestamps=self._asked.timestamps,
+                        timestamps=self._options.timestamps,
                     )
                 )
 
     def _target(self) -> str:
-        options, container = self._asked, self._task.status.container
+        options, container = self._options, self._task.status.container
         assert container is not None
         query = {
             "stdout": int(options.stdout),

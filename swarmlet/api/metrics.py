@@ -25,20 +25,23 @@ class Exposition:
 
     def __init__(self, backend: Backend, server_stats: Callable[[], Statistics]) -> None:
         self._backend = backend
-        self._served = server_stats
+        self._server_stats = server_stats
         self._metrics = Metrics()
         self.answered = self._metrics.answered
-        self._making = trio.Lock()
-        self._made = (-math.inf, b"")
+        self._render_lock = trio.Lock()
+        self._cache = (-math.inf, b"")
 
     async def text(self) -> bytes:
         """Everything, as Prometheus reads it; made once a second at most, whoever asks."""
-        async with self._making:
-            rendered_at, text = self._made
+        async with self._render_lock:
+            rendered_at, text = self._cache
             if trio.current_time() - rendered_at >= MADE_EVERY:
-                readings = [*await self._backend.measurements(), *_of_server(self._served())]
+                readings = [
+                    *await self._backend.measurements(),
+                    *_server_metrics(self._server_stats()),
+                ]
                 text = b"".join(await Pacer().collect(self._metrics.text(readings)))
-                self._made = (trio.current_time(), text)
+                self._cache = (trio.current_time(), text)
             return text
 
     async def __call__(self, exchange: Exchange) -> None:
@@ -53,7 +56,7 @@ class Exposition:
         await exchange.respond(200, [kind], await self.text())
 
 
-def _of_server(stats: Statistics) -> Iterator[Reading]:
+def _server_metrics(stats: Statistics) -> Iterator[Reading]:
     yield Reading(metrics.API_CONNECTIONS, stats.connections)
     yield Reading(metrics.API_REQUESTS, stats.requests)
     yield Reading(metrics.API_REFUSED, stats.refused)

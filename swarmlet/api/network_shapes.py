@@ -144,7 +144,7 @@ def services(network: Network, view: View) -> Fragments:
     entries: Json = {s.spec.name: _service(network, s, view) for s in members}
     attached = (c for node in view.nodes() for c in view.containers_on_node(node.id))
     standalone = sorted(attached, key=lambda c: (c.name, c.id))
-    if tasks := [shape for c in standalone for shape in _places(network, c, view)]:
+    if tasks := [shape for c in standalone for shape in _endpoints(network, c, view)]:
         entries[""] = {"VIP": "", "Ports": [], "LocalLBIndex": 0, "Tasks": tasks}
     yield from json_object(entries)
 
@@ -164,10 +164,10 @@ def _tasks(network: Network, service: Service, view: View) -> Iterator[Json | No
     for task in in_order(view.tasks_of_service(service.id), key=lambda t: (t.slot, t.id)):
         yield None
         if task is not None and not task.status.state.ended:
-            yield from _places(network, task, view)
+            yield from _endpoints(network, task, view)
 
 
-def _places(network: Network, owner: Task | AttachedContainer, view: View) -> list[Json]:
+def _endpoints(network: Network, owner: Task | AttachedContainer, view: View) -> list[Json]:
     node = view.node(owner.node_id)
     info = {"Host IP": node.status.addr} if node else {}
     return [

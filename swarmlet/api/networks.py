@@ -48,10 +48,10 @@ Json = shapes.Json
 _STOP_MARGIN: Final = 5.0
 
 #: Seconds at most: a grace period may be hours.
-_STOP_MOST: Final = 60.0
+_MAX_STOP_WAIT: Final = 60.0
 
 #: Seconds that the news of a container's removal may take.
-_NEWS_MARGIN: Final = 1.0
+_REPORT_MARGIN: Final = 1.0
 
 
 #: The API version that shows how many addresses of a network are in use.
@@ -96,7 +96,7 @@ async def listing(call: Call) -> Answer | None:
     if call.backend.local().state == "inactive":
         return None
     criteria = filters.parse(call.query.get("filters", ""), filters.NETWORK_FILTERS)
-    view = await _known(call)
+    view = await _manager_view(call)
     engine = EngineNetworks(call)
     engine_networks: list[Json] = []
     copies: list[Json] = []
@@ -149,7 +149,7 @@ async def inspect(call: Call) -> Answer | None:
         shape = shapes.of_copy(network) | {"Containers": shapes.containers(network)}
         shape.pop("Status", None)  # this engine knows only its own part of the addresses
         return Answer(_as_of(call, shape))
-    local = await _copy_here(call, network)
+    local = await _local_network(call, network)
     view = call.backend.view()
     shape = shapes.network(network)
     if peers := await call.pacer.collect(shapes.peers(network, view)):
@@ -162,7 +162,7 @@ async def inspect(call: Call) -> Answer | None:
     return await streaming.answer(call, streaming.json_object(_as_of(call, shape)))
 
 
-async def _copy_here(call: Call, network: Network) -> Json:
+async def _local_network(call: Call, network: Network) -> Json:
     """What this node's engine knows of a network: the containers that are in it."""
     try:
         copy = await EngineNetworks(call).named(network.spec.name)
@@ -171,7 +171,7 @@ async def _copy_here(call: Call, network: Network) -> Json:
     return copy if copy and shapes.original(copy) == network.id else {}
 
 
-async def _known(call: Call) -> View | None:
+async def _manager_view(call: Call) -> View | None:
     """The replica, as new as it can be; None on a node that is no manager.
 
     Without a leader or a fresh replica the engine's own networks can still be changed, so that is
@@ -192,7 +192,7 @@ async def find(call: Call, reference: str, *, scope: str = "") -> Network | Json
     """
     if call.backend.local().state == "inactive":
         return None
-    view = await _known(call)
+    view = await _manager_view(call)
     if scope == "local":
         return None
     if view is None:
@@ -200,7 +200,7 @@ async def find(call: Call, reference: str, *, scope: str = "") -> Network | Json
     exact = network_named(view, reference)
     if exact is not None:
         return exact
-    engine_network = None if scope else await _of_engine(call, reference)
+    engine_network = None if scope else await _find_in_engine(call, reference)
     view = call.backend.view()
     if engine_network is not None:
         return view.network(shapes.original(engine_network))
@@ -210,7 +210,7 @@ async def find(call: Call, reference: str, *, scope: str = "") -> Network | Json
     return network
 
 
-async def _of_engine(call: Call, reference: str) -> Json | None:
+async def _find_in_engine(call: Call, reference: str) -> Json | None:
     try:
         return await EngineNetworks(call).named(reference)
     except EngineUnavailable:
@@ -225,7 +225,7 @@ async def create(call: Call) -> Answer | None:
     raw = await call.raw_body()
     request = bodies.decode(raw, NetworkRequest)
     if not request.is_ours:
-        view = await _known(call)
+        view = await _manager_view(call)
         if view is not None and view.network_named(request.name) is not None:
             raise AlreadyExists(f"network with name {request.name} already exists")
         if not bodies.decode(raw, NetworkExtras).enable_ipv4:
@@ -240,7 +240,7 @@ async def create(call: Call) -> Answer | None:
     refuse(network_problems(spec) + _extra_problems(bodies.decode(raw, NetworkExtras)))
     view = await fresh_view(call)
     warnings = [*network_warnings(spec), *subnets.hidden_from(view, spec)]
-    await _refuse_namesake(call, spec.name)
+    await _require_unused_name(call, spec.name)
     network = Network(id=call.backend.new_id(), spec=replace(spec, driver="overlay", scope="swarm"))
     await call.backend.propose(PutNetwork(network=network, avoid=subnets.avoided(view, spec)))
     return Answer({"Id": network.id, "Warning": "; ".join(warnings)}, 201)
@@ -262,9 +262,9 @@ def _extra_problems(extras: NetworkExtras) -> list[Problem]:
     return problems
 
 
-async def _refuse_namesake(call: Call, name: str) -> None:
+async def _require_unused_name(call: Call, name: str) -> None:
     """The engine's own names are taken: containers on this node could not tell the two apart."""
-    engine_network = await _of_engine(call, name)
+    engine_network = await _find_in_engine(call, name)
     if (
         engine_network is not None
         and engine_network["Name"] == name
@@ -299,12 +299,12 @@ async def _wait_stopped(call: Call, network_id: str) -> None:
 
     A container that was just removed is in it for a moment more, until its node has said so.
     """
-    with trio.move_on_after(_NEWS_MARGIN):
+    with trio.move_on_after(_REPORT_MARGIN):
         await _wait_while(call, lambda view: _has_containers_only(view, network_id))
-    stopping = _stopping(call.backend.view(), network_id)
+    stopping = _stopping_tasks(call.backend.view(), network_id)
     grace = max((_stop_time(task) for task in stopping), default=0)
-    with trio.move_on_after(min(grace / SECOND + _STOP_MARGIN, _STOP_MOST)):
-        await _wait_while(call, lambda view: bool(_stopping(view, network_id)))
+    with trio.move_on_after(min(grace / SECOND + _STOP_MARGIN, _MAX_STOP_WAIT)):
+        await _wait_while(call, lambda view: bool(_stopping_tasks(view, network_id)))
 
 
 async def _wait_while(call: Call, holds: Callable[[View], bool]) -> None:
@@ -318,7 +318,7 @@ def _stop_time(task: Task) -> int:
     return defaults.drain(container) + defaults.stop_grace(container)
 
 
-def _stopping(view: View, network_id: str) -> list[Task]:
+def _stopping_tasks(view: View, network_id: str) -> list[Task]:
     """The tasks that are still in a network and stop; none when something else uses it too."""
     if any(view.services_in(network_id)):
         return []
@@ -338,7 +338,7 @@ async def prune(call: Call) -> Answer | None:
     if call.backend.local().state == "inactive":
         return None
     criteria = filters.parse(call.query.get("filters", ""), filters.PRUNE_FILTERS)
-    view = await _known(call)
+    view = await _manager_view(call)
     removed: list[str] = []
     for network in _prunable(call, view, criteria) if view else []:
         await _wait_stopped(call, network.id)
@@ -360,5 +360,5 @@ def _prunable(call: Call, view: View, criteria: filters.Filters) -> list[Network
         if not network.spec.ingress
         and network.created_at < before
         and not filters.spares(network.spec.labels, criteria)
-        and (not shapes.is_used(network, view) or _stopping(view, network.id))
+        and (not shapes.is_used(network, view) or _stopping_tasks(view, network.id))
     ]

@@ -60,7 +60,10 @@ def with_newer_fields(requested: _S, stored: _S, body: Json, version: Version) -
         return requested
     since, changed = _SINCE.get(type(requested), {}), dict[str, Any]()
     for field in structs.fields(requested):
-        raw_value, new, old = body.get(field.encode_name), *_of(field.name, requested, stored)
+        raw_value, new, old = (
+            body.get(field.encode_name),
+            *_field_values(field.name, requested, stored),
+        )
         if since.get(field.name, version) > version:
             changed[field.name] = old if raw_value is None else new
         elif field.name == "mounts" and isinstance(raw_value, list):
@@ -73,7 +76,7 @@ def with_newer_fields(requested: _S, stored: _S, body: Json, version: Version) -
     return replace(requested, **changed)
 
 
-def _of(field: str, *specs: Spec) -> list[Any]:
+def _field_values(field: str, *specs: Spec) -> list[Any]:
     return [getattr(spec, field) for spec in specs]
 
 

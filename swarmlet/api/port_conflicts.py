@@ -26,7 +26,7 @@ async def settled(
     service has already is taken: its changes must go on working.
     """
     new = set(ingress_ports(spec.ports)) - set(ingress_ports(old.ports) if old else ())
-    old_ports = _chosen(old) if old else {}
+    old_ports = _allocated_ports(old) if old else {}
     open_ = any(_is_open(port) and _target(port) not in old_ports for port in spec.ports)
     hosts = await _hosts(backend) if new or open_ else []
     occupied = {(listener.protocol, listener.port) for host in hosts for listener in host.listeners}
@@ -53,10 +53,10 @@ async def listing(call: Call) -> Answer:
     view = await fresh_view(call)
     services = [s for s in view.services() if s.ports and OVERRIDE_LABEL not in s.spec.labels]
     hosts = await _hosts(call.backend) if any(ingress_ports(s.ports) for s in services) else []
-    return await streaming.answer(call, streaming.json_array(_listing(services, hosts)))
+    return await streaming.answer(call, streaming.json_array(_list_entries(services, hosts)))
 
 
-def _listing(services: list[Service], hosts: list[Host]) -> Iterator[dict[str, str] | None]:
+def _list_entries(services: list[Service], hosts: list[Host]) -> Iterator[dict[str, str] | None]:
     for service in sorted(services, key=lambda service: service.spec.name):
         yield None
         for conflict in _conflicts(service.spec, set(ingress_ports(service.ports)), hosts):
@@ -117,7 +117,7 @@ def with_free_ports(
     return replace(spec, endpoint_spec=replace(spec.endpoint_spec, ports=tuple(ports)))
 
 
-def _chosen(old: Service) -> Chosen:
+def _allocated_ports(old: Service) -> Chosen:
     return {
         _target(allocated): (allocated.published_port, bool(requested.published_port))
         for requested, allocated in zip(old.spec.ports, old.ports, strict=False)

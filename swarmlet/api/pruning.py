@@ -34,14 +34,14 @@ class Pruning:
     def __init__(self, call: Call, allowed_filters: frozenset[str] = filters.PRUNE_FILTERS) -> None:
         self.wanted = filters.parse(call.query.get("filters", ""), allowed_filters)
         self._call = call
-        self._before = filters.until(self.wanted, call.backend.now())
+        self._cutoff = filters.until(self.wanted, call.backend.now())
 
     async def removes(self, path: str, labels: Mapping[str, str] | None, created: int = 0) -> bool:
         """Remove an object, if it is meant and nothing uses it; whether it went.
 
         ``created`` is in nanoseconds since the epoch.
         """
-        if created > self._before or filters.spares(labels or {}, self.wanted):
+        if created > self._cutoff or filters.spares(labels or {}, self.wanted):
             return False
         try:
             await self._call.ask_engine("DELETE", path)

@@ -28,10 +28,10 @@ log: Final = structlog.get_logger("swarmlet.api")
 
 #: Seconds that a manager shows the same certificate: its host's addresses change, and a new one
 #: costs a millisecond.
-_SHOWN_FOR: Final = 600.0
+_CERTIFICATE_REUSE: Final = 600.0
 
 #: Seconds until the connections of a client end whose certificate was revoked, is over, or void.
-_LOOKED_AT_EVERY: Final = 1.0
+_REVOCATION_INTERVAL: Final = 1.0
 
 
 class _Shown(msgspec.Struct, frozen=True):
@@ -59,14 +59,14 @@ class RemoteApi:
         self._limits = limits or Limits()
         #: Its own limits: clients from elsewhere must not lock out those of this machine.
         self.http = Server(handler, limits=self._limits)
-        self._refusing = Server(_refuse, limits=self._limits)
+        self._refusal_server = Server(_refuse, limits=self._limits)
         self._backend = backend
         self._hosts = hosts
         self._handshakes = Handshakes()
-        self._strangers = 0
-        self._shown: _Shown | None = None
+        self._pending_handshakes = 0
+        self._certificate: _Shown | None = None
         #: The connections of clients, by serial number of their certificate.
-        self._served: dict[trio.CancelScope, str] = {}
+        self._connections: dict[trio.CancelScope, str] = {}
 
     async def serve(
         self,
@@ -80,18 +80,18 @@ class RemoteApi:
                 await nursery.start(partial(self.http.serve, listener, self._connection))
             task_status.started()
             while True:
-                await trio.sleep(_LOOKED_AT_EVERY)
+                await trio.sleep(_REVOCATION_INTERVAL)
                 self._end_revoked()
 
     def _end_revoked(self) -> None:
-        if not self._served:
+        if not self._connections:
             return
-        valid_clients = self._listed()
-        for scope, serial in self._served.items():
+        valid_clients = self._valid_clients()
+        for scope, serial in self._connections.items():
             if serial not in valid_clients:
                 scope.cancel()
 
-    def _listed(self) -> dict[str, str]:
+    def _valid_clients(self) -> dict[str, str]:
         """The certificates that count, and whose they are, as far as this manager knows."""
         try:
             cluster = cluster_of(self._backend)
@@ -104,7 +104,7 @@ class RemoteApi:
     async def _connection(self, raw: trio.SocketStream) -> None:
         """Serve one connection; whatever becomes of it concerns no other."""
         try:
-            stream = await self._greet(raw)
+            stream = await self._handshake(raw)
             await self._serve(stream)
         except SwarmletError as exc:
             log.debug("caller-refused", reason=exc.message)
@@ -113,41 +113,43 @@ class RemoteApi:
         finally:
             await trio.aclose_forcefully(raw)
 
-    async def _greet(self, raw: trio.SocketStream) -> Secured:
+    async def _handshake(self, raw: trio.SocketStream) -> Secured:
         """Shake hands. Raises SwarmletError, also when too many others are at it."""
-        if self._strangers >= self._limits.connections:
+        if self._pending_handshakes >= self._limits.connections:
             raise Unavailable("too many connections have not finished their TLS handshake")
-        self._strangers += 1
+        self._pending_handshakes += 1
         try:
-            stream, _ = await shake_hands(raw, self._secured, self._handshakes)
+            stream, _ = await shake_hands(raw, self._wrap_tls, self._handshakes)
         finally:
-            self._strangers -= 1
+            self._pending_handshakes -= 1
         return stream
 
-    def _secured(self, raw: trio.SocketStream) -> Secured:
+    def _wrap_tls(self, raw: trio.SocketStream) -> Secured:
         ask_silent_peers(raw)
         return secured(raw, self._context())
 
     def _context(self) -> ssl.SSLContext:
-        cluster, now, cached = cluster_of(self._backend), trio.current_time(), self._shown
+        cluster, now, cached = cluster_of(self._backend), trio.current_time(), self._certificate
         if cached is None or cached.authority != cluster.root_ca.cert or cached.until < now:
             pair = access.server_pair(cluster, self._hosts(), now=self._backend.now())
             context = tls.api_context(pair.key, pair.cert, cluster.root_ca.cert)
-            cached = self._shown = _Shown(context, cluster.root_ca.cert, now + _SHOWN_FOR)
+            cached = self._certificate = _Shown(
+                context, cluster.root_ca.cert, now + _CERTIFICATE_REUSE
+            )
         return cached.context
 
     async def _serve(self, stream: Secured) -> None:
         serial = access.serial_of_client(stream.getpeercert(binary_form=True))
-        client = self._listed().get(serial)
+        client = self._valid_clients().get(serial)
         if client is None:
-            await self._refusing.serve_stream(SecuredStream(stream, ""))
+            await self._refusal_server.serve_stream(SecuredStream(stream, ""))
             return
         with trio.CancelScope() as scope:
-            self._served[scope] = serial
+            self._connections[scope] = serial
             try:
                 await self.http.serve_stream(SecuredStream(stream, client))
             finally:
-                del self._served[scope]
+                del self._connections[scope]
 
 
 async def _refuse(exchange: Exchange) -> None:

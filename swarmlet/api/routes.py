@@ -143,7 +143,7 @@ ROUTES: Final = tuple(
 )
 
 #: First segments that are never passed on: the local engine is in no swarm, its answers mislead.
-_OURS: Final = frozenset(
+_CLUSTER_SEGMENTS: Final = frozenset(
     {"_ping", "swarm", "swarmlet", "nodes", "services", "tasks", "secrets", "configs"}
 )
 
@@ -172,4 +172,4 @@ def _match(pattern: tuple[str, ...], segments: tuple[str, ...]) -> dict[str, str
 
 def is_ours(segments: tuple[str, ...]) -> bool:
     """Whether a path is never the engine's."""
-    return segments[:1] != () and segments[0] in _OURS
+    return segments[:1] != () and segments[0] in _CLUSTER_SEGMENTS

@@ -62,7 +62,7 @@ class Api:
             (b"Ostype", system),
             (b"Server", b"swarmlet/%s (%s)" % (__version__.encode(), system)),
         ]
-        self._elsewhere = Elsewhere(backend)
+        self._remote_containers = Elsewhere(backend)
         self._pacer = Pacer()
         self.http = Server(self, limits=limits)
         self.metrics = Exposition(backend, self.http.statistics)
@@ -82,21 +82,21 @@ class Api:
         requested, path = split_version(path)
         version = check_version(requested)
         segments = _segments(path)
-        if node_target := self._elsewhere.of_node(exchange.request.method, segments):
+        if node_target := self._remote_containers.of_node(exchange.request.method, segments):
             path = node_target.path.encode()
             version = min(version, OF_RELEASE)
             if node_target.node_id:
-                await self._ask_elsewhere(exchange, node_target, version, query)
+                await self._forward_to_node(exchange, node_target, version, query)
                 return
             segments = _segments(path)
         matched = find(exchange.request.method, segments)
         if matched is None and not is_ours(segments):
-            location = self._elsewhere.place(segments) or Place("", path.decode())
+            location = self._remote_containers.place(segments) or Place("", path.decode())
             if exchange.request.method == "GET" and is_inspection(segments):
                 call = self._call(exchange, version, {"id": segments[1]}, query)
                 await self._respond(exchange, await self._inspect(call, location, query))
             elif location.node_id:
-                await self._ask_elsewhere(exchange, location, version, query)
+                await self._forward_to_node(exchange, location, version, query)
             else:
                 await self._forward(exchange, version, location.path.encode(), query)
             return
@@ -110,7 +110,7 @@ class Api:
         if answer is None:  # the engine's after all; its body was read to find that out
             await self._forward(exchange, version, path, query, await call.raw_body())
         else:
-            await self._respond(exchange, self._marked(route, call, answer))
+            await self._respond(exchange, self._with_status_headers(route, call, answer))
 
     def _call(
         self, exchange: Exchange, version: Version, params: Mapping[str, str], query: bytes
@@ -148,7 +148,11 @@ class Api:
 
         Raises NotFound where a task's container cannot be seen: then clients ask for the task.
         """
-        task, engine, version = self._elsewhere.task(call.params["id"]), self._engine, call.version
+        task, engine, version = (
+            self._remote_containers.task(call.params["id"]),
+            self._engine,
+            call.version,
+        )
         requested_task = task if task is not None and task.id == call.params["id"] else None
         try:
             if location.node_id:
@@ -169,7 +173,7 @@ class Api:
             details = shapes.task(requested_task, self._backend.view()) | details
         return Answer(details)
 
-    async def _ask_elsewhere(
+    async def _forward_to_node(
         self, exchange: Exchange, location: Place, version: Version, query: bytes
     ) -> None:
         """Pass a call on to another node's engine, which is asked in a version that it speaks."""
@@ -180,10 +184,10 @@ class Api:
             return
         body = await exchange.read_body(limit=BODY_BYTES, seconds=BODY_SECONDS)
         answer = await engine.ask("POST", target.decode(), seconds=COMMAND_SECONDS, body=body)
-        self._elsewhere.remember(answer.body, location.node_id)
+        self._remote_containers.remember(answer.body, location.node_id)
         await self._respond(exchange, Answer(answer.body, answer.status))
 
-    def _marked(self, route: Route, call: Call, answer: Answer) -> Answer:
+    def _with_status_headers(self, route: Route, call: Call, answer: Answer) -> Answer:
         """Say when an answer from the replica may be behind, and what is wrong with this node."""
         if not route.from_replica:
             return answer

@@ -54,31 +54,33 @@ _PREVIOUS: Final = "previous"
 _HAS_SWAP: Final = (1, 52)
 
 #: Services as lists show them, encoded: many lists are read between two changes of a service.
-_LISTED: Final = WeakKeyDictionary[Service, bytes]()
+_LIST_CACHE: Final = WeakKeyDictionary[Service, bytes]()
 
 
 async def listing(call: Call) -> Answer:
     """``GET /services``."""
     criteria = filters.parse(call.query.get("filters", ""), filters.SERVICE_FILTERS)
     view = await fresh_view(call)
-    entries = _listing(view, criteria, with_status=call.checked_flag("status"))
+    entries = _list_entries(view, criteria, with_status=call.checked_flag("status"))
     return await streaming.answer(call, streaming.json_array(entries))
 
 
-def _listing(view: View, criteria: filters.Filters, *, with_status: bool) -> Iterator[Json | None]:
+def _list_entries(
+    view: View, criteria: filters.Filters, *, with_status: bool
+) -> Iterator[Json | None]:
     for service in sorted(filters.services(view, criteria), key=attrgetter("id")):
-        encoded = _listed(service, view)
+        encoded = _list_entry(service, view)
         if with_status:
             status = msgspec.json.encode((yield from service_status.counts(service, view)))
             encoded = b'%s,"ServiceStatus":%s}' % (encoded.removesuffix(b"}"), status)
         yield msgspec.Raw(encoded)
 
 
-def _listed(service: Service, view: View) -> bytes:
+def _list_entry(service: Service, view: View) -> bytes:
     """Only the service itself counts: networks keep their subnets."""
-    encoded = _LISTED.get(service)
+    encoded = _LIST_CACHE.get(service)
     if encoded is None:
-        encoded = _LISTED[service] = msgspec.json.encode(shapes.service(service, view))
+        encoded = _LIST_CACHE[service] = msgspec.json.encode(shapes.service(service, view))
     return encoded
 
 
@@ -99,10 +101,10 @@ async def create(call: Call) -> Answer:
     backend = call.backend
     backend.view()  # a node that is no manager says so before anything else
     ident = backend.new_id()
-    spec = _named(await call.body(ServiceSpec), ident, backend.view())
+    spec = _with_default_name(await call.body(ServiceSpec), ident, backend.view())
     refuse(problems(spec))
-    _demand_storable(backend.view(), spec)
-    await _demand_allowance(call, spec)
+    _require_storable(backend.view(), spec)
+    await _require_privileges_allowed(call, spec)
     network_fields = await call.body(Named)
     spec = with_changed_networks(spec, network_fields, ServiceSpec(), backend.view())
     spec = await with_network_ids(call, spec)
@@ -114,7 +116,7 @@ async def create(call: Call) -> Answer:
     return Answer({"ID": service.id, **extra}, 201)
 
 
-def _named(spec: ServiceSpec, ident: str, view: View) -> ServiceSpec:
+def _with_default_name(spec: ServiceSpec, ident: str, view: View) -> ServiceSpec:
     """The spec with a name, if only one that says nothing."""
     if spec.name:
         return spec
@@ -155,15 +157,15 @@ async def _write(
             service.spec,
             rolled_back(service, call.backend.now(), revision_spec, reason),
         )
-        await _demand_allowance(call, changed.spec)
+        await _require_privileges_allowed(call, changed.spec)
     else:
         body = msgspec.json.decode(await call.raw_body())
         requested = with_newer_fields(requested, service.spec, body, call.version)
         if call.version < _HAS_SWAP:
             requested = _with_swap(requested, service.spec)
         refuse(problems(requested) + service_change_problems(service.spec, requested))
-        _demand_storable(view, requested)
-        await _demand_allowance(call, requested)
+        _require_storable(view, requested)
+        await _require_privileges_allowed(call, requested)
         network_fields = await call.body(Named)
         requested = with_changed_networks(
             requested, network_fields, service.spec, call.backend.view()
@@ -197,7 +199,7 @@ def _with_swap(requested: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
     return replace(requested, task_template=replace(requested.task_template, resources=merged))
 
 
-def _demand_storable(view: View, spec: ServiceSpec) -> None:
+def _require_storable(view: View, spec: ServiceSpec) -> None:
     """Raise FailedPrecondition for what managers of an older release would leave out."""
     if names := formats.lost(spec, view.format):
         raise FailedPrecondition(
@@ -220,7 +222,7 @@ def _warnings(spec: ServiceSpec, body: bytes) -> list[str]:
     return service_warnings(spec) + constraints.preference_warnings(placement) + ignored
 
 
-async def _demand_allowance(call: Call, spec: ServiceSpec) -> None:
+async def _require_privileges_allowed(call: Call, spec: ServiceSpec) -> None:
     """Raise NotAllowed for a service that wants power over hosts where no service may have it."""
     powers = host_access.read(spec.template.container.labels).powers
     if not powers:

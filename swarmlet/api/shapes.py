@@ -71,11 +71,11 @@ def rfc3339(instant: Instant) -> str:
         return "0001-01-01T00:00:00Z"
     seconds, nanos = divmod(instant, SECOND)
     fraction = f".{nanos:09}".rstrip("0") if nanos else ""
-    return f"{_whole_seconds(seconds)}{fraction}Z"
+    return f"{_format_seconds(seconds)}{fraction}Z"
 
 
 @functools.lru_cache(maxsize=1024)  # tasks are created and started in bulk
-def _whole_seconds(seconds: int) -> str:
+def _format_seconds(seconds: int) -> str:
     return dt.datetime.fromtimestamp(seconds, dt.UTC).strftime("%Y-%m-%dT%H:%M:%S")
 
 

@@ -22,7 +22,7 @@ from swarmlet.model.objects import Node, NodeState
 _WITHIN: Final = Seconds(30.0)
 
 #: Nodes that are asked at once.
-_AT_ONCE: Final = 32
+_CONCURRENCY: Final = 32
 
 
 class _Volume(msgspec.Struct, rename="pascal"):
@@ -46,11 +46,11 @@ async def remove(call: Call) -> Answer:
     stack = call.params["name"]
     view = await fresh_view(call)
     outcomes: list[Outcome] = []
-    limit = trio.CapacityLimiter(_AT_ONCE)
+    limit = trio.CapacityLimiter(_CONCURRENCY)
 
     async def clear(node: Node) -> None:
         async with limit:
-            outcomes.extend(await _of_node(call, node, stack))
+            outcomes.extend(await _remove_on_node(call, node, stack))
 
     async with trio.open_nursery() as nursery:
         for node in view.nodes() if is_service_name(stack) else ():
@@ -62,7 +62,7 @@ async def remove(call: Call) -> Answer:
     )
 
 
-async def _of_node(call: Call, node: Node, stack: str) -> list[Outcome]:
+async def _remove_on_node(call: Call, node: Node, stack: str) -> list[Outcome]:
     name = node.description.hostname if node.description else node.id
     if node.status.state is not NodeState.READY:
         return [Outcome(name, "", f"the node is {node.status.state.value}")]

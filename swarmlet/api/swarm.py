@@ -58,7 +58,7 @@ async def inspect(call: Call) -> Answer:
     return Answer(shapes.swarm(cluster_of(call.backend)))
 
 
-def _locking(body: InitBody) -> ClusterSpec:
+def _spec_with_autolock(body: InitBody) -> ClusterSpec:
     """The new cluster's spec; clients say in two places that managers shall be locked."""
     spec = replace(body.spec, name=body.spec.name or "default")
     if not body.auto_lock_managers:
@@ -93,7 +93,7 @@ async def init(call: Call) -> Answer:
         address_pools=pools,
         subnet_size=body.subnet_size or DEFAULT_SUBNET_SIZE,
         data_port=body.data_path_port or DEFAULT_DATA_PORT,
-        spec=_locking(body),
+        spec=_spec_with_autolock(body),
     )
     return Answer(await call.backend.init(request))
 

@@ -61,7 +61,7 @@ async def version(call: Call) -> Answer:
     try:
         body = await _engine_json(call, "/version")
     except EngineUnavailable:
-        body = _bare_version()
+        body = _fallback_version()
     body["ApiVersion"], body["MinAPIVersion"] = _NEWEST, _OLDEST
     own_component = {
         "Name": "swarmlet",
@@ -75,7 +75,7 @@ async def version(call: Call) -> Answer:
     return Answer(body)
 
 
-def _bare_version() -> Json:
+def _fallback_version() -> Json:
     return {
         "Platform": {"Name": "swarmlet (the Docker Engine does not answer)"},
         "Components": [],
@@ -94,7 +94,7 @@ async def info(call: Call) -> Answer:
     try:
         body = await _engine_json(call, "/info", call.version)
     except EngineUnavailable as exc:
-        body = _bare_info(exc.message)
+        body = _fallback_info(exc.message)
     view = manager_view(call)
     body["Swarm"] = shapes.swarm_info(call.backend.local(), view)
     if view is not None and view.cluster and (warnings := shapes.raft_warnings(view.cluster.spec)):
@@ -110,7 +110,7 @@ def manager_view(call: Call) -> View | None:
         return None
 
 
-def _bare_info(problem: str) -> Json:
+def _fallback_info(problem: str) -> Json:
     return {
         "ID": "",
         "Name": platform.node(),

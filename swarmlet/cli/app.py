@@ -46,11 +46,11 @@ class App:
         self.monotonic: Callable[[], float] = time.monotonic
         self.sleep: Callable[[float], None] = time.sleep
         self._client: Client | None = None
-        self._stale_said = False
-        self._said: set[str] = set()
+        self._stale_warned = False
+        self._printed_warnings: set[str] = set()
         #: What was said of a place in a file: the daemon's warning of it would say it again.
         self.explained: set[str] = set()
-        self._collected: Collected | None = None
+        self._capture: Collected | None = None
 
     def configure(self, *, flags: contexts.Given, color: str, style: str, quiet: bool) -> None:
         """Take the global options."""
@@ -90,21 +90,21 @@ class App:
 
     def out(self, text: str) -> None:
         """Print data: what a pipe wants."""
-        if self._collected is None:
+        if self._capture is None:
             click.echo(text, color=True)
         else:
-            self._collected.data.append(text)
+            self._capture.data.append(text)
 
     @contextmanager
     def collecting(self) -> Generator[Collected]:
         """Keep data and warnings instead of printing them. A warning that was said counts anew."""
         quiet, self.quiet = self.quiet, False
-        self._stale_said, self._said = False, set()
-        self._collected = Collected([], [])
+        self._stale_warned, self._printed_warnings = False, set()
+        self._capture = Collected([], [])
         try:
-            yield self._collected
+            yield self._capture
         finally:
-            self._collected = None
+            self._capture = None
             self.quiet = quiet
 
     def pour(self, data: bytes, *, err: bool = False) -> None:
@@ -138,10 +138,10 @@ class App:
     def warn(self, text: str) -> None:
         """Print one line that the user should not miss."""
         line = f"{self.paint('warning:', 'yellow', err=True)} {plain(text)}"
-        if self._collected is None:
+        if self._capture is None:
             click.echo(line, err=True, color=True)
         else:
-            self._collected.warnings.append(line)
+            self._capture.warnings.append(line)
 
     def paint(self, text: str, colour: str, *, err: bool = False) -> str:
         """Colour text if the stream shows colours; the word says it in any case."""
@@ -171,13 +171,13 @@ class App:
             raise Refused("nothing was changed", advice="answer y, or add --yes")
 
     def _warn_stale(self, reason: str) -> None:
-        if not self._stale_said:
-            self._stale_said = True
+        if not self._stale_warned:
+            self._stale_warned = True
             self.warn(f"no quorum, so this may be old: {reason}")
 
     def _warn_once(self, error: str) -> None:
-        if error not in self._said:
-            self._said.add(error)
+        if error not in self._printed_warnings:
+            self._printed_warnings.add(error)
             self.warn(error)
 
 

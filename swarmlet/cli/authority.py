@@ -62,7 +62,7 @@ def ca(app: App, /, **given: Json) -> None:
         else:
             _show(app)
         return
-    ca_config = _wish(**change)
+    ca_config = _ca_config(**change)
     swarm = app.client.get("/swarm")
     config = swarm["Spec"].get("CAConfig") or {}
     if "SigningCACert" not in ca_config:
@@ -83,11 +83,11 @@ def ca(app: App, /, **given: Json) -> None:
 def _show(app: App) -> None:
     """The root alone on the standard output; beside it, whether it is being replaced."""
     app.out(str(app.client.get("/swarm")["TLSInfo"]["TrustRoot"]).rstrip())
-    if line := _standing(app):
+    if line := _rotation_status(app):
         app.note(plain(f"The CA is being replaced; swarmlet ca --wait shows the progress.\n{line}"))
 
 
-def _wish(
+def _ca_config(
     *, ca_cert: Path | None = None, ca_key: Path | None = None, cert_expiry: str = ""
 ) -> Json:
     """What the options change in ``CAConfig``."""
@@ -110,7 +110,7 @@ def _wait(app: App, limit: float | None) -> bool:
     """
     retry, started, before = Patience(app, app.note), app.monotonic(), ""
     while True:
-        line = retry.ask(lambda: _standing(app))
+        line = retry.ask(lambda: _rotation_status(app))
         if line == "":
             return bool(before)
         if line is not None and line != before:
@@ -126,15 +126,15 @@ def _wait(app: App, limit: float | None) -> bool:
         app.sleep(POLL)
 
 
-def _standing(app: App) -> str:
+def _rotation_status(app: App) -> str:
     """How far a replacement has come; "" while there is none."""
     swarm, nodes = app.client.get("/swarm"), app.client.get("/nodes")
-    pending = [node for node in nodes if not _has(node, swarm["TLSInfo"])]
+    pending = [node for node in nodes if not _has_tls_info(node, swarm["TLSInfo"])]
     in_progress = pending or swarm["RootRotationInProgress"]
     return _progress(pending, len(nodes)) if in_progress else ""
 
 
-def _has(node: Json, expected: Json) -> bool:
+def _has_tls_info(node: Json, expected: Json) -> bool:
     """Whether a node has what the cluster's ``TLSInfo`` says."""
     return bool((node["Description"].get("TLSInfo") or {}) == expected)
 

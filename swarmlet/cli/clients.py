@@ -52,7 +52,7 @@ def create(app: App, name: str, out: str | None, expiry: str | None) -> None:
 
     directory = Path(out or name).expanduser()
     body = {"Name": name, "Life": nanos("--expiry", expiry) if expiry else 0}
-    with _fresh(directory):
+    with _new_directory(directory):
         key = ca.new_key()
         _write(directory / _KEY, key)
         body["SigningRequest"] = ca.signing_request(key).decode()
@@ -68,7 +68,7 @@ def create(app: App, name: str, out: str | None, expiry: str | None) -> None:
 
 
 @contextlib.contextmanager
-def _fresh(directory: Path) -> Iterator[None]:
+def _new_directory(directory: Path) -> Iterator[None]:
     """Make the directory; nothing of before is lost, and nothing is left of what fails."""
     files = [directory / name for name in (_KEY, _CERT, _CA)]
     for file in files:

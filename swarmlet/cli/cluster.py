@@ -143,7 +143,7 @@ def tell_formed(app: App, node_id: str, *, style: str) -> None:
     name = str(node.get("Description", {}).get("Hostname", ""))
     worker = join_command(tokens["Worker"], address)
     host = address.rpartition(":")[0].strip("[]")
-    if isinstance(app.path, Path) and not _has(host):
+    if isinstance(app.path, Path) and not _is_local_address(host):
         app.warn(
             f"this machine has no interface with the address {host}, at which other nodes will try "
             "to reach it. This is correct behind NAT. If it is a mistake, run swarmlet leave "
@@ -166,7 +166,7 @@ def tell_formed(app: App, node_id: str, *, style: str) -> None:
     app.note("Next:              swarmlet stack deploy -c stack.yml demo")
 
 
-def _has(host: str) -> bool:
+def _is_local_address(host: str) -> bool:
     """Whether an interface of this machine has an address; also where nobody can tell."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:

@@ -43,7 +43,7 @@ def offers(ctx: click.Context, kinds: Sequence[str], incomplete: str) -> list[Co
         return [CompletionItem(incomplete, type=kinds[0])]
     app = _app(ctx)
     reads = [lambda reader=_KINDS[kind]: reader(app) for kind in kinds]
-    candidates = [offer for reader in reads for offer in _in_time(reader)]
+    candidates = [offer for reader in reads for offer in _read_with_timeout(reader)]
     return [
         CompletionItem(text, type=OPEN if text.endswith("=") else "plain", help=description or None)
         for text, description in candidates
@@ -92,7 +92,7 @@ def _app(ctx: click.Context) -> App:
     return app
 
 
-def _in_time(read: Callable[[], Iterable[Offer]]) -> list[Offer]:
+def _read_with_timeout(read: Callable[[], Iterable[Offer]]) -> list[Offer]:
     """What is read, if that is done soon. The thread ends with the process."""
     candidates: list[Offer] = []
 

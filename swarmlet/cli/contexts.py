@@ -28,7 +28,7 @@ CERTIFICATES: Final = ("ca.pem", "cert.pem", "key.pem")
 _NAME: Final = r"[A-Za-z0-9][\w.+-]*"
 _FILE: Final = "context.json"
 #: Before the name of what is not complete yet, or is being removed.
-_ASIDE: Final = "."
+_STAGING_PREFIX: Final = "."
 
 
 class Context(NamedTuple):
@@ -104,7 +104,7 @@ class Store:
         """Have commands without another wish use this context. Raises Absent."""
         if name != DEFAULT:
             self.get(name)
-        with self._writing():
+        with self._write_errors():
             _write(self._current, name.encode())
 
     def names(self) -> list[str]:
@@ -113,7 +113,7 @@ class Store:
             entries = [path.name for path in self._folder.iterdir()]
         except OSError:
             return []
-        return sorted(name for name in entries if not name.startswith(_ASIDE))
+        return sorted(name for name in entries if not name.startswith(_STAGING_PREFIX))
 
     def get(self, name: str) -> Context:
         """One by its name. Raises Absent; CliError for one that somebody has broken."""
@@ -156,7 +156,7 @@ class Store:
                 advice=f"remove it first: swarmlet context rm {name}",
             )
         encoded = json.dumps({"Hosts": list(urls), "Description": description}).encode()
-        with self._writing(), self._aside(name) as staging:
+        with self._write_errors(), self._staging_dir(name) as staging:
             for file, data in {_FILE: encoded, **files}.items():
                 _write(staging / file, data)
             staging.rename(self._folder / name)
@@ -165,15 +165,15 @@ class Store:
         """Remove one, also one that cannot be read. Raises Absent."""
         if name not in self.names():
             self.get(name)
-        with self._writing(), self._aside(name) as staging:
+        with self._write_errors(), self._staging_dir(name) as staging:
             (self._folder / name).rename(staging)
         if self.current() == name:
             self.use(DEFAULT)
 
     @contextmanager
-    def _aside(self, name: str) -> Generator[Path]:
+    def _staging_dir(self, name: str) -> Generator[Path]:
         """Where a context is that is not there yet, or not any more."""
-        staging = self._folder / f"{_ASIDE}{name}.{os.getpid()}"
+        staging = self._folder / f"{_STAGING_PREFIX}{name}.{os.getpid()}"
         try:
             yield staging
         finally:
@@ -182,7 +182,7 @@ class Store:
             shutil.rmtree(staging, ignore_errors=True)
 
     @contextmanager
-    def _writing(self) -> Generator[None]:
+    def _write_errors(self) -> Generator[None]:
         try:
             yield
         except OSError as exc:

@@ -140,29 +140,29 @@ def standing(service: Json) -> Standing:
         name=str(spec["Name"]),
         wanted=desired,
         running=running,
-        others=_in_order(health["OtherTasks"]),
-        troubles=[_trouble(reason) for reason in reasons if reason["Cause"] != "ended"],
-        endings=[_trouble(reason) for reason in reasons if reason["Cause"] == "ended"],
-        failed=_paused(service) or _for_good(failed, desired),
+        others=_sort_by_state(health["OtherTasks"]),
+        troubles=[_parse_problem(reason) for reason in reasons if reason["Cause"] != "ended"],
+        endings=[_parse_problem(reason) for reason in reasons if reason["Cause"] == "ended"],
+        failed=_pause_message(service) or _failure_message(failed, desired),
         updating=health["State"] == "updating",
         updated=health["UpdatedTasks"],
         short=is_partial,
-        released=is_partial and _is_through(service),
-        undone=_undone(service),
+        released=is_partial and _is_rolled_out(service),
+        undone=_rollback_message(service),
         job=job,
         idle=(mode.get("Replicated") or {}).get("Replicas") == 0,
-        remarks=_remarks(str(spec["Name"]), health["Remarks"]),
+        remarks=_group_warnings(str(spec["Name"]), health["Remarks"]),
         unheard=health["UnheardNodes"],
         since=ago.parse(health["Since"]),
     )
 
 
-def _in_order(others: Mapping[str, int]) -> dict[str, int]:
+def _sort_by_state(others: Mapping[str, int]) -> dict[str, int]:
     """Numbers of tasks by state, in the order in which a task goes through them."""
     return {state: others[state] for state in (*ORDER, "waiting") if others.get(state)}
 
 
-def _trouble(reason: Json) -> Trouble:
+def _parse_problem(reason: Json) -> Trouble:
     ident = reason["TaskID"] if reason["TaskState"] in ("failed", "complete") else ""
     message = reason["Message"] or reason["TaskState"]
     placeless = reason["Cause"] == "no-place"
@@ -172,7 +172,7 @@ def _trouble(reason: Json) -> Trouble:
     )
 
 
-def _remarks(name: str, warnings: Sequence[Json]) -> list[Trouble]:
+def _group_warnings(name: str, warnings: Sequence[Json]) -> list[Trouble]:
     """One for all tasks whose nodes say the same."""
     hosts: dict[str, set[str]] = {}
     for warning in warnings:
@@ -182,17 +182,17 @@ def _remarks(name: str, warnings: Sequence[Json]) -> list[Trouble]:
     ]
 
 
-def _paused(service: Json) -> str:
+def _pause_message(service: Json) -> str:
     status = service.get("UpdateStatus") or {}
     operation = {"paused": "update", "rollback_paused": "rollback"}.get(status.get("State", ""))
     return f"the {operation} was paused: {status.get('Message', '')}" if operation else ""
 
 
-def _for_good(failed: int, desired: int) -> str:
+def _failure_message(failed: int, desired: int) -> str:
     return f"{failed} of {desired} tasks failed and will not be started again" if failed else ""
 
 
-def _undone(service: Json) -> str:
+def _rollback_message(service: Json) -> str:
     if not service["Health"]["RolledBackByItself"]:
         return ""
     status = service["UpdateStatus"]
@@ -200,7 +200,7 @@ def _undone(service: Json) -> str:
     return f"the update was rolled back{suffix}"
 
 
-def _is_through(service: Json) -> bool:
+def _is_rolled_out(service: Json) -> bool:
     """Whether an update has reached all tasks, and did not ask for more of them."""
     before = ((service.get("PreviousSpec") or {}).get("Mode") or {}).get("Replicated") or {}
     current = (service["Spec"].get("Mode") or {}).get("Replicated") or {}

@@ -70,7 +70,9 @@ def used(disk: Json) -> Usage:
 def unused(disk: Json, live: Collection[str], options: Wish) -> Usage:
     """What a prune would remove. ``live`` are tasks that have not ended: theirs stays."""
     prunable = [
-        container for container in disk.get("Containers") or () if _is_over(container, live)
+        container
+        for container in disk.get("Containers") or ()
+        if _is_prunable_container(container, live)
     ]
     # What only these have goes after them.
     released = Counter(str(container.get("ImageID")) for container in prunable)
@@ -81,7 +83,7 @@ def unused(disk: Json, live: Collection[str], options: Wish) -> Usage:
     volumes = (
         volume
         for volume in disk.get("Volumes") or ()
-        if options.volumes and _is_left(volume, released)
+        if options.volumes and _is_prunable_volume(volume, released)
     )
     return Usage(
         containers=_sum(container.get("SizeRw") for container in prunable),
@@ -101,7 +103,7 @@ def _sum(sizes: Iterable[int | None]) -> Amount:
     return Amount(len(valid_sizes), sum(valid_sizes))
 
 
-def _is_over(container: Json, live: Collection[str]) -> bool:
+def _is_prunable_container(container: Json, live: Collection[str]) -> bool:
     return container["State"] in _STOPPED and _labels(container).get(_TASK) not in live
 
 
@@ -114,7 +116,7 @@ def _is_free(image: Json, released: Mapping[str, int], options: Wish) -> bool:
     return options.keep.isdisjoint([*names, *(image.get("RepoDigests") or ())])
 
 
-def _is_left(volume: Json, released: Mapping[str, int]) -> bool:
+def _is_prunable_volume(volume: Json, released: Mapping[str, int]) -> bool:
     """Whether it has no name that somebody gave it, and nobody uses it."""
     users, _ = _volume(volume)
     name = str(volume["Name"])

@@ -39,7 +39,7 @@ from swarmlet.model.objects import STATE_DIFFERS
 Json = Any
 
 #: What managers say of the cluster, each the same.
-_OF_CLUSTER: Final = frozenset({"autolock", "managers", "quorum"})
+_CLUSTER_CHECKS: Final = frozenset({"autolock", "managers", "quorum"})
 
 #: Programs of hosts that lose their ports to services.
 _PORTS: Final = "published-ports"
@@ -51,7 +51,7 @@ _BY_PAIRS: Final = frozenset({"firewall"})
 #: look around, which may be long.
 ALIVE_WITHIN: Final = 10.0
 
-_OLDER: Final = Verdict(
+_OLDER_RELEASE: Final = Verdict(
     "daemon", WARNING, "swarmletd is an older version, which has fewer checks", "upgrade this node"
 )
 
@@ -103,11 +103,11 @@ def doctor(
             advice="run it on that machine; for this machine: swarmlet --context default doctor "
             "--fix NAME",
         )
-    findings = _cluster(app, only) if cluster else _here(app, mend, _known(only))
-    _tell(app, findings, style=style or app.style, changed=bool(mend))
+    findings = _cluster(app, only) if cluster else _check_local(app, mend, _validate_checks(only))
+    _print_findings(app, findings, style=style or app.style, changed=bool(mend))
 
 
-def _known(names: Sequence[str], available: Collection[str] = CHECKS) -> Sequence[str]:
+def _validate_checks(names: Sequence[str], available: Collection[str] = CHECKS) -> Sequence[str]:
     """These, if there are such checks."""
     for name in names:
         if name not in available:
@@ -121,21 +121,21 @@ def examine(app: App) -> Sequence[Finding]:
     """All that can be found out from here: on a manager of all nodes, else of this one."""
     if (app.client.get("/info").get("Swarm") or {}).get("ControlAvailable"):
         return _cluster(app, ())
-    return [*_here(app, (), ()), *examine_networks(app)]
+    return [*_check_local(app, (), ()), *examine_networks(app)]
 
 
 # --- this machine --------------------------------------------------------------------------------
 
 
-def _here(app: App, to_fix: Sequence[str], selected: Sequence[str]) -> list[Finding]:
+def _check_local(app: App, to_fix: Sequence[str], selected: Sequence[str]) -> list[Finding]:
     facts = _facts(app)
     if to_fix:
-        _mend(app, to_fix, _judged(facts))
+        _apply_fixes(app, to_fix, _run_checks(facts))
         facts = _facts(app)
-    return [Finding(facts.hostname, *verdict) for verdict in _judged(facts, selected)]
+    return [Finding(facts.hostname, *verdict) for verdict in _run_checks(facts, selected)]
 
 
-def _judged(facts: Facts, selected: Collection[str] = ()) -> list[Verdict]:
+def _run_checks(facts: Facts, selected: Collection[str] = ()) -> list[Verdict]:
     program = str(unit.program())
     return checks.judge(Case(facts, wall_clock(), __version__, program), selected)
 
@@ -146,19 +146,19 @@ def _facts(app: App) -> Facts:
         app.client_with(timeout=ALIVE_WITHIN).node_id()
         response = app.client_with(timeout=LOOKING).get("/swarmlet/host")
     except SocketDenied:
-        return _look()
+        return _collect_facts()
     except DaemonUnreachable:
         if isinstance(app.path, Remote):
             raise
-        return replace(_look(), daemon="")
+        return replace(_collect_facts(), daemon="")
     except RemoteError as error:
         if error.status != 404:
             raise
-        return replace(_look(), daemon="older")  # than this question
+        return replace(_collect_facts(), daemon="older")  # than this question
     return msgspec.convert(response, Facts)
 
 
-def _look() -> Facts:
+def _collect_facts() -> Facts:
     import trio
 
     from swarmlet.host import looking
@@ -166,11 +166,11 @@ def _look() -> Facts:
     return trio.run(looking.look_alone, load({}, os.environ, DEFAULT_FILE).config)
 
 
-def _mend(app: App, names: Sequence[str], results: Sequence[Verdict]) -> None:
+def _apply_fixes(app: App, names: Sequence[str], results: Sequence[Verdict]) -> None:
     from swarmlet.host.mending import MENDERS
 
     passing = {verdict.check for verdict in results if verdict.result == OK}
-    for name in _known(names):
+    for name in _validate_checks(names):
         if name not in MENDERS:
             raise BadValue(
                 f"--fix cannot fix {name}",
@@ -188,23 +188,30 @@ def _cluster(app: App, selected: Sequence[str]) -> list[Finding]:
     """What nodes find on themselves, what managers say of all, and then their networks."""
     nodes = nodes_of(app)
     up = [node for node in nodes if node.up]
-    replies, silent = ask_all(app, up, lambda node: _ask(app, node))
+    replies, silent = ask_all(app, up, lambda node: _query_node(app, node))
     facts = {ident: host for ident, (host, _) in replies.items() if host is not None}
     networks = {i: report for i, (_, report) in replies.items() if not isinstance(report, Silent)}
     silent |= {i: report for i, (_, report) in replies.items() if isinstance(report, Silent)}
     own_facts = facts.get(app.client.node_id())
     findings = [
-        *(Finding("cluster", *v) for v in (_judged(own_facts, _OF_CLUSTER) if own_facts else ())),
+        *(
+            Finding("cluster", *v)
+            for v in (_run_checks(own_facts, _CLUSTER_CHECKS) if own_facts else ())
+        ),
         *_published_ports(app),
-        *_of_nodes(nodes, facts),
-        *(Finding(node.name, *_OLDER) for node in up if node.id in replies.keys() - facts.keys()),
+        *_node_findings(nodes, facts),
+        *(
+            Finding(node.name, *_OLDER_RELEASE)
+            for node in up
+            if node.id in replies.keys() - facts.keys()
+        ),
         *verdicts.judge(nodes, networks, silent),
-        *_of_volumes(app),
+        *_volume_findings(app),
     ]
     available = dict.fromkeys(
         [*CHECKS, _PORTS, _IDENTITY, _STATE, *(finding.check for finding in findings)]
     )
-    check_names = _known(selected, available) or available
+    check_names = _validate_checks(selected, available) or available
     return [finding for finding in findings if finding.check in check_names]
 
 
@@ -218,7 +225,7 @@ def _published_ports(app: App) -> Iterator[Finding]:
         yield Finding("cluster", _PORTS, checks.WARNING, conflict["Conflict"], fix)
 
 
-def _of_nodes(nodes: Sequence[Node], facts: Mapping[str, Facts]) -> Iterator[Finding]:
+def _node_findings(nodes: Sequence[Node], facts: Mapping[str, Facts]) -> Iterator[Finding]:
     for node in sorted(nodes, key=lambda node: (node.name, node.id)):
         if node.copied:
             fix = "on that machine, run sudo swarmlet leave --force, then join again"
@@ -227,13 +234,13 @@ def _of_nodes(nodes: Sequence[Node], facts: Mapping[str, Facts]) -> Iterator[Fin
             fix = f"run swarmlet node demote {node.name}, then swarmlet node promote {node.name}"
             yield Finding(node.name, _STATE, PROBLEM, STATE_DIFFERS, fix)
         if node.id in facts:
-            names = CHECKS.keys() - _OF_CLUSTER - _BY_PAIRS
-            for verdict in _judged(facts[node.id], names):
+            names = CHECKS.keys() - _CLUSTER_CHECKS - _BY_PAIRS
+            for verdict in _run_checks(facts[node.id], names):
                 fix = verdict.fix and f"on {node.name}, {verdict.fix}"
                 yield Finding(node.name, verdict.check, verdict.result, verdict.detail, fix)
 
 
-def _of_volumes(app: App) -> Iterator[Finding]:
+def _volume_findings(app: App) -> Iterator[Finding]:
     """What agents said of volumes when they started tasks."""
     running = [t for t in fetch(app, filters(**{"desired-state": ["running"]})) if error_of(t)]
     names = Names(app) if running else None
@@ -250,7 +257,7 @@ def _of_volumes(app: App) -> Iterator[Finding]:
         yield Finding(node, "volumes", checks.WARNING, message, fix)
 
 
-def _ask(app: App, node: Node) -> tuple[Facts | None, Json | Silent]:
+def _query_node(app: App, node: Node) -> tuple[Facts | None, Json | Silent]:
     """What a node finds on itself, and of its networks.
 
     An older one knows only the latter; without a leader, nobody does.
@@ -271,7 +278,7 @@ def _ask(app: App, node: Node) -> tuple[Facts | None, Json | Silent]:
 # --- what is printed -----------------------------------------------------------------------------
 
 
-def _tell(app: App, findings: Sequence[Finding], *, style: str, changed: bool) -> None:
+def _print_findings(app: App, findings: Sequence[Finding], *, style: str, changed: bool) -> None:
     results = [finding.result for finding in findings]
     rows = [
         {c.field: cell for c, cell in zip(COLUMNS, finding, strict=True)} for finding in findings

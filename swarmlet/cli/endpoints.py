@@ -24,7 +24,7 @@ COLUMNS: Final = (
 
 _WEIGHT: Final = "swarmlet.lb.weight"
 #: Networks of which the API has only the identifier are shown by its beginning.
-_SHORT: Final = 12
+_SHORT_ID: Final = 12
 #: From here on a task's state does not change any more, and it has no address.
 _ENDED: Final = ("complete", "shutdown", "failed", "rejected", "remove", "orphaned")
 
@@ -44,9 +44,9 @@ def endpoints(app: App, service: str, style: str) -> None:
     nodes = {str(n["ID"]): n for n in app.client.get("/nodes") or ()}
     tasks = app.client.get("/tasks", filters(service=[str(details["ID"])])) or ()
     counts = app.client.get(f"/swarmlet/services/{details['ID']}/connections")["Connections"]
-    rows = [*_own(details, names), *_published(details)]
+    rows = [*_vip_rows(details, names), *_published_rows(details)]
     for task in sorted(tasks, key=lambda t: (t.get("Slot", 0), t["ID"])):
-        rows += _of_task(task, str(details["Spec"]["Name"]), nodes, counts)
+        rows += _task_rows(task, str(details["Spec"]["Name"]), nodes, counts)
     show(app, COLUMNS, rows, style=style)
 
 
@@ -56,12 +56,12 @@ def _row(network: str, address: str, endpoint: str, *extra_cells: str) -> Row:
     return {column.field: cell for column, cell in zip(COLUMNS, padded, strict=True)}
 
 
-def _own(service: Json, names: dict[str, str]) -> list[Row]:
+def _vip_rows(service: Json, names: dict[str, str]) -> list[Row]:
     addresses = (service.get("Endpoint") or {}).get("VirtualIPs") or ()
     return [
         _row(
-            names.get(str(a["NetworkID"]), str(a["NetworkID"])[:_SHORT]),
-            _plain(a["Addr"]),
+            names.get(str(a["NetworkID"]), str(a["NetworkID"])[:_SHORT_ID]),
+            _without_prefix(a["Addr"]),
             str(service["Spec"]["Name"]),
             "",
             "virtual",
@@ -70,7 +70,7 @@ def _own(service: Json, names: dict[str, str]) -> list[Row]:
     ]
 
 
-def _published(service: Json) -> list[Row]:
+def _published_rows(service: Json) -> list[Row]:
     name = str(service["Spec"]["Name"])
     ports = services.ports(service)
     return [
@@ -79,7 +79,9 @@ def _published(service: Json) -> list[Row]:
     ]
 
 
-def _of_task(task: Json, service: str, nodes: dict[str, Json], counts: dict[str, int]) -> list[Row]:
+def _task_rows(
+    task: Json, service: str, nodes: dict[str, Json], counts: dict[str, int]
+) -> list[Row]:
     state = str((task.get("Status") or {}).get("State", ""))
     if state in _ENDED:
         return []
@@ -90,11 +92,11 @@ def _of_task(task: Json, service: str, nodes: dict[str, Json], counts: dict[str,
     slot = task.get("Slot") or host
     return [
         _row(
-            str(network.get("Spec", {}).get("Name") or network.get("ID", "")[:_SHORT]),
-            _plain(address),
+            str(network.get("Spec", {}).get("Name") or network.get("ID", "")[:_SHORT_ID]),
+            _without_prefix(address),
             f"{service}.{slot}",
             host,
-            "node down" if is_lost else _word(state, str(task.get("DesiredState", ""))),
+            "node down" if is_lost else _serving_state(state, str(task.get("DesiredState", ""))),
             str(labels.get(_WEIGHT, "1")),
             str(counts.get(str(task["ID"]), "?")),
         )
@@ -104,12 +106,12 @@ def _of_task(task: Json, service: str, nodes: dict[str, Json], counts: dict[str,
     ]
 
 
-def _word(state: str, desired: str) -> str:
+def _serving_state(state: str, desired: str) -> str:
     """New connections go to a task that runs (so it is healthy) and shall go on."""
     if desired != "running":
         return "stopping" if desired in _ENDED else f"{state}, waits"
     return "serving" if state == "running" else state
 
 
-def _plain(address: str) -> str:
+def _without_prefix(address: str) -> str:
     return address.partition("/")[0]

@@ -42,14 +42,14 @@ def events(app: App, since: str, until: str, wanted: Wanted, style: str) -> None
             params[name] = since_1970(f"--{name}", text)
     style = style or app.style
     compiled = template.parse(style) if style not in ("", "table", "json") else None
-    for event in _told(app, params):
+    for event in _stream_events(app, params):
         if compiled:
             app.out(compiled.render(event))
         else:
             app.out(json.dumps(event) if style == "json" else plain(line(event)))
 
 
-def _told(app: App, query: Mapping[str, str]) -> Iterator[Json]:
+def _stream_events(app: App, query: Mapping[str, str]) -> Iterator[Json]:
     rest = b""
     for piece in app.client.stream("/events", query):
         *complete, rest = (rest + piece).split(b"\n")

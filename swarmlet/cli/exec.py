@@ -115,11 +115,11 @@ def _run(app: App, path: str, *, interactive: bool, tty: bool) -> None:
             after.enter_context(terminal.raw(source))
         if tty and sys.stdout.isatty():
             bells[after.enter_context(terminal.resizes())] = partial(_resize, app, path)
-        deliver = app.pour if tty else partial(_apart, app, Frames())
+        deliver = app.pour if tty else partial(_demultiplex, app, Frames())
         terminal.relay(app.client, connection, deliver, source=source, bells=bells)
 
 
-def _apart(app: App, frames: Frames, data: bytes) -> None:
+def _demultiplex(app: App, frames: Frames, data: bytes) -> None:
     for stream, text in frames.feed(data):
         app.pour(text, err=stream == _STDERR)
 

@@ -12,10 +12,15 @@ from swarmlet.model.naming import IMAGE_LABEL
 Json = Any
 
 #: Beginnings of paths that say nothing to people.
-_OBVIOUS: Final = ("TaskTemplate.ContainerSpec.", "TaskTemplate.", "EndpointSpec.", "Mode.")
+_OMITTED_PREFIXES: Final = (
+    "TaskTemplate.ContainerSpec.",
+    "TaskTemplate.",
+    "EndpointSpec.",
+    "Mode.",
+)
 
 #: What is told with its values, and first.
-_VALUED: Final = {
+_SHOWN_WITH_VALUES: Final = {
     "TaskTemplate.ContainerSpec.Image": "image",
     "Mode.Replicated.Replicas": "replicas",
 }
@@ -44,7 +49,9 @@ def in_words(changed: Iterable[Difference]) -> str:
         if difference.path != f"Labels.{IMAGE_LABEL}"
     }
     with_values = [
-        f"{word} {_values(by_path.pop(path))}" for path, word in _VALUED.items() if path in by_path
+        f"{word} {_values(by_path.pop(path))}"
+        for path, word in _SHOWN_WITH_VALUES.items()
+        if path in by_path
     ]
     forced = ["tasks restarted"] if by_path.pop(_FORCED, None) else []
     return ", ".join([*with_values, *forced, *_names(by_path)])
@@ -60,5 +67,6 @@ def _values(difference: Difference) -> str:
 def _names(paths: Iterable[str]) -> Iterator[str]:
     for path in paths:
         yield next(
-            (path.removeprefix(prefix) for prefix in _OBVIOUS if path.startswith(prefix)), path
+            (path.removeprefix(prefix) for prefix in _OMITTED_PREFIXES if path.startswith(prefix)),
+            path,
         )

@@ -73,7 +73,7 @@ class Lazy(click.Group):
         if entry is not None:
             return _load(path, entry)
         reason = NOT_SUPPORTED.get(path)
-        return None if reason is None else _refusing(path, reason)
+        return None if reason is None else _unsupported_command(path, reason)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -129,16 +129,18 @@ def _load(path: str, entry: Entry) -> click.Command:
     except ModuleNotFoundError as exc:
         if exc.name is None or not module.startswith(exc.name):
             raise
-        return _refusing(path, "this installation of swarmlet does not contain it")
+        return _unsupported_command(path, "this installation of swarmlet does not contain it")
     if not isinstance(loaded, click.Command):
         raise TypeError(f"{entry.target} is not a command")
     return loaded
 
 
-def _refusing(path: str, reason: str) -> click.Command:
+def _unsupported_command(path: str, reason: str) -> click.Command:
     def refuse(args: tuple[str, ...]) -> None:
         del args
-        raise Unsupported(f"swarmlet {path} is not supported", why=reason, advice=_instead(path))
+        raise Unsupported(
+            f"swarmlet {path} is not supported", why=reason, advice=_alternative_hint(path)
+        )
 
     return click.Command(
         path.rpartition(" ")[2],
@@ -149,7 +151,7 @@ def _refusing(path: str, reason: str) -> click.Command:
     )
 
 
-def _instead(path: str) -> str:
+def _alternative_hint(path: str) -> str:
     first = path.partition(" ")[0]
     hints: Mapping[str, str] = {
         "ps": "swarmlet task ls or swarmlet service ps NAME",

@@ -145,7 +145,7 @@ class Installer:
 
     def __init__(self, app: App, paths: Places, program: Path, manage: Callable[..., None]) -> None:
         self._app = app
-        self._places = paths
+        self._paths = paths
         self._program = program
         self._manage = manage
 
@@ -182,7 +182,7 @@ class Installer:
                 advice="install swarmlet with pip into a virtual environment",
             )
         search_path = os.environ.get("PATH", "").split(os.pathsep)
-        links = self._places.links
+        links = self._paths.links
         link = next((link for link in links if str(link.parent) in search_path), links[0])
         if self._program in links:
             return []
@@ -203,13 +203,13 @@ class Installer:
     def _runs(self) -> bool:
         """Whether the service runs. Raises CliError if a daemon runs without it."""
         try:
-            self._manage("is-active", "--quiet", self._places.unit.name)
+            self._manage("is-active", "--quiet", self._paths.unit.name)
         except CliError:
             pass
         else:
             return True
         try:
-            Client(self._places.socket).node_id()
+            Client(self._paths.socket).node_id()
         except DaemonUnreachable:
             return False
         raise CliError(
@@ -220,31 +220,31 @@ class Installer:
     def _write_unit(self) -> None:
         from swarmlet.host.mending import detect_engine, engine_unit
 
-        config = self._places.config
-        if not self._places.member.exists() and (socket := detect_engine(config)):
+        config = self._paths.config
+        if not self._paths.member.exists() and (socket := detect_engine(config)):
             self._app.note(f"Docker is not installed: set engine_socket to {socket} in {config}")
         command = shlex.quote(str(self._program)).replace("%", "%%")
-        text = (resources.files("swarmlet.cli") / self._places.unit.name).read_text()
+        text = (resources.files("swarmlet.cli") / self._paths.unit.name).read_text()
         text = text.replace("@ENGINE@", engine_unit(config, {}))
-        self._places.unit.write_text(text.replace("@SWARMLET@", command))
+        self._paths.unit.write_text(text.replace("@SWARMLET@", command))
         self._manage("daemon-reload")
-        self._app.note(f"installed the service {self._places.unit.stem}, which runs {command}")
+        self._app.note(f"installed the service {self._paths.unit.stem}, which runs {command}")
 
     def _write_help(self) -> None:
         from swarmlet.cli.main import cli
 
-        for page in self._places.pages():  # of commands that there may be no more
+        for page in self._paths.pages():  # of commands that there may be no more
             page.unlink()
-        man.write(self._places.manual.parent)
-        installed = [shell for shell in self._places.completions if shutil.which(shell)]
+        man.write(self._paths.manual.parent)
+        installed = [shell for shell in self._paths.completions if shutil.which(shell)]
         for shell in installed:
-            script = self._places.completions[shell]
+            script = self._paths.completions[shell]
             script.parent.mkdir(parents=True, exist_ok=True)
             script.write_text(f"{shells.source(cli, shell)}\n")
         self._app.note(f"installed man pages, and completion for {', '.join(installed)}")
 
     def _start(self, *, running: bool) -> None:
-        name, note = self._places.unit.name, self._app.note
+        name, note = self._paths.unit.name, self._app.note
         self._manage("enable", name)
         if not _BOOTED.exists():
             note("swarmletd starts when this machine boots.")
@@ -260,5 +260,5 @@ class Installer:
                 error.advice = "journalctl -u swarmletd -n 50 says why"
                 raise
         note("swarmletd runs.")
-        if not self._places.member.exists():
+        if not self._paths.member.exists():
             note("Next: sudo swarmlet init, or sudo swarmlet join")

@@ -24,28 +24,30 @@ class LogView:
     def __init__(self, app: App, *, timestamps: bool, show_names: bool) -> None:
         self._app = app
         self._timestamps = timestamps
-        self._named = show_names
+        self._show_names = show_names
         self._heads: dict[str, tuple[str, str]] = {}  # by task: its name, and its colour
         self._names: Names | None = None
-        self._missing = ""
+        self._incomplete_notice = ""
 
     def show(self, lines: Sequence[Said]) -> None:
         """Print lines."""
         for stream, group in groupby(lines, attrgetter("stream")):
             if stream == SYSTEM_ERROR:
-                self._missing = b" ".join(line.text for line in group).decode(errors="replace")
+                self._incomplete_notice = b" ".join(line.text for line in group).decode(
+                    errors="replace"
+                )
                 continue
             err = stream == _STDERR
-            self._app.pour(b"".join(self._worded(line, err=err) for line in group), err=err)
+            self._app.pour(b"".join(self._format_line(line, err=err) for line in group), err=err)
 
     def end(self) -> None:
         """Say what is missing. Raises Partial."""
-        if self._missing:
-            reasons = self._missing.rpartition("reasons: ")[2].strip()
+        if self._incomplete_notice:
+            reasons = self._incomplete_notice.rpartition("reasons: ")[2].strip()
             raise Partial("some logs could not be read", why=reasons, advice="swarmlet node ls")
 
-    def _worded(self, line: Said, *, err: bool) -> bytes:
-        head = self._head(line, err=err) if self._named and line.task else ""
+    def _format_line(self, line: Said, *, err: bool) -> bytes:
+        head = self._head(line, err=err) if self._show_names and line.task else ""
         time = line.time + b" " if self._timestamps and line.time else b""
         text = harmless(line.text) if self._app.terminal(err=err) else line.text
         return head.encode() + time + text

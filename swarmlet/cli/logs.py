@@ -122,7 +122,7 @@ def _show(
     )
     readers = [partial(_lines, app, source, query) for source in sources]
     if options["follow"]:
-        batches = _at_once(readers)
+        batches = _read_concurrently(readers)
     else:
         batches = (lines for reader in readers for lines in reader())
         if options["tail"] != "all":  # few enough to be put in order
@@ -158,7 +158,9 @@ def lines_of(source: Source, pieces: Iterable[bytes]) -> Iterator[list[Said]]:
     yield [log_lines.read(line) for line in splitter.rest()]
 
 
-def _at_once(readers: Sequence[Callable[[], Iterator[list[Said]]]]) -> Iterator[list[Said]]:
+def _read_concurrently(
+    readers: Sequence[Callable[[], Iterator[list[Said]]]],
+) -> Iterator[list[Said]]:
     """Several logs at once. Threads, since each waits for its own; they end with the process."""
     batches: queue.Queue[list[Said] | Exception | None] = queue.Queue(WAITING)
 

@@ -137,7 +137,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     except BrokenPipeError:
         _forget_stdout()
     except OSError as error:
-        status = _cannot_write(error, args)
+        status = _report_write_error(error, args)
     sys.exit(status)
 
 
@@ -165,7 +165,7 @@ def run(args: Sequence[str], *, app: App | None = None) -> int:
         status = _fail(error, args, debug=debug)
     except OSError as error:
         full = error.errno in _WRITE_ERRORS
-        status = _cannot_write(error, args) if full else _crash(error, args, debug=debug)
+        status = _report_write_error(error, args) if full else _crash(error, args, debug=debug)
     except Exception as error:  # noqa: BLE001 - the last line of defence: never a traceback
         status = _crash(error, args, debug=debug)
     return status
@@ -182,7 +182,7 @@ def _fail(error: SwarmletError, args: Sequence[str], *, debug: bool) -> int:
     return exit_status_of(error)
 
 
-def _cannot_write(error: OSError, args: Sequence[str]) -> int:
+def _report_write_error(error: OSError, args: Sequence[str]) -> int:
     """A disk that is full, or broken: the user's, not ours."""
     if error.filename is None:
         _forget_stdout()
@@ -204,7 +204,7 @@ def _crash(error: Exception, args: Sequence[str], *, debug: bool) -> int:
         with tempfile.NamedTemporaryFile(
             "w", prefix="swarmlet-crash-", suffix=".log", delete=False
         ) as log:
-            log.write(f"swarmlet {' '.join(_redacted(args))}\n{text}")
+            log.write(f"swarmlet {' '.join(_redact(args))}\n{text}")
         advice = f"please report it with the file {log.name}"
     except OSError:
         advice = "please report it with the output of swarmlet --debug …"
@@ -218,7 +218,7 @@ def _crash(error: Exception, args: Sequence[str], *, debug: bool) -> int:
     return _fail(cli_error, args, debug=False)
 
 
-def _redacted(args: Sequence[str]) -> list[str]:
+def _redact(args: Sequence[str]) -> list[str]:
     """The command line without join tokens: the log may be passed on."""
     return ["SWMTKN-…" if "SWMTKN-" in arg else arg for arg in args]
 

@@ -47,12 +47,12 @@ def commands(context: click.Context, command: click.Command) -> Iterator[Found]:
         return
     for name in command.list_commands(context):
         inner = command.get_command(context, name)
-        if inner is not None and not inner.hidden and name in _listed(context, command):
+        if inner is not None and not inner.hidden and name in _visible_commands(context, command):
             settings = {"info_name": name, **inner.context_settings}
             yield from commands(click.Context(inner, context, **settings), inner)
 
 
-def _listed(context: click.Context, group: click.Group) -> Sequence[str]:
+def _visible_commands(context: click.Context, group: click.Group) -> Sequence[str]:
     """The commands that help shows: others have another name."""
     return [item.value for item in group.shell_complete(context, "")]
 

@@ -26,7 +26,7 @@ FILTERS: Final = ("dangling", "driver", "id", "label", "name", "scope", "type")
 REMOVING: Final = 120.0
 
 
-def _many(flags: str, name: str, metavar: str, text: str) -> Callable[[F], F]:
+def _repeatable_option(flags: str, name: str, metavar: str, text: str) -> Callable[[F], F]:
     return click.option(*flags.split(), name, multiple=True, metavar=metavar, help=text)
 
 
@@ -37,17 +37,23 @@ def _many(flags: str, name: str, metavar: str, text: str) -> Callable[[F], F]:
     )
 )
 @click.option("-d", "--driver", default="overlay", show_default=True, help="Driver of the network.")
-@_many("--subnet", "subnets", "CIDR", "Subnet of the network (default: a free one).")
-@_many("--ip-range", "ranges", "CIDR", "Part of the subnet from which tasks get addresses.")
-@_many("--gateway", "gateways", "ADDRESS", "Address of the gateway (default: the first one).")
-@_many("--aux-address", "aux", "NAME=ADDRESS", "Address of the subnet that is already in use.")
+@_repeatable_option("--subnet", "subnets", "CIDR", "Subnet of the network (default: a free one).")
+@_repeatable_option(
+    "--ip-range", "ranges", "CIDR", "Part of the subnet from which tasks get addresses."
+)
+@_repeatable_option(
+    "--gateway", "gateways", "ADDRESS", "Address of the gateway (default: the first one)."
+)
+@_repeatable_option(
+    "--aux-address", "aux", "NAME=ADDRESS", "Address of the subnet that is already in use."
+)
 @click.option("--attachable", is_flag=True, help="Allow plain containers to join it.")
 @click.option("--internal", is_flag=True, help="Do not connect the network to the outside.")
 @click.option(
     "--ingress", is_flag=True, help="Create the network for published ports; there is only one."
 )
-@_many("-o --opt", "options", "KEY=VALUE", "Option of the driver.")
-@_many("--label", "labels", "KEY=VALUE", "Label of the network.")
+@_repeatable_option("-o --opt", "options", "KEY=VALUE", "Option of the driver.")
+@_repeatable_option("--label", "labels", "KEY=VALUE", "Label of the network.")
 @click.argument("name")
 @pass_app
 def create(app: App, /, name: str, **given: Json) -> None:

@@ -73,7 +73,7 @@ def doctor(app: App, style: str, *, fix: bool) -> None:
     A manager checks all nodes and all connections between them. A worker checks itself and its own
     connections.
     """
-    _tell(app, examine(app, fix=fix), style=style or app.style)
+    _print_findings(app, examine(app, fix=fix), style=style or app.style)
 
 
 def examine(app: App, *, fix: bool = False) -> Sequence[Finding]:
@@ -168,7 +168,7 @@ def ask_all(
     return reports, silent
 
 
-def _tell(app: App, findings: Sequence[Finding], *, style: str) -> None:
+def _print_findings(app: App, findings: Sequence[Finding], *, style: str) -> None:
     rows = [
         {c.field: cell for c, cell in zip(COLUMNS, finding, strict=True)} for finding in findings
     ]

@@ -106,7 +106,7 @@ def filtered(*keys: str, flags: Sequence[str] = ("-f", "--filter")) -> Callable[
     """Give a command ``-f KEY=VALUE``; what it is handed is :data:`Wanted`."""
     return click.option(
         *flags, "wanted", multiple=True, metavar="KEY=VALUE",
-        callback=lambda _context, _param, values: _wanted(values, keys),
+        callback=lambda _context, _param, values: _parse_filters(values, keys),
         shell_complete=partial(_filter_offers, keys),
         help=f"Filter by {', '.join(keys)}.",
     )  # fmt: skip
@@ -143,7 +143,7 @@ def pairs(flag: str, texts: Sequence[str]) -> dict[str, str]:
         raise BadValue(f"{flag}: {exc}") from exc
 
 
-def _wanted(terms: Sequence[str], allowed: Sequence[str]) -> Wanted:
+def _parse_filters(terms: Sequence[str], allowed: Sequence[str]) -> Wanted:
     """What ``-f key=value`` was given. Raises BadValue: an unknown key lists the known ones."""
     criteria: dict[str, list[str]] = {}
     for term in terms:

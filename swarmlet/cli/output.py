@@ -13,11 +13,11 @@ def writable(file: str) -> Path:
     """
     path = Path(file)
     if path.is_dir():
-        raise _refused(path, "it is a directory")
+        raise _write_error(path, "it is a directory")
     if not path.parent.is_dir():
-        raise _refused(path, f"there is no directory {path.parent}")
+        raise _write_error(path, f"there is no directory {path.parent}")
     if not os.access(path.parent, os.W_OK):
-        raise _refused(path, f"you are not allowed to write to {path.parent}")
+        raise _write_error(path, f"you are not allowed to write to {path.parent}")
     return path
 
 
@@ -28,8 +28,8 @@ def write(path: Path, data: bytes) -> None:
     try:
         durable.replace_file(path, data)
     except OSError as exc:
-        raise _refused(path, exc.strerror or str(exc)) from exc
+        raise _write_error(path, exc.strerror or str(exc)) from exc
 
 
-def _refused(path: Path, reason: str) -> BadValue:
+def _write_error(path: Path, reason: str) -> BadValue:
     return BadValue(f"cannot write {path}", why=reason)

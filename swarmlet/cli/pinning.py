@@ -56,15 +56,15 @@ def ask(app: App, images: Mapping[str, Headers]) -> dict[str, Answer]:
     open_ = {image: headers for image, headers in images.items() if image and not is_pinned(image)}
     client = app.client_with(timeout=PATIENCE)
     if len(open_) < 2:
-        return {image: _one(client, image, headers) for image, headers in open_.items()}
+        return {image: _resolve_digest(client, image, headers) for image, headers in open_.items()}
     from concurrent.futures import ThreadPoolExecutor
 
     with ThreadPoolExecutor(max_workers=min(len(open_), AT_ONCE)) as pool:
-        answers = pool.map(lambda item: _one(client, *item), open_.items())
+        answers = pool.map(lambda item: _resolve_digest(client, *item), open_.items())
         return dict(zip(open_, answers, strict=True))
 
 
-def _one(client: Client, image: str, headers: Headers) -> Answer:
+def _resolve_digest(client: Client, image: str, headers: Headers) -> Answer:
     name = tagged(image)
     path = f"/distribution/{quote(name, safe='/:')}/json"
     try:

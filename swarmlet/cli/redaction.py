@@ -69,7 +69,7 @@ _QUOTED: Final = r"""(?:"[^"]*"|'[^']*'|[^\s,;]+)"""
 
 #: What is a secret wherever it stands: logins in addresses, tokens and keys of ours, private keys,
 #: keys of tunnels, logins in headers, and what follows a telling word.
-_TELLING: Final = tuple(
+_SECRET_PATTERNS: Final = tuple(
     re.compile(pattern, re.IGNORECASE | re.DOTALL)
     for pattern in (
         r"(://)[^\s/@]+(?=@)",
@@ -143,7 +143,7 @@ class Cleaner:
         """A text without them."""
         for value in self._private:
             text = text.replace(value, HIDDEN)
-        for pattern in _TELLING:
+        for pattern in _SECRET_PATTERNS:
             text = pattern.sub(rf"\1{HIDDEN}", text)
         return text
 
@@ -160,4 +160,4 @@ class Cleaner:
             return document
         if key in _FREE:
             return self.text(document)
-        return _TELLING[0].sub(rf"\1{HIDDEN}", document)
+        return _SECRET_PATTERNS[0].sub(rf"\1{HIDDEN}", document)

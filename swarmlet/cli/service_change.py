@@ -107,7 +107,7 @@ def _update(context: click.Context, /, service: str, **given: Json) -> None:
             raise Usage("nothing to change", advice="give at least one option; --help lists them")
         change(app, service, _with_network_ids(app, given))
     app.out(service)
-    _settle_one(app, service, detach=given["detach"], timeout=timeout)
+    _wait_for_service(app, service, detach=given["detach"], timeout=timeout)
 
 
 update: Final = click.Command(
@@ -183,7 +183,7 @@ def _pin(app: App, options: Json) -> Callable[[Json], None]:
     return lambda spec: pinning.put(spec, answer)
 
 
-def _settle_one(app: App, name: str, *, detach: bool, timeout: float | None) -> None:
+def _wait_for_service(app: App, name: str, *, detach: bool, timeout: float | None) -> None:
     if not detach:
         service_id = str(services.get(app, name)["ID"])
         follow = f"swarmlet service ps {name}"
@@ -233,7 +233,7 @@ def rollback(app: App, service: str, to: int | None, timeout: str, *, detach: bo
     limit = seconds(timeout)
     _roll_back(app, service, to)
     app.out(service)
-    _settle_one(app, service, detach=detach, timeout=limit)
+    _wait_for_service(app, service, detach=detach, timeout=limit)
 
 
 def _roll_back(app: App, name: str, revision: int | None = None) -> None:

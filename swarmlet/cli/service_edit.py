@@ -50,7 +50,7 @@ def created(image: str, args: Sequence[str], options: Given) -> Json:
 def updated(before: Json, options: Given) -> Json:
     """A spec with the options of an update applied."""
     spec = copy.deepcopy(before)
-    container = _at(spec, CONTAINER)
+    container = _ensure_path(spec, CONTAINER)
     # other clients name them there: the template's count
     if legacy_networks := spec.pop("Networks", None):
         spec["TaskTemplate"].setdefault("Networks", legacy_networks)
@@ -70,7 +70,7 @@ def updated(before: Json, options: Given) -> Json:
 
 def _remove_superseded(spec: Json, options: Given) -> None:
     """Remove old values that would defeat the new ones."""
-    container = _at(spec, CONTAINER)
+    container = _ensure_path(spec, CONTAINER)
     for flag, opposite in (("--cap-add", "CapabilityDrop"), ("--cap-drop", "CapabilityAdd")):
         names = {_read(flag, capability, text) for text in options.get(keyword(flag)) or ()}
         if names and container.get(opposite):
@@ -85,7 +85,7 @@ def removal_warnings(spec: Json, options: Given) -> Iterator[str]:
     """A warning for each ``-rm`` option that names something which the service does not have."""
     for list_flag in MANY:
         for text in options.get(keyword(f"{list_flag.flag}-rm")) or ():
-            items = _at(copy.deepcopy(spec), list_flag.path)
+            items = _ensure_path(copy.deepcopy(spec), list_flag.path)
             keys = items if list_flag.is_map else map(list_flag.rm_key or list_flag.key, items)
             if _read(f"{list_flag.flag}-rm", list_flag.rm, text) not in keys:
                 noun = "target" if list_flag.flag in ("--publish", "--mount") else "entry"
@@ -111,7 +111,9 @@ def _apply_scalars(spec: Json, options: Given) -> None:
     for scalar in SCALARS:
         text = options.get(keyword(scalar.flag))
         if text is not None:
-            _at(spec, scalar.path[:-1])[scalar.path[-1]] = _read(scalar.flag, scalar.parse, text)
+            _ensure_path(spec, scalar.path[:-1])[scalar.path[-1]] = _read(
+                scalar.flag, scalar.parse, text
+            )
     for section in absent:
         if spec.get(section):  # without this number it would be all at once
             spec[section].setdefault("Parallelism", 1)
@@ -122,7 +124,7 @@ def _apply(spec: Json, options: Given) -> None:
     for flag, path, _ in SWITCHES:
         switch = options.get(keyword(flag))
         if switch is not None:
-            _at(spec, path[:-1])[path[-1]] = switch
+            _ensure_path(spec, path[:-1])[path[-1]] = switch
     _apply_labels(spec, options)
     for name in options.get("env_file") or ():
         _add(spec, MANY[0], _env_file(name))
@@ -130,11 +132,11 @@ def _apply(spec: Json, options: Given) -> None:
         for suffix in ("", "-add"):
             _add(spec, list_flag, options.get(keyword(list_flag.flag + suffix)) or ())
     if options.get("no_healthcheck"):
-        _no_healthcheck(spec, options)
+        _disable_healthcheck(spec, options)
     if options.get("replicas") is not None:
         _replicas(spec, options["replicas"])
     if options.get("max_concurrent") is not None:
-        _at_a_time(spec, options["max_concurrent"])
+        _set_max_concurrent(spec, options["max_concurrent"])
 
 
 def _apply_labels(spec: Json, options: Given) -> None:
@@ -145,15 +147,15 @@ def _apply_labels(spec: Json, options: Given) -> None:
             continue
         text = ",".join(value) if isinstance(value, tuple) else "true" if value else ""
         for path in (("Labels",), (*CONTAINER, "Labels")):  # it may be given on either
-            _at(spec, path).pop(label, None)
+            _ensure_path(spec, path).pop(label, None)
         if text:
-            _at(spec, (*CONTAINER, "Labels"))[label] = text
+            _ensure_path(spec, (*CONTAINER, "Labels"))[label] = text
 
 
-def _no_healthcheck(spec: Json, options: Given) -> None:
+def _disable_healthcheck(spec: Json, options: Given) -> None:
     if any(value for key, value in options.items() if key.startswith("f_health_")):
         raise BadValue("--no-healthcheck and --health-… cannot be used together")
-    _at(spec, CONTAINER)["Healthcheck"] = {"Test": ["NONE"]}
+    _ensure_path(spec, CONTAINER)["Healthcheck"] = {"Test": ["NONE"]}
 
 
 def _replicas(spec: Json, text: str) -> None:
@@ -170,7 +172,7 @@ def _replicas(spec: Json, text: str) -> None:
     spec["Mode"] = {"Replicated": {"Replicas": number}}
 
 
-def _at_a_time(spec: Json, text: str) -> None:
+def _set_max_concurrent(spec: Json, text: str) -> None:
     job = spec["Mode"].get("ReplicatedJob")
     if job is None:
         raise BadValue(
@@ -180,7 +182,7 @@ def _at_a_time(spec: Json, text: str) -> None:
     job["MaxConcurrent"] = _read("--max-concurrent", quantities.count, text)
 
 
-def _at(spec: Json, path: Sequence[str]) -> Json:
+def _ensure_path(spec: Json, path: Sequence[str]) -> Json:
     """The object at a path, made where it is missing."""
     for key in path:
         if spec.get(key) is None:
@@ -203,7 +205,7 @@ def _add(spec: Json, list_flag: Many, texts: Sequence[str]) -> None:
     parsed = [_read(list_flag.flag, list_flag.parse, text) for text in texts]
     # A text may stand for several items: a range of ports.
     items = [item for entry in parsed for item in (entry if isinstance(entry, list) else [entry])]
-    parent = _at(spec, list_flag.path[:-1])
+    parent = _ensure_path(spec, list_flag.path[:-1])
     if list_flag.is_map:
         parent[list_flag.path[-1]] = (parent.get(list_flag.path[-1]) or {}) | dict(items)
         return
@@ -215,7 +217,7 @@ def _add(spec: Json, list_flag: Many, texts: Sequence[str]) -> None:
 def _remove(spec: Json, list_flag: Many, texts: Sequence[str]) -> None:
     if not texts:
         return
-    parent = _at(spec, list_flag.path[:-1])
+    parent = _ensure_path(spec, list_flag.path[:-1])
     removed = {_read(f"{list_flag.flag}-rm", list_flag.rm, text) for text in texts}
     before: Json = parent.get(list_flag.path[-1]) or {}
     if list_flag.is_map:

@@ -209,7 +209,7 @@ _KINDS: Final = {
 _SAME_ON_UPDATE: Final = ("--cap-add", "--cap-drop", "--log-opt")
 
 #: Docker's short names.
-_SHORT: Final = {"--user": "-u", "--workdir": "-w", "--tty": "-t"}
+_SHORT_FLAGS: Final = {"--user": "-u", "--workdir": "-w", "--tty": "-t"}
 
 
 def keyword(flag: str) -> str:
@@ -218,7 +218,7 @@ def keyword(flag: str) -> str:
 
 
 def _short(flag: str) -> list[str]:
-    return [_SHORT[flag]] if flag in _SHORT else []
+    return [_SHORT_FLAGS[flag]] if flag in _SHORT_FLAGS else []
 
 
 def _scalar_options() -> list[click.Option]:
@@ -282,7 +282,7 @@ def _common_options() -> list[click.Option]:
     ]
 
 
-def _many(list_flag: Many, suffix: str = "", help_: str = "") -> click.Option:
+def _list_option(list_flag: Many, suffix: str = "", help_: str = "") -> click.Option:
     names = [list_flag.flag + suffix, keyword(list_flag.flag + suffix)]
     if list_flag.short and not suffix:
         names.insert(0, list_flag.short)
@@ -303,7 +303,7 @@ def create_params() -> list[click.Parameter]:
             help="replicated: a number of tasks; global: one on each node; jobs run to completion.",
         ),
         *_scalar_options(),
-        *(_many(m) for m in MANY),
+        *(_list_option(m) for m in MANY),
         click.Argument(["image"]),
         click.Argument(["args"], nargs=-1, type=click.UNPROCESSED),
     ]  # fmt: skip
@@ -320,10 +320,10 @@ def update_params() -> list[click.Parameter]:
     ]
     for list_flag in MANY:
         if list_flag.flag in _SAME_ON_UPDATE:
-            options.append(_many(list_flag))
+            options.append(_list_option(list_flag))
         else:
             options += [
-                _many(list_flag, "-add"),
-                _many(list_flag, "-rm", f"Remove a value of {list_flag.flag}."),
+                _list_option(list_flag, "-add"),
+                _list_option(list_flag, "-rm", f"Remove a value of {list_flag.flag}."),
             ]
     return [*options, click.Argument(["service"], type=SERVICE)]

@@ -34,7 +34,7 @@ _ALL: Final = "all"
 _LATEST: Final = 3
 
 #: In the place of fields that are too large, or too long ago.
-_NOT_KEPT: Final = "the changed fields are not stored"
+_NOT_STORED: Final = "the changed fields are not stored"
 
 
 @click.command(
@@ -74,7 +74,7 @@ def history(app: App, service: str | None, diff: str | None, style: str) -> None
     elif diff is None:
         show(app, COLUMNS, [_row(entry) for entry in revisions], style=style)
     else:
-        _show_whole(app, revisions)
+        _show_details(app, revisions)
 
 
 def _path(service: str) -> str:
@@ -85,7 +85,10 @@ def latest(app: App, service: str) -> list[str]:
     """The last changes of a service, a line each; none from a daemon that keeps none."""
     revisions = (app.client.find(_path(service)) or [])[:_LATEST]
     return [
-        plain(f"{ago.age(revision['At'])} by {_who(revision['Author'])}: {_words(revision)}")
+        plain(
+            f"{ago.age(revision['At'])} by {_format_author(revision['Author'])}: "
+            f"{_summarize(revision)}"
+        )
         for revision in revisions
     ]
 
@@ -94,14 +97,14 @@ def _row(change: Json) -> Row:
     return {
         "Version": str(change["Version"]["Index"]),
         "When": ago.age(change["At"]),
-        "Who": _who(change["Author"]),
+        "Who": _format_author(change["Author"]),
         "From": _place(change["Author"]),
         "With": _program(change["Author"]),
-        "Change": _words(change),
+        "Change": _summarize(change),
     }
 
 
-def _who(author: Json) -> str:
+def _format_author(author: Json) -> str:
     """``root (ann)``: ann, by sudo."""
     if author is None:
         return "the cluster"
@@ -127,23 +130,23 @@ def _fields(change: Json) -> list[Difference]:
     ]
 
 
-def _words(change: Json) -> str:
+def _summarize(change: Json) -> str:
     if change["Action"] == "create":
         return "created"
-    summary = _NOT_KEPT if change["Differences"] is None else in_words(_fields(change))
+    summary = _NOT_STORED if change["Differences"] is None else in_words(_fields(change))
     return f"rolled back: {summary}" if change["Action"] == "rollback" else summary
 
 
-def _show_whole(app: App, changes: Sequence[Json]) -> None:
+def _show_details(app: App, changes: Sequence[Json]) -> None:
     """Each change with its fields, under a line that says whose it is."""
     for change in changes:
         author = change["Author"]
-        parts = {"by": _who(author), "from": _place(author), "with": _program(author)}
+        parts = {"by": _format_author(author), "from": _place(author), "with": _program(author)}
         heading = " ".join(f"{word} {text}" for word, text in parts.items() if text)
         app.out(plain(f"version {change['Version']['Index']}, {ago.age(change['At'])}, {heading}"))
         if change["Reason"]:
             app.out(plain(f"  {change['Reason']}"))
         if change["Differences"] is None:
-            app.out(f"  {_NOT_KEPT}")
+            app.out(f"  {_NOT_STORED}")
         else:
             show_fields(app, _fields(change))

@@ -33,7 +33,7 @@ CERT_EXPIRY: Final = click.option(
 
 def nanos(flag: str, text: str) -> int:
     """The value of an option that is a length of time."""
-    return _valued(flag, text, quantities.duration)
+    return _parse_flag(flag, text, quantities.duration)
 
 
 def seconds(timeout: str) -> float | None:
@@ -41,7 +41,7 @@ def seconds(timeout: str) -> float | None:
     return nanos("--timeout", timeout) / 1e9 if timeout else None
 
 
-def _valued(flag: str, text: str, parse: Callable[[str], int]) -> int:
+def _parse_flag(flag: str, text: str, parse: Callable[[str], int]) -> int:
     try:
         return parse(text)
     except ValueError as exc:
@@ -88,7 +88,7 @@ def update(
         raise Usage("nothing to change", advice="give at least one option; --help lists them")
     swarm = app.client.get("/swarm")
     spec = swarm["Spec"]
-    _keep_history(spec, task_history_limit)
+    _set_history_limit(spec, task_history_limit)
     if allow_privileged is not None:
         word = "true" if allow_privileged else "false"
         spec["Labels"] = (spec.get("Labels") or {}) | {host_access.ALLOWED: word}
@@ -116,7 +116,7 @@ def _warn_of_times(app: App, spec: Json) -> None:
 def first_spec(history: int | None, **options: str | None) -> Json:
     """The settings of a new cluster."""
     spec: Json = {}
-    _keep_history(spec, history)
+    _set_history_limit(spec, history)
     for key, value in _times(options).items():
         _set(spec, key, value)
     return spec
@@ -130,7 +130,7 @@ def _times(options: Mapping[str, str | None]) -> dict[str, int]:
     }
 
 
-def _keep_history(spec: Json, limit: int | None) -> None:
+def _set_history_limit(spec: Json, limit: int | None) -> None:
     if limit is not None:
         spec.setdefault("Orchestration", {})["TaskHistoryRetentionLimit"] = limit
 

@@ -46,13 +46,13 @@ complete -o nosort -F %(complete_func)s %(prog_name)s
         line = os.environ["COMP_LINE"]
         words = split_arg_string(line)[1:]
         in_word = bool(words) and not line[-1:].isspace()
-        self._cut = words[-1] if in_word else ""
+        self._partial_word = words[-1] if in_word else ""
         return (words[:-1], words[-1]) if in_word else (words, "")
 
     def format_completion(self, item: CompletionItem[Any]) -> str:
         """Leave out what bash takes for a word of its own."""
         breaks = [c for c in "=:" if c in os.environ.get("COMP_WORDBREAKS", "=:")]
-        prefix_length = max(self._cut.rfind(c) for c in breaks) + 1 if breaks else 0
+        prefix_length = max(self._partial_word.rfind(c) for c in breaks) + 1 if breaks else 0
         return f"{item.type},{item.value[prefix_length:]}"
 
 

@@ -104,7 +104,7 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
             if stack_sharing.remove(app.client, f"/services/{segment(service['ID'])}"):
                 app.note(f"Removing service {service['Spec']['Name']}")
         if how["wait"] or how["volumes"]:
-            _wait_gone(app, [str(s["ID"]) for s in stack_services], name, limit)
+            _wait_for_removal(app, [str(s["ID"]) for s in stack_services], name, limit)
         stack_files.remove(app, files)
         stack_networks.remove(app, nets)
         if how["volumes"]:
@@ -114,7 +114,7 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
     each(app, stack, remove_stack)
 
 
-def _wait_gone(app: App, ids: list[str], name: str, limit: float | None) -> None:
+def _wait_for_removal(app: App, ids: list[str], name: str, limit: float | None) -> None:
     """Wait until every task of removed services has ended or is forgotten.
 
     Nobody knows when those on a node that is down will.

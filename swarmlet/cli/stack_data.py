@@ -50,7 +50,7 @@ def contents(
 def wanted(files: Sequence[StackFile], data: Sequence[bytes]) -> list[Wanted]:
     """What a stack wants of the cluster."""
     return [
-        _wanted(file, payload) if file.origin else Wanted(file.kind, file.name, file.name)
+        _desired_object(file, payload) if file.origin else Wanted(file.kind, file.name, file.name)
         for file, payload in zip(files, data, strict=True)
     ]
 
@@ -66,7 +66,7 @@ def _data(origin: Origin, variables: Mapping[str, str]) -> bytes:
     return os.fsencode(variables[origin.text])  # the environment's own bytes
 
 
-def _wanted(file: StackFile, data: bytes) -> Wanted:
+def _desired_object(file: StackFile, data: bytes) -> Wanted:
     name, labels = file.name, dict(file.labels)
     if not file.fixed:
         name = f"{name}.{digest(file, data)}"

@@ -76,7 +76,7 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     stack = loaded.stack
     existing = {s["Spec"]["Name"]: s for s in of_stack(app, name)}
     ports = stack_ports.givers(app, stack.services, existing, prune=how["prune"])
-    specs = permitted(app, _prepared(app, loaded, name, dry=dry))
+    specs = permitted(app, _prepare_specs(app, loaded, name, dry=dry))
     desired = stack_rollout.wishes(app, specs, existing, when=how["when"], auth=how["auth"])
     obsolete = {
         service_name: existing[service_name]
@@ -115,7 +115,7 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
         app.note(line)
 
 
-def _prepared(app: App, loaded: Read, name: str, *, dry: bool) -> list[Json]:
+def _prepare_specs(app: App, loaded: Read, name: str, *, dry: bool) -> list[Json]:
     """The specs of a stack's services, having made what they need, unless it is a ``dry`` run."""
     stack = loaded.stack
     desired = stack_data.wanted(stack.files, loaded.data)

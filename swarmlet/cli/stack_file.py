@@ -62,7 +62,7 @@ def read(
         raise BadValue(f"the name of the stack: {exc}") from exc
     with explained(app, after=after):
         project = load_project(
-            [*chain.from_iterable(map(_listed, sources.files))],
+            [*chain.from_iterable(map(_split_file_list, sources.files))],
             os.environ,
             name=name if has_name else "",
             env_files=sources.env_files,
@@ -84,7 +84,7 @@ def read(
     return Read(stack, project.root, data)
 
 
-def _listed(files: str) -> list[str]:
+def _split_file_list(files: str) -> list[str]:
     """``a.yml,b.yml`` are two files for Docker's client, unless there is such a file."""
     parts = [file for file in files.split(",") if file]
     return [files] if not parts or Path(files).exists() else parts
@@ -97,13 +97,13 @@ def explained(app: App, *, after: str) -> Generator[None]:
         yield
     except StackError as error:
         for problem in error.problems:
-            click.echo(_painted(app, problem.render()), err=True, color=True)
+            click.echo(_highlight(app, problem.render()), err=True, color=True)
         raise Unfit(
             f"{error.message}, {after}", advice="correct the file; the lines above say where"
         ) from error
 
 
-def _painted(app: App, text: str) -> str:
+def _highlight(app: App, text: str) -> str:
     head, newline, rest = text.partition("\n")
     return app.paint(head, "red", err=True) + newline + rest
 

@@ -43,21 +43,21 @@ def make(app: App, objects: Sequence[Wanted], *, dry: bool = False) -> dict[tupl
     A ``dry`` run only says what it would make.
     """
     return {
-        (desired.kind, desired.called): desired.reference(_made(app, desired, dry=dry))
+        (desired.kind, desired.called): desired.reference(_ensure_file(app, desired, dry=dry))
         for desired in objects
         if desired.body is not None
     }
 
 
-def _made(app: App, desired: Wanted, *, dry: bool) -> Json:
+def _ensure_file(app: App, desired: Wanted, *, dry: bool) -> Json:
     """Its identifier."""
     path = desired.kind.path
-    existing = _named(app, desired)
+    existing = _find_file(app, desired)
     if existing is None and dry:
         app.out(f"{desired.kind.noun} {desired.name}  would be created")
         return ""
     if existing is None:
-        lookup = partial(_named, app, desired)
+        lookup = partial(_find_file, app, desired)
         created, existing = stack_sharing.create(app.client, f"{path}/create", desired.body, lookup)
         if created is not None:
             app.note(f"{desired.kind.noun} {desired.name}  created")
@@ -75,7 +75,7 @@ def _made(app: App, desired: Wanted, *, dry: bool) -> Json:
     return existing["ID"]
 
 
-def _named(app: App, desired: Wanted) -> Json:
+def _find_file(app: App, desired: Wanted) -> Json:
     """The one that has its name already, or None."""
     candidates = app.client.get(desired.kind.path, filters(name=[desired.name]))
     return next(

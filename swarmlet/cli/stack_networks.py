@@ -59,7 +59,7 @@ def make(app: App, name: str, networks: Sequence[Wanted], *, dry: bool = False) 
             app.out(f"network {desired.name}  would be created")
             continue
         if actual is None:
-            lookup = partial(_named, app, name, desired.name)
+            lookup = partial(_find_network, app, name, desired.name)
             created, actual = stack_sharing.create(
                 app.client, "/networks/create", desired.body, lookup
             )
@@ -69,7 +69,7 @@ def make(app: App, name: str, networks: Sequence[Wanted], *, dry: bool = False) 
                 app.note(f"network {desired.name}  created")
                 ids[desired.name] = str(created["Id"])
                 continue
-        if _differs(desired.body, actual):
+        if _network_differs(desired.body, actual):
             app.warn(
                 f"network {desired.name} keeps its settings, which differ from the file: networks "
                 "cannot be changed; to create it again, remove the stack first"
@@ -78,12 +78,12 @@ def make(app: App, name: str, networks: Sequence[Wanted], *, dry: bool = False) 
     return ids
 
 
-def _named(app: App, stack: str, name: str) -> Json:
+def _find_network(app: App, stack: str, name: str) -> Json:
     """The stack's network of that name, or None."""
     return next((network for network in of_stack(app, stack) if network["Name"] == name), None)
 
 
-def _differs(body: Json, actual: Json) -> bool:
+def _network_differs(body: Json, actual: Json) -> bool:
     if any(body.get(key, empty) != (actual.get(key) or empty) for key, empty in _FIXED):
         return True
     desired_ipam = ((body.get("IPAM") or {}).get("Config") or [{}])[0]

@@ -20,16 +20,18 @@ def givers(
 
     ``existing`` are the services of the stack by name. Raises Unfit for a port that stays taken.
     """
-    desired = {spec["Name"]: dict(_published(spec.get("EndpointSpec"))) for spec in specs}
+    desired = {spec["Name"]: dict(_published_ports(spec.get("EndpointSpec"))) for spec in specs}
     current = {
-        name: dict(_published(service["Spec"].get("EndpointSpec")))
+        name: dict(_published_ports(service["Spec"].get("EndpointSpec")))
         for name, service in existing.items()
     }
     if all(ports.items() <= current.get(name, {}).items() for name, ports in desired.items()):
         return {}  # as every time but the first
     owners: dict[Port, list[tuple[str, str]]] = {}
     for other in services.fetch(app):
-        for port, mode in _published(other.get("Endpoint") or other["Spec"].get("EndpointSpec")):
+        for port, mode in _published_ports(
+            other.get("Endpoint") or other["Spec"].get("EndpointSpec")
+        ):
             owners.setdefault(port, []).append((other["Spec"]["Name"], mode))
     previous_owners: dict[str, list[str]] = {}
     conflicts = []
@@ -70,7 +72,7 @@ def doors(deployed: Sequence[Json]) -> Iterator[str]:
             yield f"{service['Spec']['Name']} answers on {port_list} of every node"
 
 
-def _published(endpoint: Json) -> Iterator[tuple[Port, str]]:
+def _published_ports(endpoint: Json) -> Iterator[tuple[Port, str]]:
     """Each published port, and its mode."""
     for port in (endpoint or {}).get("Ports") or ():
         if number := port.get("PublishedPort"):

@@ -17,7 +17,7 @@ def permitted(app: App, specs: Sequence[Json]) -> list[Json]:
     well without. What a service's own labels ask for is meant for swarmlet, and refused there.
     """
     powers = {spec["Name"]: _powers(spec) for spec in specs}
-    if not any(powers.values()) or _allowed(app):
+    if not any(powers.values()) or _allows_privileges(app):
         return list(specs)
     permitted_specs = copy.deepcopy(list(specs))
     for spec in permitted_specs:
@@ -36,5 +36,5 @@ def _powers(spec: Json) -> list[str]:
     return host_access.read(spec["TaskTemplate"]["ContainerSpec"]["Labels"]).powers
 
 
-def _allowed(app: App) -> bool:
+def _allows_privileges(app: App) -> bool:
     return host_access.allowed(app.client.get("/swarm")["Spec"].get("Labels") or {})

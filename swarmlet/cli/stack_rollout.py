@@ -131,8 +131,8 @@ class Rollout:
     ) -> None:
         self._app = app
         self._stack = stack
-        self._wanted = changes
-        self._after = after
+        self._changes = changes
+        self._dependencies = after
         self._ends = None if limit is None else app.monotonic() + limit
         self.unchanged: set[str] = set()
 
@@ -147,17 +147,17 @@ class Rollout:
         Those that others depend on are waited for; when one fails, the others stay as they were.
         """
         ids: dict[str, str] = {}
-        for wave in waves([*self._wanted], self._after):
+        for wave in waves([*self._changes], self._dependencies):
             ids |= {name: self._apply(name) for name in wave}
             for name in wave:
                 self._await(name, ids[name])
-        return [ids[name] for name in self._wanted]
+        return [ids[name] for name in self._changes]
 
     def _await(self, name: str, ident: str) -> None:
         """Wait for a service as long as others need it."""
         needs = [
             dependency
-            for waits in self._after.values()
+            for waits in self._dependencies.values()
             for dependency in waits
             if dependency.service == name
         ]
@@ -180,7 +180,9 @@ class Rollout:
             )
         except DidNotConverge as error:
             waiting = sorted(
-                other for other, waits in self._after.items() if name in {w.service for w in waits}
+                other
+                for other, waits in self._dependencies.items()
+                if name in {w.service for w in waits}
             )
             if any(dependency.required for dependency in needs):
                 effect = "depends on it and was" if len(waiting) == 1 else "depend on it and were"
@@ -191,7 +193,7 @@ class Rollout:
                 ) from error
             self._app.warn(f"{error.message}; started without it: {', '.join(waiting)}")
 
-    def _named(self, name: str) -> Json:
+    def _find_service(self, name: str) -> Json:
         """The stack's service of that name, or None."""
         stack_services = of_stack(self._app, self._stack)
         return next(
@@ -200,10 +202,10 @@ class Rollout:
 
     def _apply(self, name: str) -> str:
         """Create or update one service; returns its identifier."""
-        app, change = self._app, self._wanted[name]
+        app, change = self._app, self._changes[name]
         if change.found is None:
             pinning.put(change.spec, change.answer)
-            lookup = partial(self._named, name)
+            lookup = partial(self._find_service, name)
             created, existing = stack_sharing.create(
                 app.client, "/services/create", change.spec, lookup, change.headers
             )

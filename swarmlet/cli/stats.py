@@ -25,7 +25,7 @@ COLUMNS: Final = (
 )
 
 #: To the first cell, and empty from there on.
-_ANEW: Final = b"\x1b[H\x1b[J"
+_CLEAR_SCREEN: Final = b"\x1b[H\x1b[J"
 
 #: Lines of a terminal that are not for tasks: the titles, the count of the rest, the cursor's.
 _OTHER_LINES: Final = 3
@@ -53,7 +53,7 @@ def stats(app: App, names: tuple[str, ...], style: str, *, no_stream: bool, no_t
         redraw = app.terminal() and not no_stream and (style or app.style) in {"", "table"}
         max_rows = shutil.get_terminal_size().lines - _OTHER_LINES if redraw else len(rows)
         if redraw:
-            app.pour(_ANEW)
+            app.pour(_CLEAR_SCREEN)
         show(app, COLUMNS, rows[:max_rows], style=style, no_trunc=no_trunc)
         if len(rows) > max_rows:
             app.note(f"… and {len(rows) - max_rows} more")
@@ -74,7 +74,7 @@ class Known:
 
     def __init__(self) -> None:
         self._tables: dict[str, dict[str, Json]] = {"nodes": {}, "services": {}, "tasks": {}}
-        self._used: Mapping[str, Sequence[int]] = {}
+        self._usage: Mapping[str, Sequence[int]] = {}
 
     def take(self, board: Json) -> None:
         """Add a line."""
@@ -85,24 +85,24 @@ class Known:
             for ident in board.get("gone", {}).get(name, ()):
                 table.pop(ident, None)
         if samples := board.get("samples"):
-            self._used = samples[-1].get("tasks", {})
+            self._usage = samples[-1].get("tasks", {})
 
     def rows(self, names: Sequence[str]) -> list[Row]:
         """Tasks that run, of these names or all; who works most comes first. Raises Absent."""
         tasks = [(task, self._name(task)) for task in self._tables["tasks"].values()]
         for name in names:
-            if not any(self._is_meant(task, task_name, name) for task, task_name in tasks):
+            if not any(self._matches_name(task, task_name, name) for task, task_name in tasks):
                 raise Absent(f"{name} has no tasks", advice="swarmlet service ls lists services")
         visible = [
             (task, task_name)
             for task, task_name in tasks
             if task["state"] == "running"
-            and (not names or any(self._is_meant(task, task_name, name) for name in names))
+            and (not names or any(self._matches_name(task, task_name, name) for name in names))
         ]
-        visible.sort(key=lambda pair: (-self._used.get(pair[0]["id"], (0,))[0], pair[1]))
+        visible.sort(key=lambda pair: (-self._usage.get(pair[0]["id"], (0,))[0], pair[1]))
         return [self._row(task, task_name) for task, task_name in visible]
 
-    def _is_meant(self, task: Json, task_name: str, name: str) -> bool:
+    def _matches_name(self, task: Json, task_name: str, name: str) -> bool:
         service = self._tables["services"].get(task["service"], {})
         return name in {task_name, task["id"], task["service"], service.get("name")}
 
@@ -116,7 +116,7 @@ class Known:
 
     def _row(self, task: Json, task_name: str) -> Row:
         row = {"ID": task["id"], "Name": task_name, "Node": self._node(task)}
-        usage = self._used.get(task["id"])
+        usage = self._usage.get(task["id"])
         if usage is None:  # its node does not answer, or has not looked yet
             return row | dict.fromkeys(("CPUPerc", "MemUsage", "NetIO", "BlockIO"), "-")
         cpu, memory, received, sent, read, written = usage

@@ -83,7 +83,7 @@ class _Collector:
     def __init__(self, app: App, log: str | None) -> None:
         self._app = app
         self._log = log
-        self._missing: list[str] = []
+        self._missing_parts: list[str] = []
         self._cleaner = redaction.Cleaner(())
 
     def collect(self) -> tuple[dict[str, str], list[str]]:
@@ -112,13 +112,13 @@ class _Collector:
             "log.txt": self._log_end,
         }
         files = {name: self._try(name, make) for name, make in parts.items()}
-        return {name: text for name, text in files.items() if text}, self._missing
+        return {name: text for name, text in files.items() if text}, self._missing_parts
 
     def _try(self, part: str, make: Callable[[], Json]) -> Json:
         try:
             return make()
         except Exception as exc:  # noqa: BLE001 - a daemon that talks nonsense is what it is for
-            self._missing.append(self._cleaner.text(f"{part}: {str(exc) or repr(exc)}"))
+            self._missing_parts.append(self._cleaner.text(f"{part}: {str(exc) or repr(exc)}"))
             return None
 
     def _services(self) -> Json:

@@ -38,8 +38,8 @@ _KINDS: Final = (
     Column("BUILD CACHE", "BuildCache"),
 )
 _UNUSED: Final = (_NODE, *_KINDS, Column("IN ALL", "Size"))
-_USED: Final = (*_UNUSED, Column("UNUSED", "Unused"))
-_GONE: Final = (
+_USAGE_COLUMNS: Final = (*_UNUSED, Column("UNUSED", "Unused"))
+_RECLAIMED_COLUMNS: Final = (
     _NODE,
     Column("CONTAINERS", "Containers"),
     Column("NETWORKS", "Networks"),
@@ -67,7 +67,7 @@ def df(app: App, style: str) -> None:
 
     A worker shows only its own disk.
     """
-    by_node, missing = _ask(app, _disk, "measured")
+    by_node, missing = _query_nodes(app, _disk, "measured")
     live, options = _live(app), Wish(every=True, volumes=True, keep=_images(app))
     usage = {name: disks.used(disk) for name, disk in by_node.items()}
     free = {name: disks.unused(disk, live, options) for name, disk in by_node.items()}
@@ -77,7 +77,7 @@ def df(app: App, style: str) -> None:
     if len(rows) > 1 and (style or app.style or "table") == "table":
         size = disks.total(free.values()).size
         rows.append(_row("all", disks.total(usage.values())) | {"Unused": amount(size)})
-    show(app, _USED, rows, style=style)
+    show(app, _USAGE_COLUMNS, rows, style=style)
     _name_missing(app, missing)
 
 
@@ -100,7 +100,9 @@ def prune(app: App, style: str, *, every: bool, volumes: bool, yes: bool) -> Non
     options = Wish(every=every, volumes=volumes, keep=_images(app) if every else frozenset())
     if not yes:
         _preview(app, options)
-    reclaimed, missing = _ask(app, lambda client, prefix: _prune(client, prefix, options), "pruned")
+    reclaimed, missing = _query_nodes(
+        app, lambda client, prefix: _prune(client, prefix, options), "pruned"
+    )
     rows = [
         {
             "Node": name,
@@ -112,13 +114,13 @@ def prune(app: App, style: str, *, every: bool, volumes: bool, yes: bool) -> Non
         }
         for name, usage in reclaimed.items()
     ]
-    show(app, _GONE, rows, style=style)
+    show(app, _RECLAIMED_COLUMNS, rows, style=style)
     _name_missing(app, missing)
 
 
 def _preview(app: App, options: Wish) -> None:
     """Show what would go, and ask. Raises Refused."""
-    by_node, missing = _ask(app, _disk, "measured")
+    by_node, missing = _query_nodes(app, _disk, "measured")
     live = _live(app)
     usages = {name: disks.unused(disk, live, options) for name, disk in by_node.items()}
     rows = [_row(name, usage) for name, usage in usages.items()]
@@ -133,7 +135,7 @@ def _preview(app: App, options: Wish) -> None:
 # --- asking --------------------------------------------------------------------------------------
 
 
-def _ask(
+def _query_nodes(
     app: App, ask: Callable[[Client, str], T], done: str
 ) -> tuple[dict[str, T], dict[str, Silent]]:
     """What each node answers, by name, and why others do not; ``ask`` gets the way to the node."""
@@ -169,13 +171,13 @@ def _disk(client: Client, prefix: str) -> Json:
     return client.get(f"{prefix}/system/df")
 
 
-def _manages(app: App) -> bool:
+def _is_manager(app: App) -> bool:
     return bool((app.client.get("/info").get("Swarm") or {}).get("ControlAvailable"))
 
 
 def _images(app: App) -> frozenset[str]:
     """The names of all images that services have, or go back to; engines know them by these."""
-    if not _manages(app):
+    if not _is_manager(app):
         return frozenset()
     images = set[str]()
     for service in app.client.get("/services") or ():
@@ -190,7 +192,7 @@ def _images(app: App) -> frozenset[str]:
 
 def _live(app: App) -> frozenset[str]:
     """Tasks whose containers may be started again; workers know none, and prune all the same."""
-    if not _manages(app):
+    if not _is_manager(app):
         return frozenset()
     tasks = app.client.get("/tasks") or ()
     return frozenset(str(task["ID"]) for task in tasks if task["Status"]["State"] not in _ENDED)

@@ -74,7 +74,7 @@ def show(
         for line in render(columns, rows, width=width, color=app.colorful()):
             app.out(line)
     else:
-        _templated(app, columns, rows, style)
+        _render_template(app, columns, rows, style)
 
 
 def render(
@@ -109,12 +109,12 @@ def _line(
         if available <= 0:
             break
         visible = text if len(text) <= available else text[: available - 1] + "…"
-        parts.append(_painted(visible, color=color) + " " * (width - len(visible)))
+        parts.append(_colorize(visible, color=color) + " " * (width - len(visible)))
         offset += width + GAP
     return (" " * GAP).join(parts).rstrip()
 
 
-def _painted(text: str, *, color: bool) -> str:
+def _colorize(text: str, *, color: bool) -> str:
     colour = COLOURS.get(text.split(" ", 1)[0].lower(), "") if color else ""
     if not colour:
         return text
@@ -123,7 +123,7 @@ def _painted(text: str, *, color: bool) -> str:
     return click.style(text, fg=colour)
 
 
-def _templated(app: App, columns: Sequence[Column], rows: Sequence[Row], style: str) -> None:
+def _render_template(app: App, columns: Sequence[Column], rows: Sequence[Row], style: str) -> None:
     r"""``{{.Name}}\t{{.Image}}`` a row; with ``table`` before it, aligned and with titles."""
     aligned = style.startswith("table ")
     compiled = template.parse(style.removeprefix("table ") if aligned else style)

@@ -42,7 +42,7 @@ class Names:
 
     def __init__(self, app: App, *, resolve: bool = True) -> None:
         services, nodes = (
-            _safely(app, path) if resolve else () for path in ("/services", "/nodes")
+            _list_or_empty(app, path) if resolve else () for path in ("/services", "/nodes")
         )
         self.services = {s["ID"]: str(s["Spec"]["Name"]) for s in services}
         self.nodes = {n["ID"]: _hostname(n) for n in nodes}
@@ -59,7 +59,7 @@ class Names:
         return self.nodes.get(node_id, node_id)
 
 
-def _safely(app: App, path: str) -> Sequence[Json]:
+def _list_or_empty(app: App, path: str) -> Sequence[Json]:
     """Objects that only lend their names: a list without them is better than none."""
     try:
         return list(app.client.get(path) or ())
@@ -156,14 +156,14 @@ def print_tasks(
     """Print tasks as a list command prints them."""
     names = Names(app, resolve=not no_resolve)
     if no_trunc and not quiet:
-        tasks = _with_lacking(app, _with_last_words(app, tasks, names))
+        tasks = _with_shortages(app, _with_log_tails(app, tasks, names))
     cells = rows(tasks, names, no_trunc=no_trunc)
     ids = [row["ID"] for row in cells] if quiet or app.quiet else None
     columns = COLUMNS if any(row["Ports"] for row in cells) else COLUMNS[:-1]
     show(app, columns, cells, style=style, ids=ids, no_trunc=no_trunc)
 
 
-def _with_last_words(app: App, tasks: Sequence[Json], names: Names) -> list[Json]:
+def _with_log_tails(app: App, tasks: Sequence[Json], names: Names) -> list[Json]:
     """The tasks; the last ones that failed say how their logs end."""
     from swarmlet.cli.logs import last_lines  # it costs, and is rarely needed
 
@@ -179,7 +179,7 @@ def _with_last_words(app: App, tasks: Sequence[Json], names: Names) -> list[Json
     return annotated
 
 
-def _with_lacking(app: App, tasks: Sequence[Json]) -> list[Json]:
+def _with_shortages(app: App, tasks: Sequence[Json]) -> list[Json]:
     """The tasks; those without a node name the constraint or the resource that no node has."""
     pending = {t["ServiceID"] for t in tasks if error_of(t) and t["Status"]["State"] == "pending"}
     errors: dict[str, str] = {}

@@ -59,7 +59,7 @@ def parse(source: str) -> Template:
         position = match.end()
     rest = source[position:]
     if not parts or "{{" in rest:
-        raise _bad(source, "it has no {{.Field}}" if not parts else "a {{ is not closed")
+        raise _format_error(source, "it has no {{.Field}}" if not parts else "a {{ is not closed")
     return Template([*parts, rest])
 
 
@@ -79,11 +79,13 @@ def _step(source: str, *, first: bool) -> Step:
     if first and len(tokens) == 1 and _FIELD.fullmatch(tokens[0]):
         return _field(tokens[0])
     if not tokens or tokens[0] not in _FUNCTIONS:
-        raise _bad(source, f"it supports fields such as .Name, and {', '.join(_FUNCTIONS)}")
+        raise _format_error(
+            source, f"it supports fields such as .Name, and {', '.join(_FUNCTIONS)}"
+        )
     name, *rest = tokens
     if first:
         if not rest or not _FIELD.fullmatch(rest[0]):
-            raise _bad(source, f"{name} needs a field such as .Name")
+            raise _format_error(source, f"{name} needs a field such as .Name")
         field, call = _field(rest[0]), _function(name, rest[1:], source)
         return lambda data: call(field(data))
     return _function(name, rest, source)
@@ -95,10 +97,10 @@ def _field(path: str) -> Step:
     def get(data: Json) -> Json:
         for key in keys:
             if not isinstance(data, Mapping):
-                raise _bad(path, f"there is no field {key}")
+                raise _format_error(path, f"there is no field {key}")
             if key not in data and not isinstance(data, Titles):
                 if data and key[:1].isupper():
-                    raise _bad(path, f"the fields are {', '.join(sorted(map(str, data)))}")
+                    raise _format_error(path, f"the fields are {', '.join(sorted(map(str, data)))}")
                 return ""
             data = data[key]
         return data
@@ -119,7 +121,7 @@ def _function(name: str, args: list[str], source: str) -> Step:
         case "truncate", [length] if length.isdigit():
             return lambda v: _text(v)[: int(length)]
         case _:
-            raise _bad(source, f"{name} has wrong arguments")
+            raise _format_error(source, f"{name} has wrong arguments")
 
 
 def _text(value: Json) -> str:
@@ -130,7 +132,7 @@ def _text(value: Json) -> str:
     return json.dumps(value)
 
 
-def _bad(source: str, reason: str) -> BadValue:
+def _format_error(source: str, reason: str) -> BadValue:
     return BadValue(
         f"--format does not understand {source!r}",
         why=reason,

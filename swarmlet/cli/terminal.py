@@ -14,14 +14,14 @@ from swarmlet.client import Client
 from swarmlet.duplex import CHUNK, Duplex
 
 #: Signals that end us. The terminal is ours no more, so we must get to give it back.
-_ENDING: Final = (signal.SIGTERM, signal.SIGHUP)
+_EXIT_SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP)
 
 
 @contextmanager
 def raw(fd: int) -> Generator[None]:
     """Pass every key on, ^C too. The terminal is as it was afterwards, however this ends."""
     before = termios.tcgetattr(fd)
-    handlers = {number: signal.signal(number, _leave) for number in _ENDING}
+    handlers = {number: signal.signal(number, _leave) for number in _EXIT_SIGNALS}
     try:
         tty.setraw(fd, termios.TCSANOW)  # what was typed already is for the command
         yield

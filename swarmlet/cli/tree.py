@@ -31,24 +31,26 @@ class Branch(NamedTuple):
 _CLI: Final = "swarmlet.cli."
 
 
-def _at(module: str, help_: str) -> Entry:
+def _entry(module: str, help_: str) -> Entry:
     return Entry(_CLI + module, help_)
 
 
 CLUSTER: Final[Tree] = {
-    "init": _at("cluster:init", "Create a cluster with this node as its first manager"),
-    "join": _at("cluster:join", "Join a cluster as a worker or a manager"),
-    "leave": _at("cluster:leave", "Leave the cluster"),
-    "join-token": _at(
+    "init": _entry("cluster:init", "Create a cluster with this node as its first manager"),
+    "join": _entry("cluster:join", "Join a cluster as a worker or a manager"),
+    "leave": _entry("cluster:leave", "Leave the cluster"),
+    "join-token": _entry(
         "cluster:join_token", "Show the command for joining, or replace the join token"
     ),
-    "ca": _at("authority:ca", "Show the cluster's certificate authority, or replace it"),
-    "update": _at("settings:update", "Change settings of the cluster"),
-    "unlock": _at("unlocking:unlock", "Unlock a locked manager"),
-    "unlock-key": _at("unlocking:unlock_key", "Show the key that unlocks managers, or replace it"),
+    "ca": _entry("authority:ca", "Show the cluster's certificate authority, or replace it"),
+    "update": _entry("settings:update", "Change settings of the cluster"),
+    "unlock": _entry("unlocking:unlock", "Unlock a locked manager"),
+    "unlock-key": _entry(
+        "unlocking:unlock_key", "Show the key that unlocks managers, or replace it"
+    ),
 }
 
-_EXEC: Final = _at("exec:execute", "Run a command in a task, on any node")
+_EXEC: Final = _entry("exec:execute", "Run a command in a task, on any node")
 
 
 def _files(noun: str, help_: str) -> Branch:
@@ -58,22 +60,24 @@ def _files(noun: str, help_: str) -> Branch:
         "inspect": f"Show details of {noun}s",
         "rm": f"Remove {noun}s",
     }
-    return Branch(help_, {verb: _at(f"files:{noun}_{verb}", text) for verb, text in verbs.items()})
+    return Branch(
+        help_, {verb: _entry(f"files:{noun}_{verb}", text) for verb, text in verbs.items()}
+    )
 
 
 SYSTEM: Final[Tree] = {
-    "info": _at("settings:info", "Show the state of this node and its cluster"),
-    "df": _at("system:df", "Show the disk usage of all nodes"),
-    "prune": _at("system:prune", "Remove unused data on all nodes"),
-    "backup": _at("backups:backup", "Save the state of the cluster in a file"),
-    "restore": _at(
+    "info": _entry("settings:info", "Show the state of this node and its cluster"),
+    "df": _entry("system:df", "Show the disk usage of all nodes"),
+    "prune": _entry("system:prune", "Remove unused data on all nodes"),
+    "backup": _entry("backups:backup", "Save the state of the cluster in a file"),
+    "restore": _entry(
         "backups:restore", "Create a cluster from a backup, with this node as its manager"
     ),
-    "support-bundle": _at(
+    "support-bundle": _entry(
         "support_bundle:bundle", "Collect information for support, without secrets"
     ),
-    "version": _at("settings:version", "Show the versions of command line and daemon"),
-    "events": _at("events:events", "Show events as they happen"),
+    "version": _entry("settings:version", "Show the versions of command line and daemon"),
+    "events": _entry("events:events", "Show events as they happen"),
 }
 
 ROOT: Final[Tree] = {
@@ -81,37 +85,39 @@ ROOT: Final[Tree] = {
     "node": Branch(
         "Manage the nodes of the cluster",
         {
-            "ls": _at("node:ls", "List nodes"),
-            "ps": _at("node:ps", "List the tasks of nodes"),
-            "inspect": _at("node:inspect", "Show details of nodes"),
-            "update": _at("node_change:update", "Change a node's availability, role or labels"),
-            "promote": _at("node_change:promote", "Make nodes managers"),
-            "demote": _at("node_change:demote", "Make managers workers"),
-            "lead": _at("node_change:lead", "Make a manager the leader"),
-            "drain": _at("node_change:drain", "Move all tasks to other nodes"),
-            "activate": _at(
+            "ls": _entry("node:ls", "List nodes"),
+            "ps": _entry("node:ps", "List the tasks of nodes"),
+            "inspect": _entry("node:inspect", "Show details of nodes"),
+            "update": _entry("node_change:update", "Change a node's availability, role or labels"),
+            "promote": _entry("node_change:promote", "Make nodes managers"),
+            "demote": _entry("node_change:demote", "Make managers workers"),
+            "lead": _entry("node_change:lead", "Make a manager the leader"),
+            "drain": _entry("node_change:drain", "Move all tasks to other nodes"),
+            "activate": _entry(
                 "node_change:activate", "Let drained or paused nodes run new tasks again"
             ),
-            "rm": _at("node_change:rm", "Remove nodes that have left or are down"),
+            "rm": _entry("node_change:rm", "Remove nodes that have left or are down"),
         },
     ),
     "service": Branch(
         "Manage services",
         {
-            "ls": _at("service:ls", "List services"),
-            "ps": _at("service:ps", "List the tasks of services"),
-            "create": _at("service_change:create", "Create a service"),
-            "update": _at("service_change:update", "Change a service"),
-            "scale": _at("service_change:scale", "Set the number of replicas"),
-            "rollback": _at("service_change:rollback", "Return to an earlier version of a service"),
-            "rm": _at("service_change:rm", "Remove services and their tasks"),
-            "inspect": _at("service:inspect", "Show details of services"),
-            "logs": _at("logs:service", "Show the logs of services"),
-            "endpoints": _at(
+            "ls": _entry("service:ls", "List services"),
+            "ps": _entry("service:ps", "List the tasks of services"),
+            "create": _entry("service_change:create", "Create a service"),
+            "update": _entry("service_change:update", "Change a service"),
+            "scale": _entry("service_change:scale", "Set the number of replicas"),
+            "rollback": _entry(
+                "service_change:rollback", "Return to an earlier version of a service"
+            ),
+            "rm": _entry("service_change:rm", "Remove services and their tasks"),
+            "inspect": _entry("service:inspect", "Show details of services"),
+            "logs": _entry("logs:service", "Show the logs of services"),
+            "endpoints": _entry(
                 "endpoints:endpoints", "Show the addresses of a service and of its tasks"
             ),
-            "why": _at("why:service", "Explain why a service does not run as asked"),
-            "history": _at(
+            "why": _entry("why:service", "Explain why a service does not run as asked"),
+            "history": _entry(
                 "service_history:history", "Show the changes of a service, and who made them"
             ),
         },
@@ -119,27 +125,27 @@ ROOT: Final[Tree] = {
     "task": Branch(
         "Manage tasks",
         {
-            "ls": _at("task:ls", "List tasks"),
-            "inspect": _at("task:inspect", "Show details of tasks"),
-            "logs": _at("logs:task", "Show the logs of tasks"),
-            "restart": _at("task:restart", "Stop tasks and start new ones in their place"),
+            "ls": _entry("task:ls", "List tasks"),
+            "inspect": _entry("task:inspect", "Show details of tasks"),
+            "logs": _entry("logs:task", "Show the logs of tasks"),
+            "restart": _entry("task:restart", "Stop tasks and start new ones in their place"),
             "exec": _EXEC,
-            "why": _at("why:task", "Explain the state of a task"),
+            "why": _entry("why:task", "Explain the state of a task"),
         },
     ),
     "stack": Branch(
         "Deploy and manage stack files",
         {
-            "deploy": _at(
+            "deploy": _entry(
                 "stack_deploy:deploy", "Create or update a stack, and wait until it runs"
             ),
-            "ls": _at("stack:ls", "List stacks"),
-            "ps": _at("stack:ps", "List the tasks of a stack"),
-            "logs": _at("logs:stack", "Show the logs of all tasks of a stack"),
-            "services": _at("stack:services", "List the services of a stack"),
-            "rm": _at("stack:rm", "Remove stacks"),
-            "validate": _at("stack_file:validate", "Check stack files without a cluster"),
-            "config": _at(
+            "ls": _entry("stack:ls", "List stacks"),
+            "ps": _entry("stack:ps", "List the tasks of a stack"),
+            "logs": _entry("logs:stack", "Show the logs of all tasks of a stack"),
+            "services": _entry("stack:services", "List the services of a stack"),
+            "rm": _entry("stack:rm", "Remove stacks"),
+            "validate": _entry("stack_file:validate", "Check stack files without a cluster"),
+            "config": _entry(
                 "stack_file:config", "Show the merged stack file, with variables filled in"
             ),
         },
@@ -147,13 +153,13 @@ ROOT: Final[Tree] = {
     "network": Branch(
         "Manage networks",
         {
-            "create": _at("network:create", "Create a network"),
-            "ls": _at("network:ls", "List networks"),
-            "inspect": _at("network:inspect", "Show details of networks"),
-            "rm": _at("network:rm", "Remove networks"),
-            "prune": _at("network:prune", "Remove all unused networks"),
-            "plan": _at("network_doctor:plan", "Show the forwarding plan of this node"),
-            "doctor": _at(
+            "create": _entry("network:create", "Create a network"),
+            "ls": _entry("network:ls", "List networks"),
+            "inspect": _entry("network:inspect", "Show details of networks"),
+            "rm": _entry("network:rm", "Remove networks"),
+            "prune": _entry("network:prune", "Remove all unused networks"),
+            "plan": _entry("network_doctor:plan", "Show the forwarding plan of this node"),
+            "doctor": _entry(
                 "network_doctor:doctor", "Check the networks and connections of all nodes"
             ),
         },
@@ -164,30 +170,30 @@ ROOT: Final[Tree] = {
     "client": Branch(
         "Manage access to the API from other machines",
         {
-            "create": _at("clients:create", "Create the certificate of a client"),
-            "ls": _at("clients:ls", "List clients"),
-            "rm": _at("clients:rm", "Revoke the certificates of clients"),
+            "create": _entry("clients:create", "Create the certificate of a client"),
+            "ls": _entry("clients:ls", "List clients"),
+            "rm": _entry("clients:rm", "Revoke the certificates of clients"),
         },
     ),
     "system": Branch("Manage disk space and backups", SYSTEM),
     "context": Branch(
         "Choose the cluster for your commands",
         {
-            "create": _at("context:create", "Create a context: a name for a cluster"),
-            "use": _at("context:use", "Set the current context"),
-            "ls": _at("context:ls", "List contexts, and show which one is used"),
-            "inspect": _at("context:inspect", "Show details of contexts"),
-            "rm": _at("context:rm", "Remove contexts; their clusters continue"),
+            "create": _entry("context:create", "Create a context: a name for a cluster"),
+            "use": _entry("context:use", "Set the current context"),
+            "ls": _entry("context:ls", "List contexts, and show which one is used"),
+            "inspect": _entry("context:inspect", "Show details of contexts"),
+            "rm": _entry("context:rm", "Remove contexts; their clusters continue"),
         },
     ),
     "top": Entry("swarmlet.tui.command:top", "Show the live dashboard"),
-    "doctor": _at("doctor:doctor", "Check this machine or all nodes, and fix problems"),
-    "events": _at("events:events", "Show events as they happen"),
-    "stats": _at("stats:stats", "Show the resource usage of all tasks"),
-    "info": _at("settings:info", "Show the state of this node and its cluster"),
-    "version": _at("settings:version", "Show the versions of command line and daemon"),
-    "completion": _at("settings:completion", "Print the completion script of a shell"),
-    "man": _at("man:man", "Write man pages into a folder"),
+    "doctor": _entry("doctor:doctor", "Check this machine or all nodes, and fix problems"),
+    "events": _entry("events:events", "Show events as they happen"),
+    "stats": _entry("stats:stats", "Show the resource usage of all tasks"),
+    "info": _entry("settings:info", "Show the state of this node and its cluster"),
+    "version": _entry("settings:version", "Show the versions of command line and daemon"),
+    "completion": _entry("settings:completion", "Print the completion script of a shell"),
+    "man": _entry("man:man", "Write man pages into a folder"),
     "playground": Entry("swarmlet.playground.cli:playground", "Run a test cluster on this machine"),
     "dial-stdio": Entry(
         _CLI + "dial_stdio:dial_stdio",
@@ -195,10 +201,10 @@ ROOT: Final[Tree] = {
         hidden=True,
     ),
     "daemon": Entry("swarmlet.daemon:command", "Run the daemon in the foreground"),
-    "install": _at(
+    "install": _entry(
         "installing:install", "Set up the service, man pages and completion on this machine"
     ),
-    "uninstall": _at("uninstalling:uninstall", "Remove swarmlet from this machine"),
+    "uninstall": _entry("uninstalling:uninstall", "Remove swarmlet from this machine"),
     "swarm": Branch("Docker's names for the commands above", CLUSTER, hidden=True),
 }
 
@@ -207,7 +213,7 @@ _ENGINE: Final = (
     "for containers of this node: docker -H unix:///run/swarmlet/swarmlet.sock {}"
 )
 
-_ENGINES_OWN: Final = (
+_ENGINE_COMMANDS: Final = (
     "run", "attach", "create", "start", "stop", "restart", "kill", "pause",
     "unpause", "wait", "rename", "rm", "ps", "logs", "cp", "diff", "export", "commit",
     "port", "inspect", "images", "image", "pull", "push", "build", "builder", "tag",
@@ -217,7 +223,7 @@ _ENGINES_OWN: Final = (
 
 #: What Docker (or the plan) has and swarmlet does not, by command path, and why.
 NOT_SUPPORTED: Final = {
-    **{name: _ENGINE.format(name) for name in _ENGINES_OWN},
+    **{name: _ENGINE.format(name) for name in _ENGINE_COMMANDS},
     "compose": "docker compose runs a file on one machine; "
     "swarmlet stack deploy -c FILE NAME runs it on the cluster",
     "checkpoint": "checkpoints are an experimental feature for single containers",

@@ -20,7 +20,7 @@ from swarmlet.cli.problems import CliError, Refused
 from swarmlet.client import Client, DaemonUnreachable, SocketDenied
 
 #: Seconds between two looks whether a daemon answers that was started for its last task.
-_LOOK_EVERY: Final = 0.5
+_POLL_INTERVAL: Final = 0.5
 
 #: Seconds for it to answer: it waits for its engine.
 _START: Final = 60.0
@@ -47,12 +47,12 @@ class Remover:
 
     def __init__(self, app: App, paths: Places, manage: Callable[..., None]) -> None:
         self._app = app
-        self._places = paths
+        self._paths = paths
         self._manage = manage
 
     def run(self, *, force: bool, assume_yes: bool) -> None:
         """See :func:`uninstall`."""
-        paths = self._places
+        paths = self._paths
         installed = [str(path) for path in paths.found()]
         if not installed:
             self._app.note("There is nothing to remove on this machine.")
@@ -64,7 +64,7 @@ class Remover:
                 why="its tasks would continue unattended, and the other nodes would wait for it",
                 advice="run sudo swarmlet leave first, or add --force",
             )
-        self._tell(installed, member=member)
+        self._print_plan(installed, member=member)
         self._app.confirm("This cannot be undone.", assume_yes=assume_yes)
         if member:
             self._leave()
@@ -76,7 +76,7 @@ class Remover:
 
     def _daemon(self) -> Client:
         """A new one each time: a client remembers what the daemon said."""
-        return Client(self._places.socket, timeout=FORMING)
+        return Client(self._paths.socket, timeout=FORMING)
 
     def _is_member(self) -> bool:
         try:
@@ -84,9 +84,9 @@ class Remover:
         except SocketDenied:
             raise
         except DaemonUnreachable:
-            return self._places.member.exists()
+            return self._paths.member.exists()
 
-    def _tell(self, installed: list[str], *, member: bool) -> None:
+    def _print_plan(self, installed: list[str], *, member: bool) -> None:
         note = self._app.note
         note("This removes from this machine:\n")
         if member:
@@ -99,16 +99,16 @@ class Remover:
 
     def _leave(self) -> None:
         """Only a daemon can: it knows what it did to the kernel and the engine."""
-        if not self._answers() and self._places.unit.exists():
-            self._manage("start", self._places.unit.name)
+        if not self._answers() and self._paths.unit.exists():
+            self._manage("start", self._paths.unit.name)
             limit = self._app.monotonic() + _START
             while not self._answers() and self._app.monotonic() < limit:
-                self._app.sleep(_LOOK_EVERY)
+                self._app.sleep(_POLL_INTERVAL)
         if not self._answers():
             raise CliError(
                 "the daemon does not run, but this node needs it to leave its cluster",
                 advice="start it (sudo swarmlet daemon) and repeat the command; if it does not "
-                f"start, remove {self._places.state}, repeat the command, and reboot",
+                f"start, remove {self._paths.state}, repeat the command, and reboot",
             )
         self._daemon().post("/swarm/leave", query={"force": "1"})
 
@@ -120,7 +120,7 @@ class Remover:
         return True
 
     def _stop(self) -> None:
-        unit = self._places.unit
+        unit = self._paths.unit
         if unit.exists():
             self._manage("disable", "--now", unit.name)
             unit.unlink()
@@ -132,7 +132,7 @@ class Remover:
             )
 
     def _remove(self) -> None:
-        paths = self._places
+        paths = self._paths
         paths.socket.unlink(missing_ok=True)
         for page in paths.pages():
             page.unlink()

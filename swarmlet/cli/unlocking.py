@@ -46,12 +46,12 @@ def unlock_key(app: App, *, rotate: bool, quiet: bool) -> None:
 def unlock(app: App) -> None:
     """Unlock this manager after a restart. Asks for the key, or reads it from a pipe."""
     locked = (app.client.get("/info").get("Swarm") or {}).get("LocalNodeState") == "locked"
-    key = _ask() if locked else ""  # the daemon knows why there is nothing to unlock
+    key = _prompt_for_key() if locked else ""  # the daemon knows why there is nothing to unlock
     app.client_with(timeout=60.0).post("/swarm/unlock", {"UnlockKey": key})
     app.note("This manager is unlocked.")
 
 
-def _ask() -> str:
+def _prompt_for_key() -> str:
     if sys.stdin.isatty():
         return str(click.prompt("Unlock key", hide_input=True, err=True)).strip()
     return sys.stdin.readline().strip()

@@ -81,27 +81,27 @@ def judge(
         report = reports.get(node.id)
         if not node.up:
             is_unique = [peer.name for peer in nodes].count(node.name) == 1
-            findings.append(_of_lost(node, node.name if is_unique else node.id))
+            findings.append(_down_node_finding(node, node.name if is_unique else node.id))
         elif report is None:
             silence = silent.get(node.id, Silent("it was not asked", ""))
             fix = silence.fix or f"check that {node.name} is up and that swarmletd runs on it"
             if node.heard and not silence.fix:
                 fix = f"{node.name} runs, because the leader receives its heartbeats: {LET_THROUGH}"
-            detail = "; ".join([silence.message, *_heard_of(node, ordered, reports)])
+            detail = "; ".join([silence.message, *_describe_reachability(node, ordered, reports)])
             findings.append(Finding(node.name, CONTROL, PROBLEM, detail, fix))
         else:
-            findings += _of_node(node, report, fixed=fixed)
+            findings += _node_findings(node, report, fixed=fixed)
     if len(reports) > 1:
         offsets = {n: float(reports[n.id]["ClockOffset"]) for n in ordered if n.id in reports}
         findings += _clocks(offsets)
     for index, first in enumerate(ordered):
         for other in ordered[index + 1 :]:
             if first.up and other.up and not silent.keys() & {first.id, other.id}:
-                findings += _of_pair(first, other, reports)
+                findings += _pair_findings(first, other, reports)
     return findings
 
 
-def _of_lost(node: Node, reference: str) -> Finding:
+def _down_node_finding(node: Node, reference: str) -> Finding:
     if node.heard:
         detail = "the node cannot reach the leader, but other nodes received its heartbeats"
         fix = f"allow tcp from {node.addr or node.name} to the managers' ports"
@@ -113,7 +113,9 @@ def _of_lost(node: Node, reference: str) -> Finding:
     return Finding(node.name, CONTROL, PROBLEM, "the node is down", fix)
 
 
-def _heard_of(node: Node, nodes: Sequence[Node], reports: Mapping[str, Json]) -> Iterator[str]:
+def _describe_reachability(
+    node: Node, nodes: Sequence[Node], reports: Mapping[str, Json]
+) -> Iterator[str]:
     """Who reaches a node that did not answer, and who does not."""
     by_reachability: dict[bool, list[str]] = {}
     for other in nodes:
@@ -130,7 +132,7 @@ def count(findings: Sequence[Finding]) -> str:
     return f"{number} problem{'' if number == 1 else 's'}"
 
 
-def _of_node(node: Node, report: Json, *, fixed: bool) -> Iterator[Finding]:
+def _node_findings(node: Node, report: Json, *, fixed: bool) -> Iterator[Finding]:
     log = _LOG.format(node.name)
     for text in report["Repaired"]:
         yield Finding(node.name, FORWARDING, REPAIRED, str(text))
@@ -150,7 +152,7 @@ def _of_node(node: Node, report: Json, *, fixed: bool) -> Iterator[Finding]:
     if not (report["Failure"] or report["Differences"] or report["Repaired"]):
         yield Finding(node.name, FORWARDING, detail="the kernel is as planned")
     for refusal in report["Refusals"]:
-        traffic, opener = _opened(refusal["Traffic"], str(refusal["Chain"]), report)
+        traffic, opener = _firewall_advice(refusal["Traffic"], str(refusal["Chain"]), report)
         detail = f"{refusal['Chain']} refuses {traffic}"
         yield Finding(node.name, FIREWALL, PROBLEM, detail, opener)
     if engine_problem := str(report["Engine"]):
@@ -173,7 +175,7 @@ _DEVICES: Final = {
 }
 
 
-def _opened(traffic: str, chain: str, report: Json) -> tuple[str, str]:
+def _firewall_advice(traffic: str, chain: str, report: Json) -> tuple[str, str]:
     """What is refused, in words, and what opens it."""
     if traffic in _DEVICES:
         description, *devices = _DEVICES[traffic]
@@ -244,7 +246,7 @@ def _clocks(offsets: Mapping[Node, float]) -> Iterator[Finding]:
         )
 
 
-def _of_pair(first: Node, other: Node, reports: Mapping[str, Json]) -> Iterator[Finding]:
+def _pair_findings(first: Node, other: Node, reports: Mapping[str, Json]) -> Iterator[Finding]:
     """What two nodes say of each other; nothing when neither could be asked."""
     views = [
         (a, b, report, peer)
@@ -262,7 +264,7 @@ def _of_pair(first: Node, other: Node, reports: Mapping[str, Json]) -> Iterator[
         yield _vxlan(subject, overlay)
     sealed = [view for view in views if view[3]["Encrypted"] != "untried"]
     if sealed:
-        yield _encrypted(subject, sealed)
+        yield _encryption_finding(subject, sealed)
 
 
 def _peer(report: Json, node: Node) -> Json:
@@ -275,11 +277,11 @@ def _control(subject: str, probed: Sequence[tuple[Node, Node, Json]]) -> Finding
         return Finding(subject, CONTROL)
     detail = "; ".join(f"{a.name} cannot reach {b.name} at {p['Addr']}" for a, b, p in lost)
     ports = sorted({str(p["Addr"]).rpartition(":")[2] for _, _, p in lost})
-    fix = f"allow tcp {', '.join(ports)} {_between(lost[0][0], lost[0][1])}"
+    fix = f"allow tcp {', '.join(ports)} {_describe_pair(lost[0][0], lost[0][1])}"
     return Finding(subject, CONTROL, PROBLEM, detail, fix)
 
 
-def _encrypted(subject: str, views: Sequence[View]) -> Finding:
+def _encryption_finding(subject: str, views: Sequence[View]) -> Finding:
     failing = [view for view in views if view[3]["Encrypted"] != "well"]
     if not failing:
         return Finding(subject, ENCRYPTED, detail="large packets pass")
@@ -290,7 +292,7 @@ def _encrypted(subject: str, views: Sequence[View]) -> Finding:
     else:
         detail = f"{a.name} receives no answer"
         ports = " and ".join(map(str, report["EncryptedPorts"]))
-        fix = f"allow udp {ports} in both directions {_between(a, b)}"
+        fix = f"allow udp {ports} in both directions {_describe_pair(a, b)}"
     return Finding(subject, ENCRYPTED, PROBLEM, detail, fix)
 
 
@@ -307,13 +309,17 @@ def _vxlan(subject: str, views: Sequence[View]) -> Finding:
             f"if this does not change, {_LOG.format(a.name)}",
         )
     lost = [view for view in failing if view[3]["Overlay"] == "none"]
-    return _lost(subject, views, lost) if lost else _too_big(subject, views, failing)
+    return (
+        _packet_loss_finding(subject, views, lost)
+        if lost
+        else _mtu_finding(subject, views, failing)
+    )
 
 
-def _lost(subject: str, views: Sequence[View], lost: Sequence[View]) -> Finding:
+def _packet_loss_finding(subject: str, views: Sequence[View], lost: Sequence[View]) -> Finding:
     first, other, report, _ = lost[0]
     port = report["DataPathPort"]
-    if direction := _one_way(views, passing={"well", "small"}):
+    if direction := _blocked_direction(views, passing={"well", "small"}):
         sender, receiver = direction
         detail = (
             f"no packet passes from {sender.name} to {receiver.name}, only in the other direction"
@@ -323,16 +329,16 @@ def _lost(subject: str, views: Sequence[View], lost: Sequence[View]) -> Finding:
     else:
         silent = len(views) > 1 and all(peer["Heard"] == "none" for *_, peer in views)
         detail = "no packet passes in either direction" if silent else "no packet comes back"
-        path = f"in both directions {_between(first, other)}"
+        path = f"in both directions {_describe_pair(first, other)}"
     fix = f"allow udp {port} {path}: in both hosts' firewalls, and on the network between them"
     fix += "".join(_suspects(node, node_report, f"{port}/udp") for node, _, node_report, _ in views)
     return Finding(subject, VXLAN, PROBLEM, detail, fix)
 
 
-def _too_big(subject: str, views: Sequence[View], failing: Sequence[View]) -> Finding:
+def _mtu_finding(subject: str, views: Sequence[View], failing: Sequence[View]) -> Finding:
     first, other, _, _ = failing[0]
     size = max(int(view[2]["MTU"]) for view in failing)
-    direction = _one_way(views, passing={"well"})
+    direction = _blocked_direction(views, passing={"well"})
     direction_text = f" from {direction[0].name} to {direction[1].name}" if direction else ""
     return Finding(
         *(
@@ -348,12 +354,15 @@ def _too_big(subject: str, views: Sequence[View], failing: Sequence[View]) -> Fi
 def _smaller(first: Node, other: Node) -> str:
     """The way out where the path carries less than the links at its ends."""
     return (
-        f"lower the MTU of their interfaces to what the path {_between(first, other)} carries, or "
-        "set it for a network: swarmlet network create --opt com.docker.network.driver.mtu=BYTES"
+        f"lower the MTU of their interfaces to what the path {_describe_pair(first, other)} "
+        "carries, or set it for a network: swarmlet network create --opt "
+        "com.docker.network.driver.mtu=BYTES"
     )
 
 
-def _one_way(views: Sequence[View], *, passing: Collection[str]) -> tuple[Node, Node] | None:
+def _blocked_direction(
+    views: Sequence[View], *, passing: Collection[str]
+) -> tuple[Node, Node] | None:
     """From whom to whom nothing arrives, if it does the other way: each listens while all ask."""
     open_pairs = [(b, a) for a, b, _, peer in views if peer["Heard"] in passing]
     blocked_pairs = [
@@ -362,5 +371,5 @@ def _one_way(views: Sequence[View], *, passing: Collection[str]) -> tuple[Node, 
     return blocked_pairs[0] if len(open_pairs) == len(blocked_pairs) == 1 else None
 
 
-def _between(first: Node, other: Node) -> str:
+def _describe_pair(first: Node, other: Node) -> str:
     return f"between {first.addr or first.name} and {other.addr or other.name}"

@@ -66,10 +66,10 @@ class Lines:
 
     def __init__(self, app: App) -> None:
         self._app = app
-        self._before: dict[str, str] = {}
+        self._last_lines: dict[str, str] = {}
         self._times: Counter[str] = Counter()
-        self._told: set[tuple[str, str, int]] = set()
-        self._watching = False
+        self._printed: set[tuple[str, str, int]] = set()
+        self._monitoring = False
 
     def __enter__(self) -> Self:
         return self
@@ -85,26 +85,26 @@ class Lines:
     def show(self, statuses: Sequence[Standing], *, stable_in: float | None) -> None:
         """Print what changed since last time."""
         for status in statuses:
-            if self._before.get(status.name) != status.line:
-                self._before[status.name] = status.line
-                self._seldom(f"service {status.name}: {status.line}")
+            if self._last_lines.get(status.name) != status.line:
+                self._last_lines[status.name] = status.line
+                self._print_with_backoff(f"service {status.name}: {status.line}")
             for problem in status.troubles[:SHOWN]:
-                self._trouble(problem)
-        if stable_in is not None and not self._watching:
-            self._seldom(f"checking for {stable_in:.0f} s that the tasks keep running")
-        self._watching = stable_in is not None
+                self._print_problem(problem)
+        if stable_in is not None and not self._monitoring:
+            self._print_with_backoff(f"checking for {stable_in:.0f} s that the tasks keep running")
+        self._monitoring = stable_in is not None
 
-    def _seldom(self, text: str) -> None:
+    def _print_with_backoff(self, text: str) -> None:
         self._times[text] += 1
         times = self._times[text]
         if times.bit_count() == 1:
             self.say(f"{text} ({times} times)" if times > 1 else text)
 
-    def _trouble(self, problem: Trouble) -> None:
+    def _print_problem(self, problem: Trouble) -> None:
         """Tell a reason at its first, second, fourth … time, whatever numbers it holds."""
         key = (problem.task, _DIGITS.sub("", problem.words), problem.times.bit_length())
-        if key not in self._told:
-            self._told.add(key)
+        if key not in self._printed:
+            self._printed.add(key)
             self._app.note(plain(f"  {problem}"))
 
     def say(self, text: str) -> None:
@@ -155,14 +155,14 @@ def last_words(app: App, problems: Iterable[Trouble]) -> list[str]:
 
 
 def _view(app: App) -> View:
-    if app.terminal(err=True) and not app.quiet and not _dumb():
+    if app.terminal(err=True) and not app.quiet and not _is_dumb_terminal():
         from swarmlet.cli.live import Live
 
         return Live(color=app.colorful(err=True))
     return Lines(app)
 
 
-def _dumb() -> bool:
+def _is_dumb_terminal() -> bool:
     import os
 
     return os.environ.get("TERM") == "dumb"
@@ -173,7 +173,7 @@ class Patience:
 
     def __init__(self, app: App, notify: Callable[[str], None]) -> None:
         self._app = app
-        self._say = notify
+        self._notify = notify
         self._silent_since: float | None = None
 
     def ask(self, read: Callable[[], T]) -> T | None:
@@ -186,7 +186,7 @@ class Patience:
             now = self._app.monotonic()
             if self._silent_since is None:
                 self._silent_since = now
-                self._say(f"no answer at the moment ({error.message}); still trying")
+                self._notify(f"no answer at the moment ({error.message}); still trying")
             if now - self._silent_since > SILENCE:
                 raise
             return None
@@ -204,34 +204,34 @@ class _ProgressDeadline:
         #: Seconds without progress, once they are too many; else 0.
         self.exceeded = 0.0
         self._best = 0
-        self._troubled_since: float | None = None
-        self._ended: defaultdict[str, set[str]] = defaultdict(set)
+        self._failing_since: float | None = None
+        self._ended_tasks: defaultdict[str, set[str]] = defaultdict(set)
 
     def observe(self, service: Json, status: Standing, now: float) -> None:
         """Take one answer of the manager."""
         if status.progress > self._best:
-            self._best, self._troubled_since = status.progress, None
-            self._ended.clear()
+            self._best, self._failing_since = status.progress, None
+            self._ended_tasks.clear()
         self.exceeded = 0.0
         if status.converged or not status.troubles:
             return
-        if self._troubled_since is None:
-            self._troubled_since = now
+        if self._failing_since is None:
+            self._failing_since = now
         all_wait = status.others.keys() <= {"pending", "waiting", "complete"}
         unplaced = all_wait and all(problem.placeless for problem in status.troubles)
-        stuck = self._ended_again(service) or unplaced
+        stuck = self._is_crash_looping(service) or unplaced
         limit = _update_deadline(service["Spec"]) if status.updating else PROGRESS_DEADLINE
-        if stuck and now - self._troubled_since > limit:
-            self.exceeded = now - self._troubled_since
+        if stuck and now - self._failing_since > limit:
+            self.exceeded = now - self._failing_since
 
-    def _ended_again(self, service: Json) -> bool:
+    def _is_crash_looping(self, service: Json) -> bool:
         """Whether a crash loop without a limit has made another round."""
         policy = service["Spec"]["TaskTemplate"].get("RestartPolicy") or {}
         if policy.get("MaxAttempts") and not policy.get("Window"):
             return False
         looping = False
         for reason in service["Health"]["Reasons"]:
-            ended_ids = self._ended[reason["Task"]]
+            ended_ids = self._ended_tasks[reason["Task"]]
             if reason["Cause"] in ("failing", "restarting") and reason["TaskID"] not in ended_ids:
                 ended_ids.add(reason["TaskID"])
                 looping |= len(ended_ids) >= CRASH_LOOP
@@ -256,16 +256,16 @@ class _Watch:
     ) -> None:
         self.app = app
         self.ids = ids
-        self._enough = until
-        self._unchanged = unchanged
+        self._until = until
+        self._unchanged_ids = unchanged
         self.monitor = MONITOR
-        self._troubles: dict[str, Trouble] = {}
+        self._problems: dict[str, Trouble] = {}
         self._started = app.monotonic()
         self._all_since: float | None = None
-        self._undone: dict[str, str] = {}
+        self._rollbacks: dict[str, str] = {}
         #: Unchanged ones that have run for as long as anybody would watch them.
-        self._proven: set[str] = set()
-        self._lacking: dict[tuple[str, str], Sequence[str]] = {}
+        self._stable: set[str] = set()
+        self._shortages: dict[tuple[str, str], Sequence[str]] = {}
         self._deadlines: defaultdict[str, _ProgressDeadline] = defaultdict(_ProgressDeadline)
 
     def run(self, view: View, timeout: float | None) -> list[Standing]:
@@ -273,21 +273,21 @@ class _Watch:
         retry = Patience(self.app, view.say)
         while True:
             now = self.app.monotonic()
-            latest = retry.ask(self._judge_all)
+            latest = retry.ask(self._fetch_statuses)
             if latest is not None:
                 statuses = latest
-                self._troubles |= {
+                self._problems |= {
                     status.name: status.troubles[0] for status in latest if status.troubles
                 }
-                if self._settled(statuses, now, view):
+                if self._is_stable(statuses, now, view):
                     return statuses
             if timeout is None:
-                self._demand_progress(statuses)
+                self._require_progress(statuses)
             elif now - self._started > timeout:
-                raise _late(statuses, timeout, self._troubles)
+                raise _timeout_error(statuses, timeout, self._problems)
             self.app.sleep(POLL)
 
-    def _demand_progress(self, statuses: Sequence[Standing]) -> None:
+    def _require_progress(self, statuses: Sequence[Standing]) -> None:
         for status in statuses:
             if seconds := self._deadlines[status.name].exceeded:
                 raise DidNotConverge(
@@ -297,22 +297,24 @@ class _Watch:
                     "and --timeout waits longer",
                 )
 
-    def _settled(self, statuses: list[Standing], now: float, view: View) -> bool:
+    def _is_stable(self, statuses: list[Standing], now: float, view: View) -> bool:
         for status in statuses:
             if status.undone:
-                self._undone.setdefault(status.name, status.undone)  # the first one says why
-            failed = status.failed or ("" if status.updating else self._undone.get(status.name, ""))
+                self._rollbacks.setdefault(status.name, status.undone)  # the first one says why
+            failed = status.failed or (
+                "" if status.updating else self._rollbacks.get(status.name, "")
+            )
             if failed:
                 view.show(statuses, stable_in=None)
-                raise _broken(status, failed)
-        if self._enough is not None:
+                raise _failure_error(status, failed)
+        if self._until is not None:
             view.show(statuses, stable_in=None)
-            return all(map(self._enough, statuses))
-        if not all(self._fine(status, now) for status in statuses):
+            return all(map(self._until, statuses))
+        if not all(self._is_satisfied(status, now) for status in statuses):
             self._all_since = None
             view.show(statuses, stable_in=None)
             return False
-        if all(status.job or status.idle or status.name in self._proven for status in statuses):
+        if all(status.job or status.idle or status.name in self._stable for status in statuses):
             view.show(statuses, stable_in=None)
             return True
         if self._all_since is None:
@@ -323,36 +325,36 @@ class _Watch:
 
     def troubles(self) -> list[Trouble]:
         """The worst of each service that was seen."""
-        return list(self._troubles.values())
+        return list(self._problems.values())
 
-    def _fine(self, status: Standing, now: float) -> bool:
+    def _is_satisfied(self, status: Standing, now: float) -> bool:
         if status.wanted == 0 and status.others == {} and not status.updating and not status.idle:
             return now - self._started >= min(NO_NODE, self.monitor)
         return status.converged
 
-    def _with_lacking(self, service_id: str, status: Standing) -> Standing:
+    def _with_shortages(self, service_id: str, status: Standing) -> Standing:
         """Name what no node has. The manager checks all nodes for it, so it is asked only once."""
         problems = list(status.troubles)
         for index, problem in enumerate(problems[:SHOWN]):
             if not problem.placeless:
                 continue
             key = (service_id, problem.words)
-            if key not in self._lacking:
+            if key not in self._shortages:
                 detailed = read(self.app.client, service_id, detailed=True)[1].troubles
                 shortages = (other.lacking for other in detailed if other.task == problem.task)
-                self._lacking[key] = next(shortages, ())
+                self._shortages[key] = next(shortages, ())
             problems[index] = replace(
-                problem, words="; ".join([problem.words, *self._lacking[key]])
+                problem, words="; ".join([problem.words, *self._shortages[key]])
             )
         return replace(status, troubles=problems)
 
-    def _judge_all(self) -> list[Standing]:
+    def _fetch_statuses(self) -> list[Standing]:
         now = dt.datetime.now(dt.UTC)
         statuses, monitors = [], []
         for service_id in self.ids:
             service, status = read(self.app.client, service_id)
-            status = self._with_lacking(service_id, status)
-            if service_id in self._unchanged:
+            status = self._with_shortages(service_id, status)
+            if service_id in self._unchanged_ids:
                 # What was rolled back was another's; and more room is not asked for.
                 problems = () if status.undone else status.troubles
                 released = status.short
@@ -361,17 +363,17 @@ class _Watch:
             self._deadlines[status.name].observe(service, status, self.app.monotonic())
             monitors.append((service["Spec"].get("UpdateConfig") or {}).get("Monitor") or 0)
         self.monitor = max((m / NANOS for m in monitors if m), default=MONITOR)
-        self._proven = {
+        self._stable = {
             service_status.name
             for service_status, ident in zip(statuses, self.ids, strict=True)
-            if ident in self._unchanged
+            if ident in self._unchanged_ids
             and service_status.since is not None
             and (now - service_status.since).total_seconds() > self.monitor
         }
         return statuses
 
 
-def _broken(status: Standing, failed: str) -> DidNotConverge:
+def _failure_error(status: Standing, failed: str) -> DidNotConverge:
     worst = str(status.troubles[0]) if status.troubles else ""
     return DidNotConverge(
         f"{status.name} did not converge: {failed}",
@@ -380,7 +382,7 @@ def _broken(status: Standing, failed: str) -> DidNotConverge:
     )
 
 
-def _late(
+def _timeout_error(
     statuses: Sequence[Standing], timeout: float, problems: Mapping[str, Trouble]
 ) -> DidNotConverge:
     """The error of a wait that took too long. ``problems`` are the latest that were seen."""

@@ -36,7 +36,7 @@ def _redraw(app: App, read: Callable[[], object]) -> None:
     frame, table, warnings = Frame(), list[str](), list[str]()
     retry = Patience(app, warnings.append)
     while True:
-        output = retry.ask(lambda: _collected(app, read))
+        output = retry.ask(lambda: _capture(app, read))
         if output is not None:
             table, warnings[:] = output
         lines = [*table, *warnings]
@@ -78,7 +78,7 @@ def _follow(app: App, read: Callable[[], object], style: str, options: Mapping[s
     before: dict[str, Json] = {}
     warnings: list[str] = []
     while True:
-        output = retry.ask(lambda: _collected(app, read))
+        output = retry.ask(lambda: _capture(app, read))
         if output is not None:
             if output.warnings != warnings:
                 warnings = output.warnings
@@ -101,12 +101,12 @@ def changes(before: Mapping[str, Json], current: Mapping[str, Json]) -> list[Jso
     for key, row in current.items():
         if key not in before:
             changed_rows.append({**row, "Change": "added"})
-        elif _timeless(row) != _timeless(before[key]):
+        elif _without_ages(row) != _without_ages(before[key]):
             changed_rows.append({**row, "Change": "changed"})
     return changed_rows
 
 
-def _timeless(row: Json) -> Json:
+def _without_ages(row: Json) -> Json:
     return {key: _AGE.sub("", text) for key, text in row.items()}
 
 
@@ -114,7 +114,7 @@ def _ident(row: Json) -> str:
     return str(row.get("ID") or row["Name"])
 
 
-def _collected(app: App, read: Callable[[], object]) -> Collected:
+def _capture(app: App, read: Callable[[], object]) -> Collected:
     with app.collecting() as output:
         read()
     return output

@@ -34,10 +34,10 @@ def service(app: App, name: str) -> None:
 def told(status: Standing, details: Json) -> list[str]:
     """The explanation, a line each."""
     warnings = (f"  {warning}" for warning in status.remarks)
-    return [*_told(status, details), *warnings, *_unheard(status)]
+    return [*_explain_status(status, details), *warnings, *_explain_unreachable(status)]
 
 
-def _told(status: Standing, details: Json) -> list[str]:
+def _explain_status(status: Standing, details: Json) -> list[str]:
     name = status.name
     if status.converged and status.wanted and not status.endings and not status.released:
         return [f"{name} {'is complete' if status.job else 'runs as asked'}: {status.count}."]
@@ -57,13 +57,15 @@ def _told(status: Standing, details: Json) -> list[str]:
         lines.append(f"Other tasks: {', '.join(others)}.")
     for problem in status.troubles:
         lines += [f"  {problem}", *(f"    {shortage}" for shortage in problem.lacking)]
-    lines += [f"  {completion.task} {_ending(details)}" for completion in status.endings]
+    lines += [
+        f"  {completion.task} {_explain_completion(details)}" for completion in status.endings
+    ]
     if not status.troubles and not status.endings:
         lines.append("There is no error so far: the change is in progress.")
     return [*lines, *_advice(status, details)]
 
 
-def _ending(details: Json) -> str:
+def _explain_completion(details: Json) -> str:
     """Why a task that ended with success is not started again."""
     condition = (details["Spec"]["TaskTemplate"].get("RestartPolicy") or {}).get("Condition")
     restarts = condition in (None, "", "any")
@@ -94,7 +96,7 @@ def _advice(status: Standing, details: Json) -> Iterator[str]:
         yield f"To stop the old task first: {command}"
 
 
-def _unheard(status: Standing) -> Iterator[str]:
+def _explain_unreachable(status: Standing) -> Iterator[str]:
     """What managers cannot know: tasks may run on a node that they do not hear."""
     for name, count in status.unheard.items():
         task_count = "1 task" if count == 1 else f"{count} tasks"

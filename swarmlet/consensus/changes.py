@@ -20,11 +20,11 @@ class MemberChanges:
         self._promises = promises
         self._turns = turns
         self._settings = settings
-        self._one = trio.Lock()
+        self._lock = trio.Lock()
 
     async def add(self, member: str) -> None:
         """Add a learner, let it catch up, make it a voter. Cancelled, it is no learner any more."""
-        async with self._one:
+        async with self._lock:
             self._turns.require_leader()
             core, term = self._core, self._core.term
             if member in core.configuration.members:
@@ -42,7 +42,7 @@ class MemberChanges:
 
     async def remove(self, member: str) -> None:
         """Remove a voter; a leader asked to remove itself hands over and raises NotLeader."""
-        async with self._one:
+        async with self._lock:
             self._turns.require_leader()
             members = set(self._core.configuration.members)
             if member not in members:
@@ -56,7 +56,7 @@ class MemberChanges:
 
     async def transfer(self, target: str | None) -> None:
         """Let ``target`` (or the member that is most up to date) take over."""
-        async with self._one:
+        async with self._lock:
             self._turns.require_leader()
             await self._transfer(target)
 

@@ -68,24 +68,24 @@ class FileDisk:
         self.directory = directory
         self._logs: dict[str, _OpenLog] = {}
         self._failed: DiskFailed | None = None
-        with self._failing("open"):
+        with self._disk_errors("open"):
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             for leftover in directory.glob("*" + durable.TEMPORARY):
                 leftover.unlink()
 
     def names(self) -> list[str]:
         """Return the files there are, sorted."""
-        with self._failing("list"):
+        with self._disk_errors("list"):
             return sorted(path.name for path in self.directory.iterdir() if path.is_file())
 
     def read(self, name: str) -> bytes:
         """Return a whole file."""
-        with self._failing(f"read {name}"):
+        with self._disk_errors(f"read {name}"):
             return (self.directory / name).read_bytes()
 
     def settle(self, names: Iterable[str]) -> None:
         """Sync files, and the directory."""
-        with self._failing("sync files"):
+        with self._disk_errors("sync files"):
             for name in names:
                 fd = os.open(self.directory / name, os.O_RDONLY)
                 try:
@@ -96,7 +96,7 @@ class FileDisk:
 
     def append(self, name: str, data: bytes) -> None:
         """Write and sync once; the file must have been made by ``replace`` through this object."""
-        with self._failing(f"append to {name}"):
+        with self._disk_errors(f"append to {name}"):
             log = self._logs.get(name) or self._open(name)
             if log.end + len(data) > log.size:
                 self._grow(log, len(data))
@@ -106,13 +106,13 @@ class FileDisk:
 
     def replace(self, name: str, data: bytes) -> None:
         """Write aside, sync, rename, sync the directory."""
-        with self._failing(f"write {name}"):
+        with self._disk_errors(f"write {name}"):
             self._close(name)
             durable.replace_file(self.directory / name, data)
 
     def remove(self, name: str) -> None:
         """Unlink a file."""
-        with self._failing(f"remove {name}"):
+        with self._disk_errors(f"remove {name}"):
             self._close(name)
             (self.directory / name).unlink(missing_ok=True)
 
@@ -138,7 +138,7 @@ class FileDisk:
             os.close(log.fd)
 
     @contextmanager
-    def _failing(self, operation: str) -> Iterator[None]:
+    def _disk_errors(self, operation: str) -> Iterator[None]:
         """Map OSError once, here, and refuse everything after the first one."""
         if self._failed is not None:
             raise self._failed

@@ -60,7 +60,7 @@ INBOX: Final = 1024
 #: A disk that takes longer than this for one sync is no reason to go on leading.
 SLOW_DISK_SECONDS: Final = 5.0
 
-_HANGING: Final = (
+_DISK_HANGS: Final = (
     "dmesg shows the cause; this manager takes no part in the cluster until its disk answers"
 )
 
@@ -119,7 +119,7 @@ class SyncObjConsensus:
         self._peers = Peers(
             dial=dial, rng=rng, received=self._receive, changed=self._stream_changed
         )
-        self._run_blocking: RunBlocking = run_blocking or _in_thread(trio.CapacityLimiter(2))
+        self._run_blocking: RunBlocking = run_blocking or _thread_runner(trio.CapacityLimiter(2))
         self._inbox_in, self._inbox = trio.open_memory_channel[tuple[str, Message]](INBOX)
         # A new client with each life of this member, even if the randomness were not random.
         self._client = f"{member_id}-{self._core.wal.life}-{rng.getrandbits(64):016x}"
@@ -132,7 +132,7 @@ class SyncObjConsensus:
         self._rounds = self._syncs = 0
         self._sync_seconds = 0.0
         self._sync_started: float | None = None
-        self._syncing = trio.Event()  # of the present sync, or the next
+        self._sync_done = trio.Event()  # of the present sync, or the next
 
     # -- what is known
 
@@ -350,7 +350,7 @@ class SyncObjConsensus:
             if done.jobs:
                 await self._sync(done.jobs)
             self._send(done.later)
-            self._tell()
+            self._notify_waiters()
 
     def _read_inbox(self) -> None:
         now = trio.current_time()
@@ -369,7 +369,7 @@ class SyncObjConsensus:
 
     async def _sync(self, jobs: list[Callable[[], None]]) -> None:
         started = self._sync_started = trio.current_time()
-        self._syncing.set()
+        self._sync_done.set()
         try:
             await self._run_blocking(partial(_run_all, jobs))
         finally:
@@ -391,15 +391,15 @@ class SyncObjConsensus:
         """
         reported_sync: float | None = None
         while True:
-            await self._syncing.wait()  # an idle member sleeps on
+            await self._sync_done.wait()  # an idle member sleeps on
             await trio.sleep(self.settings.heartbeat)
             started, now = self._sync_started, trio.current_time()
             if started is None:
-                self._syncing = trio.Event()
+                self._sync_done = trio.Event()
                 continue
             if now - started >= SLOW_DISK_SECONDS:
                 if reported_sync != started:
-                    log.error("disk-hangs", directory=str(self._disk.directory), advice=_HANGING)
+                    log.error("disk-hangs", directory=str(self._disk.directory), advice=_DISK_HANGS)
                 reported_sync = started
                 if self.leadership.is_leader and len(self._core.configuration.members) > 1:
                     self._leadership.tell(Leadership(self._core.term, leader=None, is_leader=False))
@@ -421,7 +421,7 @@ class SyncObjConsensus:
             return FailedPrecondition("another membership change is under way")
         return NotLeader(self._core.leader_id)
 
-    def _tell(self) -> None:
+    def _notify_waiters(self) -> None:
         """Wake whoever waits for a round to have passed, or for leadership to change."""
         core = self._core
         self._turns.passed()
@@ -465,7 +465,7 @@ def _run_all(jobs: list[Callable[[], None]]) -> None:
         job()
 
 
-def _in_thread(limiter: trio.CapacityLimiter) -> RunBlocking:
+def _thread_runner(limiter: trio.CapacityLimiter) -> RunBlocking:
     """One slot for a round's sync, one for a snapshot beside it; none of the process's pool."""
 
     async def run(call: Callable[[], T], /) -> T:

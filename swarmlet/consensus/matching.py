@@ -57,7 +57,7 @@ def fit(wal: Wal, commit: int, message: Append) -> Fit:
     if wal.at(prev)[2] != prev_term:
         return Fit(prev, prev_term, [], commit, _conflict(wal, commit, prev))
     matched = 0
-    while matched < len(entries) and _have(wal, entries[matched]):
+    while matched < len(entries) and _has_entry(wal, entries[matched]):
         matched += 1
     prev += matched
     entries = entries[matched:]
@@ -70,7 +70,7 @@ def fit(wal: Wal, commit: int, message: Append) -> Fit:
     return Fit(prev, wal.at(prev)[2], entries, max(end, commit), None)
 
 
-def _have(wal: Wal, entry: Entry) -> bool:
+def _has_entry(wal: Wal, entry: Entry) -> bool:
     return entry[1] <= wal.last and wal.at(entry[1])[2] == entry[2]
 
 

@@ -227,7 +227,7 @@ def decode_message(body: bytes) -> Message:
     try:
         message = _decoder.decode(body)
     except msgspec.ValidationError as exc:
-        raise _misfit(body, str(exc)) from exc
+        raise _decode_error(body, str(exc)) from exc
     except _UNREADABLE as exc:
         raise ProtocolError(f"not a message: {exc}") from exc
     if isinstance(message, Append):
@@ -235,7 +235,7 @@ def decode_message(body: bytes) -> Message:
     return message
 
 
-def _misfit(body: bytes, reason: str) -> ProtocolError:
+def _decode_error(body: bytes, reason: str) -> ProtocolError:
     """Why a message is not what its type says: with a type in front, it is a later one."""
     try:
         return NotUnderstood(_typed.decode(body).type, reason)

@@ -50,7 +50,7 @@ class _Conversation:
         self.scope = trio.CancelScope()
         self._frames: deque[bytes] = deque()
         self._size = 0
-        self._filled = trio.Event()
+        self._has_frames = trio.Event()
         self.heard = trio.Event()
 
     async def answers(self) -> bool:
@@ -68,14 +68,14 @@ class _Conversation:
         if self._size + len(frame) <= OUTBOX_BYTES:
             self._frames.append(frame)
             self._size += len(frame)
-            self._filled.set()
+            self._has_frames.set()
 
     async def take(self) -> bytes:
         """Return all that waits, as one write."""
-        await self._filled.wait()
+        await self._has_frames.wait()
         data = b"".join(self._frames)
         self._frames.clear()
-        self._size, self._filled = 0, trio.Event()
+        self._size, self._has_frames = 0, trio.Event()
         return data
 
 
@@ -94,19 +94,19 @@ class Peers:
         self._rng = rng
         self._received = received
         self._changed = changed
-        self._dialled: dict[str, _Conversation] = {}
+        self._outbound: dict[str, _Conversation] = {}
         self._inbound: dict[str, _Conversation] = {}
         self._dialers: dict[str, trio.CancelScope] = {}
 
     def send(self, peer: str, message: Message) -> None:
         """Queue a message if there is any stream to that peer."""
-        conversation = self._dialled.get(peer) or self._inbound.get(peer)
+        conversation = self._outbound.get(peer) or self._inbound.get(peer)
         if conversation is not None:
             conversation.put(encode_frame(message))
 
     def dials(self, peer: str) -> bool:
         """Whether the stream stands that this member dialled."""
-        return peer in self._dialled
+        return peer in self._outbound
 
     def is_dialled_by(self, peer: str) -> bool:
         """Whether the stream stands that the other one dialled."""
@@ -118,7 +118,7 @@ class Peers:
             self._dialers.pop(peer).cancel()
         for peer in sorted(peers - self._dialers.keys()):
             scope = self._dialers[peer] = trio.CancelScope()
-            nursery.start_soon(self._keep_dialled, peer, scope)
+            nursery.start_soon(self._dial_loop, peer, scope)
 
     async def serve(self, peer: str, stream: Stream) -> None:
         """Talk on a stream that ``peer`` dialled, until it ends. A newer one replaces it.
@@ -132,12 +132,12 @@ class Peers:
                 return
             previous.scope.cancel()
             if (
-                peer in self._dialled
+                peer in self._outbound
             ):  # the peer restarted, or the network broke: ours is doubtful too
-                self._dialled[peer].scope.cancel()
-        await self._converse(peer, stream, self._inbound, pings=False)
+                self._outbound[peer].scope.cancel()
+        await self._run_connection(peer, stream, self._inbound, pings=False)
 
-    async def _keep_dialled(self, peer: str, scope: trio.CancelScope) -> None:
+    async def _dial_loop(self, peer: str, scope: trio.CancelScope) -> None:
         with scope:
             while True:
                 try:
@@ -146,10 +146,10 @@ class Peers:
                 except (*_BROKEN, trio.TooSlowError):
                     pass
                 else:
-                    await self._converse(peer, stream, self._dialled, pings=True)
+                    await self._run_connection(peer, stream, self._outbound, pings=True)
                 await trio.sleep(REDIAL_AFTER * (1 + self._rng.random()))
 
-    async def _converse(
+    async def _run_connection(
         self, peer: str, stream: Stream, table: dict[str, _Conversation], *, pings: bool
     ) -> None:
         conversation = table[peer] = _Conversation()

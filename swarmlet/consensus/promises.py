@@ -59,7 +59,7 @@ class Promises:
     def __init__(self) -> None:
         self._queue: deque[tuple[Waiter, Proposal]] = deque()
         self._tickets: dict[int, list[Waiter]] = {}
-        self._committing: dict[int, list[Waiter]] = {}
+        self._awaiting_commit: dict[int, list[Waiter]] = {}
         self._term = -1
 
     @property
@@ -70,7 +70,7 @@ class Promises:
     @property
     def waiting(self) -> int:
         """How many wait in all."""
-        return len(self._queue) + sum(map(len, self._committing.values()))
+        return len(self._queue) + sum(map(len, self._awaiting_commit.values()))
 
     def queue(self, proposal: Proposal) -> Waiter:
         """Let a proposal wait for the next batch."""
@@ -100,25 +100,25 @@ class Promises:
         if placement.index is None:
             _fail(waiters, refusal)
         else:
-            self._committing[placement.index] = waiters
+            self._awaiting_commit[placement.index] = waiters
             self._term = term
 
     def answered(self, results: Iterable[Answered]) -> None:
         """Answer those whose entry was applied."""
         for result in results:
-            waiters = self._committing.pop(result.index, [])
+            waiters = self._awaiting_commit.pop(result.index, [])
             for waiter, answer in zip(waiters, result.answers or [_DONE], strict=False):
                 waiter.answer(result.index, answer)
 
     def lead_ends(self, *, leading_term: int | None) -> bool:
         """Whether entries wait that were appended in another term than the one led now."""
-        return bool(self._committing) and leading_term != self._term
+        return bool(self._awaiting_commit) and leading_term != self._term
 
     def fail_committing(self, failure: SwarmletError) -> None:
         """Tell those with an entry that its fate is not known."""
-        for waiters in self._committing.values():
+        for waiters in self._awaiting_commit.values():
             _fail(waiters, failure)
-        self._committing.clear()
+        self._awaiting_commit.clear()
 
     def fail_all(self, failure: SwarmletError) -> None:
         """Tell everybody."""

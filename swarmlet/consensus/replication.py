@@ -30,7 +30,7 @@ class Transfer:
         self.blob = blob
         self._acked = 0
         self._sent = 0
-        self._moved = True
+        self._progressed = True
 
     def next_chunk(self) -> tuple[int, bytes] | None:
         """Return (offset, data) if the window has room."""
@@ -44,16 +44,16 @@ class Transfer:
     def acknowledge(self, received: int) -> None:
         """Note how far the follower is; one that lost its beginning starts again."""
         if received > self._acked:
-            self._acked, self._moved = min(received, len(self.blob)), True
+            self._acked, self._progressed = min(received, len(self.blob)), True
             self._sent = max(self._sent, self._acked)
         elif received < self._acked:
             self._acked = self._sent = received
 
     def rewind_if_stuck(self) -> None:
         """Rewind if nothing moved since the last heartbeat."""
-        if not self._moved:
+        if not self._progressed:
             self.rewind()
-        self._moved = False
+        self._progressed = False
 
     def rewind(self) -> None:
         """Send again from the last acknowledged byte."""

@@ -243,7 +243,7 @@ class SegmentWriter:
         data = self._next_frame(records)
         self._disk.append(name, data)
         self.bytes_written += len(data)
-        self._remove_some()
+        self._remove_dropped()
 
     def rotate(self, records: list[Record], *, drop_to: int) -> None:
         """Begin a new segment with ``records``; drop old ones with no entry beyond ``drop_to``.
@@ -265,9 +265,9 @@ class SegmentWriter:
         self.bytes_written += len(data)
         while self._old and self._old[0].max_index <= drop_to:
             self._dropped.append(self._old.pop(0))
-        self._remove_some()
+        self._remove_dropped()
 
-    def _remove_some(self) -> None:
+    def _remove_dropped(self) -> None:
         for _ in range(min(len(self._dropped), REMOVED_AT_ONCE)):
             self._disk.remove(self._dropped.popleft().name)
 

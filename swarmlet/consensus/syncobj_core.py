@@ -158,7 +158,7 @@ class RaftCore(SeamedSyncObj):
     ) -> None:
         """``alone``: be the only member from now on, whoever else was one."""
         self.me = own_id
-        self._me = Peer(own_id)
+        self._own_peer = Peer(own_id)
         self._machine = machine
         self._sessions = Sessions()
         self._disk = disk
@@ -167,7 +167,7 @@ class RaftCore(SeamedSyncObj):
         snapshot = self._load_or_begin(wal, bootstrap)
         wal.anchor(snapshot.mark)
         if alone:
-            self._forsake_others(wal)
+            self._force_single_member(wal)
         self._prepare(now)
         super().__init__(own_id, wal=wal, settings=settings, rng=rng, now=now)
         self._restore(snapshot)
@@ -181,47 +181,47 @@ class RaftCore(SeamedSyncObj):
         self._out: list[Outgoing] = []
         self._progress: dict[Peer, Progress] = {}
         # Send times that each peer answered, as this leader's clock read then (ReadIndex).
-        self._answered_at: dict[Peer, float] = {}
-        self._led_term = -1
+        self._acked_at: dict[Peer, float] = {}
+        self._last_led_term = -1
         self._successor: Peer | None = None
         # Booting counts as hearing the leader: a restart must not help to depose a healthy one.
-        self._heard = now
+        self._leader_contact_at = now
         # When each peer became a member: what one of that name said before is another's word.
         self._since: dict[Peer, float] = {}
         self._removed_at = 0
         # When members of the other cluster of two spoke last: see swarmlet.consensus.forks.
-        self._rivals: dict[str, float] = {}
-        self._followed: Configuration | None = None  # the one that ``voters`` are of
+        self._split_peers: dict[str, float] = {}
+        self._active_configuration: Configuration | None = None  # the one that ``voters`` are of
         # Who dials this member, and who says to this leader that it cannot: a broken stream may
         # look whole here. And since when a member that takes part cannot be dialled.
         self._callers: set[Peer] = set()
-        self._cannot_call: set[Peer] = set()
-        self._undialled: dict[Peer, float] = {}
+        self._cannot_dial_us: set[Peer] = set()
+        self._undialable_since: dict[Peer, float] = {}
 
         self._pre_votes: set[Peer] | None = None
         self._may_campaign = False
         self._votes: set[Peer] = set()
         self._transfer_term = -1
         self._successor_until = 0.0
-        self._successor_told = NEVER
+        self._timeout_now_sent_at = NEVER
         self._resend = False
-        self._asking = False
+        self._read_requested = False
         self._first_to_answer: list[Peer] = []  # since the last heartbeat
         # Tries to hand over because others cannot dial this leader, and when the next is due.
-        self._ways_given = 0
-        self._give_way_at = NEVER
+        self._step_down_count = 0
+        self._step_down_at = NEVER
 
         self._incoming = Incoming()
         self._lost_at = 0.0  # when it was found that acknowledged entries are missing here
 
-        self._answered: list[Answered] = []
+        self._results: list[Answered] = []
         self._submitted: list[_Submitted] = []
         self._tickets = 0
-        self._installing: tuple[Mark, bytes] | None = None
-        self._taking = False
+        self._snapshot_to_install: tuple[Mark, bytes] | None = None
+        self._snapshotting = False
         self._new_key: bytes | None = None
         self._resealing = False
-        self._kept_bytes = 0
+        self._retained_bytes = 0
 
     def _load_or_begin(self, wal: Wal, bootstrap: Sequence[str] | None) -> Snapshot:
         snapshot = self._store.load()
@@ -239,7 +239,7 @@ class RaftCore(SeamedSyncObj):
         self._store.save(first.mark, blob)
         return first
 
-    def _forsake_others(self, wal: Wal) -> None:
+    def _force_single_member(self, wal: Wal) -> None:
         """Write a configuration of one behind all that is in the log; the first round syncs it.
 
         Whatever this member holds will be committed with it: some of that the others have
@@ -271,8 +271,10 @@ class RaftCore(SeamedSyncObj):
     def deliver(self, source: str, message: Message, now: float) -> None:
         """Take one message of an authenticated peer."""
         self.set_time(now)
-        if not isinstance(message, Kept | Ping | Pong) and self._is_forsaken(source, message.term):
-            self._tell_if_removed(Peer(source))
+        if not isinstance(message, Kept | Ping | Pong) and self._is_from_old_cluster(
+            source, message.term
+        ):
+            self._notify_if_removed(Peer(source))
             return
         _HANDLERS[type(message)](self, Peer(source), message)
         self._reconfigure()
@@ -314,14 +316,14 @@ class RaftCore(SeamedSyncObj):
         placements = self._place()
         self._reconfigure()
         if self.role == LEADER:
-            self._give_way()
-            self._hand_over()
+            self._transfer_if_undialable()
+            self._send_timeout_now()
             beat = self.commit != commit
             if self._resend or self.wal.last != last or beat:
                 self._replicate(self.voters | self.learners, beat=beat)
-            if self._asking and not beat:
+            if self._read_requested and not beat:
                 self._replicate(self._quick_majority(), beat=True)
-        self._resend = self._asking = False
+        self._resend = self._read_requested = False
         return self._finish(placements, parallel=was_leader and self.role == LEADER)
 
     def _place(self) -> list[Placed]:
@@ -340,7 +342,7 @@ class RaftCore(SeamedSyncObj):
 
     def _finish(self, placements: list[Placed], *, parallel: bool) -> Round:
         out, self._out = self._out, []
-        results, self._answered = self._answered, []
+        results, self._results = self._results, []
         jobs = self._jobs()
         before_sync, after_sync = (out, []) if not jobs else ([], out)
         if jobs and parallel:
@@ -350,9 +352,9 @@ class RaftCore(SeamedSyncObj):
 
     def _jobs(self) -> list[Callable[[], None]]:
         jobs: list[Callable[[], None]] = []
-        if self._installing is not None:  # before the log that relies on it
-            jobs.append(partial(self._store.save, *self._installing))
-            self._installing = None
+        if self._snapshot_to_install is not None:  # before the log that relies on it
+            jobs.append(partial(self._store.save, *self._snapshot_to_install))
+            self._snapshot_to_install = None
         self.wal.committed = max(self.wal.committed, self.commit)
         older_files = self._reseal()
         jobs += filter(None, [self.wal.job()])
@@ -360,8 +362,8 @@ class RaftCore(SeamedSyncObj):
 
     def _reseal(self) -> list[Callable[[], None]]:
         """Use the new key from now on. Nothing else may write while older files get it."""
-        self._resealing = self._new_key is not None and not self._taking
-        if self._new_key is None or self._taking:
+        self._resealing = self._new_key is not None and not self._snapshotting
+        if self._new_key is None or self._snapshotting:
             return []
         old, new = self._store.key, self._new_key
         self._store.key, self._new_key = new, None
@@ -395,21 +397,21 @@ class RaftCore(SeamedSyncObj):
         elif not self.is_voter:
             self.deadline = self.now + self.settings.election_max
             if self._member_since() is not None:
-                self._ask_pre_votes()  # not to win: members answer that this one was removed
+                self._request_pre_votes()  # not to win: members answer that this one was removed
         elif not self._may_campaign:
             self.deadline = self.now + self.election_timeout()
             self.leader_peer = None
-            self._pre_votes = {self._me}
-            self._ask_pre_votes()
+            self._pre_votes = {self._own_peer}
+            self._request_pre_votes()
             self._count_pre_votes()
 
-    def _ask_pre_votes(self) -> None:
+    def _request_pre_votes(self) -> None:
         question = PreVote(self.term + 1, self.wal.last, self.wal.last_term)
         for peer in sorted(self.voters, key=_by_id):
             self._emit(peer, question)
 
     def _on_pre_vote(self, peer: Peer, m: PreVote) -> None:
-        if self._tell_if_removed(peer):
+        if self._notify_if_removed(peer):
             return
         up_to_date = (m.last_term, m.last_index) >= (self.wal.last_term, self.wal.last)
         granted = not self._is_sticky() and m.term > self.term and up_to_date
@@ -420,7 +422,7 @@ class RaftCore(SeamedSyncObj):
 
     def _is_sticky(self) -> bool:
         """Whether the leader was heard so recently that voting for another would disturb it."""
-        since = self.quorum_heard_at() if self.role == LEADER else self._heard
+        since = self.quorum_heard_at() if self.role == LEADER else self._leader_contact_at
         return self.now - since < self.settings.election_min
 
     def _has_precedence(self, peer: Peer, m: PreVote) -> bool:
@@ -433,7 +435,7 @@ class RaftCore(SeamedSyncObj):
             and self.is_dialable(self.me)
             and self.is_voter
             and (m.last_term, m.last_index) == (self.wal.last_term, self.wal.last)
-            and self.now - self._heard < PRECEDENCE * self.settings.election_max
+            and self.now - self._leader_contact_at < PRECEDENCE * self.settings.election_max
         )
 
     def _on_pre_vote_reply(self, peer: Peer, m: PreVoteReply) -> None:
@@ -455,7 +457,7 @@ class RaftCore(SeamedSyncObj):
     def emit_raw(self, peer: Peer, raw: Raw) -> None:
         """Translate the few messages that the library still makes itself."""
         if raw["type"] == "request_vote":
-            self._votes = {self._me}
+            self._votes = {self._own_peer}
             transfer = self._transfer_term == self.term
             self._emit(
                 peer, VoteRequest(self.term, self.wal.last, self.wal.last_term, transfer=transfer)
@@ -500,7 +502,7 @@ class RaftCore(SeamedSyncObj):
     def replicate_all(self) -> None:
         """Heartbeat: everybody gets something."""
         self.heartbeat_due = next_tick(self.now, self.settings.heartbeat)
-        self._asking, self._first_to_answer = False, []
+        self._read_requested, self._first_to_answer = False, []
         for progress in self._progress.values():
             if progress.transfer is not None:
                 progress.transfer.rewind_if_stuck()
@@ -543,11 +545,11 @@ class RaftCore(SeamedSyncObj):
             self.wal.at(index)[2],
             entries,
             self.now,
-            acked=self._promised(peer),
+            acked=self._durable_index(peer),
             lost=self._progress[peer].regressed,
         )
 
-    def _promised(self, peer: Peer) -> int:
+    def _durable_index(self, peer: Peer) -> int:
         """How much of the log a follower may never lose. A learner counts for nothing yet."""
         return self.match_index[peer] if peer in self.voters else 0
 
@@ -565,7 +567,7 @@ class RaftCore(SeamedSyncObj):
                 total,
                 chunk[1],
                 self.now,
-                acked=self._promised(peer),
+                acked=self._durable_index(peer),
                 lost=progress.regressed,
             )
             self._emit(peer, message)
@@ -578,7 +580,7 @@ class RaftCore(SeamedSyncObj):
             return
         progress = self._progress.setdefault(peer, Progress())
         progress.dialled = m.dialled
-        self._note_answer(peer, dials=m.dials)
+        self._record_dial_report(peer, dials=m.dials)
         if m.lost:
             # What it acknowledged stays known, so that it stops each time that it is started.
             progress.regressed = m.lost
@@ -618,7 +620,7 @@ class RaftCore(SeamedSyncObj):
             return False
         if sent < self._since.get(peer, NEVER):
             return False
-        self._answered_at[peer] = max(self._answered_at.get(peer, NEVER), sent)
+        self._acked_at[peer] = max(self._acked_at.get(peer, NEVER), sent)
         self.last_answer[peer] = self.now
         if peer not in self._first_to_answer:
             self._first_to_answer.append(peer)
@@ -635,14 +637,14 @@ class RaftCore(SeamedSyncObj):
     # -- replication: a follower
 
     def _on_append(self, peer: Peer, m: Append) -> None:
-        if self._is_old(peer, m.term) or self._lacks(peer, m):
+        if self._is_old(peer, m.term) or self._has_lost_entries(peer, m):
             return
         log_match = fit(self.wal, self.commit, m)
         if log_match.hint is not None:
-            self._heed(peer, m.term)
+            self._follow_leader(peer, m.term)
             self._answer(peer, log_match.hint, m.sent, matched=False)
             return
-        self._heard, self._pre_votes = self.now, None
+        self._leader_contact_at, self._pre_votes = self.now, None
         self.hand_to_library(
             peer,
             {
@@ -657,9 +659,9 @@ class RaftCore(SeamedSyncObj):
         self._answer(peer, log_match.matched + 1, m.sent, matched=True)
 
     def _on_chunk(self, peer: Peer, m: SnapshotChunk) -> None:
-        if self._is_old(peer, m.term) or self._lacks(peer, m):
+        if self._is_old(peer, m.term) or self._has_lost_entries(peer, m):
             return
-        self._heed(peer, m.term)
+        self._follow_leader(peer, m.term)
         if m.index > self.applied_index:
             received = self._incoming.feed(Mark(m.index, m.snapshot_term), m.offset, m.data)
             if received < m.total or not self._install(self._incoming.complete()):
@@ -672,18 +674,18 @@ class RaftCore(SeamedSyncObj):
         if self._is_old(peer, m.term):
             return
         if m.term == self.term and peer == self.leader_peer and self.role == FOLLOWER:
-            self._heard, self._pre_votes = self.now, None
+            self._leader_contact_at, self._pre_votes = self.now, None
             if self._transfer_term != self.term + 1:
                 self.deadline = self.now + self.election_timeout()
             self._emit(peer, Alive(m.term, m.sent))
 
-    def _heed(self, peer: Peer, term: int) -> None:
+    def _follow_leader(self, peer: Peer, term: int) -> None:
         """Follow a leader, without touching the log or the commit index."""
-        self._heard, self._pre_votes = self.now, None
+        self._leader_contact_at, self._pre_votes = self.now, None
         raw = {"type": "append_entries", "term": term, "commit_index": self.commit}
         self.hand_to_library(peer, raw)
 
-    def _lacks(self, peer: Peer, m: Append | SnapshotChunk) -> bool:
+    def _has_lost_entries(self, peer: Peer, m: Append | SnapshotChunk) -> bool:
         """Whether entries that were acknowledged are missing here. Raises Damaged if that is sure.
 
         It is sure once the leader has confirmed it. A message alone may be one that was sent to an
@@ -699,14 +701,14 @@ class RaftCore(SeamedSyncObj):
                 advice=JOIN_ANEW,
             )
         self._lost_at = self._lost_at or self.now
-        self._heed(peer, m.term)
+        self._follow_leader(peer, m.term)
         self._answer(peer, self.wal.last + 1, m.sent, matched=False, lost=self._lost_at)
         return True
 
     def _answer(
         self, peer: Peer, next_index: int, sent: float, *, matched: bool, lost: float = 0.0
     ) -> None:
-        dialled, dials = self.is_dialled, peer not in self._undialled
+        dialled, dials = self.is_dialled, peer not in self._undialable_since
         self._emit(peer, Ack(self.term, next_index, matched, sent, lost, dialled, dials))
 
     # -- the state machine: total, deterministic, exactly once
@@ -724,13 +726,13 @@ class RaftCore(SeamedSyncObj):
         command, index, term = entry
         check_readable(command)
         if command[0] == MEMBERSHIP:
-            self._note_removal(index, decode_members(command) or ())
+            self._record_removal(index, decode_members(command) or ())
         answers: list[Answer] = []
         if command[0] == REGULAR:
             apply = partial(attempt, self._machine, index)
             answers = [self._sessions.once(p, apply) for p in decode_proposals(command)]
-        if term == self._led_term:
-            self._answered.append(Answered(index, answers))
+        if term == self._last_led_term:
+            self._results.append(Answered(index, answers))
         return len(answers) + 1
 
     # -- snapshots
@@ -741,9 +743,9 @@ class RaftCore(SeamedSyncObj):
         return self._store.mark.index
 
     def _background(self) -> Callable[[], Taken] | None:
-        if self._taking or self._resealing or not self._snapshot_due():
+        if self._snapshotting or self._resealing or not self._snapshot_due():
             return None
-        self._taking = True
+        self._snapshotting = True
         mark = Mark(self.applied_index, self.wal.at(self.applied_index)[2])
         configurations = [c for c in self.wal.configurations if c.index <= mark.index]
         configuration = configurations[-1] if configurations else self._store.configuration
@@ -753,7 +755,7 @@ class RaftCore(SeamedSyncObj):
     def _snapshot_due(self) -> bool:
         entries = self.applied_index - self._store.mark.index
         last_size = len(self._store.blob or b"")
-        grown = self.wal.size - self._kept_bytes
+        grown = self.wal.size - self._retained_bytes
         if entries <= 0:
             return False
         return (
@@ -762,15 +764,15 @@ class RaftCore(SeamedSyncObj):
 
     def snapshot_taken(self, snapshot: Taken) -> None:
         """Note that the background work of an earlier round is done and durable."""
-        self._taking = False
+        self._snapshotting = False
         if snapshot.snapshot.mark.index <= self._store.mark.index:
             return  # the leader's own came in between
         mark = snapshot.snapshot.mark
         self._store.adopt(snapshot.snapshot, snapshot.blob)
-        self.wal.trim(self._keep_from(mark), durable=mark)
-        self._kept_bytes = self.wal.size
+        self.wal.trim(self._first_retained_index(mark), durable=mark)
+        self._retained_bytes = self.wal.size
 
-    def _keep_from(self, mark: Mark) -> int:
+    def _first_retained_index(self, mark: Mark) -> int:
         """Oldest entry worth keeping for followers that lag, while that costs little memory."""
         sending = [p.transfer.mark.index for p in self._progress.values() if p.transfer]
         if self.wal.size < 2 * self.settings.snapshot_bytes:
@@ -789,7 +791,7 @@ class RaftCore(SeamedSyncObj):
             return False
         mark = snapshot.mark
         self._store.adopt(snapshot._replace(state=b"", sessions=[]), blob)
-        self._installing = (mark, blob)
+        self._snapshot_to_install = (mark, blob)
         if self.wal.holds(mark):
             self.wal.trim(mark.index, durable=mark)
         else:
@@ -816,7 +818,7 @@ class RaftCore(SeamedSyncObj):
 
     def ask_quorum(self) -> None:
         """Let the next round ask a majority, so that its answers renew :meth:`quorum_heard_at`."""
-        self._asking = True
+        self._read_requested = True
 
     def _quick_majority(self) -> set[Peer]:
         """As many voters as make a majority with this one: the first to answer the last heartbeat.
@@ -833,7 +835,7 @@ class RaftCore(SeamedSyncObj):
 
         ``witness`` need not be asked, if it was in this term.
         """
-        answered_at = self._answered_at
+        answered_at = self._acked_at
         if witness is not None and witness.term == self.term:
             answered_at = answered_at | {Peer(witness.member): ALWAYS}
         ack_times = [ALWAYS, *(answered_at.get(peer, NEVER) for peer in self.voters)]
@@ -870,7 +872,7 @@ class RaftCore(SeamedSyncObj):
     def add_learner(self, member: str) -> None:
         """Start replicating to a member that has no vote yet."""
         peer = Peer(member)
-        if peer not in self.voters and peer not in self.learners and peer != self._me:
+        if peer not in self.voters and peer not in self.learners and peer != self._own_peer:
             self.learners.add(peer)
             self._track(peer)
 
@@ -894,25 +896,25 @@ class RaftCore(SeamedSyncObj):
                 self._forget(peer)  # what it acknowledged is nothing to the next leadership
             self.learners.clear()
             self._successor = None
-            if self._cannot_call:
-                self._cannot_call.clear()
-                self._note_own()
-        elif self._led_term != self.term:
-            self._led_term, self._answered_at = self.term, {}
+            if self._cannot_dial_us:
+                self._cannot_dial_us.clear()
+                self._update_own_dialability()
+        elif self._last_led_term != self.term:
+            self._last_led_term, self._acked_at = self.term, {}
             for progress in self._progress.values():
                 progress.lost()
                 progress.regressed = 0.0
-        if self.configuration is self._followed:
+        if self.configuration is self._active_configuration:
             return
-        self._followed = self.configuration
-        peers = {Peer(member) for member in self._followed.members if member != self.me}
+        self._active_configuration = self.configuration
+        peers = {Peer(member) for member in self._active_configuration.members if member != self.me}
         for peer in peers - self.voters:
             self.learners.discard(peer)
             self._track(peer)
         for peer in self.voters - peers:
             self._forget(peer)
         self.voters = peers
-        self._note_own()
+        self._update_own_dialability()
 
     def _track(self, peer: Peer) -> None:
         self.next_index.setdefault(peer, self.wal.last + 1)
@@ -923,7 +925,7 @@ class RaftCore(SeamedSyncObj):
     def _forget(self, peer: Peer) -> None:
         for table in (self.next_index, self.match_index):
             table.pop(peer, None)
-        for times in (self.last_answer, self._answered_at, self._since):
+        for times in (self.last_answer, self._acked_at, self._since):
             times.pop(peer, None)
         self._progress.pop(peer, None)
 
@@ -939,7 +941,7 @@ class RaftCore(SeamedSyncObj):
         configurations = [self._store.configuration, *self.wal.configurations]
         return max((c.index for c in configurations if self.me in c.members), default=None)
 
-    def _note_removal(self, index: int, members: tuple[str, ...]) -> None:
+    def _record_removal(self, index: int, members: tuple[str, ...]) -> None:
         since = self._member_since()
         if self.me not in members and since is not None and since < index:
             self._removed_at = index
@@ -956,7 +958,7 @@ class RaftCore(SeamedSyncObj):
             return None
         return Removed(self.term, current.index, self.wal.forks)
 
-    def _tell_if_removed(self, peer: Peer) -> bool:
+    def _notify_if_removed(self, peer: Peer) -> bool:
         notice = self.removal(str(peer.id))
         if notice is not None:
             self._emit(peer, notice)
@@ -970,31 +972,31 @@ class RaftCore(SeamedSyncObj):
             if m.index > since:
                 self._removed_at = m.index
         elif has_own_writes(self.wal, fork):
-            self._keep_on(peer)
+            self._refuse_removal(peer)
         else:
             self._removed_at = max(m.index, since + 1)  # indexes of two logs: only terms compare
             if self.role == LEADER:
                 self.become_follower(self.term + 1)
 
-    def _keep_on(self, peer: Peer) -> None:
+    def _refuse_removal(self, peer: Peer) -> None:
         """Stay a member, and say so: to give way would throw away what was acknowledged."""
         if self.removed:
             self.deadline = self.now + self.election_timeout()
         self._removed_at = 0
-        self._rivals[str(peer.id)] = self.now
+        self._split_peers[str(peer.id)] = self.now
         self._emit(peer, Kept(self.term))
 
     def _on_kept(self, peer: Peer, _m: Kept) -> None:
         if self.wal.forks:
-            self._rivals[str(peer.id)] = self.now
+            self._split_peers[str(peer.id)] = self.now
 
     def rivals(self, now: float) -> list[str]:
         """Managers of another cluster that was this one, and has writes that this one lacks."""
         return sorted(
-            peer for peer, seen_at in self._rivals.items() if now - seen_at < RIVAL_SECONDS
+            peer for peer, seen_at in self._split_peers.items() if now - seen_at < RIVAL_SECONDS
         )
 
-    def _is_forsaken(self, member: str, term: int) -> bool:
+    def _is_from_old_cluster(self, member: str, term: int) -> bool:
         """Whether a message is of those that this member went on without.
 
         Their terms and this cluster's must never mix.
@@ -1008,7 +1010,7 @@ class RaftCore(SeamedSyncObj):
         """Everybody this member may have to send to."""
         ids = {*self.configuration.members, *self.learner_ids()}
         if not self.wal.forks:
-            ids |= self._rivals.keys()  # removed here, it is still another cluster
+            ids |= self._split_peers.keys()  # removed here, it is still another cluster
         return (ids | ({self.leader_id} if self.leader_id else set())) - {self.me}
 
     def set_streams(self, member: str, *, dials: bool, dialled: bool) -> None:
@@ -1019,8 +1021,8 @@ class RaftCore(SeamedSyncObj):
         peer = Peer(member)
         (self.reachable.add if dials or dialled else self.reachable.discard)(peer)
         (self._callers.add if dialled else self._callers.discard)(peer)
-        self._note_undialled(peer, undialable=dialled and not dials)
-        self._note_own()
+        self._set_undialable(peer, undialable=dialled and not dials)
+        self._update_own_dialability()
         if peer in self._progress:
             self._progress[peer].lost()
 
@@ -1030,7 +1032,7 @@ class RaftCore(SeamedSyncObj):
 
     def answers(self, member: str) -> bool:
         """Whether a follower answered this leader within an election timeout."""
-        sent = self._answered_at.get(Peer(member), NEVER)
+        sent = self._acked_at.get(Peer(member), NEVER)
         return self.leads and self.now - sent < self.settings.election_min
 
     def is_in_touch(self, now: float) -> bool:
@@ -1042,37 +1044,37 @@ class RaftCore(SeamedSyncObj):
     @property
     def is_dialled(self) -> bool:
         """Whether a majority, this member included, has dialled it."""
-        return self._is_majority(self.voters & self._callers - self._cannot_call)
+        return self._is_majority(self.voters & self._callers - self._cannot_dial_us)
 
     def is_dialable(self, member: str) -> bool:
         """Whether others can dial a member, as agents and other managers must dial a leader.
 
         One that only dials itself takes part in Raft, which uses both directions of each stream.
         """
-        return self.now - self._undialled.get(Peer(member), ALWAYS) < UNDIALLED_SECONDS
+        return self.now - self._undialable_since.get(Peer(member), ALWAYS) < UNDIALLED_SECONDS
 
     def _is_majority(self, others: set[Peer]) -> bool:
         return 2 * (len(others) + 1) > len(self.voters) + 1
 
-    def _note_answer(self, peer: Peer, *, dials: bool) -> None:
+    def _record_dial_report(self, peer: Peer, *, dials: bool) -> None:
         """A follower says whether it can dial this leader."""
-        if dials is (peer in self._cannot_call):
-            (self._cannot_call.discard if dials else self._cannot_call.add)(peer)
-            self._note_own()
+        if dials is (peer in self._cannot_dial_us):
+            (self._cannot_dial_us.discard if dials else self._cannot_dial_us.add)(peer)
+            self._update_own_dialability()
 
-    def _note_undialled(self, peer: Peer, *, undialable: bool) -> None:
+    def _set_undialable(self, peer: Peer, *, undialable: bool) -> None:
         if undialable:
-            self._undialled.setdefault(peer, self.now)
+            self._undialable_since.setdefault(peer, self.now)
         else:
-            self._undialled.pop(peer, None)
+            self._undialable_since.pop(peer, None)
 
-    def _note_own(self) -> None:
+    def _update_own_dialability(self) -> None:
         """Note whether this member takes part though others cannot dial it.
 
         One without a majority knows nothing of that: the others may be off.
         """
         has_quorum = self._is_majority(self.voters & self.reachable)
-        self._note_undialled(self._me, undialable=has_quorum and not self.is_dialled)
+        self._set_undialable(self._own_peer, undialable=has_quorum and not self.is_dialled)
 
     # -- leadership transfer
 
@@ -1084,10 +1086,10 @@ class RaftCore(SeamedSyncObj):
     def start_transfer(self, member: str, *, until: float) -> None:
         """Append nothing more until ``member`` has it all and took over, or until that time."""
         self._successor, self._successor_until = Peer(member), until
-        self._successor_told = NEVER
+        self._timeout_now_sent_at = NEVER
         self._resend = True
 
-    def _hand_over(self) -> None:
+    def _send_timeout_now(self) -> None:
         """Tell the successor to campaign once it has everything."""
         successor = self._successor
         if successor is None:
@@ -1097,9 +1099,9 @@ class RaftCore(SeamedSyncObj):
             self._resend = True  # what was held back goes out
         elif (
             self.match_index[successor] == self.wal.last
-            and self.now - self._successor_told > self.settings.heartbeat
+            and self.now - self._timeout_now_sent_at > self.settings.heartbeat
         ):
-            self._successor_told = self.now
+            self._timeout_now_sent_at = self.now
             self._emit(successor, TimeoutNow(self.term))
 
     def _on_timeout_now(self, peer: Peer, m: TimeoutNow) -> None:
@@ -1107,20 +1109,23 @@ class RaftCore(SeamedSyncObj):
             self._transfer_term, self._may_campaign = self.term + 1, True
             self.hand_to_library(peer, {"type": "timeout_now", "term": m.term})
 
-    def _give_way(self) -> None:
+    def _transfer_if_undialable(self) -> None:
         """Hand over if others cannot dial this leader, and can dial another member.
 
         Where that one does not take over, the next is tried, and ever more seldom.
         """
         if self.is_dialable(self.me):
-            self._ways_given, self._give_way_at = 0, NEVER
-        elif self.now >= self._give_way_at and not self.transferring:
+            self._step_down_count, self._step_down_at = 0, NEVER
+        elif self.now >= self._step_down_at and not self.transferring:
             successors = list(filter(self._may_lead, self.successors()))
             if successors:
-                successor = successors[self._ways_given % len(successors)]
+                successor = successors[self._step_down_count % len(successors)]
                 self.start_transfer(successor, until=self.now + 2 * self.settings.election_max)
-                pause = min(GIVE_WAY_AGAIN * 2**self._ways_given, GIVE_WAY_LATEST)
-                self._ways_given, self._give_way_at = self._ways_given + 1, self.now + pause
+                pause = min(GIVE_WAY_AGAIN * 2**self._step_down_count, GIVE_WAY_LATEST)
+                self._step_down_count, self._step_down_at = (
+                    self._step_down_count + 1,
+                    self.now + pause,
+                )
 
     def successors(self) -> list[str]:
         """Members that answer this leader: first those that others can dial, then by their lag."""

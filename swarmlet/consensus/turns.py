@@ -17,7 +17,7 @@ class Turns:
     def __init__(self, core: RaftCore) -> None:
         self._core = core
         self._work = trio.Event()
-        self._passed = trio.Event()
+        self._round_done = trio.Event()
         self._stopped: SwarmletError | None = None
 
     # -- what the loop does
@@ -38,8 +38,8 @@ class Turns:
 
     def passed(self) -> None:
         """Let everybody who waits for a round look again."""
-        self._passed.set()
-        self._passed = trio.Event()
+        self._round_done.set()
+        self._round_done = trio.Event()
 
     def stop(self, reason: SwarmletError) -> SwarmletError:
         """There are no more rounds. Returns why: the first reason counts."""
@@ -52,7 +52,7 @@ class Turns:
     @property
     def awaited(self) -> bool:
         """Whether somebody waits for a round."""
-        return self._passed.statistics().tasks_waiting > 0
+        return self._round_done.statistics().tasks_waiting > 0
 
     def wake(self) -> None:
         """There is work for the loop."""
@@ -62,7 +62,7 @@ class Turns:
         """Wait until a round has passed. Raises what the member stopped of."""
         if self._stopped is not None:
             raise self._stopped
-        await self._passed.wait()
+        await self._round_done.wait()
 
     def require_leader(self) -> None:
         """Go on only while this member leads. Raises NotLeader, or what the member stopped of."""

@@ -61,7 +61,7 @@ class Wal:
         #: Every entry up to here is committed. Its note stands behind those entries in the log, so
         #: a log that lost its tail lost the note first.
         self.committed = 0
-        self._noted = 0
+        self._recorded_commit = 0
         #: Terms after which this member went on without the others, oldest first.
         self.forks: list[int] = []
         self.configurations: list[Configuration] = []
@@ -71,11 +71,11 @@ class Wal:
             self._replay(record)
         self._pending: list[Record] = []
         #: The next write shall hold the whole log.
-        self._anew = loaded.unsure or len(loaded.segments) >= MANY_SEGMENTS
-        if not self._anew:
+        self._needs_rewrite = loaded.unsure or len(loaded.segments) >= MANY_SEGMENTS
+        if not self._needs_rewrite:
             disk.settle(segment.name for segment in loaded.segments)
         #: The next write begins a segment, also if there is nothing new to note.
-        self._rotate = self._anew or self.empty_disk
+        self._rotate = self._needs_rewrite or self.empty_disk
         self._drop_to = 0
 
     # -- what is there
@@ -153,7 +153,7 @@ class Wal:
     def deleteEntriesFrom(self, position: int) -> None:  # noqa: N802 -- PySyncObj calls it so
         """Cut the entry at ``position`` and all behind it."""
         index = self._entries[position][1] if position < len(self._entries) else self.last + 1
-        self._cut(index)
+        self._truncate_from(index)
         self._pending.append((_CUT, index))
 
     def setCurrentTerm(self, term: int, vote: str | None) -> None:  # noqa: N802 -- as above
@@ -209,10 +209,10 @@ class Wal:
     def job(self) -> Callable[[], None] | None:
         """Return the blocking write that makes everything so far durable, if there is any."""
         records, self._pending = self._pending, []
-        if self._anew:
-            records, self._anew, self._drop_to = self._whole(), False, ALL
-        if self._rotate or (records and self.committed > self._noted):
-            self._noted = self.committed
+        if self._needs_rewrite:
+            records, self._needs_rewrite, self._drop_to = self._all_records(), False, ALL
+        if self._rotate or (records and self.committed > self._recorded_commit):
+            self._recorded_commit = self.committed
             records.append((_COMMIT, self.committed))
         if self._rotate or (records and not self._writer.has_begun):
             drop_to, self._rotate, self._drop_to = self._drop_to, False, 0
@@ -229,14 +229,14 @@ class Wal:
         """
         if self._pending or self._rotate or not self._writer.has_begun:
             return None
-        if self.committed == self._noted:
+        if self.committed == self._recorded_commit:
             return None
-        self._noted = self.committed
+        self._recorded_commit = self.committed
         return partial(self._writer.append, [(_COMMIT, self.committed)])
 
     # -- inside
 
-    def _whole(self) -> list[Record]:
+    def _all_records(self) -> list[Record]:
         """Records that make this log from nothing; term, vote and forks are in each segment."""
         _, index, term = self._entries[0]
         entries = ((ENTRY, i, t, command) for command, i, t in self._entries[1:])
@@ -251,7 +251,7 @@ class Wal:
         if members is not None:
             self.configurations.append(Configuration(entry[1], members))
 
-    def _cut(self, index: int) -> None:
+    def _truncate_from(self, index: int) -> None:
         if not self._entries:
             return
         position = max(0, index - self.first)
@@ -265,14 +265,14 @@ class Wal:
             case (0, int(index), int(term), bytes(command)):
                 self._put((command, index, term))
             case (1, int(index)):
-                self._cut(index)
+                self._truncate_from(index)
             case (2, int(term), str() | None as vote):
                 self.term, self.vote = term, vote
             case (3, int(index), int(term)):
                 self._entries = [(NO_OP_COMMAND, index, term)]
                 self.configurations, self._bytes = [], 0
             case (4, int(index)):
-                self.committed = self._noted = index
+                self.committed = self._recorded_commit = index
             case (5, int(term)):
                 if term not in self.forks:
                     self.forks.append(term)

@@ -55,11 +55,11 @@ def parse(expression: str) -> Constraint | str:
     key, operator, value = _split(expression)
     if not operator:
         return "constraint expected one operator from ==, !="
-    if not _KEY.fullmatch(key) or not _known(key):
+    if not _KEY.fullmatch(key) or not _is_valid_key(key):
         return f"key '{key}' is invalid"
     if not _VALUE.fullmatch(value):
         return f"value '{value}' is invalid"
-    normalized, label = _folded(key)
+    normalized, label = _normalize_key(key)
     if normalized == "node.ip" and _network(value) is None:
         return f"value '{value}' is invalid: not an IP address or CIDR"
     return Constraint(key=normalized, label=label, equal=operator == "==", value=value)
@@ -80,7 +80,7 @@ def preference_warnings(placement: Placement) -> list[str]:
     return [
         f'Placement.Preferences: "{key}" has no effect: node.labels.NAME or engine.labels.NAME has'
         for key in keys
-        if not _known(key)
+        if not _is_valid_key(key)
     ]
 
 
@@ -88,12 +88,12 @@ def satisfied(expressions: tuple[str, ...], node: Node) -> bool:
     """Whether a node satisfies all of them. One that cannot be parsed is satisfied by no node."""
     return all(
         not isinstance(constraint, str) and constraint.matches(node)
-        for constraint in _parsed(expressions)
+        for constraint in _parse_cached(expressions)
     )
 
 
 @functools.lru_cache(maxsize=1024)
-def _parsed(expressions: tuple[str, ...]) -> tuple[Constraint | str, ...]:
+def _parse_cached(expressions: tuple[str, ...]) -> tuple[Constraint | str, ...]:
     """Tasks of a service share their expressions: parse them once."""
     return tuple(map(parse, expressions))
 
@@ -106,12 +106,12 @@ def _split(expression: str) -> tuple[str, str, str]:
     return expression, "", ""
 
 
-def _known(key: str) -> bool:
-    normalized, label = _folded(key)
+def _is_valid_key(key: str) -> bool:
+    normalized, label = _normalize_key(key)
     return normalized in _VALUES and (bool(label) or not normalized.endswith("."))
 
 
-def _folded(key: str) -> tuple[str, str]:
+def _normalize_key(key: str) -> tuple[str, str]:
     """The key without regard to case, and a label's own key, whose case matters."""
     normalized = key.casefold()
     for prefix in (_NODE_LABEL, _ENGINE_LABEL):
@@ -122,7 +122,7 @@ def _folded(key: str) -> tuple[str, str]:
 
 def value_of(key: str, node: Node) -> str:
     """What a node has for a key, ``node.labels.zone`` or another one; "" when it has nothing."""
-    normalized, label = _folded(key)
+    normalized, label = _normalize_key(key)
     return _VALUES[normalized](node, label) if normalized in _VALUES else ""
 
 

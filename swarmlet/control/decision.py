@@ -37,26 +37,26 @@ class Alarms:
     """What becomes dirty by time alone. A loop keeps one; a new leader starts with all dirty."""
 
     def __init__(self) -> None:
-        self._at: dict[Id, Instant] = {}
-        self._sorted: list[tuple[Instant, Id]] = []
+        self._deadlines: dict[Id, Instant] = {}
+        self._queue: list[tuple[Instant, Id]] = []
 
     def note(self, decided_ids: Iterable[Id], decision: Decision) -> None:
         """These ids were decided, and the decision says when to look at some of them again."""
         for ident in (*decided_ids, *decision.again):
-            if ident in self._at:
-                del self._sorted[bisect_left(self._sorted, (self._at.pop(ident), ident))]
+            if ident in self._deadlines:
+                del self._queue[bisect_left(self._queue, (self._deadlines.pop(ident), ident))]
         for ident, deadline in decision.again.items():
-            self._at[ident] = deadline
-            insort(self._sorted, (deadline, ident))
+            self._deadlines[ident] = deadline
+            insort(self._queue, (deadline, ident))
 
     def due(self, now: Instant, limit: int | None = None) -> set[Id]:
         """What must be decided again by now; with a limit, the earliest of it."""
-        return {ident for deadline, ident in self._sorted[:limit] if deadline <= now}
+        return {ident for deadline, ident in self._queue[:limit] if deadline <= now}
 
     @property
     def wake_at(self) -> Instant | None:
         """When the next one is due."""
-        return self._sorted[0][0] if self._sorted else None
+        return self._queue[0][0] if self._queue else None
 
 
 def decision(commands: Sequence[AnyCommand], wakeups: Mapping[Id, Instant]) -> Decision:

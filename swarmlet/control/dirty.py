@@ -41,12 +41,12 @@ def nodes(view: View, change: Change) -> set[str]:
     node_ids = {
         task.node_id
         for task in change.tasks.values()
-        if task.node_id and task.wanted and not _suits(view, task)
+        if task.node_id and task.wanted and not _is_node_eligible(view, task)
     }
     return change.nodes | node_ids
 
 
-def _suits(view: View, task: Task) -> bool:
+def _is_node_eligible(view: View, task: Task) -> bool:
     """Whether the node of a task is known to suit it, without a look at its other tasks."""
     node, service = view.node(task.node_id), view.service(task.service_id)
     if node is None or not keeps_tasks(node) or not belongs(task.spec, node):

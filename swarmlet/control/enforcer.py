@@ -30,8 +30,8 @@ def decide(view: View, nodes: Iterable[str], now: Instant) -> Decision:
     wakeups: dict[Id, Instant] = {}
     templates: dict[str, Template] = {}
     for node_id in sorted(set(nodes)):
-        changes += [shut_down(task.id) for task in _leaving(view, node_id, now, templates)]
-        given_up_at = _given_up_at(view, node_id)
+        changes += [shut_down(task.id) for task in _tasks_to_evict(view, node_id, now, templates)]
+        given_up_at = _orphan_deadline(view, node_id)
         if given_up_at is None:
             continue
         if now < given_up_at:
@@ -41,19 +41,21 @@ def decide(view: View, nodes: Iterable[str], now: Instant) -> Decision:
             orphaned = TaskStatus(
                 state=TaskState.ORPHANED, at=now, message="its node has been down for a long time"
             )
-            changes += [TaskChange(id=task.id, status=orphaned) for task in _living(view, node_id)]
+            changes += [
+                TaskChange(id=task.id, status=orphaned) for task in _active_tasks(view, node_id)
+            ]
     return decision(changing(changes), wakeups)
 
 
-def _given_up_at(view: View, node_id: str) -> Instant | None:
+def _orphan_deadline(view: View, node_id: str) -> Instant | None:
     """When nobody waits any more for the tasks of a node that is down."""
     node = view.node(node_id)
-    if node is None or node.status.state is not NodeState.DOWN or not _living(view, node_id):
+    if node is None or node.status.state is not NodeState.DOWN or not _active_tasks(view, node_id):
         return None
     return Instant(node.status.since + ORPHANED_AFTER)
 
 
-def _living(view: View, node_id: str) -> list[Task]:
+def _active_tasks(view: View, node_id: str) -> list[Task]:
     return [task for task in view.tasks_on_node(node_id) if not task.status.state.ended]
 
 
@@ -66,7 +68,9 @@ def keeps_tasks(node: Node | None) -> bool:
     )
 
 
-def _leaving(view: View, node_id: str, now: Instant, templates: dict[str, Template]) -> list[Task]:
+def _tasks_to_evict(
+    view: View, node_id: str, now: Instant, templates: dict[str, Template]
+) -> list[Task]:
     """Wanted tasks on a node that must go.
 
     Of resources only those with a name or a number are looked at: the engine may have lost some.
@@ -75,19 +79,19 @@ def _leaving(view: View, node_id: str, now: Instant, templates: dict[str, Templa
     wanted_tasks = [task for task in view.tasks_on_node(node_id) if task.wanted]
     if node is None or node.spec.availability is Availability.DRAIN:
         return wanted_tasks
-    overcommitted = _bereft(view, node)
+    overcommitted = _overcommitted_tasks(view, node)
     return [
         task
         for task in wanted_tasks
         if task.id in overcommitted
-        or not belongs(_placed_by(view, task, templates), node)
+        or not belongs(_placement_spec(view, task, templates), node)
         or (lost_nodes.is_down(node) and not lost_nodes.waits_for(node, task, now))
     ]
 
 
-def _bereft(view: View, node: Node) -> set[str]:
+def _overcommitted_tasks(view: View, node: Node) -> set[str]:
     """Tasks that hold generic resources which their node no longer has, the youngest first."""
-    claimants = [task for task in _living(view, node.id) if task.generic_resources]
+    claimants = [task for task in _active_tasks(view, node.id) if task.generic_resources]
     inventory = claims.inventory(node)
     return {
         task.id
@@ -96,7 +100,7 @@ def _bereft(view: View, node: Node) -> set[str]:
     }
 
 
-def _placed_by(view: View, task: Task, templates: dict[str, Template]) -> TaskSpec:
+def _placement_spec(view: View, task: Task, templates: dict[str, Template]) -> TaskSpec:
     """The spec whose constraints count: they may have changed without a need for a new task."""
     service = view.service(task.service_id)
     if service is None or task.spec_version == service.spec_version:

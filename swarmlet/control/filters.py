@@ -88,7 +88,7 @@ class Needs(msgspec.Struct, frozen=True):
             return Reason.CONSTRAINT
         if self.platforms and not runs_on(self.platforms, node):
             return Reason.PLATFORM
-        if self.encrypted and not _encrypts(node):
+        if self.encrypted and not _can_encrypt(node):
             return Reason.ENCRYPTION
         return None
 
@@ -139,7 +139,7 @@ def belongs(spec: TaskSpec, node: Node) -> bool:
     return satisfied(spec.where.constraints, node) and runs_on(spec.where.platforms, node)
 
 
-def _encrypts(node: Node) -> bool:
+def _can_encrypt(node: Node) -> bool:
     tunnel = node.description.tunnel if node.description else None
     return tunnel is not None and tunnel.usable
 

@@ -135,7 +135,7 @@ def _count(view: View, service: Service, steady: int, slots: _Slots) -> Steps[Co
     desired = steady if is_global else service.spec.replicas
     for tasks in slots:
         running += any(map(_runs, tasks))
-        desired += is_global and _is_wanted(view, service, tasks)
+        desired += is_global and _should_have_task(view, service, tasks)
         yield
     return Counts(running, desired)
 
@@ -143,10 +143,10 @@ def _count(view: View, service: Service, steady: int, slots: _Slots) -> Steps[Co
 def judge(view: View, service: Service) -> Steps[Health]:
     """Where a service stands, and why."""
     if service.job_status is not None:
-        return (yield from _judge_job(view, service))
+        return (yield from _job_health(view, service))
     steady, slots = yield from _slots(view, service)
     counts = yield from _count(view, service, len(steady), slots)
-    slots = yield from _filled(view, service, slots, service.spec.replicas - len(steady))
+    slots = yield from _counted_slots(view, service, slots, service.spec.replicas - len(steady))
     others, reasons = yield from _explain(service, slots)
     del others["running"]
     if not service.spec.is_global and counts.wanted > len(steady) + len(slots):
@@ -166,7 +166,7 @@ def judge(view: View, service: Service) -> Steps[Health]:
         automatic=automatic,
         since=since,
         remarks=warnings,
-        unheard=_unheard(view, service),
+        unheard=_unreachable_tasks(view, service),
     )
 
 
@@ -174,7 +174,7 @@ def _explain(service: Service, slots: _Slots) -> Steps[tuple[Counter[str], list[
     """Count slots by what they do, and say why they do not run."""
     state_counts, reasons = Counter[str](), list[Reason]()
     for tasks in slots:
-        state_counts[_word(service, tasks)] += 1
+        state_counts[_slot_state(service, tasks)] += 1
         reasons += _reasons(service, tasks)
         yield
     return state_counts, reasons
@@ -216,7 +216,7 @@ def _state(service: Service, counts: Counts, ended: int, causes: Sequence[Cause]
 # --- slots --------------------------------------------------------------------------------------
 
 
-def _unheard(view: View, service: Service) -> list[Task]:
+def _unreachable_tasks(view: View, service: Service) -> list[Task]:
     down = view.down_nodes()
     tasks = view.tasks_of_service(service.id) if down else ()
     return [
@@ -233,25 +233,25 @@ def _slots(view: View, service: Service) -> Steps[tuple[list[Task], _Slots]]:
         steady = [task for task in steady if task.node_id not in down]
     yield
     slots: _Slots = []
-    for key in _in_order(service, keys):
-        if tasks := [task for task in _shown(view, key) if task.desired < TaskState.REMOVE]:
+    for key in _sort_slots(service, keys):
+        if tasks := [task for task in _slot_tasks(view, key) if task.desired < TaskState.REMOVE]:
             slots.append(tasks)
         yield
     return steady, slots
 
 
-def _in_order(service: Service, keys: Iterable[SlotKey]) -> list[SlotKey]:
+def _sort_slots(service: Service, keys: Iterable[SlotKey]) -> list[SlotKey]:
     """By node or by number, which is several times quicker than by the whole key."""
     return sorted(keys, key=itemgetter(2 if service.spec.is_global else 1))
 
 
-def _shown(view: View, key: SlotKey) -> list[Task]:
+def _slot_tasks(view: View, key: SlotKey) -> list[Task]:
     """The tasks of a slot. One on a node that is down does not count as wanted."""
     down = view.down_nodes()
     return [lost_nodes.shown(view, t) if t.node_id in down else t for t in view.tasks_in_slot(key)]
 
 
-def _filled(view: View, service: Service, slots: _Slots, replicas: int) -> Steps[_Slots]:
+def _counted_slots(view: View, service: Service, slots: _Slots, replicas: int) -> Steps[_Slots]:
     """The slots that count: those with a wanted task, then those whose task ended by itself."""
     live: list[bool] = []
     for tasks in slots:
@@ -274,7 +274,7 @@ def _runs(task: Task) -> bool:
     return task.status.state is TaskState.RUNNING and task.wanted
 
 
-def _is_wanted(view: View, service: Service, tasks: Sequence[Task]) -> bool:
+def _should_have_task(view: View, service: Service, tasks: Sequence[Task]) -> bool:
     """Whether a global service has a task on a node, or is about to have one."""
     node = view.node(tasks[0].node_id)
     if node is None:
@@ -283,7 +283,7 @@ def _is_wanted(view: View, service: Service, tasks: Sequence[Task]) -> bool:
         return True
     last = restart.newest(tasks)
     exited = last is not None and restart.ended_by_itself(last)
-    return exited and not _is_over(service, tasks) and _may_return(view, service, tasks)
+    return exited and not _is_finished(service, tasks) and _may_return(view, service, tasks)
 
 
 def _may_return(view: View, service: Service, tasks: Sequence[Task]) -> bool:
@@ -291,7 +291,7 @@ def _may_return(view: View, service: Service, tasks: Sequence[Task]) -> bool:
     return node is not None and node.schedulable and belongs(service.spec.task_template, node)
 
 
-def _is_over(service: Service, tasks: Iterable[Task]) -> bool:
+def _is_finished(service: Service, tasks: Iterable[Task]) -> bool:
     """Whether the restart policy starts nothing more in a slot whose last task ended."""
     policy, version = restart_policy(service.spec.task_template), service.spec_version
     return restart.next_start(policy, tasks, spec_version=version, now=Instant(0)) is None
@@ -300,26 +300,26 @@ def _is_over(service: Service, tasks: Iterable[Task]) -> bool:
 # --- words and reasons --------------------------------------------------------------------------
 
 
-def _coming(tasks: Iterable[Task]) -> Task | None:
+def _starting_task(tasks: Iterable[Task]) -> Task | None:
     """The newest task of a slot that is wanted and does not run."""
     return restart.newest(task for task in tasks if task.wanted and not _runs(task))
 
 
-def _word(service: Service, tasks: Sequence[Task]) -> str:
+def _slot_state(service: Service, tasks: Sequence[Task]) -> str:
     """What a slot does."""
     if any(map(_runs, tasks)):
         return "running"
-    starting, last = _coming(tasks), restart.newest(tasks)
+    starting, last = _starting_task(tasks), restart.newest(tasks)
     if starting is not None:
         return starting.status.state.word
-    if last is None or not _is_over(service, tasks):
+    if last is None or not _is_finished(service, tasks):
         return "waiting"
     return "complete" if last.status.state is TaskState.COMPLETE else "failed"
 
 
 def _reasons(service: Service, tasks: Sequence[Task]) -> Iterator[Reason]:
     """Why a slot, or what shall replace its task, does not run."""
-    starting = _coming(tasks)
+    starting = _starting_task(tasks)
     if starting is None and any(map(_runs, tasks)) and not service.spec.is_job:
         return
     last = restart.newest(tasks)
@@ -329,7 +329,7 @@ def _reasons(service: Service, tasks: Sequence[Task]) -> Iterator[Reason]:
     if starting is not None and starting.status.err:
         placeless = is_placeless(starting)
         yield Reason(Cause.NO_PLACE if placeless else Cause.STARTING, starting)
-    elif starting is None and last is not None and _is_over(service, tasks):
+    elif starting is None and last is not None and _is_finished(service, tasks):
         failed = last.status.state is not TaskState.COMPLETE
         yield Reason(Cause.FAILED if failed else Cause.ENDED, last, max(1, len(failures)))
     elif last := restart.newest(failures + exits):
@@ -361,8 +361,10 @@ def _execution(view: View, service: Service) -> Steps[tuple[Counts, _Slots]]:
     running = attempted = completed = 0
     open_: _Slots = []
     keys = [*view.steady_slots(service.id), *view.unsteady_slots(service.id)]
-    for key in _in_order(service, keys):
-        tasks = [t for t in _shown(view, key) if status and t.job_iteration == status.iteration]
+    for key in _sort_slots(service, keys):
+        tasks = [
+            t for t in _slot_tasks(view, key) if status and t.job_iteration == status.iteration
+        ]
         running += sum(map(_runs, tasks))
         if any(task.status.state is TaskState.COMPLETE for task in tasks):
             completed += 1
@@ -379,7 +381,7 @@ def total(service: Service, counts: Counts) -> int:
     return counts.wanted + counts.completed if job is None else job.total_completions or 0
 
 
-def _judge_job(view: View, service: Service) -> Steps[Health]:
+def _job_health(view: View, service: Service) -> Steps[Health]:
     """A job is where it shall be when a task of each slot has completed."""
     counts, open_ = yield from _execution(view, service)
     others, reasons = yield from _explain(service, open_)
@@ -399,5 +401,5 @@ def _judge_job(view: View, service: Service) -> Steps[Health]:
         counts=counts,
         others={word: number for word, number in others.items() if number},
         reasons=reasons,
-        unheard=_unheard(view, service),
+        unheard=_unreachable_tasks(view, service),
     )

@@ -36,7 +36,7 @@ def lacking(view: View, task: Task) -> Steps[tuple[str, ...]]:
         fit[index] = load_of(view, load.node)
         yield
     if all(needs.refusal(load) is Reason.RESOURCES for load in fit):
-        return tuple(_missing(needs.reservations, fit))
+        return tuple(_missing_resources(needs.reservations, fit))
     return ()
 
 
@@ -55,7 +55,7 @@ def _unmet(constraints: tuple[str, ...], loads: list[Load]) -> Iterator[str]:
         yield f"{count} of {len(loads)} nodes meet {constraint}, and none meets all constraints"
 
 
-def _missing(reservations: Resources, loads: list[Load]) -> Iterator[str]:
+def _missing_resources(reservations: Resources, loads: list[Load]) -> Iterator[str]:
     """Resources of which no node has enough; if each is to be had, that they are not together."""
     required = {kind: quantity for kind, quantity in _amounts(reservations).items() if quantity}
     free = {load.node.hostname: _free(load) for load in loads}

@@ -116,11 +116,11 @@ class Detector:
 
     def __init__(self, settings: Settings, started_at: float, *, own_id: str = "") -> None:
         self.settings = settings
-        self._me = own_id
+        self._own_id = own_id
         self._records: dict[str, _Record] = {}
         self._expected = started_at + TICK
         #: Nodes of the first tick that have not been heard since, and when the last one arrived.
-        self._awaited: set[str] | None = None
+        self._awaited_nodes: set[str] | None = None
         self._last_arrival = float("-inf")
 
     def configure(self, settings: Settings, now: float) -> None:
@@ -134,8 +134,8 @@ class Detector:
     def beat(self, node_id: str, now: float) -> None:
         """The node was heard: whatever was suspected is over."""
         record = self._record(node_id, now)
-        if self._awaited and node_id in self._awaited:
-            self._awaited.remove(node_id)
+        if self._awaited_nodes and node_id in self._awaited_nodes:
+            self._awaited_nodes.remove(node_id)
             self._last_arrival = max(self._last_arrival, now)
         record.heard_at = max(record.heard_at, now)
         record.session = Session.CONNECTED
@@ -174,8 +174,8 @@ class Detector:
 
     def hears_nobody(self) -> bool:
         """Whether no other node is heard."""
-        others = self._others()
-        return bool(others) and not any(map(_is_heard, others))
+        others = self._peer_records()
+        return bool(others) and not any(map(_is_responsive, others))
 
     def tick(
         self, now: float, nodes: Mapping[str, NodeState], *, has_link: bool = True
@@ -184,32 +184,32 @@ class Detector:
 
         ``has_link``: the leader's own network interface has a link.
         """
-        self._forgive(now)
-        if self._awaited is None:
-            self._awaited = {node_id for node_id in nodes if not self.has_heard(node_id)}
+        self._compensate_for_stall(now)
+        if self._awaited_nodes is None:
+            self._awaited_nodes = {node_id for node_id in nodes if not self.has_heard(node_id)}
         for removed_id in self._records.keys() - nodes.keys():
             del self._records[removed_id]
         if self._is_overloaded(now):
-            self._keep_suspect(self._records.values(), now)
+            self._defer_down(self._records.values(), now)
         elif not has_link:
-            _begin_anew(self._others(), now)
-        unreached = self._spare_the_living(now)
+            _reset_deadlines(self._peer_records(), now)
+        unreached = self._defer_reachable_suspects(now)
         transitions, probes = [], []
         wake_at, ask_again = now + TICK, ASK_AGAIN * self.settings.stretch
-        for node_id in sorted(self._in_doubt(nodes, wake_at)):
+        for node_id in sorted(self._nodes_to_evaluate(nodes, wake_at)):
             record = self._record(node_id, now)
-            state, deadline = self._judge(record, now)
+            state, deadline = self._evaluate(record, now)
             wake_at = min(wake_at, deadline)
             if state is NodeState.DISCONNECTED and now - record.asked_at >= ask_again:
                 record.asked_at = now
                 probes.append(node_id)
             record.silent |= state is not NodeState.READY
-            if _differs(record, nodes[node_id], state):
+            if _needs_transition(record, nodes[node_id], state):
                 transitions.append(Transition(node_id, state, _message(record, state, now)))
         self._expected = wake_at
         return Judgement(tuple(transitions), tuple(probes), Seconds(wake_at), unreached)
 
-    def _in_doubt(self, nodes: Mapping[str, NodeState], until: float) -> list[str]:
+    def _nodes_to_evaluate(self, nodes: Mapping[str, NodeState], until: float) -> list[str]:
         """All nodes but those that are connected, ready, and stay so until then: usually none."""
         recent, ready, connected = (
             until - self.settings.suspect_after,
@@ -223,8 +223,8 @@ class Detector:
             or not (state is ready and record.session is connected and record.heard_at > recent)
         ]
 
-    def _others(self) -> list[_Record]:
-        return [record for node_id, record in self._records.items() if node_id != self._me]
+    def _peer_records(self) -> list[_Record]:
+        return [record for node_id, record in self._records.items() if node_id != self._own_id]
 
     def _is_overloaded(self, now: float) -> bool:
         """Whether no node gets through to this leader, not even its own, which could run tasks.
@@ -232,28 +232,32 @@ class Detector:
         After a change of the leader on machines that are too busy, all look for it for long. Were
         they down, the first to find it would get the tasks of all.
         """
-        own_record = self._records.get(self._me)
-        any_responsive = any(map(_is_heard, self._records.values()))
-        return own_record is not None and _is_answered(own_record, now) and not any_responsive
+        own_record = self._records.get(self._own_id)
+        any_responsive = any(map(_is_responsive, self._records.values()))
+        return (
+            own_record is not None and _is_reachable_by_peer(own_record, now) and not any_responsive
+        )
 
-    def _spare_the_living(self, now: float) -> bool:
+    def _defer_reachable_suspects(self, now: float) -> bool:
         """Keep suspects from being down that answer their peers, if they are most of the others.
 
         Returns whether they are. One or a few may have lost their own way out: those are judged as
         ever, or nobody would run their tasks.
         """
-        others = self._others()
-        alive = sum(_is_answered(record, now) for record in others if record.silent)
+        others = self._peer_records()
+        alive = sum(_is_reachable_by_peer(record, now) for record in others if record.silent)
         if not alive:
             return False
-        responsive = sum(map(_is_heard, others))
+        responsive = sum(map(_is_responsive, others))
         if responsive and alive < max(responsive, 2):
             return False
-        reachable = [record for record in self._records.values() if _is_answered(record, now)]
-        self._keep_suspect(reachable, now)
+        reachable = [
+            record for record in self._records.values() if _is_reachable_by_peer(record, now)
+        ]
+        self._defer_down(reachable, now)
         return True
 
-    def _keep_suspect(self, records: Iterable[_Record], now: float) -> None:
+    def _defer_down(self, records: Iterable[_Record], now: float) -> None:
         """Keep silent nodes from being down now. They are asked about all the while."""
         for record in records:
             if record.silent:
@@ -266,14 +270,14 @@ class Detector:
             record = self._records[node_id] = _Record(now)
         return record
 
-    def _forgive(self, now: float) -> None:
+    def _compensate_for_stall(self, now: float) -> None:
         """Move everybody's time by ours when this tick comes far too late."""
         late = now - self._expected
         if late > FROZEN:
             for record in self._records.values():
                 record.heard_at = min(now, record.heard_at + late)
 
-    def _judge(self, record: _Record, now: float) -> tuple[NodeState, float]:
+    def _evaluate(self, record: _Record, now: float) -> tuple[NodeState, float]:
         """The state that a node's silence deserves, and until when."""
         if record.session is Session.GONE:
             return NodeState.DOWN, float("inf")
@@ -295,29 +299,29 @@ class Detector:
             queued = self._last_arrival - record.heard_at
             suspect += suspect if record.silent else max(suspect, queued)
             down += max(down, queued)
-        if _is_answered(record, now):
+        if _is_reachable_by_peer(record, now):
             down = max(down, 2 * self.settings.down_after)
         return record.heard_at + suspect, record.heard_at + down
 
 
-def _begin_anew(records: Iterable[_Record], now: float) -> None:
+def _reset_deadlines(records: Iterable[_Record], now: float) -> None:
     """Give nodes a new leader's time: they could not be heard."""
     for record in records:
         if record.session is not Session.GONE:
             record.session, record.heard_at = Session.NONE, now
 
 
-def _is_answered(record: _Record, now: float) -> bool:
+def _is_reachable_by_peer(record: _Record, now: float) -> bool:
     """Whether a peer has heard a node that the leader does not hear."""
     return now < record.answered_until
 
 
-def _is_heard(record: _Record) -> bool:
+def _is_responsive(record: _Record) -> bool:
     return not record.silent and record.session in {Session.CONNECTED, Session.RESTARTING}
 
 
 #: From better to worse.
-_WORSE: Final = {
+_SEVERITY: Final = {
     NodeState.READY: 0,
     NodeState.UNKNOWN: 0,
     NodeState.DISCONNECTED: 1,
@@ -325,13 +329,13 @@ _WORSE: Final = {
 }
 
 
-def _differs(record: _Record, stored_state: NodeState, new_state: NodeState) -> bool:
+def _needs_transition(record: _Record, stored_state: NodeState, new_state: NodeState) -> bool:
     """Whether the judgement changes what the store says.
 
     Silence can make a node worse at any time. Better it gets only by being heard again: neither a
     peer's late answer nor time that was forgiven brings it back.
     """
-    if _WORSE[new_state] > _WORSE[stored_state]:
+    if _SEVERITY[new_state] > _SEVERITY[stored_state]:
         return True
     responsive = record.session is not Session.NONE and not record.silent
     return new_state is NodeState.READY and stored_state is not NodeState.READY and responsive
@@ -345,7 +349,7 @@ def _message(record: _Record, state: NodeState, now: float) -> str:
     if state is NodeState.DISCONNECTED:
         return "heartbeat late: other nodes are asked whether they hear it"
     if state is NodeState.DOWN:
-        return HEARD_BY_OTHERS if _is_answered(record, now) else "heartbeat failure"
+        return HEARD_BY_OTHERS if _is_reachable_by_peer(record, now) else "heartbeat failure"
     return ""
 
 

@@ -106,7 +106,7 @@ class NodeSet:
 
     def __init__(self) -> None:
         self.loads: dict[str, Load] = {}
-        self._counted: dict[str, Task] = {}
+        self._counted_tasks: dict[str, Task] = {}
 
     @classmethod
     def of(cls, view: View) -> "NodeSet":
@@ -118,7 +118,7 @@ class NodeSet:
     def reset(self, view: View) -> None:
         """Start anew, when changes may have been missed."""
         self.loads = {node.id: Load(node) for node in view.nodes()}
-        self._counted = {}
+        self._counted_tasks = {}
         for task in view.tasks():
             self._add(task)
 
@@ -147,11 +147,11 @@ class NodeSet:
     def _add(self, task: Task) -> None:
         self._remove(task.id)  # a new node and a change of its task come together
         if task.node_id in self.loads and _counts(task):
-            self._counted[task.id] = task
+            self._counted_tasks[task.id] = task
             _apply(self.loads[task.node_id], task, 1)
 
     def _remove(self, task_id: str) -> None:
-        task = self._counted.pop(task_id, None)
+        task = self._counted_tasks.pop(task_id, None)
         load = self.loads.get(task.node_id) if task is not None else None
         if task is not None and load is not None:
             _apply(load, task, -1)
@@ -189,14 +189,14 @@ def _counts(task: Task) -> bool:
 
 def _apply(load: Load, task: Task, sign: int) -> None:
     if task.status.state in _FAILED:
-        _note_failure(load, task, sign)
+        _count_failure(load, task, sign)
         return
     load.hold(task, sign)
     if task.wanted:
         load.count(task, sign)
 
 
-def _note_failure(load: Load, task: Task, sign: int) -> None:
+def _count_failure(load: Load, task: Task, sign: int) -> None:
     key = (task.service_id, task.spec_version)
     if sign > 0:
         load.failures.setdefault(key, {})[task.id] = task.status.at

@@ -88,7 +88,7 @@ class Orchestrator:
             if index.stale:
                 deferred.add(service_id)
                 continue
-            maker = _maker(service.spec)
+            maker = _reconciler_for(service.spec)
             plan = maker(view, service, now, self._new_id, index=index, limit=self._limit)
             plan.make()
             commands += plan.commands()
@@ -110,7 +110,7 @@ class Orchestrator:
         return self._last_turn.get(service_id, 0), service_id
 
 
-def _maker(spec: ServiceSpec) -> type[Draft]:
+def _reconciler_for(spec: ServiceSpec) -> type[Draft]:
     """What decides of services of this mode."""
     if spec.is_job:
         return GlobalJob if spec.is_global else ReplicatedJob
@@ -130,7 +130,8 @@ class _Replicated(Plan):
             self._fill_empty(missing)
         # What does not run goes first, then from the fullest nodes.
         order = chain(
-            reversed(index.positions(SlotCondition.STARTING)), _from_fullest(index.running)
+            reversed(index.positions(SlotCondition.STARTING)),
+            _pick_from_busiest_nodes(index.running),
         )
         surplus = list(islice(order, max(0, min(-missing, self.limit))))
         # A lost slot beyond the cutoff would be one too many when its node is back.
@@ -171,7 +172,7 @@ class _Global(Plan):
         return not set(host_ports(task.ports)) & set(host_ports(self.service.spec.ports))
 
 
-def _from_fullest(running: Mapping[str, list[SlotPosition]]) -> Iterator[SlotPosition]:
+def _pick_from_busiest_nodes(running: Mapping[str, list[SlotPosition]]) -> Iterator[SlotPosition]:
     """The slots of these nodes: each time the highest one of the node that has most left."""
     heap = [(-len(slots), -slots[-1][1], node_id) for node_id, slots in running.items() if slots]
     heapq.heapify(heap)

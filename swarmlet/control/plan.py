@@ -52,8 +52,8 @@ class Plan(Draft):
         self.cutoff: SlotPosition = (SlotRank.UNUSED, 0, "")
         self.new_slots = 0
         self._evaluator = SlotEvaluator(view, service, now)
-        self._replaced: set[SlotKey] = set()
-        self._said: AnyCommand | None = None
+        self._replaced_slots: set[SlotKey] = set()
+        self._update_command: AnyCommand | None = None
 
     def shape(self) -> bool:
         """Remove surplus slots and fill empty ones. Returns False if surplus ones are left."""
@@ -72,15 +72,15 @@ class Plan(Draft):
         if is_scaled and len(actionable) == self.index.count(SlotCondition.ACTIONABLE):
             self._update()
         for slot in actionable:
-            if slot.key not in self._replaced:
+            if slot.key not in self._replaced_slots:
                 self._changes += slot.followups
 
     def commands(self) -> list[AnyCommand]:
         """See :class:`.draft.Draft`."""
-        if isinstance(self._said, PutService):
-            return [self._said]  # all else is decided on the spec that comes back
+        if isinstance(self._update_command, PutService):
+            return [self._update_command]  # all else is decided on the spec that comes back
         commands = super().commands()
-        return commands if self._said is None else [*commands, self._said]
+        return commands if self._update_command is None else [*commands, self._update_command]
 
     def remove(self, key: SlotKey) -> None:
         """Give up a slot for good: its tasks go, and its history with them, containers included."""
@@ -115,15 +115,15 @@ class Plan(Draft):
         if step.is_failed(self._count(SlotCondition.FAILED), total):
             failed = self.index.slots(SlotCondition.FAILED, self.cutoff)
             proofs = ((s.through or 0, s.proof.id, s.proof) for s in failed if s.proof)
-            self._said = step.verdict(max(proofs)[2])
+            self._update_command = step.verdict(max(proofs)[2])
             return
         self._advance()
         if self._is_complete():
             skipped = map(_task, self.index.slots(SlotCondition.SKIPPED))
-            self._said = step.completed(skipped, self._count(SlotCondition.SKIPPED))
+            self._update_command = step.completed(skipped, self._count(SlotCondition.SKIPPED))
         else:
             slot = next(self.index.slots(SlotCondition.WAITING), None)
-            self._said = step.waiting(slot.beside or slot.task if slot else None)
+            self._update_command = step.waiting(slot.beside or slot.task if slot else None)
 
     def _is_complete(self) -> bool:
         """Whether the update has reached every slot, and watched it for long enough."""
@@ -150,12 +150,12 @@ class Plan(Draft):
 
     def _advance(self) -> None:
         """Take the next slots: first those that do not run, then as many as there is room for."""
-        self._give_way()
+        self._stop_for_replacement()
         for slot in self.first(SlotCondition.EXPENDABLE):
             self._replace(_task(slot))
         terms = updater.terms_of(self.service)
         busy = self._count(SlotCondition.BUSY) + self.new_slots
-        queue = chain(self._queued(terms.parallelism), self.index.slots(SlotCondition.RETRY))
+        queue = chain(self._queued_slots(terms.parallelism), self.index.slots(SlotCondition.RETRY))
         for slot in islice(queue, self.limit):
             if 0 < terms.parallelism <= busy:
                 break
@@ -165,7 +165,7 @@ class Plan(Draft):
             else:
                 self._replace(_task(slot))
 
-    def _queued(self, parallelism: int) -> Iterator[SlotStatus]:
+    def _queued_slots(self, parallelism: int) -> Iterator[SlotStatus]:
         """Slots that wait for their first turn: the lowest, then its batch, and so on."""
         size = max(1, min(parallelism // MIN_BATCHES, MAX_NODE_BATCH))
         seen: set[SlotKey] = set()
@@ -177,7 +177,7 @@ class Plan(Draft):
                 seen.add(slot.key)
                 yield slot
 
-    def _give_way(self) -> None:
+    def _stop_for_replacement(self) -> None:
         """Stop old tasks whose replacements have no room, if they are too many on their node.
 
         The replacement of another task has their place then.
@@ -194,11 +194,11 @@ class Plan(Draft):
                 )
             if replicas[task.node_id] > max_replicas:
                 self.stop(task)
-                self._replaced.add(task.slot_key)
+                self._replaced_slots.add(task.slot_key)
 
     def _replace(self, task: Task) -> None:
         self.stop(task)
-        self._replaced.add(task.slot_key)
+        self._replaced_slots.add(task.slot_key)
         self._create(task.slot_key, self.now)
 
 

@@ -34,7 +34,7 @@ def decide(view: View, slots: Iterable[SlotKey], now: Instant) -> Decision:
             ]
             deletable += [task.id for task in tasks if _may_go(view, task)]
             continue
-        if len(tasks) < limit and all(_is_kept(view, task) for task in tasks):
+        if len(tasks) < limit and all(_is_history(view, task) for task in tasks):
             continue  # most slots: the history has room
         surplus, wake_at = _history(view, service, tasks, limit, now)
         deletable += surplus
@@ -48,7 +48,7 @@ def decide(view: View, slots: Iterable[SlotKey], now: Instant) -> Decision:
     return decision(commands, wakeups)
 
 
-def _is_kept(view: View, task: Task) -> bool:
+def _is_history(view: View, task: Task) -> bool:
     """Whether only the history limit could remove a task."""
     return task.wanted or (task.desired < TaskState.REMOVE and view.node(task.node_id) is not None)
 
@@ -75,7 +75,7 @@ def _history(
         reverse=True,
     )
     is_vacant = not any(t.wanted and not may_go_on(view.node(t.node_id), t) for t in tasks)
-    keep = _keep(service, limit if is_vacant or limit <= 0 else limit - 1)
+    keep = _retention_limit(service, limit if is_vacant or limit <= 0 else limit - 1)
     needed_by_update = updater.needed(view, service, tasks, now)
     wake_at: Instant | None = None
     for index, task in enumerate(ended_tasks):
@@ -97,7 +97,7 @@ def _history(
     return deletable, wake_at
 
 
-def _keep(service: Service, limit: int) -> int | None:
+def _retention_limit(service: Service, limit: int) -> int | None:
     """How many ended tasks of a slot stay; None for all (a negative limit, as in Docker).
 
     The task that is wanted has its place in the limit, as in Docker.

@@ -49,12 +49,12 @@ def next_start(
     if not history or not ended_by_itself(history[-1]):
         return now
     last = history[-1]
-    if not wants_another(policy, last) or _exhausted(policy, history):
+    if not wants_another(policy, last) or _is_exhausted(policy, history):
         return None
     # A rejected task ended while it was prepared, where its successor would end as well and at
     # once: that one is not made before its time, so the delay counts from the end, not from now.
     since = min(last.status.at, now) if rejected(last) or from_end else now
-    return Instant(max(since + policy.delay, _guarded(history, now), now))
+    return Instant(max(since + policy.delay, _backoff_until(history, now), now))
 
 
 def rejected(task: Task) -> bool:
@@ -73,7 +73,7 @@ def wants_another(policy: Restart, last: Task) -> bool:
     return policy.condition == "any"
 
 
-def _exhausted(policy: Restart, history: list[Task]) -> bool:
+def _is_exhausted(policy: Restart, history: list[Task]) -> bool:
     """Whether the attempts are used up. Each end but the first is that of a restarted task.
 
     The window reaches back from the last end, not from now: waiting does not bring attempts back.
@@ -89,7 +89,7 @@ def _exhausted(policy: Restart, history: list[Task]) -> bool:
     return len(restarts) >= policy.attempts
 
 
-def _guarded(history: list[Task], now: Instant) -> int:
+def _backoff_until(history: list[Task], now: Instant) -> int:
     """The earliest start that the guard allows; bounded, whatever clocks did."""
     if len(history) < GUARD_STARTS:
         return now

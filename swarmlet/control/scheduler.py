@@ -47,8 +47,8 @@ def decide(
 ) -> Decision:
     """Place these tasks, or all that wait. ``nodes`` must be up to date; it is left as it was."""
     round_ = _Round(view, NodeSet.of(view) if nodes is None else nodes, now)
-    waiting = _waiting(view, tasks)
-    round_.pass_over(_running_beside(view, waiting))
+    waiting = _pending_tasks(view, tasks)
+    round_.pass_over(_tasks_being_replaced(view, waiting))
     for group in _groups(waiting):
         round_.place(group)
     round_.undo()
@@ -57,7 +57,7 @@ def decide(
     return Decision(changing(round_.changes), wake_at)
 
 
-def _waiting(view: View, tasks: Iterable[str] | None) -> list[Task]:
+def _pending_tasks(view: View, tasks: Iterable[str] | None) -> list[Task]:
     """Tasks to place, the oldest first; the order does not depend on that of the tables.
 
     But before all others those that replace a task which an update stops (:mod:`.places`).
@@ -75,7 +75,7 @@ def priority(view: View, task: Task) -> Priority:
     return (*precedence(view, task), task.created_at, task.service_id, task.slot, task.id)
 
 
-def _running_beside(view: View, waiting: Iterable[Task]) -> list[Task]:
+def _tasks_being_replaced(view: View, waiting: Iterable[Task]) -> list[Task]:
     """Tasks that run until one of those that wait takes their slot (a start-first update)."""
     return [
         other
@@ -106,10 +106,10 @@ class _Round:
         self.full: set[str] = set()  # networks without a free address for a task
         self._view = view
         self._nodes = nodes
-        self._room: dict[str, int] = {}  # addresses left, by network
+        self._free_addresses: dict[str, int] = {}  # addresses left, by network
         self._now = now
-        self._taken: list[tuple[Load, Task]] = []
-        self._passed_over: list[tuple[Load, Task]] = []
+        self._reservations: list[tuple[Load, Task]] = []
+        self._discounted: list[tuple[Load, Task]] = []
         self._assigned = TaskStatus(state=TaskState.ASSIGNED, at=now, message=ASSIGNED_MESSAGE)
 
     def pass_over(self, replaced: Iterable[Task]) -> None:
@@ -121,7 +121,7 @@ class _Round:
             load = self._nodes.loads.get(task.node_id)
             if load is not None:
                 load.count(task, -1)
-                self._passed_over.append((load, task))
+                self._discounted.append((load, task))
 
     def place(self, group: list[Task]) -> None:
         """Place the tasks of one service and version."""
@@ -129,11 +129,11 @@ class _Round:
         unpinned = []
         for task in group:
             if task.node_id:
-                self._place_there(task, needs)
+                self._schedule_preassigned(task, needs)
             else:
                 unpinned.append(task)
         if unpinned:
-            self._place_anywhere(unpinned, needs)
+            self._schedule_group(unpinned, needs)
 
     def _is_encrypted(self, task: Task) -> bool:
         networks = (self._view.network(a.network_id) for a in task.attachments)
@@ -143,16 +143,20 @@ class _Round:
         """Whether each network of a task has an address left; else the task is told."""
         for attachment in task.attachments:
             network_id = attachment.network_id
-            if network_id not in self._room:
-                self._room[network_id] = ingress.room(self._view, network_id, self._now)
+            if network_id not in self._free_addresses:
+                self._free_addresses[network_id] = ingress.room(self._view, network_id, self._now)
             network = self._view.network(network_id)
-            if not attachment.address and not self._room[network_id] and network is not None:
+            if (
+                not attachment.address
+                and not self._free_addresses[network_id]
+                and network is not None
+            ):
                 self.full.add(network_id)
                 self._refuse(task, full_for_services(self._view, network))
                 return False
         return True
 
-    def _place_there(self, task: Task, needs: Needs) -> None:
+    def _schedule_preassigned(self, task: Task, needs: Needs) -> None:
         """A task of a global service: its node is known, whether it fits there is not."""
         if not self._has_addresses(task):
             return
@@ -164,7 +168,7 @@ class _Round:
         load.take(task)
         self._assign(task, load)
 
-    def _place_anywhere(self, tasks: list[Task], needs: Needs) -> None:
+    def _schedule_group(self, tasks: list[Task], needs: Needs) -> None:
         reasons: list[Reason] = []
         tree = self._tree(tasks[0], needs, reasons)
         text = ""
@@ -189,9 +193,9 @@ class _Round:
         return _grow(list(self._nodes.loads.values()), levels, leaf)
 
     def _assign(self, task: Task, load: Load) -> None:
-        self._taken.append((load, task))
+        self._reservations.append((load, task))
         for attachment in task.attachments:
-            self._room[attachment.network_id] -= not attachment.address
+            self._free_addresses[attachment.network_id] -= not attachment.address
         self.changes.append(TaskChange(id=task.id, node_id=load.node.id, status=self._assigned))
 
     def _refuse(self, task: Task, text: str) -> None:
@@ -205,9 +209,9 @@ class _Round:
 
     def undo(self) -> None:
         """Leave the node set as it was: what is committed comes back to it as a change."""
-        for load, task in self._taken:
+        for load, task in self._reservations:
             load.take(task, -1)
-        for load, task in self._passed_over:
+        for load, task in self._discounted:
             load.count(task, 1)
 
 

@@ -36,7 +36,7 @@ class SlotIndex:
         self._slots: dict[SlotKey, SlotStatus] = {}
         self._by_condition: defaultdict[SlotCondition, list[SlotPosition]] = defaultdict(list)
         self._used_numbers: list[int] = []
-        self._through: list[tuple[Instant, SlotPosition]] = []
+        self._decision_times: list[tuple[Instant, SlotPosition]] = []
         self._expiries: list[tuple[Instant, SlotKey]] = []
 
     def refresh(self, view: View, service: Service, now: Instant, limit: int) -> int:
@@ -96,7 +96,9 @@ class SlotIndex:
     def last_through(self, before: SlotPosition) -> Instant:
         """When the last proof came up or failed."""
         times = (
-            decided_at for decided_at, position in reversed(self._through) if position < before
+            decided_at
+            for decided_at, position in reversed(self._decision_times)
+            if position < before
         )
         return next(times, Instant(0))
 
@@ -142,7 +144,7 @@ class SlotIndex:
         if slot.runs_on not in ("", other.runs_on):
             yield self.running[slot.runs_on], position
         if slot.through not in (None, other.through):
-            yield self._through, (slot.through, position)
+            yield self._decision_times, (slot.through, position)
         if slot.expires_at not in (None, other.expires_at):
             yield self._expiries, (slot.expires_at, slot.key)
 

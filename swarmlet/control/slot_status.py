@@ -122,12 +122,12 @@ class SlotEvaluator:
             return None
         slot = SlotStatus(key)
         if self._service.spec.is_job:
-            conditions = set(self._of_job(slot, tasks))
+            conditions = set(self._job_conditions(slot, tasks))
         else:
-            conditions = set(self._of_service(slot, tasks, feasible=feasible))
+            conditions = set(self._service_conditions(slot, tasks, feasible=feasible))
         if slot.stops or slot.followups:
             conditions.add(SlotCondition.ACTIONABLE)
-        slot.conditions = _interned(frozenset(conditions))
+        slot.conditions = _intern(frozenset(conditions))
         return slot
 
     def next_start(self, key: SlotKey, *, from_end: bool = False) -> Instant | None:
@@ -148,13 +148,13 @@ class SlotEvaluator:
         if not self._global:
             return key[1] > 0
         node = self._view.node(key[2])
-        return node is not None and node.schedulable and self._suits(node.id)
+        return node is not None and node.schedulable and self._is_node_eligible(node.id)
 
-    def _suits(self, node_id: str) -> bool:
+    def _is_node_eligible(self, node_id: str) -> bool:
         node, template = self._view.node(node_id), self._service.spec.task_template
         return node is not None and keeps_tasks(node) and belongs(template, node)
 
-    def _of_job(self, slot: SlotStatus, tasks: list[Task]) -> Iterator[SlotCondition]:
+    def _job_conditions(self, slot: SlotStatus, tasks: list[Task]) -> Iterator[SlotCondition]:
         """Earlier executions go, and so do further tries of what a lost node has completed."""
         done = any(is_done(self._service, task) for task in tasks)
         for task in tasks:
@@ -170,7 +170,7 @@ class SlotEvaluator:
             slot.rank = SlotRank.FREE
             yield SlotCondition.STARTABLE
 
-    def _of_service(
+    def _service_conditions(
         self, slot: SlotStatus, tasks: list[Task], *, feasible: bool
     ) -> Iterator[SlotCondition]:
         wanted_tasks: list[Task] = []
@@ -186,13 +186,13 @@ class SlotEvaluator:
         self._choose(slot, wanted_tasks)
         attempts = [task for task in tasks if task.spec_version == self._service.spec_version]
         if slot.task is None:
-            yield from self._of_empty(slot, restart.newest(tasks), attempts)
+            yield from self._empty_slot_conditions(slot, restart.newest(tasks), attempts)
             if lost:
                 yield SlotCondition.LOST
         else:
             slot.runs_on = slot.task.node_id if runs(slot.task) else ""
             yield SlotCondition.RUNNING if slot.runs_on else SlotCondition.STARTING
-            yield from self._of_filled(slot, slot.task, attempts, feasible=feasible)
+            yield from self._filled_slot_conditions(slot, slot.task, attempts, feasible=feasible)
             slot.followups = tuple(self._followups(slot, slot.task, lost))
 
     def _choose(self, slot: SlotStatus, wanted_tasks: list[Task]) -> None:
@@ -210,7 +210,7 @@ class SlotEvaluator:
             if old is not None and new is not None and runs(old) and not runs(new):
                 slot.task = old  # its turn in the update comes
                 slot.beside = new if self._terms.start_first else None
-        if self._global and slot.task is not None and not self._suits(slot.task.node_id):
+        if self._global and slot.task is not None and not self._is_node_eligible(slot.task.node_id):
             slot.task = slot.beside = None
         if len(wanted_tasks) > 1 or slot.task is None:
             slot.stops = tuple(
@@ -232,7 +232,7 @@ class SlotEvaluator:
             if self._is_due(slot, lost_nodes.settled_at(predecessor, task)):
                 yield shut_down(predecessor.id)
 
-    def _of_empty(
+    def _empty_slot_conditions(
         self, slot: SlotStatus, last: Task | None, attempts: list[Task]
     ) -> Iterator[SlotCondition]:
         yield SlotCondition.EMPTY
@@ -258,7 +258,7 @@ class SlotEvaluator:
             return SlotRank.ENDED
         return SlotRank.FREE
 
-    def _of_filled(
+    def _filled_slot_conditions(
         self, slot: SlotStatus, task: Task, attempts: list[Task], *, feasible: bool
     ) -> Iterator[SlotCondition]:
         updatable = self._is_updatable(task)
@@ -271,14 +271,14 @@ class SlotEvaluator:
         elif lossless is None:
             yield SlotCondition.SKIPPED_IF_FEASIBLE
         starting = task if down and not outdated else slot.beside
-        if starting is not None and self._keeps_waiting(slot, starting):
+        if starting is not None and self._may_keep_waiting(slot, starting):
             if is_placeless(starting) and not skipped:
                 yield SlotCondition.WAITING
             if starting.spec_version != self._service.spec_version:
                 attempts = [*attempts, starting]
         yield from self._progress(slot, attempts, required=outdated, down=down, skipped=skipped)
         if outdated:
-            yield from self._turn(slot, task)
+            yield from self._update_conditions(slot, task)
 
     def _is_updatable(self, task: Task) -> bool:
         """A paused node is left out of the update of a global service, as in swarmkit."""
@@ -292,7 +292,7 @@ class SlotEvaluator:
         given_up = updater.is_late(task, self._now) and not runs(task)
         return given_up or not self._template.fits(task)
 
-    def _keeps_waiting(self, slot: SlotStatus, starting: Task) -> bool:
+    def _may_keep_waiting(self, slot: SlotStatus, starting: Task) -> bool:
         """Whether a task that does not run yet stays. No update waits for one for ever.
 
         After a long time without news it has a last grace, then it counts as failed. It stays all
@@ -332,7 +332,7 @@ class SlotEvaluator:
         if rests or slot.beside or (down and not failed and not skipped):
             yield SlotCondition.BUSY
 
-    def _turn(self, slot: SlotStatus, task: Task) -> Iterator[SlotCondition]:
+    def _update_conditions(self, slot: SlotStatus, task: Task) -> Iterator[SlotCondition]:
         """When the update replaces an outdated task."""
         if runs(task):
             yield SlotCondition.OUTDATED
@@ -360,6 +360,6 @@ def runs(task: Task) -> bool:
 
 
 @cache
-def _interned(conditions: frozenset[SlotCondition]) -> frozenset[SlotCondition]:
+def _intern(conditions: frozenset[SlotCondition]) -> frozenset[SlotCondition]:
     """One object for equal sets: a set is larger than the rest of a status."""
     return conditions

@@ -29,8 +29,8 @@ class Template:
     def __init__(self, view: View, service: Service) -> None:
         self._view = view
         self._service = service
-        self._same: dict[int, bool] = {}
-        self._alike: dict[int, bool] = {}
+        self._identical: dict[int, bool] = {}
+        self._equivalent: dict[int, bool] = {}
 
     def fits(self, task: Task) -> bool:
         """Whether a task of the service is up to date: of a job, one of its present execution."""
@@ -38,9 +38,9 @@ class Template:
             return True
         if self._service.spec.is_job:
             return False
-        if self._is_same(task):
+        if self._is_identical(task):
             return True
-        if not self._is_alike(task):
+        if not self._is_equivalent(task):
             return False
         node = self._view.node(task.node_id)
         return node is not None and belongs(self._service.spec.task_template, node)
@@ -52,29 +52,31 @@ class Template:
             versions[task.spec_version].append(task)
         total = len(versions.pop(self._service.spec_version, ()))
         for group in versions.values():
-            by_node = not self._is_same(group[0]) and self._is_alike(group[0])
+            by_node = not self._is_identical(group[0]) and self._is_equivalent(group[0])
             total += sum(map(self.fits, group)) if by_node else len(group) * self.fits(group[0])
         return total
 
     def placed_by(self, task: Task) -> TaskSpec:
         """The spec whose placement counts for a task: the service's, if that alone changed."""
-        return self._service.spec.template if self._is_alike(task) else task.spec
+        return self._service.spec.template if self._is_equivalent(task) else task.spec
 
-    def _is_same(self, task: Task) -> bool:
+    def _is_identical(self, task: Task) -> bool:
         version = task.spec_version
-        if version not in self._same:
+        if version not in self._identical:
             is_identical = task.spec == self._service.spec.template
-            self._same[version] = is_identical and self._is_placed_alike(task)
-        return self._same[version]
+            self._identical[version] = is_identical and self._has_same_endpoint(task)
+        return self._identical[version]
 
-    def _is_alike(self, task: Task) -> bool:
+    def _is_equivalent(self, task: Task) -> bool:
         version = task.spec_version
-        if version not in self._alike:
-            desired = _anywhere(self._service.spec.template)
-            self._alike[version] = _anywhere(task.spec) == desired and self._is_placed_alike(task)
-        return self._alike[version]
+        if version not in self._equivalent:
+            desired = _without_placement(self._service.spec.template)
+            self._equivalent[version] = _without_placement(
+                task.spec
+            ) == desired and self._has_same_endpoint(task)
+        return self._equivalent[version]
 
-    def _is_placed_alike(self, task: Task) -> bool:
+    def _has_same_endpoint(self, task: Task) -> bool:
         """Whether it has the service's ports, and is in its networks."""
         service = self._service
         return task.ports == service.ports and self._networks(task) == self._networks(service)
@@ -91,7 +93,7 @@ class Template:
         }
 
 
-def _anywhere(spec: TaskSpec) -> object:
+def _without_placement(spec: TaskSpec) -> object:
     """What a spec says beside its placement, with its files in an order that clients do not choose.
 
     ``docker stack deploy`` names those that are of one secret in a new order each time.
@@ -104,12 +106,14 @@ def _anywhere(spec: TaskSpec) -> object:
         secrets=tuple(sorted(spec.container.secrets, key=repr)),
         configs=tuple(sorted(spec.container.configs, key=repr)),
     )
-    return _said(msgspec.to_builtins(replace(spec, placement=None, container_spec=container)))
+    return _without_empty(
+        msgspec.to_builtins(replace(spec, placement=None, container_spec=container))
+    )
 
 
-def _said(part: object) -> object:
+def _without_empty(part: object) -> object:
     """A part of a spec without the parts below it that are empty."""
     if isinstance(part, dict):
-        children = ((key, _said(value)) for key, value in part.items())
+        children = ((key, _without_empty(value)) for key, value in part.items())
         return {key: value for key, value in children if value not in ({}, None)}
-    return [_said(item) for item in part] if isinstance(part, list | tuple) else part
+    return [_without_empty(item) for item in part] if isinstance(part, list | tuple) else part

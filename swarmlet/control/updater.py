@@ -29,7 +29,7 @@ from swarmlet.state.store import View
 #: Separates Docker's message of an update from what the update waits for.
 _WAITING: Final = "; waiting for "
 #: So many tasks without a place are named when an update ends; the others are counted.
-_NAMED: Final = 3
+_MAX_NAMES: Final = 3
 
 #: A spec version that no task has.
 _NO_VERSION: Final = -1
@@ -139,12 +139,12 @@ def ended(status: UpdateStatus, now: Instant) -> UpdateStatus:
 def terms_of(service: Service) -> Terms:
     """What the user asks of the present update, or of the rollback."""
     status = service.update_status
-    if status is not None and status.state in _BACK:
+    if status is not None and status.state in _ROLLBACK_STATES:
         return update_terms(service.spec.rollback_config)
     return update_terms(service.spec.update_config)
 
 
-_BACK: Final = frozenset(
+_ROLLBACK_STATES: Final = frozenset(
     {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED, UpdateState.ROLLBACK_COMPLETED}
 )
 
@@ -215,17 +215,17 @@ class Round:
     def verdict(self, last: Task) -> AnyCommand:
         """Pause or roll back, after the failure of this task."""
         action = self.terms.failure_action
-        reason = f"due to failure or early termination of task {last.id}{self._why(last)}"
+        reason = f"due to failure or early termination of task {last.id}{self._error_suffix(last)}"
         status = self._status
-        if action == "rollback" and status.state is UpdateState.UPDATING and self._has_way_back():
-            rollback = self._back(f"update rolled back {reason}")
+        if action == "rollback" and status.state is UpdateState.UPDATING and self._can_roll_back():
+            rollback = self._rollback_command(f"update rolled back {reason}")
             refusal = endpoints.obstacle(self._view, rollback.service, self.service, self._now)
             if refusal is None:
                 return rollback
             detail = refusal.message.rpartition(" desc = ")[2]  # without what clients match
             reason += f"; it cannot be rolled back: {detail}"
         state, prefix = _PAUSES[status.state]
-        return self._say(replace(status, state=state, message=f"{prefix} {reason}"))
+        return self._status_command(replace(status, state=state, message=f"{prefix} {reason}"))
 
     def completed(self, skipped: Iterable[Task], count: int) -> AnyCommand:
         """End the update. Its message names the first of ``count`` tasks that it passed over."""
@@ -233,14 +233,14 @@ class Round:
         if count and status.state is UpdateState.COMPLETED:
             message = f"{status.message}; {self._without_place(skipped, count)}"
             status = replace(status, message=message)
-        return self._say(status)
+        return self._status_command(status)
 
     def _without_place(self, skipped: Iterable[Task], count: int) -> str:
         """``web.4, web.5 had no place: no suitable node (…)``."""
-        tasks = list(islice(skipped, _NAMED))
+        tasks = list(islice(skipped, _MAX_NAMES))
         names = [self._name(task) for task in tasks]
-        if count > _NAMED:
-            names.append(f"{count - _NAMED} more")
+        if count > _MAX_NAMES:
+            names.append(f"{count - _MAX_NAMES} more")
         return f"{', '.join(names)} had no place: {tasks[0].status.err}"
 
     def _name(self, task: Task) -> str:
@@ -255,7 +255,7 @@ class Round:
         return (
             None
             if base_message == self._status.message
-            else self._say(replace(self._status, message=base_message))
+            else self._status_command(replace(self._status, message=base_message))
         )
 
     @property
@@ -263,12 +263,12 @@ class Round:
         assert self.service.update_status is not None
         return self.service.update_status
 
-    def _why(self, task: Task) -> str:
+    def _error_suffix(self, task: Task) -> str:
         if is_late(task, self._now):
             return ": it did not start in time"
         return f": {task.status.err}" if task.status.err else ""
 
-    def _has_way_back(self) -> bool:
+    def _can_roll_back(self) -> bool:
         """Whether the previous spec is another template than the one that failed."""
         spec, before = self.service.spec, self.service.previous_spec
         return before is not None and (before.template, before.ports) != (
@@ -276,11 +276,11 @@ class Round:
             spec.ports,
         )
 
-    def _say(self, status: UpdateStatus) -> AnyCommand:
+    def _status_command(self, status: UpdateStatus) -> AnyCommand:
         version = self.service.version
         return SetUpdateStatus(id=self.service.id, expect=version, update_status=status)
 
-    def _back(self, message: str) -> PutService:
+    def _rollback_command(self, message: str) -> PutService:
         """The previous spec in the place of this one, which cannot be returned to."""
         before = self.service
         status = replace(self._status, state=UpdateState.ROLLBACK_STARTED, message=message)

@@ -163,7 +163,9 @@ def too_new(body: Mapping[str, Json], api: Version, client: Version) -> str:
             read_only=bool(field(bind, "ReadOnlyForceRecursive")),
         ):
             return reason
-    required = [feature for config in _endpoints(body).values() for feature in _needed(config)]
+    required = [
+        feature for config in _endpoints(body).values() for feature in _required_features(config)
+    ]
     if any(field(mount, "Type") == "image" for mount in _mounts(body)):
         required.append(Wish((1, 48), "a mount of an image"))
     return "; ".join(older.ignored(required, client, api))
@@ -172,7 +174,9 @@ def too_new(body: Mapping[str, Json], api: Version, client: Version) -> str:
 def without_effect(body: Mapping[str, Json], api: Version, client: Version) -> list[str]:
     """What a create goes without on an older engine, as clients are warned of it."""
     host, health = _host_config(body), _object(field(body, "Healthcheck"))
-    features = [feature for config in _endpoints(body).values() for feature in _wished(config)]
+    features = [
+        feature for config in _endpoints(body).values() for feature in _optional_features(config)
+    ]
     features += [Wish((1, 43), "an annotation")] if field(host, "Annotations") else []
     features += [Wish((1, 44), "health-start-interval")] if field(health, "StartInterval") else []
     if any(field(_object(field(mount, "TmpfsOptions")), "Options") for mount in _mounts(body)):
@@ -186,7 +190,7 @@ def of_connect(config: Json) -> list[Wish]:
 
     A MAC address is not among it: clients have sent one since API 1.25, and engines accept it.
     """
-    return [*_needed(config), *_wished(config)]
+    return [*_required_features(config), *_optional_features(config)]
 
 
 def of_update(body: Mapping[str, Json]) -> list[Wish]:
@@ -197,12 +201,12 @@ def of_update(body: Mapping[str, Json]) -> list[Wish]:
     )
 
 
-def _needed(endpoint: Json) -> list[Wish]:
+def _required_features(endpoint: Json) -> list[Wish]:
     options = _object(field(_object(endpoint), "DriverOpts"))
     return [Wish((1, 48), "the name of an interface")] if _INTERFACE in options else []
 
 
-def _wished(endpoint: Json) -> list[Wish]:
+def _optional_features(endpoint: Json) -> list[Wish]:
     config = _object(endpoint)
     options = _object(field(config, "DriverOpts"))
     return [

@@ -191,7 +191,7 @@ class Engine:
         Without a grace the container's own counts, which may be long: then there is no time-out.
         ``signal`` replaces the container's own stop signal; engines before API 1.42 ignore it.
         """
-        query = {} if grace is None else {"t": str(_whole_seconds(grace))}
+        query = {} if grace is None else {"t": str(_ceil_seconds(grace))}
         if signal:
             query["signal"] = signal
         silence = FOREVER if grace is None else Seconds(grace + STOP_MARGIN)
@@ -347,6 +347,6 @@ def _auth(auth: str) -> dict[str, str]:
     return {"X-Registry-Auth": auth} if auth else {}
 
 
-def _whole_seconds(grace: Seconds) -> int:
+def _ceil_seconds(grace: Seconds) -> int:
     """Round up: the engine counts whole seconds, and a grace must never become none."""
     return int(-(-grace // 1))

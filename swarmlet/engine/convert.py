@@ -31,10 +31,10 @@ Json = dict[str, Any]
 #: too, for clients, but containers of a real Swarm carry them as well: those are never touched.
 TASK_LABEL: Final = "swarmlet.task"
 
-_NAMED: Final = "com.docker.swarm."
+_SWARM_PREFIX: Final = "com.docker.swarm."
 
 #: The service that a task's container is of.
-SERVICE_LABEL: Final = f"{_NAMED}service.id"
+SERVICE_LABEL: Final = f"{_SWARM_PREFIX}service.id"
 
 #: Where clients look for Docker's API on any host.
 DOCKER_SOCKETS: Final = frozenset({"/var/run/docker.sock", "/run/docker.sock"})
@@ -112,12 +112,12 @@ def labels(task: Assignment) -> dict[str, str]:
     """The user's labels, then those that say whose container it is; the latter win."""
     return {
         **task.spec.container.labels,
-        f"{_NAMED}task": "",
-        f"{_NAMED}task.id": task.task_id,
-        f"{_NAMED}task.name": task.name,
-        f"{_NAMED}node.id": task.node_id,
+        f"{_SWARM_PREFIX}task": "",
+        f"{_SWARM_PREFIX}task.id": task.task_id,
+        f"{_SWARM_PREFIX}task.name": task.name,
+        f"{_SWARM_PREFIX}node.id": task.node_id,
         SERVICE_LABEL: task.service_id,
-        f"{_NAMED}service.name": task.service_name,
+        f"{_SWARM_PREFIX}service.name": task.service_name,
         TASK_LABEL: task.task_id,
     }
 
@@ -254,13 +254,13 @@ def mount_too_new(api: tuple[int, int], *, subpath: bool, read_only: bool) -> st
     return ""
 
 
-def _plain(path: str) -> str:
+def _normalize_path(path: str) -> str:
     """A path without doubled slashes: shells of Windows want one more, so manuals have it."""
     return posixpath.normpath("/" + path.lstrip("/"))
 
 
 def _mount(mount: Mount, api: str) -> Json:
-    is_docker = mount.type == "bind" and _plain(mount.source) in DOCKER_SOCKETS
+    is_docker = mount.type == "bind" and _normalize_path(mount.source) in DOCKER_SOCKETS
     body: Json = {
         "Type": mount.type,
         "Source": api if api and is_docker else mount.source,
@@ -500,6 +500,6 @@ def task_of(summary: Mapping[str, Any]) -> str:
 def stranger(summary: Mapping[str, Any]) -> tuple[str, str, str]:
     """``(service id, service name, slot or node)`` of a listed container, from its labels."""
     marks = summary.get("Labels") or {}
-    service = marks.get(f"{_NAMED}service.name", "")
-    rest = marks.get(f"{_NAMED}task.name", "").removeprefix(f"{service}.")
-    return marks.get(f"{_NAMED}service.id", ""), service, rest.partition(".")[0]
+    service = marks.get(f"{_SWARM_PREFIX}service.name", "")
+    rest = marks.get(f"{_SWARM_PREFIX}task.name", "").removeprefix(f"{service}.")
+    return marks.get(f"{_SWARM_PREFIX}service.id", ""), service, rest.partition(".")[0]

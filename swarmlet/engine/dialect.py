@@ -75,7 +75,7 @@ class Dialect:
 
     def list_networks(self, label: str) -> Request:
         """Ask for all networks that have a label."""
-        return Request("GET", "/networks", query=_labelled(label))
+        return Request("GET", "/networks", query=_label_filter(label))
 
     def create_network(self, body: Json) -> Request:
         """Ask for a bridge network; the body is Docker's."""
@@ -107,7 +107,7 @@ class Podman(Dialect):
 
     def check_health(self, container: str) -> Request:
         """Docker's API cannot say that."""
-        return _own("GET", f"/containers/{container}/healthcheck")
+        return _libpod_request("GET", f"/containers/{container}/healthcheck")
 
     def info(self, info: Json) -> Json:
         """It accepts the log driver json-file as a name of k8s-file, but does not list it."""
@@ -128,7 +128,7 @@ class Podman(Dialect):
 
     def list_networks(self, label: str) -> Request:
         """Docker's API does not show the bridge."""
-        return _own("GET", "/networks/json", query=_labelled(label))
+        return _libpod_request("GET", "/networks/json", query=_label_filter(label))
 
     def create_network(self, body: Json) -> Request:
         """Ask it to plug containers into a bridge that is there, and to do nothing else.
@@ -149,7 +149,7 @@ class Podman(Dialect):
             "labels": body["Labels"],
             "options": {"mode": "unmanaged", "mtu": options[MTU]},
         }
-        return _own("POST", "/networks/create", body=libpod_body)
+        return _libpod_request("POST", "/networks/create", body=libpod_body)
 
     def network(self, details: Json) -> Json:
         """Without a bridge if it means to make that itself: such a network is not ours."""
@@ -182,12 +182,12 @@ def unit(socket: Path) -> str:
     return "podman.socket" if "podman" in str(socket) else "docker"
 
 
-def _own(
+def _libpod_request(
     method: str, path: str, *, query: Mapping[str, str] | None = None, body: Json = None
 ) -> Request:
     """A request of Podman's own API, whose versions are its releases."""
     return Request(method, f"/v5.0.0/libpod{path}", query=query, body=body, version=None)
 
 
-def _labelled(label: str) -> dict[str, str]:
+def _label_filter(label: str) -> dict[str, str]:
     return {"filters": json.dumps({"label": [label]})}

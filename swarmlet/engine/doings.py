@@ -33,20 +33,20 @@ class Doings:
     """Networks and commands that swarmlet made at the engine, to tell their events by."""
 
     def __init__(self) -> None:
-        self._making: set[str] = set()
+        self._creating: set[str] = set()
         #: Networks of the cluster, by the engine's identifiers of their copies.
         self._copies: OrderedDict[str, str] = OrderedDict()
-        self._starting: set[tuple[str, str]] = set()
+        self._pending_execs: set[tuple[str, str]] = set()
         self._commands: OrderedDict[str, None] = OrderedDict()
 
     @contextmanager
     def copying(self, name: str) -> Iterator[None]:
         """Inside, the engine makes a copy of this name."""
-        self._making.add(name)
+        self._creating.add(name)
         try:
             yield
         finally:
-            self._making.discard(name)
+            self._creating.discard(name)
 
     def copied(self, engine_id: str, network_id: str) -> None:
         """The engine has a copy of a network."""
@@ -56,11 +56,11 @@ class Doings:
     def executing(self, container: str, command: Sequence[str]) -> Iterator[None]:
         """Inside, the engine makes a command in a container."""
         key = (container, " ".join(command))
-        self._starting.add(key)
+        self._pending_execs.add(key)
         try:
             yield
         finally:
-            self._starting.discard(key)
+            self._pending_execs.discard(key)
 
     def executed(self, ident: str) -> None:
         """The engine has made a command."""
@@ -72,13 +72,13 @@ class Doings:
         if event.Type == "network":
             return self._network(line, event)
         if event.Type == "container" and event.Action.startswith("exec_"):
-            return None if self._is_ours(event) else line
+            return None if self._is_own_exec(event) else line
         return line
 
     def _network(self, line: bytes, event: _Event) -> bytes | None:
         network_id = self._copies.get(event.Actor.ID)
         if event.Action in {"create", "destroy", "remove"}:  # the last is Podman's
-            is_own_create = event.Actor.Attributes.get("name") in self._making
+            is_own_create = event.Actor.Attributes.get("name") in self._creating
             return None if network_id or is_own_create else line
         if network_id is None:
             return line
@@ -89,10 +89,10 @@ class Doings:
         }
         return msgspec.json.encode(document)
 
-    def _is_ours(self, event: _Event) -> bool:
+    def _is_own_exec(self, event: _Event) -> bool:
         ident = event.Actor.Attributes.get("execID", "")
         _, _, command = event.Action.partition(": ")
-        if (event.Actor.ID, command.rstrip()) in self._starting:
+        if (event.Actor.ID, command.rstrip()) in self._pending_execs:
             self.executed(ident)
         return ident in self._commands
 

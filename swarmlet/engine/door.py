@@ -35,15 +35,15 @@ ASKED_WITHIN: Final = Seconds(10.0)
 #: Longest head of a request.
 HEAD_BYTES: Final = 16_384
 
-_LOOK: Final = frozenset({"GET", "HEAD"})
+_READ_METHODS: Final = frozenset({"GET", "HEAD"})
 _WORK: Final = frozenset({"POST"})
 
 #: What may be asked of a container, and of a command in one, by which methods: to look at it, and
 #: to work in it. Its life is its task's.
 MAY_ASK: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
     "containers": {
-        **dict.fromkeys(("json", "logs", "top", "stats"), _LOOK),
-        "archive": _LOOK | {"PUT"},
+        **dict.fromkeys(("json", "logs", "top", "stats"), _READ_METHODS),
+        "archive": _READ_METHODS | {"PUT"},
         **dict.fromkeys(("attach", "exec", "resize", "wait"), _WORK),
     },
     "exec": {"json": frozenset({"GET"}), **dict.fromkeys(("start", "resize"), _WORK)},
@@ -112,7 +112,7 @@ class Door:
     ) -> None:
         self._engine = engine
         self._gate = gate
-        self._own = local_routes or {}
+        self._local_routes = local_routes or {}
         self._api = api
 
     async def serve(self, stream: trio.abc.HalfCloseableStream) -> None:
@@ -124,8 +124,8 @@ class Door:
             if not target.startswith("/") or target.startswith("//") or "#" in target:
                 raise InvalidInput("invalid path")
             path = urlsplit(target).path
-            if method == "GET" and path in self._own:
-                await _tell(stream, self._own[path])
+            if method == "GET" and path in self._local_routes:
+                await _serve_local(stream, self._local_routes[path])
                 return
             if self._api is not None and (method, path) in OF_NODES:
                 engine = await self._api()
@@ -208,7 +208,7 @@ def _split(target: str) -> tuple[tuple[int, int] | None, str]:
     return (parse_version(match[1]), match[2]) if match else (None, target)
 
 
-async def _tell(stream: trio.abc.HalfCloseableStream, handler: Tell) -> None:
+async def _serve_local(stream: trio.abc.HalfCloseableStream, handler: Tell) -> None:
     """Answer for the node."""
     await stream.send_all(_HEAD)
     await handler(stream)

@@ -48,11 +48,11 @@ _ANSWER_SECONDS: Final = 10.0
 _ANSWER_BYTES: Final = 256 * 1024 * 1024
 
 #: What is shown of an error that is not in JSON: engines say one sentence.
-_SAID_BYTES: Final = 1000
+_MAX_ERROR_BYTES: Final = 1000
 
 #: What iptables says, and an engine passes on, when the engine's own chains are not there: to a
 #: rule in one of them, and (by nf_tables, legacy) to a rule that leads to one.
-_RULES_GONE: Final = re.compile(
+_MISSING_CHAIN: Final = re.compile(
     r"No chain/target/match by that name"
     r"|Chain 'DOCKER[\w-]*' does not exist"
     r"|Couldn't load target `DOCKER"
@@ -81,29 +81,29 @@ class EngineGate:
     def __init__(self, connect: Connect) -> None:
         self._connect = connect
         self._versions: EngineVersions | None = None
-        self._is_known = False  # what it speaks: false again after it was replaced
+        self._versions_current = False  # what it speaks: false again after it was replaced
         self._release: Headers = []
-        self._asking = trio.Lock()
+        self._versions_lock = trio.Lock()
 
     # --- connections ----------------------------------------------------------------------------
 
     async def open(self) -> Tunnel:
         """Connect, for one request. Raises EngineUnavailable."""
-        return Tunnel(await self.connect(), self._hear)
+        return Tunnel(await self.connect(), self._track_release)
 
     async def connect(self) -> trio.abc.HalfCloseableStream:
         """Connect. Raises EngineUnavailable."""
         try:
             return await self._connect()
         except EngineUnavailable:
-            self._is_known = False  # whatever answers next may be another version
+            self._versions_current = False  # whatever answers next may be another version
             raise
 
-    def _hear(self, headers: Headers) -> None:
+    def _track_release(self, headers: Headers) -> None:
         release = [pair for pair in headers if pair[0] in {b"server", b"api-version"}]
         if release != self._release:
             self._release = release
-            self._is_known = False
+            self._versions_current = False
 
     # --- versions -------------------------------------------------------------------------------
 
@@ -122,14 +122,14 @@ class EngineGate:
 
         Raises EngineUnavailable if it does not answer at all ``within`` these seconds.
         """
-        if self._versions is None or not self._is_known:
-            async with self._asking:
-                if self._versions is None or not self._is_known:
-                    self._versions = await self._ask_versions(within)
-                    self._is_known = True
+        if self._versions is None or not self._versions_current:
+            async with self._versions_lock:
+                if self._versions is None or not self._versions_current:
+                    self._versions = await self._fetch_versions(within)
+                    self._versions_current = True
         return self._versions
 
-    async def _ask_versions(self, within: Seconds) -> EngineVersions:
+    async def _fetch_versions(self, within: Seconds) -> EngineVersions:
         ping = await self.ask("GET", "/_ping", seconds=within)
         if oldest := self.dialect.oldest_api:
             newest = parse_version(ping.header(b"api-version"))
@@ -154,20 +154,20 @@ class EngineGate:
 
     async def call(self, request: Request) -> Json:
         """Return the answer, None for an empty one."""
-        async with self._accepted(request) as tunnel:
-            raw = await _whole(tunnel, request.silence)
+        async with self._open_response(request) as tunnel:
+            raw = await _read_body(tunnel, request.silence)
         return _json_of(raw) if raw.strip() else None
 
     async def knock(self, request: Request) -> None:
         """Return when the engine has begun to answer, whatever it says."""
-        async with self._accepted(request):
+        async with self._open_response(request):
             pass
 
     @asynccontextmanager
     async def objects(self, request: Request) -> AsyncIterator[AsyncIterator[Json]]:
         """The objects of an answer that goes on; it has begun once this is entered."""
         async with (
-            self._accepted(request) as tunnel,
+            self._open_response(request) as tunnel,
             aclosing(_objects(tunnel, request.silence)) as objects,
         ):
             yield objects
@@ -196,7 +196,7 @@ class EngineGate:
         with trio.move_on_after(seconds):
             tunnel, head = await self._begin(request._replace(silence=FOREVER))
             try:
-                raw = await _whole(tunnel, FOREVER)
+                raw = await _read_body(tunnel, FOREVER)
             finally:
                 await tunnel.aclose()
             if head.status_code >= 400:
@@ -211,18 +211,18 @@ class EngineGate:
         Raises EngineUnavailable, also when it breaks off; NotFound, or EngineError.
         """
         request = Request("GET", target, silence=FOREVER, version=None)
-        async with self._accepted(request) as tunnel, aclosing(tunnel.pieces()) as pieces:
+        async with self._open_response(request) as tunnel, aclosing(tunnel.pieces()) as pieces:
             yield pieces
 
     # --- one request ----------------------------------------------------------------------------
 
     @asynccontextmanager
-    async def _accepted(self, request: Request) -> AsyncIterator[Tunnel]:
+    async def _open_response(self, request: Request) -> AsyncIterator[Tunnel]:
         """The engine has accepted this, and begun to answer. Raises its refusal."""
         tunnel, head = await self._begin(request)
         try:
             if head.status_code >= 400:
-                raise _refusal(head.status_code, await _whole(tunnel, request.silence))
+                raise _refusal(head.status_code, await _read_body(tunnel, request.silence))
             yield tunnel
         finally:
             await tunnel.aclose()
@@ -234,7 +234,7 @@ class EngineGate:
         then, and is asked again.
         """
         tunnel, head = await self._try(request)
-        if head.status_code == 400 and request.version is not None and not self._is_known:
+        if head.status_code == 400 and request.version is not None and not self._versions_current:
             await tunnel.aclose()
             tunnel, head = await self._try(request)
         return tunnel, head
@@ -275,7 +275,7 @@ class _Error(msgspec.Struct):
     message: str = ""
 
 
-async def _whole(tunnel: Tunnel, silence: Seconds) -> bytes:
+async def _read_body(tunnel: Tunnel, silence: Seconds) -> bytes:
     """Read the body of one answer into memory."""
     body = bytearray()
     async with aclosing(tunnel.pieces(silence)) as pieces:
@@ -300,7 +300,7 @@ async def _objects(tunnel: Tunnel, silence: Seconds) -> AsyncGenerator[Json, Non
 
 def _refusal(status: int, raw: bytes) -> EngineError | NotFound | EngineRulesGone:
     message = _message(status, raw)
-    if _RULES_GONE.search(message):
+    if _MISSING_CHAIN.search(message):
         return EngineRulesGone(
             f"the Docker Engine's firewall rules are gone: {message}", advice=ENGINE_RULES_BACK
         )
@@ -311,7 +311,7 @@ def _message(status: int, raw: bytes) -> str:
     try:
         return msgspec.json.decode(raw, type=_Error).message
     except msgspec.MsgspecError:
-        text = raw[:_SAID_BYTES].decode(errors="replace").strip()
+        text = raw[:_MAX_ERROR_BYTES].decode(errors="replace").strip()
         return text or f"the Docker Engine answered with status {status}"
 
 

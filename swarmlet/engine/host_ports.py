@@ -14,7 +14,7 @@ Json = Any
 #: Modes without ports of their own: the engine ignores those that are given.
 _NONE: Final = ("host", "none", "container:")
 
-_EVERYWHERE: Final = frozenset({"", "0.0.0.0"})  # noqa: S104 - compared, not listened on
+_WILDCARDS: Final = frozenset({"", "0.0.0.0"})  # noqa: S104 - compared, not listened on
 
 
 def taken(
@@ -24,10 +24,10 @@ def taken(
 
     ``host_config`` is the engine's ``HostConfig``. Of a range, the engine may choose any.
     """
-    for address, first, last, protocol in _wanted(host_config):
+    for address, first, last, protocol in _requested_ranges(host_config):
         for service in services:
             publish_address = service.publish_address
-            if publish_address and address not in _EVERYWHERE and address != publish_address:
+            if publish_address and address not in _WILDCARDS and address != publish_address:
                 continue
             for port in service.ports:
                 if port.protocol == protocol and first <= port.published <= last:
@@ -35,7 +35,7 @@ def taken(
     return None
 
 
-def _wanted(host_config: Mapping[str, Json]) -> Iterator[tuple[str, int, int, str]]:
+def _requested_ranges(host_config: Mapping[str, Json]) -> Iterator[tuple[str, int, int, str]]:
     """Address, first and last port, protocol."""
     if str(host_config.get("NetworkMode") or "").startswith(_NONE):
         return

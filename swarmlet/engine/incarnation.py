@@ -39,19 +39,21 @@ def read(peer: bytes) -> Incarnation:
     if len(ticks) != 1:
         return Incarnation(name=name, started_at=Instant(0))
     (since_boot,) = ticks.values()
-    return Incarnation(name=name, started_at=_at(since_boot / os.sysconf("SC_CLK_TCK")))
+    return Incarnation(
+        name=name, started_at=_boot_offset_to_instant(since_boot / os.sysconf("SC_CLK_TCK"))
+    )
 
 
 def of_host() -> Incarnation:
     """Name the life of this host."""
-    return Incarnation(name=_boot(), started_at=_at(0))
+    return Incarnation(name=_boot(), started_at=_boot_offset_to_instant(0))
 
 
 def _boot() -> str:
     return (_PROC / "sys/kernel/random/boot_id").read_text().strip()
 
 
-def _at(since_boot: float) -> Instant:
+def _boot_offset_to_instant(since_boot: float) -> Instant:
     """When it was so many seconds after the boot."""
     age = time.clock_gettime(time.CLOCK_BOOTTIME) - since_boot
     return Instant(wall_clock() - int(age * 1e9))

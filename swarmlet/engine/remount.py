@@ -14,7 +14,7 @@ from typing import Final
 _OPEN_TREE: Final = 428
 _MOVE_MOUNT: Final = 429
 # linux/fcntl.h, linux/mount.h, linux/sched.h
-_HERE: Final = -100
+_AT_FDCWD: Final = -100
 _CLONE: Final = 1
 _NO_SOURCE_PATH: Final = 4
 _DETACH: Final = 2
@@ -33,14 +33,17 @@ def main(pid: str, source: str, *targets: str) -> None:
         return result
 
     copies = [
-        done(libc.syscall(_OPEN_TREE, _HERE, source.encode(), _CLONE | os.O_CLOEXEC), source)
+        done(libc.syscall(_OPEN_TREE, _AT_FDCWD, source.encode(), _CLONE | os.O_CLOEXEC), source)
         for _ in targets
     ]
     namespace_fd = os.open(f"/proc/{pid}/ns/mnt", os.O_RDONLY)
     done(libc.setns(namespace_fd, _MOUNTS), f"the mounts of process {pid}")
     for copy, target in zip(copies, targets, strict=True):
         done(libc.umount2(target.encode(), _DETACH | _NO_FOLLOW), target)
-        done(libc.syscall(_MOVE_MOUNT, copy, b"", _HERE, target.encode(), _NO_SOURCE_PATH), target)
+        done(
+            libc.syscall(_MOVE_MOUNT, copy, b"", _AT_FDCWD, target.encode(), _NO_SOURCE_PATH),
+            target,
+        )
 
 
 if __name__ == "__main__":

@@ -73,7 +73,7 @@ class Tunnel:
         self, stream: trio.abc.HalfCloseableStream, on_headers: Callable[[Headers], None]
     ) -> None:
         self._stream = stream
-        self._heard = on_headers
+        self._on_headers = on_headers
         self._http = h11.Connection(h11.CLIENT, max_incomplete_event_size=_HEADER_BYTES)
         self._call = ""
 
@@ -103,7 +103,7 @@ class Tunnel:
             if isinstance(event, h11.ConnectionClosed):
                 raise EngineUnavailable("the Docker Engine closed the connection without an answer")
             if isinstance(event, h11.Response):
-                self._heard(list(event.headers))
+                self._on_headers(list(event.headers))
             return event  # type: ignore[return-value]  # both sentinels were handled
 
     async def _receive(self, silence: Seconds) -> bytes:

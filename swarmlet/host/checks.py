@@ -53,7 +53,7 @@ LOW_MEMORY: Final = 256 * _MIB
 OVERDUE: Final = 1 / 4
 
 _DAY: Final = 86_400 * SECOND
-_MEND: Final = "sudo swarmlet doctor --fix {}"
+_FIX_COMMAND: Final = "sudo swarmlet doctor --fix {}"
 
 #: Never to leave: a manager would throw the cluster's state away.
 _EXPIRED: Final = "the node gets a new certificate as soon as a manager answers; if it does not, {}"
@@ -62,7 +62,7 @@ _EXPIRED: Final = "the node gets a new certificate as soon as a manager answers;
 _AUTHORITY_ENDS: Final = 90 * _DAY
 
 #: Not swarmlet's own ``system prune``: its daemon ends where a manager's disk is full.
-_MAKE_ROOM: Final = (
+_FREE_SPACE_HINT: Final = (
     "free some space: docker system df shows what images use, docker system prune removes "
     "unused images, journalctl --vacuum-size=500M removes old logs"
 )
@@ -101,7 +101,7 @@ def judge(case: Case, selected: Collection[str] = ()) -> list[Verdict]:
 
 def hindrances(facts: Facts) -> list[Verdict]:
     """What would keep this machine from being a node of any cluster."""
-    verdicts = judge(Case(facts, Instant(0), ""), selected=_NEEDED)
+    verdicts = judge(Case(facts, Instant(0), ""), selected=_REQUIRED_CHECKS)
     return [verdict for verdict in verdicts if verdict.result == PROBLEM]
 
 
@@ -160,7 +160,7 @@ def _programs(case: Case) -> Judged:
     return OK, f"{', '.join(PROGRAMS)} are installed", ""
 
 
-def _made(kind: str) -> Callable[[Case], Judged]:
+def _device_check(kind: str) -> Callable[[Case], Judged]:
     """A check of what the kernel was asked to make."""
 
     def check(case: Case) -> Judged:
@@ -204,7 +204,7 @@ def _ip_forward(case: Case) -> Judged:
         return None
     if enabled:
         return OK, "net.ipv4.ip_forward is 1", ""
-    fix = _MEND.format("ip-forward")
+    fix = _FIX_COMMAND.format("ip-forward")
     if case.facts.member.inside:
         return PROBLEM, "net.ipv4.ip_forward is 0: networks do not work", fix
     detail = (
@@ -220,7 +220,7 @@ def _clock(case: Case) -> Judged:
     if case.facts.clock_synchronized:
         return OK, "the clock is synchronised", ""
     detail = "nothing synchronises the clock: certificates and logs need the correct time"
-    return WARNING, detail, _MEND.format("clock")
+    return WARNING, detail, _FIX_COMMAND.format("clock")
 
 
 def _disk(case: Case) -> Judged:
@@ -235,16 +235,16 @@ def _disk(case: Case) -> Judged:
     if full:
         return (
             PROBLEM,
-            "; ".join(f"{disk.path} is full: {_room(disk)}" for disk in full),
-            _MAKE_ROOM,
+            "; ".join(f"{disk.path} is full: {_format_free(disk)}" for disk in full),
+            _FREE_SPACE_HINT,
         )
     fullest = min(disks, key=lambda disk: disk.free)
     if fullest.free < LOW_DISK:
-        return WARNING, f"{fullest.path} has {_room(fullest)}", _MAKE_ROOM
-    return OK, ", ".join(f"{disk.path} has {_room(disk)}" for disk in disks), ""
+        return WARNING, f"{fullest.path} has {_format_free(fullest)}", _FREE_SPACE_HINT
+    return OK, ", ".join(f"{disk.path} has {_format_free(disk)}" for disk in disks), ""
 
 
-def _room(disk: Disk) -> str:
+def _format_free(disk: Disk) -> str:
     if 0 <= disk.files < FEW_FILES:
         return f"room for {disk.files} more files"
     return f"{amount(disk.free)} left"
@@ -267,7 +267,7 @@ def _memory(case: Case) -> Judged:
 def _engine(case: Case) -> Judged:
     engine = case.facts.engine
     if engine.error:
-        start = "" if engine.hangs else _MEND.format("engine")
+        start = "" if engine.hangs else _FIX_COMMAND.format("engine")
         fix = "; ".join(filter(None, (start, engine.advice)))
         return PROBLEM, engine.error, fix
     if not engine.version:
@@ -343,15 +343,15 @@ def _firewall(case: Case) -> Judged:
         detail = (
             f"packets from other nodes to {' and '.join(sorted(blocked))} are refused by {chains}"
         )
-        return PROBLEM, detail, _opening(chains, list(blocked))
+        return PROBLEM, detail, _firewall_fix(chains, list(blocked))
     if facts.suspects and not facts.member.inside:  # whether packets pass, nodes can try
         names = ", ".join(facts.suspects)
         detail = f"{names} may refuse packets from other nodes to {' and '.join(ports.values())}"
-        return WARNING, detail, _opening(names, list(ports.values()))
+        return WARNING, detail, _firewall_fix(names, list(ports.values()))
     return OK, "no firewall refuses packets from other nodes", ""
 
 
-def _opening(names: str, ports: Sequence[str]) -> str:
+def _firewall_fix(names: str, ports: Sequence[str]) -> str:
     if "ufw" in names:
         return " && ".join(f"sudo ufw allow {port}" for port in ports)
     if "firewalld" in names:
@@ -410,7 +410,7 @@ def _daemon(case: Case) -> Judged:
     if facts.daemon is None:
         return None
     if not facts.daemon:
-        fix_command = _MEND.format("daemon")
+        fix_command = _FIX_COMMAND.format("daemon")
         fix = (
             f"{_log(case)}; to start it: {fix_command}"
             if facts.unit
@@ -441,7 +441,7 @@ def _membership(case: Case) -> Judged:
     return OK, "a manager" if member.managers else "a worker", ""
 
 
-def _advertised(case: Case) -> Judged:
+def _advertised_address(case: Case) -> Judged:
     member = case.facts.member
     if member.address_trouble:
         return PROBLEM, member.address_trouble, say_address(installed=case.facts.unit)
@@ -551,8 +551,8 @@ CHECKS: Final[Mapping[str, Callable[[Case], Judged]]] = {
     "engine": _engine,
     "swarm-mode": _swarm_mode,
     "nft": _nft,
-    "vxlan": _made("vxlan"),
-    "bridge": _made("bridge"),
+    "vxlan": _device_check("vxlan"),
+    "bridge": _device_check("bridge"),
     "wireguard": _wireguard,
     "control-port": _control_port,
     "data-port": _data_port,
@@ -564,7 +564,7 @@ CHECKS: Final[Mapping[str, Callable[[Case], Judged]]] = {
     "memory": _memory,
     "daemon": _daemon,
     "membership": _membership,
-    "advertised": _advertised,
+    "advertised": _advertised_address,
     "certificate": _certificate,
     "autolock": _autolock,
     "managers": _managers,
@@ -572,6 +572,6 @@ CHECKS: Final[Mapping[str, Callable[[Case], Judged]]] = {
 }
 
 #: Those whose problems no cluster can live with.
-_NEEDED: Final = frozenset(
+_REQUIRED_CHECKS: Final = frozenset(
     {"programs", "engine", "swarm-mode", "nft", "vxlan", "bridge", "data-port", "addresses", "disk"}
 )

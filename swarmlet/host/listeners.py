@@ -20,7 +20,7 @@ _OPEN: Final = {"tcp": "0A", "udp": "07"}
 _PROXY: Final = "docker-proxy"
 
 #: Names for containers are answered at addresses where no port is published.
-_OURS: Final = "swarmlet"
+_OWN_PROGRAM: Final = "swarmlet"
 _DNS: Final = 53
 
 #: Whoever has a port without a process: WireGuard, NFS. VXLAN devices share theirs.
@@ -68,7 +68,9 @@ def listeners() -> tuple[Listener, ...]:
 
 
 def _is_for_containers(listener: Listener) -> bool:
-    return listener.program == _PROXY or (listener.program == _OURS and listener.port == _DNS)
+    return listener.program == _PROXY or (
+        listener.program == _OWN_PROGRAM and listener.port == _DNS
+    )
 
 
 def bound(table: str, protocol: str) -> Iterator[Bound]:
@@ -104,7 +106,11 @@ def _programs(inodes: Collection[str]) -> dict[str, str]:
             if (process / "ns/net").stat().st_ino != own_namespace:
                 continue  # a container's
             if links := _open_files(process) & inode_by_link.keys():
-                name = _OURS if _is_ours(process) else (process / "comm").read_text().strip()
+                name = (
+                    _OWN_PROGRAM
+                    if _is_own_process(process)
+                    else (process / "comm").read_text().strip()
+                )
                 # Of several that have one, such as a server's workers, the first.
                 programs = {inode_by_link[link]: name for link in links} | programs
     return programs
@@ -119,7 +125,7 @@ def _open_files(process: Path) -> set[str]:
     return targets
 
 
-def _is_ours(process: Path) -> bool:
+def _is_own_process(process: Path) -> bool:
     """Whether it is a daemon or a resolver of swarmlet's."""
     words = (process / "cmdline").read_bytes().split(b"\0")
     return any(word.rpartition(b"/")[2].startswith(b"swarmlet") for word in words[:4])

@@ -69,8 +69,8 @@ async def essentials(
 
     The ``data_port`` 0 is one that is not known yet.
     """
-    engine_facts = await _ask(engine)
-    return await trio.to_thread.run_sync(_essentials, engine_facts, state_dir, data_port)
+    engine_facts = await _engine_facts(engine)
+    return await trio.to_thread.run_sync(_essential_facts, engine_facts, state_dir, data_port)
 
 
 async def look_alone(config: DaemonConfig) -> Facts:
@@ -92,7 +92,7 @@ async def look(
     return replace(rest, refusals=blocked, suspects=suspects)
 
 
-async def _ask(engine: Engine) -> EngineFacts:
+async def _engine_facts(engine: Engine) -> EngineFacts:
     """What the engine says of itself, or why it says nothing."""
     serving = dialect.unit(engine.socket_path)
     if not engine.socket_path.exists() and serving != "docker":
@@ -134,8 +134,8 @@ async def _ask(engine: Engine) -> EngineFacts:
     )
 
 
-def _essentials(engine: EngineFacts, state_dir: Path, data_port: int) -> Facts:
-    missing = _missing((*PROGRAMS, *WIREGUARD))
+def _essential_facts(engine: EngineFacts, state_dir: Path, data_port: int) -> Facts:
+    missing = _missing_programs((*PROGRAMS, *WIREGUARD))
     return Facts(
         hostname=socket.gethostname(),
         root=os.geteuid() == 0,
@@ -174,7 +174,7 @@ def _has_member(state_dir: Path) -> bool:
     return False
 
 
-def _missing(programs: Iterable[str]) -> tuple[str, ...]:
+def _missing_programs(programs: Iterable[str]) -> tuple[str, ...]:
     """Those that are not installed. Where nft's library is, nobody needs the program."""
     missing = [name for name in programs if shutil.which(name, path=_PATH) is None]
     if "nft" in missing:

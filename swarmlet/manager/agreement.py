@@ -64,14 +64,14 @@ class Agreement:
         *,
         reads: Callable[[], Mapping[str, int]],
     ) -> None:
-        self._me = own_id
+        self._own_id = own_id
         self._replica = replica
         self._proposer = proposer
         self._members = members
         self._links = links
         self._reads = reads
-        self._compared = 0  # the entry behind which nothing is new
-        self._renewed: set[str] = set()
+        self._compared_index = 0  # the entry behind which nothing is new
+        self._resynced_members: set[str] = set()
 
     async def run(self) -> None:
         """Compare now and then, until cancelled."""
@@ -86,25 +86,25 @@ class Agreement:
 
     async def _compare(self) -> None:
         voters, reads = self._members.voters(), self._reads()
-        others = [m for m in voters if m != self._me and reads.get(m, 0) >= SINCE_FORMAT]
-        if not others or self._replica.view.index == self._compared:
+        others = [m for m in voters if m != self._own_id and reads.get(m, 0) >= SINCE_FORMAT]
+        if not others or self._replica.view.index == self._compared_index:
             return
         await self._proposer.mark()
         marked = self._replica.take_marked()
         if marked is None:
             return
         index, compute = marked
-        digests = {self._me: await trio.to_thread.run_sync(compute)}
+        digests = {self._own_id: await trio.to_thread.run_sync(compute)}
         async with trio.open_nursery() as nursery:
             for other in others:
-                nursery.start_soon(self._ask, other, index, digests)
-        verdict = judge(digests, self._me, voters=len(voters))
+                nursery.start_soon(self._fetch_digest, other, index, digests)
+        verdict = judge(digests, self._own_id, voters=len(voters))
         await self._settle(digests, verdict)
-        pending = verdict.sure and verdict.odd - self._renewed
+        pending = verdict.sure and verdict.odd - self._resynced_members
         if len(digests) == len(others) + 1 and not pending:
-            self._compared = index
+            self._compared_index = index
 
-    async def _ask(self, member: str, index: int, digests: dict[str, bytes]) -> None:
+    async def _fetch_digest(self, member: str, index: int, digests: dict[str, bytes]) -> None:
         with trio.move_on_after(ANSWERED_WITHIN):
             try:
                 answer = await self._links.call(member, AskDigest(index=index))
@@ -116,18 +116,18 @@ class Agreement:
     async def _settle(self, digests: Mapping[str, bytes], verdict: Verdict) -> None:
         """Say who differs, and have it begin anew if that is sure."""
         for member in digests:
-            await self._note(member, differs=member in verdict.odd)
+            await self._record_divergence(member, differs=member in verdict.odd)
         if not verdict.sure:
             return
-        if self._me in verdict.odd:
+        if self._own_id in verdict.odd:
             await self._members.let_another_lead()
             return
-        for member in verdict.odd - self._renewed:
+        for member in verdict.odd - self._resynced_members:
             with trio.move_on_after(ANSWERED_WITHIN):
                 await self._links.call(member, BeginAnew())
-                self._renewed.add(member)  # once: the same defect may return
+                self._resynced_members.add(member)  # once: the same defect may return
 
-    async def _note(self, member: str, *, differs: bool) -> None:
+    async def _record_divergence(self, member: str, *, differs: bool) -> None:
         """Write down for operators whether a manager differs, if that is news."""
         node = self._replica.view.node(member)
         if node is None or node.status.state is not NodeState.READY:

@@ -34,26 +34,26 @@ class Chronicle:
 
     def __init__(self) -> None:
         self._events: deque[Event] = deque(maxlen=KEPT)
-        self._told = 0
-        self._news = trio.Event()
+        self._event_count = 0
+        self._appended = trio.Event()
 
     def tell(self, event: Event) -> None:
         """Add an event and wake who waits for one."""
         self._events.append(event)
-        self._told += 1
+        self._event_count += 1
         self.wake()
 
     def wake(self) -> None:
         """Wake who waits, although nothing may have happened."""
-        self._news.set()
-        self._news = trio.Event()
+        self._appended.set()
+        self._appended = trio.Event()
 
     def page(self, start: int = 0) -> Page:
         """What is kept from a place on."""
-        first = max(start, self._told - len(self._events))
-        skipped = first - (self._told - len(self._events))
+        first = max(start, self._event_count - len(self._events))
+        skipped = first - (self._event_count - len(self._events))
         return Page(first, list(islice(self._events, skipped, None)))
 
     async def wait(self) -> None:
         """Return at the next event, or when there will be none any more."""
-        await self._news.wait()
+        await self._appended.wait()

@@ -41,14 +41,14 @@ class Committer:
         """Commit until cancelled; while there is no quorum, try again (commands are idempotent)."""
         while True:
             await self._wake.wait()
-            commands, waiting = self._take()
+            commands, waiting = self._next_batch()
             if not self._queue:
                 self._wake = trio.Event()
             await self._commit(commands)
             for done in waiting:
                 done.set()
 
-    def _take(self) -> tuple[list[AnyCommand], list[trio.Event]]:
+    def _next_batch(self) -> tuple[list[AnyCommand], list[trio.Event]]:
         """The next batch."""
         commands: list[AnyCommand] = []
         waiting: list[trio.Event] = []
@@ -67,12 +67,12 @@ class Committer:
             except Unavailable as exc:
                 log.warning("commit-delayed", reason=exc.message, commands=len(commands))
             except SwarmletError as exc:
-                await self._commit_one_by_one(commands, exc)
+                await self._commit_individually(commands, exc)
                 return
             else:
                 return
 
-    async def _commit_one_by_one(self, commands: list[AnyCommand], error: SwarmletError) -> None:
+    async def _commit_individually(self, commands: list[AnyCommand], error: SwarmletError) -> None:
         """One command that Raft will not take must not take the others, or the leader, with it."""
         if len(commands) == 1:
             log.error("command-dropped", reason=error.message, command=type(commands[0]).__name__)

@@ -113,15 +113,15 @@ class Dispatcher:
         self._committer = committer
         self._now = now
         self._barrier = barrier
-        self._reaches = is_reachable
-        self._ears = liveness
+        self._is_reachable = is_reachable
+        self._liveness = liveness
         self._fanout = Fanout(replica)
         #: Where the daemons of nodes that said hello listen.
         self.ports: dict[str, int] = {}
         #: Where other nodes reach them. The state may not have it yet.
         self.hosts: dict[str, str] = {}
-        self._begun = trio.Event()
-        self._over = False
+        self._started = trio.Event()
+        self._stopped = False
         self._settings = briefing.settings_of(replica.view)
         #: The commit of each node's newest report.
         self._last_report: dict[str, trio.Event] = {}
@@ -135,7 +135,7 @@ class Dispatcher:
             async with trio.open_nursery() as nursery:
                 await nursery.start(self._fanout.run)
                 with self._replica.watch() as watch:
-                    self._begun.set()
+                    self._started.set()
                     while True:
                         await watch.wait()
                         change, reset = watch.take()
@@ -144,7 +144,7 @@ class Dispatcher:
                         if self._period() < period:
                             nursery.start_soon(self._poll_old_agents, period)
         finally:
-            self._over = True
+            self._stopped = True
             for session in self.sessions.values():
                 session.scope.cancel()
 
@@ -180,15 +180,15 @@ class Dispatcher:
         self, channel: Channel[FromAgent], node_id: str, host: str, caller: str
     ) -> None:
         hello = await _hello(channel)
-        await self._begun.wait()
-        if self._over:
+        await self._started.wait()
+        if self._stopped:
             raise ConnectionLost("this manager is no longer the leader")
-        if not await self._is_known(node_id):
+        if not await self._node_exists(node_id):
             await channel.send(_REMOVED)
             return
         with trio.CancelScope() as scope:
             session = Session(node_id, channel, scope, hello=hello, host=caller)
-            if not await self._take_place(session):
+            if not await self._replace_session(session):
                 return
             try:
                 await self._serve_session(session, hello, host)
@@ -197,11 +197,11 @@ class Dispatcher:
             finally:
                 if self.sessions.get(node_id) is session:
                     del self.sessions[node_id]
-                    self._ears.ended(node_id, session.goodbye)
+                    self._liveness.ended(node_id, session.goodbye)
                     if session.goodbye is GoodbyeReason.LEAVE:
                         self._forget_credentials(node_id)
 
-    async def _is_known(self, node_id: str) -> bool:
+    async def _node_exists(self, node_id: str) -> bool:
         """Whether the cluster has this node; only a quorum may say that it has not.
 
         A leader that was deposed without noticing does not know who joined since.
@@ -214,7 +214,7 @@ class Dispatcher:
                 raise ConnectionLost(exc.message) from exc
         return self._replica.view.node(node_id) is not None
 
-    async def _take_place(self, session: Session) -> bool:
+    async def _replace_session(self, session: Session) -> bool:
         """Have a node's newest session be its only one; False for that of a copy of the node.
 
         An older one may be dead without knowing it, so it is asked. If it lives there are two
@@ -238,7 +238,7 @@ class Dispatcher:
                 await self._refuse_copy(old)
             old.scope.cancel()
             break
-        if self._over:
+        if self._stopped:
             raise ConnectionLost("this manager is no longer the leader")
         self.sessions[node_id] = session
         return True
@@ -263,7 +263,7 @@ class Dispatcher:
             await self._committer.submit(ChangeNodes(changes=(change,))).wait()
 
     async def _serve_session(self, session: Session, hello: Hello, host: str) -> None:
-        self._ears.heard(session.node_id)
+        self._liveness.heard(session.node_id)
         self.ports[session.node_id] = hello.listen_port
         host = self.hosts[session.node_id] = await self._host_of(session.node_id, hello, host)
         await self._register(session.node_id, hello, host)
@@ -286,11 +286,11 @@ class Dispatcher:
         session.welcomed = True
         log.info("session-started", node=session.node_id, host=host)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._inform, session, settings)
+            nursery.start_soon(self._send_updates, session, settings)
             await self._read(session, nursery)
             nursery.cancel_scope.cancel()
 
-    async def _inform(self, session: Session, settings: Settings) -> None:
+    async def _send_updates(self, session: Session, settings: Settings) -> None:
         """Send all that a node works by, then each change. Raises ConnectionLost."""
         try:
             await self._fanout.serve(session, settings)
@@ -304,7 +304,7 @@ class Dispatcher:
         stored_addr = node.status.addr if node is not None else ""
         if hello.addr in ("", host, stored_addr):
             return hello.addr or host
-        if await self._reaches(node_id, f"{hello.addr}:{hello.listen_port}"):
+        if await self._is_reachable(node_id, f"{hello.addr}:{hello.listen_port}"):
             return hello.addr
         log.warning("advertised-address-not-reached", node=node_id, address=hello.addr, used=host)
         return host
@@ -322,7 +322,7 @@ class Dispatcher:
         if stops:
             self._committer.submit(ChangeTasks(changes=tuple(stops)))
         same_status = replace(node.status, since=status.since) == status
-        description = self._checked(node_id, hello.description)
+        description = self._validate_description(node_id, hello.description)
         if node.description == description and same_status:
             return
         change = NodeChange(
@@ -332,7 +332,7 @@ class Dispatcher:
         )
         await self._committer.submit(ChangeNodes(changes=(change,))).wait()
 
-    def _hear_description(
+    def _handle_description(
         self, session: Session, description: NodeDescription, nursery: trio.Nursery
     ) -> None:
         """Take what a node says of itself. Raises RemoteProtocolError."""
@@ -341,7 +341,7 @@ class Dispatcher:
         if not session.describing:
             nursery.start_soon(self._describe, session)
 
-    def _checked(self, node_id: str, description: NodeDescription) -> NodeDescription:
+    def _validate_description(self, node_id: str, description: NodeDescription) -> NodeDescription:
         """What a node may say of itself."""
         validated = hearing.with_own_keys(self._replica.view, node_id, description)
         if validated != description:
@@ -359,7 +359,7 @@ class Dispatcher:
         while (description := session.described) is not None:
             session.described = None
             node = self._replica.view.node(session.node_id)
-            description = self._checked(session.node_id, description)
+            description = self._validate_description(session.node_id, description)
             if node is not None and node.description != description:
                 change = NodeChange(id=session.node_id, description=description)
                 await self._committer.submit(ChangeNodes(changes=(change,))).wait()
@@ -379,7 +379,7 @@ class Dispatcher:
         open_reports: set[int] = set()
         while True:
             message = await session.channel.receive()
-            self._ears.heard(session.node_id)
+            self._liveness.heard(session.node_id)
             match message:
                 case Beat():
                     await session.channel.send(Pulse(shift=self._beat_shift()))
@@ -391,20 +391,20 @@ class Dispatcher:
                     open_reports.add(message.seq)
                     nursery.start_soon(self._report, session, message, open_reports)
                 case Described():
-                    self._hear_description(session, message.description, nursery)
+                    self._handle_description(session, message.description, nursery)
                 case Goodbye():
                     session.goodbye = message.reason
                     return
                 case ProbeAnswer():
-                    self._hear_answer(session, message)
+                    self._handle_probe_result(session, message)
                 case Forwarded():
                     self._fanout.confirm(session, message.seq)
                 case Hello():
                     return
 
-    def _hear_answer(self, session: Session, answer: ProbeAnswer) -> None:
+    def _handle_probe_result(self, session: Session, answer: ProbeAnswer) -> None:
         if not session.hear_answer(answer):
-            self._ears.probed(answer.seq, reachable=answer.heard)
+            self._liveness.probed(answer.seq, reachable=answer.heard)
 
     async def _report(self, session: Session, report: Report, open_reports: set[int]) -> None:
         view, node_id = self._replica.view, session.node_id

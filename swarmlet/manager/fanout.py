@@ -151,7 +151,7 @@ class Fanout:
     def _advance(self) -> bool:
         """Work off a part of the backlog; return whether it is empty."""
         view = self._replica.view
-        self._take_changes(view)
+        self._apply_changes(view)
         for _ in range(_STEP):
             if self._other_backlog:
                 self._refresh(view, self._other_backlog.pop())
@@ -174,7 +174,7 @@ class Fanout:
         for feed in self._table.publish():
             self._schedule(self._sessions[feed.node_id][0])
 
-    def _take_changes(self, view: View) -> None:
+    def _apply_changes(self, view: View) -> None:
         if not self._watch.pending:
             return
         change, reset = self._watch.take()

@@ -129,7 +129,7 @@ def without_recorded(view: View, report: Report) -> Report:
 def commands(view: View, node_id: str, report: Report) -> list[ReportTasks]:
     """A report as commands that fit in the log, whatever the agent said: of its own tasks only."""
     reports = [
-        TaskReport(id_, _bounded(_with_own_container(view, id_, status)))
+        TaskReport(id_, _truncate_status(_with_own_container(view, id_, status)))
         for id_, status in report.statuses
         if (task := view.task(id_)) is not None and task.node_id == node_id
     ]
@@ -153,11 +153,11 @@ def _with_own_container(view: View, task_id: str, status: TaskStatus) -> TaskSta
     return replace(status, container=None)
 
 
-def _bounded(status: TaskStatus) -> TaskStatus:
-    return replace(status, message=_cut(status.message), err=_cut(status.err))
+def _truncate_status(status: TaskStatus) -> TaskStatus:
+    return replace(status, message=_truncate(status.message), err=_truncate(status.err))
 
 
-def _cut(text: str) -> str:
+def _truncate(text: str) -> str:
     return text.encode()[:MAX_TEXT].decode(errors="ignore")
 
 
@@ -176,7 +176,9 @@ def attachment(node_id: str, requested: AttachedContainer) -> AttachContainer:
     if not _IDENT.fullmatch(requested.id) or not requested.attachments:
         raise InvalidInput("a container needs an identifier and a network")
     if any(len(n) > MAX_NAME for n in names) or _size(container) > MAX_CONTAINER:
-        raise InvalidInput(f"container {_cut(requested.name)[:MAX_NAME]}: its names are too long")
+        raise InvalidInput(
+            f"container {_truncate(requested.name)[:MAX_NAME]}: its names are too long"
+        )
     return AttachContainer(container=container)
 
 

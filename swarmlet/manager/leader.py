@@ -81,9 +81,9 @@ class Leader:
         self._rng = rng
         self._committer = Committer(proposer)
         self._detector = Detector(self._settings(), trio.current_time(), own_id=reach.me)
-        self._judge = trio.Event()
-        self._warned: set[str] = set()
-        self._recorded: dict[str, trio.Event] = {}
+        self._liveness_due = trio.Event()
+        self._warned_members: set[str] = set()
+        self._transition_recorded: dict[str, trio.Event] = {}
         self._probes: dict[int, str] = {}
         self._queued_probes: set[str] = set()
         self._probe_limit = trio.CapacityLimiter(PARALLEL_PROBES)
@@ -102,7 +102,7 @@ class Leader:
             liveness=self,
         )
 
-    async def _expect_little_of(self, previous: str) -> None:
+    async def _shorten_grace(self, previous: str) -> None:
         """Give the previous leader no more time than any node that falls silent.
 
         Others get twice that, to find their new leader; this one was lost to Raft already, unless
@@ -118,7 +118,7 @@ class Leader:
         """Lead until cancelled, after another manager or none."""
         async with trio.open_nursery() as nursery:
             if previous:
-                nursery.start_soon(self._expect_little_of, previous)
+                nursery.start_soon(self._shorten_grace, previous)
             nursery.start_soon(self._committer.run)
             nursery.start_soon(self.dispatcher.run)
             nursery.start_soon(self._members.reconcile)
@@ -135,7 +135,7 @@ class Leader:
             Rule("enforcer", dirty.nodes, enforcer.decide, batch=NODES_PER_STEP),
             Rule("reaper", dirty.slots, reaper.decide),
             _succession(self._rng),
-            _scheduling(TaskQueue()),
+            _scheduler_rule(TaskQueue()),
         ]
 
     async def _raise_format(self) -> None:
@@ -194,7 +194,7 @@ class Leader:
         else:
             restart = goodbye is GoodbyeReason.RESTART
             self._detector.goodbye(node_id, now, restart=restart)
-            self._judge.set()
+            self._liveness_due.set()
 
     def probed(self, number: int, *, reachable: bool) -> None:
         """See :class:`.dispatcher.Ears`."""
@@ -205,7 +205,7 @@ class Leader:
     async def _detect_failures(self) -> None:
         async with trio.open_nursery() as nursery:
             while True:
-                self._judge = trio.Event()
+                self._liveness_due = trio.Event()
                 self._detector.configure(self._settings(), trio.current_time())
                 states = {node.id: node.status.state for node in self._replica.view.nodes()}
                 has_link = not self._detector.hears_nobody() or self._reach.linked()
@@ -220,13 +220,13 @@ class Leader:
                     nursery.start_soon(self._probe, judgement.probes)
                 await trio.sleep(TICK_PAUSE_PER_NODE * defaults.cluster_size(len(states)))
                 with trio.move_on_at(judgement.wake_at):
-                    await self._judge.wait()
+                    await self._liveness_due.wait()
 
     def _record(self, judgement: Judgement) -> None:
         changes = []
         for transition in judgement.transitions:
             node = self._replica.view.node(transition.node_id)
-            recorded = self._recorded.get(transition.node_id)
+            recorded = self._transition_recorded.get(transition.node_id)
             if node is None or (recorded is not None and not recorded.is_set()):
                 continue  # gone, or the last word on it is still on its way
             status = NodeStatus(
@@ -240,16 +240,16 @@ class Leader:
         if changes:
             # Not awaited: a slow commit must not look like a leader that stood still.
             recorded = self._committer.submit(ChangeNodes(changes=tuple(changes)))
-            self._recorded.update((change.id, recorded) for change in changes)
+            self._transition_recorded.update((change.id, recorded) for change in changes)
 
     def _warn_of_lost_logs(self) -> None:
         """Say once of each loss which manager lost its log: it stops, and cannot be repaired."""
         regressed = set(self._members.regressed())
-        for member in regressed - self._warned:
+        for member in regressed - self._warned_members:
             log.error("manager-lost-its-log", node=member, advice=JOIN_ANEW)
-        self._warned = regressed
+        self._warned_members = regressed
 
-    async def _try_myself(self, node_id: str) -> None:
+    async def _probe_directly(self, node_id: str) -> None:
         """Find out whether a silent node answers: there may be nobody left to ask."""
         if node_id in self._queued_probes:
             return
@@ -277,11 +277,11 @@ class Leader:
         count = PROBES if max(silent, len(suspects)) <= PARALLEL_PROBES else 1
         async with trio.open_nursery() as nursery:
             for node_id in suspects:
-                nursery.start_soon(self._ask_others, node_id, others, count)
-                nursery.start_soon(self._try_myself, node_id)
+                nursery.start_soon(self._probe_indirectly, node_id, others, count)
+                nursery.start_soon(self._probe_directly, node_id)
                 await trio.lowlevel.checkpoint()
 
-    async def _ask_others(self, node_id: str, others: list[str], count: int) -> None:
+    async def _probe_indirectly(self, node_id: str, others: list[str], count: int) -> None:
         first = int(self._rng.random() * len(others)) if others else 0
         for other in (others[first:] + others[:first])[:count]:
             number = next(self._probe_numbers)
@@ -289,7 +289,7 @@ class Leader:
             await self.dispatcher.ask_probe(other, number, node_id)
 
 
-def _scheduling(queue: TaskQueue) -> Rule:
+def _scheduler_rule(queue: TaskQueue) -> Rule:
     """The scheduler has a queue of its own, which knows what is next."""
 
     def note(view: View, change: Change) -> set[str]:

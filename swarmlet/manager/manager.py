@@ -122,7 +122,7 @@ class Manager:
         """Be a manager until cancelled. Raises DiskFailed or Damaged."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self._links.run)
-            nursery.start_soon(self._cut_off_strangers)
+            nursery.start_soon(self._disconnect_former_managers)
             nursery.start_soon(self.members.undo_failed_joins)
             nursery.start_soon(self.rivals.watch)
             nursery.start_soon(self.reach.watch)
@@ -167,13 +167,13 @@ class Manager:
                 answer = await self._links.call(leader, AskAddresses())
                 assert isinstance(answer, AddressesAre)
                 return list(answer.peers)
-        return self._known_addresses()
+        return self._node_addresses()
 
-    def _known_addresses(self) -> list[Peer]:
+    def _node_addresses(self) -> list[Peer]:
         nodes = sorted(self.replica.view.nodes(), key=lambda n: n.id)
-        return self._where(node for node in nodes if node.status.state is not NodeState.DOWN)
+        return self._as_peers(node for node in nodes if node.status.state is not NodeState.DOWN)
 
-    def _where(self, nodes: Iterable[Node]) -> list[Peer]:
+    def _as_peers(self, nodes: Iterable[Node]) -> list[Peer]:
         ports = self._leader.dispatcher.ports if self._leader else {}
         return [
             Peer(
@@ -200,7 +200,7 @@ class Manager:
             del lost_nodes[MEETING_PLACES:]
         else:
             lost_nodes = []
-        return self._where(node for node in lost_nodes if node.id != self.node_id)
+        return self._as_peers(node for node in lost_nodes if node.id != self.node_id)
 
     async def hand_over(self) -> bool:
         """Give leadership to another member; whether there is one that took it."""
@@ -248,10 +248,10 @@ class Manager:
                     scope = trio.CancelScope()
                     nursery.start_soon(self._lead, scope, previous)
                 if leadership.is_leader or leadership.leader not in {None, self.node_id}:
-                    self._tell_leader(previous, leadership.leader or "")
+                    self._emit_leader_events(previous, leadership.leader or "")
                     previous = leadership.leader or ""
 
-    def _tell_leader(self, before: str, current: str) -> None:
+    def _emit_leader_events(self, before: str, current: str) -> None:
         """Another one leads: events of both. The first that is heard of is no news."""
         for ident, leads in (
             ((before, False), (current, True)) if before not in {"", current} else ()
@@ -336,10 +336,10 @@ class Manager:
     async def _answer(self, request: Request, caller: RemoteNode) -> Answer:
         self.rivals.refuse(caller)
         if caller.expired is not None:
-            await self._demand_renewal(request, caller.node_id, caller.expired)
+            await self._require_renewal(request, caller.node_id, caller.expired)
         if isinstance(request, AskAddresses):
             self.members.demand_manager(caller)
-            return AddressesAre(peers=tuple(self._known_addresses()))
+            return AddressesAre(peers=tuple(self._node_addresses()))
         if isinstance(request, AskDigest):
             self.members.demand_manager(caller)
             return DigestIs(digest=await self._digest(request.index))
@@ -359,7 +359,7 @@ class Manager:
             return b""
         return await trio.to_thread.run_sync(marked[1])
 
-    async def _demand_renewal(self, request: Request, node_id: str, expired: Instant) -> None:
+    async def _require_renewal(self, request: Request, node_id: str, expired: Instant) -> None:
         """An expired certificate is good for one thing: to get a new one."""
         if not isinstance(request, AskRenew):
             raise NotAllowed(f"the certificate of node {node_id} has expired")
@@ -385,12 +385,12 @@ class Manager:
         if caller.role is not Role.MANAGER:
             raise NotAllowed(f"node {caller.node_id or caller.host} is not a manager")
         if not self._is_peer(caller.node_id):
-            await self._dismiss(stream, caller)
+            await self._notify_removed(stream, caller)
             return
         with self._peers.admitted(caller.node_id):
             await self.member.serve_peer(caller.node_id, stream)
 
-    async def _dismiss(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
+    async def _notify_removed(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
         """Tell a former manager that it is none: several that come back might elect each other.
 
         Its stream stays open for a moment: closed at once, it could lose what was said.
@@ -406,7 +406,7 @@ class Manager:
         node = view.node(node_id)
         return node is not None and roles.acting_role(node) is Role.MANAGER
 
-    async def _cut_off_strangers(self) -> None:
+    async def _disconnect_former_managers(self) -> None:
         """End the streams of members that are managers no more, as soon as the state says so."""
         with self.replica.watch() as watch:
             while True:

@@ -117,7 +117,7 @@ class Members:
             case AskCa():
                 return CaIs(cert=self._cluster().root_ca.cert)
             case AskKnown():
-                return KnownIs(known=await self._is_known(request.node_id))
+                return KnownIs(known=await self._node_exists(request.node_id))
             case AskJoin():
                 return await self._join(request, caller)
             case _:
@@ -126,7 +126,7 @@ class Members:
     async def _join(self, request: AskJoin, caller: RemoteNode) -> Joined:
         role = await self._role_of(request.token)
         if role is Role.MANAGER:
-            self._demand_readable(request.reads)
+            self._require_log_format(request.reads)
         ca.load_request(request.csr)  # whoever sends rubbish leaves no node behind
         if len(self._replica.view.nodes()) >= LAST_NUMBER:
             raise _cluster_full()
@@ -146,7 +146,9 @@ class Members:
             spec=NodeSpec(role=role, availability=request.availability),
             role=role,
             status=NodeStatus(
-                addr=_advertised(request.addr) or caller.host, since=self._now(), message="joining"
+                addr=_advertised_ip(request.addr) or caller.host,
+                since=self._now(),
+                message="joining",
             ),
         )
         await self._proposer.propose(PutNode(node=node, expect=0))
@@ -196,7 +198,7 @@ class Members:
         log.info("unfinished-join-removed", node=node_id, host=node.status.addr)
         return True
 
-    async def _is_known(self, node_id: str) -> bool:
+    async def _node_exists(self, node_id: str) -> bool:
         """Whether a quorum knows this node. Strangers may ask as often as they like: see below."""
         if self._replica.view.node(node_id) is None:
             await trio.sleep(WRONG_TOKEN_PAUSE)
@@ -238,7 +240,7 @@ class Members:
                 await self._remove_member(request.member)
                 await written_anew(lambda: self._retire(request.member))
             case LeaveRaft():
-                await self._remove_for_sure(caller.node_id)
+                await self._ensure_removed(caller.node_id)
             case HandOver():
                 await self._consensus.transfer_leadership(request.member)
             case _:
@@ -282,7 +284,7 @@ class Members:
                 advice="run swarmlet leave on the new manager, and join again with "
                 "--advertise-addr",
             )
-        self._demand_readable(request.reads)
+        self._require_log_format(request.reads)
         change = NodeChange(id=caller.node_id, manager_addr=addr, role=Role.MANAGER)
         await self._proposer.propose(ChangeNodes(changes=(change,)))
         with trio.move_on_after(MEMBERSHIP_TIMEOUT):
@@ -293,7 +295,7 @@ class Members:
             "the new manager did not catch up in time", advice="look at the log of that manager"
         )
 
-    def _demand_readable(self, reads: int) -> None:
+    def _require_log_format(self, reads: int) -> None:
         """Refuse a manager that cannot read the log: it would stop at once. Raises InvalidInput."""
         written = self._replica.view.format
         if reads < written:
@@ -310,7 +312,7 @@ class Members:
         if any(m.id == member for m in self._consensus.members()):
             await self._consensus.remove_member(member)
 
-    async def _remove_for_sure(self, member: str) -> None:
+    async def _ensure_removed(self, member: str) -> None:
         """Take a member out that throws its log away: it must not vote without it."""
         leadership = self._consensus.leadership
         if not leadership.is_leader:
@@ -327,7 +329,7 @@ class Members:
         spec = replace(node.spec, role=Role.WORKER)
         await self._proposer.propose(
             PutNode(node=replace(node, spec=spec), expect=node.version),
-            ChangeNodes(changes=(_no_manager(node_id),)),
+            ChangeNodes(changes=(_demotion_change(node_id),)),
         )
 
     async def retire_others(self, own_id: str, addr: str) -> None:
@@ -339,9 +341,9 @@ class Members:
         for node in list(self._replica.view.nodes()):
             if node.id != own_id and roles.acting_role(node) is Role.MANAGER:
                 await written_anew(partial(self._retire, node.id))
-        await written_anew(partial(self._be_the_only, own_id, addr))
+        await written_anew(partial(self._become_sole_manager, own_id, addr))
 
-    async def _be_the_only(self, own_id: str, addr: str) -> None:
+    async def _become_sole_manager(self, own_id: str, addr: str) -> None:
         node = self._node(own_id)
         spec = replace(node.spec, role=Role.MANAGER)
         sole_manager = replace(node, spec=spec, role=Role.MANAGER, manager_addr=addr)
@@ -407,21 +409,21 @@ class Members:
                 await watch.wait()
                 change, reset = watch.take()
                 changed = {n.id for n in self._replica.view.nodes()} if reset else change.nodes
-                demoted = self._demoted(changed.union(demoted))
+                demoted = self._demoted_ids(changed.union(demoted))
                 for node_id in demoted:
-                    await self._let_go(node_id, watch.wake)
+                    await self._complete_demotion(node_id, watch.wake)
 
-    def _demoted(self, node_ids: Iterable[str]) -> list[str]:
+    def _demoted_ids(self, node_ids: Iterable[str]) -> list[str]:
         return [
             node.id
             for node in map(self._replica.view.node, sorted(node_ids))
             if node and node.spec.role is Role.WORKER and node.role is Role.MANAGER
         ]
 
-    async def _let_go(self, node_id: str, retry: Callable[[], None]) -> None:
+    async def _complete_demotion(self, node_id: str, retry: Callable[[], None]) -> None:
         try:
             await self._remove_member(node_id)
-            await self._proposer.propose(ChangeNodes(changes=(_no_manager(node_id),)))
+            await self._proposer.propose(ChangeNodes(changes=(_demotion_change(node_id),)))
             log.info("member-removed", node=node_id)
         except SwarmletError as exc:
             log.warning("member-not-removed", node=node_id, reason=exc.message)
@@ -453,7 +455,7 @@ def _cluster_full() -> FailedPrecondition:
     )
 
 
-def _no_manager(node_id: str) -> NodeChange:
+def _demotion_change(node_id: str) -> NodeChange:
     """What remains of a manager once Raft has let it go: a worker without an address for others."""
     return NodeChange(id=node_id, role=Role.WORKER, manager_addr="")
 
@@ -469,7 +471,7 @@ def check_readable(command: bytes) -> None:
         raise InvalidInput(exc.message, advice="upgrade the leader first") from exc
 
 
-def _advertised(addr: str) -> str:
+def _advertised_ip(addr: str) -> str:
     """The IP address of ``host:port``, if that names one; until the node says more of itself."""
     try:
         address = ipaddress.ip_address(addr.rpartition(":")[0].strip("[]"))

@@ -24,7 +24,7 @@ class PayloadFeed:
 
     def __init__(self) -> None:
         self._users: dict[str, set[str]] = {}
-        self._of_task: dict[str, frozenset[str]] = {}
+        self._ids_by_task: dict[str, frozenset[str]] = {}
 
     @property
     def given(self) -> tuple[str, ...]:
@@ -35,14 +35,14 @@ class PayloadFeed:
         """What to say before these tasks of the node, which changed or went, are assigned."""
         before = set(self._users)
         for task_id in task_ids:
-            self._note(task_id, _needed(view.task(task_id)))
+            self._track_references(task_id, _payload_ids(view.task(task_id)))
         in_use = set(self._users)
         return list(_messages(view, sorted(in_use - before), sorted(before - in_use)))
 
-    def _note(self, task_id: str, payload_ids: frozenset[str]) -> None:
-        old_ids = self._of_task.pop(task_id, frozenset())
+    def _track_references(self, task_id: str, payload_ids: frozenset[str]) -> None:
+        old_ids = self._ids_by_task.pop(task_id, frozenset())
         if payload_ids:
-            self._of_task[task_id] = payload_ids
+            self._ids_by_task[task_id] = payload_ids
         for ident in payload_ids - old_ids:
             self._users.setdefault(ident, set()).add(task_id)
         for ident in old_ids - payload_ids:
@@ -52,7 +52,7 @@ class PayloadFeed:
                 del self._users[ident]
 
 
-def _needed(task: Task | None) -> frozenset[str]:
+def _payload_ids(task: Task | None) -> frozenset[str]:
     """A task that was placed needs its payloads until it has ended: its host may go down and up."""
     if task is None or not briefing.sendable(task) or task.status.state.ended:
         return frozenset()

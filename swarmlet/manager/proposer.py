@@ -85,7 +85,7 @@ class Proposer:
         self._client = f"{member}-{rng.getrandbits(64):x}"
         self._sequence = itertools.count(1)
         self._open: dict[int, None] = {}
-        self._missed = 0  # the last entry that the local replica did not reach in time
+        self._missed_index = 0  # the last entry that the local replica did not reach in time
 
     async def propose(self, *commands: AnyCommand) -> None:
         """Commit commands as one batch; returns when the local replica has them.
@@ -128,7 +128,7 @@ class Proposer:
             # This member may stop meanwhile: the write stands all the same.
             with trio.move_on_after(FOLLOWS_WITHIN), suppress(SwarmletError):
                 await self._consensus.wait_applied(applied.index)
-            self._note_lag(applied.index)
+            self._warn_if_lagging(applied.index)
         return decode_outcomes(applied.value)
 
     async def barrier(self, *, within: float | None = None) -> None:
@@ -145,7 +145,7 @@ class Proposer:
         with trio.move_on_at(min(deadline, trio.current_time() + FOLLOWS_WITHIN)):
             await self._consensus.wait_applied(index)
             return
-        self._note_lag(index)
+        self._warn_if_lagging(index)
         raise ReplicaBehind(applied=self._consensus.applied, committed=index)
 
     def no_quorum(self) -> NoQuorum:
@@ -158,18 +158,18 @@ class Proposer:
     def behind(self) -> str:
         """Why the local replica lags for long; "" when it does not."""
         applied = self._consensus.applied
-        if applied >= self._missed:
+        if applied >= self._missed_index:
             return ""
-        return ReplicaBehind(applied=applied, committed=self._missed).message
+        return ReplicaBehind(applied=applied, committed=self._missed_index).message
 
-    def _note_lag(self, index: int) -> None:
+    def _warn_if_lagging(self, index: int) -> None:
         """The local replica had time to apply an entry: if it has not, say so once."""
         applied = self._consensus.applied
         if applied >= index:
             return
-        if applied >= self._missed:
+        if applied >= self._missed_index:
             log.warning("replica-behind", applied=applied, known=index)
-        self._missed = max(self._missed, index)
+        self._missed_index = max(self._missed_index, index)
 
     async def _pause(self, started_at: float) -> None:
         """Wait a moment before the next try. Raises NoQuorum when there was time for an election.

@@ -57,7 +57,7 @@ class Reach:
         self._replica = replica
         self._member = member
         self._unreached_since: float | None = None
-        self._give_way_at = self._in_touch_at = 0.0
+        self._step_down_at = self._last_contact = 0.0
 
     def may_judge(self) -> bool:
         """Whether a node that this leader does not hear may be silent itself.
@@ -67,9 +67,9 @@ class Reach:
         """
         now = trio.current_time()
         if self._member.is_in_touch():
-            self._in_touch_at = now
+            self._last_contact = now
             return True
-        return now - self._in_touch_at > REPLACED_WITHIN
+        return now - self._last_contact > REPLACED_WITHIN
 
     def follows(self, member: str) -> bool:
         """Whether a manager has answered this leader by Raft a moment ago."""
@@ -107,7 +107,7 @@ class Reach:
             return False
         if self._unreached_since is None:
             self._unreached_since = now
-        return now >= max(self._unreached_since + GIVE_WAY_AFTER, self._give_way_at)
+        return now >= max(self._unreached_since + GIVE_WAY_AFTER, self._step_down_at)
 
     def forget(self) -> None:
         """This manager does not lead any more: what its failure detector found is over."""
@@ -115,7 +115,7 @@ class Reach:
 
     async def give_way(self) -> None:
         """Let another manager lead, if there is one that can."""
-        self._give_way_at = trio.current_time() + GIVE_WAY_AGAIN
+        self._step_down_at = trio.current_time() + GIVE_WAY_AGAIN
         try:
             await self._member.transfer_leadership()
         except SwarmletError as exc:

@@ -52,7 +52,7 @@ class Replica:
     def __init__(self) -> None:
         self._store = Store()
         self._watches: set[Watch] = set()
-        self._marked: tuple[int, Callable[[], bytes]] | None = None
+        self._digest_checkpoint: tuple[int, Callable[[], bytes]] | None = None
         self.chronicle = Chronicle()
 
     @property
@@ -65,7 +65,7 @@ class Replica:
         batch = commands.decode(command)
         outcomes = fsm.apply(self._store, batch, index)
         if not batch.commands:
-            self._marked = index, snapshot.digest(self._store, _release_gil)
+            self._digest_checkpoint = index, snapshot.digest(self._store, _release_gil)
         for before, after in self._store.take_written():
             self.chronicle.tell(events.of(before, after, batch.at))
         change = self._store.take_change()
@@ -80,7 +80,7 @@ class Replica:
 
     def take_marked(self) -> tuple[int, Callable[[], bytes]] | None:
         """The last entry without commands, and what computes a digest of the state there; once."""
-        marked, self._marked = self._marked, None
+        marked, self._digest_checkpoint = self._digest_checkpoint, None
         return marked
 
     def load(self, state: bytes) -> None:

@@ -80,12 +80,12 @@ class Rivals:
         node = self._replica.view.node(node_id)
         return (node and node.hostname) or node_id
 
-    def _is_ours(self, node_id: str) -> bool:
+    def _is_same_cluster(self, node_id: str) -> bool:
         return node_id not in self._member.rivals()
 
     def refuse(self, caller: RemoteNode) -> None:
         """Raise NotAllowed for a manager of the other cluster."""
-        if not self._is_ours(caller.node_id):
+        if not self._is_same_cluster(caller.node_id):
             raise NotAllowed(
                 f"node {caller.node_id} is a manager of another cluster, which separated from "
                 "this one"
@@ -106,5 +106,5 @@ class Rivals:
                 log.error("two-clusters", reason=self.describe())
                 warned = True
             if warned:
-                self._agents.keep(self._is_ours)
+                self._agents.keep(self._is_same_cluster)
             await trio.sleep_until(next_tick(trio.current_time(), LOOK_EVERY))

@@ -39,7 +39,7 @@ START_SPACING: Final = 0.003
 MAX_START_SPACING: Final = 2.0
 
 #: The number of probes that only ask whether the agent is there.
-_NOWHERE: Final = 0
+_PING_SEQ: Final = 0
 
 
 class Session:
@@ -73,25 +73,27 @@ class Session:
         self._work_due = self._records_due = math.inf
         self._assigned_at = -math.inf
         self._timer = trio.CancelScope()
-        self._answered = trio.Event()
+        self._reply_received = trio.Event()
 
     async def answers(self, *, within: float) -> bool:
         """Whether the agent is there: a connection may be dead without knowing it.
 
         All versions answer a probe that leads nowhere, and at once.
         """
-        self._answered = trio.Event() if self._answered.is_set() else self._answered
-        reply_received = self._answered
+        self._reply_received = (
+            trio.Event() if self._reply_received.is_set() else self._reply_received
+        )
+        reply_received = self._reply_received
         with trio.move_on_after(within), suppress(ConnectionLost):
-            await self.channel.send(ProbeRequest(seq=_NOWHERE, node_id=self.node_id, addr=""))
+            await self.channel.send(ProbeRequest(seq=_PING_SEQ, node_id=self.node_id, addr=""))
             await reply_received.wait()
         return reply_received.is_set()
 
     def hear_answer(self, answer: ProbeAnswer) -> bool:
         """Take the answer to :meth:`answers`; False for one to another question."""
-        if answer.seq == _NOWHERE:
-            self._answered.set()
-        return answer.seq == _NOWHERE
+        if answer.seq == _PING_SEQ:
+            self._reply_received.set()
+        return answer.seq == _PING_SEQ
 
     def knows(self, task: Task) -> bool:
         """Whether the node needs no message about a task: most changes are its own reports."""

@@ -36,21 +36,21 @@ class Withdrawals:
 
     def __init__(self) -> None:
         self._batches: list[_Batch] = []
-        self._held: set[str] = set()
+        self._deferred: set[str] = set()
         #: When the next batch expires.
         self.wake_at = math.inf
 
     def begin(self, task_ids: Iterable[str], nodes: Mapping[str, int], now: float) -> None:
         """Hold tasks until each of these nodes has confirmed the message of that number."""
-        new = [task_id for task_id in task_ids if task_id not in self._held]
+        new = [task_id for task_id in task_ids if task_id not in self._deferred]
         if nodes and new:
-            self._held.update(new)
+            self._deferred.update(new)
             self._batches.append(_Batch(new, dict(nodes), now + PATIENCE))
             self.wake_at = min(self.wake_at, now + PATIENCE)
 
     def holds(self, task_id: str) -> bool:
         """Whether a task must not be stopped yet."""
-        return task_id in self._held
+        return task_id in self._deferred
 
     def reconnected(self, node_id: str, seq: int) -> None:
         """A node has a new session, in which this message replaces all earlier ones."""
@@ -80,5 +80,5 @@ class Withdrawals:
         self._batches = [batch for batch in self._batches if batch.deadline > now]
         self.wake_at = min((batch.deadline for batch in self._batches), default=math.inf)
         for batch in due:
-            self._held.difference_update(batch.task_ids)
+            self._deferred.difference_update(batch.task_ids)
         return [(batch.task_ids, batch.unconfirmed.keys()) for batch in due]

@@ -134,10 +134,10 @@ def runs_again(old: ServiceSpec, new: ServiceSpec) -> bool:
     """
     if new.labels.get(RERUN_LABEL) != ON_CHANGE:
         return True
-    return _of_tasks(old) != _of_tasks(new)
+    return _task_fields(old) != _task_fields(new)
 
 
-def _of_tasks(spec: ServiceSpec) -> ServiceSpec:
+def _task_fields(spec: ServiceSpec) -> ServiceSpec:
     return msgspec.structs.replace(spec, labels={}, networks=(), task_template=spec.template)
 
 

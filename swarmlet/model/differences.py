@@ -6,9 +6,9 @@ from typing import Any, Final, NamedTuple
 Json = Any
 
 #: What the server fills in when nobody says otherwise; and in the settings of an update.
-_FILLED: Final[Json] = {"Mode": "vip", "Runtime": "container", "Isolation": "default"}
-_OF_UPDATES: Final[Json] = {"FailureAction": "pause", "Order": "stop-first", "Delay": 0}
-_FILLED_BELOW: Final = {"UpdateConfig": _OF_UPDATES, "RollbackConfig": _OF_UPDATES}
+_DEFAULTS: Final[Json] = {"Mode": "vip", "Runtime": "container", "Isolation": "default"}
+_UPDATE_DEFAULTS: Final[Json] = {"FailureAction": "pause", "Order": "stop-first", "Delay": 0}
+_NESTED_DEFAULTS: Final = {"UpdateConfig": _UPDATE_DEFAULTS, "RollbackConfig": _UPDATE_DEFAULTS}
 #: Maps whose keys are the user's: nothing in them is a default.
 _VERBATIM: Final = ("Labels", "Sysctls", "Options")
 #: What a service publishes; nobody cares in which order, and clients differ in it.
@@ -37,7 +37,7 @@ def differences(before: Json, after: Json, path: str = "") -> Iterator[Differenc
     """Each field in which two specs differ, at its depth. A spec may be None: it was not there."""
     if before == after:
         return
-    if _has_fields(before, after):
+    if _are_mappings(before, after):
         before, after = before or {}, after or {}
         for key in sorted({*before, *after}):
             key_path = f"{path}.{key}" if path else key
@@ -48,7 +48,7 @@ def differences(before: Json, after: Json, path: str = "") -> Iterator[Differenc
         yield Difference(path, before, after)
 
 
-def _has_fields(*values: Json) -> bool:
+def _are_mappings(*values: Json) -> bool:
     """Whether both are mappings, or one is and the other is not there; an empty one is a value."""
     return any(values) and all(value is None or isinstance(value, dict) for value in values)
 
@@ -60,7 +60,7 @@ def _without_common(before: Json, after: Json) -> tuple[Json, Json]:
     return (removed or None, new or None) if removed or new else (before, after)
 
 
-def comparable(value: Json, default_values: Json = _FILLED) -> Json:
+def comparable(value: Json, default_values: Json = _DEFAULTS) -> Json:
     """A spec without zero values and without the server's defaults: equal if they mean the same.
 
     ``default_values`` are the defaults of the fields of this mapping.
@@ -70,7 +70,7 @@ def comparable(value: Json, default_values: Json = _FILLED) -> Json:
     if not isinstance(value, dict):
         return value
     normalized = {
-        key: v if key in _VERBATIM else comparable(v, _FILLED_BELOW.get(key, _FILLED))
+        key: v if key in _VERBATIM else comparable(v, _NESTED_DEFAULTS.get(key, _DEFAULTS))
         for key, v in value.items()
     }
     if isinstance(normalized.get(_PORTS), list):
@@ -78,10 +78,12 @@ def comparable(value: Json, default_values: Json = _FILLED) -> Json:
             normalized[_PORTS], key=lambda port: port.get("PublishedPort", 0)
         )
     return {
-        key: v for key, v in normalized.items() if _says(key, v) and default_values.get(key) != v
+        key: v
+        for key, v in normalized.items()
+        if _is_significant(key, v) and default_values.get(key) != v
     }
 
 
-def _says(key: str, value: Json) -> bool:
+def _is_significant(key: str, value: Json) -> bool:
     """Whether a field says something."""
     return value is not None and (key in _ZEROS or value not in ("", [], {}, 0))

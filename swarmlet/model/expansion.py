@@ -103,8 +103,8 @@ def _mount(mount: Mount, scope: Scope) -> Mount:
         driver = volume.driver_config
         volume = replace(
             volume,
-            labels=_filled(volume.labels, scope),
-            driver_config=driver and replace(driver, options=_filled(driver.options, scope)),
+            labels=_expand_all(volume.labels, scope),
+            driver_config=driver and replace(driver, options=_expand_all(driver.options, scope)),
         )
     return replace(
         mount,
@@ -114,5 +114,5 @@ def _mount(mount: Mount, scope: Scope) -> Mount:
     )
 
 
-def _filled(texts: Mapping[str, str], scope: Scope) -> dict[str, str]:
+def _expand_all(texts: Mapping[str, str], scope: Scope) -> dict[str, str]:
     return {name: fill(text, scope) for name, text in texts.items()}

@@ -24,7 +24,7 @@ ALL_GPUS: Final = -1
 _DEVICE: Final = re.compile(r"(/[^:,]+)(?::(/[^:,]+))?(?::([rwm]{1,3}))?")
 
 #: Between options; not between the categories of ``label=level:s0:c100,c200``.
-_BETWEEN: Final = re.compile(r",(?!\s*c[0-9])")
+_SEPARATOR: Final = re.compile(r",(?!\s*c[0-9])")
 
 #: Security options that take power away: anybody may ask for these.
 _HARMLESS: Final = frozenset({"no-new-privileges:true"})
@@ -55,7 +55,7 @@ class HostAccess(NamedTuple):
         return [label for label, value in (requested | {GPUS: self.gpus}).items() if value]
 
 
-def _truth(text: str) -> bool:
+def _parse_bool(text: str) -> bool:
     if text not in {"true", "false"}:
         raise ValueError(f"true or false is wanted, not {quoted(text)}")
     return text == "true"
@@ -86,7 +86,7 @@ def _shm_size(text: str) -> int:
 
 
 def _security(text: str) -> tuple[str, ...]:
-    return tuple(_security_option(part.strip()) for part in _BETWEEN.split(text))
+    return tuple(_security_option(part.strip()) for part in _SEPARATOR.split(text))
 
 
 def _security_option(text: str) -> str:
@@ -118,7 +118,7 @@ def _parts(text: str) -> list[str]:
 
 
 _READERS: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {
-    PRIVILEGED: ("privileged", _truth),
+    PRIVILEGED: ("privileged", _parse_bool),
     DEVICES: ("devices", _devices),
     SHM_SIZE: ("shm_size", _shm_size),
     SECURITY: ("security", _security),

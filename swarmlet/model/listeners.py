@@ -21,7 +21,7 @@ _SSH_PORT: Final = 22
 _SSH_SERVERS: Final = frozenset({"sshd", "dropbear"})
 
 #: Nodes that a sentence names.
-_NAMED: Final = 3
+_MAX_NAMES: Final = 3
 
 
 class Listener(msgspec.Struct, frozen=True, omit_defaults=True, rename="pascal"):
@@ -59,8 +59,8 @@ class Conflict(NamedTuple):
     @property
     def where(self) -> str:
         """The nodes, in words."""
-        omitted = len(self.nodes) - _NAMED
-        node_names = ", ".join(self.nodes[:_NAMED]) + (
+        omitted = len(self.nodes) - _MAX_NAMES
+        node_names = ", ".join(self.nodes[:_MAX_NAMES]) + (
             f" and {omitted} more" if omitted > 0 else ""
         )
         return f"node {node_names}" if len(self.nodes) == 1 else f"nodes {node_names}"

@@ -22,7 +22,7 @@ class Spec(
     """Base of all specs: immutable, spelled as Docker spells it, zero values left out."""
 
 
-def _shown() -> dict[str, str]:
+def _visible_labels() -> dict[str, str]:
     """Empty labels that stay visible: the API shows ``Labels: {}`` on objects, not inside them."""
     return {}
 
@@ -137,7 +137,7 @@ class SecretSpec(Spec, frozen=True):
     """What a user says of a secret, but for its data."""
 
     name: str = ""
-    labels: Labels = msgspec.field(default_factory=_shown)
+    labels: Labels = msgspec.field(default_factory=_visible_labels)
     driver: Driver | None = None
     templating: Driver | None = None
 
@@ -146,7 +146,7 @@ class ConfigSpec(Spec, frozen=True):
     """What a user says of a config, but for its data."""
 
     name: str = ""
-    labels: Labels = msgspec.field(default_factory=_shown)
+    labels: Labels = msgspec.field(default_factory=_visible_labels)
     templating: Driver | None = None
 
 
@@ -415,7 +415,7 @@ class ServiceSpec(Spec, frozen=True):
     """A service as a user asks for it."""
 
     name: str = ""
-    labels: Labels = msgspec.field(default_factory=_shown)
+    labels: Labels = msgspec.field(default_factory=_visible_labels)
     task_template: TaskSpec = msgspec.field(default_factory=TaskSpec)
     mode: ServiceMode = msgspec.field(default_factory=ServiceMode)
     update_config: UpdateConfig | None = None
@@ -487,7 +487,7 @@ class NodeSpec(Spec, frozen=True, kw_only=True):
     """What an operator asks of a node. Role and availability are always given (no zero value)."""
 
     name: str = ""
-    labels: Labels = msgspec.field(default_factory=_shown)
+    labels: Labels = msgspec.field(default_factory=_visible_labels)
     role: Role
     availability: Availability
 
@@ -540,7 +540,7 @@ class ClusterSpec(Spec, frozen=True):
     """Cluster settings. Those of swarmlet are labels ``swarmlet.…`` (docs: failure detection)."""
 
     name: str = ""
-    labels: Labels = msgspec.field(default_factory=_shown)
+    labels: Labels = msgspec.field(default_factory=_visible_labels)
     orchestration: OrchestrationConfig | None = None
     raft: RaftConfig | None = None
     dispatcher: DispatcherConfig | None = None

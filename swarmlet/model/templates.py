@@ -137,10 +137,10 @@ class _Reader:
     def read(self) -> list[_Piece]:
         pieces, terminator = self._body(0)
         if terminator is not None:
-            raise self._bad(terminator[0], "there is no if to which this belongs")
+            raise self._error(terminator[0], "there is no if to which this belongs")
         return pieces
 
-    def _bad(self, location: _Token | int, reason: str) -> BadTemplate:
+    def _error(self, location: _Token | int, reason: str) -> BadTemplate:
         return BadTemplate(
             self._text, location if isinstance(location, int) else location.position, reason
         )
@@ -174,12 +174,12 @@ class _Reader:
             match = _TOKEN.match(text, position)
             if match is None or comment:
                 if position >= len(text):
-                    raise self._bad(start, "the closing }} is missing")
-                raise self._bad(position, "this is not supported in templates")
+                    raise self._error(start, "the closing }} is missing")
+                raise self._error(position, "this is not supported in templates")
             if match.lastgroup != "space":
                 tokens.append(_Token(match.lastgroup or "", match[0], position))
             if len(tokens) > _TOKENS:
-                raise self._bad(start, f"more than {_TOKENS} words in one action")
+                raise self._error(start, f"more than {_TOKENS} words in one action")
             position = match.end()
 
     def _body(self, depth: int) -> tuple[list[_Piece], list[_Token] | None]:
@@ -193,42 +193,42 @@ class _Reader:
             elif part and part[0].text == "if":
                 pieces.append(self._condition(part, depth + 1))
             elif part:
-                pieces.append(self._shown(part))
+                pieces.append(self._parse_output(part))
         return pieces, None
 
     def _condition(self, action: list[_Token], depth: int) -> _Piece:
         if depth > _DEPTH:
-            raise self._bad(action[0], f"more than {_DEPTH} levels of if")
-        condition = self._whole(action[1:], action[0])
+            raise self._error(action[0], f"more than {_DEPTH} levels of if")
+        condition = self._parse_expression(action[1:], action[0])
         then_body, terminator = self._body(depth)
         else_body: list[_Piece] = []
         if terminator is not None and terminator[0].text == "else":
             if len(terminator) > 1 and terminator[1].text == "if":
                 nested = self._condition(terminator[1:], depth + 1)
-                return _if(condition, then_body, [nested])
-            self._alone(terminator)
+                return _conditional(condition, then_body, [nested])
+            self._require_no_arguments(terminator)
             else_body, terminator = self._body(depth)
         if terminator is None or terminator[0].text != "end":
-            raise self._bad(action[0], "the end of this if is missing")
-        self._alone(terminator)
-        return _if(condition, then_body, else_body)
+            raise self._error(action[0], "the end of this if is missing")
+        self._require_no_arguments(terminator)
+        return _conditional(condition, then_body, else_body)
 
-    def _alone(self, action: list[_Token]) -> None:
+    def _require_no_arguments(self, action: list[_Token]) -> None:
         if len(action) > 1:
-            raise self._bad(action[1], "nothing can follow this")
+            raise self._error(action[1], "nothing can follow this")
 
-    def _shown(self, action: list[_Token]) -> _Piece:
-        term = self._whole(action, action[0])
+    def _parse_output(self, action: list[_Token]) -> _Piece:
+        term = self._parse_expression(action, action[0])
         return lambda scope: (_show(term(scope)),)
 
     # An action's tokens, as a pipeline of calls.
 
-    def _whole(self, tokens: Sequence[_Token], start: _Token) -> _Term:
+    def _parse_expression(self, tokens: Sequence[_Token], start: _Token) -> _Term:
         if not tokens:
-            raise self._bad(start, "a value is needed")
+            raise self._error(start, "a value is needed")
         term, rest = self._pipeline(tokens, 0)
         if rest:
-            raise self._bad(rest[0], "this parenthesis was not opened")
+            raise self._error(rest[0], "this parenthesis was not opened")
         return term
 
     def _pipeline(self, tokens: Sequence[_Token], depth: int) -> tuple[_Term, Sequence[_Token]]:
@@ -239,7 +239,7 @@ class _Reader:
             if not tokens or tokens[0].text == ")":
                 return piped, tokens
             if len(tokens) == 1:
-                raise self._bad(last, "nothing follows the last |")
+                raise self._error(last, "nothing follows the last |")
             tokens = tokens[1:]  # past the |
 
     def _command(
@@ -253,26 +253,26 @@ class _Reader:
             arguments.append(term)
         while rest and rest[0].text not in {"|", ")"}:
             if not calls:
-                raise self._bad(rest[0], "only functions take arguments")
+                raise self._error(rest[0], "only functions take arguments")
             term, rest = self._operand(rest, depth)
             arguments.append(term)
         if calls:
             all_arguments = arguments if piped is None else [*arguments, piped]
             return self._call(head, all_arguments), rest, head
         if piped is not None:
-            raise self._bad(head, "only functions accept a piped value")
+            raise self._error(head, "only functions accept a piped value")
         return arguments[0], rest, head
 
     def _operand(self, tokens: Sequence[_Token], depth: int) -> tuple[_Term, Sequence[_Token]]:
         token, rest = tokens[0], tokens[1:]
         if token.text == "(":
             if depth >= _DEPTH or not rest:
-                raise self._bad(
+                raise self._error(
                     token, "this parenthesis is not closed, or there are too many levels"
                 )
             inner, after = self._pipeline(rest, depth + 1)
             if not after:
-                raise self._bad(token, "this parenthesis is not closed")
+                raise self._error(token, "this parenthesis is not closed")
             return inner, after[1:]
         if token.kind == "field":
             return self._field(token), rest
@@ -281,7 +281,7 @@ class _Reader:
     def _literal(self, token: _Token) -> str | int | bool:
         match token.kind:
             case "text":
-                return self._unquoted(token)
+                return self._unquote(token)
             case "raw":
                 return token.text[1:-1]
             case "number":
@@ -289,14 +289,14 @@ class _Reader:
             case "word" if token.text in {"true", "false"}:
                 return token.text == "true"
             case "word":
-                raise self._bad(token, "a call that is an argument needs parentheses")
+                raise self._error(token, "a call that is an argument needs parentheses")
             case _:
-                raise self._bad(token, "a value is needed")
+                raise self._error(token, "a value is needed")
 
-    def _unquoted(self, token: _Token) -> str:
+    def _unquote(self, token: _Token) -> str:
         def unescape(escape: re.Match[str]) -> str:
             if escape[1] not in _ESCAPES:
-                raise self._bad(token, r"only the escapes \n \t \r \" and \\ are supported")
+                raise self._error(token, r"only the escapes \n \t \r \" and \\ are supported")
             return _ESCAPES[escape[1]]
 
         return re.sub(r"\\(.)", unescape, token.text[1:-1], flags=re.DOTALL)
@@ -307,7 +307,7 @@ class _Reader:
             return lambda scope: scope.fields[name]
         parent, _, label = name.rpartition(".")
         if parent != LABELS:
-            raise self._bad(
+            raise self._error(
                 token, f"there is no such field; the fields are {', '.join(sorted(FIELDS))}"
             )
 
@@ -322,11 +322,11 @@ class _Reader:
     def _call(self, token: _Token, arguments: Sequence[_Term]) -> _Term:
         text, name = self._text, token.text
         if name in self._lookups:
-            return self._look_up(token, arguments)
+            return self._parse_lookup(token, arguments)
         function = _FUNCTIONS.get(name)
         if function is None:
             function_names = ", ".join(sorted({*_FUNCTIONS, *self._lookups, "if"} - _CONTROL))
-            raise self._bad(
+            raise self._error(
                 token, f"there is no such function; the functions here are {function_names} and if"
             )
 
@@ -342,10 +342,10 @@ class _Reader:
 
         return call
 
-    def _look_up(self, token: _Token, arguments: Sequence[_Term]) -> _Term:
+    def _parse_lookup(self, token: _Token, arguments: Sequence[_Term]) -> _Term:
         text, name = self._text, token.text
         if len(arguments) != 1:
-            raise self._bad(token, f"{name} takes one argument")
+            raise self._error(token, f"{name} takes one argument")
 
         def look_up(scope: Scope) -> Value:
             key = arguments[0](scope)
@@ -366,7 +366,7 @@ def _constant(value: str | int | bool) -> _Term:  # noqa: FBT001
     return lambda _: value
 
 
-def _if(condition: _Term, then_body: list[_Piece], else_body: list[_Piece]) -> _Piece:
+def _conditional(condition: _Term, then_body: list[_Piece], else_body: list[_Piece]) -> _Piece:
     def render_branch(scope: Scope) -> Iterable[str]:
         pieces = then_body if condition(scope) else else_body
         return chain.from_iterable(piece(scope) for piece in pieces)

@@ -57,7 +57,7 @@ def container_problems(path: str, container: ContainerSpec) -> Problems:
     """Everything that is wrong with a container's spec."""
     yield from _image(path, container.image)
     yield from label_problems(f"{path}.Labels", container.labels)
-    yield from _unsupported(path, container)
+    yield from _unsupported_fields(path, container)
     yield from _mounts(f"{path}.Mounts", container.mounts)
     yield from file_problems(path, container)
     yield from _health(f"{path}.Healthcheck", container.healthcheck)
@@ -74,7 +74,7 @@ def _image(path: str, image: str) -> Problems:
         yield Problem(f"{path}.Image", f'"{image[:200]}" is not a valid repository/tag')
 
 
-def _unsupported(path: str, container: ContainerSpec) -> Problems:
+def _unsupported_fields(path: str, container: ContainerSpec) -> Problems:
     yield from only_if(
         container.isolation not in {"", "default"},
         f"{path}.Isolation",
@@ -213,11 +213,11 @@ def mount_warnings(mounts: tuple[Mount, ...]) -> list[str]:
     return [
         f"TaskTemplate.ContainerSpec.Mounts[{i}].Source: {reason}; no task can start"
         for i, mount in enumerate(mounts)
-        if (reason := _unmakeable(mount))
+        if (reason := _mount_error(mount))
     ]
 
 
-def _unmakeable(mount: Mount) -> str:
+def _mount_error(mount: Mount) -> str:
     if mount.type == "volume" and len(mount.source) == 1:
         return "volume name is too short, names should be at least two alphanumeric characters"
     is_path = mount.source.startswith("/") or is_template(mount.source)

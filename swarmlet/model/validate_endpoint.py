@@ -120,13 +120,13 @@ def _labels(spec: ServiceSpec) -> Problems:
             f"Labels.{OVERRIDE_LABEL}",
             'the value must be "true"; remove the label if you do not want it',
         ),
-        _whole(spec, WEIGHT_LABEL, MAX_WEIGHT),
-        _whole(spec, DRAIN_LABEL, MAX_DRAIN),
-        _misplaced(spec),
+        _integer_label(spec, WEIGHT_LABEL, MAX_WEIGHT),
+        _integer_label(spec, DRAIN_LABEL, MAX_DRAIN),
+        _misplaced_labels(spec),
     )
 
 
-def _misplaced(spec: ServiceSpec) -> Problems:
+def _misplaced_labels(spec: ServiceSpec) -> Problems:
     """Where they stand they would have no effect."""
     for name in (WEIGHT_LABEL, DRAIN_LABEL):
         yield from only_if(
@@ -164,7 +164,7 @@ def _publish_address(text: str | None, ports: tuple[PortConfig, ...]) -> Problem
         )
 
 
-def _whole(spec: ServiceSpec, name: str, maximum: int) -> Problems:
+def _integer_label(spec: ServiceSpec, name: str, maximum: int) -> Problems:
     """A label of the container that is a number."""
     text = spec.task_template.container.labels.get(name)
     if text is None:

@@ -25,7 +25,7 @@ def secret_problems(spec: SecretSpec, data: bytes) -> list[Problem]:
             _name(spec.name),
             label_problems("Labels", spec.labels),
             only_if(spec.driver is not None, "Driver", f"secret drivers are {NOT_YET}"),
-            _templating(spec.templating, data),
+            _template_problems(spec.templating, data),
             _size("secret", data, SECRET_BYTES),
         )
     )
@@ -37,7 +37,7 @@ def config_problems(spec: ConfigSpec, data: bytes) -> list[Problem]:
         chain(
             _name(spec.name),
             label_problems("Labels", spec.labels),
-            _templating(spec.templating, data),
+            _template_problems(spec.templating, data),
             _size("config", data, CONFIG_BYTES),
         )
     )
@@ -54,7 +54,7 @@ def _name(name: str) -> Problems:
         )
 
 
-def _templating(driver: Driver | None, data: bytes) -> Problems:
+def _template_problems(driver: Driver | None, data: bytes) -> Problems:
     if driver is None:
         return
     if driver.name != TEMPLATES:

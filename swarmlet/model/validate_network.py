@@ -40,7 +40,7 @@ WIDEST: Final = 8
 NARROWEST: Final = 29
 
 #: This network, loopback, link-local, multicast, reserved (RFC 6890).
-_NOT_OF_HOSTS: Final = tuple(
+_SPECIAL_RANGES: Final = tuple(
     map(
         ipaddress.IPv4Network,
         ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/4", "240.0.0.0/4"),
@@ -130,7 +130,7 @@ def _range(prefix: str, config: IpamConfig) -> Problems:
         text = f"subnet {subnet} must be between a /{WIDEST} and a /{NARROWEST}"
         yield Problem(f"{prefix}.Subnet", text)
         return  # there may not even be room for a gateway
-    yield from _of_hosts(f"{prefix}.Subnet", subnet)
+    yield from _special_range_problems(f"{prefix}.Subnet", subnet)
     yield from _part(f"{prefix}.IPRange", subnet, config.ip_range)
     if config.gateway:
         yield from _address(f"{prefix}.Gateway", subnet, "gateway", config.gateway)
@@ -142,8 +142,8 @@ def _range(prefix: str, config: IpamConfig) -> Problems:
         )
 
 
-def _of_hosts(path: str, subnet: ipaddress.IPv4Network) -> Problems:
-    for special_range in _NOT_OF_HOSTS:
+def _special_range_problems(path: str, subnet: ipaddress.IPv4Network) -> Problems:
+    for special_range in _SPECIAL_RANGES:
         yield from only_if(
             special_range.overlaps(subnet),
             path,
@@ -220,7 +220,7 @@ def _pools(pools: tuple[str, ...], size: int) -> Problems:
             "DefaultAddrPool",
             f'invalid CIDR: "{pool}". Subnet size is too small for pool: {length}',
         )
-        yield from _of_hosts("DefaultAddrPool", network)
+        yield from _special_range_problems("DefaultAddrPool", network)
         networks.append(network)
     for first, other in _overlaps(networks):
         yield Problem("DefaultAddrPool", f"address pools {first} and {other} overlap")

@@ -73,7 +73,7 @@ def rendezvous(backends: Sequence[Backend]) -> list[str]:
     best = [math.inf] * count
     slots = [""] * count
     for backend in backends:
-        for slot, draw in enumerate(_draws(backend.address, count)):
+        for slot, draw in enumerate(_slot_scores(backend.address, count)):
             score = draw / backend.weight
             if score < best[slot]:
                 best[slot], slots[slot] = score, backend.address
@@ -81,7 +81,7 @@ def rendezvous(backends: Sequence[Backend]) -> list[str]:
 
 
 @functools.lru_cache(maxsize=8192)
-def _draws(address: str, count: int) -> tuple[float, ...]:
+def _slot_scores(address: str, count: int) -> tuple[float, ...]:
     """An exponentially distributed number for each slot: the smallest, divided by weight, wins."""
     return tuple(
         -math.log((int.from_bytes(digest[offset : offset + 4], "big") + 0.5) / 2**32)

@@ -39,17 +39,17 @@ class Commands:
         self.reading = trio.CapacityLimiter(1)
         #: Of our own netlink sockets; those of programs have their process's number.
         self.port = _NO_PROCESS | os.getpid()
-        self._ours: collections.deque[int] = collections.deque(maxlen=REMEMBERED)
+        self._child_pids: collections.deque[int] = collections.deque(maxlen=REMEMBERED)
 
     def ours(self, pid: int) -> bool:
         """Whether this process, thread or port is, or was lately, one of ours."""
-        return pid == self.port or pid in self._ours
+        return pid == self.port or pid in self._child_pids
 
     def note_thread(self) -> None:
         """The calling thread is one of ours."""
         ident = threading.get_native_id()
-        if ident not in self._ours:
-            self._ours.append(ident)
+        if ident not in self._child_pids:
+            self._child_pids.append(ident)
 
     async def run(self, *words: str, stdin: str = "", time_limit: float = PATIENCE) -> Output:
         """Run a program to its end; a failure of it is for the caller to judge."""
@@ -73,7 +73,7 @@ class Commands:
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
             ) as process:
-                self._ours.append(process.pid)
+                self._child_pids.append(process.pid)
                 try:
                     out, err = process.communicate(stdin.encode(), timeout=time_limit)
                 except subprocess.TimeoutExpired as exc:

@@ -63,13 +63,13 @@ class Server:
     """Answers from the table that it was given last; ``run`` serves, ``use`` changes the table."""
 
     def __init__(self, ask: upstreams.Upstreams, rng: Rng) -> None:
-        self._ask = ask
+        self._upstreams = ask
         self._rng = rng
         self._table = NameTable(tables=Tables())
         self._names = Names(self._table.tables)
         self._frames: dict[tuple[str, bool, bytes], Frame] = {}
         self._changed = trio.Event()
-        self._listening: dict[tuple[str, int], trio.CancelScope] = {}
+        self._listeners: dict[tuple[str, int], trio.CancelScope] = {}
         self._forwards = _Bound(MOST_FORWARDED, MOST_FORWARDED_FOR_ONE)
         self._connections = _Bound(MOST_CONNECTIONS, MOST_CONNECTIONS_OF_ONE)
 
@@ -100,10 +100,10 @@ class Server:
 
     async def _listen(self, nursery: trio.Nursery, forwards: trio.Nursery) -> None:
         desired = {(address, self._table.port) for address in self._table.listen}
-        for sockaddr in set(self._listening) - desired:
-            self._listening.pop(sockaddr).cancel()
-        for sockaddr in sorted(desired - set(self._listening)):
-            scope = self._listening[sockaddr] = trio.CancelScope()
+        for sockaddr in set(self._listeners) - desired:
+            self._listeners.pop(sockaddr).cancel()
+        for sockaddr in sorted(desired - set(self._listeners)):
+            scope = self._listeners[sockaddr] = trio.CancelScope()
             await nursery.start(self._serve, sockaddr, scope, forwards)
 
     async def _serve(
@@ -119,8 +119,10 @@ class Server:
 
         with scope:
             async with trio.open_nursery() as nursery:
-                await nursery.start(_keep, sockaddr, socket.SOCK_DGRAM, udp)
-                await nursery.start(_keep, sockaddr, socket.SOCK_STREAM, self._serve_tcp)
+                await nursery.start(_listen_with_retry, sockaddr, socket.SOCK_DGRAM, udp)
+                await nursery.start(
+                    _listen_with_retry, sockaddr, socket.SOCK_STREAM, self._serve_tcp
+                )
                 task_status.started()
 
     # --- UDP ------------------------------------------------------------------------------------
@@ -143,7 +145,7 @@ class Server:
                 wire, peer = sock.recvfrom(dns_messages.LARGEST_QUESTION + 1)
             except BlockingIOError:
                 return
-            with _survived():
+            with _log_errors():
                 answer = self._decide(wire, peer[0], tcp=False)
                 if isinstance(answer, _Forward):
                     if forwards is not None and self._forwards.take(peer[0]):
@@ -156,7 +158,7 @@ class Server:
         self, sock: socket.socket, peer: tuple[str, int], forward: "_Forward"
     ) -> None:
         try:
-            with _survived():
+            with _log_errors():
                 _send(sock, await self._forward(forward, tcp=False), peer)
         finally:
             self._forwards.give_back(peer[0])
@@ -168,16 +170,16 @@ class Server:
         await trio.serve_listeners(self._connection, [listener])
 
     async def _connection(self, stream: trio.SocketStream) -> None:
-        with _survived(), suppress(trio.BrokenResourceError, OSError):
+        with _log_errors(), suppress(trio.BrokenResourceError, OSError):
             host = stream.socket.getpeername()[0]
             if not self._connections.take(host):
                 return  # closed: the asker may come back
             try:
-                await self._converse(stream, host)
+                await self._serve_connection(stream, host)
             finally:
                 self._connections.give_back(host)
 
-    async def _converse(self, stream: trio.SocketStream, host: str) -> None:
+    async def _serve_connection(self, stream: trio.SocketStream, host: str) -> None:
         """Answer one question after the other, in order."""
         while True:
             wire = b""
@@ -232,9 +234,9 @@ class Server:
         return frame.fill(wire[:2], self._rng)
 
     async def _forward(self, forward: "_Forward", *, tcp: bool) -> bytes:
-        servers = self._ask.choose(forward.asker.nameservers, self._table.listen)
+        servers = self._upstreams.choose(forward.asker.nameservers, self._table.listen)
         question = forward.question
-        answer = await self._ask.ask(forward.wire, question.end, servers, tcp=tcp)
+        answer = await self._upstreams.ask(forward.wire, question.end, servers, tcp=tcp)
         return answer or dns_messages.failure(question, dns.rcode.SERVFAIL)
 
 
@@ -251,36 +253,36 @@ class _Bound:
     """Counts what is under way, in all and for each asker."""
 
     def __init__(self, limit: int, per_host: int) -> None:
-        self._most, self._most_for_one = limit, per_host
-        self._for: Counter[str] = Counter()
+        self._limit, self._per_host = limit, per_host
+        self._host_counts: Counter[str] = Counter()
         self._total = 0
-        self._none = trio.Event()
+        self._idle = trio.Event()
 
     def take(self, host: str) -> bool:
         """Whether there is room for one more, which is counted then."""
-        if self._total >= self._most or self._for[host] >= self._most_for_one:
+        if self._total >= self._limit or self._host_counts[host] >= self._per_host:
             return False
         self._total += 1
-        self._for[host] += 1
+        self._host_counts[host] += 1
         return True
 
     def give_back(self, host: str) -> None:
         """One less."""
         self._total -= 1
-        self._for[host] -= 1
-        if not self._for[host]:
-            del self._for[host]
+        self._host_counts[host] -= 1
+        if not self._host_counts[host]:
+            del self._host_counts[host]
         if not self._total:
-            self._none.set()
+            self._idle.set()
 
     async def wait_none(self) -> None:
         """Wait until nothing is under way."""
         if self._total:
-            self._none = trio.Event()
-            await self._none.wait()
+            self._idle = trio.Event()
+            await self._idle.wait()
 
 
-async def _keep(
+async def _listen_with_retry(
     sockaddr: tuple[str, int],
     kind: socket.SocketKind,
     serve: Callable[[socket.socket], Awaitable[None]],
@@ -337,7 +339,7 @@ def _send(sock: socket.socket, answer: bytes, peer: tuple[str, int]) -> None:
 
 
 @contextmanager
-def _survived() -> Iterator[None]:
+def _log_errors() -> Iterator[None]:
     """One question that brings out a mistake of ours must not take the names from all tasks."""
     try:
         yield

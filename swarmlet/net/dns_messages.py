@@ -34,7 +34,7 @@ TCP_LARGEST: Final = 65_535
 LARGEST_QUESTION: Final = 4_096
 
 #: Pointer to the name in the question, which is where our answers' names are.
-_SAME_NAME: Final = struct.pack("!H", 0xC000 | HEADER)
+_NAME_POINTER: Final = struct.pack("!H", 0xC000 | HEADER)
 
 _TRUNCATED: Final = 0x0200
 
@@ -160,14 +160,14 @@ def _reply(question: Question) -> dns.message.Message:
 
 def _records(answer: Answer) -> tuple[bytes, ...]:
     if answer.kind is Kind.ADDRESSES:
-        head = _SAME_NAME + struct.pack("!HHIH", 1, 1, answer.ttl, 4)
+        head = _NAME_POINTER + struct.pack("!HHIH", 1, 1, answer.ttl, 4)
         return tuple(head + socket.inet_aton(address) for address in answer.addresses)
     if answer.kind is Kind.POINTER:
         try:
             name = dns.name.from_text(answer.name, origin=dns.name.root).to_wire() or b""
         except (dns.exception.DNSException, ValueError):
             return ()  # a network may have a name that is none in DNS
-        return (_SAME_NAME + struct.pack("!HHIH", 12, 1, answer.ttl, len(name)) + name,)
+        return (_NAME_POINTER + struct.pack("!HHIH", 12, 1, answer.ttl, len(name)) + name,)
     return ()
 
 

@@ -23,38 +23,38 @@ class Doubts:
     """What is in doubt, and when it may be looked at. Everything is, in the beginning."""
 
     def __init__(self) -> None:
-        self._news = _ALL
-        self._look_at = -math.inf
+        self._pending = _ALL
+        self._check_at = -math.inf
         self._looked_at = -math.inf
         self.looks = 0
 
     @property
     def next_look(self) -> float:
         """When the next look is due, if nothing happens."""
-        return self._look_at if self._news else self._looked_at + RECONCILE
+        return self._check_at if self._pending else self._looked_at + RECONCILE
 
     def everything(self) -> None:
         """Whatever is known may be wrong: look at once."""
-        self._news, self._look_at = _ALL, -math.inf
+        self._pending, self._check_at = _ALL, -math.inf
 
     def heard(self, changes: News, now: float) -> bool:
         """Somebody changed something; says whether a look became due that was not before."""
         if not changes:
             return False
-        self._news |= changes
-        if not math.isinf(self._look_at):
+        self._pending |= changes
+        if not math.isinf(self._check_at):
             return False
-        self._look_at = max(now + SETTLE, self._looked_at + BREATH)
+        self._check_at = max(now + SETTLE, self._looked_at + BREATH)
         return True
 
     def due(self, now: float, *, full: bool) -> News:
         """What to look at now; with ``full`` everything, whether or not it is time."""
         if full or now >= self._looked_at + RECONCILE:
             return _ALL
-        return self._news if now >= self._look_at else News.NONE
+        return self._pending if now >= self._check_at else News.NONE
 
     def looking(self, now: float) -> None:
         """A look at what was due begins."""
-        self._news = News.NONE
-        self._looked_at, self._look_at = now, math.inf
+        self._pending = News.NONE
+        self._looked_at, self._check_at = now, math.inf
         self.looks += 1

@@ -25,29 +25,29 @@ class Encryption:
     """The keys that were given, and what came of them."""
 
     def __init__(self) -> None:
-        self._own: OwnTunnel | None = None
+        self._tunnel: OwnTunnel | None = None
         #: Private keys by public ones.
         self._private: dict[str, str] = {}
         #: Why there are no keys.
-        self._unable = ""
+        self._unavailable_reason = ""
         #: Why tunnels could not be made, and when that is tried again.
-        self._broken = ""
+        self._last_error = ""
         self.mend_at = math.inf
 
     def use(self, tunnel: OwnTunnel | None, private: Mapping[str, str], reason: str) -> None:
         """Encrypt with these keys from now on, ``private`` ones by public ones; or say why not."""
-        self._own, self._private, self._unable = tunnel, dict(private), reason
-        self._broken, self.mend_at = "", math.inf
+        self._tunnel, self._private, self._unavailable_reason = tunnel, dict(private), reason
+        self._last_error, self.mend_at = "", math.inf
 
     def added(self, facts: HostFacts) -> HostFacts:
         """The host's facts, with this node's part in encrypted networks."""
-        if self._broken and trio.current_time() < self.mend_at:
-            return replace(facts, tunnel=None, no_tunnel=self._broken)
-        return replace(facts, tunnel=self._own, no_tunnel=self._unable)
+        if self._last_error and trio.current_time() < self.mend_at:
+            return replace(facts, tunnel=None, no_tunnel=self._last_error)
+        return replace(facts, tunnel=self._tunnel, no_tunnel=self._unavailable_reason)
 
     def unable(self) -> str:
         """Why this node will never exchange packets of encrypted networks as it is, or nothing."""
-        return "" if self._own else self._unable
+        return "" if self._tunnel else self._unavailable_reason
 
     def trouble(self) -> str:
         """Why this node exchanges no packets of encrypted networks now, or nothing."""
@@ -63,10 +63,10 @@ class Encryption:
         try:
             await kernel.make_tunnels(todo, self._private)
         except TunnelFailed as exc:
-            self._broken, self.mend_at = exc.message, trio.current_time() + TUNNEL_RETRY
+            self._last_error, self.mend_at = exc.message, trio.current_time() + TUNNEL_RETRY
             raise
         if planned.tunnel is not None:
-            self._broken, self.mend_at = "", math.inf
+            self._last_error, self.mend_at = "", math.inf
 
 
 async def handshakes(

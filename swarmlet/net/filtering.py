@@ -29,14 +29,14 @@ _PROTOCOLS: Final = "meta l4proto { tcp, udp, sctp }"
 
 #: VXLAN of ours: its network identifier is 64 + 32 bits behind the start of the UDP header. Other
 #: overlays of this host may use the same port.
-_OURS: Final = f"@th,96,24 {VNI}"
-_ENCRYPTED_OURS: Final = f"@th,96,24 {ENCRYPTED_VNI}"
+_VNI_MATCH: Final = f"@th,96,24 {VNI}"
+_ENCRYPTED_VNI_MATCH: Final = f"@th,96,24 {ENCRYPTED_VNI}"
 
 #: The devices that lead to other nodes' tasks: with encrypted networks, and without.
 _PLAIN: Final = f'"{DEVICE}"'
-_BOTH: Final = f'{{ "{DEVICE}", "{ENCRYPTED_DEVICE}" }}'
+_BOTH_DEVICES: Final = f'{{ "{DEVICE}", "{ENCRYPTED_DEVICE}" }}'
 _LANES: Final = "{ " + ", ".join(f'"{name}"' for name in LANE_DEVICES) + " }"
-_ENTERED: Final = f"ct mark and {ENTRY:#x} != 0"
+_ENTRY_MATCH: Final = f"ct mark and {ENTRY:#x} != 0"
 _TO_ENTRY: Final = f"meta mark set ct mark and {ENTRY:#x}"
 _TO_ENCRYPTED: Final = f"meta mark set meta mark or {ENCRYPTED:#x}"
 _NO_ENTRY: Final = f"meta mark set meta mark and {0xFFFF_FFFF ^ (ENTRY | ENCRYPTED):#x}"
@@ -117,7 +117,7 @@ def ip_chains(
         "leave": _leave(encrypted=encrypted),
         "nat_in": _nat("prerouting", "dstnat - 5", cluster_rules),
         "nat_local": _nat("output", "-105", cluster_rules),
-        "known": _KNOWN,
+        "known": _ESTABLISHED,
         "forward": _forward(data_port, encrypted=encrypted),
         "input": _INPUT,
         "output": _OUTPUT,
@@ -125,8 +125,8 @@ def ip_chains(
     }
     if encrypted:
         chains[FROM_PLAIN] = _FROM_PLAIN
-        chains[FROM_TUNNEL] = _from_tunnel(data_port)
-        chains["sealed"] = _sealed(data_port)
+        chains[FROM_TUNNEL] = _tunnel_input_chain(data_port)
+        chains["sealed"] = _plaintext_guard_chain(data_port)
     if bridge_nf:
         chains["redirected"] = _REDIRECTED
     return chains
@@ -148,7 +148,7 @@ _OWNED: Final = Chain(
 )
 
 #: From one that is not known yet (or from a bridge of others): nothing that is a known one's.
-_STRANGE: Final = Chain(
+_UNKNOWN_PORT: Final = Chain(
     (
         f"ether daddr @gateways {_TAGGED} drop",
         "ether saddr @taken drop",
@@ -172,7 +172,7 @@ def bridge_chains() -> dict[str, Chain]:
             "type filter hook prerouting priority -300",
         ),
         "owned": _OWNED,
-        "strange": _STRANGE,
+        "strange": _UNKNOWN_PORT,
         "across": Chain(
             (
                 f"meta mark and {REDIRECTED:#x} != 0 accept",
@@ -187,16 +187,16 @@ def bridge_chains() -> dict[str, Chain]:
 
 
 def _devices(*, encrypted: bool) -> str:
-    return _BOTH if encrypted else _PLAIN
+    return _BOTH_DEVICES if encrypted else _PLAIN
 
 
 def _raw(data_port: int, *, encrypted: bool) -> Chain:
     """Before connection tracking: what cannot be true is dropped."""
-    outer = f"udp dport {data_port} {_ENCRYPTED_OURS} fib daddr type local"
+    outer = f"udp dport {data_port} {_ENCRYPTED_VNI_MATCH} fib daddr type local"
     return Chain(
         (
             *((f"{outer} iifname != {_LANES} drop",) if encrypted else ()),
-            f"udp dport {data_port} {_OURS} fib daddr type local goto tunnel",
+            f"udp dport {data_port} {_VNI_MATCH} fib daddr type local goto tunnel",
             "iifname vmap @doors",
             'ip saddr @overlay iifname != "lo" drop',
         ),
@@ -209,7 +209,7 @@ def _raw_out(data_port: int, *, encrypted: bool) -> Chain:
 
     What makes clients speak must not be taken for a connection either.
     """
-    vni_matches = (_OURS, _ENCRYPTED_OURS) if encrypted else (_OURS,)
+    vni_matches = (_VNI_MATCH, _ENCRYPTED_VNI_MATCH) if encrypted else (_VNI_MATCH,)
     return Chain(
         (
             *(f"udp dport {data_port} {vni_match} notrack" for vni_match in vni_matches),
@@ -252,9 +252,9 @@ _FROM_PLAIN: Final = Chain(
 )
 
 
-def _from_tunnel(data_port: int) -> Chain:
+def _tunnel_input_chain(data_port: int) -> Chain:
     """VXLAN, and nothing else: tunnels are no way past a firewall of the underlay."""
-    vxlan_match = f"udp dport {data_port} {_ENCRYPTED_OURS} fib daddr type local"
+    vxlan_match = f"udp dport {data_port} {_ENCRYPTED_VNI_MATCH} fib daddr type local"
     return Chain((f"{vxlan_match} notrack accept", "drop"))
 
 
@@ -265,7 +265,7 @@ _FROM_TASKS: Final = Chain((_NO_LOOPBACK, "iifname . ip saddr != @sources drop")
 def _entry(*, encrypted: bool) -> Chain:
     """Which node a client came in by, and back to that node with the replies."""
     devices = _devices(encrypted=encrypted)
-    reply = f"{_ENTERED} ct direction reply iifname != {devices}"
+    reply = f"{_ENTRY_MATCH} ct direction reply iifname != {devices}"
     return Chain(
         (
             # Tasks too: this node may take no part in their network, and know no way back to them.
@@ -279,7 +279,7 @@ def _entry(*, encrypted: bool) -> Chain:
 
 def _entry_local(encrypted_vtep: str) -> Chain:
     """This node's own answers, too: a refusal in the name of a task that is dead."""
-    reply = f"{_ENTERED} ct direction reply"
+    reply = f"{_ENTRY_MATCH} ct direction reply"
     sealed = (
         f"{reply} ip saddr @encrypted {_TO_ENCRYPTED}",
         f"{reply} ip saddr {encrypted_vtep} {_TO_ENCRYPTED}",
@@ -326,10 +326,10 @@ _REDIRECTED: Final = Chain(
 
 
 #: Most packets: of connections that were let through. The cheapest questions come first.
-_KNOWN: Final = Chain(
+_ESTABLISHED: Final = Chain(
     (
         # Back to the node that a client came in by, which knows that client; this one may not.
-        f"{_ENTERED} ct direction reply accept",
+        f"{_ENTRY_MATCH} ct direction reply accept",
         f"ct mark and {ACCEPTED:#x} != 0 ip daddr @live accept",
         # Somebody took the mark away.
         "ip daddr @live goto let",
@@ -347,7 +347,7 @@ def _forward(data_port: int, *, encrypted: bool) -> Chain:
             # Only the host itself sends into tunnels: what others put there would seem to be its.
             *((f"oifname {_LANES} drop",) if encrypted else ()),
             # Through this node's own masquerading a container would look like this node to a peer.
-            f"udp dport {data_port} {_OURS} ip daddr @peers drop",
+            f"udp dport {data_port} {_VNI_MATCH} ip daddr @peers drop",
             "ct state established,related goto known",
             "ip saddr != @overlay ip daddr != @overlay return",
             # Dead tasks, and virtual addresses without a backend.
@@ -418,13 +418,13 @@ def _nat_out_encrypted(vtep: str, encrypted_vtep: str) -> tuple[str, ...]:
     )
 
 
-def _sealed(data_port: int) -> Chain:
+def _plaintext_guard_chain(data_port: int) -> Chain:
     """Behind all that changes addresses: what of encrypted networks would leave plainly is dropped.
 
     Whatever happens to devices and routes: a tunnel's address may be routed to the underlay when
     the tunnel goes.
     """
-    outer = f"udp dport {data_port} {_ENCRYPTED_OURS}"
+    outer = f"udp dport {data_port} {_ENCRYPTED_VNI_MATCH}"
     return Chain(
         (
             f"{outer} fib saddr type local oifname != {_LANES} drop",

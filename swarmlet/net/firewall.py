@@ -25,8 +25,8 @@ Json = Any
 
 _ACCEPT: Final = "accept"
 _DROP: Final = "drop"
-_ON: Final = "on"  # to the next rule, or back to the caller's
-_ANY: Final = frozenset({_ACCEPT, _DROP, _ON})
+_CONTINUE: Final = "on"  # to the next rule, or back to the caller's
+_ANY: Final = frozenset({_ACCEPT, _DROP, _CONTINUE})
 
 #: Rules call each other no deeper than the kernel allows (NFT_JUMP_STACK_SIZE).
 _DEPTH: Final = 16
@@ -63,7 +63,7 @@ def packets(
     samples = [
         Packet(Traffic.VXLAN, "input", tunnel),
         Packet(Traffic.CONTROL, "input", wire | {"meta l4proto": "tcp", "tcp dport": control_port}),
-        *_between_tasks(Traffic.TASKS, DEVICE, fresh),
+        *_task_packets(Traffic.TASKS, DEVICE, fresh),
         Packet(Traffic.NAMES, "input", fresh | _QUESTION),
     ]
     if encrypted:
@@ -75,7 +75,7 @@ def packets(
             Packet(Traffic.ENCRYPTED, "input", tunnel | {"meta iifname": device})
             for device in LANE_DEVICES
         ]
-        samples += _between_tasks(Traffic.ENCRYPTED, ENCRYPTED_DEVICE, fresh)
+        samples += _task_packets(Traffic.ENCRYPTED, ENCRYPTED_DEVICE, fresh)
     return samples
 
 
@@ -88,7 +88,7 @@ _QUESTION: Final[dict[str, str | int]] = {
 }
 
 
-def _between_tasks(
+def _task_packets(
     traffic: Traffic, device: str, fresh: Mapping[str, str | int]
 ) -> Iterator[Packet]:
     """To and from bridges, by the device of an overlay."""
@@ -119,7 +119,7 @@ class Ruleset:
         blocked = {
             Refusal(chain=f"nft table {family} {table}, chain {name}", traffic=packet.traffic)
             for packet in samples
-            for (family, table, name), policy in self._met_by(packet)
+            for (family, table, name), policy in self._base_chains_for(packet)
             if self._verdicts((family, table, name), policy, packet) == {_DROP}
         }
         return tuple(sorted(blocked, key=lambda r: (r.chain, r.traffic)))
@@ -129,7 +129,7 @@ class Ruleset:
         programs = {
             self._program(family, table) or f"nft table {family} {table}, chain {name}"
             for packet in samples
-            for (family, table, name), policy in self._met_by(packet)
+            for (family, table, name), policy in self._base_chains_for(packet)
             if _DROP in self._verdicts((family, table, name), policy, packet)
         }
         return tuple(sorted(programs))
@@ -139,7 +139,7 @@ class Ruleset:
         is_ufw = any(k[:2] == (family, table) and k[2].startswith(_UFW) for k in self._rules)
         return "ufw" if is_ufw else table if table == "firewalld" else ""
 
-    def _met_by(self, packet: Packet) -> Iterator[tuple[tuple[str, str, str], str]]:
+    def _base_chains_for(self, packet: Packet) -> Iterator[tuple[tuple[str, str, str], str]]:
         for key, (hook, policy) in self._bases.items():
             family, table, _ = key
             if family in {"ip", "inet"} and table != TABLE and hook in {packet.hook, "prerouting"}:
@@ -147,7 +147,7 @@ class Ruleset:
 
     def _verdicts(self, key: tuple[str, str, str], policy: str, packet: Packet) -> set[str]:
         verdicts = self._chain(key, packet, _DEPTH)
-        return (verdicts - {_ON}) | ({policy} if _ON in verdicts else set[str]())
+        return (verdicts - {_CONTINUE}) | ({policy} if _CONTINUE in verdicts else set[str]())
 
     def _chain(self, key: tuple[str, str, str], packet: Packet, depth: int) -> set[str]:
         """Every way that a packet may leave a chain."""
@@ -159,14 +159,14 @@ class Ruleset:
             if matched is False:
                 continue
             if "return" in verdicts:
-                verdicts = (verdicts - {"return"}) | {_ON}
-                outcomes.add(_ON)
-                if matched and verdicts == {_ON}:
+                verdicts = (verdicts - {"return"}) | {_CONTINUE}
+                outcomes.add(_CONTINUE)
+                if matched and verdicts == {_CONTINUE}:
                     return outcomes
-            outcomes |= verdicts - {_ON}
-            if matched and _ON not in verdicts:
+            outcomes |= verdicts - {_CONTINUE}
+            if matched and _CONTINUE not in verdicts:
                 return outcomes
-        return outcomes | {_ON}
+        return outcomes | {_CONTINUE}
 
     def _rule(
         self, rule: Sequence[Json], key: tuple[str, str, str], packet: Packet, depth: int
@@ -186,12 +186,12 @@ class Ruleset:
                 return matched, {_DROP}
             elif kind in {"jump", "goto"}:
                 target_verdicts = self._chain((*key[:2], body["target"]), packet, depth - 1)
-                if kind == "goto" and _ON in target_verdicts:
-                    target_verdicts = (target_verdicts - {_ON}) | {"return"}
+                if kind == "goto" and _CONTINUE in target_verdicts:
+                    target_verdicts = (target_verdicts - {_CONTINUE}) | {"return"}
                 return matched, target_verdicts
             elif kind not in _SILENT:
                 return None, set(_ANY)
-        return matched, {_ON}
+        return matched, {_CONTINUE}
 
 
 def _holds(match: Json, fields: Mapping[str, str | int]) -> bool | None:
@@ -201,7 +201,7 @@ def _holds(match: Json, fields: Mapping[str, str | int]) -> bool | None:
         return None
     if match["op"] not in {"==", "in", "!="}:
         return None
-    matched = value is not _OTHER and _among(match["right"], value)
+    matched = value is not _OTHER and _contains(match["right"], value)
     return matched if matched is None or match["op"] != "!=" else not matched
 
 
@@ -216,7 +216,7 @@ def _value(expression: Json, fields: Mapping[str, str | int]) -> object:
         case {"ct": {"key": key}}:
             return fields.get(f"ct {key}")
         case {"payload": {"protocol": protocol, "field": field}}:
-            return _carried(protocol, field, fields)
+            return _payload_field(protocol, field, fields)
         case {"&": [inner, int(mask)]}:
             value = _value(inner, fields)
             return value & mask if isinstance(value, int) else None
@@ -224,7 +224,7 @@ def _value(expression: Json, fields: Mapping[str, str | int]) -> object:
             return None
 
 
-def _carried(protocol: str, field: str, fields: Mapping[str, str | int]) -> object:
+def _payload_field(protocol: str, field: str, fields: Mapping[str, str | int]) -> object:
     if (protocol, field) == ("ip", "protocol"):
         return fields.get("meta l4proto")
     if protocol in {"tcp", "udp"} and fields.get("meta l4proto", protocol) == protocol:
@@ -232,10 +232,10 @@ def _carried(protocol: str, field: str, fields: Mapping[str, str | int]) -> obje
     return None if protocol in {"ip", "th"} else _OTHER
 
 
-def _among(right: Json, value: object) -> bool | None:
+def _contains(right: Json, value: object) -> bool | None:
     match right:
         case {"set": list(items)} | list(items):
-            matches = [_among(item, value) for item in items]
+            matches = [_contains(item, value) for item in items]
             return True if True in matches else None if None in matches else False
         case {"range": [int(first), int(last)]}:
             return isinstance(value, int) and first <= value <= last

@@ -49,7 +49,7 @@ _GET_ELEMENT: Final = 10 << 8 | 13
 _DATAGRAMS: Final = attribute(1, TABLE.encode() + b"\0") + attribute(2, b"datagrams\0")
 
 #: Seconds: the kernel answers at once.
-_PATIENCE: Final = 10.0
+_SOCKET_TIMEOUT: Final = 10.0
 
 
 class Flow(NamedTuple):
@@ -89,7 +89,7 @@ def tracking() -> Iterator[socket.socket]:
     """A socket to the kernel's connection tracking; what fails there is a ForwardingFailed."""
     try:
         with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER) as sock:
-            sock.settimeout(_PATIENCE)
+            sock.settimeout(_SOCKET_TIMEOUT)
             yield sock
     except OSError as exc:
         raise ForwardingFailed("connection tracking", str(exc)) from exc
@@ -102,24 +102,24 @@ async def datagrams(commands: Commands, addresses: Collection[str]) -> set[str]:
 
 def _datagrams(addresses: Collection[str]) -> set[str]:
     with tracking() as sock:
-        return {address for address in addresses if _is_noted(sock, address)}
+        return {address for address in addresses if _is_in_set(sock, address)}
 
 
-def _is_noted(sock: socket.socket, address: str) -> bool:
+def _is_in_set(sock: socket.socket, address: str) -> bool:
     """Whether the rules' set has it: to list that takes the kernel longer, however empty it is."""
     key = attribute(1, attribute(1, socket.inet_aton(address)), nested=True)
     elements = attribute(3, attribute(1, key, nested=True), nested=True)
-    _ask(sock, _GET_ELEMENT, _REQUEST, _DATAGRAMS + elements)
+    _send_request(sock, _GET_ELEMENT, _REQUEST, _DATAGRAMS + elements)
     (answer,) = messages(sock.recv(65_536))
     if answer.kind != _ERROR:
         return True
-    _unless_absent(answer)
+    _raise_unless_missing(answer)
     return False
 
 
 def dump(sock: socket.socket) -> Iterator[dict[int, bytes]]:
     """The attributes of each IPv4 flow. Raises OSError."""
-    _ask(sock, _GET, _REQUEST | _DUMP)
+    _send_request(sock, _GET, _REQUEST | _DUMP)
     while True:
         for message in messages(sock.recv(65_536)):
             if message.kind == _DONE:
@@ -152,24 +152,24 @@ def _forget(stale: Callable[[Flow], bool]) -> int:
     with tracking() as sock:
         stale_flows = [flow for flow in filter(None, map(_flow, dump(sock))) if stale(flow)]
         for flow in stale_flows:
-            _ask(sock, _DELETE, _REQUEST | _ACK, flow.key)
-            _acknowledged(sock)
+            _send_request(sock, _DELETE, _REQUEST | _ACK, flow.key)
+            _read_ack(sock)
         return len(stale_flows)
 
 
-def _ask(sock: socket.socket, kind: int, flags: int, body: bytes = b"") -> None:
+def _send_request(sock: socket.socket, kind: int, flags: int, body: bytes = b"") -> None:
     length = HEADER.size + len(_IPV4) + len(body)
     sock.send(HEADER.pack(length, kind, flags, 0, 0) + _IPV4 + body)
 
 
-def _acknowledged(sock: socket.socket) -> None:
+def _read_ack(sock: socket.socket) -> None:
     for message in messages(sock.recv(65_536)):
         if message.kind == _ERROR:
             # It may have ended by itself meanwhile.
-            _unless_absent(message)
+            _raise_unless_missing(message)
 
 
-def _unless_absent(refusal: Message) -> None:
+def _raise_unless_missing(refusal: Message) -> None:
     """Raise what the kernel says, but for that something is not there."""
     code = -int.from_bytes(refusal.body[:4], "little", signed=True)
     if code not in {0, errno.ENOENT}:

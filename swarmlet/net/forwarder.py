@@ -83,7 +83,7 @@ class Forwarder:
         self._nft = open_nft(self._commands)
         self._kernel = Kernel(self._commands, directory)
         self._tables = Tables()
-        self._given = 0
+        self._generation = 0
         self._applied = 0
         self._wake = trio.Event()
         self._progress = trio.Event()
@@ -94,16 +94,16 @@ class Forwarder:
         #: By which ``_plan`` was made.
         self._planned_by = self._facts
         self._indexes = Indexes()
-        self._doubts = Doubts()
+        self._resync = Doubts()
         #: Bridges and ports that were there when the kernel was last put in order.
         self._bridges: frozenset[str] = frozenset()
         self._ports: frozenset[str] = frozenset()
         #: Whether what the kernel holds is known to be ``_plan``.
-        self._sure = False
+        self._in_sync = False
         self._encryption = Encryption()
         self._owners = Owners()
         #: Interfaces of ports whose owner gets what is its.
-        self._seated: frozenset[int] = frozenset()
+        self._repaired_ports: frozenset[int] = frozenset()
         #: Other ports, or other owners, than before.
         self._ports_changed = trio.Event()
         self._journal = Journal()
@@ -135,9 +135,9 @@ class Forwarder:
     def statistics(self) -> Statistics:
         """Counters, and whether the kernel has what was given."""
         return Statistics(
-            self._given,
+            self._generation,
             self._applied,
-            self._doubts.looks,
+            self._resync.looks,
             self._journal.repairs,
             self._journal.failures,
             self._journal.failure,
@@ -148,11 +148,11 @@ class Forwarder:
 
         Records that do not say who this node is change nothing: they come when it is known.
         """
-        if _self(tables) != _self(self._tables):
+        if _own_identity(tables) != _own_identity(self._tables):
             # What is read from the machine depends on it: which device is the underlay.
-            self._doubts.everything()
+            self._resync.everything()
         self._tables = tables
-        self._given += 1
+        self._generation += 1
         self._wake.set()
 
     def set_tunnel(
@@ -160,8 +160,8 @@ class Forwarder:
     ) -> None:
         """Encrypt with these keys from now on, ``private`` ones by public ones; or say why not."""
         self._encryption.use(tunnel, private, reason)
-        self._facts = self._added(self._facts)
-        self._doubts.everything()
+        self._facts = self._merge_facts(self._facts)
+        self._resync.everything()
         self.set_tables(self._tables)
 
     async def cannot_encrypt(self) -> str:
@@ -181,7 +181,7 @@ class Forwarder:
         """Why this node exchanges no packets of encrypted networks now, or nothing."""
         return self._encryption.trouble()
 
-    def _added(self, facts: HostFacts) -> HostFacts:
+    def _merge_facts(self, facts: HostFacts) -> HostFacts:
         """What was read from the machine, with what was told."""
         return self._owners.added(self._encryption.added(facts))
 
@@ -204,10 +204,10 @@ class Forwarder:
             namespace_owners = zip(numbers, (guest.places for guest in containers), strict=True)
             if not self._owners.meet(ports, namespace_owners):
                 return
-            self._know(self._owners.added(replace(self._facts, ports=ports)))
+            self._set_facts(self._owners.added(replace(self._facts, ports=ports)))
         self.set_tables(self._tables)
 
-    def _know(self, facts: HostFacts) -> None:
+    def _set_facts(self, facts: HostFacts) -> None:
         changed = facts.ports != self._facts.ports
         self._facts = facts
         if changed:
@@ -216,7 +216,7 @@ class Forwarder:
 
     async def applied(self) -> None:
         """Return once the kernel forwards by what was set last, or by something newer."""
-        number = self._given
+        number = self._generation
         while self._applied < number:
             await self._progress.wait()
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -237,7 +237,7 @@ class Forwarder:
                 raise ForwardingFailed(f"bridge {name}", "; ".join(failures))
             self._bridges |= {name}
             # Rules name its hardware address.
-            self._know(replace(self._facts, gateways=observed.facts.gateways))
+            self._set_facts(replace(self._facts, gateways=observed.facts.gateways))
         self.set_tables(self._tables)
 
     async def build(self, network: NetworkRecord) -> bool:
@@ -261,31 +261,32 @@ class Forwarder:
         is_own_pid = self._commands.ours
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
-                self._hear,
+                self._run_watch,
                 functools.partial(
                     watch_links,
-                    self._doubted,
+                    self._on_foreign_change,
                     is_own_pid=is_own_pid,
                     port=self._commands.port,
                     indexes=lambda: self._indexes,
                 ),
             )
             nursery.start_soon(
-                self._hear, functools.partial(watch_rules, self._doubted, is_own_pid=is_own_pid)
+                self._run_watch,
+                functools.partial(watch_rules, self._on_foreign_change, is_own_pid=is_own_pid),
             )
-            nursery.start_soon(self._mind_settings)
-            await self._look_first()
+            nursery.start_soon(self._watch_sysctls)
+            await self._read_initial_facts()
             task_status.started()
             await self._await_owners()
             await self._loop()
 
-    async def _look_first(self) -> None:
+    async def _read_initial_facts(self) -> None:
         """Know the underlay's MTU before anybody asks for a bridge, if it can be known."""
         if self._tables.me:
             with contextlib.suppress(ForwardingFailed):
                 async with self._lock:
                     observed = await self._kernel.look(self._tables)
-                    self._know(self._added(observed.facts))
+                    self._set_facts(self._merge_facts(observed.facts))
                     self._indexes = observed.indexes
 
     async def _await_owners(self) -> None:
@@ -298,7 +299,7 @@ class Forwarder:
         """The plan as the records are now, and what the host holds instead."""
         async with self._lock:
             observed = await self._kernel.look(self._tables)
-            desired = plan(self._tables, self._added(observed.facts), self._plan)
+            desired = plan(self._tables, self._merge_facts(observed.facts), self._plan)
             observed = await self._kernel.look(self._tables, desired.links.sysctls)
             return desired, Observed(
                 observed.links, await self._listings(desired), observed.bridges
@@ -320,7 +321,7 @@ class Forwarder:
 
     async def repair(self) -> None:
         """Look at everything now, and repair it."""
-        self._doubts.everything()
+        self._resync.everything()
         self.set_tables(self._tables)
         await self.applied()
 
@@ -337,7 +338,7 @@ class Forwarder:
         async with self._lock:
             subnets = [network.subnet for network in self._tables.networks.values()]
             self._tables = Tables()
-            self._plan, self._sure = Plan(), False
+            self._plan, self._in_sync = Plan(), False
             self._indexes = Indexes()
             failures: list[str] = []
             for step in (
@@ -363,7 +364,7 @@ class Forwarder:
         observed = await self._kernel.look(Tables())
         await self._kernel.finish(changes(observed.links, Links()))
 
-    async def _hear(self, watch: Callable[[], Awaitable[None]]) -> None:
+    async def _run_watch(self, watch: Callable[[], Awaitable[None]]) -> None:
         """Listen for ever; without it, foreign changes wait for the next minute's look."""
         while True:
             try:
@@ -372,24 +373,24 @@ class Forwarder:
                 log.warning("forwarding-hears-nothing", reason=repr(exc))
             await trio.sleep(LAST_RETRY)
 
-    async def _mind_settings(self) -> None:
+    async def _watch_sysctls(self) -> None:
         while True:
             await trio.sleep_until(next_tick(trio.current_time(), MIND_SETTINGS))
             async with self._lock:
-                desired = self._plan.links.sysctls if self._sure else {}
+                desired = self._plan.links.sysctls if self._in_sync else {}
                 actual = self._kernel.settings(desired)
-                other = self._sure and self._kernel.bridge_nf() != self._facts.bridge_nf
+                other = self._in_sync and self._kernel.bridge_nf() != self._facts.bridge_nf
             if other or any(desired[key] != value for key, value in actual.items()):
-                self._doubted(News.LINKS)
+                self._on_foreign_change(News.LINKS)
 
     async def _loop(self) -> None:
         pause = FIRST_RETRY
         while True:
             await self._wait()
             async with self._lock:
-                number, tables = self._given, self._tables
+                number, tables = self._generation, self._tables
                 if not tables.me:
-                    self._reached(number)
+                    self._mark_applied(number)
                     continue
                 try:
                     await self._step(tables)
@@ -397,7 +398,7 @@ class Forwarder:
                     self._journal.failed(exc)
                 else:
                     self._journal.failure, pause = "", FIRST_RETRY
-                    self._reached(number)
+                    self._mark_applied(number)
                     continue
             # The kernel holds something between two plans: only a look can tell what.
             await trio.sleep(FIRST_RETRY)
@@ -408,25 +409,25 @@ class Forwarder:
 
     async def _wait(self) -> None:
         """Until there is something to do."""
-        deadline = min(self._doubts.next_look, self._encryption.mend_at)
+        deadline = min(self._resync.next_look, self._encryption.mend_at)
         with trio.move_on_at(max(deadline, 0.0) if self._tables.me else math.inf):
             await self._wake.wait()
         self._wake = trio.Event()
 
     async def _step(self, tables: Tables) -> None:
         """Make the kernel what these records want."""
-        was_in_sync, self._sure = self._sure, False
+        was_in_sync, self._in_sync = self._in_sync, False
         now = trio.current_time()
-        to_check = self._doubts.due(now, full=not was_in_sync or now >= self._encryption.mend_at)
+        to_check = self._resync.due(now, full=not was_in_sync or now >= self._encryption.mend_at)
         facts = self._facts
         if not to_check and tables is self._plan.tables and facts is self._planned_by:
-            self._sure = was_in_sync
+            self._in_sync = was_in_sync
             return
         if not to_check:
             await self._advance(plan(tables, facts, self._plan))
             self._planned_by = facts
             return
-        self._doubts.looking(now)
+        self._resync.looking(now)
         await self._check(tables, to_check, in_sync=was_in_sync)
 
     async def _advance(self, new: Plan) -> None:
@@ -444,11 +445,11 @@ class Forwarder:
                     raise
                 # Somebody changed what the script builds on, and what the tables noted is gone.
                 await self._nft.run(replacement(new.rules))
-                self._seated, full_reload = frozenset(), True
+                self._repaired_ports, full_reload = frozenset(), True
         await self._end_flows(new, full_reload=full_reload)
-        await self._seat()
+        await self._repair_neighbours()
         await self._kernel.finish(todo)
-        self._plan, self._sure = new, True
+        self._plan, self._in_sync = new, True
         self._journal.left_out(new.problems)
 
     async def _check(self, tables: Tables, to_check: News, *, in_sync: bool) -> None:
@@ -458,7 +459,7 @@ class Forwarder:
         observed = await self._kernel.look(tables, desired.links.sysctls)
         self._journal.engine_chain(self._facts.accept_chain, observed.facts.accept_chain)
         self._owners.forget(observed.facts.ports)
-        self._know(facts := self._added(observed.facts))
+        self._set_facts(facts := self._merge_facts(observed.facts))
         self._indexes = observed.indexes
         new = plan(tables, facts, desired)
         listings = await self._listings(new) if News.RULES in to_check else None
@@ -468,18 +469,18 @@ class Forwarder:
         await self._encryption.make(self._kernel, todo, planned=self._facts)
         await self._kernel.apply(todo)
         full_reload = not in_sync or listings is not None
-        if listings is not None and listings == _expected(new):
+        if listings is not None and listings == _expected_rules(new):
             pass
         elif listings is not None or (script := update(old.rules, new.rules)) is None:
             await self._nft.run(replacement(new.rules))
             # While they were others, anybody may have spoken in anybody's name.
-            self._seated, full_reload = frozenset(), True
+            self._repaired_ports, full_reload = frozenset(), True
         elif script:
             await self._nft.run(script)
         await self._end_flows(new, full_reload=full_reload)
-        await self._seat()
+        await self._repair_neighbours()
         await self._kernel.finish(todo)
-        self._plan, self._planned_by, self._sure = new, facts, True
+        self._plan, self._planned_by, self._in_sync = new, facts, True
         self._bridges, self._ports = observed.bridges, frozenset(observed.facts.ports)
         self._journal.left_out(new.problems)
 
@@ -501,11 +502,13 @@ class Forwarder:
             )
         await prompting.prompt(self._commands, waiting)
 
-    async def _seat(self) -> None:
+    async def _repair_neighbours(self) -> None:
         """Undo what was said in the names of owners while nobody knew them. Rules are first."""
         ports = {name: port for name, port in self._facts.ports.items() if port.owner}
-        await self._kernel.seat({n: p for n, p in ports.items() if p.number not in self._seated})
-        self._seated = frozenset(port.number for port in ports.values())
+        await self._kernel.seat(
+            {n: p for n, p in ports.items() if p.number not in self._repaired_ports}
+        )
+        self._repaired_ports = frozenset(port.number for port in ports.values())
 
     async def _listings(self, desired: Plan) -> dict[str, Seen]:
         listings: dict[str, Seen] = {}
@@ -517,27 +520,27 @@ class Forwarder:
 
     def _report(self, old: Plan, observed: Look, listings: dict[str, Seen] | None) -> None:
         """Name what others changed; what is only newly wanted, or gone, is no difference."""
-        rules = _expected(old) if listings is None else listings
+        rules = _expected_rules(old) if listings is None else listings
         baseline = standing(old, self._bridges, self._ports & observed.facts.ports.keys())
         self._journal.repaired(
             differences(baseline, Observed(observed.links, rules, observed.bridges))
         )
 
-    def _reached(self, number: int) -> None:
+    def _mark_applied(self, number: int) -> None:
         self._applied = number
         self._progress.set()
         self._progress = trio.Event()
 
-    def _doubted(self, changed: News) -> None:
+    def _on_foreign_change(self, changed: News) -> None:
         """Somebody changed something: look at it soon."""
-        if self._doubts.heard(changed, trio.current_time()):
+        if self._resync.heard(changed, trio.current_time()):
             self._wake.set()
 
 
-def _self(tables: Tables) -> tuple[int, str]:
+def _own_identity(tables: Tables) -> tuple[int, str]:
     """Who this node is."""
     return tables.me, next((p.addr for p in tables.peers.values() if p.number == tables.me), "")
 
 
-def _expected(desired: Plan) -> dict[str, Seen]:
+def _expected_rules(desired: Plan) -> dict[str, Seen]:
     return {key: expected(table) for key, table in desired.rules.items()}

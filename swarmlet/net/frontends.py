@@ -59,7 +59,7 @@ def frontends(
             service_frontends.vips[vip] = f"goto {name}"
             service_frontends.balanced[vip] = backends
             service_frontends.chains[name] = _vip_chain(backends, sticky=service.sticky)
-    outlet = _outlet(topology, service, serving) if service.ports else ()
+    outlet = _published_backends(topology, service, serving) if service.ports else ()
     for port in service.ports:
         _publish(service_frontends, service, port, outlet)
     return service_frontends
@@ -98,7 +98,9 @@ def _backends(topology: Topology, serving: Iterable[Placed], network: str) -> Ba
     )
 
 
-def _outlet(topology: Topology, service: ServiceRecord, serving: Iterable[Placed]) -> Backends:
+def _published_backends(
+    topology: Topology, service: ServiceRecord, serving: Iterable[Placed]
+) -> Backends:
     """Where published ports lead: to each task in the first of its networks that is not internal.
 
     In the service's order of networks. While those change, a task from before may be in none of

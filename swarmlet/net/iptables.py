@@ -38,7 +38,7 @@ async def look(commands: Commands) -> Chains:
     rules_by_chain = {}
     for chain in (RAW_CHAIN, INPUT_CHAIN, *ACCEPT_CHAINS):
         try:
-            output = await commands.run("iptables", "-w", *_words("-S", chain))
+            output = await commands.run("iptables", "-w", *_arguments("-S", chain))
         except ForwardingFailed:
             return Chains()
         if output.status == 0:
@@ -56,7 +56,8 @@ def judge(rules_by_chain: dict[str, list[str]]) -> Chains:
     return Chains(
         accept=frozenset(installed),
         accept_chain=next(
-            (c for c in ACCEPT_CHAINS if c in rules_by_chain and _decides(c, rules_by_chain[c])), ""
+            (c for c in ACCEPT_CHAINS if c in rules_by_chain and _can_drop(c, rules_by_chain[c])),
+            "",
         ),
         guarded=frozenset(
             c for c in (INPUT_CHAIN, RAW_CHAIN) if _refuses(c, rules_by_chain.get(c, []))
@@ -64,7 +65,7 @@ def judge(rules_by_chain: dict[str, list[str]]) -> Chains:
     )
 
 
-def _decides(chain: str, rules: list[str]) -> bool:
+def _can_drop(chain: str, rules: list[str]) -> bool:
     return chain == ENGINE_CHAIN or f"-P {chain} DROP" in rules
 
 
@@ -77,12 +78,12 @@ def _refuses(chain: str, rules: list[str]) -> bool:
 
 async def accept(commands: Commands, action: str, chain: str) -> list[str]:
     """Insert our rule (``-I``) or delete it (``-D``); returns what failed."""
-    words = [*_words(action, chain), *_rule(chain).split()]
+    words = [*_arguments(action, chain), *_rule(chain).split()]
     output = await commands.run("iptables", "-w", *words)
     return [f"iptables {' '.join(words)}: {output.stderr.decode()}"] if output.status else []
 
 
-def _words(action: str, chain: str) -> list[str]:
+def _arguments(action: str, chain: str) -> list[str]:
     table = ["-t", "raw"] if chain == RAW_CHAIN else []
     return [*table, action, _name(chain)]
 

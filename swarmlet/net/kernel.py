@@ -71,7 +71,7 @@ class Kernel:
     def __init__(self, commands: Commands, directory: Path) -> None:
         self._commands = commands
         self.wireguard = WireGuard(commands)
-        self._remembered = directory / REMEMBERED
+        self._saved_sysctls_path = directory / REMEMBERED
 
     async def look(self, tables: Tables, sysctls: "dict[str, str] | None" = None) -> Look:
         """Read everything that plans are about; of the settings those in ``sysctls``."""
@@ -84,7 +84,7 @@ class Kernel:
             tunnels = await self.wireguard.look(
                 d for d in devices if d.get("ifname") in LANE_DEVICES
             )
-            observed = _look(tables, documents, chains, sysctls or {})
+            observed = _parse_state(tables, documents, chains, sysctls or {})
             return replace(observed, links=replace(observed.links, tunnels=tunnels))
         except (ValueError, KeyError, TypeError) as exc:
             raise ForwardingFailed("ip", f"unexpected output: {exc!r}") from exc
@@ -117,7 +117,7 @@ class Kernel:
                 [f"fdb replace {o.mac} dev {n} master static" for n, _, o in owners],
             ),
         ]
-        _raise(_besides_absence(failures))
+        _raise(_without_not_found(failures))
 
     async def make_tunnels(self, changes: Changes, private: Mapping[str, str]) -> None:
         """Do what comes first of all. ``private`` keys are by public ones. Raises TunnelFailed."""
@@ -138,7 +138,7 @@ class Kernel:
 
     async def finish(self, changes: Changes) -> None:
         """Do what comes after the rules: nothing leads to it any more."""
-        failures = _besides_absence(await self._ip(changes.removals))
+        failures = _without_not_found(await self._ip(changes.removals))
         for change in changes.gone_tunnels:
             await self.wireguard.remove(change.name)
         for chain in changes.no_accept:
@@ -192,7 +192,7 @@ class Kernel:
             except OSError as exc:
                 failures.append(f"{key}: {exc.strerror}")
         _raise(failures)
-        self._remembered.unlink(missing_ok=True)
+        self._saved_sysctls_path.unlink(missing_ok=True)
 
     async def _ip(self, lines: list[str]) -> list[str]:
         """Mostly they are routes to tasks, which need no program."""
@@ -210,23 +210,23 @@ class Kernel:
     def _remember(self, keys: list[str]) -> None:
         memory = self._memory()
         if _FORWARD in keys and _FORWARD not in memory:
-            keys = [*keys, *_along()]
+            keys = [*keys, *_coupled_sysctls()]
         new = _settings(dict.fromkeys(keys, ""))
         if new.keys() <= memory.keys():
             return
-        self._remembered.parent.mkdir(parents=True, exist_ok=True)
-        fresh = self._remembered.with_suffix(".new")
+        self._saved_sysctls_path.parent.mkdir(parents=True, exist_ok=True)
+        fresh = self._saved_sysctls_path.with_suffix(".new")
         fresh.write_text(json.dumps(new | memory))
-        fresh.replace(self._remembered)
+        fresh.replace(self._saved_sysctls_path)
 
     def _memory(self) -> dict[str, str]:
         try:
-            return msgspec.json.decode(self._remembered.read_bytes(), type=dict[str, str])
+            return msgspec.json.decode(self._saved_sysctls_path.read_bytes(), type=dict[str, str])
         except (FileNotFoundError, ValueError, msgspec.MsgspecError):
             return {}
 
 
-def _besides_absence(failures: list[str]) -> list[str]:
+def _without_not_found(failures: list[str]) -> list[str]:
     """What failed for another reason than that it is not there: somebody else removed it."""
     return [
         text
@@ -241,7 +241,7 @@ def _is_absence(line: str) -> bool:
     return any(word in line for word in _ABSENCE)
 
 
-def _along() -> list[str]:
+def _coupled_sysctls() -> list[str]:
     """The settings that the kernel changes when forwarding is switched (inet_forward_change)."""
     conf = _SYSCTLS / "net/ipv4/conf"
     return [
@@ -255,7 +255,7 @@ def _raise(failures: list[str]) -> None:
         raise ForwardingFailed("forwarding", "; ".join(failures))
 
 
-def _look(
+def _parse_state(
     tables: Tables,
     documents: list[list[dict[str, Any]]],
     chains: Chains,
@@ -286,7 +286,7 @@ def _look(
                 for entry in neighbours
                 if entry.get("dev") in own_devices and ":" not in entry["dst"]
             },
-            rules=dict(map(_rule, filter(_is_ours, rules))),
+            rules=dict(map(_rule, filter(_is_own_rule, rules))),
             routes=dict(map(_route, routes)),
             sysctls=_settings(sysctls),
             accept=chains.accept,
@@ -377,7 +377,7 @@ def _vxlan(device: dict[str, Any]) -> Vxlan:
     )
 
 
-def _is_ours(rule: dict[str, Any]) -> bool:
+def _is_own_rule(rule: dict[str, Any]) -> bool:
     return rule.get("protocol") == str(PROTOCOL)
 
 

@@ -122,7 +122,7 @@ def changes(actual: Links, desired: Links) -> Changes:
     ]
     # From the last: the first one's "goto" needs its target.
     for rule, action in sorted(_new(actual.rules, desired.rules), key=_preference, reverse=True):
-        ip += [_no_rule(rule, actual.rules[rule])] if rule in actual.rules else []
+        ip += [_delete_rule(rule, actual.rules[rule])] if rule in actual.rules else []
         ip.append(f"rule add pref {rule} {action} protocol {PROTOCOL}")
     ip += [
         f"link set {port} type bridge_slave hairpin on" for port in desired.hairpin - actual.hairpin
@@ -152,7 +152,7 @@ def _preference(rule: tuple[str, str]) -> int:
     return int(rule[0].split()[0])
 
 
-def _no_rule(rule: str, action: str) -> str:
+def _delete_rule(rule: str, action: str) -> str:
     # All of it: by its preference alone somebody else's might be meant.
     return f"rule del pref {rule} {action} protocol {PROTOCOL}"
 
@@ -163,7 +163,7 @@ def _removals(actual: Links, desired: Links) -> list[str]:
     ]
     # From the first: once the skip is gone, nothing points at its target.
     lines += [
-        _no_rule(rule, action)
+        _delete_rule(rule, action)
         for rule, action in sorted(actual.rules.items(), key=_preference)
         if rule not in desired.rules
     ]

@@ -36,20 +36,20 @@ def seen(document: bytes, planned: Table) -> Seen:
 def expected(table: Table) -> Seen:
     """What the listing of a planned table says once it is in the kernel."""
     return Seen(
-        {name: _planned(elements) for name, elements in table.sets.items()},
+        {name: _planned_elements(elements) for name, elements in table.sets.items()},
         {name: tuple(map(digest, chain.rules)) for name, chain in table.chains.items()},
         frozenset(name for name, chain in table.chains.items() if chain.hook),
     )
 
 
-def _planned(elements: Elements) -> dict[str, str]:
-    return {_normal(key): _normal(value) for key, value in elements.items.items()}
+def _planned_elements(elements: Elements) -> dict[str, str]:
+    return {_normalize(key): _normalize(value) for key, value in elements.items.items()}
 
 
-def _normal(text: str) -> str:
+def _normalize(text: str) -> str:
     """As :func:`_text` spells it."""
     if " . " in text:
-        return " . ".join(map(_normal, text.split(" . ")))
+        return " . ".join(map(_normalize, text.split(" . ")))
     if text.startswith("0x"):
         return str(int(text, 16))
     return text.strip('"').removesuffix("/32")

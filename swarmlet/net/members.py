@@ -45,7 +45,7 @@ def sources(local: Local) -> dict[str, frozenset[str]]:
 def ip_sets(topology: Topology, bridges: Iterable[Bridge], local: Local) -> dict[str, Elements]:
     """Those of table ``ip swarmlet`` that are the same whatever runs on other nodes."""
     names = [f'"{bridge.name}"' for bridge in bridges]
-    input_verdicts = _doors(topology) | dict.fromkeys(names, f"goto {FROM_TASK}")
+    input_verdicts = _overlay_inputs(topology) | dict.fromkeys(names, f"goto {FROM_TASK}")
     hairpins = (f"{a} . {b}" for a, all_ in sources(local).items() for b in all_)
     sets = _topology_sets(topology) | {
         "bridges": _set("ifname", names),
@@ -99,7 +99,7 @@ def frontend_maps(frontends: Frontends) -> dict[str, Elements]:
     }
 
 
-def _doors(topology: Topology) -> dict[str, str]:
+def _overlay_inputs(topology: Topology) -> dict[str, str]:
     """Where packets of other nodes come in."""
     if not topology.encrypted:
         return {f'"{DEVICE}"': f"goto {FROM_PEER}"}

@@ -122,10 +122,10 @@ class Names:
         task = self._tasks.get(address)
         if task is not None:
             networks = [attachment.network_id for attachment in task.attachments]
-            return self._asker(networks, self._nameservers.get(task.id, ()))
+            return self._build_client(networks, self._nameservers.get(task.id, ()))
         number = _number(address)
         networks = [n for n, subnet in self._subnets.items() if number in subnet]
-        return self._asker(networks, ()) if networks else None
+        return self._build_client(networks, ()) if networks else None
 
     def answer(self, client: Asker, name: str, rtype: int) -> Answer:
         """Look ``name`` up, in any case of letters and without its final dot."""
@@ -135,13 +135,13 @@ class Names:
             if rtype in (A, ANY) and entry.addresses:
                 return Answer(Kind.ADDRESSES, entry.addresses, ttl=entry.ttl)
             return _EMPTY
-        if rtype in (PTR, ANY) and (address := _reversed(name)):
+        if rtype in (PTR, ANY) and (address := _parse_reverse_name(name)):
             pointer = self._pointer(client, address)
             if pointer is not None:
                 return pointer
         return _CLOSED if client.closed else _FOREIGN
 
-    def _asker(self, networks: Iterable[str], nameservers: tuple[str, ...]) -> Asker:
+    def _build_client(self, networks: Iterable[str], nameservers: tuple[str, ...]) -> Asker:
         zone_ids = tuple(n for n in networks if n in self._zones)
         return Asker(
             zone_ids,
@@ -325,7 +325,7 @@ def _number(address: str) -> int:
         return -1
 
 
-def _reversed(name: str) -> str:
+def _parse_reverse_name(name: str) -> str:
     """The address that a name below in-addr.arpa means; "" for any other."""
     if not name.endswith(_REVERSE):
         return ""

@@ -25,7 +25,7 @@ _DESCRIPTOR: Final = 3
 _GENERAL: Final = struct.pack("=Bxxx", socket.AF_UNSPEC)
 _SIGNED: Final = struct.Struct("=i")
 
-_PATIENCE: Final = 10.0
+_SOCKET_TIMEOUT: Final = 10.0
 
 #: Of a namespace to which no link of this one leads.
 UNKNOWN: Final = -1
@@ -36,13 +36,13 @@ async def numbers(commands: Commands, descriptors: Sequence[int]) -> list[int]:
 
     It means that namespace for as long as the file is open. Raises ForwardingFailed.
     """
-    return await trio.to_thread.run_sync(_ask, descriptors, limiter=commands.reading)
+    return await trio.to_thread.run_sync(_query_ids, descriptors, limiter=commands.reading)
 
 
-def _ask(descriptors: Sequence[int]) -> list[int]:
+def _query_ids(descriptors: Sequence[int]) -> list[int]:
     try:
         with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_ROUTE) as sock:
-            sock.settimeout(_PATIENCE)
+            sock.settimeout(_SOCKET_TIMEOUT)
             return [_number(sock, descriptor) for descriptor in descriptors]
     except OSError as exc:
         raise ForwardingFailed("numbers of network namespaces", str(exc)) from exc

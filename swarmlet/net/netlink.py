@@ -30,7 +30,7 @@ def messages(datagram: bytes) -> Iterator[Message]:
         if length < HEADER.size:
             return
         yield Message(kind, port_id, datagram[offset + HEADER.size : offset + length])
-        offset += _aligned(length)
+        offset += _align(length)
 
 
 def attributes(body: bytes) -> Iterator[tuple[int, bytes]]:
@@ -41,7 +41,7 @@ def attributes(body: bytes) -> Iterator[tuple[int, bytes]]:
         if length < _ATTRIBUTE.size:
             return
         yield kind & _KIND, body[offset + _ATTRIBUTE.size : offset + length]
-        offset += _aligned(length)
+        offset += _align(length)
 
 
 def attribute(kind: int, value: bytes, *, nested: bool = False) -> bytes:
@@ -51,5 +51,5 @@ def attribute(kind: int, value: bytes, *, nested: bool = False) -> bytes:
     return head + value + _PADDING[length & 3]
 
 
-def _aligned(length: int) -> int:
+def _align(length: int) -> int:
     return (length + 3) & ~3

@@ -45,7 +45,7 @@ _ADDRESS_AND_PORT: Final = _ADDRESS << 6 | 13
 LONG: Final = 16_384
 
 #: Elements of one message: an attribute has less than 64 KiB.
-_AT_ONCE: Final = 1000
+_ELEMENTS_PER_MESSAGE: Final = 1000
 
 _PROTOCOLS: Final = {"tcp": b"\6", "udp": b"\21", "sctp": b"\204"}
 
@@ -79,7 +79,7 @@ class _Table(NamedTuple):
     ) -> Iterator[bytes]:
         """Messages about elements of a set, which the attributes ``set_attrs`` name."""
         rest = iter(encoded)
-        while chunk := b"".join(islice(rest, _AT_ONCE)):
+        while chunk := b"".join(islice(rest, _ELEMENTS_PER_MESSAGE)):
             yield self.message(kind, flags, set_attrs, attribute(3, chunk, nested=True))
 
 
@@ -115,10 +115,10 @@ def _command(number: int, line: str) -> Iterator[bytes]:
         case "add", "rule":
             yield from _rule(target, name, rest, number)
         case "add", "element":
-            elements = (_element(*element.split(" : ")) for element in _listed(rest))
+            elements = (_element(*element.split(" : ")) for element in _split_elements(rest))
             yield from target.elements(_NEW_ELEMENTS, _CREATE, _text(2, name), elements)
         case "delete", "element":
-            elements = (_element(element.partition(" : ")[0]) for element in _listed(rest))
+            elements = (_element(element.partition(" : ")[0]) for element in _split_elements(rest))
             yield from target.elements(_DELETE_ELEMENTS, 0, _text(2, name), elements)
         case _:
             raise _Unusual(verb, noun)
@@ -127,7 +127,7 @@ def _command(number: int, line: str) -> Iterator[bytes]:
 # --- elements of sets ---------------------------------------------------------------------------
 
 
-def _listed(braced: str) -> list[str]:
+def _split_elements(braced: str) -> list[str]:
     return braced.removeprefix("{ ").removesuffix(" }").split(", ")
 
 
@@ -156,12 +156,12 @@ def _heads(length: int) -> bytes:
 def _value(text: str) -> bytes:
     parts = text.split(" . ")
     if len(parts) == 1:
-        return _bare(text)
+        return _pack_scalar(text)
     # Each part of several begins at a multiple of four bytes.
-    return b"".join(packed + bytes(-len(packed) % 4) for packed in map(_bare, parts))
+    return b"".join(packed + bytes(-len(packed) % 4) for packed in map(_pack_scalar, parts))
 
 
-def _bare(text: str) -> bytes:
+def _pack_scalar(text: str) -> bytes:
     """An interface's name, a protocol, a port, or an address of hardware or IPv4."""
     if text[0] == '"':
         return struct.pack("16s", text.strip('"').encode())
@@ -187,9 +187,9 @@ def _rule(table: _Table, chain: str, text: str, number: int) -> Iterator[bytes]:
         raise _Unusual(text)
     steps: tuple[bytes, ...]
     if mark := match["mark"]:
-        steps = _marking(int(mark, 16))
+        steps = _set_ct_mark(int(mark, 16))
     else:
-        steps = _only(match["protocol"]) if match["protocol"] else ()
+        steps = _match_protocol(match["protocol"]) if match["protocol"] else ()
         if address := match["address"]:
             steps += _redirect(address, match["port"])
         else:
@@ -211,7 +211,7 @@ def _rule(table: _Table, chain: str, text: str, number: int) -> Iterator[bytes]:
     )
 
 
-def _marking(mark: int) -> tuple[bytes, ...]:
+def _set_ct_mark(mark: int) -> tuple[bytes, ...]:
     """Of the connection; the kernel takes marks in the processor's order."""
     keep, put = (attribute(1, struct.pack("=I", bits)) for bits in (~mark & 0xFFFF_FFFF, mark))
     return (
@@ -222,19 +222,19 @@ def _marking(mark: int) -> tuple[bytes, ...]:
 
 
 @lru_cache(maxsize=8)
-def _only(protocol: str) -> tuple[bytes, ...]:
+def _match_protocol(protocol: str) -> tuple[bytes, ...]:
     number = attribute(1, _PROTOCOLS[protocol])
     return _step("meta", (2, 16), (1, 1)), _step("cmp", (1, 1), (2, 0), (3, number))
 
 
 def _redirect(address: str, port: str | None) -> tuple[bytes, ...]:
     """To one place."""
-    load = _step("immediate", (1, 1), (2, attribute(1, _bare(address))))
+    load = _step("immediate", (1, 1), (2, attribute(1, _pack_scalar(address))))
     if port is None:
         return load, _step("nat", (1, 1), (2, 2), (3, 1))
     return (
         load,
-        _step("immediate", (1, 2), (2, attribute(1, _bare(port)))),
+        _step("immediate", (1, 2), (2, attribute(1, _pack_scalar(port)))),
         _step("nat", (1, 1), (2, 2), (3, 1), (5, 2), (7, 2)),
     )
 
@@ -287,20 +287,20 @@ def _ranges(table: _Table, number: int, ranges: list[tuple[str, str, str, str]])
     )
     end = int(ranges[-1][1] or ranges[-1][0]) + 1
     elements = [
-        attribute(1, _from(int(first)) + _to(*backend), nested=True)
+        attribute(1, _range_key(int(first)) + _range_target(*backend), nested=True)
         for first, _, *backend in ranges
     ]
-    elements.append(attribute(1, _number(3, 1) + _from(end), nested=True))
+    elements.append(attribute(1, _number(3, 1) + _range_key(end), nested=True))
     yield from table.elements(_NEW_ELEMENTS, _CREATE, attribute(2, _ANY_MAP) + ident, elements)
 
 
 @lru_cache(maxsize=4096)
-def _from(first: int) -> bytes:
+def _range_key(first: int) -> bytes:
     return attribute(1, _number(1, first), nested=True)
 
 
 @lru_cache(maxsize=4096)
-def _to(address: str, port: str) -> bytes:
+def _range_target(address: str, port: str) -> bytes:
     value = _value(f"{address} . {port}" if port else address)
     return attribute(2, attribute(1, value), nested=True)
 

@@ -27,12 +27,12 @@ class Owners:
     """Remembers each port's owner, by the interface's number: the kernel uses none twice."""
 
     def __init__(self) -> None:
-        self._known: dict[int, Owner] = {}
+        self._by_port: dict[int, Owner] = {}
 
     def added(self, facts: HostFacts) -> HostFacts:
         """The host's facts, with the owners that are known."""
         ports = {
-            name: replace(port, owner=self._known.get(port.number))
+            name: replace(port, owner=self._by_port.get(port.number))
             for name, port in facts.ports.items()
         }
         return replace(facts, ports=ports)
@@ -50,16 +50,18 @@ class Owners:
         identified = {
             port.number: owner
             for port in ports.values()
-            if port.number not in self._known
+            if port.number not in self._by_port
             and (owner := owner_by_link.get((port.namespace, port.bridge))) is not None
         }
-        self._known |= identified
+        self._by_port |= identified
         return bool(identified)
 
     def forget(self, ports: Mapping[str, Port]) -> None:
         """Know nothing any more of ports that are not among these."""
         present = {port.number for port in ports.values()}
-        self._known = {number: owner for number, owner in self._known.items() if number in present}
+        self._by_port = {
+            number: owner for number, owner in self._by_port.items() if number in present
+        }
 
 
 def strangers(ports: Mapping[str, Port]) -> dict[str, Port]:

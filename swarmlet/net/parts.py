@@ -60,12 +60,12 @@ class Parts(msgspec.Struct, frozen=True, kw_only=True):
 def parts(topology: Topology, tables: Tables, before: Parts) -> Parts:
     """The parts of a plan. Only those whose records changed are not taken from ``before``."""
     reusable = before.topology is topology and before.whole.undisputed and not before.disputes
-    new_parts = _made(topology, tables, before if reusable else Parts())
+    new_parts = _build_parts(topology, tables, before if reusable else Parts())
     if new_parts.whole.undisputed:
         return new_parts
     # Whose it is that two claim depends on all others.
-    tasks, disputes = _undisputed(topology, tables.tasks)
-    new_parts = _made(topology, replace(tables, tasks=tasks), Parts())
+    tasks, disputes = _resolve_address_conflicts(topology, tables.tasks)
+    new_parts = _build_parts(topology, replace(tables, tasks=tasks), Parts())
     claimed = Counter(
         frontend for part in new_parts.each.values() for frontend in part.frontends.balanced
     )
@@ -75,12 +75,12 @@ def parts(topology: Topology, tables: Tables, before: Parts) -> Parts:
     return replace(new_parts, tables=tables, disputes=tuple(disputes))
 
 
-def _made(topology: Topology, tables: Tables, cached: Parts) -> Parts:
+def _build_parts(topology: Topology, tables: Tables, cached: Parts) -> Parts:
     """The parts, of which some are ``cached``.
 
     Of those that claim the same, the last one has it.
     """
-    by_service, touched = dict(cached.each), _touched(cached.tables, tables)
+    by_service, touched = dict(cached.each), _affected_services(cached.tables, tables)
     removed: list[Part] = []
     added: list[Part] = []
     # The first one by its identifier comes last.
@@ -95,22 +95,24 @@ def _made(topology: Topology, tables: Tables, cached: Parts) -> Parts:
             by_service[key] = _part(topology, tables.services.get(key), tasks, tables.halted)
             added.append(by_service[key])
     merged = (
-        _exchanged(cached.whole, removed, added, by_service.values()) if touched else cached.whole
+        _replace_parts(cached.whole, removed, added, by_service.values())
+        if touched
+        else cached.whole
     )
     return Parts(topology=topology, tables=tables, each=by_service, whole=merged)
 
 
-def _touched(old: Tables, new: Tables) -> dict[str, set[str]]:
+def _affected_services(old: Tables, new: Tables) -> dict[str, set[str]]:
     """Whose part is another one than before, and those of its tasks whose records are."""
-    affected = {key: set[str]() for key in _changed(old.services, new.services)}
-    for ident in _changed(old.tasks, new.tasks) | (old.halted ^ new.halted):
+    affected = {key: set[str]() for key in _changed_ids(old.services, new.services)}
+    for ident in _changed_ids(old.tasks, new.tasks) | (old.halted ^ new.halted):
         for task in (old.tasks.get(ident), new.tasks.get(ident)):
             if task is not None:
                 affected.setdefault(_key(task), set()).add(ident)
     return affected
 
 
-def _changed(old: Mapping[str, R], new: Mapping[str, R]) -> set[str]:
+def _changed_ids(old: Mapping[str, R], new: Mapping[str, R]) -> set[str]:
     """Identifiers of records that differ: a record that did not change is the same object."""
     if old is new:
         return set()
@@ -125,13 +127,13 @@ def _key(task: TaskRecord) -> str:
     return task.service_id or task.id
 
 
-def _exchanged(
+def _replace_parts(
     merged: Part, removed: Sequence[Part], added: Sequence[Part], all_parts: Collection[Part]
 ) -> Part:
     """The whole of ``all_parts``: it was ``merged`` when some of them were others."""
 
     def maps(field_of: Callable[[Part], dict[str, V]]) -> dict[str, V]:
-        previous, current = _merged(map(field_of, removed)), _merged(map(field_of, added))
+        previous, current = _merge(map(field_of, removed)), _merge(map(field_of, added))
         if previous == current:
             return field_of(merged)
         entries = field_of(merged).copy()
@@ -159,7 +161,7 @@ def _exchanged(
     )
 
 
-def _merged(maps: Iterable[Mapping[str, V]]) -> dict[str, V]:
+def _merge(maps: Iterable[Mapping[str, V]]) -> dict[str, V]:
     merged: dict[str, V] = {}
     for mapping in maps:
         merged.update(mapping)
@@ -206,7 +208,7 @@ def _part(
     )
 
 
-def _undisputed(
+def _resolve_address_conflicts(
     topology: Topology, tasks: Mapping[str, TaskRecord]
 ) -> tuple[dict[str, TaskRecord], list[str]]:
     """Tasks without the addresses that others have, and whose those are: the first one's."""

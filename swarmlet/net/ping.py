@@ -63,24 +63,24 @@ class _Pinger:
         self._socket = sock
         self._mtu = mtu
         self._ident = ident
-        self._found: dict[str, Passage] = {}
-        self._heard: dict[str, Passage] = {}
+        self._replies: dict[str, Passage] = {}
+        self._requests_seen: dict[str, Passage] = {}
         self._full: dict[str, trio.Event] = {}
         self._limit = trio.CapacityLimiter(AT_ONCE)
 
     async def ask_all(self, addresses: Sequence[str]) -> Passages:
-        self._found = dict.fromkeys(addresses, Passage.NONE)
-        self._heard = dict.fromkeys(addresses, Passage.NONE)
+        self._replies = dict.fromkeys(addresses, Passage.NONE)
+        self._requests_seen = dict.fromkeys(addresses, Passage.NONE)
         self._full = {address: trio.Event() for address in addresses}
         async with trio.open_nursery() as listening:
             listening.start_soon(self._listen)
             async with trio.open_nursery() as senders:
                 for number, address in enumerate(addresses):
-                    senders.start_soon(self._ask, address, number & 0xFFFF)
+                    senders.start_soon(self._ping, address, number & 0xFFFF)
             listening.cancel_scope.cancel()
-        return Passages(self._found, self._heard)
+        return Passages(self._replies, self._requests_seen)
 
-    async def _ask(self, address: str, number: int) -> None:
+    async def _ping(self, address: str, number: int) -> None:
         async with self._limit:
             for _ in range(TRIES):
                 await self._send(address, number, SMALL)
@@ -103,18 +103,18 @@ class _Pinger:
             except OSError:
                 continue  # an error that an earlier packet met
             echo = icmp.echo(packet)
-            if echo is None or address not in self._found:
+            if echo is None or address not in self._replies:
                 continue
             if not echo.answer:
-                _note(self._heard, address, full=echo.size > SMALL)
+                _record(self._requests_seen, address, full=echo.size > SMALL)
             elif echo.ident == self._ident:
                 full = echo.size >= self._mtu
-                _note(self._found, address, full=full)
+                _record(self._replies, address, full=full)
                 if full:
                     self._full[address].set()
 
 
-def _note(results: dict[str, Passage], address: str, *, full: bool) -> None:
+def _record(results: dict[str, Passage], address: str, *, full: bool) -> None:
     if full:
         results[address] = Passage.WELL
     elif results[address] is Passage.NONE:

@@ -118,7 +118,9 @@ def plan(tables: Tables, host: HostFacts, before: Plan = _NO_PLAN) -> Plan:
 
 def _frame(basis: Basis) -> Frame:
     topology, control_port, host, local, sealed = basis
-    bridges = {n: bridge_of(topology.networks[n], host.underlay_mtu) for n in _joined(local)}
+    bridges = {
+        n: bridge_of(topology.networks[n], host.underlay_mtu) for n in _local_networks(local)
+    }
     encrypted = tunnels.links(topology, host.underlay_mtu, required=sealed)
     return Frame(
         basis=basis,
@@ -149,7 +151,7 @@ def _frame(basis: Basis) -> Frame:
     )
 
 
-def _joined(local: members.Local) -> list[str]:
+def _local_networks(local: members.Local) -> list[str]:
     """The networks that tasks of this node are in."""
     return sorted({network for addresses in local.values() for network in addresses})
 

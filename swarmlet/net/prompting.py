@@ -42,7 +42,7 @@ async def waiting(commands: Commands, old: Plan, new: Plan) -> list[Ends]:
     As their clients know them. Tasks that end close their own. Raises ForwardingFailed.
     """
     dead_addresses = died(old, new)
-    if not dead_addresses or _lost(new) <= _lost(old):
+    if not dead_addresses or _lost_nodes(new) <= _lost_nodes(old):
         return []
     return await trio.to_thread.run_sync(_clients, dead_addresses, limiter=commands.reading)
 
@@ -53,7 +53,7 @@ async def prompt(commands: Commands, ends: Collection[Ends]) -> None:
         await trio.to_thread.run_sync(_prompt, ends, limiter=commands.reading)
 
 
-def _lost(plan: Plan) -> set[int]:
+def _lost_nodes(plan: Plan) -> set[int]:
     return {peer.number for peer in plan.tables.peers.values() if peer.reach is Reach.LOST}
 
 

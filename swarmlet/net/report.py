@@ -91,14 +91,18 @@ def _dump(plan: Plan) -> Iterator[str]:
             alive = f", keepalive {peer.keepalive} s" if peer.keepalive else ""
             yield f"    peer {key} at {peer.endpoint}, {peer.address}{alive}"
     yield from (f"  address {address}" for address in sorted(links.addresses))
-    yield from (f"  fdb {m} at {host}{_of(names, m)}" for m, host in sorted(links.fdb.items()))
     yield from (
-        f"  neighbour {a} is {m}{_of(names, a)}" for a, m in sorted(links.neighbours.items())
+        f"  fdb {m} at {host}{_name_suffix(names, m)}" for m, host in sorted(links.fdb.items())
+    )
+    yield from (
+        f"  neighbour {a} is {m}{_name_suffix(names, a)}"
+        for a, m in sorted(links.neighbours.items())
     )
     rules = sorted(links.rules.items())
-    yield from (f"  rule {rule}: {action}{_of(names, rule)}" for rule, action in rules)
+    yield from (f"  rule {rule}: {action}{_name_suffix(names, rule)}" for rule, action in rules)
     yield from (
-        f"  route {d} {nexthop}{_of(names, d)}" for d, nexthop in sorted(links.routes.items())
+        f"  route {d} {nexthop}{_name_suffix(names, d)}"
+        for d, nexthop in sorted(links.routes.items())
     )
     yield from (
         f"  iptables {chain}: accept connections that swarmlet allows"
@@ -112,7 +116,7 @@ def _dump(plan: Plan) -> Iterator[str]:
         shares = ", ".join(
             f"{b.address}{f' x{b.weight}' if b.weight != 1 else ''}" for b in backends
         )
-        yield f"  {frontend}{_of(names, frontend)} -> {shares or 'refused'}"
+        yield f"  {frontend}{_name_suffix(names, frontend)} -> {shares or 'refused'}"
     for key, table in plan.rules.items():
         yield f"\ntable {key} {table.name}"
         for name, elements in table.sets.items():
@@ -135,21 +139,21 @@ def _link_differences(
 ) -> Iterator[str]:
     actual = observed.links
     yield from _devices(actual.devices, desired.devices)
-    yield from _devices(*map(_bare, (actual.tunnels, desired.tunnels)))
+    yield from _devices(*map(_without_peers, (actual.tunnels, desired.tunnels)))
     for name in desired.tunnels.keys() & actual.tunnels.keys():
         peers = _peers(actual.tunnels[name]), _peers(desired.tunnels[name])
-        yield from _unequal(f"peer of {name}", *peers, names=names)
-    yield from _odd("address", actual.addresses, desired.addresses)
-    yield from _unequal("fdb entry", actual.fdb, desired.fdb, names)
-    yield from _unequal("neighbour", actual.neighbours, desired.neighbours, names)
-    yield from _unequal("rule", actual.rules, desired.rules, names)
-    yield from _unequal("route", actual.routes, desired.routes, names)
+        yield from _map_differences(f"peer of {name}", *peers, names=names)
+    yield from _set_differences("address", actual.addresses, desired.addresses)
+    yield from _map_differences("fdb entry", actual.fdb, desired.fdb, names)
+    yield from _map_differences("neighbour", actual.neighbours, desired.neighbours, names)
+    yield from _map_differences("rule", actual.rules, desired.rules, names)
+    yield from _map_differences("route", actual.routes, desired.routes, names)
     # A setting that does not exist is that of a device which is missing, and named as such.
     desired_sysctls = {
         key: value for key, value in desired.sysctls.items() if key in actual.sysctls
     }
-    yield from _unequal("setting", actual.sysctls, desired_sysctls, names, extra=False)
-    yield from _odd("accepting rule in iptables chain", actual.accept, desired.accept)
+    yield from _map_differences("setting", actual.sysctls, desired_sysctls, names, extra=False)
+    yield from _set_differences("accepting rule in iptables chain", actual.accept, desired.accept)
     yield from (f"port {port} has no hairpin" for port in sorted(desired.hairpin - actual.hairpin))
 
 
@@ -162,10 +166,10 @@ def _devices(
         elif name not in actual:
             yield f"device {name} is missing"
         elif actual[name] != desired[name]:
-            yield f"device {name} differs: {_unlike(actual[name], desired[name])}"
+            yield f"device {name} differs: {_field_differences(actual[name], desired[name])}"
 
 
-def _bare(tunnels: Mapping[str, Tunnel]) -> dict[str, Tunnel]:
+def _without_peers(tunnels: Mapping[str, Tunnel]) -> dict[str, Tunnel]:
     return {name: replace(tunnel, peers={}) for name, tunnel in tunnels.items()}
 
 
@@ -182,10 +186,16 @@ def _rule_differences(
             yield f"nft table {table.ref} is missing"
             continue
         actual, desired = listings[key], expected(table)
-        yield from _odd(f"nft {key} set", frozenset(actual.sets), frozenset(desired.sets))
-        yield from _odd(f"nft {key} chain", frozenset(actual.chains), frozenset(desired.chains))
+        yield from _set_differences(
+            f"nft {key} set", frozenset(actual.sets), frozenset(desired.sets)
+        )
+        yield from _set_differences(
+            f"nft {key} chain", frozenset(actual.chains), frozenset(desired.chains)
+        )
         for name in desired.sets.keys() & actual.sets.keys():
-            yield from _unequal(f"nft {key} {name}:", actual.sets[name], desired.sets[name], names)
+            yield from _map_differences(
+                f"nft {key} {name}:", actual.sets[name], desired.sets[name], names
+            )
         for name in desired.chains.keys() & actual.chains.keys():
             if actual.chains[name] != desired.chains[name]:
                 yield f"nft {key} chain {name}: rules were changed"
@@ -194,19 +204,19 @@ def _rule_differences(
                 yield f"nft {key} chain {name}: its hook was changed"
 
 
-def _unlike(actual: msgspec.Struct, desired: msgspec.Struct) -> str:
+def _field_differences(actual: msgspec.Struct, desired: msgspec.Struct) -> str:
     pairs = zip(
         msgspec.structs.asdict(actual).items(), msgspec.structs.asdict(desired).items(), strict=True
     )
     return ", ".join(f"{k} is {a}, not {b}" for (k, a), (_, b) in pairs if a != b)
 
 
-def _odd(kind: str, actual: frozenset[str], desired: frozenset[str]) -> Iterator[str]:
+def _set_differences(kind: str, actual: frozenset[str], desired: frozenset[str]) -> Iterator[str]:
     yield from (f"{kind} {item} is missing" for item in sorted(desired - actual))
     yield from (f"{kind} {item} should not be there" for item in sorted(actual - desired))
 
 
-def _unequal(
+def _map_differences(
     kind: str,
     actual: Mapping[str, str],
     desired: Mapping[str, str],
@@ -215,15 +225,18 @@ def _unequal(
     extra: bool = True,
 ) -> Iterator[str]:
     for key in sorted(desired.keys() - actual.keys()):
-        yield f"{kind} {key}{_of(names, key)} is missing"
+        yield f"{kind} {key}{_name_suffix(names, key)} is missing"
     for key in sorted(actual.keys() - desired.keys()) if extra else ():
-        yield f"{kind} {key}{_of(names, key)} should not be there"
+        yield f"{kind} {key}{_name_suffix(names, key)} should not be there"
     for key in sorted(desired.keys() & actual.keys()):
         if desired[key] != actual[key]:
-            yield f"{kind} {key}{_of(names, key)} is {actual[key] or 'empty'}, not {desired[key]}"
+            yield (
+                f"{kind} {key}{_name_suffix(names, key)} is {actual[key] or 'empty'}, not "
+                f"{desired[key]}"
+            )
 
 
-def _of(names: Mapping[str, str], key: str) -> str:
+def _name_suffix(names: Mapping[str, str], key: str) -> str:
     name = names.get(key.split(" ", maxsplit=1)[0].removesuffix("/32"), "") or names.get(key, "")
     return f" ({name})" if name else ""
 

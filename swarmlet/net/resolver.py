@@ -97,7 +97,7 @@ async def _run(options: Options) -> int:
         async with trio.open_nursery() as nursery:
             await nursery.start(server.run)
             own_record = _Own(options.record, options.version) if options.record else None
-            _tell_ready(options.ready_fd)
+            _notify_ready(options.ready_fd)
             log.info("resolver-ready version=%s", __version__)
             async with trio.open_nursery() as ends:
                 ends.start_soon(_wait_signal, signals, ends.cancel_scope)
@@ -179,7 +179,7 @@ class _Own:
                 self._path.unlink()
 
 
-def _tell_ready(descriptors: Sequence[int]) -> None:
+def _notify_ready(descriptors: Sequence[int]) -> None:
     for descriptor in descriptors:
         with suppress(OSError):  # who wanted to know may be gone
             os.write(descriptor, READY)

@@ -116,7 +116,7 @@ class Watched:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._seen: tuple[int, int, int] | None = None
+        self._signature: tuple[int, int, int] | None = None
 
     def changed(self) -> bool:
         """Whether it is another file than at the last call; one that is gone has not changed."""
@@ -125,7 +125,7 @@ class Watched:
         except OSError:
             return False
         sign = (stat.st_ino, stat.st_mtime_ns, stat.st_size)
-        changed, self._seen = sign != self._seen, sign
+        changed, self._signature = sign != self._signature, sign
         return changed
 
 
@@ -137,20 +137,20 @@ def encode_record(record: Record) -> bytes:
 def this_process(version: str) -> Record:
     """The record of the process that asks."""
     pid = os.getpid()
-    return Record(pid, _started(pid), _boot(), version)
+    return Record(pid, _start_ticks(pid), _boot(), version)
 
 
 def read_record(path: Path) -> Record | None:
     """The record in a file, of a process that runs; None if there is no such process."""
     try:
         record = _RECORD_DECODER.decode(path.read_bytes())
-        alive = record.boot == _boot() and record.started == _started(record.pid)
+        alive = record.boot == _boot() and record.started == _start_ticks(record.pid)
     except (OSError, ValueError, msgspec.MsgspecError):
         return None
     return record if alive else None
 
 
-def _started(pid: int) -> int:
+def _start_ticks(pid: int) -> int:
     """The tick in which a process started: the field 22 of its stat (proc_pid_stat(5))."""
     state, *fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     if state in "ZX":

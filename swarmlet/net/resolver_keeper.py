@@ -77,14 +77,14 @@ class ResolverKeeper:
         self._extra = extra
         self._port = port
         self._runs = False
-        self._wanted = trio.Event()
+        self._requested = trio.Event()
         self._running = trio.Event()
         self._files = trio.Lock()  # tables are written in the order in which they were published
-        self._life = trio.Lock()  # a start and a stop do not cross
+        self._lifecycle_lock = trio.Lock()  # a start and a stop do not cross
         self._written = b""
         self._listen: tuple[str, ...] = ()
         if self.table.exists():  # of an earlier daemon
-            self._wanted.set()
+            self._requested.set()
 
     async def publish(
         self,
@@ -105,14 +105,14 @@ class ResolverKeeper:
         )
         data = resolver_files.encode(table)
         async with self._files:
-            if data != self._written or not self._wanted.is_set():
+            if data != self._written or not self._requested.is_set():
                 try:
                     await trio.to_thread.run_sync(resolver_files.replace, self.table, data)
                 except OSError as exc:
                     message = f"the names for the resolver cannot be written to {self.table}: {exc}"
                     raise DiskFailed(message) from exc
                 self._written = data
-            self._wanted.set()
+            self._requested.set()
             self._listen = tuple(listen)
         if self._runs:
             with trio.move_on_after(PUBLISHED_WITHIN):
@@ -122,15 +122,15 @@ class ResolverKeeper:
         """Keep a resolver running from the first table on, until cancelled; it stays then."""
         self._runs = True
         try:
-            await self._keep()
+            await self._supervise()
         finally:
             self._runs = False
 
-    async def _keep(self) -> None:
+    async def _supervise(self) -> None:
         pause = FIRST_PAUSE
         while True:
-            await self._wanted.wait()
-            with self._found() as process:
+            await self._requested.wait()
+            with self._open_process() as process:
                 if process is not None and process.version == self._version:
                     uptime = await self._watch(process)
                     pause = FIRST_PAUSE if uptime else pause
@@ -147,9 +147,9 @@ class ResolverKeeper:
 
     async def trouble(self) -> str:
         """Why no resolver of this version answers now, or nothing: also while none is needed."""
-        if not self._wanted.is_set():
+        if not self._requested.is_set():
             return ""
-        with self._found() as process:
+        with self._open_process() as process:
             if process is None:
                 return "the resolver does not run"
             if process.version != self._version:
@@ -161,7 +161,7 @@ class ResolverKeeper:
 
     async def renew(self) -> None:
         """End a resolver that is no good, and wait for its successor for a while."""
-        with self._found() as process:
+        with self._open_process() as process:
             if process is not None:
                 await process.end()
         with trio.move_on_after(PUBLISHED_WITHIN):
@@ -170,11 +170,11 @@ class ResolverKeeper:
 
     async def stop(self) -> None:
         """End the resolver and forget the names: the node leaves. ``publish`` begins anew."""
-        async with self._life, self._files:
-            self._wanted = trio.Event()
+        async with self._lifecycle_lock, self._files:
+            self._requested = trio.Event()
             self._written = b""
             self.table.unlink(missing_ok=True)
-            with self._found() as process:
+            with self._open_process() as process:
                 if process is not None:
                     await process.end()
             self.record.unlink(missing_ok=True)
@@ -186,14 +186,14 @@ class ResolverKeeper:
         log.info("resolver-runs", pid=process.pid)
         await process.wait_ended()
         self._running = trio.Event()
-        if self._wanted.is_set():
+        if self._requested.is_set():
             log.warning("resolver-ended", pid=process.pid)
         return trio.current_time() - started_at >= LIVES
 
     async def _start(self) -> bool:
         """Start a resolver; says whether it listens."""
-        async with self._life:
-            if not self._wanted.is_set():
+        async with self._lifecycle_lock:
+            if not self._requested.is_set():
                 return True  # stopped meanwhile: nothing to start
             read_end, write_end = os.pipe()
             async with trio.lowlevel.FdStream(read_end) as ready:
@@ -226,7 +226,7 @@ class ResolverKeeper:
         )
 
     @contextmanager
-    def _found(self) -> "Iterator[_Process | None]":
+    def _open_process(self) -> "Iterator[_Process | None]":
         """The resolver that runs, held so that its number cannot become another's."""
         process = _Process.find(self.record)
         try:

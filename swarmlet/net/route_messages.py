@@ -40,7 +40,7 @@ _TYPE: Final = 7
 _LINE: Final = re.compile(
     rf"route (?:replace (?P<new>[0-9.]+)/32 (?P<way>.+)|del (?P<old>[0-9.]+)/32) proto {PROTOCOL}"
 )
-_WAY: Final = re.compile(r"via ([0-9.]+) dev (\S+) onlink src ([0-9.]+)(?: mtu (\d+))?")
+_NEXTHOP: Final = re.compile(r"via ([0-9.]+) dev (\S+) onlink src ([0-9.]+)(?: mtu (\d+))?")
 
 
 class Destination(enum.Enum):
@@ -67,7 +67,7 @@ def routes(lines: Sequence[str], index: Callable[[str], int]) -> bytes | None:
             requests.append(_message(_DELETE_ROUTE, 0, number, _OLD + _address(_DESTINATION, old)))
             continue
         if nexthop not in nexthops:
-            nexthop_match = _WAY.fullmatch(nexthop)
+            nexthop_match = _NEXTHOP.fullmatch(nexthop)
             if nexthop_match is None:
                 return None
             gateway, device, source, mtu = nexthop_match.groups()

@@ -41,7 +41,7 @@ def links(
     sysctls = host_sysctls() | _bridges_sysctls(bridges)
     for name in (DEVICE, *encrypted.devices, *encrypted.tunnels):
         sysctls |= _device_sysctls(name)
-    peers = _to_peers(topology)
+    peers = _peer_links(topology)
     return Links(
         devices={DEVICE: device} | encrypted.devices,
         tunnels=encrypted.tunnels,
@@ -65,7 +65,7 @@ def _accept(host: HostFacts) -> frozenset[str]:
 
 
 @functools.lru_cache(maxsize=8)
-def _to_peers(topology: Topology) -> Links:
+def _peer_links(topology: Topology) -> Links:
     """The ways to the other nodes, and back to clients that came in by them."""
     vtep = node_address(topology.me)
     peers = {n: peer for n, peer in topology.peers.items() if n != topology.me}
@@ -92,9 +92,9 @@ def ways(topology: Topology) -> dict[str, dict[int, str]]:
     There is none to a node that is lost: its tasks are refused at once.
     """
     reachable = [n for n in topology.peers if topology.reach(n) is not Reach.LOST]
-    unencrypted = _ways(topology.me, reachable, Place.OVERLAY, DEVICE)
+    unencrypted = _nexthops(topology.me, reachable, Place.OVERLAY, DEVICE)
     keyed = topology.keyed.keys() & reachable
-    sealed = _ways(topology.me, keyed, Place.ENCRYPTED, ENCRYPTED_DEVICE)
+    sealed = _nexthops(topology.me, keyed, Place.ENCRYPTED, ENCRYPTED_DEVICE)
     by_network = {n: sealed if n in topology.encrypted else unencrypted for n in topology.networks}
     for n, network in topology.networks.items():
         if network.mtu:
@@ -105,7 +105,9 @@ def ways(topology: Topology) -> dict[str, dict[int, str]]:
     return by_network
 
 
-def _ways(own_number: int, nodes: Iterable[int], location: Place, device: str) -> dict[int, str]:
+def _nexthops(
+    own_number: int, nodes: Iterable[int], location: Place, device: str
+) -> dict[int, str]:
     source = node_address(own_number, location)
     by_node = {
         n: f"via {node_address(n, location)} dev {device} onlink src {source}" for n in nodes

@@ -92,7 +92,7 @@ def update(old: Mapping[str, Table], new: Mapping[str, Table]) -> str | None:
     for key, table in new.items():
         if table is old[key]:
             continue
-        if not _alike(old[key], table):
+        if not _has_same_structure(old[key], table):
             return None
         new_chains, dead_chains = _chains(old[key], table)
         before += new_chains
@@ -102,7 +102,7 @@ def update(old: Mapping[str, Table], new: Mapping[str, Table]) -> str | None:
     return "\n".join(lines) + "\n" if lines else ""
 
 
-def _alike(old: Table, new: Table) -> bool:
+def _has_same_structure(old: Table, new: Table) -> bool:
     """Whether sets and base chains are the same ones, and no ranges changed."""
     if {n: s.kind for n, s in old.sets.items()} != {n: s.kind for n, s in new.sets.items()}:
         return False

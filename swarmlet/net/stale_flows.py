@@ -76,11 +76,11 @@ class Ways:
         #: The addresses of all backends.
         self.backends = set[str]().union(*self._backends.values())
         self._live = plan.live
-        self._mapped = udp_mappings(plan)
+        self._udp_mappings = udp_mappings(plan)
         self._own_ports = {plan.tables.data_port, *lane_ports(plan.tables.data_port)}
         self._destination = functools.cache(destination_of)
         #: Whether an address is one of the cluster's networks.
-        self.overlay = _within(plan.rules["ip"].sets["overlay"].items)
+        self.overlay = _subnet_matcher(plan.rules["ip"].sets["overlay"].items)
 
     def differ(self, flow: Flow) -> bool:
         """Whether the next packet of a UDP flow would go another way if it was the first one."""
@@ -94,7 +94,10 @@ class Ways:
             return is_remote_task or bool(flow.mark & PUBLISHED) or flow.answers not in self._live
         if flow.redirected or is_remote_task:
             return is_remote_task and flow.server not in self._live
-        mapped = ("", flow.port) in self._mapped or (flow.server, flow.port) in self._mapped
+        mapped = ("", flow.port) in self._udp_mappings or (
+            flow.server,
+            flow.port,
+        ) in self._udp_mappings
         if mapped and self._is(flow.server, Destination.LOCAL):
             return True  # it began before the container had its rule
         # A container's way out, from before there were rules that gave it this node's address.
@@ -117,7 +120,7 @@ class Ways:
         return self._destination(address) is expected
 
 
-def _within(subnets: Iterable[str]) -> Callable[[str], bool]:
+def _subnet_matcher(subnets: Iterable[str]) -> Callable[[str], bool]:
     """Whether an address is in one of these subnets, which do not overlap. Asked for each flow."""
     networks = sorted(map(ipaddress.IPv4Network, subnets))
     starts = [int(network.network_address) for network in networks]

@@ -119,7 +119,9 @@ class Topology:
         self.networks = dict(self._usable(networks))
         #: Networks whose packets between nodes are encrypted, and nodes they can be exchanged with.
         self.encrypted = frozenset(n for n, network in self.networks.items() if network.encrypted)
-        self.keyed = dict(self._keyed(own_tunnel)) if self.encrypted and own_tunnel else {}
+        self.keyed = (
+            dict(self._peers_with_keys(own_tunnel)) if self.encrypted and own_tunnel else {}
+        )
 
     def _usable(self, networks: Iterable[NetworkRecord]) -> Iterator[tuple[str, NetworkRecord]]:
         accepted: list[tuple[ipaddress.IPv4Network, NetworkRecord]] = []
@@ -143,7 +145,7 @@ class Topology:
             accepted.append((subnet, network))
             yield network.id, network
 
-    def _keyed(self, own_tunnel: OwnTunnel) -> Iterator[tuple[int, PeerRecord]]:
+    def _peers_with_keys(self, own_tunnel: OwnTunnel) -> Iterator[tuple[int, PeerRecord]]:
         key_owners = {key: "this node" for key in own_tunnel.keys.lanes if key}
         for number, peer in sorted(self.peers.items()):
             tunnel = peer.tunnel

@@ -42,7 +42,7 @@ _LANE_PLACES: Final = (Place.FIRST_LANE, Place.SECOND_LANE)
 KEEPALIVE: Final = 20
 
 #: Where a packet to another node's tunnel goes that finds no tunnel.
-_NOWHERE: Final = f"unreachable {LANE_POOL}"
+_UNREACHABLE_ROUTE: Final = f"unreachable {LANE_POOL}"
 
 
 def troubles(topology: Topology, no_tunnel: str, hosting_nodes: AbstractSet[int]) -> Iterator[str]:
@@ -74,11 +74,11 @@ def links(topology: Topology, underlay_mtu: int, *, required: bool) -> Links:
         return Links()
     own_tunnel = topology.own
     if own_tunnel is None or not required:
-        return Links(routes={_NOWHERE: ""})
+        return Links(routes={_UNREACHABLE_ROUTE: ""})
     vtep = node_address(topology.me, Place.ENCRYPTED)
     vteps = {n: node_address(n, Place.ENCRYPTED) for n in topology.keyed}
     device = ENCRYPTED_DEVICE
-    routes = {_NOWHERE: ""}
+    routes = {_UNREACHABLE_ROUTE: ""}
     routes |= {f"{a}/32": f"dev {device} src {vtep}" for a in vteps.values()}
     limit = limit_of_replies(topology, encrypted=True)
     routes |= {
@@ -88,7 +88,7 @@ def links(topology: Topology, underlay_mtu: int, *, required: bool) -> Links:
     tunnels = dict(_tunnels(topology, underlay_mtu, own_tunnel))
     own_address = node_address(topology.me, _LANE_PLACES[own_tunnel.keys.lane])
     lane_device = LANE_DEVICES[own_tunnel.keys.lane]
-    for n, lane in _their_lanes(topology):
+    for n, lane in _peer_lanes(topology):
         routes[f"{node_address(n, _LANE_PLACES[lane])}/32"] = f"dev {lane_device} src {own_address}"
     return Links(
         devices={
@@ -139,7 +139,7 @@ def _tunnels(
                         address=node_address(n, _LANE_PLACES[peer_lane]),
                         keepalive=KEEPALIVE if is_active and peer_lane == peer.tunnel.lane else 0,
                     )
-                    for n, peer_lane in _their_lanes(topology)
+                    for n, peer_lane in _peer_lanes(topology)
                     for peer in (topology.keyed[n],)
                     if peer.tunnel
                 },
@@ -147,7 +147,7 @@ def _tunnels(
         )
 
 
-def _their_lanes(topology: Topology) -> Iterator[tuple[int, int]]:
+def _peer_lanes(topology: Topology) -> Iterator[tuple[int, int]]:
     for n, peer in topology.keyed.items():
         for lane in LANES:
             if peer.tunnel and is_key(peer.tunnel.lanes[lane]):

@@ -40,7 +40,7 @@ MOST: Final = 3
 _WITHOUT_FILE: Final[tuple[str, ...]] = ("127.0.0.1",)
 
 #: The file is looked at this often, when somebody asks.
-_LOOK_EVERY: Final = 1.0
+_RELOAD_INTERVAL: Final = 1.0
 
 
 def nameservers(text: str) -> tuple[str, ...]:
@@ -63,7 +63,7 @@ class Upstreams:
         self._port = port
         self._file = Watched(resolv_conf)
         self._host = _WITHOUT_FILE
-        self._looked = -math.inf
+        self._read_at = -math.inf
         self._slow: dict[str, float] = {}
 
     def choose(self, configured: Iterable[str], own_addresses: Iterable[str]) -> list[str]:
@@ -77,7 +77,7 @@ class Upstreams:
             a for a in configured if _is_address(a) and a not in excluded and not _is_loopback(a)
         ]
         if not usable:
-            usable = [address for address in self._of_host() if address not in excluded]
+            usable = [address for address in self._host_nameservers() if address not in excluded]
         now = trio.current_time()
         return sorted(usable[:MOST], key=lambda address: self._slow.get(address, 0.0) > now)
 
@@ -111,11 +111,11 @@ class Upstreams:
         until = trio.current_time() + SLOW_FOR
         self._slow |= dict.fromkeys(race.asked - race.done, until)
 
-    def _of_host(self) -> tuple[str, ...]:
+    def _host_nameservers(self) -> tuple[str, ...]:
         """Read on the spot, without a thread: a small file on the host's own disk."""
         now = trio.current_time()
-        if now - self._looked >= _LOOK_EVERY:
-            self._looked = now
+        if now - self._read_at >= _RELOAD_INTERVAL:
+            self._read_at = now
             if self._file.changed():
                 try:
                     text = self._file.path.read_text(errors="replace")
@@ -139,7 +139,7 @@ class _Race:
         """Ask one; a good answer ends the race."""
         self.asked.add(server)
         try:
-            answer = await (self._by_tcp if self._tcp else self._by_udp)(server)
+            answer = await (self._query_tcp if self._tcp else self._query_udp)(server)
         except (OSError, trio.BrokenResourceError):  # nobody listens there, or there is no way
             self.done.add(server)
         else:
@@ -152,7 +152,7 @@ class _Race:
         finally:
             ended.set()
 
-    async def _by_udp(self, server: str) -> bytes:
+    async def _query_udp(self, server: str) -> bytes:
         with trio.socket.socket(_family(server), socket.SOCK_DGRAM) as sock:
             # Connected: answers of others are not even seen, and a closed port is an error.
             await sock.connect((server, self._port))
@@ -162,7 +162,7 @@ class _Race:
                 if dns_messages.answers(self._question, self._end, answer):
                     return answer
 
-    async def _by_tcp(self, server: str) -> bytes:
+    async def _query_tcp(self, server: str) -> bytes:
         with trio.socket.socket(_family(server), socket.SOCK_STREAM) as sock:
             await sock.connect((server, self._port))
             stream = trio.SocketStream(sock)
@@ -173,11 +173,11 @@ class _Race:
 
 async def read_framed(stream: trio.abc.ReceiveStream, *, largest: int) -> bytes:
     """One message of a TCP stream (RFC 1035, 4.2.2); b"" at its end, or if it is too large."""
-    length = int.from_bytes(await _exactly(stream, 2), "big")
-    return await _exactly(stream, length) if length <= largest else b""
+    length = int.from_bytes(await _receive_exactly(stream, 2), "big")
+    return await _receive_exactly(stream, length) if length <= largest else b""
 
 
-async def _exactly(stream: trio.abc.ReceiveStream, count: int) -> bytes:
+async def _receive_exactly(stream: trio.abc.ReceiveStream, count: int) -> bytes:
     parts = []
     while count:
         part = await stream.receive_some(count)

@@ -66,7 +66,7 @@ _DATAGRAM: Final = 65_536
 _BUFFER: Final = 8 << 20
 
 #: Datagrams that are read before others get their turn.
-_AT_ONCE: Final = 256
+_READ_BATCH: Final = 256
 
 #: The table is the first attribute of every message about nftables.
 _OUR_TABLE: Final = attribute(1, TABLE.encode() + b"\0")
@@ -89,7 +89,7 @@ class News(enum.Flag):
 async def watch_rules(notify: Callable[[News], None], *, is_own_pid: Callable[[int], bool]) -> None:
     """Tell of changes to our nft tables, and to the iptables chain that lets our packets pass."""
     reader = RuleNews(is_own_pid)
-    with _listening(_NETLINK_NETFILTER, _GROUP_NFTABLES) as sock:
+    with _subscribe(_NETLINK_NETFILTER, _GROUP_NFTABLES) as sock:
         while True:
             for datagram in await _datagrams(sock):
                 notify(reader.read(datagram) if datagram else News.RULES | News.LINKS)
@@ -109,7 +109,7 @@ async def watch_links(
     the netlink ``port`` is not even heard: it may be a thousand routes.
     """
     reader = LinkNews(is_own_pid, indexes)
-    with _listening(_NETLINK_ROUTE, *_ROUTE_GROUPS) as sock:
+    with _subscribe(_NETLINK_ROUTE, *_ROUTE_GROUPS) as sock:
         _ignore(sock, port)
         while True:
             for datagram in await _datagrams(sock):
@@ -117,7 +117,7 @@ async def watch_links(
                     notify(News.LINKS)
 
 
-def _listening(protocol: int, *groups: int) -> socket.socket:
+def _subscribe(protocol: int, *groups: int) -> socket.socket:
     sock = socket.socket(_AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol)
     sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER)
     sock.bind((0, sum(1 << (group - 1) for group in groups)))
@@ -149,7 +149,7 @@ async def _datagrams(sock: socket.socket) -> list[bytes]:
     """
     await trio.lowlevel.wait_readable(sock)
     datagrams: list[bytes] = []
-    while len(datagrams) < _AT_ONCE:
+    while len(datagrams) < _READ_BATCH:
         try:
             datagrams.append(sock.recv(_DATAGRAM))
         except BlockingIOError:
@@ -165,23 +165,23 @@ class RuleNews:
     """Reads nftables messages. A transaction's last datagram says who made it."""
 
     def __init__(self, is_own_pid: Callable[[int], bool]) -> None:
-        self._ours = is_own_pid
-        self._said: list[bytes] = []
+        self._is_own_pid = is_own_pid
+        self._pending: list[bytes] = []
 
     def read(self, datagram: bytes) -> News:
         """What others changed by the transaction that ends with this datagram."""
         first = next(messages(datagram), None)
         if first is None or first.kind != _NEW_GENERATION:
-            self._said.append(datagram)
+            self._pending.append(datagram)
             return News.NONE
         pid = dict(attributes(first.body[4:])).get(_NFTA_GEN_PROC_PID, b"")
-        pending, self._said = self._said, []
-        if self._ours(int.from_bytes(pid, "big")):
+        pending, self._pending = self._pending, []
+        if self._is_own_pid(int.from_bytes(pid, "big")):
             return News.NONE
-        return functools.reduce(operator.or_, map(_touched, pending), News.NONE)
+        return functools.reduce(operator.or_, map(_classify, pending), News.NONE)
 
 
-def _touched(datagram: bytes) -> News:
+def _classify(datagram: bytes) -> News:
     """By names only: there may be thousands of messages."""
     changes = News.RULES if _OUR_TABLE in datagram else News.NONE
     iptables = any(table in datagram and change in datagram for table, change in _IPTABLES)
@@ -200,23 +200,25 @@ class LinkNews:
     """Reads rtnetlink messages."""
 
     def __init__(self, is_own_pid: Callable[[int], bool], indexes: Callable[[], Indexes]) -> None:
-        self._ours = is_own_pid
+        self._is_own_pid = is_own_pid
         self._indexes = indexes
 
     def read(self, datagram: bytes) -> bool:
         """Whether others changed something that concerns us."""
         return any(
-            self._concerns(kind, body)
+            self._is_relevant(kind, body)
             for kind, pid, body in messages(datagram)
-            if not self._ours(pid)
+            if not self._is_own_pid(pid)
         )
 
-    def _concerns(self, kind: int, body: bytes) -> bool:
+    def _is_relevant(self, kind: int, body: bytes) -> bool:
         indexes, index = self._indexes(), int.from_bytes(body[4:8], sys.byteorder)
         relevant = False
         if kind in _RTM_LINK:
             # Of the underlay: what fits through it may be something else now.
-            relevant = index == indexes.underlay or _is_ours(dict(attributes(body[16:])), indexes)
+            relevant = index == indexes.underlay or _is_own_link(
+                dict(attributes(body[16:])), indexes
+            )
         elif kind in _RTM_ROUTE:
             relevant = body[5] == PROTOCOL
         elif kind in _RTM_RULE:
@@ -234,7 +236,7 @@ class LinkNews:
         return relevant
 
 
-def _is_ours(attrs: dict[int, bytes], indexes: Indexes) -> bool:
+def _is_own_link(attrs: dict[int, bytes], indexes: Indexes) -> bool:
     """Whether a link is a device of ours, a bridge of ours, or a port of one."""
     name = _text(attrs.get(_IFLA_IFNAME, b""))
     master = int.from_bytes(attrs.get(_IFLA_MASTER, b""), sys.byteorder)

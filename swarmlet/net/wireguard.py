@@ -41,7 +41,7 @@ _ENDS_WITHIN: Final = 1.0
 _NO_ENDPOINT: Final = "(none)"
 
 #: Peers of one command, which may be as long as 128 KiB for each word and 2 MiB in all.
-_AT_ONCE: Final = 500
+_PEERS_PER_COMMAND: Final = 500
 
 
 class WireGuard:
@@ -49,7 +49,7 @@ class WireGuard:
 
     def __init__(self, commands: Commands) -> None:
         self._commands = commands
-        self._in_kernel: bool | None = None
+        self._kernel_support: bool | None = None
         #: The endpoints that were set, by interface and peer. WireGuard follows a peer that speaks
         #: from elsewhere, which is no difference to be repaired.
         self._endpoints: dict[tuple[str, str], str] = {}
@@ -69,7 +69,7 @@ class WireGuard:
 
     async def look(self, devices: Iterable[Mapping[str, Any]]) -> dict[str, Tunnel]:
         """The tunnels that these links (of ``ip -j link``) are; what hangs has no key."""
-        return {d["ifname"]: await self._look(d) for d in devices}
+        return {d["ifname"]: await self._read_tunnel(d) for d in devices}
 
     async def handshakes(self, name: str) -> dict[str, int]:
         """When each peer's last handshake was, by its key, in seconds since the epoch."""
@@ -88,11 +88,11 @@ class WireGuard:
                 *("set", name, "private-key", "/dev/stdin", "listen-port", str(desired.port)),
                 stdin=private,
             )
-            log.info("tunnel-made", device=name, by="kernel" if self._in_kernel else _PROGRAM)
+            log.info("tunnel-made", device=name, by="kernel" if self._kernel_support else _PROGRAM)
         peer_args = [["peer", key, "remove"] for key in change.gone]
-        peer_args += [_peer_words(key, peer) for key, peer in change.peers.items()]
+        peer_args += [_peer_arguments(key, peer) for key, peer in change.peers.items()]
         queue = iter(peer_args)
-        while batch := list(islice(queue, _AT_ONCE)):
+        while batch := list(islice(queue, _PEERS_PER_COMMAND)):
             await self._wg("set", name, *(word for args in batch for word in args))
         for key in change.gone:
             self._endpoints.pop((name, key), None)
@@ -107,12 +107,12 @@ class WireGuard:
                 await _end(holder)
 
     async def _kernel_can(self) -> bool:
-        if self._in_kernel is None:
+        if self._kernel_support is None:
             args = ("link", "add", _PROBE, "type", "wireguard")
-            self._in_kernel = await self._ip(*args, may_fail=True)
-            if self._in_kernel:
+            self._kernel_support = await self._ip(*args, may_fail=True)
+            if self._kernel_support:
                 await self._ip("link", "del", _PROBE)
-        return self._in_kernel
+        return self._kernel_support
 
     async def _make(self, name: str) -> None:
         if reason := await self.unable():
@@ -132,7 +132,7 @@ class WireGuard:
         if output.status:
             raise TunnelFailed(name, output.stderr.decode(errors="replace"))
 
-    async def _look(self, device: Mapping[str, Any]) -> Tunnel:
+    async def _read_tunnel(self, device: Mapping[str, Any]) -> Tunnel:
         name, up = device["ifname"], "UP" in device.get("flags", ())
         try:
             interface, *peers = await self._dump(name)
@@ -178,7 +178,7 @@ class WireGuard:
         return output.status == 0
 
 
-def _peer_words(key: str, peer: TunnelPeer) -> list[str]:
+def _peer_arguments(key: str, peer: TunnelPeer) -> list[str]:
     return [
         *("peer", key, "endpoint", peer.endpoint, "allowed-ips", f"{peer.address}/32"),
         *("persistent-keepalive", str(peer.keepalive)),

@@ -96,7 +96,7 @@ def has_link(addr: str) -> bool:
         return True
     for _, name in socket.if_nameindex():
         with suppress(InvalidInput):
-            if _of_interface(name, "advertise") == host:
+            if _interface_address(name, "advertise") == host:
                 return _is_running(name)
     with suppress(InvalidInput):
         return bool(_default_source())
@@ -153,7 +153,7 @@ def _literal(host: str, kind: str) -> str:
     except ValueError:
         pass
     if _is_interface(host):
-        return _of_interface(host, kind)
+        return _interface_address(host, kind)
     try:
         return str(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)[0][4][0])
     except OSError as exc:
@@ -167,7 +167,7 @@ def _is_interface(name: str) -> bool:
     return name in (interface for _, interface in socket.if_nameindex())
 
 
-def _of_interface(name: str, kind: str) -> str:
+def _interface_address(name: str, kind: str) -> str:
     """The first IPv4 address of an interface (netdevice(7): ``struct ifreq``)."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         try:

@@ -46,8 +46,8 @@ class Advertising:
         self._setting = setting
         self._changed = changed
         self._commands = Commands()
-        self._ask_at = -math.inf
-        self._found: list[tuple[str, ...]] = []
+        self._next_resolve_at = -math.inf
+        self._candidates: list[tuple[str, ...]] = []
 
     async def heed_setting(self) -> None:
         """Take the address that the daemon was started with, if that is another than before.
@@ -55,9 +55,9 @@ class Advertising:
         One that is none changes nothing, and is looked at again: a name or an interface may come.
         """
         file, setting = self._notes.file, self._setting
-        if setting in ("", file.setting_addr) or trio.current_time() < self._ask_at:
+        if setting in ("", file.setting_addr) or trio.current_time() < self._next_resolve_at:
             return
-        self._ask_at = trio.current_time() + ASK_EVERY
+        self._next_resolve_at = trio.current_time() + ASK_EVERY
         port = addresses.split(file.listen_addr)[1]
         try:
             with trio.fail_after(RESOLVED_WITHIN):
@@ -67,10 +67,10 @@ class Advertising:
             addr = addresses.advertise(resolved, port)
         except (InvalidInput, trio.TooSlowError) as exc:
             reason = str(exc) or f"{setting} is not resolved"
-            self._complain(f"{reason}; other nodes still use {file.advertise_addr}")
+            self._report_problem(f"{reason}; other nodes still use {file.advertise_addr}")
             return
         self._notes.change(asked_addr=resolved, setting_addr=setting)
-        self._take(addr, reason="--advertise-addr")
+        self._set_address(addr, reason="--advertise-addr")
 
     async def listen_addr(self) -> str:
         """Where to listen at a start: not at an address that this machine has lost, if it can be.
@@ -78,13 +78,13 @@ class Advertising:
         Raises DiskFailed or ForwardingFailed.
         """
         for _ in range(ALIKE):
-            if self._listens():
+            if self._can_listen():
                 break
-            await self._look()
+            await self._check_address()
             await trio.sleep(LOOK_EVERY)
         return self._notes.file.listen_addr
 
-    def _listens(self) -> bool:
+    def _can_listen(self) -> bool:
         host = addresses.split(self._notes.file.listen_addr)[0]
         return addresses.is_anywhere(host) or interfaces.has(host)
 
@@ -93,19 +93,19 @@ class Advertising:
         while True:
             try:
                 await self.heed_setting()
-                await self._look()
+                await self._check_address()
             except (DiskFailed, ForwardingFailed) as exc:
-                self._complain(exc.message)
+                self._report_problem(exc.message)
             await trio.sleep_until(next_tick(trio.current_time(), LOOK_EVERY))
 
-    async def _look(self) -> None:
+    async def _check_address(self) -> None:
         file = self._notes.file
         host, port = addresses.split(file.advertise_addr)
-        configured = self._asked()
+        configured = self._configured_address()
         if configured not in ("", file.advertise_addr):
-            self._take(configured, reason="this machine has the address of --advertise-addr")
+            self._set_address(configured, reason="this machine has the address of --advertise-addr")
         elif interfaces.has(host):
-            self._found = []
+            self._candidates = []
             if not file.had_addr:
                 self._notes.change(had_addr=True)
             if self._setting in ("", file.setting_addr):
@@ -113,7 +113,7 @@ class Advertising:
         elif file.had_addr:
             await self._replace(host, port)
 
-    def _asked(self) -> str:
+    def _configured_address(self) -> str:
         """What ``--advertise-addr`` stands for now, if this machine has that; or ""."""
         file = self._notes.file
         if not file.asked_addr:
@@ -126,12 +126,12 @@ class Advertising:
 
     async def _replace(self, lost_addr: str, port: int) -> None:
         """Take another address for one that this machine had, if there is no choice."""
-        candidates = await self._fitting(lost_addr)
-        self._found = [*self._found[-ALIKE + 1 :], candidates]
-        if self._found != [candidates] * ALIKE:
+        candidates = await self._find_candidates(lost_addr)
+        self._candidates = [*self._candidates[-ALIKE + 1 :], candidates]
+        if self._candidates != [candidates] * ALIKE:
             return
         if len(candidates) == 1:
-            self._take(
+            self._set_address(
                 addresses.join(candidates[0], port),
                 reason=f"this machine no longer has {lost_addr}",
             )
@@ -141,11 +141,11 @@ class Advertising:
             if candidates
             else "this machine has no other address"
         )
-        self._complain(
+        self._report_problem(
             f"other nodes use the address {lost_addr}, which this machine no longer has; {others}"
         )
 
-    async def _fitting(self, lost_addr: str) -> tuple[str, ...]:
+    async def _find_candidates(self, lost_addr: str) -> tuple[str, ...]:
         version = 6 if ":" in lost_addr else 4
         others = [addresses.split(peer.addr)[0] for peer in self._notes.other_managers()]
         external_addr = "2001:db8::1" if version == 6 else "192.0.2.1"  # RFC 3849, RFC 5737
@@ -153,19 +153,19 @@ class Advertising:
         devices = await interfaces.interfaces(self._commands, version=version)
         return interfaces.fitting(devices, source_addrs)
 
-    def _take(self, addr: str, *, reason: str) -> None:
+    def _set_address(self, addr: str, *, reason: str) -> None:
         before, own_id = self._notes.file.advertise_addr, self._notes.node_id
         host = addresses.split(addr)[0]
         listen_host, port = addresses.split(self._notes.file.listen_addr)
         is_local = interfaces.has(host)
-        self._found, self.trouble = [], ""
+        self._candidates, self.trouble = [], ""
         if before == addr:
             return
         self._notes.change(
             advertise_addr=addr,
             had_addr=is_local,
             listen_addr=addresses.join(
-                host if is_local and not self._listens() else listen_host, port
+                host if is_local and not self._can_listen() else listen_host, port
             ),
             managers=tuple(
                 Peer(own_id, addr) if peer.id == own_id else peer
@@ -177,7 +177,7 @@ class Advertising:
             addresses.warn_of_foreign(host)
         self._changed()
 
-    def _complain(self, problem: str) -> None:
+    def _report_problem(self, problem: str) -> None:
         """Say it once in the log, and to whoever asks, for as long as it lasts."""
         if problem != self.trouble:
             log.warning(

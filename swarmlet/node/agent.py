@@ -71,11 +71,11 @@ class Agent:
         rng: Rng,
     ) -> None:
         self._notes = notes
-        self._keeper = identities
+        self._identities = identities
         self._port = port
         self._engine = engine
         self._files = files
-        self._obey = apply_settings
+        self._apply_settings = apply_settings
         self._description: NodeDescription | None = None
         #: Set once the leader has welcomed this node.
         self.welcomed = trio.Event()
@@ -91,7 +91,7 @@ class Agent:
             directory=state.tasks,
             rng=rng,
         )
-        self.attachments = Attachments(engine, self.networking, self._ask_managers, rng=rng)
+        self.attachments = Attachments(engine, self.networking, self._call_managers, rng=rng)
         self._keys = KeyKeeper(state.forwarding, forwarder, self.session.describe_again, clock=now)
         self._worker = Worker(
             engine,
@@ -106,7 +106,7 @@ class Agent:
         )
         port.is_fit = lambda: self._worker.engine_away() < ENGINE_GRACE
         self.meter = Meter(notes.node_id, self._worker.running, engine, clock=now)
-        self._lookout = Lookout(
+        self._peer_monitor = Lookout(
             self.session.alone, self.networking.ask_peers, self.networking.set_silent
         )
 
@@ -117,7 +117,7 @@ class Agent:
             await nursery.start(self._keys.run)
             await nursery.start(self._worker.run)
             nursery.start_soon(self.attachments.run)
-            nursery.start_soon(self._lookout.run)
+            nursery.start_soon(self._peer_monitor.run)
             nursery.start_soon(self.meter.run)
             task_status.started()
 
@@ -149,7 +149,7 @@ class Agent:
             await self.let_go(notify_managers=False)
             nursery.cancel_scope.cancel()
 
-    async def _ask_managers(self, request: OfContainers) -> Answer:
+    async def _call_managers(self, request: OfContainers) -> Answer:
         """Make a call to a manager, the leader first. Raises what it refused with, Unavailable."""
         leader = self.session.manager
         others = [addr for addr in self._notes.manager_addrs() if addr != leader]
@@ -188,14 +188,14 @@ class Agent:
         advertised = addresses.split(file.advertise_addr)[0]  # of a manager it was tried by others
         return (
             advertised
-            if self._keeper.identity.role is Role.MANAGER and interfaces.has(advertised)
+            if self._identities.identity.role is Role.MANAGER and interfaces.has(advertised)
             else ""
         )
 
     @property
     def instance(self) -> str:
         """Tells this process from that of another machine with the same identity."""
-        return self._keeper.instance
+        return self._identities.instance
 
     async def dial(self, addr: str) -> trio.abc.Stream:
         """Connect to a manager's dispatcher. Raises ConnectionLost."""
@@ -225,7 +225,7 @@ class Agent:
             self._description,
             data_addr=self._notes.file.data_addr or _data_path(self.reached_at()),
             tunnel=self._keys.public,
-            credentials=self._keeper.credentials(),
+            credentials=self._identities.credentials(),
         )
 
     async def engine_lost(self) -> None:
@@ -264,7 +264,7 @@ class Agent:
     def on_settings(self, settings: Settings) -> None:
         """The leader said where managers are, and which role and certificate shall be here."""
         self.welcomed.set()
-        self._obey(settings)
+        self._apply_settings(settings)
 
 
 def _data_path(host: str) -> str:

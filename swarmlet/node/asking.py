@@ -58,15 +58,15 @@ class Asking:
     ) -> None:
         self._notes = notes
         self._port = port
-        self._managing = manager_role
+        self._manager_role = manager_role
         self._engine = engine
         self._networking = agent.networking
         self._meter = agent.meter
         self._session = agent.session
         #: What nodes use.
         self.metering = Metering(self._nodes, self._follow_usage)
-        self._examiner = checker
-        self._door = Door(
+        self._checker = checker
+        self._proxy = Door(
             engine,
             engine.gate,
             {USAGE_PATH: agent.meter.tell, LISTENERS_PATH: listeners.tell},
@@ -74,26 +74,26 @@ class Asking:
         )
         self._dials = RateLimiter(rate=DIAL_RATE, burst=DIAL_BURST)
         self._pacer = Pacer()
-        self._guests = Guests()
+        self._callers = Guests()
         port.examiner = self._answer_check
         port.door = self._serve_engine
 
     async def check(self, node_id: str, *, fix: bool) -> NodeCheck:
         """Have a node look at its networks; "" is this one. A worker knows only itself."""
-        if self._managing.manager is None:
+        if self._manager_role.manager is None:
             peers = known_peers(self._networking.tables, self._notes.file.managers)
-            return await self._examiner.look(peers, fix=fix)
-        nodes = await self._managing.manager.addresses()
+            return await self._checker.look(peers, fix=fix)
+        nodes = await self._manager_role.manager.addresses()
         peers = [peer for peer in nodes if peer.id != (node_id or self._notes.node_id)]
         if not node_id:
-            return await self._examiner.look(peers, fix=fix)
-        return await self._examiner.ask(_living(nodes, node_id), peers, fix=fix)
+            return await self._checker.look(peers, fix=fix)
+        return await self._checker.ask(_require_live_node(nodes, node_id), peers, fix=fix)
 
     async def connections(self, node_id: str, tasks: Sequence[str]) -> dict[str, int]:
         """How many connections tasks of a node have. Raises Unavailable when it does not answer."""
         if node_id == self._notes.node_id:
-            return await self._examiner.connections(None, tasks)
-        return await self._examiner.connections(await self._other(node_id), tasks)
+            return await self._checker.connections(None, tasks)
+        return await self._checker.connections(await self._other(node_id), tasks)
 
     async def listeners(self) -> dict[str, Collection[Listener]]:
         """Which programs listen on the hosts of nodes, by identifier; those that say so in time."""
@@ -125,12 +125,12 @@ class Asking:
 
     async def _nodes(self) -> Sequence[Peer]:
         """Those that are not down, this one too; a worker knows none."""
-        manager = self._managing.manager
+        manager = self._manager_role.manager
         return await manager.addresses() if manager else []
 
     async def _other(self, node_id: str) -> Peer:
         await self._dials.wait()
-        return _living(await self._nodes(), node_id)
+        return _require_live_node(await self._nodes(), node_id)
 
     async def _follow_usage(self, peer: Peer, on_usage: Callable[[NodeUsage], None]) -> None:
         """See :data:`.metering.Follow`."""
@@ -147,23 +147,23 @@ class Asking:
 
     def dismiss(self) -> None:
         """Other nodes are managers now: end what is served to those that are none any more."""
-        self._guests.keep(self._notes.is_manager)
+        self._callers.keep(self._notes.is_manager)
 
     async def _serve_engine(self, stream: trio.abc.HalfCloseableStream, caller: RemoteNode) -> None:
         """A certificate outlives a demotion: who is a manager, its settings say."""
         if not self._notes.is_manager(caller.node_id):
             raise NotAllowed(f"node {caller.node_id} is not a manager")
-        with self._guests.admitted(caller.node_id):
-            await self._door.serve(stream)
+        with self._callers.admitted(caller.node_id):
+            await self._proxy.serve(stream)
 
     async def _answer_check(self, request: Request, caller: RemoteNode) -> Answer:
         managers = {peer.id for peer in self._notes.file.managers}
         if isinstance(request, TellAddress) and caller.node_id in managers:
             return ManagersAt(managers=self._session.told(Peer(caller.node_id, request.addr)))
-        return await self._examiner.answer(request, caller, managers=managers)
+        return await self._checker.answer(request, caller, managers=managers)
 
 
-def _living(nodes: Sequence[Peer], node_id: str) -> Peer:
+def _require_live_node(nodes: Sequence[Peer], node_id: str) -> Peer:
     """A node, of those that are not down. Raises Unavailable."""
     node = next((peer for peer in nodes if peer.id == node_id), None)
     if node is None:

@@ -107,7 +107,7 @@ class Examiner:
             nursery.start_soon(self._ping, _overlay(tables, peers), check.mtu, overlay)
             if check.encrypted_mtu:
                 ping = partial(self._ping, device=ENCRYPTED_DEVICE)
-                addresses = _encrypted(tables, peers)
+                addresses = _encrypted_addresses(tables, peers)
                 nursery.start_soon(ping, addresses, check.encrypted_mtu, encrypted)
             limit = trio.CapacityLimiter(AT_ONCE)
             for peer in filter(lambda peer: peer.addr, peers):
@@ -164,7 +164,7 @@ def _overlay(tables: Tables, peers: Sequence[Peer]) -> dict[str, str]:
     }
 
 
-def _encrypted(tables: Tables, peers: Sequence[Peer]) -> dict[str, str]:
+def _encrypted_addresses(tables: Tables, peers: Sequence[Peer]) -> dict[str, str]:
     """The same in the overlay of encrypted networks: of nodes that must have tunnels as well."""
     hosting_nodes = {
         task.node

@@ -56,10 +56,10 @@ def _membership(membership_state: Standing, local: LocalState) -> Membership:
         problem = membership.advertising.trouble or membership.managing.address_trouble
         facts = replace(facts, address=membership.file.advertise_addr, address_trouble=problem)
     manager = membership.managing.manager if membership else None
-    return facts if manager is None else _of_manager(facts, manager)
+    return facts if manager is None else _with_manager_facts(facts, manager)
 
 
-def _of_manager(facts: Membership, manager: Manager) -> Membership:
+def _with_manager_facts(facts: Membership, manager: Manager) -> Membership:
     """What only managers know."""
     managers, view = health(manager).values(), manager.replica.view
     return replace(

@@ -70,27 +70,27 @@ class Enrolment:
     ) -> None:
         self._config = config
         self._state = state
-        self._standing = membership_state
+        self._membership_state = membership_state
         self._engine = engine
         self._clock = now
         self._rng = rng
-        self._changing = trio.Lock()
+        self._lock = trio.Lock()
 
     async def init(self, request: InitRequest) -> str:
         """Form a new cluster of this node; returns its identifier.
 
         By force, a manager makes one of the cluster that it is left of.
         """
-        async with self._changing:
+        async with self._lock:
             if request.force_new_cluster:
-                self._standing.demand_unlocked()
-            if request.force_new_cluster and self._standing.membership is not None:
+                self._membership_state.demand_unlocked()
+            if request.force_new_cluster and self._membership_state.membership is not None:
                 await force_new_cluster.go_on_alone(
-                    self._standing.membership, self._standing.manager(), request
+                    self._membership_state.membership, self._membership_state.manager(), request
                 )
-                return self._standing.membership.identity.node_id
-            self._demand_outside()
-            await self._demand_machine(data_port=request.data_port)
+                return self._membership_state.membership.identity.node_id
+            self._require_no_cluster()
+            await self._require_host_ready(data_port=request.data_port)
             file = self._addresses(request)
             founded = founding.found(
                 request,
@@ -106,11 +106,11 @@ class Enrolment:
 
         Raises InvalidInput, or FailedPrecondition while the cluster of before is there.
         """
-        async with self._changing:
-            self._demand_outside()
+        async with self._lock:
+            self._require_no_cluster()
             store = restoring.read(request.state)
             assert store.cluster is not None, "read refuses a state without one"
-            await self._demand_machine(data_port=store.cluster.data_port)
+            await self._require_host_ready(data_port=store.cluster.data_port)
             if not request.force:
                 await restoring.demand_loss(store)
             file = self._addresses(request)
@@ -140,12 +140,12 @@ class Enrolment:
                     directory=self._state.raft,
                     key=self._state.keyring.keys.raft,
                 )
-            membership = await self._standing.start(identity, founded.commands)
+            membership = await self._membership_state.start(identity, founded.commands)
             if not founded.state:
                 await self._settle(membership)
         except BaseException:
             with trio.CancelScope(shield=True, deadline=trio.current_time() + INIT_TIMEOUT):
-                await self._standing.end()
+                await self._membership_state.end()
             raise
         self._state.finish()
         log.info(
@@ -173,9 +173,9 @@ class Enrolment:
 
     async def join(self, request: JoinRequest) -> None:
         """Join a cluster. Returns when the leader has welcomed this node."""
-        async with self._changing:
-            self._demand_outside()
-            await self._demand_machine()
+        async with self._lock:
+            self._require_no_cluster()
+            await self._require_host_ready()
             file = self._addresses(request)
             await port.try_listening(*addresses.split(file.listen_addr))
             self._state.begin()
@@ -189,7 +189,7 @@ class Enrolment:
                 )
                 self._save(admission.identity, replace(file, managers=admission.managers))
                 self._state.finish()  # from here on others may count on this node
-                membership = await self._standing.start(admission.identity)
+                membership = await self._membership_state.start(admission.identity)
             except SwarmletError:
                 self._state.wipe()  # else the next start of the daemon would try it again
                 raise
@@ -204,26 +204,26 @@ class Enrolment:
 
     async def leave(self, *, force: bool) -> None:
         """Leave the cluster: tasks stop, and this node forgets all of it."""
-        async with self._changing:
-            if self._standing.locked is not None:
-                await self._leave_locked(self._standing.locked, force=force)
+        async with self._lock:
+            if self._membership_state.locked is not None:
+                await self._leave_locked(self._membership_state.locked, force=force)
                 return
-            membership = self._standing.membership
+            membership = self._membership_state.membership
             if membership is None:
                 raise Unavailable(wording.NOT_IN_SWARM)
             if not force:
                 await leaving.settle_demotion(membership.managing)
                 if (manager := membership.managing.manager) is not None:
                     leaving.refuse_manager(list(health(manager).values()))
-            await leaving.leave(membership, notify_managers=not self._standing.error)
-            await self._standing.end()
+            await leaving.leave(membership, notify_managers=not self._membership_state.error)
+            await self._membership_state.end()
             log.info("left-cluster")
 
     async def _leave_locked(self, identity: Identity, *, force: bool) -> None:
         if not force:
             raise SwarmLocked(wording.LEAVING_LOCKED)
-        await self._standing.member_as(identity).agent.abandon()
-        await self._standing.end()
+        await self._membership_state.member_as(identity).agent.abandon()
+        await self._membership_state.end()
         log.info("left-cluster", locked=True)
 
     async def unlock(self, unlock_key: str) -> None:
@@ -232,9 +232,9 @@ class Enrolment:
         Raises NotLocked, NotASwarmManager, InvalidInput, or WrongUnlockKey, for which it takes its
         time.
         """
-        async with self._changing:
-            if self._standing.locked is None:
-                self._standing.manager()
+        async with self._lock:
+            if self._membership_state.locked is None:
+                self._membership_state.manager()
                 raise NotLocked
             try:
                 self._state.keyring.unlock(unlock_key)
@@ -243,10 +243,10 @@ class Enrolment:
                 raise
             identity = self._state.load_identity()
             assert identity is not None
-            await self._standing.resume(identity)
+            await self._membership_state.resume(identity)
             log.info("unlocked")
 
-    async def _demand_machine(self, *, data_port: int = 0) -> None:
+    async def _require_host_ready(self, *, data_port: int = 0) -> None:
         """A node is of no use without its engine, and needs more of its machine.
 
         Raises EngineUnavailable, or FailedPrecondition with all that is missing: what ``swarmlet
@@ -262,9 +262,12 @@ class Enrolment:
             advice="; ".join(blocker.fix for blocker in blockers),
         )
 
-    def _demand_outside(self) -> None:
+    def _require_no_cluster(self) -> None:
         """Whoever enters a cluster is in none. Raises AlreadyInSwarm or Damaged (remains)."""
-        if self._standing.membership is not None or self._standing.locked is not None:
+        if (
+            self._membership_state.membership is not None
+            or self._membership_state.locked is not None
+        ):
             raise AlreadyInSwarm(wording.ALREADY_IN_SWARM)
         self._state.prepare()
         self._state.refuse_remains()

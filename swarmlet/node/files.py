@@ -63,12 +63,12 @@ class StateDir:
         self.tasks = root / "tasks"
         self.forwarding = root / "forwarding"
         self._node = root / "node.json"
-        self._unfinished = root / "unfinished"
+        self._unfinished_marker = root / "unfinished"
 
     def prepare(self) -> None:
         """Make the directory; sweep away a cluster whose making was interrupted."""
         durable.make_directory(self.root)
-        if self._unfinished.exists():
+        if self._unfinished_marker.exists():
             self.wipe()
         shutil.rmtree(self._former_raft, ignore_errors=True)
 
@@ -98,7 +98,7 @@ class StateDir:
 
         And a beginning that fails is swept away, which may be the only copy. Raises Damaged.
         """
-        leftovers = self._remains()
+        leftovers = self._leftovers()
         if not leftovers:
             return
         first = (
@@ -113,7 +113,7 @@ class StateDir:
             f"{self.root} away, start swarmletd and join again",
         )
 
-    def _remains(self) -> list[str]:
+    def _leftovers(self) -> list[str]:
         """What is here of a member, whole or not."""
         paths = (self.identity.directory, self._node, self.raft, self.keyring.path, self.tasks)
         return [
@@ -122,11 +122,11 @@ class StateDir:
 
     def begin(self) -> None:
         """What is here does not count (a cluster that is being made or forgotten)."""
-        durable.save_file(self._unfinished, b"")
+        durable.save_file(self._unfinished_marker, b"")
 
     def finish(self) -> None:
         """The cluster stands, after a power cut too."""
-        self._unfinished.unlink()
+        self._unfinished_marker.unlink()
         durable.sync_directory(self.root)
 
     def load_node(self) -> NodeFile:
@@ -172,7 +172,7 @@ class StateDir:
 
     def wipe(self) -> None:
         """Forget the cluster. Interrupted, it is finished at the next start (:meth:`prepare`)."""
-        if not self._unfinished.exists():
+        if not self._unfinished_marker.exists():
             self.begin()
         self.wipe_raft()
         self.keyring.remove()
@@ -180,8 +180,8 @@ class StateDir:
         shutil.rmtree(self.tasks, ignore_errors=True)
         shutil.rmtree(self.forwarding, ignore_errors=True)
         self._node.unlink(missing_ok=True)
-        if not self._remains():
-            self._unfinished.unlink(missing_ok=True)
+        if not self._leftovers():
+            self._unfinished_marker.unlink(missing_ok=True)
 
 
 class Notes:

@@ -27,7 +27,7 @@ async def go_on_alone(membership: Membership, manager: Manager, request: InitReq
 
     Raises FailedPrecondition or InvalidInput before anything has changed.
     """
-    await _demand_loss(manager)
+    await _require_quorum_lost(manager)
     file, node_id = membership.file, membership.identity.node_id
     if request.address_pools or request.data_port != DEFAULT_DATA_PORT:
         raise InvalidInput(
@@ -64,7 +64,7 @@ def unreachable(advertised: str, listens: str) -> InvalidInput:
     )
 
 
-async def _demand_loss(manager: Manager) -> None:
+async def _require_quorum_lost(manager: Manager) -> None:
     """Refuse while a quorum answers, or where this manager does not know the cluster."""
     if not manager.ready():
         raise FailedPrecondition(

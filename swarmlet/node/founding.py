@@ -51,7 +51,7 @@ def found(
     )
     cluster = Cluster(
         id=cluster_id,
-        spec=_named(ca_rotation.without_key(request.spec)),
+        spec=_with_default_name(ca_rotation.without_key(request.spec)),
         root_ca=root,
         tokens=tokens.new_pair(ca.digest(root.cert), rng),
         address_pools=request.address_pools,
@@ -91,6 +91,6 @@ def _ingress(cluster: Cluster, subnets: tuple[str, ...], rng: Rng) -> PutNetwork
     return PutNetwork(network=network, avoid=avoid if free_subnet else ())
 
 
-def _named(spec: ClusterSpec) -> ClusterSpec:
+def _with_default_name(spec: ClusterSpec) -> ClusterSpec:
     """A cluster is called ``default`` unless its spec says otherwise (Engine API)."""
     return msgspec.structs.replace(spec, name=spec.name or "default")

@@ -10,13 +10,13 @@ from swarmlet.net.commands import Commands
 from swarmlet.net.numbers import BRIDGE_PREFIX, OUR_DEVICES
 
 #: Interfaces of ours, and those that a Docker Engine makes for its containers.
-_INSIDE: Final = re.compile(
+_VIRTUAL: Final = re.compile(
     rf"lo|docker0|docker_gwbridge|br-[0-9a-f]{{12}}|veth.*|{BRIDGE_PREFIX}.*|"
     + "|".join(map(re.escape, sorted(OUR_DEVICES)))
 )
 
 #: What an address that others cannot use for long is marked with.
-_PASSING: Final = ("deprecated", "tentative", "dadfailed", "temporary")
+_TRANSIENT_FLAGS: Final = ("deprecated", "tentative", "dadfailed", "temporary")
 
 
 class Interface(NamedTuple):
@@ -41,11 +41,11 @@ def read(listing: bytes, *, version: int) -> list[Interface]:
                 address["local"]
                 for address in device.get("addr_info", [])
                 if address.get("family") == family and address.get("scope") == "global"
-                if not any(address.get(mark) for mark in _PASSING)
+                if not any(address.get(mark) for mark in _TRANSIENT_FLAGS)
             ),
         )
         for device in json.loads(listing or b"[]")
-        if device.get("ifname") and not _INSIDE.fullmatch(device["ifname"])
+        if device.get("ifname") and not _VIRTUAL.fullmatch(device["ifname"])
     ]
     return [interface for interface in parsed if interface.addresses]
 

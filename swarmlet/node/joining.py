@@ -131,15 +131,13 @@ async def join(
         target = addresses.join(*addresses.split(remote))
         try:
             with trio.fail_after(JOIN_TIMEOUT):
-                admission = await _join_through(
-                    target, parsed, addr=addr, availability=availability
-                )
+                admission = await _join_via(target, parsed, addr=addr, availability=availability)
         except (ConnectionLost, RemoteProtocolError) as exc:
             failures.append(exc.message)
         except trio.TooSlowError:
             failures.append(f"{target} did not answer within {JOIN_TIMEOUT:g} s")
         except CallRefused as exc:
-            if exc.remote_code in _WORTH_ANOTHER_TRY:
+            if exc.remote_code in _RETRYABLE:
                 failures.append(f"{target}: {exc.message}")
                 continue
             raise JoinRefused(exc.message, advice=exc.advice) from exc
@@ -154,7 +152,7 @@ async def join(
 
 
 #: Refusals that concern the manager that was asked, not the asker.
-_WORTH_ANOTHER_TRY = frozenset(
+_RETRYABLE = frozenset(
     {
         "no-quorum",
         "leader-silent",
@@ -166,7 +164,7 @@ _WORTH_ANOTHER_TRY = frozenset(
 )
 
 
-async def _join_through(
+async def _join_via(
     target: str, token: tokens.Token, *, addr: str, availability: Availability
 ) -> Admission:
     authority = await _trusted_ca(target, token)

@@ -58,9 +58,9 @@ class LockKeeper:
 
     def in_line(self) -> bool:
         """Whether this manager is locked as its cluster wants it, as far as is known here."""
-        return self._keyring.former is None and self._wanted() == self._keyring.unlock_key
+        return self._keyring.former is None and self._desired_key() == self._keyring.unlock_key
 
-    def _wanted(self) -> str:
+    def _desired_key(self) -> str:
         cluster = self._manager.replica.view.cluster
         return self._keyring.unlock_key if cluster is None else cluster.unlock_key
 
@@ -73,7 +73,7 @@ class LockKeeper:
         await self._manager.proposer.barrier()
         if self.in_line():
             return
-        self._keyring.change(self._wanted())
+        self._keyring.change(self._desired_key())
         await self._finish()
 
     async def _finish(self) -> None:

@@ -77,19 +77,19 @@ class Managing:
         self.manager_gone = trio.Event()
         self._state = state
         self._notes = notes
-        self._keeper = identities
+        self._identities = identities
         self._port = port
         self._now = now
         self._rng = rng
         self._role_changed = trio.Event()
         self._scope: trio.CancelScope | None = None
-        self._switching = trio.Lock()  # one start or end of the manager part at a time
+        self._switch_lock = trio.Lock()  # one start or end of the manager part at a time
         self._nursery: trio.Nursery | None = None
         self._lock: LockKeeper | None = None
         #: Why the cluster knows another address of this manager, or "".
         self.address_trouble = ""
         #: Where managers are, as nodes said that know no leader either.
-        self._found: dict[str, str] = {}
+        self._discovered_addrs: dict[str, str] = {}
         #: How many addresses of a manager did not answer, since one did.
         self._failed = Counter[str]()
 
@@ -105,7 +105,7 @@ class Managing:
         """
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            if self._keeper.identity.role is Role.MANAGER:
+            if self._identities.identity.role is Role.MANAGER:
                 manager = await self._start(nursery, bootstrap=bool(founding))
                 if founding:
                     await manager.proposer.propose(*founding)
@@ -116,23 +116,23 @@ class Managing:
 
     def look_again(self) -> None:
         """The leader has spoken: change the certificate and the manager part if need be."""
-        if self._keeper.is_outdated() or self._is_stranded():
+        if self._identities.is_outdated() or self._is_stranded():
             self._role_changed.set()
 
     async def _follow_role(self, nursery: trio.Nursery) -> None:
         while True:
             await self._role_changed.wait()
-            self._role_changed, before = trio.Event(), self._keeper.identity.role
+            self._role_changed, before = trio.Event(), self._identities.identity.role
             if await self._is_claimed():
                 continue
-            await self._keeper.update()
-            async with self._switching:
-                if self._keeper.identity.role is Role.WORKER or self._is_stranded():
+            await self._identities.update()
+            async with self._switch_lock:
+                if self._identities.identity.role is Role.WORKER or self._is_stranded():
                     await self._stop()
-                if self._keeper.identity.role is Role.MANAGER and self.manager is None:
+                if self._identities.identity.role is Role.MANAGER and self.manager is None:
                     await self._start(nursery)
-            if self._keeper.identity.role is not before:
-                log.info("role-changed", role=self._keeper.identity.role)
+            if self._identities.identity.role is not before:
+                log.info("role-changed", role=self._identities.identity.role)
 
     # What others wait for, and ask of it.
 
@@ -166,7 +166,7 @@ class Managing:
         To obey would throw away what only this one has. Raft's members know it, soon after a start.
         """
         manager = self.manager
-        if manager is None or self._keeper.wanted_role is Role.MANAGER or self.is_demoted():
+        if manager is None or self._identities.wanted_role is Role.MANAGER or self.is_demoted():
             return False
         with trio.move_on_after(VERDICT):
             while not (manager.member.removed or manager.member.rivals()):  # noqa: ASYNC110 - as above
@@ -225,16 +225,16 @@ class Managing:
         self._lock = LockKeeper(
             keyring,
             manager,
-            seal=self._keeper.save,
+            seal=self._identities.save,
             reseal=member.rekey,
-            renew=self._keeper.renew,
+            renew=self._identities.renew,
         )
         await nursery.start(self._run_manager, manager)
         nursery.start_soon(self._become_member, manager)
-        nursery.start_soon(self._let_others_go, manager)
+        nursery.start_soon(self._demote_others, manager)
         nursery.start_soon(self._announce, manager)
         nursery.start_soon(self._find_nodes, manager)
-        nursery.start_soon(self._stay_certified, manager)
+        nursery.start_soon(self._renew_expired_certificate, manager)
         return manager
 
     async def _run_manager(
@@ -247,7 +247,7 @@ class Managing:
                 async with trio.open_nursery() as nursery:
                     if self._lock is not None:
                         nursery.start_soon(self._lock.run)
-                    nursery.start_soon(self._give_up_state, manager)
+                    nursery.start_soon(self._reset_if_diverged, manager)
                     await manager.run(task_status=task_status)
             finally:
                 self.manager = self._port.manager = None
@@ -265,11 +265,11 @@ class Managing:
             await self.manager_gone.wait()
 
     async def _restart(self, nursery: trio.Nursery, *, empty: bool = False) -> None:
-        async with self._switching:
+        async with self._switch_lock:
             await (self._stop if empty else self._end)()
             await self._start(nursery)
 
-    async def _give_up_state(self, manager: Manager) -> None:
+    async def _reset_if_diverged(self, manager: Manager) -> None:
         """Begin anew when the leader says that this state is not that of the others.
 
         First its member leaves Raft: an empty disk must not vote in its place.
@@ -296,7 +296,7 @@ class Managing:
         """
         self._notes.change(voted=False)
         self._state.wipe_raft()
-        if self._keeper.identity.role is Role.WORKER:
+        if self._identities.identity.role is Role.WORKER:
             self._state.keyring.remove()
 
     # Its place among the managers.
@@ -305,14 +305,14 @@ class Managing:
         self, dial: Callable[[str, str], Awaitable[trio.abc.Stream]], node_id: str
     ) -> trio.abc.Stream:
         """Dial a manager: each time at the next address it may have, until it answers at one."""
-        addrs = self._ways(node_id)
+        addrs = self._candidate_addrs(node_id)
         index = self._failed[node_id] % len(addrs)
         self._failed[node_id] = index + 1
         stream = await dial(node_id, addrs[index])
         self._failed[node_id] = index
         return stream
 
-    def _ways(self, node_id: str) -> list[str]:
+    def _candidate_addrs(self, node_id: str) -> list[str]:
         """The addresses that a manager may have: the store knows best, unless it is behind.
 
         The settings name addresses for when all have changed; they do not say whose.
@@ -320,11 +320,11 @@ class Managing:
         node = self.manager.replica.view.node(node_id) if self.manager else None
         addrs = [node.manager_addr] if node is not None else []
         addrs += [peer.addr for peer in self._notes.file.managers if peer.id == node_id]
-        addrs += [self._found.get(node_id, ""), *self._notes.given]
+        addrs += [self._discovered_addrs.get(node_id, ""), *self._notes.given]
         return [addr for addr in dict.fromkeys(addrs) if addr] or [""]
 
     def _other_addrs(self) -> list[str]:
-        addrs = dict.fromkeys((*self._notes.manager_addrs(), *self._found.values()))
+        addrs = dict.fromkeys((*self._notes.manager_addrs(), *self._discovered_addrs.values()))
         return [addr for addr in addrs if addr != self._own_addr]
 
     @property
@@ -354,7 +354,7 @@ class Managing:
         while self.manager is manager:
             await trio.sleep_until(next_tick(trio.current_time(), ANNOUNCE_CHECK))
             addr = self._own_addr
-            if self._known_addr(manager) in ("", addr) or not manager.is_voter():
+            if self._recorded_addr(manager) in ("", addr) or not manager.is_voter():
                 self.address_trouble = ""
                 continue
             try:
@@ -369,14 +369,14 @@ class Managing:
                 self.address_trouble = problem
                 await trio.sleep(ANNOUNCE_RETRY)
 
-    def _known_addr(self, manager: Manager) -> str:
+    def _recorded_addr(self, manager: Manager) -> str:
         """The address that the cluster has of this manager, "" where it is none."""
         node = manager.replica.view.node(self._notes.node_id)
         return node.manager_addr if node is not None else ""
 
     async def _change_addr(self, manager: Manager, addr: str) -> None:
         """Have the cluster know this manager's new address. Raises SwarmletError."""
-        if not await self._is_reached(addr):
+        if not await self._is_reachable(addr):
             raise Unavailable(f"no other manager can connect to this one at {addr}")
         await manager.proposer.barrier()
         node = manager.replica.view.node(self._notes.node_id)
@@ -386,7 +386,7 @@ class Managing:
         await manager.proposer.propose(command)
         log.info("address-announced", before=node.manager_addr, now=addr)
 
-    async def _is_reached(self, addr: str) -> bool:
+    async def _is_reachable(self, addr: str) -> bool:
         """Whether another manager reaches this one at an address; True if none can say."""
         results = list[bool]()
         request = AskCheck(peers=(Peer(self._notes.node_id, addr),))
@@ -415,7 +415,7 @@ class Managing:
             async with limit:
                 with trio.move_on_after(FOUND_WITHIN), suppress(SwarmletError):
                     reply_addr = await self._port.tell_address(node, self._own_addr)
-                    self._found.update((peer.id, peer.addr) for peer in reply_addr)
+                    self._discovered_addrs.update((peer.id, peer.addr) for peer in reply_addr)
 
         pause, before, leading_since = FIRST_FIND, ("", list[Peer]()), trio.current_time()
         while self.manager is manager:
@@ -434,16 +434,16 @@ class Managing:
                 for node in nodes:
                     nursery.start_soon(announce, node)
 
-    async def _stay_certified(self, manager: Manager) -> None:
+    async def _renew_expired_certificate(self, manager: Manager) -> None:
         """Renew an expired certificate here: without managers that have one nobody gets any."""
         await self.informed()
         while self.manager is manager:
             cluster = manager.replica.view.cluster
             if cluster is not None:
-                self._keeper.certify_manager(cluster)
+                self._identities.certify_manager(cluster)
             await trio.sleep(CHECK)
 
-    async def _let_others_go(self, manager: Manager) -> None:
+    async def _demote_others(self, manager: Manager) -> None:
         """Make workers of the managers that this one goes on without."""
         while self.manager is manager and self._notes.file.alone:
             try:

@@ -24,16 +24,16 @@ async def readings(membership: Membership | None) -> list[Reading]:
     ]
     if membership is None:
         return samples
-    samples += await _of_agent(membership.agent)
+    samples += await _agent_metrics(membership.agent)
     if manager := membership.managing.manager:
-        samples += _of_raft(manager)
+        samples += _raft_metrics(manager)
         if manager.leader is not None:
-            samples += _of_leader(manager.leader)
+            samples += _leader_metrics(manager.leader)
             samples += await Pacer().collect(of_cluster(manager.replica.view))
     return samples
 
 
-async def _of_agent(agent: Agent) -> list[Reading]:
+async def _agent_metrics(agent: Agent) -> list[Reading]:
     network = agent.forwarder.statistics()
     samples = [
         Reading(metrics.NETWORK_REPAIRS, network.repairs),
@@ -53,7 +53,7 @@ async def _of_agent(agent: Agent) -> list[Reading]:
     return samples
 
 
-def _of_raft(manager: Manager) -> Iterator[Reading]:
+def _raft_metrics(manager: Manager) -> Iterator[Reading]:
     member, view = manager.member, manager.replica.view
     stats, leadership = member.statistics(), member.leadership
     yield Reading(metrics.RAFT_HAS_LEADER, leadership.leader is not None)
@@ -69,7 +69,7 @@ def _of_raft(manager: Manager) -> Iterator[Reading]:
         yield Reading(metrics.RAFT_LAG, peer.lag, (node.hostname if node else peer.id,))
 
 
-def _of_leader(leader: Leader) -> Iterator[Reading]:
+def _leader_metrics(leader: Leader) -> Iterator[Reading]:
     for loop in leader.loops:
         yield Reading(metrics.LOOP_DECISIONS, loop.decisions, (loop.name,))
         yield Reading(metrics.LOOP_REFUSALS, loop.refusals, (loop.name,))

@@ -41,7 +41,7 @@ HANDOVER_TIMEOUT: Final = 1.5
 
 #: A rotation of the CA waits for every member, so one that missed two is none; and a cluster that
 #: was restored from a backup is another one.
-_WORTHLESS: Final = (
+_CANNOT_REJOIN: Final = (
     "this node's certificate is no longer valid: the managers that answer belong to another "
     "cluster, or have a CA that this node does not know. This node was removed while it was "
     "away, or its cluster was created again. Its tasks continue, but no manager controls them. "
@@ -65,31 +65,36 @@ class Membership:
     ) -> None:
         #: Why this node cannot come back to its cluster, though its tasks run on; or "".
         self.trouble = ""
-        self._moved = trio.Event()
+        self._rebind_requested = trio.Event()
         self._notes = notes = Notes(state, identity.node_id, addresses.managers(config.managers))
         saved_addrs = (peer.addr for peer in notes.file.managers if peer.id == identity.node_id)
         #: Where others find this node, whatever address it gets from now on.
-        self._found_at = {notes.file.advertise_addr, *saved_addrs}
+        self._former_addrs = {notes.file.advertise_addr, *saved_addrs}
         self._port = port = NodePort(state.identity, identity.cluster_id)
-        self._reach_oneself()
-        self._keeper = IdentityKeeper(
-            identity, state.identity, notes=notes, port=port, renewed=self._describe_again, now=now
+        self._update_self_route()
+        self._identities = IdentityKeeper(
+            identity,
+            state.identity,
+            notes=notes,
+            port=port,
+            renewed=self._refresh_description,
+            now=now,
         )
         self.agent = Agent(
             state,
             notes,
-            self._keeper,
+            self._identities,
             port,
             engine=engine,
             files=files,
-            apply_settings=self._obey,
+            apply_settings=self._apply_settings,
             now=now,
             rng=rng,
         )
         self.advertising = Advertising(
             notes, setting=config.advertise_addr, changed=self._address_changed
         )
-        self.managing = Managing(state, notes, self._keeper, port, now=now, rng=rng)
+        self.managing = Managing(state, notes, self._identities, port, now=now, rng=rng)
         self.asking = Asking(
             notes,
             port,
@@ -102,7 +107,7 @@ class Membership:
     @property
     def identity(self) -> Identity:
         """Who this node is, with its present role and certificate."""
-        return self._keeper.identity
+        return self._identities.identity
 
     @property
     def file(self) -> NodeFile:
@@ -136,8 +141,8 @@ class Membership:
             await nursery.start(self.managing.run, founding)
             await nursery.start(self.agent.run)
             nursery.start_soon(self._until_removed, self.agent.session.run)
-            nursery.start_soon(self._until_removed, self._ask_whether_removed)
-            nursery.start_soon(self._until_removed, self._keeper.run)
+            nursery.start_soon(self._until_removed, self._check_removed)
+            nursery.start_soon(self._until_removed, self._identities.run)
             nursery.start_soon(self.advertising.run)
             nursery.start_soon(self.asking.metering.run)
             task_status.started()
@@ -150,7 +155,7 @@ class Membership:
                 for listener in listeners:
                     nursery.start_soon(self._port.serve, listener)
                 while self.file.listen_addr == addr:
-                    await self._moved.wait()
+                    await self._rebind_requested.wait()
                 nursery.cancel_scope.cancel()
             listeners = await self._port.listen(*addresses.split(self.file.listen_addr))
 
@@ -160,7 +165,7 @@ class Membership:
         Its manager would vote twice, or lead a second cluster of the same nodes. Where that machine
         has another address by now, the leader finds out.
         """
-        for addr in self._found_at:
+        for addr in self._former_addrs:
             is_local = addresses.split(addr)[0] in own_addresses()
             if not is_local and await self._port.is_answered_elsewhere(self.identity.node_id, addr):
                 return True
@@ -177,7 +182,7 @@ class Membership:
             await self.agent.let_go(notify_managers=False)
             raise
 
-    async def _ask_whether_removed(self) -> None:
+    async def _check_removed(self) -> None:
         """Find out what no session says once this node's certificate is refused."""
         while True:
             await trio.sleep(REMOVAL_CHECK)
@@ -189,7 +194,7 @@ class Membership:
             try:
                 removed = await joining.is_removed(self.identity, self._notes.other_managers())
             except PeerUntrusted as exc:
-                self._despair(exc)
+                self._report_cannot_rejoin(exc)
                 continue
             if removed:
                 raise NodeRemoved(
@@ -197,11 +202,11 @@ class Membership:
                     "again"
                 )
 
-    def _despair(self, exc: PeerUntrusted) -> None:
+    def _report_cannot_rejoin(self, exc: PeerUntrusted) -> None:
         """Say once that this node cannot return. Its tasks go on: anybody may show another CA."""
         if not self.trouble:
-            log.warning("certificate-worthless", reason=exc.message, advice=_WORTHLESS)
-        self.trouble = _WORTHLESS
+            log.warning("certificate-worthless", reason=exc.message, advice=_CANNOT_REJOIN)
+        self.trouble = _CANNOT_REJOIN
 
     async def say_goodbye(self, reason: GoodbyeReason) -> None:
         """Hand over leadership and tell the leader why this node goes."""
@@ -221,25 +226,25 @@ class Membership:
         await self.agent.welcomed.wait()
         await self.managing.settled()
 
-    def _reach_oneself(self) -> None:
+    def _update_self_route(self) -> None:
         file = self._notes.file
         self._port.own = {file.advertise_addr: addresses.inside(file.listen_addr)}
 
     def _address_changed(self) -> None:
         """Other nodes shall use another address. The managers are told by :attr:`managing`."""
-        self._reach_oneself()
-        self._moved.set()
-        self._moved = trio.Event()
+        self._update_self_route()
+        self._rebind_requested.set()
+        self._rebind_requested = trio.Event()
         self.agent.session.know(self.file.managers)
         self.agent.session.say_hello_again()
 
-    def _describe_again(self) -> None:
+    def _refresh_description(self) -> None:
         self.agent.session.describe_again()
 
-    def _obey(self, settings: Settings) -> None:
+    def _apply_settings(self, settings: Settings) -> None:
         """The leader said where managers are, and which role and certificate shall be here."""
         self._remember(settings.managers)
-        self._keeper.want(settings.role, settings.credentials)
+        self._identities.want(settings.role, settings.credentials)
         self.managing.look_again()
 
     def _remember(self, managers: tuple[Peer, ...]) -> None:

@@ -47,9 +47,9 @@ class Sums:
     def __init__(self) -> None:
         self._now: dict[str, Sample] = {}
         #: The sum of those, and how many nodes add to each of its services.
-        self._total = _nothing(Instant(0))
+        self._total = _empty_sample(Instant(0))
         self._reporters = Counter[str]()
-        self._past: dict[Instant, Sample] = {}
+        self._history: dict[Instant, Sample] = {}
         self._until: dict[str, Instant] = {}
 
     def take(self, node_id: str, usage: NodeUsage) -> None:
@@ -61,11 +61,11 @@ class Sums:
         until = self._until.get(node_id, 0)
         for sample in usage.past:
             if sample.at > until:
-                total = self._past.setdefault(sample.at, _nothing(sample.at))
+                total = self._history.setdefault(sample.at, _empty_sample(sample.at))
                 _add(total, sample)
                 self._until[node_id] = sample.at
-        for timestamp in sorted(self._past)[:-PAST_SAMPLES]:
-            del self._past[timestamp]
+        for timestamp in sorted(self._history)[:-PAST_SAMPLES]:
+            del self._history[timestamp]
 
     def lose(self, node_id: str) -> None:
         """A node does not answer: what it uses now is not known."""
@@ -84,16 +84,16 @@ class Sums:
 
     def past(self) -> list[Sample]:
         """The last minutes, by time."""
-        return [self._past[timestamp] for timestamp in sorted(self._past)]
+        return [self._history[timestamp] for timestamp in sorted(self._history)]
 
     def now(self, timestamp: Instant) -> Sample:
         """What all nodes use that answer."""
-        total = _nothing(timestamp)
+        total = _empty_sample(timestamp)
         _add(total, self._total)
         return total
 
 
-def _nothing(timestamp: Instant) -> Sample:
+def _empty_sample(timestamp: Instant) -> Sample:
     return Sample(at=timestamp, nodes={}, services={}, tasks={})
 
 
@@ -118,7 +118,7 @@ class Following:
         self._follow = follow
         self._sums = Sums()
         self._dials = RateLimiter(rate=FOLLOW_RATE, burst=FOLLOW_BURST)
-        self._followed: set[str] = set()
+        self._followed_ids: set[str] = set()
         #: Of the first nodes, those of which nothing was heard yet; None: they are not known.
         self._silent: set[str] | None = None
         self._complete = trio.Event()
@@ -136,28 +136,28 @@ class Following:
         if self._silent is None:
             self._silent = {peer.id for peer in nodes}
         for peer in nodes:
-            if peer.id not in self._followed:
+            if peer.id not in self._followed_ids:
                 await self._dials.wait()
-                self._followed.add(peer.id)
-                nursery.start_soon(self._follow_one, peer)
+                self._followed_ids.add(peer.id)
+                nursery.start_soon(self._follow_node, peer)
 
-    async def _follow_one(self, peer: Peer) -> None:
+    async def _follow_node(self, peer: Peer) -> None:
         with trio.move_on_after(SILENCE) as timeout_scope:
 
             def on_usage(usage: NodeUsage) -> None:
                 timeout_scope.deadline = trio.current_time() + SILENCE
                 self._sums.take(peer.id, usage)
-                self._heard(peer.id)
+                self._mark_reported(peer.id)
 
             try:
                 await self._follow(peer, on_usage)
             except (SwarmletError, msgspec.MsgspecError) as exc:
                 log.info("usage-not-known", node=peer.id, reason=str(exc))
         self._sums.lose(peer.id)
-        self._followed.discard(peer.id)
-        self._heard(peer.id)
+        self._followed_ids.discard(peer.id)
+        self._mark_reported(peer.id)
 
-    def _heard(self, node_id: str) -> None:
+    def _mark_reported(self, node_id: str) -> None:
         """A node has said something, or will not."""
         if self._silent is not None:
             self._silent.discard(node_id)
@@ -185,26 +185,26 @@ class Metering:
         self._nodes = nodes
         self._follow = follow
         self._watchers = 0
-        self._wanted = trio.Event()
-        self._following = Following(nodes, follow)
+        self._requested = trio.Event()
+        self._subscriptions = Following(nodes, follow)
 
     async def run(self) -> None:
         """Follow whenever somebody watches, until cancelled."""
         while True:
-            await self._wanted.wait()
-            await self._following.run()
+            await self._requested.wait()
+            await self._subscriptions.run()
 
     @contextmanager
     def watching(self) -> Iterator[Following]:
         """Watch inside. Who comes first begins anew."""
         if not self._watchers:
-            self._following = Following(self._nodes, self._follow)
-            self._wanted.set()
+            self._subscriptions = Following(self._nodes, self._follow)
+            self._requested.set()
         self._watchers += 1
         try:
-            yield self._following
+            yield self._subscriptions
         finally:
             self._watchers -= 1
             if not self._watchers:
-                self._wanted = trio.Event()
-                self._following.scope.cancel()
+                self._requested = trio.Event()
+                self._subscriptions.scope.cancel()

@@ -61,36 +61,38 @@ class Node:
         addresses.managers(config.managers)  # a slip is told now, not when this node is a member
         state = StateDir(Path(config.state_dir))
         files = Files(Path(config.socket).with_suffix(".files"))
-        self._standing = Standing(config, state, files, engine=engine, now=now, rng=rng)
-        self._enrolment = Enrolment(config, state, self._standing, engine=engine, now=now, rng=rng)
+        self._membership_state = Standing(config, state, files, engine=engine, now=now, rng=rng)
+        self._enrolment = Enrolment(
+            config, state, self._membership_state, engine=engine, now=now, rng=rng
+        )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Go on with the membership that the state directory holds, until cancelled.
 
         Raises Damaged or DiskFailed: the daemon must not go on with a broken disk.
         """
-        await self._standing.run(task_status=task_status)
+        await self._membership_state.run(task_status=task_status)
 
     async def stop(self, *, host_stops: bool) -> None:
         """Say goodbye: because the host goes down, or only this daemon. Containers go on."""
-        if self._standing.membership is not None:
+        if self._membership_state.membership is not None:
             reason = GoodbyeReason.SHUTDOWN if host_stops else GoodbyeReason.RESTART
-            await self._standing.membership.say_goodbye(reason)
+            await self._membership_state.membership.say_goodbye(reason)
 
     # Backend: what is known.
 
     def local(self) -> LocalState:
         """This node's part in a cluster."""
-        if self._standing.locked is not None:
-            node_id = self._standing.locked.node_id
+        if self._membership_state.locked is not None:
+            node_id = self._membership_state.locked.node_id
             return LocalState(state="locked", node_id=node_id, error=wording.LOCKED)
-        membership = self._standing.membership
+        membership = self._membership_state.membership
         if membership is None:
             return LocalState(state="inactive")
         identity = membership.identity
         host, _ = addresses.split(membership.file.advertise_addr)
         manager = membership.managing.manager
-        problem = self._standing.error or membership.trouble
+        problem = self._membership_state.error or membership.trouble
         return LocalState(
             state="error" if problem else "active",
             node_id=identity.node_id,
@@ -109,20 +111,20 @@ class Node:
         return ids.new_id(self._rng)
 
     @contextmanager
-    def _managing(self) -> Iterator[Manager]:
+    def _use_manager(self) -> Iterator[Manager]:
         """The manager part, which a demotion may end while it is asked. Raises NotASwarmManager."""
-        manager = self._standing.manager()
+        manager = self._membership_state.manager()
         try:
             yield manager
         except (OutcomeUnknown, NoQuorum) as exc:
-            membership = self._standing.membership
+            membership = self._membership_state.membership
             if membership is not None and membership.identity.role is Role.WORKER:
                 raise NotASwarmManager(wording.WORKER_ONLY) from exc
             raise
 
     def view(self) -> View:
         """This manager's replica. Raises NotASwarmManager."""
-        manager = self._standing.manager()
+        manager = self._membership_state.manager()
         if manager.replica.view.cluster is None:
             raise Unavailable("this manager does not have the cluster's state yet; try again")
         return manager.replica.view
@@ -130,34 +132,34 @@ class Node:
     def state(self) -> Callable[[], bytes]:
         """What encodes all that is replicated. Raises NotASwarmManager, Unavailable."""
         self.view()
-        return self._standing.manager().replica.snapshot()
+        return self._membership_state.manager().replica.snapshot()
 
     def stale(self) -> str:
         """Why the replica may be behind, or nothing."""
-        manager = self._standing.manager()
+        manager = self._membership_state.manager()
         if manager.member.leadership.leader is None:
             return manager.proposer.no_quorum().message
         return manager.proposer.behind()
 
     def manager_health(self) -> dict[str, ManagerHealth]:
         """Managers by node identifier."""
-        return health(self._standing.manager())
+        return health(self._membership_state.manager())
 
     async def barrier(self, *, within: float | None = None) -> None:
         """Bring the replica up to now. Raises NoQuorum, LeaderSilent, or ReplicaBehind."""
-        with self._managing() as manager:
+        with self._use_manager() as manager:
             await manager.proposer.barrier(within=within)
 
     @contextmanager
     def changes(self) -> Iterator[Callable[[], Awaitable[tuple[Change, bool]]]]:
         """Wait for changes of the view. Raises NotASwarmManager."""
-        manager = self._standing.manager()
+        manager = self._membership_state.manager()
         with manager.replica.watch() as watch:
 
             async def changed() -> tuple[Change, bool]:
                 await watch.wait()
                 change, reset = watch.take()
-                if self._standing.manager() is not manager:
+                if self._membership_state.manager() is not manager:
                     raise NotASwarmManager(wording.WORKER_ONLY)
                 return change, reset
 
@@ -165,24 +167,30 @@ class Node:
 
     def chronicle(self) -> Chronicle | None:
         """The latest events of the cluster; None on a node that is no manager."""
-        manager = self._standing.membership.managing.manager if self._standing.membership else None
+        manager = (
+            self._membership_state.membership.managing.manager
+            if self._membership_state.membership
+            else None
+        )
         return manager.replica.chronicle if manager else None
 
     def usage(self) -> AbstractContextManager[ClusterUsage]:
         """What nodes and their tasks use. Raises Unavailable."""
-        return self._standing.member().asking.metering.watching()
+        return self._membership_state.member().asking.metering.watching()
 
     def raft(self) -> Raft:
         """Consensus as this manager sees it. Raises NotASwarmManager."""
-        return raft(self._standing.manager())
+        return raft(self._membership_state.manager())
 
     async def measurements(self) -> Sequence[Reading]:
         """What this node counts."""
-        return await measuring.readings(self._standing.membership)
+        return await measuring.readings(self._membership_state.membership)
 
     async def condition(self) -> Facts:
         """How this machine is, and its part in its cluster."""
-        return await condition.look(self._config, self._standing, self.local(), self._engine)
+        return await condition.look(
+            self._config, self._membership_state, self.local(), self._engine
+        )
 
     def doings(self) -> Doings:
         """What swarmlet does at this node's engine for itself."""
@@ -190,46 +198,50 @@ class Node:
 
     def live_tasks(self) -> Collection[str]:
         """Identifiers of this node's tasks that have not ended."""
-        statuses = self._standing.membership.agent.statuses() if self._standing.membership else {}
+        statuses = (
+            self._membership_state.membership.agent.statuses()
+            if self._membership_state.membership
+            else {}
+        )
         return {ident for ident, status in statuses.items() if not status.state.ended}
 
     async def engine_of(self, node_id: str) -> EngineGate:
         """The way to a node's engine. Raises Unavailable when the node is down."""
-        return await self._standing.member().asking.engine_of(node_id)
+        return await self._membership_state.member().asking.engine_of(node_id)
 
     async def propose(self, *commands: AnyCommand) -> None:
         """Commit commands; raises the first refusal, NoQuorum, or OutcomeUnknown."""
-        with self._managing() as manager:
+        with self._use_manager() as manager:
             await manager.proposer.propose(*commands)
 
     async def update_node(self, node_id: str, expect: int, spec: NodeSpec) -> None:
         """Replace a node's spec, role included, in one entry."""
-        with self._managing() as manager:
+        with self._use_manager() as manager:
             await manager.members.update_node(node_id, expect, spec)
 
     async def let_lead(self, node_id: str) -> None:
         """Have a manager lead the others."""
-        with self._managing() as manager:
+        with self._use_manager() as manager:
             await manager.let_lead(node_id)
 
     async def remove_node(self, node_id: str, *, force: bool) -> None:
         """Forget a node."""
-        with self._managing() as manager:
+        with self._use_manager() as manager:
             await manager.members.remove_node(node_id, force=force)
 
     async def rotate_tokens(self, *, worker: bool, manager: bool) -> None:
         """Replace join tokens; the old ones are refused from now on."""
-        with self._managing() as part:
+        with self._use_manager() as part:
             await part.members.rotate_tokens(worker=worker, manager=manager)
 
     # Backend: this node's networks.
 
     def _agent(self) -> Agent:
-        return self._standing.member().agent
+        return self._membership_state.member().agent
 
     def network_plan(self) -> NetworkPlan:
         """What this node's kernel shall forward by."""
-        member = self._standing.member()
+        member = self._membership_state.member()
         plan, failure = member.agent.networking.planned()
         return NetworkPlan(
             node_id=member.identity.node_id,
@@ -240,7 +252,7 @@ class Node:
 
     async def check_network(self, node_id: str, *, fix: bool) -> NodeCheck:
         """Have a node look at its networks."""
-        return await self._standing.member().asking.check(node_id, fix=fix)
+        return await self._membership_state.member().asking.check(node_id, fix=fix)
 
     async def overlay(self, reference: str) -> NetworkRecord | None:
         """The network of the cluster that has this name or identifier, by what managers know."""
@@ -248,7 +260,7 @@ class Node:
 
     def publishing(self) -> Sequence[ServiceRecord]:
         """The services whose published ports lead from this host's addresses to their tasks."""
-        membership = self._standing.membership
+        membership = self._membership_state.membership
         if membership is None:
             return ()
         local_addrs = own_addresses()
@@ -271,11 +283,11 @@ class Node:
 
     async def listeners(self) -> Mapping[str, Collection[Listener]]:
         """Which programs listen on the hosts of nodes."""
-        return await self._standing.member().asking.listeners()
+        return await self._membership_state.member().asking.listeners()
 
     async def connections(self, node_id: str, tasks: Sequence[str]) -> dict[str, int]:
         """How many connections tasks of a node have."""
-        return await self._standing.member().asking.connections(node_id, tasks)
+        return await self._membership_state.member().asking.connections(node_id, tasks)
 
     # Backend: entering and leaving a cluster.
 

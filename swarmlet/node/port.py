@@ -75,7 +75,7 @@ class NodePort:
         self._server: ssl.SSLContext | None = None
         self._clients: dict[Protocol, ssl.SSLContext] = {}
         self._manager: Manager | None = None
-        self._served: set[trio.CancelScope] = set()
+        self._manager_scopes: set[trio.CancelScope] = set()
         #: Nodes whose probes arrived here.
         self._probed_by: set[str] = set()
         #: Where this daemon listens, by the address that others are told. Behind address
@@ -99,7 +99,7 @@ class NodePort:
     def manager(self, manager: Manager | None) -> None:
         """Hand over: what the former part serves ends, or its callers would ask a dead one."""
         self._manager = manager
-        for scope in self._served:
+        for scope in self._manager_scopes:
             scope.cancel()
 
     def reload(self) -> None:
@@ -146,32 +146,32 @@ class NodePort:
             self._server = server_context(self._files)
         return self._server
 
-    def _required(self) -> Manager:
+    def _require_manager(self) -> Manager:
         if self.manager is None:
             raise NotAllowed("this node is not a manager")
         return self.manager
 
     async def _on_join(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
-        await self._while_it_manages(self._required().serve_stranger, stream, caller)
+        await self._serve_while_manager(self._require_manager().serve_stranger, stream, caller)
 
     async def _on_agent(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
-        await self._while_it_manages(self._required().serve_agent, stream, caller)
+        await self._serve_while_manager(self._require_manager().serve_agent, stream, caller)
 
     async def _on_manager(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
-        await self._while_it_manages(self._required().serve_manager, stream, caller)
+        await self._serve_while_manager(self._require_manager().serve_manager, stream, caller)
 
     async def _on_raft(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
-        await self._while_it_manages(self._required().serve_raft, stream, caller)
+        await self._serve_while_manager(self._require_manager().serve_raft, stream, caller)
 
-    async def _while_it_manages(
+    async def _serve_while_manager(
         self, serve: Handler, stream: trio.abc.Stream, caller: RemoteNode
     ) -> None:
         with trio.CancelScope() as scope:
-            self._served.add(scope)
+            self._manager_scopes.add(scope)
             try:
                 await serve(stream, caller)
             finally:
-                self._served.discard(scope)
+                self._manager_scopes.discard(scope)
 
     async def _on_probe(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
         """Say one byte: the daemon lives, and how. Any node of the cluster may ask.
@@ -240,14 +240,14 @@ class NodePort:
 
     async def probe(self, node_id: str, addr: str) -> bool:
         """Whether the daemon of a node answers at an address."""
-        return bool(await self._sign_of_life(node_id, addr))
+        return bool(await self._send_probe(node_id, addr))
 
     async def finds_fit(self, node_id: str, addr: str) -> bool | None:
         """Whether the node could run tasks; None if its daemon does not answer."""
-        sign = await self._sign_of_life(node_id, addr)
+        sign = await self._send_probe(node_id, addr)
         return sign == FIT if sign else None
 
-    async def _sign_of_life(self, node_id: str, addr: str) -> bytes:
+    async def _send_probe(self, node_id: str, addr: str) -> bytes:
         with trio.move_on_after(PROBE_TIMEOUT), suppress(ConnectionLost):
             stream = await self._dial(addr, Protocol.PROBE, node_id)
             try:
@@ -267,7 +267,7 @@ class NodePort:
 
     async def ask_check(self, node_id: str, addr: str, request: AskCheck) -> NodeCheck:
         """Have another node look at its networks. Raises Unavailable, or what it refused with."""
-        answer = await self._ask_node(node_id, addr, request)
+        answer = await self._call_node(node_id, addr, request)
         assert isinstance(answer, Checked)
         return answer.check
 
@@ -275,17 +275,17 @@ class NodePort:
         self, node_id: str, addr: str, request: AskConnections
     ) -> dict[str, int]:
         """Ask another node how many connections its tasks have. Raises as ``ask_check`` does."""
-        answer = await self._ask_node(node_id, addr, request)
+        answer = await self._call_node(node_id, addr, request)
         assert isinstance(answer, ConnectionsAre)
         return answer.tasks
 
     async def tell_address(self, node: Peer, addr: str) -> tuple[Peer, ...]:
         """Tell a node where this manager is; it says where others are. Raises SwarmletError."""
-        answer = await self._ask_node(node.id, node.addr, TellAddress(addr=addr))
+        answer = await self._call_node(node.id, node.addr, TellAddress(addr=addr))
         assert isinstance(answer, ManagersAt)
         return answer.managers
 
-    async def _ask_node(self, node_id: str, addr: str, request: Request) -> Answer:
+    async def _call_node(self, node_id: str, addr: str, request: Request) -> Answer:
         with trio.move_on_after(CHECK_TIMEOUT):
             stream = await self._dial(addr, Protocol.PROBE, node_id)
             try:

@@ -92,12 +92,12 @@ class IdentityKeeper:
         self._files = files
         self._notes = notes
         self._port = port
-        self._renewed = renewed
+        self._on_renewed = renewed
         self._now = now
         #: What the leader said last.
         self.wanted_role = identity.role
-        self._wanted_credentials: Credentials | None = None
-        self._renewing = trio.Lock()
+        self._desired_credentials: Credentials | None = None
+        self._renewal_lock = trio.Lock()
         #: Whether there is a leader, which has not said yet whether it renews the certificate.
         self.awaits_leader = False
 
@@ -111,12 +111,12 @@ class IdentityKeeper:
 
     def want(self, role: Role, credentials: Credentials | None) -> None:
         """The leader said which role and certificate shall be here."""
-        self.wanted_role, self._wanted_credentials = role, credentials
+        self.wanted_role, self._desired_credentials = role, credentials
 
     def is_outdated(self) -> bool:
         """Whether the cluster gives this node another certificate than the one that it has."""
         return self.wanted_role is not self.identity.role or (
-            self._wanted_credentials not in (None, self.credentials())
+            self._desired_credentials not in (None, self.credentials())
         )
 
     async def update(self) -> None:
@@ -147,18 +147,18 @@ class IdentityKeeper:
         cert = ca.issue(
             cluster.issuer, ca.signing_request(key), subject, now=self._now(), lifetime=lifetime
         )
-        self._take(replace(self.identity, key=key.decode(), cert=cert))
+        self._install(replace(self.identity, key=key.decode(), cert=cert))
         log.warning("expired-certificate-renewed", by="this manager itself")
 
     async def renew(self) -> None:
         """Get a fresh certificate (with a fresh key) for the role that the cluster gives."""
-        async with self._renewing:  # an answer that is late must not undo a newer one
+        async with self._renewal_lock:  # an answer that is late must not undo a newer one
             await self._renew_now()
 
     async def _renew_now(self) -> None:
         key = ca.new_key()
         request = AskRenew(csr=ca.signing_request(key), instance=self.instance)
-        answer = await self._ask_until_answered(request)
+        answer = await self._request_with_retry(request)
         renewed = Identity(
             node_id=self.identity.node_id,
             role=answer.role,
@@ -167,21 +167,21 @@ class IdentityKeeper:
             cert=answer.cert,
             ca=answer.ca,
         )
-        self._take(renewed)
+        self._install(renewed)
         log.info("certificate-renewed", role=answer.role)
 
-    def _take(self, renewed: Identity) -> None:
+    def _install(self, renewed: Identity) -> None:
         self._files.save(renewed)  # first: what hangs on the role looks at the identity
         self.identity = renewed
         self._port.reload()
-        self._renewed()
+        self._on_renewed()
 
-    async def _ask_until_answered(self, request: AskRenew) -> Renewed:
+    async def _request_with_retry(self, request: AskRenew) -> Renewed:
         """Get a certificate that counts. Raises NodeRemoved where another machine has that."""
         last_error = ""
         while True:
             try:
-                answer = await self._ask(request)
+                answer = await self._request_certificate(request)
             except SwarmletError as exc:
                 self.awaits_leader = isinstance(exc, CallRefused) and exc.leader is not None
                 if isinstance(exc, CallRefused) and exc.remote_code == IdentityInUse.code:
@@ -194,7 +194,7 @@ class IdentityKeeper:
                 self.awaits_leader = False
                 return answer
 
-    async def _ask(self, request: AskRenew) -> Renewed:
+    async def _request_certificate(self, request: AskRenew) -> Renewed:
         answer = await self._port.call_any(
             self._notes.manager_addrs(), request, final={IdentityInUse.code}
         )

@@ -21,7 +21,7 @@ def configure(*, form: str, level: str) -> None:
             structlog.contextvars.merge_contextvars,
             structlog.processors.add_log_level,
             structlog.processors.TimeStamper(fmt="iso", utc=True),
-            structlog.processors.format_exc_info if form == "json" else _keep,
+            structlog.processors.format_exc_info if form == "json" else _retain_event,
             renderer,
         ],
         wrapper_class=structlog.make_filtering_bound_logger(
@@ -32,7 +32,7 @@ def configure(*, form: str, level: str) -> None:
     )
 
 
-def _keep(
+def _retain_event(
     _logger: object, _method: str, event: structlog.typing.EventDict
 ) -> structlog.typing.EventDict:
     return event

@@ -33,7 +33,7 @@ PIDFILE_WITHIN: Final = 10.0
 DAEMON: Final = (sys.executable, "-m", "swarmlet", "daemon")
 
 #: Names of processes that outlive an engine: Docker's, and Podman's.
-_MINDERS: Final = ("containerd", "conmon")
+_ENGINE_HELPERS: Final = ("containerd", "conmon")
 
 #: What the daemon must not inherit from whoever runs the playground: where another daemon is, and
 #: the systemd unit whose watchdog it is not.
@@ -95,7 +95,7 @@ def start_engine(site: Site, record: Record, paths: Spot) -> None:
     (paths.run_dir / "daemon.json").write_text("{}\n")
     environ = {"PATH": _path(record.engine_of(paths.name)), "HOME": "/root"}
     program = _Program("Docker Engine", paths.engine_pidfile, paths.engine_log, paths.engine_socket)
-    with _kin(paths) as namespaces:
+    with _surviving_namespaces(paths) as namespaces:
         program.launch(site, paths, commands.engine(record, paths), environ, namespaces=namespaces)
     program.wait_answer(paths, ENGINE_WITHIN)
 
@@ -108,7 +108,7 @@ def _path(engine: str) -> str:
 
 
 @contextmanager
-def _kin(paths: Spot) -> Iterator[dict[str, int] | None]:
+def _surviving_namespaces(paths: Spot) -> Iterator[dict[str, int] | None]:
     """Hold the namespaces of what an earlier engine left: its containerd, or who minds a container.
 
     Containers' namespaces are mounted where only these see them. The next engine must, too: it
@@ -118,7 +118,7 @@ def _kin(paths: Spot) -> Iterator[dict[str, int] | None]:
     for pid in sorted(cgroups.members(paths.processes_cgroup)):
         with ExitStack() as stack:
             try:
-                if not Path(f"/proc/{pid}/comm").read_text().startswith(_MINDERS):
+                if not Path(f"/proc/{pid}/comm").read_text().startswith(_ENGINE_HELPERS):
                     continue
                 handles = {
                     kind: stack.enter_context(Path(f"/proc/{pid}/ns/{kind}").open("rb")).fileno()

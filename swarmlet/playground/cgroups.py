@@ -115,7 +115,7 @@ def _thaw(cgroup: str) -> None:
 def remove(cgroup: str) -> list[Path]:
     """Remove a cgroup and all below it from every hierarchy; returns what could not be removed."""
     folders = [f for root, _ in hierarchies() for f in reversed(list(_tree(root / cgroup)))]
-    return [folder for folder in folders if not _remove_one(folder)]
+    return [folder for folder in folders if not _remove_folder(folder)]
 
 
 def remove_if_empty(cgroup: str) -> None:
@@ -125,7 +125,7 @@ def remove_if_empty(cgroup: str) -> None:
             (root / cgroup).rmdir()
 
 
-def _remove_one(folder: Path) -> bool:
+def _remove_folder(folder: Path) -> bool:
     """Remove one folder; busy ones are tried again, as v1 keeps dead processes for a moment."""
     for _ in range(200):
         try:

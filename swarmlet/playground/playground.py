@@ -155,11 +155,11 @@ class Playground:
             for host in self.record.hosts:
                 boot.plug_in(self.site, self.record, host)
         with self.progress.step(f"started {count(len(names), 'Docker Engine')}"):
-            self._each(names, self._start_engine)
+            self._run_on_hosts(names, self._start_engine)
         self._load_busybox(names)
         if self.record.daemon is not None:
             with self.progress.step(f"started {count(len(names), 'daemon')}"):
-                self._each(names, self._start_daemon)
+                self._run_on_hosts(names, self._start_daemon)
         if self.record.daemon is not None and init:
             with self.progress.step(f"formed a cluster of {count(len(names), 'node')}"):
                 cluster.form(self.site, self.record.hosts)
@@ -213,7 +213,7 @@ class Playground:
         # Cables first: a host that loses power closes no connection and sends no RST.
         for paths in host_paths:
             machine.run_quietly(["ip", "link", "set", paths.cable, "down"])
-        self._each(names, lambda name: cgroups.kill(self.site.spot(name).cgroup))
+        self._run_on_hosts(names, lambda name: cgroups.kill(self.site.spot(name).cgroup))
 
     def start(self, *names: str) -> None:
         """Boot hosts that are off: a new network stack, then the engine, then the daemon.
@@ -222,7 +222,7 @@ class Playground:
         """
         for name in names:
             self._refuse_running(name)
-        self._each(names, self._start)
+        self._run_on_hosts(names, self._start)
 
     def _refuse_running(self, name: str) -> None:
         if self.host(name).state == "running":
@@ -248,7 +248,7 @@ class Playground:
         pids = [self._daemon_of(name) for name in names]
         for pid in pids:
             os.kill(pid, signal.SIGKILL if kill else signal.SIGTERM)
-        self._each(names, self._wait_for_end)
+        self._run_on_hosts(names, self._wait_for_end)
 
     def _daemon_of(self, name: str) -> int:
         pid = self.host(name).daemon_pid
@@ -279,7 +279,7 @@ class Playground:
                 raise FailedPrecondition(running)
             if started.engine_pid is None:
                 raise HostIsOff(started.name)
-        self._each(names, self._start_daemon)
+        self._run_on_hosts(names, self._start_daemon)
 
     def freeze(self, *names: str, seconds: float) -> None:
         """Let hosts stand still for a while, as VMs do that are moved: programs and network."""
@@ -399,14 +399,14 @@ class Playground:
             )
 
         hosts = list(names) or [h.name for h in self.status() if h.engine_pid is not None]
-        loaded = self._each(hosts, load_on)
+        loaded = self._run_on_hosts(hosts, load_on)
         return loaded[0] if loaded else []
 
     def down(self) -> None:
         """Take the playground down, with all its data."""
         cleanup.destroy(self.site)
 
-    def _each(self, names: Sequence[str], action: Callable[[str], T]) -> list[T]:
+    def _run_on_hosts(self, names: Sequence[str], action: Callable[[str], T]) -> list[T]:
         """Do the same on several hosts at once; the first failure is raised when all ended."""
         with ThreadPoolExecutor(max_workers=len(names) or 1) as pool:
             return list(pool.map(action, names))

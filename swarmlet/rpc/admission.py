@@ -74,7 +74,7 @@ class Places:
         """Hold a place; ``scope`` is cancelled when another has waited for it long enough."""
         self.users += 1
         try:
-            await self._take()
+            await self._acquire()
             holder = _Holder(scope)
             self._holders[holder] = None
             try:
@@ -86,7 +86,7 @@ class Places:
         finally:
             self.users -= 1
 
-    async def _take(self) -> None:
+    async def _acquire(self) -> None:
         while True:
             oldest = next(iter(self._holders), None)
             # With nobody to send away all are going just now: others will hold their places.
@@ -108,16 +108,16 @@ class Handshakes:
     """Places for handshakes: so many in all, and few enough for each host to leave others some."""
 
     def __init__(self, *, capacity: int = MAX_HANDSHAKES, per_host: int = MAX_OF_A_HOST) -> None:
-        self._all = Places(capacity)
-        self._of_a_host = per_host
+        self._slots = Places(capacity)
+        self._per_host = per_host
         self._hosts: dict[str, Places] = {}
 
     @asynccontextmanager
     async def place(self, host: str, scope: trio.CancelScope) -> AsyncIterator[None]:
         """Hold a place; ``scope`` is cancelled when another has waited for it long enough."""
-        host_slots = self._hosts.setdefault(host, Places(self._of_a_host))
+        host_slots = self._hosts.setdefault(host, Places(self._per_host))
         try:
-            async with host_slots.one(scope), self._all.one(scope):
+            async with host_slots.one(scope), self._slots.one(scope):
                 yield
         finally:
             if not host_slots.users:

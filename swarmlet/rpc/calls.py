@@ -332,7 +332,7 @@ _requests: Final[msgspec.msgpack.Decoder[Request]] = msgspec.msgpack.Decoder(Req
 _answers: Final[msgspec.msgpack.Decoder[Answer]] = msgspec.msgpack.Decoder(Answer)
 
 
-def _numbered(number: int, body: Body) -> Numbered:
+def _envelope(number: int, body: Body) -> Numbered:
     return Numbered(number, msgspec.Raw(msgspec.msgpack.encode(body)))
 
 
@@ -399,7 +399,7 @@ class Caller:
         number = next(self._numbers)
         event, answers = self._open[number] = (trio.Event(), [])
         try:
-            await self._channel.send(_numbered(number, body))
+            await self._channel.send(_envelope(number, body))
             await event.wait()
         finally:
             self._open.pop(number, None)
@@ -414,7 +414,7 @@ async def call_once(stream: trio.abc.Stream, body: Request, *, peer: str) -> Ans
     """Make one call on a stream of its own and close it. Raises CallRefused or ConnectionLost."""
     channel: Channel[Numbered] = Channel(stream, Numbered, peer=peer)
     try:
-        await channel.send(_numbered(0, body))
+        await channel.send(_envelope(0, body))
         answer = _answer(await channel.receive())
     finally:
         await channel.aclose()
@@ -448,7 +448,7 @@ async def serve_calls(
             body = Failed(code=exc.code, message=exc.message, advice=exc.advice, leader=leader)
         finally:
             slots.release()
-        await channel.send(_numbered(request.number, body))
+        await channel.send(_envelope(request.number, body))
 
     try:
         async with trio.open_nursery() as nursery:

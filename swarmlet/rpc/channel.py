@@ -35,7 +35,7 @@ class PeerUntrusted(ConnectionLost):
 
 #: OpenSSL's codes for that (X509_V_ERR_…): self-signed in chain, no issuer found. Others, as of a
 #: wrong clock, say nothing about the CA.
-_OF_ANOTHER_CA: Final = frozenset({19, 20})
+_FOREIGN_CA_CODES: Final = frozenset({19, 20})
 
 
 _BROKEN: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
@@ -54,7 +54,7 @@ def stream_errors(peer: str) -> Iterator[None]:
 
 def _connection_lost(peer: str, exc: Exception) -> ConnectionLost:
     cause = exc.__cause__ or exc  # trio's own say nothing
-    is_foreign_ca = getattr(cause, "verify_code", 0) in _OF_ANOTHER_CA
+    is_foreign_ca = getattr(cause, "verify_code", 0) in _FOREIGN_CA_CODES
     kind = PeerUntrusted if is_foreign_ca else ConnectionLost
     reason = str(exc) or str(cause) or type(exc).__name__
     if isinstance(cause, ExceptionGroup):  # one for each address that was tried
@@ -109,7 +109,7 @@ class _Tagged(msgspec.Struct):
 _tagged: Final = msgspec.msgpack.Decoder(_Tagged)
 
 
-def _nothing(_payload: bytes) -> None:
+def _no_salvage(_payload: bytes) -> None:
     """Salvage nothing of a message."""
 
 
@@ -128,7 +128,7 @@ class Channel(Generic[_In]):
         *,
         peer: str,
         limit: int = MAX_FRAME,
-        salvage: Callable[[bytes], _In | None] = _nothing,
+        salvage: Callable[[bytes], _In | None] = _no_salvage,
     ) -> None:
         self.stream = stream
         self.peer = peer
@@ -168,7 +168,7 @@ class Channel(Generic[_In]):
                 if (part := self._salvage(payload)) is not None:
                     return part
             except UNREADABLE as exc:
-                raise self._rubbish(exc) from exc
+                raise self._malformed_error(exc) from exc
 
     async def _payload(self) -> bytes:
         while not self._ready:
@@ -186,10 +186,10 @@ class Channel(Generic[_In]):
         try:
             kind = _tagged.decode(payload).type
         except UNREADABLE:
-            raise self._rubbish(reason) from reason
+            raise self._malformed_error(reason) from reason
         self._skipped.add(kind, str(reason))
 
-    def _rubbish(self, reason: Exception) -> RemoteProtocolError:
+    def _malformed_error(self, reason: Exception) -> RemoteProtocolError:
         return RemoteProtocolError(
             f"{self.peer} sent a message that cannot be read: {str(reason)[:MAX_REASON]}"
         )

@@ -23,29 +23,29 @@ class Halves(trio.abc.HalfCloseableStream):
         self._stream = stream
         self._decoder = FrameDecoder(limit=CHUNK)
         self._received = bytearray()
-        self._ended = False
+        self._eof = False
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         """See trio.abc.ReceiveStream; b"" when the other side has ended its direction."""
-        while not (self._received or self._ended):
+        while not (self._received or self._eof):
             data = await self._stream.receive_some(CHUNK)
             if not data:
                 raise trio.BrokenResourceError("the connection ended before the stream on it")
-            self._take(data)
+            self._feed(data)
         await trio.lowlevel.checkpoint()
         size = len(self._received) if max_bytes is None else max_bytes
         chunk = bytes(self._received[:size])
         del self._received[:size]
         return chunk
 
-    def _take(self, data: bytes | bytearray) -> None:
+    def _feed(self, data: bytes | bytearray) -> None:
         try:
             payloads = self._decoder.feed(bytes(data))
         except RemoteProtocolError as exc:
             raise trio.BrokenResourceError(exc.message) from exc
         for payload in payloads:
-            self._ended = self._ended or not payload
-            if not self._ended:
+            self._eof = self._eof or not payload
+            if not self._eof:
                 self._received += payload
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:

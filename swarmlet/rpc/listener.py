@@ -80,7 +80,7 @@ async def serve(
             try:
                 stream, host = await shake_hands(raw, secured, handshakes)
                 async with stream:
-                    await _serve_one(stream, host, handlers)
+                    await _dispatch(stream, host, handlers)
             except* SwarmletError as group:
                 log.debug("connection-ended", reason=[str(e) for e in group.exceptions])
             except* Exception:
@@ -134,7 +134,7 @@ async def shake_hands(
     raise ConnectionLost("the caller did not finish its handshake")
 
 
-async def _serve_one(stream: TlsStream, host: str, handlers: Mapping[Protocol, Handler]) -> None:
+async def _dispatch(stream: TlsStream, host: str, handlers: Mapping[Protocol, Handler]) -> None:
     handler = handlers.get(Protocol(stream.protocol)) if stream.protocol else None
     if handler is None:
         raise InvalidInput(f"{host} asked for a protocol that this node does not speak")

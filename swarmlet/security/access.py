@@ -20,7 +20,7 @@ API_UNIT: Final = "swarm-api"
 
 #: Life of what a manager shows: it makes a new one long before (api/remote.py), so this only has to
 #: cover clocks that differ.
-_SERVER_LIFE: Final = Nanos(7 * 24 * 3600 * SECOND)
+_SERVER_LIFETIME: Final = Nanos(7 * 24 * 3600 * SECOND)
 
 
 class Pair(NamedTuple):
@@ -69,14 +69,14 @@ def server_pair(cluster: Cluster, hosts: Iterable[str], *, now: Instant) -> Pair
         cluster.id,
         API_UNIT,
         API_UNIT,
-        names=[_general(host) for host in dict.fromkeys(hosts)],
+        names=[_general_name(host) for host in dict.fromkeys(hosts)],
         uses=(ExtendedKeyUsageOID.SERVER_AUTH,),
     )
     request = ca.signing_request(key)
-    return Pair(key, ca.sign(cluster.root_ca, request, holder, now=now, lifetime=_SERVER_LIFE))
+    return Pair(key, ca.sign(cluster.root_ca, request, holder, now=now, lifetime=_SERVER_LIFETIME))
 
 
-def _general(host: str) -> x509.GeneralName:
+def _general_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:

@@ -18,7 +18,7 @@ from swarmlet.model.objects import Cluster, Credentials, Node, RootCa
 from swarmlet.model.specs import CaConfig, ClusterSpec
 from swarmlet.security import ca, tokens, trial
 
-_HOW = (
+_CA_HINT = (
     "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 7300 "
     "-subj /CN=swarm-ca -keyout ca.key -out ca.pem makes one"
 )
@@ -90,11 +90,11 @@ def given_root(spec: ClusterSpec, now: Instant, present: RootCa | None = None) -
     """The CA that an operator brings, to replace the present one if any. Raises InvalidInput."""
     root = _read(spec.ca_config or CaConfig())
     cert = x509.load_pem_x509_certificate(root.cert.encode())
-    reason = _unfit(cert, now, cert_expiry(spec))
+    reason = _root_problem(cert, now, cert_expiry(spec))
     if not reason and (problem := trial.objection(root, present, now)):
         reason = f"would keep all nodes from connecting to each other: {problem}"
     if reason:
-        raise InvalidInput(f"the CA certificate {reason}", advice=_HOW)
+        raise InvalidInput(f"the CA certificate {reason}", advice=_CA_HINT)
     return root
 
 
@@ -106,14 +106,14 @@ def _read(config: CaConfig) -> RootCa:
     except (ValueError, TypeError, UnsupportedAlgorithm, Damaged) as exc:
         raise InvalidInput(
             f"the CA certificate or its key cannot be read: {exc}",
-            advice=f"give both as PEM, the key unencrypted; {_HOW}",
+            advice=f"give both as PEM, the key unencrypted; {_CA_HINT}",
         ) from exc
     if key.public_key() != cert.public_key():
         raise InvalidInput("the CA key is not that of the CA certificate")
     return RootCa(cert=ca.as_pem(cert), key=config.signing_ca_key.strip() + "\n")
 
 
-def _unfit(cert: x509.Certificate, now: Instant, node_life: Nanos) -> str:
+def _root_problem(cert: x509.Certificate, now: Instant, node_life: Nanos) -> str:
     """Why a certificate cannot be a cluster's root; "" when it can."""
     try:
         cert.verify_directly_issued_by(cert)

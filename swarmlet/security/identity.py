@@ -51,7 +51,7 @@ class IdentityFiles:
         with readable(self.node):
             key, mark, rest = self.node.read_text().partition("-----BEGIN CERTIFICATE-----")
             cert = mark + rest
-            key = "" if locked else _opened(key, self._passwords())
+            key = "" if locked else _decrypt_key(key, self._passwords())
             subject = ca.subject_of_pem(cert) if locked else ca.subject_of_pair(key, cert)
         with readable(self.ca):
             authority = self.ca.read_text()
@@ -69,26 +69,26 @@ class IdentityFiles:
         durable.save_file(self.ca, identity.ca.encode())
         key = identity.key
         if self.password and identity.role is Role.MANAGER:
-            key = _sealed(key, self.password)
+            key = _encrypt_key(key, self.password)
         durable.save_file(self.node, (key + identity.cert).encode())
 
 
-def _sealed(pem: str, password: str) -> str:
+def _encrypt_key(pem: str, password: str) -> str:
     """A private key encrypted as OpenSSL reads it (PKCS #8)."""
-    return _spelled(pem, None, serialization.BestAvailableEncryption(password.encode()))
+    return _reencode_key(pem, None, serialization.BestAvailableEncryption(password.encode()))
 
 
-def _opened(pem: str, passwords: Sequence[str]) -> str:
+def _decrypt_key(pem: str, passwords: Sequence[str]) -> str:
     """A private key in plain, whether it was sealed or not. Raises ValueError if none opens it."""
     if "ENCRYPTED" not in pem:
         return pem
     for password in filter(None, passwords):
         with suppress(ValueError):
-            return _spelled(pem, password.encode(), serialization.NoEncryption())
+            return _reencode_key(pem, password.encode(), serialization.NoEncryption())
     raise ValueError("its key is encrypted, and this manager's keyring does not open it")
 
 
-def _spelled(
+def _reencode_key(
     pem: str, password: bytes | None, encryption: serialization.KeySerializationEncryption
 ) -> str:
     key = serialization.load_pem_private_key(pem.encode(), password)

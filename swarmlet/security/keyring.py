@@ -46,10 +46,10 @@ def unlock_key_for(spec: ClusterSpec, present: str = "", *, rotate: bool = False
     """What opens managers by a cluster's spec: the present key, a fresh one, or none ("")."""
     if spec.encryption_config is None or not spec.encryption_config.auto_lock_managers:
         return ""
-    return present if present and not rotate else _spelled(os.urandom(KEY_BYTES))
+    return present if present and not rotate else _format_key(os.urandom(KEY_BYTES))
 
 
-def _spelled(key: bytes) -> str:
+def _format_key(key: bytes) -> str:
     return PREFIX + base64.b64encode(key).decode().rstrip("=")
 
 
@@ -88,11 +88,11 @@ class Keyring:
         self.path = path
         #: What seals the file; "" while it lies open.
         self.unlock_key = ""
-        self._held: _Held | None = None
+        self._keys: _Held | None = None
 
     def is_locked(self) -> bool:
         """Whether only an unlock key opens the file. Raises Damaged."""
-        return self._held is None and self._read().startswith(_SEALED)
+        return self._keys is None and self._read().startswith(_SEALED)
 
     def unlock(self, unlock_key: str) -> None:
         """Open a sealed file. Raises InvalidInput, WrongUnlockKey, or Damaged."""
@@ -101,35 +101,35 @@ class Keyring:
             plaintext = open_blob(key, raw.removeprefix(_SEALED), context=_SEALED)
         except Damaged:
             raise WrongUnlockKey from None
-        self._held, self.unlock_key = self._decode(plaintext), _spelled(key)
+        self._keys, self.unlock_key = self._decode(plaintext), _format_key(key)
 
     def open(self) -> None:
         """Read a file that lies open, or make it. Raises Damaged, or DiskFailed."""
-        if self._held is not None:
+        if self._keys is not None:
             return
         raw = self._read()
         if not raw:  # durable before anything is sealed with them
             self._save(_Held(Keys(os.urandom(KEY_BYTES))), "")
         elif len(raw) == KEY_BYTES:  # of versions before autolock
-            self._held = _Held(Keys(raw))
+            self._keys = _Held(Keys(raw))
         else:
-            self._held = self._decode(raw.removeprefix(_OPEN))
+            self._keys = self._decode(raw.removeprefix(_OPEN))
 
     @property
     def keys(self) -> Keys:
         """The keys in force, made on first use. Raises Damaged, or DiskFailed."""
         self.open()
-        assert self._held is not None
-        return self._held.keys
+        assert self._keys is not None
+        return self._keys.keys
 
     @property
     def former(self) -> Keys | None:
         """What some files may be sealed with still: a change is not finished."""
-        return self._held.former if self._held else None
+        return self._keys.former if self._keys else None
 
     def passwords(self) -> tuple[str, ...]:
         """What the node's private key may be sealed with; the first is the one in force."""
-        keys = self._held
+        keys = self._keys
         return tuple(k.identity for k in (keys.keys, keys.former) if k) if keys else ("",)
 
     def change(self, unlock_key: str) -> None:
@@ -149,7 +149,7 @@ class Keyring:
     def remove(self) -> None:
         """Forget all keys."""
         self.path.unlink(missing_ok=True)
-        self._held, self.unlock_key = None, ""
+        self._keys, self.unlock_key = None, ""
 
     def _read(self) -> bytes:
         try:
@@ -160,17 +160,17 @@ class Keyring:
         if self.path.stat().st_mode & 0o077:
             self.path.chmod(durable.OWNER_ONLY)
         if len(raw) != KEY_BYTES and not raw.startswith((_OPEN, _SEALED)):
-            raise self._damaged()
+            raise self._damaged_error()
         return raw
 
     def _decode(self, plain: bytes) -> _Held:
         try:
             keys = msgspec.msgpack.decode(plain, type=_Held)
         except (ValueError, msgspec.DecodeError) as exc:
-            raise self._damaged() from exc
+            raise self._damaged_error() from exc
         return keys
 
-    def _damaged(self) -> Damaged:
+    def _damaged_error(self) -> Damaged:
         return Damaged(
             f"{self.path} does not contain the key of a manager",
             advice=RESTORE_KEY,
@@ -183,4 +183,4 @@ class Keyring:
         else:
             raw = _OPEN + plaintext
         durable.save_file(self.path, raw)
-        self._held, self.unlock_key = keys, unlock_key
+        self._keys, self.unlock_key = keys, unlock_key

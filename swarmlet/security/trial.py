@@ -31,12 +31,12 @@ def objection(root: RootCa, present: RootCa | None, now: Instant) -> str:
     with tempfile.TemporaryDirectory() as directory:
         for step, (trusted, issuer) in enumerate(_steps(root, present, now)):
             manager, worker = (
-                _certified(Path(directory, f"{step}-{role}"), role, trusted, issuer, now)
+                _write_identity(Path(directory, f"{step}-{role}"), role, trusted, issuer, now)
                 for role in (Role.MANAGER, Role.WORKER)
             )
             try:
-                _meet(worker, manager, ca.MANAGER_NAME)
-                _meet(manager, worker, ca.WORKER_NAME)
+                _try_handshake(worker, manager, ca.MANAGER_NAME)
+                _try_handshake(manager, worker, ca.WORKER_NAME)
             except ssl.SSLCertVerificationError as exc:
                 return exc.verify_message
             except ssl.SSLError as exc:
@@ -47,18 +47,18 @@ def objection(root: RootCa, present: RootCa | None, now: Instant) -> str:
 def _steps(root: RootCa, present: RootCa | None, now: Instant) -> Iterator[tuple[RootCa, RootCa]]:
     """Whom nodes trust, and who has certified them: while it comes, stays, and is replaced."""
     if present is not None:
-        next_root = _after(present, root, now)
+        next_root = _cross_sign(present, root, now)
         yield present, next_root
         yield root, next_root
     yield root, root
-    yield root, _after(root, ca.create_root(now), now)
+    yield root, _cross_sign(root, ca.create_root(now), now)
 
 
-def _after(old: RootCa, new: RootCa, now: Instant) -> RootCa:
+def _cross_sign(old: RootCa, new: RootCa, now: Instant) -> RootCa:
     return replace(new, cross=ca.cross_certify(old, new, now))
 
 
-def _certified(
+def _write_identity(
     folder: Path, role: Role, trusted: RootCa, issuer: RootCa, now: Instant
 ) -> IdentityFiles:
     """A node's files. They are not worth the fsync of a real one's.
@@ -74,7 +74,7 @@ def _certified(
     return files
 
 
-def _meet(caller: IdentityFiles, server: IdentityFiles, name: str) -> None:
+def _try_handshake(caller: IdentityFiles, server: IdentityFiles, name: str) -> None:
     shake_hands(client_context(caller, Protocol.PROBE), server_context(server), name)
 
 

@@ -50,8 +50,8 @@ def checked(
     root, findings, _ = project
     schema.judge(root, findings)
     stack = planned(root, namespace, findings)
-    _judge(root, stack, namespace, findings)
-    _judge_networks(root, stack, namespace, findings)
+    _validate_services(root, stack, namespace, findings)
+    _validate_networks(root, stack, namespace, findings)
     findings.problems.extend(data_problems(stack.files))
     if findings.problems:
         raise StackError(findings.explained)
@@ -63,7 +63,7 @@ def namespace_checked(name: str) -> str:
     return values.service_name(name)
 
 
-def _identified(spec: Json) -> Json:
+def _with_placeholder_ids(spec: Json) -> Json:
     """A spec as it will be: with identifiers of its secrets and configs, which are made later."""
     template = spec["TaskTemplate"]
     container = template["ContainerSpec"]
@@ -77,7 +77,7 @@ def _identified(spec: Json) -> Json:
     return spec | {"TaskTemplate": template | {"ContainerSpec": container | files}}
 
 
-def _judge(root: Node, stack: Stack, namespace: str, findings: Findings) -> None:
+def _validate_services(root: Node, stack: Stack, namespace: str, findings: Findings) -> None:
     """What the cluster would say against services in which nothing wrong was found so far."""
     services = Reader(root, "", findings).sub("services")
     specs = {spec["Name"]: spec for spec in stack.services}
@@ -86,10 +86,10 @@ def _judge(root: Node, stack: Stack, namespace: str, findings: Findings) -> None
     published: dict[tuple[str, int], tuple[str, str]] = {}
     for name, node in services.fields.items():
         reader = services.sub(name)
-        if reader.path in invalid_paths or "image" not in reader or not _sound(node):
+        if reader.path in invalid_paths or "image" not in reader or not _is_valid(node):
             continue
         spec = specs[f"{namespace}_{name}"]
-        service_spec = msgspec.convert(_identified(spec), ServiceSpec)
+        service_spec = msgspec.convert(_with_placeholder_ids(spec), ServiceSpec)
         if warning := restart_doubt(service_spec):
             policy = reader.sub("deploy").sub("restart_policy")
             findings.warn(policy.mark("window"), policy.at("window"), warning)
@@ -102,14 +102,14 @@ def _judge(root: Node, stack: Stack, namespace: str, findings: Findings) -> None
         _publish(name, spec, reader, published)
 
 
-def _judge_networks(root: Node, stack: Stack, namespace: str, findings: Findings) -> None:
+def _validate_networks(root: Node, stack: Stack, namespace: str, findings: Findings) -> None:
     """Note what the cluster would say against networks that are to be made, before any is."""
     section = Reader(root, "", findings).sub("networks")
     bodies = {network.name: network.body for network in stack.networks}
     for name, node in section.fields.items():
         reader = section.sub(name)
         body = bodies.get(reader.text("name") or f"{namespace}_{name}")
-        if body is None or not _sound(node):
+        if body is None or not _is_valid(node):
             continue
         for problem in network_problems(msgspec.convert(body, NetworkSpec)):
             if "ipam" in reader and problem.path.startswith("IPAM"):
@@ -118,8 +118,8 @@ def _judge_networks(root: Node, stack: Stack, namespace: str, findings: Findings
                 findings.report(section.mark(name), reader.path, str(problem))
 
 
-def _sound(node: Node) -> bool:
-    return not node.bad and all(map(_sound, (*node.items, *node.fields.values())))
+def _is_valid(node: Node) -> bool:
+    return not node.bad and all(map(_is_valid, (*node.items, *node.fields.values())))
 
 
 def _publish(

@@ -34,14 +34,14 @@ class Container:
     def __init__(
         self, service: Reader, namespace: str, files: Mapping[Kind, Files], mounts: Mounts
     ) -> None:
-        self._of = service
+        self._reader = service
         self._namespace = namespace
         self._files = files
         self._mounts = mounts
 
     def spec(self, labels: Mapping[str, str]) -> Json:
         """The spec; ``labels`` are more of the containers' labels."""
-        reader = self._of
+        reader = self._reader
         spec = {
             "Image": reader.text("image") or "",
             "Labels": reader.pairs("labels")
@@ -49,7 +49,7 @@ class Container:
             | dict(labels)
             | {NAMESPACE_LABEL: self._namespace},
             "Command": self._entrypoint(),
-            "Args": self._words("command"),
+            "Args": self._argv("command"),
             "Hostname": reader.text("hostname"),
             "Env": self._environment(),
             "Dir": reader.text("working_dir"),
@@ -77,39 +77,41 @@ class Container:
 
     def _environment(self) -> list[str]:
         """A name without a value takes the variable away that the image has."""
-        entries = sorted(self._of.entries("environment").items())
+        entries = sorted(self._reader.entries("environment").items())
         return [key if value is None else f"{key}={value}" for key, value in entries]
 
     def _host_access(self) -> dict[str, str]:
         """What has no field in the API."""
-        labels = {host_access.PRIVILEGED: ["true"] if self._of.flag("privileged") else []}
+        labels = {host_access.PRIVILEGED: ["true"] if self._reader.flag("privileged") else []}
         for key, label in _LABELLED:
-            if self._of.text(key) != "0":  # the engine's default size
-                labels[label] = self._of.each(key, partial(host_access.checked, label))
-        labels[host_access.DEVICES] = self._of.every("devices", device)
-        labels[host_access.GPUS] = gpus(self._of)
+            if self._reader.text(key) != "0":  # the engine's default size
+                labels[label] = self._reader.each(key, partial(host_access.checked, label))
+        labels[host_access.DEVICES] = self._reader.every("devices", device)
+        labels[host_access.GPUS] = gpus(self._reader)
         return {label: ",".join(texts) for label, texts in labels.items() if texts}
 
     def _entrypoint(self) -> list[str]:
-        argv, node = self._words("entrypoint"), self._of.fields.get("entrypoint")
+        argv, node = self._argv("entrypoint"), self._reader.fields.get("entrypoint")
         if node is not None and node.value in ("", []):
             message = 'the entry point of the image stays, as in Swarm; [""] removes it'
-            self._of.findings.warn(self._of.mark("entrypoint"), self._of.at("entrypoint"), message)
+            self._reader.findings.warn(
+                self._reader.mark("entrypoint"), self._reader.at("entrypoint"), message
+            )
         return argv
 
-    def _words(self, key: str) -> list[str]:
-        node = self._of.fields.get(key)
+    def _argv(self, key: str) -> list[str]:
+        node = self._reader.fields.get(key)
         if node is not None and isinstance(node.value, list):
             return [argument.text for argument in node.value]
-        return self._of.read(key, split) or []
+        return self._reader.read(key, split) or []
 
     def _dns(self) -> Json:
-        reader = self._of
+        reader = self._reader
         fields = (("Nameservers", "dns"), ("Search", "dns_search"), ("Options", "dns_opt"))
         return dropped({name: [*filter(None, reader.each(key, str))] for name, key in fields})
 
     def _health(self) -> Json:
-        reader = self._of.sub("healthcheck")
+        reader = self._reader.sub("healthcheck")
         if reader.flag("disable"):
             return {"Test": ["NONE"]}
         read: Callable[[str], int | None] = partial(reader.read, parse=quantities.duration)
@@ -136,9 +138,9 @@ class Container:
         return [argument.text for argument in node.value]
 
     def _hosts(self) -> list[str]:
-        node = self._of.fields.get(HOSTS)
+        node = self._reader.fields.get(HOSTS)
         if node is None or not isinstance(node.value, dict):
-            hosts = [line.rsplit(" ", 1) for line in self._of.each(HOSTS, values.extra_host)]
+            hosts = [line.rsplit(" ", 1) for line in self._reader.each(HOSTS, values.extra_host)]
         else:
             pairs = sorted(sound(node.value).items())
             hosts = [[item.text, name] for name, value in pairs for item in value.items or [value]]
@@ -149,7 +151,7 @@ class Container:
         ]
 
     def _ulimits(self) -> list[Json]:
-        reader = self._of.sub("ulimits")
+        reader = self._reader.sub("ulimits")
         limits = []
         for name, node in sorted(reader.fields.items()):
             pair = reader.sub(name)

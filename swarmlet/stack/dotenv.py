@@ -82,7 +82,7 @@ def variables(
         if value is None:
             value = environ.get(line.name)
         elif not line.literal:
-            value = _filled(line.name, value, line.mark, scope, findings)
+            value = _expand(line.name, value, line.mark, scope, findings)
         if value is not None and not raw:
             values[line.name] = value
             length += len(value)
@@ -92,7 +92,7 @@ def variables(
     return parsed
 
 
-def _filled(
+def _expand(
     name: str, written: str, mark: Mark, values: Mapping[str, str], findings: Findings
 ) -> str:
     if written.startswith("'"):
@@ -119,39 +119,39 @@ class _Lines:
     """The variables of a text."""
 
     def __init__(self, source: Source, text: str, findings: Findings, *, raw: bool) -> None:
-        self._places = Places(source, text)
+        self._line_index = Places(source, text)
         self._text = text
         self._findings = findings
         self._raw = raw
-        self._at = 0
+        self._position = 0
 
     def __iter__(self) -> Iterator[_Written]:
-        self._take(_NOTHING)
-        while self._at < len(self._text):
-            mark = self._places.at(self._at)
+        self._consume(_NOTHING)
+        while self._position < len(self._text):
+            mark = self._line_index.at(self._position)
             try:
                 yield self._next(mark)
             except ValueError as exc:
                 self._findings.report(mark, "", str(exc))
                 self._line()
-            self._take(_NOTHING)
+            self._consume(_NOTHING)
 
     def _next(self, mark: Mark) -> _Written:
         """The variable that begins here. Raises ValueError."""
-        key = _KEY.match(self._text, self._at)
+        key = _KEY.match(self._text, self._position)
         if key is None or not (key["sign"] or _REST.match(self._text, key.end())):
             raise ValueError(f"KEY=VALUE is wanted, not {quoted(self._line().strip())}")
-        self._at = key.end()
+        self._position = key.end()
         if not key["sign"]:
             return _Written(key["name"], None, mark)
         if self._raw:
             return _Written(key["name"], self._line(), mark, literal=True)
-        start, line = self._at, self._line()
+        start, line = self._position, self._line()
         if line[:1] not in ("'", '"'):
             return _Written(key["name"], line.partition(" #")[0].rstrip(), mark)
         value = _QUOTED.match(self._text, start)
         if value is not None and _REST.match(self._text, value.end()):
-            self._at = value.end()
+            self._position = value.end()
             self._line()
             return _Written(key["name"], value[0], mark)
         message = f"no closing quote ends it; {_AS_WRITTEN}"
@@ -160,11 +160,11 @@ class _Lines:
 
     def _line(self) -> str:
         """The rest of the line."""
-        end = self._text.find("\n", self._at)
-        start, self._at = self._at, end if end >= 0 else len(self._text)
-        return self._text[start : self._at].rstrip("\r")
+        end = self._text.find("\n", self._position)
+        start, self._position = self._position, end if end >= 0 else len(self._text)
+        return self._text[start : self._position].rstrip("\r")
 
-    def _take(self, pattern: re.Pattern[str]) -> str:
-        match = pattern.match(self._text, self._at)
-        self._at = match.end() if match else self._at
+    def _consume(self, pattern: re.Pattern[str]) -> str:
+        match = pattern.match(self._text, self._position)
+        self._position = match.end() if match else self._position
         return match[0] if match else ""

@@ -22,7 +22,7 @@ Event = Any  # PyYAML has no types for its events
 
 
 #: YAML 1.1, which many tools read: ``yes`` is true there, and ``22:22`` a number.
-_OLDER: Final = yaml.resolver.Resolver()
+_YAML11: Final = yaml.resolver.Resolver()
 _TEXT: Final = "tag:yaml.org,2002:str"
 
 
@@ -76,7 +76,7 @@ def _events(node: Node) -> Iterator[Event]:
 def _text(text: str) -> Event:
     """A text, in quotes where it would be read as something else."""
     is_plain = isinstance(resolved(text), str)
-    yaml11_tag = _OLDER.resolve(yaml.ScalarNode, text, (True, False))
+    yaml11_tag = _YAML11.resolve(yaml.ScalarNode, text, (True, False))
     return _scalar(text, plain=is_plain and yaml11_tag == _TEXT)
 
 

@@ -21,7 +21,7 @@ class Extender:
         self._findings = findings
         self._services_of = services_of
         self._files: dict[str, Node] = {}
-        self._done: dict[Name, Node] = {}
+        self._resolved: dict[Name, Node] = {}
         #: Services that are being extended, the first one first.
         self._open: list[Name] = []
 
@@ -35,13 +35,13 @@ class Extender:
 
     def _service(self, file: str, name: str) -> Node:
         key = (file, name)
-        if key not in self._done:
+        if key not in self._resolved:
             self._open.append(key)
-            self._done[key] = self._whole(file, name)
+            self._resolved[key] = self._resolve(file, name)
             self._open.pop()
-        return self._done[key]
+        return self._resolved[key]
 
-    def _whole(self, file: str, name: str) -> Node:
+    def _resolve(self, file: str, name: str) -> Node:
         node = self._files[file].fields[name]
         extends = node.fields.get("extends")
         if extends is None:
@@ -50,14 +50,14 @@ class Extender:
         overrides = Node(node.mark, fields, keys=node.keys)
         path = f"services.{name}.extends"
         try:
-            return merged([self._below(file, extends), overrides])
+            return merged([self._base_service(file, extends), overrides])
         except ValueError as exc:
             self._findings.report(extends.mark, path, str(exc))
         except StackError as error:
             self._findings.adopt(error, extends.mark, path)
         return node  # with its wish, so that nobody asks for what would have come from there
 
-    def _below(self, file: str, extends: Node) -> Node:
+    def _base_service(self, file: str, extends: Node) -> Node:
         """The service that is extended. Raises ValueError, StackError."""
         service_name = extends.fields.get("service") if extends.fields else extends
         if service_name is None or not service_name.text:

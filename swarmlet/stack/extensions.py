@@ -16,8 +16,8 @@ KEY: Final = "x-swarmlet"
 _PREFIX: Final = "swarmlet."
 
 #: Labels that count on the containers.
-_OF_CONTAINERS: Final = frozenset({forwarding.WEIGHT_LABEL, forwarding.DRAIN_LABEL})
-_OF_SERVICES: Final = frozenset(
+_CONTAINER_LABELS: Final = frozenset({forwarding.WEIGHT_LABEL, forwarding.DRAIN_LABEL})
+_SERVICE_LABELS: Final = frozenset(
     {
         forwarding.STICKY_LABEL,
         forwarding.PUBLISH_ADDRESS_LABEL,
@@ -50,12 +50,14 @@ def extensions(deploy: Reader) -> Extensions:
         return labels
     for name, leaf in _leaves(node, ""):
         label = f"{_PREFIX}{name}"
-        if label in _OF_SERVICES:
+        if label in _SERVICE_LABELS:
             labels.service[label] = _text(leaf)
-        elif label in _OF_CONTAINERS:
+        elif label in _CONTAINER_LABELS:
             labels.container[label] = _text(leaf)
         else:
-            supported = sorted(text.removeprefix(_PREFIX) for text in _OF_SERVICES | _OF_CONTAINERS)
+            supported = sorted(
+                text.removeprefix(_PREFIX) for text in _SERVICE_LABELS | _CONTAINER_LABELS
+            )
             hint = meant(name, supported) or f"; there are {', '.join(supported)}"
             path = f"{deploy.at(KEY)}.{name}"
             deploy.findings.report(leaf.mark, path, f"swarmlet has no such setting{hint}")

@@ -46,7 +46,7 @@ class Files:
         self._kind = kind
         self._declared = top.declared(kind.nouns)
         self._section = top.sub(kind.nouns)
-        self._read = {name: self._of(name) for name in self._section.fields}
+        self._read = {name: self._parse_declaration(name) for name in self._section.fields}
         self.used: dict[str, StackFile] = {}
 
     def references(self, service: Reader) -> list[Json]:
@@ -69,7 +69,7 @@ class Files:
             parsed[self._kind.name] = self._read[key].name
         return parsed
 
-    def _of(self, name: str) -> StackFile:
+    def _parse_declaration(self, name: str) -> StackFile:
         reader = self._section.sub(name)
         if (external := external_name(reader, name)) is not None:
             return StackFile(self._kind, external)

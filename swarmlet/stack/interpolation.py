@@ -27,7 +27,7 @@ _WORD: Final = re.compile(r"(:?)([-?+])")
 #: pairs, only those of variables count.
 _PAIRS: Final = (re.compile(r"\$\$|\$\{|\}"), re.compile(r"\$\$|\{|\}"))
 #: Dollar signs in one text that may stand for themselves; then its rest does.
-_MAX_ODD: Final = 20
+_MAX_STRAY_DOLLARS: Final = 20
 
 
 class NoVariableError(ValueError):
@@ -73,7 +73,7 @@ class _Substitution(NamedTuple):
             length += len(piece)
             if length > MAX_FILLED:
                 raise ValueError(TOO_LONG)
-            if self.odd and len(self.odd) > _MAX_ODD:
+            if self.odd and len(self.odd) > _MAX_STRAY_DOLLARS:
                 break
         return "".join((*pieces, text[end:]))
 
@@ -86,12 +86,12 @@ class _Substitution(NamedTuple):
         if text.startswith("{", start):
             if (end := closings.get(start + 1)) is None:
                 raise NoVariableError(f"{quoted(text[start - 1 :])} has no closing brace")
-            return self._braced(text[start + 1 : end - 1], depth), end
+            return self._expand_braced(text[start + 1 : end - 1], depth), end
         name = _NAME.match(text, start)
         if name is None:
             if self.odd is None:
                 return "$", start
-            raise _malformed(text[start - 1 :])
+            raise _syntax_error(text[start - 1 :])
         if self.odd is not None and name[0] not in self.variables:
             raise NoVariableError(f"the variable {name[0]} is not set")
         return self._value(name[0]), name.end()
@@ -101,12 +101,12 @@ class _Substitution(NamedTuple):
             self.unset(name)
         return self.variables.get(name, "")
 
-    def _braced(self, inner: str, depth: int) -> str:
+    def _expand_braced(self, inner: str, depth: int) -> str:
         """What stands for ``NAME``, or for ``NAME:-word`` and its like."""
         name = _NAME.match(inner)
         form = _WORD.match(inner, name.end()) if name else None
         if name is None or (form is None and name.end() < len(inner)):
-            raise _malformed(f"${{{inner}}}")
+            raise _syntax_error(f"${{{inner}}}")
         if form is None:
             return self._value(name[0])
         value = self.variables.get(name[0])
@@ -132,7 +132,7 @@ def _closings(text: str) -> dict[int, int]:
     return ends
 
 
-def _malformed(text: str) -> NoVariableError:
+def _syntax_error(text: str) -> NoVariableError:
     return NoVariableError(
         f"{quoted(text)} is no variable such as ${{NAME}} or ${{NAME:-default}}; "
         "write $$ for a dollar sign"
@@ -148,16 +148,16 @@ class _Filling:
     def __init__(self, variables: Mapping[str, str], findings: Findings) -> None:
         self._variables = variables
         self._findings = findings
-        self._done: dict[int, Node] = {}
+        self._cache: dict[int, Node] = {}
         self._length = 0
 
     def node(self, old: Node, path: str) -> Node:
         """The filled node, made once however many aliases lead to it."""
-        if id(old) not in self._done:
-            self._done[id(old)] = self._made(old, path)
-        return self._done[id(old)]
+        if id(old) not in self._cache:
+            self._cache[id(old)] = self._interpolate(old, path)
+        return self._cache[id(old)]
 
-    def _made(self, old: Node, path: str) -> Node:
+    def _interpolate(self, old: Node, path: str) -> Node:
         if isinstance(old.value, list):
             items = [self.node(child, f"{path}[{i}]") for i, child in enumerate(old.value)]
             return old.with_value(items)

@@ -33,7 +33,7 @@ MAX_BYTES: Final = 4 * 1024 * 1024
 MAX_NODES: Final = 250_000
 MAX_DEPTH: Final = 40
 
-_DEEP: Final = re.compile(rf"(?:[\[{{]\s*){{{MAX_DEPTH + 1}}}")
+_TOO_DEEP: Final = re.compile(rf"(?:[\[{{]\s*){{{MAX_DEPTH + 1}}}")
 _INT: Final = re.compile(r"[-+]?[0-9]{1,18}", re.ASCII)
 _BASED: Final = re.compile(r"0o[0-7]{1,21}|0x[0-9a-fA-F]{1,15}", re.ASCII)
 _FLOAT: Final = re.compile(r"[-+]?(?:\.[0-9]+|[0-9]+(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]+)?", re.ASCII)
@@ -133,13 +133,15 @@ def read(path: str) -> bytes:
             return file.read(MAX_BYTES + 1)
     except (OSError, ValueError) as exc:
         reason = getattr(exc, "strerror", None) or str(exc)
-        raise _one(Source(called(path)), f"cannot be read: {reason}") from exc
+        raise _file_error(Source(called(path)), f"cannot be read: {reason}") from exc
 
 
 def decoded(raw: bytes, name: str) -> str:
     """The text of a file. Raises StackError with the place of what is none."""
     if len(raw) > MAX_BYTES:
-        raise _one(Source(name), f"larger than {MAX_BYTES // 1024**2} MiB; this is no stack file")
+        raise _file_error(
+            Source(name), f"larger than {MAX_BYTES // 1024**2} MiB; this is no stack file"
+        )
     coding = "utf-16" if raw.startswith(_UTF_16) else "utf-8-sig"
     try:
         return raw.decode(coding)
@@ -165,7 +167,7 @@ def load_all(
     """
     text = decoded(raw, name)
     source = Source(name, lines_of(text), folder)
-    too_deep = _DEEP.search(text)
+    too_deep = _TOO_DEEP.search(text)
     if too_deep is not None:
         mark = Places(source, text).at(too_deep.start())
         raise StackError([Problem(mark, "", f"nested more than {MAX_DEPTH} levels deep")])
@@ -179,7 +181,7 @@ def load_all(
     return roots
 
 
-def _one(source: Source, message: str) -> StackError:
+def _file_error(source: Source, message: str) -> StackError:
     return StackError([Problem(Mark(source), "", message)])
 
 
@@ -209,14 +211,14 @@ class _Composer:
                     raise StackError([*self.findings.problems, Problem(root.mark, "", message)])
                 roots.append(root)
         if not roots:
-            raise _one(self.source, "the file is empty")
+            raise _file_error(self.source, "the file is empty")
         return roots
 
     def _node(self, event: Event, depth: int) -> Node:
-        self._reached(event, depth)
+        self._check_depth(event, depth)
         if isinstance(event, AliasEvent):
             return self._alias(event, depth)
-        self._counted(event, 1)
+        self._count_nodes(event, 1)
         tag = str(event.tag or "")
         if tag and tag not in (RESET, OVERRIDE):
             self._report(event, f"the tag {_tag(tag)} is not allowed; write plain values")
@@ -240,17 +242,17 @@ class _Composer:
             self._report(event, "this alias has no anchor before it")
             return Node(self._mark(event), None, bad=True)
         node, size, levels = self.anchors[event.anchor]
-        self._counted(event, size)
-        self._reached(event, depth + levels)
+        self._count_nodes(event, size)
+        self._check_depth(event, depth + levels)
         return node
 
-    def _reached(self, event: Event, depth: int) -> None:
+    def _check_depth(self, event: Event, depth: int) -> None:
         """Aliases count as what they stand for: whoever walks the tree goes as deep."""
         self.deepest = max(self.deepest, depth)
         if depth > MAX_DEPTH:
             self._refuse(event, f"nested more than {MAX_DEPTH} levels deep")
 
-    def _counted(self, event: Event, size: int) -> None:
+    def _count_nodes(self, event: Event, size: int) -> None:
         self.count += size
         if self.count > MAX_NODES:
             self._refuse(event, f"more than {MAX_NODES} values, aliases resolved")
@@ -281,7 +283,7 @@ class _Composer:
             elif not isinstance(inner, ScalarEvent):
                 self._report(inner, "a key must be a word, not a list or a mapping")
             elif key == MERGE and key_node.value == key and not inner.style:
-                merged += self._merged(value)
+                merged += self._merge_sources(value)
             elif key in keys:
                 self._report(inner, f'"{key}" is here twice, first on line {keys[key].line + 1}')
             else:
@@ -294,7 +296,7 @@ class _Composer:
             return Node(self._mark(event), "{{", "{{", bad=True)
         return Node(self._mark(event), fields, keys=keys)
 
-    def _merged(self, value: Node) -> list[Node]:
+    def _merge_sources(self, value: Node) -> list[Node]:
         sources = value.items if isinstance(value.value, list) else [value]
         for source in sources:
             if not isinstance(source.value, dict) and not source.bad:

@@ -16,7 +16,7 @@ _REPLACED: Final = frozenset({"command", "entrypoint", "test"})
 #: ``KEY=VALUE`` in a list says the same as a mapping.
 _PAIRS: Final = frozenset({"environment", "labels", "sysctls"})
 #: A list of names says the same as a mapping of them.
-_NAMED: Final = frozenset({"networks", "depends_on"})
+_NAME_LISTS: Final = frozenset({"networks", "depends_on"})
 
 #: A name and its address; a name may have several.
 HOSTS: Final = "extra_hosts"
@@ -24,12 +24,12 @@ HOSTS: Final = "extra_hosts"
 _RANGES: Final = "config"
 
 #: Mappings whose keys are names that the user chose: a service may be called ``test``.
-_OF_NAMES: Final = frozenset(
+_USER_KEYED: Final = frozenset(
     {"services", "networks", "volumes", "secrets", "configs", "depends_on"}
 )
 
 #: A text alone says the same as a list of it.
-_MANY: Final = frozenset({"env_file", "label_file", "dns", "dns_search", "tmpfs"})
+_SCALAR_OR_LIST: Final = frozenset({"env_file", "label_file", "dns", "dns_search", "tmpfs"})
 
 
 def merged(roots: Iterable[Node], key: str = "") -> Node:
@@ -38,7 +38,7 @@ def merged(roots: Iterable[Node], key: str = "") -> Node:
     ``key`` leads to it, where it is not a whole file.
     """
     first, *others = roots
-    result = _settled(first)
+    result = _without_resets(first)
     for root in others:
         result = _merge(key, result, root)
     return result
@@ -49,22 +49,24 @@ def laid(documents: Sequence[Node]) -> Node:
     return reduce(partial(_merge, ""), documents)
 
 
-def _settled(node: Node) -> Node:
+def _without_resets(node: Node) -> Node:
     """Without what is reset, where nothing is below it."""
     if not isinstance(node.value, dict):
         return node
-    fields = {key: _settled(child) for key, child in node.value.items() if child.tag != RESET}
+    fields = {
+        key: _without_resets(child) for key, child in node.value.items() if child.tag != RESET
+    }
     return Node(node.mark, fields, keys={key: node.keys[key] for key in fields})
 
 
 def _merge(key: str, base: Node, override: Node) -> Node:
     if override.tag == OVERRIDE:
-        return _settled(override)
+        return _without_resets(override)
     if key in _REPLACED:
         return override
     if override.empty:
         return base
-    base, override = _alike(key, base, override)
+    base, override = _to_common_form(key, base, override)
     if isinstance(base.value, dict) and isinstance(override.value, dict):
         return _pairs(base, override) if key in _PAIRS else _fields(key, base, override)
     if isinstance(base.value, list) and isinstance(override.value, list):
@@ -72,22 +74,22 @@ def _merge(key: str, base: Node, override: Node) -> Node:
     return override
 
 
-def _alike(key: str, base: Node, override: Node) -> tuple[Node, Node]:
+def _to_common_form(key: str, base: Node, override: Node) -> tuple[Node, Node]:
     """Both in one form, where there are several that say the same."""
     if key in _PAIRS:
         return paired(base), paired(override)
-    if key in _MANY:
-        return _many(base), _many(override)
+    if key in _SCALAR_OR_LIST:
+        return _as_list(base), _as_list(override)
     if key == HOSTS:
-        return _alike_hosts(base, override)
-    if key in _NAMED and not isinstance(base.value, list) & isinstance(override.value, list):
+        return _hosts_to_common_form(base, override)
+    if key in _NAME_LISTS and not isinstance(base.value, list) & isinstance(override.value, list):
         return named(base, key), named(override, key)
     return base, override
 
 
 def _items(key: str, base: list[Node], override: list[Node]) -> list[Node]:
     """A list that grows; an item takes the place of those that stand for the same thing."""
-    identity = _SAME.get(key, _text)
+    identity = _IDENTITY_KEYS.get(key, _text)
     by_identity: dict[object, list[Node]] = {}
     for entry in override:
         by_identity.setdefault(identity(entry), []).append(entry)
@@ -117,16 +119,18 @@ def _fields(key: str, base: Node, override: Node) -> Node:
         return override  # options of one driver mean nothing to another
     fields = dict(base.fields)
     for name, node in override.fields.items():
-        inner = "" if key in _OF_NAMES else name
+        inner = "" if key in _USER_KEYED else name
         if node.tag == RESET or (inner in _REPLACED and node.empty):
             fields.pop(name, None)
         else:
-            fields[name] = _merge(inner, fields[name], node) if name in fields else _settled(node)
+            fields[name] = (
+                _merge(inner, fields[name], node) if name in fields else _without_resets(node)
+            )
     keys = base.keys | override.keys
     return Node(override.mark, fields, keys={name: keys[name] for name in fields})
 
 
-def _alike_hosts(base: Node, override: Node) -> tuple[Node, Node]:
+def _hosts_to_common_form(base: Node, override: Node) -> tuple[Node, Node]:
     """Both as lists if one is a list, or if a name has several addresses."""
     has_duplicates = any(
         name in base.fields and base.fields[name].text != address.text
@@ -149,7 +153,7 @@ def host_list(node: Node) -> Node:
     return node.with_value(lines)
 
 
-def _many(node: Node) -> Node:
+def _as_list(node: Node) -> Node:
     return node if isinstance(node.value, list) else Node(node.mark, [node])
 
 
@@ -172,10 +176,12 @@ def named(node: Node, key: str = "") -> Node:
     if not isinstance(node.value, list):
         return node
     marks = {entry.text: entry.mark for entry in node.value if not entry.bad}
-    return Node(node.mark, {name: _alone(mark, key) for name, mark in marks.items()}, keys=marks)
+    return Node(
+        node.mark, {name: _default_entry(mark, key) for name, mark in marks.items()}, keys=marks
+    )
 
 
-def _alone(mark: Mark, key: str) -> Node:
+def _default_entry(mark: Mark, key: str) -> Node:
     """What the mapping says of a name that was in a list."""
     if key != "depends_on":
         return Node(mark, None)
@@ -225,7 +231,7 @@ def _file(node: Node) -> object:
     return name.removeprefix("/run/secrets/").removeprefix("/")
 
 
-_SAME: Final[dict[str, Callable[[Node], object]]] = {
+_IDENTITY_KEYS: Final[dict[str, Callable[[Node], object]]] = {
     _RANGES: _subnet,
     "ports": _port,
     "volumes": _mount,

@@ -34,7 +34,7 @@ class Networks:
         self._declared = top.declared("networks")
         self._section = top.sub("networks")
         # All that are declared, so that what is wrong with an unused one is found too.
-        self._read = {name: self._of(name) for name in {DEFAULT, *self._section.fields}}
+        self._read = {name: self._parse_network(name) for name in {DEFAULT, *self._section.fields}}
         self.used: dict[str, StackNetwork] = {}
 
     def attachments(self, name: str, service: Reader) -> list[Json]:
@@ -42,7 +42,7 @@ class Networks:
         node = service.fields.get("networks")
         section = Reader(named(node) if node else None, service.at("networks"), service.findings)
         if not section.fields and (node is None or not node.items):
-            return [self._joined(DEFAULT, [name])]
+            return [self._attachment(DEFAULT, [name])]
         entries = []
         for network in section.fields:
             if network not in self._declared and network != DEFAULT:
@@ -51,27 +51,27 @@ class Networks:
                 section.refuse(network, message)
             elif network in self._read:  # else something is wrong with it, which is told already
                 reader = section.sub(network)
-                attachment = self._joined(network, [*reader.each("aliases", str), name])
+                attachment = self._attachment(network, [*reader.each("aliases", str), name])
                 entries.append(attachment | dropped({"DriverOpts": reader.pairs("driver_opts")}))
         return sorted(entries, key=lambda entry: str(entry["Target"]))
 
-    def _joined(self, network: str, aliases: list[str]) -> Json:
+    def _attachment(self, network: str, aliases: list[str]) -> Json:
         declared = self._read[network]
         if declared.name not in self.used:
-            self._judge_driver(self._section.sub(network), declared)
+            self._check_driver(self._section.sub(network), declared)
         self.used[declared.name] = declared
         if declared.name in NODE_LOCAL:  # nobody is found by name there
             return {"Target": declared.name}
         return {"Target": declared.name, "Aliases": aliases}
 
     @staticmethod
-    def _judge_driver(reader: Reader, network: StackNetwork) -> None:
+    def _check_driver(reader: Reader, network: StackNetwork) -> None:
         """Only of one that is used: nobody makes others, such as files for one machine have."""
         driver = reader.text("driver")
         if network.body is not None and driver not in ("overlay", "", None):
             reader.refuse("driver", f"services join overlay networks, not {driver} ones")
 
-    def _of(self, name: str) -> StackNetwork:
+    def _parse_network(self, name: str) -> StackNetwork:
         reader = self._section.sub(name)
         if (external := external_name(reader, name)) is not None:
             return StackNetwork(external, None)

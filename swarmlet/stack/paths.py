@@ -41,15 +41,15 @@ def _file(entry: Node) -> Node:
     """A secret or config."""
     if "file" not in entry.fields or not entry.fields["file"].text:
         return entry
-    return entry.with_value({**entry.fields, "file": _moved(entry.fields["file"])})
+    return entry.with_value({**entry.fields, "file": _rebase(entry.fields["file"])})
 
 
-def _moved(node: Node) -> Node:
-    path = _whole(node.text, node.mark.source.folder)
+def _rebase(node: Node) -> Node:
+    path = _absolute_path(node.text, node.mark.source.folder)
     return Node(node.mark, path, path)
 
 
-def _whole(path: str, folder: str) -> str:
+def _absolute_path(path: str, folder: str) -> str:
     return posixpath.normpath(posixpath.join(folder, posixpath.expanduser(path)))
 
 
@@ -71,13 +71,15 @@ def _mount(mount: Node, path: str, findings: Findings) -> Node:
     if not relative:
         return mount
     written, colon, rest = source.text.partition(":") if mount is source else (source.text, "", "")
-    resolved = _on_each_node(source, written, path, findings, colon + rest)
+    resolved = _resolve_host_path(source, written, path, findings, colon + rest)
     return resolved if mount is source else mount.with_value({**mount.fields, "source": resolved})
 
 
-def _on_each_node(node: Node, written: str, path: str, findings: Findings, rest: str = "") -> Node:
+def _resolve_host_path(
+    node: Node, written: str, path: str, findings: Findings, rest: str = ""
+) -> Node:
     """The whole path of something that is mounted, with what follows it in the text."""
-    full_path = _whole(written, node.mark.source.folder)
+    full_path = _absolute_path(written, node.mark.source.folder)
     message = f"each node has its own {full_path}: nothing is copied there from here"
     findings.warn(node.mark, path, message)
     return Node(node.mark, full_path + rest, full_path + rest)
@@ -90,7 +92,7 @@ def _device(volume: Node, path: str, findings: Findings) -> Node:
     bound = "bind" in _text(options, "o").split(",") and _text(volume, "driver") in ("", "local")
     if device is None or not bound or not device.text or device.text.startswith("/"):
         return volume
-    resolved = _on_each_node(device, device.text, path, findings)
+    resolved = _resolve_host_path(device, device.text, path, findings)
     new_options = options.with_value({**options.fields, "device": resolved})
     return volume.with_value({**volume.fields, "driver_opts": new_options})
 

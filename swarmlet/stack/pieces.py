@@ -22,12 +22,12 @@ _COMMENT: Final = re.compile(r"""("(?:\\.|[^"\\])*"|'[^']*'|\\.)|(?<!\S)#[^\n]*"
 def split(text: str) -> list[str]:
     """Words of a command, as Docker's client cuts them; without comments."""
     try:
-        return shlex.split(_COMMENT.sub(_kept, text))
+        return shlex.split(_COMMENT.sub(_replacement, text))
     except ValueError as exc:
         raise ValueError("a quote is not closed in this command") from exc
 
 
-def _kept(match: re.Match[str]) -> str:
+def _replacement(match: re.Match[str]) -> str:
     """What stays of a quoted part, or of a comment."""
     part = match[1] or ""
     return _BACKSLASH.sub(r"\1", part) if part.startswith('"') else part
@@ -41,7 +41,7 @@ class Port(NamedTuple):
 
 
 #: Words for every address.
-_EVERYWHERE: Final = frozenset({"0.0.0.0", "[::]", "::"})  # noqa: S104 - nobody listens here
+_WILDCARDS: Final = frozenset({"0.0.0.0", "[::]", "::"})  # noqa: S104 - nobody listens here
 
 
 def ports_of(node: Node) -> list[Port]:
@@ -68,7 +68,7 @@ def odd_mode(node: Node) -> str:
 
 def _address(text: str) -> str:
     """What a port is published at, "" for everywhere."""
-    if not text or text in _EVERYWHERE:
+    if not text or text in _WILDCARDS:
         return ""
     try:
         return str(ip_address(text.strip("[]")))

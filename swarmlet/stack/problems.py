@@ -75,7 +75,7 @@ class Problem:
         mark = self.mark
         if mark.line >= len(mark.source.lines):
             return self.line
-        line = _shown(mark.source.lines[mark.line].rstrip())
+        line = _printable(mark.source.lines[mark.line].rstrip())
         if not line:
             return self.line
         fits = mark.col + min(mark.length, _BEFORE) <= LINE_LIMIT
@@ -93,8 +93,10 @@ class Problem:
     def line(self) -> str:
         """The message with its place."""
         mark = self.mark
-        path = f"{_shown(self.path)}: " if self.path else ""
-        return f"{mark.source.name}:{mark.line + 1}:{mark.col + 1}: {path}{_shown(self.message)}"
+        path = f"{_printable(self.path)}: " if self.path else ""
+        return (
+            f"{mark.source.name}:{mark.line + 1}:{mark.col + 1}: {path}{_printable(self.message)}"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,12 +147,12 @@ class StackError(SwarmletError):
 
 def meant(word: str, words: Iterable[str]) -> str:
     """A question for the end of a message, if one of these is like the word that is not right."""
-    by_folded = {_folded(candidate): candidate for candidate in words}
-    matches = get_close_matches(_folded(word), by_folded, n=1)
+    by_folded = {_fold_case(candidate): candidate for candidate in words}
+    matches = get_close_matches(_fold_case(word), by_folded, n=1)
     return f"; did you mean {by_folded[matches[0]]}?" if matches else ""
 
 
-def _folded(word: str) -> str:
+def _fold_case(word: str) -> str:
     return normalize("NFKC", word).casefold()
 
 
@@ -168,6 +170,6 @@ def _width(text: str) -> int:
     return len(text) + wide - sum(combining(c) != 0 for c in text)
 
 
-def _shown(text: str) -> str:
+def _printable(text: str) -> str:
     """Text from the file without control characters; each becomes one blank, so columns stay."""
     return "".join(c if c.isprintable() else " " for c in text)

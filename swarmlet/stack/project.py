@@ -66,9 +66,9 @@ def load_project(
     services = root.fields.get("services")
     if services is not None:
         active_profiles = {*profiles, *environ.get("COMPOSE_PROFILES", "").split(",")}
-        enabled = _chosen(services, active_profiles)
+        enabled = _enabled_services(services, active_profiles)
         if services.fields and not enabled.fields:
-            _report_none(root, services, findings)
+            _report_no_services(root, services, findings)
             enabled.bad = True
         _warn_of_unknown_profiles(root, profiles, findings)
         resolved = variables.with_values(enabled, environ, findings)
@@ -79,7 +79,7 @@ def load_project(
     return Project(absolute(root, findings), findings, environ)
 
 
-def _chosen(services: Node, profiles: Collection[str]) -> Node:
+def _enabled_services(services: Node, profiles: Collection[str]) -> Node:
     """Services without a profile, and those of these profiles: they are there whoever reads on."""
     if not isinstance(services.value, dict):
         return services
@@ -105,7 +105,7 @@ def _warn_of_unknown_profiles(root: Node, profiles: Collection[str], findings: F
         findings.warn(root.keys["services"], "services", message)
 
 
-def _report_none(root: Node, services: Node, findings: Findings) -> None:
+def _report_no_services(root: Node, services: Node, findings: Findings) -> None:
     names = {
         profile.text for s in services.fields.values() for profile in s.fields["profiles"].items
     }
@@ -159,7 +159,7 @@ class _Reader:
         root = self._read(file, folder, environ)
         self._open.append(resolved_path)
         try:
-            included = self._included(root, environ)
+            included = self._load_includes(root, environ)
         finally:
             self._open.pop()
         fields = {
@@ -192,7 +192,7 @@ class _Reader:
             self._values += sum(_size(root, {}) for root in roots)
         return laid([interpolated(root, environ, self._findings) for root in roots])
 
-    def _included(self, root: Node, environ: Environment) -> list[Node]:
+    def _load_includes(self, root: Node, environ: Environment) -> list[Node]:
         """The trees of the files that a file includes."""
         includes = root.fields.get("include")
         trees = []

@@ -33,7 +33,7 @@ _UNITS: Final = {
 }
 _PART: Final = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h|d|w)", re.ASCII)
 _CPUS: Final = re.compile(r"(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d{1,2})?", re.ASCII)
-_WHOLE: Final = re.compile(r"\d+", re.ASCII)
+_INTEGER: Final = re.compile(r"\d+", re.ASCII)
 
 NANOS: Final = 1_000_000_000
 
@@ -66,7 +66,7 @@ def cpus(text: str) -> int:
 
 def count(text: str) -> int:
     """A whole number, zero or more."""
-    if not _WHOLE.fullmatch(text.strip()) or len(text) > 18:
+    if not _INTEGER.fullmatch(text.strip()) or len(text) > 18:
         raise ValueError(f"a whole number is wanted, not {quoted(text)}")
     return int(text)
 

@@ -37,12 +37,12 @@ _ONLY_SERVICES: Final = frozenset(
     {"image", "command", "environment", "ports", "deploy", "build", "depends_on", "restart"}
 )
 #: Problems after which nobody is asked what was meant: to look for it takes time.
-_HINTED: Final = 100
+_MAX_HINTS: Final = 100
 _BITS: Final = re.compile("[0-7]{1,5}")
 
 
 #: ``image:nginx`` or ``-nginx``, or with something else than a blank between them.
-_STUCK: Final = re.compile(r"(?:[a-z_]+(?=:)|(?=-))(?P<sign>[:-])(?P<odd>\s?)\S")
+_MISSING_BLANK: Final = re.compile(r"(?:[a-z_]+(?=:)|(?=-))(?P<sign>[:-])(?P<odd>\s?)\S")
 
 
 def judge(root: Node, findings: Findings) -> None:
@@ -50,7 +50,7 @@ def judge(root: Node, findings: Findings) -> None:
 
     Texts are numbers and booleans afterwards where those are wanted, and the reverse.
     """
-    _cast(root, _schema())
+    _coerce_tree(root, _schema())
     errors = list(_validator().iter_errors(root.plain()))
     mistyped = {tuple(error.absolute_path) for error in errors if error.validator == "type"}
     for error in errors:
@@ -62,9 +62,9 @@ def judge(root: Node, findings: Findings) -> None:
             error.validator in ("enum", "const") and tuple(error.absolute_path) in mistyped
         )
         if not already_reported and not is_duplicate:
-            _tell(root, error, findings)
+            _report_error(root, error, findings)
     for error in errors:
-        _pass_over(root, error)
+        _mark_invalid(root, error)
 
 
 def _report_slip(root: Node, path: Sequence[str | int], findings: Findings) -> None:
@@ -87,7 +87,7 @@ def _report_slip(root: Node, path: Sequence[str | int], findings: Findings) -> N
         case _:
             return
     if not node.bad:
-        findings.report(_key_mark(root, path), _dotted(path), message)
+        findings.report(_key_mark(root, path), _format_path(path), message)
         node.bad = True
 
 
@@ -95,7 +95,7 @@ def _report_slip(root: Node, path: Sequence[str | int], findings: Findings) -> N
 def _schema() -> Json:
     text = resources.files("swarmlet.stack").joinpath("schema.json").read_text(encoding="utf-8")
     document = json.loads(text)
-    return _expanded(document, document)
+    return _inline_refs(document, document)
 
 
 @cache
@@ -103,18 +103,18 @@ def _validator() -> Draft202012Validator:
     return Draft202012Validator(_schema())
 
 
-def _expanded(part: Json, document: Json) -> Json:
+def _inline_refs(part: Json, document: Json) -> Json:
     """The schema without references, which take time, and with x- keys wherever keys are known."""
     if isinstance(part, list):
-        return [_expanded(child, document) for child in part]
+        return [_inline_refs(child, document) for child in part]
     if not isinstance(part, dict):
         return part
     if "$ref" in part:
         target = document
         for step in str(part["$ref"]).split("/")[1:]:
             target = target[step]
-        return _expanded(target, document)
-    inlined = {key: _expanded(child, document) for key, child in part.items() if key != "$defs"}
+        return _inline_refs(target, document)
+    inlined = {key: _inline_refs(child, document) for key, child in part.items() if key != "$defs"}
     if inlined.get("additionalProperties") is False:
         inlined["patternProperties"] = {"^x-": {}}
     return inlined
@@ -123,7 +123,7 @@ def _expanded(part: Json, document: Json) -> Json:
 # --- values as what is wanted -------------------------------------------------------------------
 
 
-def _cast(node: Node, schema: Mapping[str, Json]) -> None:
+def _coerce_tree(node: Node, schema: Mapping[str, Json]) -> None:
     """Give scalars the type that is wanted at their place, if they can be read as one."""
     if isinstance(node.value, dict):
         properties, others = schema.get("properties", {}), schema.get("additionalProperties")
@@ -132,17 +132,17 @@ def _cast(node: Node, schema: Mapping[str, Json]) -> None:
             if key in properties and child.empty and "null" in child_schema.get("type", ()):
                 del node.value[key]  # as good as not there, and other tools refuse it
             elif child_schema:
-                node.value[key] = _as_wanted(child, child_schema)
+                node.value[key] = _coerce_scalar(child, child_schema)
     elif isinstance(node.value, list) and (child_schema := schema.get("items")):
-        node.value[:] = [_as_wanted(element, child_schema) for element in node.value]
+        node.value[:] = [_coerce_scalar(element, child_schema) for element in node.value]
 
 
-def _as_wanted(node: Node, schema: Mapping[str, Json]) -> Node:
+def _coerce_scalar(node: Node, schema: Mapping[str, Json]) -> Node:
     if isinstance(node.value, dict | list):
-        _cast(node, schema)
+        _coerce_tree(node, schema)
         return node
     if bits := schema.get("x-bits"):
-        return _in_octal(node, tmpfs=bits == "tmpfs")
+        return _to_octal(node, tmpfs=bits == "tmpfs")
     types = schema.get("type", ())
     first = types if isinstance(types, str) or not types else types[0]
     coerced = node.value
@@ -160,7 +160,7 @@ def _as_wanted(node: Node, schema: Mapping[str, Json]) -> Node:
     return replace(node, value=coerced, text=text)
 
 
-def _in_octal(node: Node, *, tmpfs: bool) -> Node:
+def _to_octal(node: Node, *, tmpfs: bool) -> Node:
     """Permission bits as ``0440``, which every tool reads alike.
 
     A text is octal with or without a 0 in front, a number with one; others are decimal, as for
@@ -172,18 +172,18 @@ def _in_octal(node: Node, *, tmpfs: bool) -> Node:
         bits = octal
     else:
         bits = node.value if isinstance(node.value, int) else None
-        if tmpfs and bits is not None and octal is not None and not _usual(bits):
+        if tmpfs and bits is not None and octal is not None and not _is_plausible_mode(bits):
             bits = octal
     return node if bits is None else replace(node, value=bits, text=f"0{bits:o}")
 
 
-def _usual(bits: int) -> bool:
+def _is_plausible_mode(bits: int) -> bool:
     """Whether the owner may do all that the group may, and the group all that others may."""
     owner, group, others = bits >> 6 & 7, bits >> 3 & 7, bits & 7
     return bits <= 0o7777 and owner | group == owner and group | others == group
 
 
-def _pass_over(root: Node, error: ValidationError) -> None:
+def _mark_invalid(root: Node, error: ValidationError) -> None:
     path = list(error.absolute_path)
     if error.validator == "additionalProperties" or not path:
         return
@@ -211,7 +211,7 @@ def _key_mark(root: Node, path: Sequence[str | int]) -> Mark:
     return _find(root, path).mark
 
 
-def _dotted(path: Sequence[str | int]) -> str:
+def _format_path(path: Sequence[str | int]) -> str:
     """``services.web.ports[0]``."""
     text = ""
     for step in path:
@@ -222,7 +222,7 @@ def _dotted(path: Sequence[str | int]) -> str:
 # --- the schema's findings ----------------------------------------------------------------------
 
 
-def _tell(root: Node, error: ValidationError, findings: Findings) -> None:
+def _report_error(root: Node, error: ValidationError, findings: Findings) -> None:
     path = list(error.absolute_path)
     node = _find(root, path)
     value: Json = error.validator_value
@@ -237,20 +237,22 @@ def _tell(root: Node, error: ValidationError, findings: Findings) -> None:
         message = f"{missing}: is missing"
         if missing == "image" and "build" in node.fields:
             message += f", and {schema['x-unused']['build']}"
-        findings.report(_key_mark(root, path), _dotted(path), message)
+        findings.report(_key_mark(root, path), _format_path(path), message)
     elif kind == "enum":
-        findings.report(node.mark, _dotted(path), _enum(node, value))
+        findings.report(node.mark, _format_path(path), _enum(node, value))
     else:
         expected = f"{value} or more" if kind == "minimum" else schema.get("x-wanted")
-        expected = expected or _wanted(kind, value)
+        expected = expected or _describe_expected(kind, value)
         mark = _key_mark(root, path) if node.empty or not _scalar(node) else node.mark
-        message = f"{expected} is wanted, this is {_described(node)}{_stuck(node, value)}"
-        findings.report(mark, _dotted(path), message)
+        message = f"{expected} is wanted, this is {_describe_value(node)}{_stuck(node, value)}"
+        findings.report(mark, _format_path(path), message)
 
 
 def _stuck(node: Node, types: Json) -> str:
     """What makes one word of a key and its value, or of a sign and its item."""
-    match = _STUCK.match(node.text) if isinstance(node.value, str) and not node.filled else None
+    match = (
+        _MISSING_BLANK.match(node.text) if isinstance(node.value, str) and not node.filled else None
+    )
     if match is None or {":": "object", "-": "array"}[match["sign"]] not in types:
         return ""
     hint = "a no-break space or its like is no blank" if match["odd"] else "a blank is missing"
@@ -261,7 +263,7 @@ def _scalar(node: Node) -> bool:
     return not isinstance(node.value, list | dict)
 
 
-def _wanted(kind: str, types: Json) -> str:
+def _describe_expected(kind: str, types: Json) -> str:
     if kind == "type":
         names = [types] if isinstance(types, str) else [t for t in types if t != "null"]
         return " or ".join(_TYPES[t] for t in names)
@@ -271,7 +273,7 @@ def _wanted(kind: str, types: Json) -> str:
 def _enum(node: Node, allowed: Sequence[str]) -> str:
     choices = [word for word in allowed if word]  # "" is as good as no key: a variable was empty
     choice = " or ".join(filter(None, (", ".join(choices[:-1]), choices[-1])))
-    return f"{choice} is wanted, this is {_described(node)}{meant(node.text, choices)}"
+    return f"{choice} is wanted, this is {_describe_value(node)}{meant(node.text, choices)}"
 
 
 def _extra(
@@ -282,7 +284,7 @@ def _extra(
     unused, unsupported = schema.get("x-unused", {}), schema.get("x-never", {})
     patterns = [re.compile(p) for p in schema.get("patternProperties", ())]
     for key, mark in node.keys.items():
-        key_path = _dotted([*path, key])
+        key_path = _format_path([*path, key])
         if key in allowed or any(p.search(key) for p in patterns):
             continue
         if key in unused:
@@ -293,19 +295,19 @@ def _extra(
             if key[:1].isspace():
                 findings.report(mark, key_path, "begins with a no-break space or its like")
                 continue
-            if right_path := _elsewhere(key, path):
+            if right_path := _suggest_path(key, path):
                 findings.report(mark, key_path, f"unknown key here; {key}: {right_path}")
                 continue
             if "image" in node.fields[key].fields:
                 findings.report(mark, key_path, "a service belongs directly below services:")
                 continue
-            with_hint = len(findings.problems) < _HINTED
+            with_hint = len(findings.problems) < _MAX_HINTS
             hint = meant(key, [*allowed, *unused, *unsupported]) if with_hint else ""
             findings.report(mark, key_path, f"unknown key{hint}" if hint else _unknown(allowed))
 
 
 @cache
-def _places() -> dict[str, list[tuple[str, ...]]]:
+def _paths_by_key() -> dict[str, list[tuple[str, ...]]]:
     """For each key of a service, the keys that lead to the mappings that have it."""
     paths: dict[str, list[tuple[str, ...]]] = {}
     service = _schema()["properties"]["services"]["additionalProperties"]
@@ -317,14 +319,14 @@ def _places() -> dict[str, list[tuple[str, ...]]]:
     return paths
 
 
-def _elsewhere(key: str, path: Sequence[str | int]) -> str:
+def _suggest_path(key: str, path: Sequence[str | int]) -> str:
     """Where in a service a key belongs that is at the wrong depth there; "" if nowhere."""
     if not path:
         return "belongs to a service, below services: and its name" if key in _ONLY_SERVICES else ""
     if path[0] != "services" or len(path) < 2:
         return ""
     current = tuple(map(str, path[2:]))
-    for candidate in _places().get(key, ()):
+    for candidate in _paths_by_key().get(key, ()):
         if candidate == current[: len(candidate)]:
             return f"belongs beside {current[len(candidate)]}:, not below it"
         if candidate[: len(current)] == current:
@@ -338,7 +340,7 @@ def _unknown(allowed: Sequence[str]) -> str:
     return f"unknown key; there are {', '.join(allowed)}"
 
 
-def _described(node: Node) -> str:
+def _describe_value(node: Node) -> str:
     match node.value:
         case None:
             return "empty"

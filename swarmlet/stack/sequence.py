@@ -35,7 +35,9 @@ class Dependency(NamedTuple):
 
 def dependencies(services: Reader, namespace: str) -> dict[str, tuple[Dependency, ...]]:
     """For each service's name in the cluster, what it waits for. Cycles are reported."""
-    by_service = {name: _of(services.sub(name), services, namespace) for name in services.fields}
+    by_service = {
+        name: _parse_depends_on(services.sub(name), services, namespace) for name in services.fields
+    }
     graph = {
         f"{namespace}_{name}": {dependency.service for dependency in waits}
         for name, waits in by_service.items()
@@ -61,7 +63,7 @@ def _cycles(graph: Mapping[str, Collection[str]]) -> Iterator[list[str]]:
                 del remaining[name]
 
 
-def _of(service: Reader, services: Reader, namespace: str) -> tuple[Dependency, ...]:
+def _parse_depends_on(service: Reader, services: Reader, namespace: str) -> tuple[Dependency, ...]:
     node = service.fields.get("depends_on")
     depends_on = Reader(named(node) if node else None, service.at("depends_on"), service.findings)
     parsed = []

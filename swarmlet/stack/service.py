@@ -31,7 +31,7 @@ class Service:
     def __init__(
         self, reader: Reader, name: str, namespace: str, networks: Networks, container: Container
     ) -> None:
-        self._of = reader
+        self._reader = reader
         self._deploy = reader.sub("deploy")
         self._name = name
         self._namespace = namespace
@@ -46,9 +46,9 @@ class Service:
         extra_labels = extensions(self._deploy)
         ports = self._ports()
         labels = self._deploy.pairs("labels") | extra_labels.service | self._address(ports)
-        image = self._of.text("image") or ""
+        image = self._reader.text("image") or ""
         template = self._template(extra_labels.container)
-        if completes and self._restarts_by_habit():
+        if completes and self._has_only_compose_restart():
             template.pop("RestartPolicy", None)
         policy = (template.get("RestartPolicy") or {}).get("Condition")
         spec: dict[str, Json] = {
@@ -72,13 +72,13 @@ class Service:
             "Resources": self._resources(),
             "RestartPolicy": self._restart(),
             "Placement": self._placement(),
-            "Networks": self._networks.attachments(self._name, self._of),
-            "LogDriver": self._logging(),
+            "Networks": self._networks.attachments(self._name, self._reader),
+            "LogDriver": self._log_driver(),
         }
         return dropped(template)
 
-    def _logging(self) -> Json:
-        reader = self._of.sub("logging")
+    def _log_driver(self) -> Json:
+        reader = self._reader.sub("logging")
         return dropped({"Name": reader.text("driver"), "Options": reader.pairs("options")})
 
     # -- resources ---------------------------------------------------------------------------------
@@ -89,8 +89,10 @@ class Service:
         limits = self._amounts(reader.sub("limits"), _LIMITS)
         resources = {
             "Limits": limits,
-            "SwapBytes": self._of.read("memswap_limit", partial(_swap, limits.get("MemoryBytes"))),
-            "MemorySwappiness": self._of.read("mem_swappiness", int),
+            "SwapBytes": self._reader.read(
+                "memswap_limit", partial(_swap, limits.get("MemoryBytes"))
+            ),
+            "MemorySwappiness": self._reader.read("mem_swappiness", int),
             "Reservations": self._amounts(reservations, _RESERVATIONS)
             | dropped({"GenericResources": _generic(reservations)}),
         }
@@ -102,9 +104,9 @@ class Service:
         """A number below ``deploy``, or else that of the service's older key for it."""
         value = section.read(key, parse)
         if not section.text(key):
-            return self._of.read(legacy_key, parse)
-        if self._of.read(legacy_key, parse) not in (None, value):
-            self._of.ignore(legacy_key, f"{section.at(key)} counts")
+            return self._reader.read(legacy_key, parse)
+        if self._reader.read(legacy_key, parse) not in (None, value):
+            self._reader.ignore(legacy_key, f"{section.at(key)} counts")
         return value
 
     def _amounts(self, reader: Reader, legacy_keys: dict[str, str]) -> Json:
@@ -124,13 +126,15 @@ class Service:
     def _restart(self) -> Json:
         reader = self._deploy.sub("restart_policy")
         if "restart_policy" not in self._deploy:
-            if self._of.text("restart") == "no":
+            if self._reader.text("restart") == "no":
                 message = "a service goes on; deploy.restart_policy: {condition: none} runs it once"
-                self._of.findings.warn(self._of.mark("restart"), self._of.at("restart"), message)
-            return self._of.read("restart", restart)
+                self._reader.findings.warn(
+                    self._reader.mark("restart"), self._reader.at("restart"), message
+                )
+            return self._reader.read("restart", restart)
         condition = reader.text("condition") or "any"
-        if _CONDITIONS.get(self._of.text("restart") or "", "on-failure") != condition:
-            self._of.ignore("restart", "deploy.restart_policy counts")
+        if _CONDITIONS.get(self._reader.text("restart") or "", "on-failure") != condition:
+            self._reader.ignore("restart", "deploy.restart_policy counts")
         return dropped(
             {
                 "Condition": reader.text("condition"),
@@ -140,12 +144,12 @@ class Service:
             }
         )
 
-    def _restarts_by_habit(self) -> bool:
+    def _has_only_compose_restart(self) -> bool:
         """Whether only ``restart:`` says that a service that others wait for never ends.
 
         It comes from a piece that all services share, say.
         """
-        policy = self._of.text("restart")
+        policy = self._reader.text("restart")
         if policy not in ("always", "unless-stopped") or {"mode", "restart_policy"} & {
             *self._deploy.fields
         }:
@@ -153,7 +157,9 @@ class Service:
         message = (
             f"{policy} has no effect: others wait until it completes, so it runs once, as a job"
         )
-        self._of.findings.warn(self._of.mark("restart"), self._of.at("restart"), message)
+        self._reader.findings.warn(
+            self._reader.mark("restart"), self._reader.at("restart"), message
+        )
         return True
 
     def _placement(self) -> Json:
@@ -162,7 +168,7 @@ class Service:
             Reader(node, path, reader.findings) for node, path in reader.items("preferences")
         ]
         spread = [preference.text("spread") for preference in preferences]
-        platform = self._of.read("platform", values.platform) or []
+        platform = self._reader.read("platform", values.platform) or []
         placement = {
             "Constraints": reader.each("constraints", values.constraint) + platform,
             "Preferences": [{"Spread": {"SpreadDescriptor": label}} for label in spread if label],
@@ -178,7 +184,7 @@ class Service:
         mode = mode or "replicated"
         if completes and not mode.endswith("job") and policy in (None, "", "any"):
             message = "others wait until it completes, but it is started again each time"
-            self._of.refuse("deploy" if "deploy" in self._of else "restart", message)
+            self._reader.refuse("deploy" if "deploy" in self._reader else "restart", message)
         if mode.endswith("job"):
             for key in ("update_config", "rollback_config"):
                 reader.refuse(key, "a job is not updated task by task, but carried out anew")
@@ -186,7 +192,7 @@ class Service:
             reader.refuse(
                 "replicas", "a global service has one task on each node, not a number of replicas"
             )
-            self._of.ignore("scale", "a global service has one task on each node")
+            self._reader.ignore("scale", "a global service has one task on each node")
             return {"GlobalJob" if mode.endswith("job") else "Global": {}}
         number = self._setting(reader, "replicas", "scale", quantities.count)
         number = 1 if number is None else number
@@ -198,13 +204,13 @@ class Service:
 
     def _ports(self) -> list[Port]:
         """In Docker's order: a stack that its client deployed stays as it is."""
-        for node, path in self._of.items("ports"):
+        for node, path in self._reader.items("ports"):
             if warning := odd_mode(node):
                 message = (
                     f"{warning} is no mode: it is published on every node (ingress), as in Docker"
                 )
-                self._of.findings.warn(node.fields["mode"].mark, f"{path}.mode", message)
-        port_configs = [port for ports in self._of.every("ports", ports_of) for port in ports]
+                self._reader.findings.warn(node.fields["mode"].mark, f"{path}.mode", message)
+        port_configs = [port for ports in self._reader.every("ports", ports_of) for port in ports]
         # Ranges may overlap, and a port may be named for 0.0.0.0 and for [::].
         unique = {
             (port.address, frozenset(port.spec.items()))
@@ -227,7 +233,9 @@ class Service:
                 f"all are published at every address, not only at {address_list}: "
                 "a service has one IPv4 address for all its ports, or none"
             )
-            self._of.findings.warn(self._of.mark("ports"), self._of.at("ports"), message)
+            self._reader.findings.warn(
+                self._reader.mark("ports"), self._reader.at("ports"), message
+            )
             return {}
         address = "".join(addresses)
         return {PUBLISH_ADDRESS_LABEL: address} if address else {}

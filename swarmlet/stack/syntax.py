@@ -49,9 +49,9 @@ def problem(exc: YAMLError, source: Source, text: str) -> Problem:
     start = Mark(source, context_mark.line, context_mark.column) if context_mark else mark
     parser_message = str(exc.problem or exc.context or "not YAML")
     diagnosis = (
-        _typed(mark)
-        or _begun(str(exc.context), parser_message, start, mark)
-        or _here(parser_message, mark)
+        _diagnose_typo(mark)
+        or _diagnose_unclosed(str(exc.context), parser_message, start, mark)
+        or _diagnose_at_mark(parser_message, mark)
     )
     return Problem(diagnosis[0], "", diagnosis[1])
 
@@ -61,7 +61,7 @@ def _line(mark: Mark) -> str:
     return lines[mark.line] if mark.line < len(lines) else ""
 
 
-def _typed(mark: Mark) -> tuple[Mark, str] | None:
+def _diagnose_typo(mark: Mark) -> tuple[Mark, str] | None:
     """What looks like a blank and is none, and variables that look like mappings."""
     line, source = _line(mark), mark.source
     if "\t" in line[: mark.col + 1]:
@@ -78,7 +78,9 @@ def _typed(mark: Mark) -> tuple[Mark, str] | None:
     return None
 
 
-def _begun(context: str, parser_message: str, start: Mark, mark: Mark) -> tuple[Mark, str] | None:
+def _diagnose_unclosed(
+    context: str, parser_message: str, start: Mark, mark: Mark
+) -> tuple[Mark, str] | None:
     """What began at one place and was missed at another."""
     sign = _line(start)[start.col : start.col + 1]
     if "while scanning a quoted" in context and "escape" not in parser_message:
@@ -98,7 +100,7 @@ def _begun(context: str, parser_message: str, start: Mark, mark: Mark) -> tuple[
     return None
 
 
-def _here(parser_message: str, mark: Mark) -> tuple[Mark, str]:
+def _diagnose_at_mark(parser_message: str, mark: Mark) -> tuple[Mark, str]:
     """What is wrong where the parser stopped, or with the line before that it took for one."""
     if "cannot start any token" in parser_message:
         sign = _line(mark)[mark.col : mark.col + 1]

@@ -141,7 +141,7 @@ def short_port(text: str) -> list[Json]:
             f"swarmlet.publish.address={match['ip']} limits all ports of its service to one"
         )
     targets = _ports(match["target"])
-    published = _published(match["published"], targets)
+    published = _published_ports(match["published"], targets)
     if len(targets) == 1:  # many ports that lead to one
         targets *= len(published)
     if len(targets) != len(published):
@@ -181,7 +181,7 @@ def ports_of_fields(fields: Mapping[str, str]) -> list[Json]:
     if "-" not in target + published:
         return [port_of_fields(fields)]
     targets = _ports(target)
-    numbers = _published(published, targets)
+    numbers = _published_ports(published, targets)
     if len(targets) == 1:  # many ports that lead to one
         targets *= len(numbers)
     if len(numbers) != len(targets):
@@ -199,7 +199,7 @@ def ports_of_fields(fields: Mapping[str, str]) -> list[Json]:
 _ANY: Final = ("", "0")
 
 
-def _published(text: str | None, targets: Sequence[int]) -> list[int]:
+def _published_ports(text: str | None, targets: Sequence[int]) -> list[int]:
     return [0] * len(targets) if text is None or text in _ANY else _ports(text)
 
 

@@ -59,11 +59,11 @@ def with_values(services: Node, environ: Environment, findings: Findings) -> Nod
 
 class _Services:
     def __init__(self, environ: Environment, findings: Findings) -> None:
-        self._known = environ
+        self._environ = environ
         self._findings = findings
         self._count = 0
         #: Files without a variable in them, which say the same to every service.
-        self._fixed: dict[tuple[str, bool], dict[str, Variable]] = {}
+        self._file_cache: dict[tuple[str, bool], dict[str, Variable]] = {}
 
     def of(self, services: Node) -> Node:
         resolved = {
@@ -77,7 +77,7 @@ class _Services:
         for files, values in _FILES:
             file_list, inline = fields.pop(files, None), fields.get(values)
             if inline is not None and values == "environment":
-                inline = self._known_too(inline)
+                inline = self._inherit_values(inline)
             defaults = {
                 name: value.text
                 for name, value in (
@@ -92,13 +92,13 @@ class _Services:
             fields[values] = merged([*from_files, *([inline] if inline else [])], values)
         return Node(service.mark, fields, keys={key: keys[key] for key in fields})
 
-    def _known_too(self, values: Node) -> Node:
+    def _inherit_values(self, values: Node) -> Node:
         """The variables, where keys without a value have that of the environment."""
         mapping = paired(values)
         inherited = {
-            name: Node(node.mark, self._known[name], self._known[name])
+            name: Node(node.mark, self._environ[name], self._environ[name])
             for name, node in mapping.fields.items()
-            if node.empty and name in self._known
+            if node.empty and name in self._environ
         }
         return mapping.with_value(mapping.fields | inherited) if inherited else values
 
@@ -148,13 +148,13 @@ class _Services:
 
     def _variables(self, file: str, defaults: Environment, *, raw: bool) -> dict[str, Variable]:
         """The variables of a file that have a value. Raises StackError."""
-        if (file, raw) in self._fixed:
-            return self._fixed[file, raw]
+        if (file, raw) in self._file_cache:
+            return self._file_cache[file, raw]
         source, text = _text(file)
         lines = dotenv.variables(
-            source, text, self._known, self._findings, defaults=defaults, raw=raw
+            source, text, self._environ, self._findings, defaults=defaults, raw=raw
         )
         by_name = {variable.name: variable for variable in lines if variable.value is not None}
         if raw or "$" not in text:
-            self._fixed[file, raw] = by_name
+            self._file_cache[file, raw] = by_name
         return by_name

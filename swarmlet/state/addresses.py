@@ -44,7 +44,8 @@ class Pool:
         self._hosts = network.num_addresses - 2
         self._reserved = {int(ipaddress.IPv4Address(a)) - self._base for a in reserved if a}
         self._owners: dict[int, str] = {}
-        self._resting: OrderedDict[int, Instant] = OrderedDict()  # in the order of their release
+        # in the order of their release
+        self._quarantined: OrderedDict[int, Instant] = OrderedDict()
         #: When the resting addresses of the ring were released, sorted: clocks may step back.
         self._release_times: list[Instant] = []
         self._cursor = self._first
@@ -74,10 +75,10 @@ class Pool:
 
     def take(self, owner: str, now: Instant) -> str:
         """Give the next free address to ``owner``; "" when there is none."""
-        self._forget_rested(now)
+        self._expire_quarantine(now)
         ring = chain(range(self._cursor, self._last + 1), range(self._first, self._cursor))
         for offset in filterfalse(self._owners.__contains__, ring):
-            if offset not in self._resting and offset not in self._reserved:
+            if offset not in self._quarantined and offset not in self._reserved:
                 self._owners[offset] = owner
                 self.unowned -= 1
                 self._cursor = offset + 1
@@ -96,7 +97,7 @@ class Pool:
     def hold(self, owner: str, address: str) -> None:
         """Note that ``owner`` has an address."""
         offset = self._offset(address)
-        since = self._resting.pop(offset, None)
+        since = self._quarantined.pop(offset, None)
         if offset not in self._owners and self._in_ring(offset):
             self.unowned -= 1
             if since is not None:
@@ -108,19 +109,19 @@ class Pool:
         offset = self._offset(address)
         if self._owners.get(offset) == owner:
             del self._owners[offset]
-            self._resting[offset] = now
+            self._quarantined[offset] = now
             if self._in_ring(offset):
                 self.unowned += 1
                 insort(self._release_times, now)
 
     def freeze(self, network_id: str) -> Rested:
         """What :meth:`thaw` needs."""
-        return Rested(network_id, self._cursor, tuple(self._resting.items()))
+        return Rested(network_id, self._cursor, tuple(self._quarantined.items()))
 
     def thaw(self, quarantine: Rested) -> None:
         """Undo :meth:`freeze`; the owners come from their own objects."""
         self._cursor = quarantine.cursor
-        self._resting = OrderedDict(quarantine.resting)
+        self._quarantined = OrderedDict(quarantine.resting)
         self._release_times = sorted(
             released_at for offset, released_at in quarantine.resting if self._in_ring(offset)
         )
@@ -128,10 +129,12 @@ class Pool:
     def _in_ring(self, offset: int) -> bool:
         return self._first <= offset <= self._last and offset not in self._reserved
 
-    def _forget_rested(self, now: Instant) -> None:
+    def _expire_quarantine(self, now: Instant) -> None:
         expired: list[Instant] = []
-        while self._resting and not _rests(next(iter(self._resting.values())), now):
-            offset, since = self._resting.popitem(last=False)
+        while self._quarantined and not _is_quarantined(
+            next(iter(self._quarantined.values())), now
+        ):
+            offset, since = self._quarantined.popitem(last=False)
             if self._in_ring(offset):
                 expired.append(since)
         for since, count in Counter(expired).items():
@@ -145,7 +148,7 @@ class Pool:
         return str(ipaddress.IPv4Address(self._base + offset))
 
 
-def _rests(since: Instant, now: Instant) -> bool:
+def _is_quarantined(since: Instant, now: Instant) -> bool:
     """Whether an address still rests; a time to come is that of a clock that was wrong."""
     return since <= now < since + REST
 

@@ -21,7 +21,7 @@ def attach(
     store: Store, new: AttachedContainer, old: AttachedContainer | None
 ) -> tuple[Attachment, ...] | Refusal:
     """All places of a container, those that it has and those that ``new`` asks for."""
-    refusal = _stranger(store, new, old)
+    refusal = _container_refusal(store, new, old)
     if refusal is not None:
         return refusal
     existing = {a.network_id: a for a in old.attachments} if old else {}
@@ -37,7 +37,7 @@ def attach(
     return (*existing.values(), *allocated)
 
 
-def _stranger(
+def _container_refusal(
     store: Store, new: AttachedContainer, old: AttachedContainer | None
 ) -> Refusal | None:
     """Why a node cannot have this container at all."""
@@ -70,12 +70,12 @@ def _refusal(store: Store, requested: Attachment, existing: Attachment | None) -
     if not network.spec.attachable or network.spec.ingress:
         return Refusal(NotAllowed.code, f"network {name} not manually attachable")
     if requested.address:
-        return _taken(store, network, requested.address)
+        return _address_refusal(store, network, requested.address)
     full = not store.free_addresses(network.id, store.at)
     return Refusal(FailedPrecondition.code, _full(store, network)) if full else None
 
 
-def _taken(store: Store, network: Network, address: str) -> Refusal | None:
+def _address_refusal(store: Store, network: Network, address: str) -> Refusal | None:
     """Why a container cannot have one address."""
     if not is_address(address) or not store.is_given(network.id, address):
         return Refusal(
@@ -88,11 +88,12 @@ def _taken(store: Store, network: Network, address: str) -> Refusal | None:
         return None
     return Refusal(
         FailedPrecondition.code,
-        f"address {address} of network {network.spec.name} is in use by {_named(store, owner)}",
+        f"address {address} of network {network.spec.name} is in use by "
+        f"{_describe_owner(store, owner)}",
     )
 
 
-def _named(store: Store, ident: str) -> str:
+def _describe_owner(store: Store, ident: str) -> str:
     """Who has an address, in a user's words."""
     service, task, container = store.service(ident), store.task(ident), store.container(ident)
     if service is not None:

@@ -63,7 +63,10 @@ def settle_network(store: Store, network: Network, avoid: tuple[str, ...]) -> Ne
     cluster = store.cluster
     if requested.subnet:
         subnet = str(ipaddress.IPv4Network(requested.subnet))
-        for others, describe_owner in ((used_subnets, _owner_of_subnet), ([NODE_POOL], _the_nodes)):
+        for others, describe_owner in (
+            (used_subnets, _owner_of_subnet),
+            ([NODE_POOL], _owner_of_node_pool),
+        ):
             if overlap := overlapping(subnet, others):
                 return Refusal(
                     FailedPrecondition.code,
@@ -87,7 +90,7 @@ def _owner_of_subnet(store: View, subnet: str) -> str:
     return f"network {next(owners, '?')}"
 
 
-def _the_nodes(_store: View, _subnet: str) -> str:
+def _owner_of_node_pool(_store: View, _subnet: str) -> str:
     return "the nodes' own overlay addresses"
 
 
@@ -135,7 +138,7 @@ Joined = tuple[Network, tuple[str, ...]]
 
 def give(store: Store, new: Service, old: Service | None) -> Endpoint | Refusal:
     """Virtual addresses and published ports of a service; it keeps those that it has."""
-    requested = _asked(store, new, old, store.at)
+    requested = _resolve_endpoint(store, new, old, store.at)
     if isinstance(requested, Refusal):
         return requested
     networks, ports = requested
@@ -145,13 +148,13 @@ def give(store: Store, new: Service, old: Service | None) -> Endpoint | Refusal:
     attachments = tuple(
         Attachment(network.id, old_addresses[network.id], aliases)
         if old_addresses.get(network.id)
-        else _given(store, Attachment(network.id, "", aliases), new.id)
+        else _with_address(store, Attachment(network.id, "", aliases), new.id)
         for network, aliases in networks
     )
     return attachments, ports
 
 
-def _given(store: Store, attachment: Attachment, owner: str) -> Attachment:
+def _with_address(store: Store, attachment: Attachment, owner: str) -> Attachment:
     """A place with an address."""
     network_id = ingress.with_room(store, attachment.network_id)
     address = store.take_address(network_id, owner)
@@ -160,11 +163,11 @@ def _given(store: Store, attachment: Attachment, owner: str) -> Attachment:
 
 def obstacle(view: View, new: Service, old: Service, now: Instant) -> Refusal | None:
     """Why a service could not get now what it asks for; nothing is given."""
-    requested = _asked(view, new, old, now)
+    requested = _resolve_endpoint(view, new, old, now)
     return requested if isinstance(requested, Refusal) else None
 
 
-def _asked(
+def _resolve_endpoint(
     view: View, new: Service, old: Service | None, now: Instant
 ) -> tuple[list[Joined], tuple[PortConfig, ...]] | Refusal:
     """The networks and the ports of a service that can have them."""
@@ -232,7 +235,7 @@ def _networks(
 
 def _ports(store: View, new: Service, old: Service | None) -> tuple[PortConfig, ...] | Refusal:
     """The spec's ports, numbers chosen where it leaves them open."""
-    old_ports = _chosen(old) if old is not None else {}
+    old_ports = _dynamic_ports(old) if old is not None else {}
     allocated: list[PortConfig] = []
     own_ports: set[PortKey] = {
         (p.protocol or "tcp", p.published_port) for p in new.spec.ports if p.published_port
@@ -240,15 +243,15 @@ def _ports(store: View, new: Service, old: Service | None) -> tuple[PortConfig, 
     for port in new.spec.ports:
         protocol = port.protocol or "tcp"
         if port.published_port:
-            if port.publish_mode != "host" and (owner := _reserved(store).get(_key(port))):
+            if port.publish_mode != "host" and (owner := _reserved_ports(store).get(_key(port))):
                 return Refusal(
                     InvalidInput.code,
                     "rpc error: code = InvalidArgument desc = "
                     f"port '{port.published_port}' is {owner}: publish another",
                 )
-            other = _in_the_way(store, new.id, port)
+            other = _conflicting_service(store, new.id, port)
             if other is not None:
-                return _port_taken(port, other)
+                return _port_conflict(port, other)
             allocated.append(port)
             continue
         if port.publish_mode == "host":
@@ -271,7 +274,7 @@ def _key(port: PortConfig) -> PortKey:
     return (port.protocol or "tcp", port.published_port)
 
 
-def _reserved(store: View) -> dict[PortKey, str]:
+def _reserved_ports(store: View) -> dict[PortKey, str]:
     """The ports that the nodes themselves live by, and whose they are."""
     listens = {node.manager_addr.rpartition(":")[2] for node in store.nodes()} - {""}
     control = {DEFAULT_CONTROL_PORT, *(int(port) for port in listens if port.isdigit())}
@@ -286,7 +289,7 @@ def _reserved(store: View) -> dict[PortKey, str]:
     }
 
 
-def _chosen(old: Service) -> dict[PortKey, int]:
+def _dynamic_ports(old: Service) -> dict[PortKey, int]:
     """The numbers that were chosen for a service, by protocol and target."""
     return {
         (allocated.protocol or "tcp", allocated.target_port): allocated.published_port
@@ -295,7 +298,7 @@ def _chosen(old: Service) -> dict[PortKey, int]:
     }
 
 
-def _in_the_way(store: View, service_id: str, port: PortConfig) -> Service | None:
+def _conflicting_service(store: View, service_id: str, port: PortConfig) -> Service | None:
     """Another service that has this number: on all nodes, or on those of its tasks."""
     key = (port.protocol or "tcp", port.published_port)
     owner = store.publisher(key)
@@ -317,7 +320,7 @@ def _in_the_way(store: View, service_id: str, port: PortConfig) -> Service | Non
     )
 
 
-def _port_taken(port: PortConfig, other: Service) -> Refusal:
+def _port_conflict(port: PortConfig, other: Service) -> Refusal:
     is_ingress = any(p.publish_mode != "host" and _key(p) == _key(port) for p in other.ports)
     mode = "an ingress" if is_ingress else "a host-published"
     return Refusal(
@@ -353,7 +356,7 @@ def address(store: Store, task: Task) -> tuple[Attachment, ...] | TaskStatus:
             network = store.network(attachment.network_id)
             message = f"network {attachment.network_id} is gone"
             return waits(store, task, full_for_services(store, network) if network else message)
-    return tuple(a if a.address else _given(store, a, task.id) for a in task.attachments)
+    return tuple(a if a.address else _with_address(store, a, task.id) for a in task.attachments)
 
 
 def waits(store: Store, task: Task, text: str) -> TaskStatus:

@@ -44,7 +44,7 @@ def of(before: Subject | None, after: Subject | None, timestamp: Instant) -> Eve
         kind=_KINDS[type(subject)],
         action=action,
         id=subject.id,
-        attributes={"name": _name(subject), **_changed(_differences(before, after))},
+        attributes={"name": _name(subject), **_changed_attributes(_differences(before, after))},
         at=timestamp,
     )
 
@@ -57,13 +57,13 @@ def _name(subject: Subject) -> str:
 
 def _differences(before: Subject | None, after: Subject | None) -> _Pairs:
     if isinstance(before, Node) and isinstance(after, Node):
-        return _of_node(before, after)
+        return _node_attributes(before, after)
     if isinstance(before, Service) and isinstance(after, Service):
-        return _of_service(before, after)
+        return _service_attributes(before, after)
     return ()
 
 
-def _of_node(before: Node, after: Node) -> _Pairs:
+def _node_attributes(before: Node, after: Node) -> _Pairs:
     yield "availability", before.spec.availability, after.spec.availability
     yield "role", before.role, after.role
     yield "state", before.status.state, after.status.state
@@ -75,7 +75,7 @@ def _reachability(manager: Node) -> str:
     return "reachable" if manager.status.state is NodeState.READY else "unreachable"
 
 
-def _of_service(before: Service, after: Service) -> _Pairs:
+def _service_attributes(before: Service, after: Service) -> _Pairs:
     previous, current = before.spec.task_template.container, after.spec.task_template.container
     yield "image", previous.image, current.image
     yield "replicas", str(before.spec.replicas), str(after.spec.replicas)
@@ -84,7 +84,7 @@ def _of_service(before: Service, after: Service) -> _Pairs:
         yield "updatestate", state, after.update_status.state
 
 
-def _changed(pairs: _Pairs) -> dict[str, str]:
+def _changed_attributes(pairs: _Pairs) -> dict[str, str]:
     """Only what differs is told; what was not there has no old value."""
     return {
         f"{name}.{age}": str(value)

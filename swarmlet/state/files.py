@@ -61,14 +61,14 @@ def missing(view: View, new: Service, old: Service | None) -> Refusal | None:
         lost = [
             name
             for ident, name in references_of(new.spec)
-            if (ident, name) not in old_references and not _is_there(tables[kind], ident, name)
+            if (ident, name) not in old_references and not _exists(tables[kind], ident, name)
         ]
         if lost:
             return Refusal(InvalidInput.code, _not_found(kind, lost))
     return None
 
 
-def _is_there(table: Lookup[Secret] | Lookup[Config], ident: str, name: str) -> bool:
+def _exists(table: Lookup[Secret] | Lookup[Config], ident: str, name: str) -> bool:
     stored = table.get(ident)
     return stored is not None and stored.spec.name == name
 

@@ -80,7 +80,9 @@ def apply(store: Store, batch: Batch, index: int) -> list[Outcome]:
     return outcomes
 
 
-def _stamped(store: Store, new: msgspec.Struct, old: Stored | None, now: Instant) -> dict[str, Any]:
+def _metadata(
+    store: Store, new: msgspec.Struct, old: Stored | None, now: Instant
+) -> dict[str, Any]:
     """Fields that every write sets."""
     created = now if old is None else old.created_at
     return {"version": store.index, "created_at": created, "updated_at": now}
@@ -94,7 +96,7 @@ def _put_cluster(store: Store, command: PutCluster, now: Instant) -> Outcome:
     old = store.cluster
     if not _fits(old, command.expect):
         return _STALE
-    store.put_cluster(replace(command.cluster, **_stamped(store, command.cluster, old, now)))
+    store.put_cluster(replace(command.cluster, **_metadata(store, command.cluster, old, now)))
     return None
 
 
@@ -102,7 +104,7 @@ def _put_node(store: Store, command: PutNode, now: Instant) -> Outcome:
     old = store.node(command.node.id)
     if not _fits(old, command.expect):
         return _STALE
-    fields = _stamped(store, command.node, old, now)
+    fields = _metadata(store, command.node, old, now)
     fields["number"] = old.number if old is not None else endpoints.free_number(store)
     store.put_node(replace(command.node, **fields))
     return None
@@ -131,15 +133,15 @@ def _delete_node(store: Store, command: DeleteNode, now: Instant) -> Outcome:
         return _STALE
     store.delete_node(command.id)
     orphaned = TaskStatus(state=TaskState.ORPHANED, at=now, message="its node was removed")
-    for task in _in_order(store, store.tasks_on_node(command.id)):
+    for task in _replay_order(store, store.tasks_on_node(command.id)):
         if not task.status.state.ended:  # what ended before keeps its reason
             _set(store, task, now, status=_forward(task.status, orphaned))
-    for container in _in_order(store, store.containers_on_node(command.id)):
+    for container in _replay_order(store, store.containers_on_node(command.id)):
         store.delete_container(container.id)
     return None
 
 
-def _in_order(store: Store, objects: Iterable[_O]) -> list[_O]:
+def _replay_order(store: Store, objects: Iterable[_O]) -> list[_O]:
     """Objects in the same order on all members: they give addresses back, which rest in that order.
 
     Up to format 5 it was that of the index, which is another one after a snapshot.
@@ -166,10 +168,10 @@ def _put_service(store: Store, command: PutService, now: Instant) -> Outcome:
     endpoint = endpoints.give(store, new, old)
     if isinstance(endpoint, Refusal):
         return endpoint
-    fields = _stamped(store, new, old, now)
+    fields = _metadata(store, new, old, now)
     fields["attachments"], fields["ports"] = endpoint
     fields["spec_version"] = fields["written"] = store.index
-    if old is not None and not _restarts(store, old, new) and not _begins(old, new):
+    if old is not None and not _restarts(store, old, new) and not _starts_update(old, new):
         fields["spec_version"] = old.spec_version
     fields["job_status"] = _execution(
         new, old, now, starts_update=fields["spec_version"] == store.index
@@ -204,7 +206,7 @@ def _restarts(store: Store, old: Service, new: Service) -> bool:
     return old.spec.template != new.spec.template or old.spec.ports != new.spec.ports
 
 
-def _begins(old: Service, new: Service) -> bool:
+def _starts_update(old: Service, new: Service) -> bool:
     """Whether an update or a rollback begins, if only to go on with one that was paused."""
     before, after = old.update_status, new.update_status
     if after is None or not after.state.in_progress:
@@ -241,7 +243,7 @@ def _put_network(store: Store, command: PutNetwork, now: Instant) -> Outcome:
     network = endpoints.settle_network(store, command.network, command.avoid)
     if isinstance(network, Refusal):
         return network
-    store.put_network(replace(network, **_stamped(store, network, None, now)))
+    store.put_network(replace(network, **_metadata(store, network, None, now)))
     return None
 
 
@@ -280,7 +282,7 @@ def _put_named(
         )
     if old is not None:
         new = replace(old, spec=replace(old.spec, labels=new.spec.labels))
-    table.put(replace(new, **_stamped(store, new, old, now)))
+    table.put(replace(new, **_metadata(store, new, old, now)))
     return None
 
 
@@ -320,7 +322,7 @@ def _create_tasks(store: Store, command: CreateTasks, now: Instant) -> Outcome:
         lost = new.node_id and store.node(new.node_id) is None
         if store.task(new.id) is not None or lost:
             continue
-        task = _settled(_task_of(store, service, spec, new, now), now)
+        task = _finalize(_task_of(store, service, spec, new, now), now)
         if slots is not None:
             if not slots.takes(task.slot_key):
                 continue  # decided on an older state: the slot is taken, or the job is full
@@ -354,11 +356,11 @@ def _change_tasks(store: Store, command: ChangeTasks, now: Instant) -> Outcome:
     for change in command.changes:
         task = store.task(change.id)
         if task is not None:
-            _set(store, task, now, **_decided(store, task, change))
+            _set(store, task, now, **_applicable_fields(store, task, change))
     return None
 
 
-def _decided(store: Store, task: Task, change: TaskChange) -> dict[str, Any]:
+def _applicable_fields(store: Store, task: Task, change: TaskChange) -> dict[str, Any]:
     """The fields of a decision that still fit the task."""
     fields: dict[str, Any] = {}
     if change.desired is not None and change.desired > task.desired:
@@ -417,7 +419,7 @@ def _attach_container(store: Store, command: AttachContainer, now: Instant) -> O
     if isinstance(attachments, Refusal):
         return attachments
     if old is None or attachments != old.attachments:
-        fields = _stamped(store, new, old, now)
+        fields = _metadata(store, new, old, now)
         store.put_container(replace(old or new, attachments=attachments, **fields))
     return None
 
@@ -468,10 +470,10 @@ def _set(store: Store, task: Task, now: Instant, **fields: Any) -> None:  # noqa
     """Write a task if anything of it changes."""
     if all(getattr(task, name) == value for name, value in fields.items()):
         return
-    store.put_task(_settled(replace(task, **fields, version=store.index, updated_at=now), now))
+    store.put_task(_finalize(replace(task, **fields, version=store.index, updated_at=now), now))
 
 
-def _settled(task: Task, now: Instant) -> Task:
+def _finalize(task: Task, now: Instant) -> Task:
     """Close what follows by itself, so that no loop has to.
 
     Nobody wants a task that has ended; one that no agent has seen ends when nobody wants it.

@@ -34,10 +34,10 @@ def note(store: Store, new: Service, old: Service | None, author: Author, reason
         reason=reason,
         before=b"" if old is None else _encoder.encode(old.spec),
     )
-    store.put_history(new.id, _bounded((*store.history(new.id), revision)))
+    store.put_history(new.id, _trim((*store.history(new.id), revision)))
 
 
-def _bounded(revisions: tuple[Revision, ...]) -> tuple[Revision, ...]:
+def _trim(revisions: tuple[Revision, ...]) -> tuple[Revision, ...]:
     """The newest, and of those the newest specs."""
     retained = revisions[-KEPT:]
     if sum(len(revision.before or b"") for revision in retained) <= SPEC_BYTES:

@@ -24,7 +24,7 @@ from swarmlet.state.store import Store, View
 _SINCE: Final = 6
 
 #: Free addresses of a network that grows.
-_PLENTY: Final = 1 << 16
+_UNLIMITED: Final = 1 << 16
 
 
 def networks(view: View) -> list[Network]:
@@ -48,10 +48,10 @@ def of_service(view: View, old: Service | None, now: Instant) -> Network | None:
 
 def room(view: View, network_id: str, now: Instant) -> int:
     """How many addresses can be given to those who are to join a network."""
-    if not _is_one_of_several(view, network_id):
+    if not _has_alternatives(view, network_id):
         return view.free_addresses(network_id, now)
     if _next_subnet(view):
-        return _PLENTY
+        return _UNLIMITED
     return sum(view.free_addresses(network.id, now) for network in networks(view))
 
 
@@ -59,14 +59,14 @@ def is_full(view: View, network_id: str, now: Instant) -> bool:
     """Whether nobody who is to join a network gets an address."""
     if view.free_addresses(network_id, now):
         return False
-    if not _is_one_of_several(view, network_id):
+    if not _has_alternatives(view, network_id):
         return True
     return view.ingress_with_room(now) is None and not _next_subnet(view)
 
 
 def with_room(store: Store, network_id: str) -> str:
     """Where somebody who is to join a network gets an address; there, if nowhere."""
-    if not _is_one_of_several(store, network_id) or store.free_addresses(network_id, store.at):
+    if not _has_alternatives(store, network_id) or store.free_addresses(network_id, store.at):
         return network_id
     available = store.ingress_with_room(store.at)
     if available is not None:
@@ -75,7 +75,7 @@ def with_room(store: Store, network_id: str) -> str:
     return _make(store, subnet) if subnet else network_id
 
 
-def _is_one_of_several(view: View, network_id: str) -> bool:
+def _has_alternatives(view: View, network_id: str) -> bool:
     """Whether others will do as well as a network."""
     network = view.network(network_id)
     return network is not None and network.spec.ingress and view.meaning >= _SINCE
@@ -109,10 +109,10 @@ def _next_subnet(view: View) -> str:
     pools = (cluster.address_pools if cluster else ()) or DEFAULT_POOLS
     size = cluster.subnet_size if cluster else 24
     used_subnets = [network.subnet for network in view.networks()]
-    return first_free_subnet(pools, size, [*used_subnets, *_of_nodes(view, pools), NODE_POOL])
+    return first_free_subnet(pools, size, [*used_subnets, *_node_subnets(view, pools), NODE_POOL])
 
 
-def _of_nodes(view: View, pools: tuple[str, ...]) -> Iterator[str]:
+def _node_subnets(view: View, pools: tuple[str, ...]) -> Iterator[str]:
     """What nodes route themselves; but a route as wide as a pool leaves room for narrower ones."""
     reported = {s for node in view.nodes() if node.description for s in node.description.subnets}
     for text in sorted(reported):

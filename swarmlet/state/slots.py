@@ -45,7 +45,7 @@ class JobSlots:
     def __init__(self, view: View, service: Service) -> None:
         self._view = view
         self._service = service
-        self._taken: set[SlotKey] = set()
+        self._occupied: set[SlotKey] = set()
         job = service.spec.mode.replicated_job
         self.room = _NO_LIMIT if job is None else job.max_concurrent or 0
         self.room -= len(view.wanted_tasks(service.id))
@@ -53,9 +53,11 @@ class JobSlots:
 
     def take(self, key: SlotKey) -> None:
         """A task is there for a slot, or will be."""
-        self._taken.add(key)
+        self._occupied.add(key)
         self.room -= 1
 
     def takes(self, key: SlotKey) -> bool:
         """Whether a task may be added for a slot."""
-        return self.room > 0 and key not in self._taken and is_open(self._view, self._service, key)
+        return (
+            self.room > 0 and key not in self._occupied and is_open(self._view, self._service, key)
+        )

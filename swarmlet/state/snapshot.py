@@ -64,7 +64,7 @@ _task_decoder: Final = msgspec.msgpack.Decoder(Task)
 
 #: Objects that are encoded at once, and tasks that are sorted at once: no other thread runs then.
 _PIECE: Final = 20
-_SORTED_AT_ONCE: Final = 1_000
+_SORT_RUN: Final = 1_000
 
 
 def freeze(store: Store, pause: Callable[[], None] = lambda: None) -> Callable[[], bytes]:
@@ -72,7 +72,7 @@ def freeze(store: Store, pause: Callable[[], None] = lambda: None) -> Callable[[
 
     It calls ``pause`` between small pieces of its work, so that other threads can run.
     """
-    snapshot = _copied(store)
+    snapshot = _from_store(store)
 
     def encode() -> bytes:
         tables = _tables(snapshot, pause)
@@ -94,7 +94,7 @@ def digest(store: Store, pause: Callable[[], None] = lambda: None) -> Callable[[
     It is the same on all managers that have applied the same log. An empty table counts for
     nothing: a later release may have more of them.
     """
-    snapshot = _copied(store)
+    snapshot = _from_store(store)
 
     def compute() -> bytes:
         checksum = hashlib.sha256()
@@ -110,8 +110,8 @@ def _tables(snapshot: Snapshot[Task], pause: Callable[[], None]) -> list[object]
     """The fields that the format of a snapshot has, with the tasks sorted."""
     by_id = attrgetter("id")
     runs: list[list[Task]] = []
-    for start in range(0, len(snapshot.tasks), _SORTED_AT_ONCE):
-        runs.append(sorted(snapshot.tasks[start : start + _SORTED_AT_ONCE], key=by_id))
+    for start in range(0, len(snapshot.tasks), _SORT_RUN):
+        runs.append(sorted(snapshot.tasks[start : start + _SORT_RUN], key=by_id))
         pause()
     tasks: list[Task] = []
     for task in heapq.merge(*runs, key=by_id):
@@ -142,7 +142,7 @@ def _header(value: object) -> bytes:
     return bytes(pack(len(value)))
 
 
-def _copied(store: Store) -> Snapshot[Task]:
+def _from_store(store: Store) -> Snapshot[Task]:
     return Snapshot(
         store.format,
         store.index,
@@ -160,7 +160,7 @@ def _copied(store: Store) -> Snapshot[Task]:
 def _decode(data: bytes) -> tuple[Snapshot[msgspec.Raw], list[Task]]:
     try:
         snapshot = _decoder.decode(data)
-        tasks = list(_deduplicated(map(_task_decoder.decode, snapshot.tasks)))
+        tasks = list(_deduplicate(map(_task_decoder.decode, snapshot.tasks)))
     except msgspec.DecodeError as exc:
         raise Damaged(f"the state in a snapshot cannot be read: {exc}") from exc
     if snapshot.format > FORMAT:
@@ -171,7 +171,7 @@ def _decode(data: bytes) -> tuple[Snapshot[msgspec.Raw], list[Task]]:
     return snapshot, tasks
 
 
-def _deduplicated(tasks: Iterator[Task]) -> Iterator[Task]:
+def _deduplicate(tasks: Iterator[Task]) -> Iterator[Task]:
     """The same tasks, with one object for what they have in common."""
     # By the encoded form: equal labels may differ in order, and all managers hold the same bytes.
     templates: dict[bytes, Task] = {}

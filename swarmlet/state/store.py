@@ -272,9 +272,9 @@ class Store:
         self.at = Instant(0)
         self.meaning = formats.FIRST
         self.cluster: Cluster | None = None
-        self._edited: dict[str, int] = {}
-        self.secrets: Named[Secret] = Named(self._wrote)
-        self.configs: Named[Config] = Named(self._wrote)
+        self._edit_indexes: dict[str, int] = {}
+        self.secrets: Named[Secret] = Named(self._record_write)
+        self.configs: Named[Config] = Named(self._record_write)
         self._networks: dict[str, Network] = {}
         self.network_names = Names()
         self._pools: dict[str, Pool] = {}
@@ -291,23 +291,23 @@ class Store:
         self._histories: dict[str, tuple[Revision, ...]] = {}
         self._tasks: dict[str, Task] = {}
         self.service_names = Names()
-        self._by_service: dict[str, dict[str, Task]] = {}
+        self._tasks_by_service: dict[str, dict[str, Task]] = {}
         self._globals: dict[str, Service] = {}
-        self._wanted: dict[str, dict[str, Task]] = {}
+        self._wanted_tasks: dict[str, dict[str, Task]] = {}
         self._stopping: dict[str, dict[str, Task]] = {}
         self._steady: dict[str, dict[SlotKey, Task]] = {}
         self._unsteady: dict[str, dict[SlotKey, None]] = {}
-        self._by_node: dict[str, dict[str, Task]] = {}
-        self._by_slot: dict[SlotKey, dict[str, Task]] = {}
+        self._tasks_by_node: dict[str, dict[str, Task]] = {}
+        self._tasks_by_slot: dict[SlotKey, dict[str, Task]] = {}
         self._unassigned: dict[str, Task] = {}
         #: By the beginnings of containers' identifiers.
-        self._by_container: dict[str, dict[str, Task]] = {}
+        self._tasks_by_container: dict[str, dict[str, Task]] = {}
         self.change = Change()
         self._written: list[Written] = []
 
     def edited(self, ident: str) -> int:
         """See :class:`View`."""
-        return self._edited.get(ident, 0)
+        return self._edit_indexes.get(ident, 0)
 
     def node(self, node_id: str) -> Node | None:
         """See :class:`View`."""
@@ -410,7 +410,7 @@ class Store:
 
     def task_in(self, container: str) -> Task | None:
         """See :class:`View`."""
-        tasks = self._by_container.get(container[:SHORT_ID], _NONE).values()
+        tasks = self._tasks_by_container.get(container[:SHORT_ID], _NONE).values()
         return next((task for task in tasks if task.container_id.startswith(container)), None)
 
     def tasks(self) -> Iterable[Task]:
@@ -419,11 +419,11 @@ class Store:
 
     def tasks_of_service(self, service_id: str) -> Collection[Task]:
         """See :class:`View`."""
-        return self._by_service.get(service_id, _NONE).values()
+        return self._tasks_by_service.get(service_id, _NONE).values()
 
     def wanted_tasks(self, service_id: str) -> Collection[Task]:
         """See :class:`View`."""
-        return self._wanted.get(service_id, _NONE).values()
+        return self._wanted_tasks.get(service_id, _NONE).values()
 
     def stopping_tasks(self, service_id: str) -> Collection[Task]:
         """See :class:`View`."""
@@ -439,11 +439,11 @@ class Store:
 
     def tasks_on_node(self, node_id: str) -> Collection[Task]:
         """See :class:`View`."""
-        return self._by_node.get(node_id, _NONE).values()
+        return self._tasks_by_node.get(node_id, _NONE).values()
 
     def tasks_in_slot(self, key: SlotKey) -> Collection[Task]:
         """See :class:`View`."""
-        return self._by_slot.get(key, _NONE).values()
+        return self._tasks_by_slot.get(key, _NONE).values()
 
     def unassigned(self) -> Iterable[Task]:
         """See :class:`View`."""
@@ -452,16 +452,16 @@ class Store:
     def put_cluster(self, cluster: Cluster) -> None:
         """Replace the cluster object."""
         if edits.is_edit(self.cluster, cluster):
-            self._edited[cluster.id] = cluster.version
+            self._edit_indexes[cluster.id] = cluster.version
         self.cluster = cluster
         self.change.cluster = True
 
     def put_node(self, node: Node) -> None:
         """Insert or replace a node."""
         old = self._nodes.get(node.id)
-        self._wrote(old, node)
+        self._record_write(old, node)
         if edits.is_edit(old, node):
-            self._edited[node.id] = node.version
+            self._edit_indexes[node.id] = node.version
         self._nodes[node.id] = node
         self._down.discard(node.id)
         if node.status.state is NodeState.DOWN:
@@ -470,14 +470,14 @@ class Store:
 
     def delete_node(self, node_id: str) -> None:
         """Remove a node; its tasks stay."""
-        self._wrote(self._nodes.pop(node_id), None)
-        self._edited.pop(node_id, None)
+        self._record_write(self._nodes.pop(node_id), None)
+        self._edit_indexes.pop(node_id, None)
         self._down.discard(node_id)
         self.change.nodes.add(node_id)
 
     def put_network(self, network: Network) -> None:
         """Insert a network. Its range of addresses never changes."""
-        self._wrote(None, network)
+        self._record_write(None, network)
         self._networks[network.id] = network
         self.network_names.give(network.spec.name, network.id)
         reserved = (network.gateway, *network.spec.addresses.auxiliary_addresses.values())
@@ -490,7 +490,7 @@ class Store:
     def delete_network(self, network_id: str) -> None:
         """Remove a network that nobody uses."""
         old = self._networks.pop(network_id)
-        self._wrote(old, None)
+        self._record_write(old, None)
         self.network_names.free(old.spec.name)
         del self._pools[network_id]
         self._ingress = [entry for entry in self._ingress if entry[0] is not old]
@@ -518,7 +518,7 @@ class Store:
             if pool is not None and attachment.address:
                 pool.release(owner, attachment.address, self.at)
 
-    def _hold(self, owner: str, attachments: Iterable[Attachment]) -> None:
+    def _reserve_addresses(self, owner: str, attachments: Iterable[Attachment]) -> None:
         for attachment in attachments:
             pool = self._pools.get(attachment.network_id)
             if pool is not None and attachment.address:
@@ -536,11 +536,11 @@ class Store:
     def put_service(self, service: Service) -> None:
         """Insert or replace a service."""
         old = self._services.get(service.id)
-        self._wrote(old, service)
+        self._record_write(old, service)
         if old is not None:
             self.service_names.free(old.spec.name)
             self._unindex_service(old, retained=service.attachments)
-        self._hold(service.id, service.attachments)
+        self._reserve_addresses(service.id, service.attachments)
         for attachment in service.attachments:
             self._members.setdefault(attachment.network_id, {})[service.id] = service
         for key in ingress_ports(service.ports):
@@ -560,7 +560,7 @@ class Store:
         """Remove a service with its history; its tasks stay."""
         old = self._services.pop(service_id)
         self._histories.pop(service_id, None)
-        self._wrote(old, None)
+        self._record_write(old, None)
         self.service_names.free(old.spec.name)
         self._unindex_service(old)
         self._globals.pop(service_id, None)
@@ -580,22 +580,22 @@ class Store:
         if old is not None:
             self._unindex(old, task)
         if not task.status.state.ended:
-            self._hold(task.id, task.attachments)
+            self._reserve_addresses(task.id, task.attachments)
         elif old is not None and not old.status.state.ended:
             self.give_back(task.id, old.attachments)
         self._tasks[task.id] = task
-        self._by_service.setdefault(task.service_id, {})[task.id] = task
+        self._tasks_by_service.setdefault(task.service_id, {})[task.id] = task
         key = task.slot_key
-        self._by_slot.setdefault(key, {})[task.id] = task
+        self._tasks_by_slot.setdefault(key, {})[task.id] = task
         self._index_slot(key)
         if old is not None and old.slot_key != key:
             self._index_slot(old.slot_key)
         if task.node_id:
-            self._by_node.setdefault(task.node_id, {})[task.id] = task
+            self._tasks_by_node.setdefault(task.node_id, {})[task.id] = task
         if task.container_id:
-            self._by_container.setdefault(task.container_id[:SHORT_ID], {})[task.id] = task
+            self._tasks_by_container.setdefault(task.container_id[:SHORT_ID], {})[task.id] = task
         if task.wanted:
-            self._wanted.setdefault(task.service_id, {})[task.id] = task
+            self._wanted_tasks.setdefault(task.service_id, {})[task.id] = task
             if task.status.state <= TaskState.PENDING:
                 self._unassigned[task.id] = task
         elif not task.status.state.ended:
@@ -607,7 +607,7 @@ class Store:
         old = self._tasks.pop(task_id)
         self._unindex(old)
         self._index_slot(old.slot_key)
-        if old.service_id not in self._by_service:
+        if old.service_id not in self._tasks_by_service:
             self.tombstones.pop(old.service_id, None)
         if not old.status.state.ended:
             self.give_back(task_id, old.attachments)
@@ -619,7 +619,7 @@ class Store:
         if old is not None:
             addresses = {a.address for a in container.attachments}
             self.give_back(old.id, (a for a in old.attachments if a.address not in addresses))
-        self._hold(container.id, container.attachments)
+        self._reserve_addresses(container.id, container.attachments)
         self._containers[container.id] = container
         self._containers_by_node.setdefault(container.node_id, {})[container.id] = container
         self.change.containers.add(container.id)
@@ -636,7 +636,7 @@ class Store:
         change, self.change = self.change, Change()
         return change
 
-    def _wrote(self, old: Subject | None, new: Subject | None) -> None:
+    def _record_write(self, old: Subject | None, new: Subject | None) -> None:
         self._written.append((old, new))
 
     def take_written(self) -> list[Written]:
@@ -646,19 +646,19 @@ class Store:
 
     def _unindex(self, task: Task, new: Task | None = None) -> None:
         """Entries that ``new`` overwrites stay, unless format 5 depends on their order."""
-        _discard(self._by_service, task.service_id, task.id)
-        _discard(self._by_node, task.node_id, task.id)
+        _discard(self._tasks_by_service, task.service_id, task.id)
+        _discard(self._tasks_by_node, task.node_id, task.id)
         if new is None or new.slot_key != task.slot_key:
-            _discard(self._by_slot, task.slot_key, task.id)
+            _discard(self._tasks_by_slot, task.slot_key, task.id)
         if new is None or new.container_id != task.container_id:
-            _discard(self._by_container, task.container_id[:SHORT_ID], task.id)
+            _discard(self._tasks_by_container, task.container_id[:SHORT_ID], task.id)
         if new is None or not new.wanted:
-            _discard(self._wanted, task.service_id, task.id)
+            _discard(self._wanted_tasks, task.service_id, task.id)
         _discard(self._stopping, task.service_id, task.id)
         self._unassigned.pop(task.id, None)
 
     def _index_slot(self, key: SlotKey) -> None:
-        service_id, tasks = key[0], self._by_slot.get(key, _NONE)
+        service_id, tasks = key[0], self._tasks_by_slot.get(key, _NONE)
         living = [task for task in tasks.values() if not task.status.state.ended]
         _discard(self._steady, service_id, key)
         _discard(self._unsteady, service_id, key)

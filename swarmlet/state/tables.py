@@ -67,7 +67,7 @@ class Named(Generic[_S]):
     """
 
     def __init__(self, on_write: Callable[[_S | None, _S | None], None]) -> None:
-        self._wrote: Callable[[_S | None, _S | None], None] = on_write
+        self._on_write: Callable[[_S | None, _S | None], None] = on_write
         self._objects: dict[str, _S] = {}
         self.names = Names()
 
@@ -86,7 +86,7 @@ class Named(Generic[_S]):
 
     def put(self, new: _S) -> None:
         """Insert or replace an object; it keeps its name."""
-        self._wrote(self._objects.get(new.id), new)
+        self._on_write(self._objects.get(new.id), new)
         self._objects[new.id] = new
         self.names.give(new.spec.name, new.id)
 
@@ -94,7 +94,7 @@ class Named(Generic[_S]):
         """Remove an object."""
         old = self._objects.pop(ident)
         self.names.free(old.spec.name)
-        self._wrote(old, None)
+        self._on_write(old, None)
 
     def ordered(self) -> list[_S]:
         """All objects, in the snapshot's order."""

@@ -13,7 +13,7 @@ from swarmlet.tui.state import Follow, Outside, Page, Reader, State, Tell
 from swarmlet.tui.table import Scope
 
 #: What is read of a row, by table and act: commands of swarmlet that print it.
-_TOLD: Final = {
+_PAGER_COMMANDS: Final = {
     ("services", "why"): ("service", "why"),
     ("tasks", "why"): ("task", "why"),
     ("services", "history"): ("service", "history"),
@@ -36,12 +36,12 @@ def act(state: State, verb: str, table: str, rows: Sequence[Any]) -> Step:
     if verb == "logs" or (verb == "open" and table == "tasks"):
         page = pages.log(table, first, state.shown, state.readers + 1)
         kind, ident, _ = page.scope
-        return _reading(state, page, Follow(state.readers + 1, kind, ident))
+        return _open_pager(state, page, Follow(state.readers + 1, kind, ident))
     if verb == "open":
         return going.entered(state, pages.of(table, first))
-    if (table, verb) in _TOLD:
+    if (table, verb) in _PAGER_COMMANDS:
         title = tasks.name(state.shown, first) if table == "tasks" else actions.name(first)
-        return told(state, (*_TOLD[table, verb], first.id), title)
+        return told(state, (*_PAGER_COMMANDS[table, verb], first.id), title)
     return _change(state, verb, table, rows)
 
 
@@ -62,10 +62,10 @@ def told(state: State, command: tuple[str, ...], title: str) -> Step:
     """Read what a command prints."""
     reader = Reader(number=state.readers + 1)
     page = Page(name=command[1], title=title, reader=reader)
-    return _reading(state, page, Tell(reader.number, command))
+    return _open_pager(state, page, Tell(reader.number, command))
 
 
-def _reading(state: State, page: Page, effect: Follow | Tell) -> Step:
+def _open_pager(state: State, page: Page, effect: Follow | Tell) -> Step:
     return going.entered(replace(state, readers=effect.number), page, effect)
 
 

@@ -97,7 +97,7 @@ def _images(_: Cluster, rows: Rows) -> list[str]:
     return [f"{row.name} runs {row.image}" for row in rows]
 
 
-def _earlier(_: Cluster, rows: Rows) -> list[str]:
+def _rollback_effects(_: Cluster, rows: Rows) -> list[str]:
     def change(row: ServiceRow) -> str:
         current, before = row.image, row.before
         same_image = f"its earlier settings, with the same image {current}"
@@ -106,25 +106,25 @@ def _earlier(_: Cluster, rows: Rows) -> list[str]:
     return [change(row) for row in rows]
 
 
-def _restarted(cluster: Cluster, rows: Rows) -> list[str]:
+def _restart_effects(cluster: Cluster, rows: Rows) -> list[str]:
     count = sum(len(services.standing(cluster, row).live) for row in rows)
     return [f"{amounts.count(count, 'task')} will be replaced, as set in the update settings."]
 
 
-def _stopped(cluster: Cluster, rows: Rows) -> list[str]:
+def _removal_effects(cluster: Cluster, rows: Rows) -> list[str]:
     count = sum(services.health(cluster, row).running for row in rows)
     return [f"{amounts.count(count, 'running task')} will be stopped. This cannot be undone."]
 
 
-def _unstacked(cluster: Cluster, rows: Rows) -> list[str]:
+def _stack_removal_effects(cluster: Cluster, rows: Rows) -> list[str]:
     stack_services = [service for row in rows for service in row.services]
     return [
         f"{amounts.count(len(stack_services), 'service')} will be removed, with their networks.",
-        *_stopped(cluster, stack_services),
+        *_removal_effects(cluster, stack_services),
     ]
 
 
-def _moved(cluster: Cluster, rows: Rows) -> list[str]:
+def _drain_effects(cluster: Cluster, rows: Rows) -> list[str]:
     """What a drain does to the tasks, and to the other nodes."""
     leaving = {row.id for row in rows}
     moving = [t for t in cluster.tasks.values() if t.node in leaving and t.state not in ENDED]
@@ -165,22 +165,22 @@ def _quorum(cluster: Cluster, rows: Rows) -> list[str]:
     return [f"{manager_count} now, {after} afterwards: {max(0, after - 1) // 2} of them may fail."]
 
 
-def _no_replicas(_: Cluster, row: ServiceRow) -> str:
+def _scale_refusal(_: Cluster, row: ServiceRow) -> str:
     return "a global service has one task on each node" if row.mode.startswith("global") else ""
 
 
-def _no_past(_: Cluster, row: ServiceRow) -> str:
+def _rollback_refusal(_: Cluster, row: ServiceRow) -> str:
     return "" if row.before else "there is no earlier version"
 
 
-def _no_demotion(cluster: Cluster, row: NodeRow) -> str:
+def _demote_refusal(cluster: Cluster, row: NodeRow) -> str:
     if not row.manager:
         return "it is not a manager"
     others = any(node.manager for node in cluster.nodes.values() if node.id != row.id)
     return "" if others else "it is the only manager: promote another one first"
 
 
-def _no_leader(_: Cluster, row: NodeRow) -> str:
+def _transfer_refusal(_: Cluster, row: NodeRow) -> str:
     if not row.manager:
         return "it is not a manager"
     return "it is already the leader" if row.leader else ""
@@ -191,7 +191,7 @@ ACTIONS: Final = {
         "Scale",
         lambda row, text: ("service", "scale", "--detach", f"{row.name}={text}"),
         _replicas,
-        refuse=_no_replicas,
+        refuse=_scale_refusal,
         prompt="replicas",  # nothing is given: 2 and a typed 9 were 29
     ),
     "image": Action(
@@ -204,15 +204,15 @@ ACTIONS: Final = {
     "back": Action(
         "Roll back",
         lambda row, _: ("service", "rollback", "--detach", row.name),
-        _earlier,
-        refuse=_no_past,
+        _rollback_effects,
+        refuse=_rollback_refusal,
     ),
     "force": Action(
         "Restart",
         lambda row, _: ("service", "update", "--detach", "--force", row.name),
-        _restarted,
+        _restart_effects,
     ),
-    "drain": Action("Drain", lambda row, _: ("node", "drain", row.name), _moved),
+    "drain": Action("Drain", lambda row, _: ("node", "drain", row.name), _drain_effects),
     "activate": Action(
         "Activate",
         lambda row, _: ("node", "activate", row.name),
@@ -228,13 +228,13 @@ ACTIONS: Final = {
         "Demote",
         lambda row, _: ("node", "demote", row.name),
         _quorum,
-        refuse=_no_demotion,
+        refuse=_demote_refusal,
     ),
     "lead": Action(
         "Elect",
         lambda row, _: ("node", "lead", row.name),
         lambda *_: ["This manager becomes the leader. Running tasks are not affected."],
-        refuse=_no_leader,
+        refuse=_transfer_refusal,
     ),
     "restart": Action(
         "Restart",
@@ -245,13 +245,13 @@ ACTIONS: Final = {
     "remove services": Action(
         "Remove",
         lambda row, _: ("service", "rm", row.name),
-        _stopped,
+        _removal_effects,
         name_wanted=True,
     ),
     "remove stacks": Action(
         "Remove stack",
         lambda row, _: ("stack", "rm", "--yes", row.id),
-        _unstacked,
+        _stack_removal_effects,
         name_wanted=True,
     ),
     "remove nodes": Action(

@@ -56,8 +56,8 @@ WAITING: Final = 64
 ESCAPE: Final = 0.05
 #: Cells of a snapshot that is no terminal's.
 PIPE: Final = 140
-_ENDING: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT)
-_SIGNALS: Final = (*_ENDING, signal.SIGWINCH, signal.SIGTSTP, signal.SIGCONT)
+_EXIT_SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT)
+_SIGNALS: Final = (*_EXIT_SIGNALS, signal.SIGWINCH, signal.SIGTSTP, signal.SIGCONT)
 _UNNAMED: Final = re.compile(r"[^\w.-]+")
 
 
@@ -104,7 +104,7 @@ class Dashboard:
         self._stale = trio.Event()
         self._log = trio.CancelScope()
         self._keyboard = trio.CancelScope()
-        self._away = False
+        self._suspended = False
 
     async def run(self) -> None:
         """Show the state and all that come of it, until the user leaves."""
@@ -113,7 +113,7 @@ class Dashboard:
                 self._nursery = nursery
                 await nursery.start(self._signals)  # from here on nothing ends us without clean-up
                 self._terminal.enter()
-                for task in (self._feed.run, self._keys, self._ticks, self._news):
+                for task in (self._feed.run, self._keys, self._ticks, self._repaint_loop):
                     nursery.start_soon(task)
                 await self._messages()
         finally:
@@ -122,13 +122,13 @@ class Dashboard:
     async def _messages(self) -> None:
         now = trio.current_time()
         self._state = replace(self._state, heard=now, clock=now)  # the first board is fresh
-        self._happened(Resized(*self._terminal.size))
+        self._dispatch(Resized(*self._terminal.size))
         self._paint()
         async for message in self._receive:
-            urgent = self._take(message)
+            urgent = self._handle(message)
             while True:
                 try:
-                    urgent |= self._take(self._receive.receive_nowait())
+                    urgent |= self._handle(self._receive.receive_nowait())
                 except trio.WouldBlock:
                     break
             if urgent:
@@ -136,31 +136,31 @@ class Dashboard:
             else:
                 self._stale.set()
 
-    def _take(self, message: Message | Mouse) -> bool:
+    def _handle(self, message: Message | Mouse) -> bool:
         """Have a message, and all that it causes, happen; returns whether the user waits for it."""
         if isinstance(message, Mouse):
             for translated in views.hit(self._screen, message):
-                self._happened(translated)
+                self._dispatch(translated)
             return True
-        self._happened(message)
+        self._dispatch(message)
         return isinstance(message, Key | Pasted | Resized | Done)
 
-    def _happened(self, message: Message) -> None:
+    def _dispatch(self, message: Message) -> None:
         self._state, effects = update(self._state, message)
         for effect in effects:
-            self._do(effect)
+            self._perform(effect)
 
     # -- what is drawn -----------------------------------------------------------------------------
 
     def _paint(self) -> None:
         """Draw, unless the terminal takes nothing: then later."""
-        if self._away or not select.select((), (self._terminal.target,), (), 0)[1]:
+        if self._suspended or not select.select((), (self._terminal.target,), (), 0)[1]:
             return
         self._screen = views.screen(self._state)
-        self._happened(Shown(self._screen.windows))
+        self._dispatch(Shown(self._screen.windows))
         self._terminal.write(self._painter.paint(self._screen.lines).encode())
 
-    async def _news(self) -> None:
+    async def _repaint_loop(self) -> None:
         while True:
             await self._stale.wait()
             self._stale = trio.Event()
@@ -199,29 +199,29 @@ class Dashboard:
         with trio.open_signal_receiver(*_SIGNALS) as received:
             task_status.started()
             async for number in received:
-                if self._away and number not in (signal.SIGTERM, signal.SIGHUP):
+                if self._suspended and number not in (signal.SIGTERM, signal.SIGHUP):
                     continue  # it is for the command that has the terminal
-                if number in _ENDING:
+                if number in _EXIT_SIGNALS:
                     self._nursery.cancel_scope.cancel()
                 elif number == signal.SIGTSTP:
                     self._terminal.leave()
                     os.kill(os.getpid(), signal.SIGSTOP)
                 elif number == signal.SIGCONT:
-                    self._back()
+                    self._resume()
                 else:
                     self._painter.forget()
                     await self._send.send(Resized(*self._terminal.size))
 
-    def _back(self) -> None:
+    def _resume(self) -> None:
         """Take the terminal again: others had it."""
         self._terminal.enter()
         self._painter.forget()
-        self._happened(Resized(*self._terminal.size))
+        self._dispatch(Resized(*self._terminal.size))
         self._paint()
 
     # -- what is done ------------------------------------------------------------------------------
 
-    def _do(self, effect: Effect) -> None:
+    def _perform(self, effect: Effect) -> None:
         match effect:
             case Quit():
                 self._nursery.cancel_scope.cancel()
@@ -230,7 +230,7 @@ class Dashboard:
             case Redraw():
                 self._painter.forget()
             case Save():
-                self._happened(self._saved(effect))
+                self._dispatch(self._save(effect))
             case Hush():
                 self._log.cancel()
             case Follow():
@@ -238,11 +238,11 @@ class Dashboard:
                 self._log = trio.CancelScope()
                 self._nursery.start_soon(self._follow, effect, self._log)
             case Tell():
-                self._nursery.start_soon(self._tell, effect)
+                self._nursery.start_soon(self._show_output, effect)
             case Run():
                 self._nursery.start_soon(self._run, effect)
             case Outside():
-                self._nursery.start_soon(self._outside, effect)
+                self._nursery.start_soon(self._run_in_terminal, effect)
             case _:
                 assert_never(effect)
 
@@ -255,28 +255,28 @@ class Dashboard:
             name_of = name if effect.kind == "service" else lambda *_: ""
             await logs.follow(Client(self._feed.place), effect, name_of, self._send)
 
-    async def _tell(self, effect: Tell) -> None:
-        output = await self._ran(effect.command)
+    async def _show_output(self, effect: Tell) -> None:
+        output = await self._run_command(effect.command)
         lines = tuple(Said(line) for line in output.text.splitlines())
         await self._send.send(Read(effect.number, lines, "end" if output.ok else "failed"))
 
     async def _run(self, effect: Run) -> None:
         for command in effect.commands:
-            output = await self._ran(command)
+            output = await self._run_command(command)
             words = output.text.split()
             if output.ok and len(words) < 2:  # some print the name alone: what was done to it?
                 words = ["done:", *command]
             await self._send.send(Done(" ".join(words), output.ok))
 
-    async def _ran(self, command: Sequence[str]) -> running.Told:
+    async def _run_command(self, command: Sequence[str]) -> running.Told:
         call = partial(running.run, self._feed.place, command)
         return await trio.to_thread.run_sync(call, abandon_on_cancel=True)
 
-    async def _outside(self, effect: Outside) -> None:
+    async def _run_in_terminal(self, effect: Outside) -> None:
         """Give the terminal away, as a shell does, until the command has ended."""
-        if self._away:  # one has it already: a key was pressed twice
+        if self._suspended:  # one has it already: a key was pressed twice
             return
-        self._away = True
+        self._suspended = True
         self._keyboard.cancel()
         self._terminal.leave()
         self._terminal.write(f"$ swarmlet {shlex.join(effect.command)}\n".encode())
@@ -289,11 +289,11 @@ class Dashboard:
                 await trio.lowlevel.wait_readable(self._terminal.source)
                 self._terminal.read()
         finally:
-            self._away = False
+            self._suspended = False
         self._nursery.start_soon(self._keys)
-        self._back()
+        self._resume()
 
-    def _saved(self, effect: Save) -> Done:
+    def _save(self, effect: Save) -> Done:
         """Save in the working directory, over nothing that is there."""
         now = dt.datetime.now().astimezone().strftime("%H%M%S")
         stem = f"swarmlet-{_UNNAMED.sub('-', effect.name)}-{now}"

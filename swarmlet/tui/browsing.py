@@ -36,7 +36,7 @@ def arranged(pane: Pane, cluster: Cluster) -> Pane:
     if pane.troubled:
         all_rows = [row for row in all_rows if table.level(cluster, row)]
     if pane.look.sort:
-        all_rows = _sorted(table, cluster, all_rows, pane)
+        all_rows = _sort_rows(table, cluster, all_rows, pane)
     rows = tuple(all_rows)
     viewport = pane.look._replace(at=_cursor(table, pane, rows))
     marked = viewport.marks and viewport.marks & {row.id for row in rows}
@@ -45,7 +45,7 @@ def arranged(pane: Pane, cluster: Cluster) -> Pane:
     )
 
 
-def _sorted(table: Table, cluster: Cluster, rows: Sequence[Row], pane: Pane) -> list[Row]:
+def _sort_rows(table: Table, cluster: Cluster, rows: Sequence[Row], pane: Pane) -> list[Row]:
     column = next(column for column in table.columns if column.title == pane.look.sort)
     key = column.key or (lambda cluster, row: column.cell(cluster, row).text)
     backwards = column.high_first != pane.look.backwards

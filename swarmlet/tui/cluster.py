@@ -77,8 +77,8 @@ class Cluster(msgspec.Struct, frozen=True, kw_only=True):
 def take(before: Cluster, board: Board) -> Cluster:
     """The cluster after one more line."""
     old = Cluster(zone=before.zone) if board.whole else before
-    nodes = _merged(old.nodes, board.rows.nodes, board.gone.nodes)
-    tasks = _merged(old.tasks, board.rows.tasks, board.gone.tasks)
+    nodes = _merge_rows(old.nodes, board.rows.nodes, board.gone.nodes)
+    tasks = _merge_rows(old.tasks, board.rows.tasks, board.gone.tasks)
     after = replace(
         old,
         at=board.at,
@@ -86,11 +86,11 @@ def take(before: Cluster, board: Board) -> Cluster:
         doubt=board.doubt,
         raft=board.raft or old.raft,
         nodes=nodes,
-        services=_merged(old.services, board.rows.services, board.gone.services),
+        services=_merge_rows(old.services, board.rows.services, board.gone.services),
         tasks=tasks,
-        networks=_merged(old.networks, board.rows.networks, board.gone.networks),
+        networks=_merge_rows(old.networks, board.rows.networks, board.gone.networks),
         sample=board.samples[-1] if board.samples else old.sample,
-        periods=reduce(_counted, board.samples, old.periods)[-PERIODS:],
+        periods=reduce(_add_sample, board.samples, old.periods)[-PERIODS:],
         events=(old.events + board.events)[-EVENTS:],
     )
     if tasks is old.tasks:
@@ -101,12 +101,14 @@ def take(before: Cluster, board: Board) -> Cluster:
     }
     return replace(
         after,
-        standings={**old.standings, **_judged(tasks, touched, nodes)},
+        standings={**old.standings, **_evaluate_services(tasks, touched, nodes)},
         crews=Counter(task.node for task in tasks.values() if task.state not in ENDED),
     )
 
 
-def _merged(before: Mapping[str, R], rows: Sequence[R], removed: Sequence[str]) -> Mapping[str, R]:
+def _merge_rows(
+    before: Mapping[str, R], rows: Sequence[R], removed: Sequence[str]
+) -> Mapping[str, R]:
     """A table with what changed; the same one if nothing did."""
     if not rows and not removed:
         return before
@@ -116,7 +118,7 @@ def _merged(before: Mapping[str, R], rows: Sequence[R], removed: Sequence[str]) 
     return after
 
 
-def _judged(
+def _evaluate_services(
     tasks: Mapping[str, TaskRow], services: Collection[str], nodes: Mapping[str, NodeRow]
 ) -> dict[str, Standing]:
     """The standings of those services of which a task changed."""
@@ -128,25 +130,25 @@ def _judged(
     return {service: judge(by_service[service], names) for service in services}
 
 
-def _counted(periods: tuple[Period, ...], sample: Sample) -> tuple[Period, ...]:
+def _add_sample(periods: tuple[Period, ...], sample: Sample) -> tuple[Period, ...]:
     """Periods with one more sample: in the last one, or in one of its own."""
     number = sample.at // PERIOD
     total = reduce(add, sample.nodes.values(), NOTHING)
     if not periods or periods[-1].number < number:
         return (*periods, Period(number, total, sample.nodes, sample.services))
     last = periods[-1]
-    nodes, services = _most(last.nodes, sample.nodes), _most(last.services, sample.services)
-    return (*periods[:-1], Period(last.number, _more(last.total, total), nodes, services))
+    nodes, services = _peaks(last.nodes, sample.nodes), _peaks(last.services, sample.services)
+    return (*periods[:-1], Period(last.number, _max_usage(last.total, total), nodes, services))
 
 
-def _most(before: Mapping[str, Usage], current: Mapping[str, Usage]) -> Mapping[str, Usage]:
+def _peaks(before: Mapping[str, Usage], current: Mapping[str, Usage]) -> Mapping[str, Usage]:
     return {
         **before,
-        **{key: _more(before.get(key, NOTHING), usage) for key, usage in current.items()},
+        **{key: _max_usage(before.get(key, NOTHING), usage) for key, usage in current.items()},
     }
 
 
-def _more(usage: Usage, other: Usage) -> Usage:
+def _max_usage(usage: Usage, other: Usage) -> Usage:
     return Usage(*map(max, astuple(usage), astuple(other)))
 
 

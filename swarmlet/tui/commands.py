@@ -48,10 +48,10 @@ def run(state: State, text: str) -> Step:
     except ValueError as exc:
         return going.noted(state, f"{text}: {str(exc).lower()}", "bad"), ()
     words = words[1:] if words[:1] == ["swarmlet"] else words
-    return _do(state, words) if words else (state, ())
+    return _execute(state, words) if words else (state, ())
 
 
-def _do(state: State, words: list[str]) -> Step:
+def _execute(state: State, words: list[str]) -> Step:
     match words:
         case ["q" | "quit" | "exit"]:
             return state, (Quit(),)
@@ -62,11 +62,11 @@ def _do(state: State, words: list[str]) -> Step:
             final, more_effects = acting.act(after, "open", NOUNS[noun], (row,))
             return final, effects + more_effects
         case [word, name] if word in ACTS and (word in _READS or not state.readonly):
-            return _act(state, word, name)
-    return _outside(state, words)
+            return _run_action(state, word, name)
+    return _external_command(state, words)
 
 
-def _act(state: State, word: str, name: str) -> Step:
+def _run_action(state: State, word: str, name: str) -> Step:
     verb, table = ACTS[word]
     row = row_called(state, table, name)
     if row is None:
@@ -74,7 +74,7 @@ def _act(state: State, word: str, name: str) -> Step:
     return acting.act(state, verb, table, (row,))
 
 
-def _outside(state: State, words: list[str]) -> Step:
+def _external_command(state: State, words: list[str]) -> Step:
     if words[0] not in ROOT:
         hint = f"{words[0]}: no such view or command; Tab shows the choices"
         return going.noted(state, hint, "bad"), ()

@@ -16,29 +16,29 @@ def lines(scope: Scope, cluster: Cluster, width: int) -> list[Line]:
     kind, ident, _ = scope
     half = (width - 2) // 2
     if kind == "service" and (service := cluster.services.get(ident)):
-        facts = list(_of_service(cluster, service))
+        facts = list(_service_facts(cluster, service))
         usage = charts.usage_lines(
             *(cluster, services.usage(cluster, service)),
             lambda period: period.services.get(ident, NOTHING),
             half,
         )
     elif kind == "node" and (node := cluster.nodes.get(ident)):
-        facts = list(_of_node(cluster, node))
+        facts = list(_node_facts(cluster, node))
         usage = charts.usage_lines(
             *(cluster, nodes.usage(cluster, node)),
             lambda period: period.nodes.get(ident, NOTHING),
             *(half, Usage(cpu=node.nano_cpus, memory=node.memory)),
         )
     elif kind == "task" and (task := cluster.tasks.get(ident)):
-        return _worded(list(_of_task(cluster, task)), width)
+        return _format_facts(list(_task_facts(cluster, task)), width)
     elif kind == "network" and (network := cluster.networks.get(ident)):
-        return _worded(list(_of_network(cluster, network)), width)
+        return _format_facts(list(_network_facts(cluster, network)), width)
     else:
         return []
-    return beside([(_worded(facts, half), half), (usage, half)])
+    return beside([(_format_facts(facts, half), half), (usage, half)])
 
 
-def _worded(facts: Sequence[Fact], width: int) -> list[Line]:
+def _format_facts(facts: Sequence[Fact], width: int) -> list[Line]:
     return [fill((Span(f" {key:<9}", "dim"), *value_of(value)), width) for key, value in facts]
 
 
@@ -47,7 +47,7 @@ def value_of(value: Span) -> Line:
     return (Span(clean(value.text), value.style),)
 
 
-def _of_service(cluster: Cluster, row: ServiceRow) -> Iterator[Fact]:
+def _service_facts(cluster: Cluster, row: ServiceRow) -> Iterator[Fact]:
     before, current = row.before, row.image
     yield "image", Span(f"{current} (was {before})" if before not in ("", current) else current)
     count = services.replicas(cluster, row)
@@ -63,7 +63,7 @@ def _of_service(cluster: Cluster, row: ServiceRow) -> Iterator[Fact]:
     yield "age", Span(amounts.age(row.created, cluster.at))
 
 
-def _of_node(cluster: Cluster, row: NodeRow) -> Iterator[Fact]:
+def _node_facts(cluster: Cluster, row: NodeRow) -> Iterator[Fact]:
     yield "state", nodes.state(cluster, row)
     if row.message:
         yield "why", Span(row.message, nodes.level(cluster, row))
@@ -75,14 +75,14 @@ def _of_node(cluster: Cluster, row: NodeRow) -> Iterator[Fact]:
         yield "labels", Span(nodes.labels(row))
 
 
-def _of_network(cluster: Cluster, row: NetworkRow) -> Iterator[Fact]:
+def _network_facts(cluster: Cluster, row: NetworkRow) -> Iterator[Fact]:
     yield "subnet", Span(row.subnet)
     yield "taken", Span(f"{row.taken} addresses of {networks.room(row)}")
     if kind := networks.kind(cluster, row).text:
         yield "kind", Span(kind)
 
 
-def _of_task(cluster: Cluster, task: TaskRow) -> Iterator[Fact]:
+def _task_facts(cluster: Cluster, task: TaskRow) -> Iterator[Fact]:
     state = tasks.state(cluster, task)
     location = f" on {tasks.node(cluster, task)}" if task.node else ""
     yield (

@@ -83,11 +83,11 @@ class Feed:
 
     def __init__(self, addresses: Sequence[Place], send: trio.abc.SendChannel[Message]) -> None:
         self.place = addresses[0]
-        self._named = addresses
+        self._configured = addresses
         self._send = send
-        self._heard = 0
+        self._lines_received = 0
         self._addresses: dict[str, str] = {}
-        self._patience = trio.CancelScope()
+        self._timeout_scope = trio.CancelScope()
         self._pause = trio.CancelScope()
 
     def retry(self) -> None:
@@ -104,31 +104,33 @@ class Feed:
             await self._send.send(Lost(reason, trio.current_time() + pause))
             with trio.move_on_after(pause) as self._pause:
                 await trio.sleep_forever()
-            discovered = others(self._named[0], self._addresses.values())
-            candidates = list(dict.fromkeys((*self._named, *discovered)))
+            discovered = others(self._configured[0], self._addresses.values())
+            candidates = list(dict.fromkeys((*self._configured, *discovered)))
             self.place = candidates[failures % len(candidates)]
 
     async def _follow(self) -> tuple[str, bool]:
         """Follow one manager; returns why that ended, and whether it said anything."""
-        client, before = Client(self.place, timeout=SILENCE), self._heard
+        client, before = Client(self.place, timeout=SILENCE), self._lines_received
         reason = f"{self.place} has not answered for {SILENCE:g} s"
         try:
-            with trio.move_on_after(SILENCE) as self._patience:
-                await read(lambda on_open: client.stream(PATH, on_open=on_open), self._take)
+            with trio.move_on_after(SILENCE) as self._timeout_scope:
+                await read(
+                    lambda on_open: client.stream(PATH, on_open=on_open), self._forward_lines
+                )
                 reason = f"{self.place} closed the connection"
         except SwarmletError as error:
             reason = ours(error.message)
-        return reason, self._heard > before
+        return reason, self._lines_received > before
 
-    def _take(self, pieces: Iterator[bytes]) -> None:
+    def _forward_lines(self, pieces: Iterator[bytes]) -> None:
         """In the thread: hand on lines. There is no next one before the last one was taken."""
         for board in lines(pieces):
             trio.from_thread.run(self._deliver, board)
 
     async def _deliver(self, board: Board) -> None:
         now = trio.current_time()
-        self._heard += 1
-        self._patience.deadline = now + SILENCE
+        self._lines_received += 1
+        self._timeout_scope.deadline = now + SILENCE
         for node in board.rows.nodes:
             self._addresses.pop(node.id, None)
             if node.manager and node.addr:

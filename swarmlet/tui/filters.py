@@ -27,9 +27,9 @@ def rows(table: Table, cluster: Cluster, query: str) -> Callable[[Row], bool]:
         if not equals:
             tests.append(_test(word))
         elif column is not None:
-            fields.append(partial(_in_column, cluster, column, value.lower()))
+            fields.append(partial(_matches_column, cluster, column, value.lower()))
         else:
-            fields.append(partial(_labelled, table, key, value))
+            fields.append(partial(_matches_label, table, key, value))
 
     def fits(row: Row) -> bool:
         if tests:
@@ -41,11 +41,11 @@ def rows(table: Table, cluster: Cluster, query: str) -> Callable[[Row], bool]:
     return fits
 
 
-def _in_column(cluster: Cluster, column: Column, value: str, row: Row) -> bool:
+def _matches_column(cluster: Cluster, column: Column, value: str, row: Row) -> bool:
     return value in column.cell(cluster, row).text.lower()
 
 
-def _labelled(table: Table, key: str, value: str, row: Row) -> bool:
+def _matches_label(table: Table, key: str, value: str, row: Row) -> bool:
     return table.labels(row).get(key) == value
 
 

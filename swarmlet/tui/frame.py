@@ -13,10 +13,10 @@ from swarmlet.tui.typed import Field
 STALE: Final = 5.0
 
 #: Names of views where the room is short.
-_SHORT: Final = {"overview": "over", "services": "serv", "networks": "net", "events": "ev"}
+_SHORT_TITLES: Final = {"overview": "over", "services": "serv", "networks": "net", "events": "ev"}
 
 #: Hints at the end of the last line, which are there however short it is: help and quit.
-_ALWAYS: Final = 2
+_FIXED_HINTS: Final = 2
 
 
 def header(state: State) -> Line:
@@ -79,7 +79,7 @@ def tabs(state: State) -> tuple[Line, list[Spot]]:
     hotspots = []
     is_narrow = width < 100
     for key, name in VIEWS.items():
-        word = _SHORT.get(name, name) if is_narrow else name
+        word = _SHORT_TITLES.get(name, name) if is_narrow else name
         text = f" {key} {word.capitalize()} "
         start = length(spans)
         hotspots.append(Spot(0, start, start + len(text), Key(key)))
@@ -96,7 +96,7 @@ def footer(state: State) -> tuple[Line, list[Spot]]:
         return fill((Span(f" {clean(state.notice.text)}", state.notice.style),), width), []
     readonly = state.readonly or state.cut_off
     binds = [bind for bind in keymap.binds(going.place(state), readonly=readonly) if bind.hint]
-    page_binds, global_binds = binds[:-_ALWAYS], binds[-_ALWAYS:]
+    page_binds, global_binds = binds[:-_FIXED_HINTS], binds[-_FIXED_HINTS:]
     available = width - sum(map(_hint_length, global_binds))
     while sum(map(_hint_length, page_binds)) > available:
         page_binds.pop()

@@ -57,17 +57,17 @@ def viewed(state: State, name: str) -> Step:
         if root and root.name == name
         else saved_pages.get(name) or pages.view(name)
     )
-    return settled(replace(state, pages=(page,), left=saved_pages)), _hushed(*state.pages)
+    return settled(replace(state, pages=(page,), left=saved_pages)), _close_effects(*state.pages)
 
 
 def left(state: State) -> Step:
     """One page back."""
     if len(state.pages) < 2:
         return state, ()
-    return settled(replace(state, pages=state.pages[:-1])), _hushed(state.page)
+    return settled(replace(state, pages=state.pages[:-1])), _close_effects(state.page)
 
 
-def _hushed(*closed: Page) -> tuple[Effect, ...]:
+def _close_effects(*closed: Page) -> tuple[Effect, ...]:
     """What is to be done when pages go: a log that nobody sees is not read on."""
     return (Hush(),) if any(page.name == "log" for page in closed) else ()
 

@@ -31,7 +31,7 @@ PASTE_LIMIT: Final = 4096
 _SEQUENCE: Final = re.compile(
     rb"\x1b(?:\[\[([A-E])|\[([<=>?]?)([0-9;:]*)[ -/]*([@-Z\\-~])|O([ -~]))"
 )
-_BEGUN: Final = re.compile(rb"\x1b(?:\[\[?|\[[<=>?]?[0-9;:]{0,32}[ -/]{0,4}|O)?")
+_INCOMPLETE: Final = re.compile(rb"\x1b(?:\[\[?|\[[<=>?]?[0-9;:]{0,32}[ -/]{0,4}|O)?")
 
 _LETTERS: Final = {
     "A": "up", "B": "down", "C": "right", "D": "left", "H": "home", "F": "end",
@@ -55,19 +55,19 @@ class Decoder:
 
     def __init__(self) -> None:
         self._buffer = b""
-        self._pasting = False
+        self._in_paste = False
 
     @property
     def waiting(self) -> bool:
         """Whether something has begun that may be a key by itself: Esc, or a broken sequence."""
-        return bool(self._buffer) and not self._pasting
+        return bool(self._buffer) and not self._in_paste
 
     def feed(self, data: bytes) -> list[Event]:
         """Take bytes; return what is complete."""
         self._buffer += data
         events: list[Event] = []
         while self._buffer:
-            event, consumed = self._paste() if self._pasting else self._next()
+            event, consumed = self._paste() if self._in_paste else self._next()
             if not consumed:
                 break
             self._buffer = self._buffer[consumed:]
@@ -88,15 +88,15 @@ class Decoder:
         if buffer[0] != ESC:
             return self._character()
         if match := _SEQUENCE.match(buffer):
-            self._pasting = match[0] == _PASTE
-            return _meaning(match), match.end()
-        if incomplete := _BEGUN.fullmatch(buffer):
+            self._in_paste = match[0] == _PASTE
+            return _decode_sequence(match), match.end()
+        if incomplete := _INCOMPLETE.fullmatch(buffer):
             return None, 0
         if buffer[1] == ESC:
             return Key("esc"), 1
         if 0x20 < buffer[1] < 0x7F and buffer[1] not in b"[O":
             return Key(f"alt-{chr(buffer[1])}"), 2
-        incomplete = _BEGUN.match(buffer)
+        incomplete = _INCOMPLETE.match(buffer)
         return None, max(1, incomplete.end() if incomplete else 1)
 
     def _character(self) -> tuple[Event | None, int]:
@@ -118,12 +118,12 @@ class Decoder:
         end = self._buffer.find(_PASTED)
         if end < 0:
             return None, 0
-        self._pasting = False
+        self._in_paste = False
         text = self._buffer[:end].decode(errors="replace")
         return Pasted(" ".join(text.split())[:PASTE_LIMIT]), end + len(_PASTED)
 
 
-def _meaning(match: re.Match[bytes]) -> Event | None:
+def _decode_sequence(match: re.Match[bytes]) -> Event | None:
     """What a control sequence says; None if it is not for us."""
     console, private, numbers, final, single = (part.decode() for part in match.groups(b""))
     if console:

@@ -56,10 +56,10 @@ def page(state: State, width: int, height: int) -> Block:
         head = [*head, EMPTY]
     head = head[: max(0, height - LEAST)]
     list_block = _list(state, 0, width, height - len(head))
-    return _below(head, list_block)
+    return _with_header(head, list_block)
 
 
-def _below(head: list[Line], block: Block) -> Block:
+def _with_header(head: list[Line], block: Block) -> Block:
     hotspots = tuple(hotspot._replace(y=hotspot.y + len(head)) for hotspot in block.spots)
     return Block([*head, *block.lines], block.windows, hotspots)
 
@@ -137,7 +137,7 @@ def _small_overview(state: State, width: int, height: int) -> Block:
     foot = [*_ticker(cluster), charts.strip(cluster, width)] if height > 14 else []
     list_block = _list(state, focus, width, height - len(head) - len(foot))
     rest = height - len(head) - len(foot) - len(list_block.lines)
-    block = _below(head, list_block)
+    block = _with_header(head, list_block)
     windows = [(pane.look.top, pane.height) for pane in state.page.panes]
     windows[focus] = list_block.windows[0]
     return Block([*block.lines, *[EMPTY] * rest, *foot], tuple(windows), block.spots)

@@ -20,7 +20,7 @@ from swarmlet.tui.state import Follow, Message, Read, Said
 TAIL: Final = 200
 _STDERR: Final = 2
 #: What steers a terminal: colours, the cursor, its title.
-_STEERING: Final = re.compile(
+_CONTROL_SEQUENCE: Final = re.compile(
     r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\-_])"
 )
 
@@ -35,7 +35,7 @@ async def follow(
 
     def use(source: logs.Source, pieces: Iterator[bytes]) -> None:
         for lines in logs.lines_of(source, pieces):
-            batch = Read(effect.number, tuple(_said(line, name) for line in lines))
+            batch = Read(effect.number, tuple(_pager_line(line, name) for line in lines))
             trio.from_thread.run(send.send, batch)
 
     try:
@@ -60,8 +60,8 @@ def _source(client: Client, effect: Follow) -> logs.Source:
     return logs.of_service(details) if effect.kind == "service" else logs.of_task(details)
 
 
-def _said(line: log_lines.Said, name: Namer) -> Said:
-    text = _STEERING.sub("", line.text.decode(errors="replace").rstrip("\r\n")).expandtabs()
+def _pager_line(line: log_lines.Said, name: Namer) -> Said:
+    text = _CONTROL_SEQUENCE.sub("", line.text.decode(errors="replace").rstrip("\r\n")).expandtabs()
     err = line.stream in (_STDERR, SYSTEM_ERROR)
     source = name(line.task, line.node) if line.task else ""
     return Said(text, source, line.time.decode(errors="replace"), err)

@@ -42,13 +42,13 @@ def update(state: State, message: Message) -> Step:  # noqa: C901, PLR0911 - a c
     """The state after a message, and what is to be done."""
     match message:
         case Key(name=name):
-            return _pressed(state, name)
+            return _on_key(state, name)
         case Pointed():
-            return _pointed(state, message)
+            return _on_click(state, message)
         case Pasted(text=text):
-            return _pasted(state, text), ()
+            return _on_paste(state, text), ()
         case Heard():
-            return _heard(state, message), ()
+            return _on_board(state, message), ()
         case Ticked(clock=clock):
             expired = state.notice is not None and state.notice.until <= clock
             return replace(state, clock=clock, notice=None if expired else state.notice), ()
@@ -57,7 +57,7 @@ def update(state: State, message: Message) -> Step:  # noqa: C901, PLR0911 - a c
         case Lost():
             return replace(state, lost=message), ()
         case Shown():
-            return _shown(state, message), ()
+            return _on_drawn(state, message), ()
         case Done(text=text, ok=ok):
             return going.noted(state, text, "good" if ok else "bad"), ()
         case Read():
@@ -65,7 +65,7 @@ def update(state: State, message: Message) -> Step:  # noqa: C901, PLR0911 - a c
     assert_never(message)
 
 
-def _heard(state: State, message: Heard) -> State:
+def _on_board(state: State, message: Heard) -> State:
     cluster = take(state.cluster, message.board)
     after = replace(state, cluster=cluster, heard=message.clock, clock=message.clock, lost=None)
     if not cluster.doubt:
@@ -73,7 +73,7 @@ def _heard(state: State, message: Heard) -> State:
     return after if state.frozen else going.settled(after)
 
 
-def _shown(state: State, message: Shown) -> State:
+def _on_drawn(state: State, message: Shown) -> State:
     """Remember what could be seen: one moves from there."""
     page = state.page
     if not message.windows:  # the terminal is too small for any
@@ -100,14 +100,14 @@ def _read(state: State, message: Read) -> State:
     return replace(state, pages=updated_pages)
 
 
-def _pasted(state: State, text: str) -> State:
+def _on_paste(state: State, text: str) -> State:
     if state.dialog and state.dialog.field:
         field = typed.put(state.dialog.field, text)
         return replace(state, dialog=replace(state.dialog, field=field, wrong=""))
     return prompts.with_field(state, typed.put(state.field, text)) if state.prompt else state
 
 
-def _pointed(state: State, message: Pointed) -> Step:
+def _on_click(state: State, message: Pointed) -> Step:
     """A click chooses a row, a click on the chosen one opens it."""
     if state.dialog or state.prompt:
         return state, ()
@@ -115,23 +115,23 @@ def _pointed(state: State, message: Pointed) -> Step:
     focused = going.with_page(state, replace(state.page, focus=message.pane))
     pane = focused.page.panes[message.pane]
     if is_focused and pane.look.at == message.row:
-        return _pressed(focused, "enter")
+        return _on_key(focused, "enter")
     return going.with_pane(focused, browsing.to(pane, message.row)), ()
 
 
 # -- keys ------------------------------------------------------------------------------------------
 
 
-def _pressed(state: State, key: str) -> Step:
+def _on_key(state: State, key: str) -> Step:
     if state.dialog:
         return prompts.answered(state, state.dialog, key)
     if state.prompt:
         return prompts.pressed(state, key)
     dismiss_notice = state.notice is not None and state.notice.style != "bad"
-    return _acted(replace(state, notice=None) if dismiss_notice else state, key)
+    return _run_binding(replace(state, notice=None) if dismiss_notice else state, key)
 
 
-def _acted(state: State, key: str) -> Step:
+def _run_binding(state: State, key: str) -> Step:
     """What a key does on a page, by the table of keys."""
     context = going.place(state)
     bind = keymap.find(key, context, readonly=state.readonly)
@@ -144,8 +144,8 @@ def _acted(state: State, key: str) -> Step:
     pane = state.page.panes[state.page.focus]
     if bind.act in _MOVES:
         return going.with_pane(state, browsing.moved(pane, bind.act)), ()
-    if bind.act in _LOOKS:
-        return going.settled(going.with_pane(state, _LOOKS[bind.act](pane))), ()
+    if bind.act in _PANE_ACTIONS:
+        return going.settled(going.with_pane(state, _PANE_ACTIONS[bind.act](pane))), ()
     return acting.act(state, bind.act, pane.table, browsing.chosen(pane))
 
 
@@ -167,7 +167,7 @@ def _reader(state: State, action: str) -> State:
     return going.with_page(state, replace(state.page, reader=reader))
 
 
-def _back(state: State, _: str) -> Step:
+def _on_escape(state: State, _: str) -> Step:
     """Esc takes away what was added last: a filter, a panel, marks, a page."""
     if state.cluster.doubt and not state.hidden:
         return replace(state, hidden=True), ()
@@ -204,7 +204,7 @@ def _save(state: State, _: str) -> Step:
 
 _ACTS: Final[dict[str, Callable[[State, str], Step]]] = {
     "view": lambda state, key: going.viewed(state, VIEWS[key]),
-    "leave": _back,
+    "leave": _on_escape,
     "pane": _next_pane,
     "freeze": _freeze,
     "filter": lambda state, _: (prompts.opened(state, "/"), ()),
@@ -216,7 +216,7 @@ _ACTS: Final[dict[str, Callable[[State, str], Step]]] = {
     "quit": lambda state, _: (state, (Quit(),)),
 }
 
-_LOOKS: Final[dict[str, Callable[[Pane], Pane]]] = {
+_PANE_ACTIONS: Final[dict[str, Callable[[Pane], Pane]]] = {
     "mark": browsing.marked,
     "sort": browsing.resorted,
     "reverse": lambda p: replace(p, look=p.look._replace(backwards=not p.look.backwards)),

@@ -10,7 +10,7 @@ from swarmlet.tui.table import Column, Scope, Table, figure
 from swarmlet.tui.text import Span, spark
 
 TREND: Final = 10
-_EACH: Final = 3
+_PERIODS_PER_CELL: Final = 3
 #: Shares above which a machine is busy, and full.
 BUSY: Final = 0.75
 FULL: Final = 0.9
@@ -48,7 +48,7 @@ def loaded(part: float, total: float) -> Span:
 
 
 def _trend(cluster: Cluster, row: NodeRow) -> Span:
-    values = trend(cluster, lambda p: p.nodes.get(row.id, NOTHING).cpu, TREND, _EACH)
+    values = trend(cluster, lambda p: p.nodes.get(row.id, NOTHING).cpu, TREND, _PERIODS_PER_CELL)
     return Span(spark(values, row.nano_cpus), "busy")
 
 
@@ -59,7 +59,7 @@ def level(_: Cluster, row: NodeRow) -> str:
     return "warn" if row.state != "ready" else ""
 
 
-def _note(_: Cluster, row: NodeRow) -> str:
+def _status_note(_: Cluster, row: NodeRow) -> str:
     return row.message if row.state != "ready" else ""
 
 
@@ -118,7 +118,7 @@ TABLE: Final[Table] = Table(
     rows=rows,
     words=lambda _, r: f"{r.name} {r.role} {r.state} {r.availability} {r.addr} {labels(r)}",
     level=level,
-    note=_note,
+    note=_status_note,
     labels=lambda r: r.labels,
     empty="no nodes",
 )

@@ -58,14 +58,14 @@ def answered(state: State, dialog: Dialog, key: str) -> Step:
     if key == "enter":
         if error := actions.wrong(dialog):
             return replace(state, dialog=replace(dialog, wrong=error)), ()
-        return _doing(state, dialog)
+        return _submit(state, dialog)
     field = typed.press(dialog.field, key) if dialog.field else None
     if field is None:
         return state, ()
     return replace(state, dialog=replace(dialog, field=field, wrong="")), ()
 
 
-def _doing(state: State, dialog: Dialog) -> Step:
+def _submit(state: State, dialog: Dialog) -> Step:
     unmarked = state
     if pane := going.pane(state):
         viewport = pane.look._replace(marks=frozenset())

@@ -52,15 +52,15 @@ def run(path: Place, command: Sequence[str]) -> Told:
     try:
         cli.main(list(command), prog_name="swarmlet", standalone_mode=False, obj=listener)
     except SwarmletError as error:
-        return _refused(error)
+        return _error_output(error)
     except click.ClickException as error:
-        return _refused(from_click(error))
+        return _error_output(from_click(error))
     except Exception as error:  # noqa: BLE001 - a defect of one command must not end the dashboard
         return Told(f"swarmlet itself failed: {type(error).__name__}: {error}", ok=False)
     return Told("\n".join(listener.said))
 
 
-def _refused(error: SwarmletError) -> Told:
+def _error_output(error: SwarmletError) -> Told:
     return Told(" · ".join(filter(None, (ours(error.message), error.advice))), ok=False)
 
 

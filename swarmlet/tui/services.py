@@ -19,7 +19,7 @@ _PORT: Final = re.compile(r"\*:(\d+)->(\d+)/(\w+)")
 _MODES: Final = {"replicated-job": "job", "global-job": "global job"}
 #: Cells of the small chart, three periods each: five minutes.
 TREND: Final = 10
-_EACH: Final = 3
+_PERIODS_PER_CELL: Final = 3
 
 _NONE: Final = Standing()
 
@@ -83,10 +83,12 @@ def state(cluster: Cluster, row: ServiceRow) -> Span:
         complete = summary.completed or (summary.ended and not summary.running)
         return Span("complete", "dim") if complete else Span("")
     failed = level(cluster, row) == "bad"
-    return Span(summary.cause, "bad") if failed else _on_its_way(cluster, standing(cluster, row))
+    return (
+        Span(summary.cause, "bad") if failed else _pending_summary(cluster, standing(cluster, row))
+    )
 
 
-def _on_its_way(cluster: Cluster, health: Standing) -> Span:
+def _pending_summary(cluster: Cluster, health: Standing) -> Span:
     """What the tasks do that do not run yet, and since when."""
     states = ("pending", *(task.state for task in health.live if task.state != "running"))
     word = next((word for word in states if health.states.get(word)), "")
@@ -126,7 +128,7 @@ def _memory(cluster: Cluster, row: ServiceRow) -> Span:
 
 def _trend(cluster: Cluster, row: ServiceRow) -> Span:
     """Its CPU in the last five minutes, against its own peak."""
-    values = trend(cluster, lambda p: p.services.get(row.id, NOTHING).cpu, TREND, _EACH)
+    values = trend(cluster, lambda p: p.services.get(row.id, NOTHING).cpu, TREND, _PERIODS_PER_CELL)
     return Span(spark(values, max(values)), "busy")
 
 

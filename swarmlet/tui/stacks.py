@@ -54,7 +54,7 @@ def _usage(cluster: Cluster, row: StackRow) -> Usage:
     return sum((services.usage(cluster, service) for service in row.services), NOTHING)
 
 
-def _note(cluster: Cluster, row: StackRow) -> str:
+def _status_note(cluster: Cluster, row: StackRow) -> str:
     notes = [(service.name, services.note(cluster, service)) for service in row.services]
     return next((f"{name}: {text}" for name, text in notes if text), "")
 
@@ -92,6 +92,6 @@ TABLE: Final[Table] = Table(
     rows=rows,
     words=lambda _, r: f"{r.id} {' '.join(service.name for service in r.services)}",
     level=level,
-    note=_note,
+    note=_status_note,
     empty="no stacks yet: swarmlet stack deploy -c FILE NAME",
 )

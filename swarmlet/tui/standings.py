@@ -47,8 +47,8 @@ def judge(tasks: Iterable[TaskRow], nodes: Mapping[str, str]) -> Standing:
         if slot[0].state == "complete" == slot[0].desired:
             completed += 1
             continue
-        live += [t for t in slot if t.state not in ENDED or (t is slot[0] and not _stopped(t))]
-        reason = reason or _obstacle(slot)
+        live += [t for t in slot if t.state not in ENDED or (t is slot[0] and not _is_stopped(t))]
+        reason = reason or _slot_error(slot)
     running = [t for t in live if t.state == "running" and t.desired not in STOPPED]
     return Standing(
         tasks=ordered,
@@ -64,14 +64,14 @@ def judge(tasks: Iterable[TaskRow], nodes: Mapping[str, str]) -> Standing:
     )
 
 
-def _stopped(task: TaskRow) -> bool:
+def _is_stopped(task: TaskRow) -> bool:
     return task.state in STOPPED
 
 
-def _obstacle(slot: list[TaskRow]) -> str:
+def _slot_error(slot: list[TaskRow]) -> str:
     """Why a slot does not run: what its newest task says, or what the one before it died of."""
     newest = slot[0]
-    if newest.state in ("running", "complete") or _stopped(newest):
+    if newest.state in ("running", "complete") or _is_stopped(newest):
         return ""
     return newest.error or last_words(slot[1:])
 

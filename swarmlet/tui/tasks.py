@@ -11,7 +11,7 @@ from swarmlet.tui.table import Column, Scope, Table, figure
 from swarmlet.tui.text import Span
 
 #: States on the way to running.
-_RISING: Final = frozenset({"assigned", "accepted", "preparing", "ready", "starting"})
+_STARTING_STATES: Final = frozenset({"assigned", "accepted", "preparing", "ready", "starting"})
 SHORT_ID: Final = 12
 
 
@@ -23,7 +23,7 @@ def colour(task: TaskRow) -> str:
         return "dim"
     if task.desired in ENDED and task.desired != "complete":
         return "warn"  # it is being stopped
-    if task.state in _RISING:
+    if task.state in _STARTING_STATES:
         return "busy"
     return "good" if task.state == "running" else "warn"
 

@@ -33,7 +33,7 @@ class Terminal:
     def __init__(self, source: int, target: int) -> None:
         self.source = source
         self.target = target
-        self._before: list[Any] | None = None
+        self._saved_modes: list[Any] | None = None
 
     @property
     def size(self) -> tuple[int, int]:
@@ -43,8 +43,8 @@ class Terminal:
 
     def enter(self) -> None:
         """Take it. Each key comes at once, also ^Z and ^S; ^C still is a signal."""
-        if self._before is None:
-            self._before = termios.tcgetattr(self.source)
+        if self._saved_modes is None:
+            self._saved_modes = termios.tcgetattr(self.source)
         tty.setcbreak(self.source, termios.TCSADRAIN)
         modes = termios.tcgetattr(self.source)
         modes[0] &= ~(termios.IXON | termios.ICRNL)
@@ -56,11 +56,11 @@ class Terminal:
 
     def leave(self) -> None:
         """Give it back as it was; what was typed and not read is forgotten."""
-        if self._before is not None:
+        if self._saved_modes is not None:
             self.write(_LEAVE)
             with suppress(termios.error):  # it is gone
-                termios.tcsetattr(self.source, termios.TCSAFLUSH, self._before)
-            self._before = None
+                termios.tcsetattr(self.source, termios.TCSAFLUSH, self._saved_modes)
+            self._saved_modes = None
 
     def read(self) -> bytes:
         """What was typed; b"" when the terminal is gone."""

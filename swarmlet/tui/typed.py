@@ -20,7 +20,7 @@ class Field(msgspec.Struct, frozen=True):
         return self.before + self.after
 
 
-def _without_word(before: str) -> str:
+def _delete_word(before: str) -> str:
     stripped = before.rstrip()
     return stripped[: stripped.rfind(" ") + 1]
 
@@ -38,7 +38,7 @@ _KEYS: Final[dict[str, Callable[[str, str], tuple[str, str]]]] = {
     "ctrl-e": lambda b, a: (b + a, ""),
     "ctrl-k": lambda b, _: (b, ""),
     "ctrl-u": lambda _, a: ("", a),
-    "ctrl-w": lambda b, a: (_without_word(b), a),
+    "ctrl-w": lambda b, a: (_delete_word(b), a),
 }
 
 

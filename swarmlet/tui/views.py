@@ -61,11 +61,11 @@ def whole(state: State, width: int) -> list[Line]:
     for line in body.lines:
         blank = not any(span.text.strip() for span in line)
         if not (blank and lines[-1] == EMPTY):
-            lines.append(EMPTY if blank else _unchosen(line))
+            lines.append(EMPTY if blank else _without_cursor(line))
     return lines
 
 
-def _unchosen(line: Line) -> Line:
+def _without_cursor(line: Line) -> Line:
     return tuple(Span(span.text.replace("▸", " ", 1), span.style) for span in line)
 
 

@@ -37,7 +37,7 @@ def _claim_all(wal: Wal, commit: int, message: Append) -> Fit:
 def _any_term(self: RaftCore, peer: Peer, _term: int, sent: float) -> bool:
     if self.role != LEADER or peer not in self.next_index:
         return False
-    self._answered_at[peer] = max(self._answered_at.get(peer, float("-inf")), sent)
+    self._acked_at[peer] = max(self._acked_at.get(peer, float("-inf")), sent)
     self.last_answer[peer] = self.now
     return True
 
@@ -120,7 +120,7 @@ _prepare: Final = RaftCore._prepare
 
 def _boot_deaf(self: RaftCore, now: float) -> None:
     _prepare(self, now)
-    self._heard = float("-inf")
+    self._leader_contact_at = float("-inf")
 
 
 def _campaign_unasked(self: RaftCore, now: float) -> Round:

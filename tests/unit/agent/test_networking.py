@@ -299,9 +299,9 @@ async def test_networks_that_are_gone_are_forgotten(node: Node) -> None:
     node.tell(FRONT, BACK)
     await node.networking.prepare(attached((FRONT, "10.9.1.5"), (BACK, "10.9.2.7")))
     made = node.networking._bridges
-    assert set(made._making) == {FRONT.id, BACK.id}
+    assert set(made._creation_locks) == {FRONT.id, BACK.id}
     node.tell(BACK)
-    await eventually(lambda: set(made._making) == {BACK.id})
+    await eventually(lambda: set(made._creation_locks) == {BACK.id})
 
 
 async def test_many_tasks_at_once_make_one_bridge(node: Node) -> None:

@@ -242,7 +242,7 @@ def test_a_kept_connection_may_have_been_taken_by_another_thread() -> None:
 
     client = Client(Ssh("lab-1"))
     client._idle = Taken()
-    assert client._kept() is None
+    assert client._idle_connection() is None
 
 
 def _over_ssh(cli: Cli, tmp_path: Path, *command: str) -> Result:

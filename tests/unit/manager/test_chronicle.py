@@ -66,7 +66,7 @@ async def test_another_leader_is_told_of_and_the_first_is_not() -> None:
     write(rig.replica, 1, *(PutNode(node=node, expect=0) for node in managers))
     before = rig.replica.chronicle.page().end
     for led, leads in (("", "m2"), ("m2", "m2"), ("m2", "m1")):
-        rig.manager._tell_leader(led, leads)
+        rig.manager._emit_leader_events(led, leads)
     told = {event.id: event.attributes for event in rig.replica.chronicle.page(before).events}
     assert told == {
         "m2": {"name": "host-m2", "leader.old": "true", "leader.new": "false"},

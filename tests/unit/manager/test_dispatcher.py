@@ -493,7 +493,7 @@ async def test_packets_for_a_node_go_to_the_address_that_it_advertises(
         assert (node_id, addr) == ("w1", "192.168.50.7:7946")
         return leads_there
 
-    monkeypatch.setattr(rig.dispatcher, "_reaches", reaches)
+    monkeypatch.setattr(rig.dispatcher, "_is_reachable", reaches)
     ours, theirs = trio.testing.memory_stream_pair()
     channel: Channel[FromManager] = Channel(theirs, FromManager, peer="manager")
     hello = Hello(

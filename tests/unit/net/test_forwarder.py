@@ -307,7 +307,7 @@ async def test_foreign_changes_are_repaired(
     await rig.forwarder.applied()
     rig.kernel.links = replace(rig.kernel.links, routes={})
     if heard:
-        rig.forwarder._doubted(News.LINKS)
+        rig.forwarder._on_foreign_change(News.LINKS)
     await trio.sleep(2 if heard else RECONCILE + 1)
     assert "10.1.0.9/32" in rig.kernel.links.routes
 
@@ -321,7 +321,7 @@ async def test_all_flows_are_walked_only_when_rules_were_in_doubt(
     rig.forwarder.set_tables(tables())
     await rig.forwarder.applied()
     before = rig.walks
-    rig.forwarder._doubted(news)
+    rig.forwarder._on_foreign_change(news)
     await trio.sleep(2)
     assert rig.walks - before == walks
 
@@ -402,7 +402,7 @@ class Host:
     async def repairs(self) -> int:
         """How many things were repaired by the look that a change leads to."""
         before = self.forwarder.statistics().repairs
-        self.forwarder._doubted(News.LINKS)
+        self.forwarder._on_foreign_change(News.LINKS)
         await trio.sleep(2)
         return self.forwarder.statistics().repairs - before
 
@@ -495,7 +495,7 @@ async def test_a_container_that_is_named_is_pinned_at_once(
     }
     await host.repairs()
     assert rig.kernel.seated == [OWNER]
-    host.forwarder._doubted(News.RULES)  # somebody took them away
+    host.forwarder._on_foreign_change(News.RULES)  # somebody took them away
     await trio.sleep(2)
     assert rig.kernel.seated == [OWNER, OWNER]
 

@@ -182,6 +182,6 @@ def test_the_address_of_a_node_does_not_depend_on_who_leads(
     agent = SimpleNamespace(
         _notes=SimpleNamespace(file=file),
         networking=SimpleNamespace(tables=SimpleNamespace(me=1, peers=peers)),
-        _keeper=SimpleNamespace(identity=SimpleNamespace(role=Role.WORKER)),
+        _identities=SimpleNamespace(identity=SimpleNamespace(role=Role.WORKER)),
     )
     assert Agent.reached_at(agent) == said

@@ -116,7 +116,9 @@ async def test_a_cluster_is_entered_from_an_empty_directory_only(
     assert kept.read_bytes() == b"precious"
 
 
-@pytest.mark.parametrize(("part", "step"), [("_enrolment", "_save"), ("_standing", "start")])
+@pytest.mark.parametrize(
+    ("part", "step"), [("_enrolment", "_save"), ("_membership_state", "start")]
+)
 async def test_an_init_or_join_that_fails_leaves_nothing(
     tmp_path: Path, part: str, step: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -139,7 +141,7 @@ async def test_an_init_or_join_that_fails_leaves_nothing(
     async with trio.open_nursery() as nursery:
         node = node_in(tmp_path)
         await nursery.start(node.run)
-        monkeypatch.setattr(node._enrolment, "_demand_machine", nothing)
+        monkeypatch.setattr(node._enrolment, "_require_host_ready", nothing)
         monkeypatch.setattr(getattr(node, part), step, full)
         for enter in (
             lambda: node.init(INIT),
@@ -178,7 +180,7 @@ async def test_a_manager_that_is_demoted_meanwhile_answers_as_the_worker_that_it
 ) -> None:
     """`node demote m1 m2 m3` on m1 is a manager's command until m1 is none."""
     node = node_in(tmp_path)
-    membership = node._standing.membership = mock.Mock()
+    membership = node._membership_state.membership = mock.Mock()
     membership.identity.role = role
     manager = membership.managing.manager
     manager.proposer.barrier.side_effect = failure
@@ -205,7 +207,7 @@ async def test_who_writes_waits_for_a_slow_leader_as_long_as_the_proposer_does(
         await trio.sleep(NO_QUORUM_AFTER + 1)
         return 0
 
-    membership = node._standing.membership = mock.Mock()
+    membership = node._membership_state.membership = mock.Mock()
     membership.managing.manager.proposer = rig.proposer
     with mock.patch.object(rig.consensus, "read_index", slow):
         await node.barrier()
@@ -295,21 +297,21 @@ async def test_a_node_whose_certificate_is_worth_nothing_says_so_once_and_goes_o
     files, _ = manager(tmp_path / "identity")
     identity, node = files.load(), node_in(tmp_path)
     assert identity is not None
-    node._standing._state.save_node(
+    node._membership_state._state.save_node(
         NodeFile(listen_addr="127.0.0.1:1", advertise_addr="127.0.0.1:1")
     )
-    membership = node._standing.membership = node._standing.member_as(identity)
+    membership = node._membership_state.membership = node._membership_state.member_as(identity)
     asked = mock.AsyncMock(side_effect=PeerUntrusted("h:1 is of another CA"))
     monkeypatch.setattr(joining, "is_removed", asked)
     with capture_logs() as logs, trio.move_on_after(5 * REMOVAL_CHECK):
-        await membership._ask_whether_removed()
+        await membership._check_removed()
     assert asked.await_count > 1
     assert [line["event"] for line in logs] == ["certificate-worthless"]
     assert node.local().state == "error"
     assert "swarmlet leave --force" in node.local().error
     monkeypatch.setattr(membership.agent.session, "alone", lambda: 0)
     with trio.move_on_after(2 * REMOVAL_CHECK):
-        await membership._ask_whether_removed()
+        await membership._check_removed()
     assert (node.local().state, node.local().error) == ("active", "")
 
 
@@ -320,19 +322,19 @@ async def test_a_leader_that_stops_says_goodbye_to_the_next_one(
     files, _ = manager(tmp_path / "identity")
     identity, node = files.load(), node_in(tmp_path)
     assert identity is not None
-    node._standing._state.save_node(
+    node._membership_state._state.save_node(
         NodeFile(listen_addr="127.0.0.1:1", advertise_addr="127.0.0.1:1")
     )
-    membership = node._standing.member_as(identity)
+    membership = node._membership_state.member_as(identity)
     membership.managing.manager = mock.Mock(hand_over=mock.AsyncMock(return_value=True))
     session = membership.agent.session
-    session._parted, goodbye = trio.Event(), mock.AsyncMock()
+    session._disconnected, goodbye = trio.Event(), mock.AsyncMock()
     monkeypatch.setattr(session, "goodbye", goodbye)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(membership.say_goodbye, GoodbyeReason.RESTART)
         await trio.testing.wait_all_tasks_blocked()
         goodbye.assert_not_awaited()
-        session._parted.set()
+        session._disconnected.set()
     goodbye.assert_awaited_once_with(GoodbyeReason.RESTART)
 
 

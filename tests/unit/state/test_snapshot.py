@@ -25,7 +25,7 @@ def test_pieces_make_the_bytes_of_the_whole(world: World, monkeypatch: pytest.Mo
     assert (
         msgspec.msgpack.encode(msgspec.msgpack.decode(data, type=snapshot.Snapshot[Task])) == data
     )
-    monkeypatch.setattr(snapshot, "_SORTED_AT_ONCE", 7)
+    monkeypatch.setattr(snapshot, "_SORT_RUN", 7)
     for task in reversed(world.wanted()):
         world.store.delete_task(task.id)
         world.store.put_task(task)
