@@ -12,10 +12,10 @@ from collections.abc import Callable
 
 import msgspec
 from msgspec.structs import replace
-from swarmlet.api.board_tables import News, Tables
+from swarmlet.api.board_tables import BoardDelta, BoardTables
 from swarmlet.api.streaming import joined, json_array, json_object
 from swarmlet.clock import SECOND, Instant
-from swarmlet.model.board import Board, Sample, Usage
+from swarmlet.model.board import Board, ResourceUsage, UsageSample
 from swarmlet.model.objects import Node, Service, TaskState, TaskStatus
 from swarmlet.model.specs import (
     Availability,
@@ -86,7 +86,7 @@ def measure(act: Callable[[], bytes], repeat: int) -> tuple[float, int]:
     return statistics.median(times), size
 
 
-def encoded(news: News) -> bytes:
+def encoded(news: BoardDelta) -> bytes:
     """The rows of a line."""
     return joined(json_object({table: json_array(rows) for table, rows in news.rows.items()}))
 
@@ -98,13 +98,13 @@ def main() -> None:
     parser.add_argument("--repeat", type=int, default=15)
     options = parser.parse_args()
     cluster = Cluster(options.tasks)
-    store, known = cluster.store, Tables()
+    store, known = cluster.store, BoardTables()
     encoded(known.news(store, everything(store), {}))
     store.take_change()
     [first, *_] = store.tasks()
 
     def whole() -> bytes:
-        return encoded(Tables().news(store, everything(store), {}))
+        return encoded(BoardTables().news(store, everything(store), {}))
 
     def change() -> bytes:
         task = store.task(first.id)
@@ -114,8 +114,10 @@ def main() -> None:
         return encoded(known.news(store, store.take_change(), {}))
 
     def sample() -> bytes:
-        used = {task.id: Usage(123_456_789, 1 << 26, 12_345, 6_789, 0, 4_096) for task in tasks}
-        return msgspec.json.encode(Board(at=NOW, samples=(Sample(at=NOW, tasks=used),)))
+        used = {
+            task.id: ResourceUsage(123_456_789, 1 << 26, 12_345, 6_789, 0, 4_096) for task in tasks
+        }
+        return msgspec.json.encode(Board(at=NOW, samples=(UsageSample(at=NOW, tasks=used),)))
 
     tasks = list(store.tasks())
     sys.stdout.write(f"{len(tasks)} tasks\n")

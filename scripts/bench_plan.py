@@ -18,11 +18,11 @@ import trio
 from msgspec.structs import replace
 from swarmlet.model.forwarding import (
     Attachment,
+    ForwardingTables,
     NetworkRecord,
     PeerRecord,
     PublishedPort,
     ServiceRecord,
-    Tables,
     TaskRecord,
 )
 from swarmlet.net.forwarder import Forwarder
@@ -32,9 +32,9 @@ REPLICAS: Final = 10
 NODES: Final = 10
 
 
-def cluster() -> Tables:
+def cluster() -> ForwardingTables:
     """One network, whose services each have a virtual address and a published port."""
-    return Tables(
+    return ForwardingTables(
         me=1,
         peers={
             f"n{n}": PeerRecord(id=f"n{n}", number=n, addr=f"192.0.2.{n}")
@@ -67,14 +67,14 @@ def cluster() -> Tables:
     )
 
 
-def without_one(tables: Tables, number: int) -> Tables:
+def without_one(tables: ForwardingTables, number: int) -> ForwardingTables:
     """One backend fewer than all."""
     name = f"s{number % SERVICES}t0"
     gone = replace(tables.tasks[name], serving=False)
     return replace(tables, tasks=tables.tasks | {name: gone})
 
 
-async def cost(forwarder: Forwarder, tables: Tables) -> float:
+async def cost(forwarder: Forwarder, tables: ForwardingTables) -> float:
     """What it takes until the kernel forwards by these."""
     used = _cpu()
     forwarder.set_tables(tables)

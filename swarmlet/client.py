@@ -16,19 +16,19 @@ from urllib.parse import quote, urlencode
 from swarmlet import __version__
 from swarmlet.dial import (
     DEFAULT_SOCKET,
+    DaemonAddress,
+    DaemonTimeout,
     DaemonUnreachable,
-    NoAnswer,
     NoneReachable,
-    Place,
-    Remote,
     SocketDenied,
-    Ssh,
+    SshAddress,
+    TlsAddress,
     dial,
     dial_duplex,
     hang_up,
     reached,
 )
-from swarmlet.duplex import CHUNK, Duplex
+from swarmlet.duplex import CHUNK, DuplexStream
 from swarmlet.errors import SwarmletError
 
 T = TypeVar("T")
@@ -90,8 +90,8 @@ class Client:
 
     def __init__(
         self,
-        path: Place = DEFAULT_SOCKET,
-        others: Sequence[Place] = (),
+        path: DaemonAddress = DEFAULT_SOCKET,
+        others: Sequence[DaemonAddress] = (),
         *,
         timeout: float = TIMEOUT,
         on_stale: Callable[[str], None] | None = None,
@@ -201,7 +201,7 @@ class Client:
             hang_up(connection)
 
     @contextmanager
-    def upgraded(self, path: str, body: Json) -> Generator[Duplex]:
+    def upgraded(self, path: str, body: Json) -> Generator[DuplexStream]:
         """POST, and go on without HTTP. Raises as :meth:`post`; what the body does, it raises."""
         headers = {"Content-Type": "application/json", "Connection": "Upgrade", "Upgrade": "tcp"}
         connection, duplex = self._connect_any(dial_duplex)
@@ -224,7 +224,7 @@ class Client:
         self, method: str, target: str, data: bytes | None, headers: Mapping[str, str]
     ) -> tuple[int, str, bytes]:
         connection = self._idle_connection() or self._connect_any(dial)
-        keep = isinstance(self.path, Ssh)  # another one costs a third of a second
+        keep = isinstance(self.path, SshAddress)  # another one costs a third of a second
         try:
             with self.reached():
                 connection.sock.settimeout(self.timeout)
@@ -256,12 +256,12 @@ class Client:
                 hang_up(connection)  # it says something without being asked: that is its end
         return None
 
-    def _connect_any(self, connect: Callable[[Place, float], T]) -> T:
+    def _connect_any(self, connect: Callable[[DaemonAddress, float], T]) -> T:
         """Go to the first daemon that answers. Raises the error of the only one, or of all."""
-        failed: dict[Place, DaemonUnreachable] = {}
+        failed: dict[DaemonAddress, DaemonUnreachable] = {}
         addresses = dict.fromkeys((self.path, *self.others))
         for address in addresses:
-            dial_timeout = PATIENCE_SSH if isinstance(address, Ssh) else PATIENCE
+            dial_timeout = PATIENCE_SSH if isinstance(address, SshAddress) else PATIENCE
             last = len(failed) == len(addresses) - 1
             try:
                 connection = connect(
@@ -312,13 +312,13 @@ __all__ = [
     "DEFAULT_SOCKET",
     "STALE_HEADER",
     "Client",
+    "DaemonAddress",
+    "DaemonTimeout",
     "DaemonUnreachable",
-    "NoAnswer",
-    "Place",
-    "Remote",
     "RemoteError",
     "SocketDenied",
-    "Ssh",
+    "SshAddress",
+    "TlsAddress",
     "filters",
     "segment",
 ]

@@ -46,14 +46,14 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     log_level: str = "info"
 
 
-class Configured(msgspec.Struct, frozen=True):
+class LoadedConfig(msgspec.Struct, frozen=True):
     """Settings, and where each came from: ``flag``, ``environment``, a file's path, ``default``."""
 
     config: DaemonConfig
     sources: dict[str, str]
 
 
-def load(flags: Mapping[str, str | None], env: Mapping[str, str], file: Path) -> Configured:
+def load(flags: Mapping[str, str | None], env: Mapping[str, str], file: Path) -> LoadedConfig:
     """Merge all sources.
 
     Raises InvalidInput for an unknown key or word, or a file that cannot be read.
@@ -77,7 +77,7 @@ def load(flags: Mapping[str, str | None], env: Mapping[str, str], file: Path) ->
         if key in values and values[key] not in choices:
             choice_list = f"{', '.join(choices[:-1])} and {choices[-1]}"
             raise InvalidInput(f"{key} is {values[key]!r}; {choice_list} are known")
-    return Configured(DaemonConfig(**values), sources)
+    return LoadedConfig(DaemonConfig(**values), sources)
 
 
 def _read(file: Path, fields: tuple[str, ...]) -> dict[str, str]:

@@ -1,7 +1,7 @@
 """``swarmlet daemon``: the composition root, the only module that builds the whole object graph.
 
-Start here to read: settings → :class:`~swarmlet.node.node.Node` (this machine in its cluster) →
-API server. One trio event loop; SIGTERM says goodbye and leaves every container running.
+Start here to read: settings → :class:`~swarmlet.node.node.LocalNode` (this machine in its cluster)
+→ API server. One trio event loop; SIGTERM says goodbye and leaves every container running.
 """
 
 import errno
@@ -25,15 +25,15 @@ import trio
 from swarmlet import __version__, clock
 from swarmlet.agent import api_socket
 from swarmlet.agent.backoff import Backoff
-from swarmlet.api.http1 import Limits, Server
+from swarmlet.api.http1 import HttpLimits, HttpServer
 from swarmlet.api.remote import RemoteApi
 from swarmlet.api.server import Api
 from swarmlet.api.sockets import listening
-from swarmlet.config import DEFAULT_FILE, LOG_FORMATS, LOG_LEVELS, Configured, DaemonConfig, load
+from swarmlet.config import DEFAULT_FILE, LOG_FORMATS, LOG_LEVELS, DaemonConfig, LoadedConfig, load
 from swarmlet.engine.client import Engine
 from swarmlet.errors import SwarmletError, Unavailable, first_error, first_of
 from swarmlet.node import addresses, port
-from swarmlet.node.node import Node
+from swarmlet.node.node import LocalNode
 from swarmlet.obs import log as logs
 
 log = structlog.get_logger()
@@ -146,7 +146,7 @@ def pause(failed: int) -> float:
     return 0.0 if failed < 3 else min(2.0 ** (failed - 3), LONGEST_PAUSE)
 
 
-class Starts:
+class StartCounter:
     """The starts in a row that led to nothing, in a file that systemd removes with a stop.
 
     systemd's own RestartSteps is no help: it never begins anew, so a daemon that crashed a few
@@ -176,7 +176,7 @@ class Starts:
             self._file.unlink(missing_ok=True)
 
 
-def hold_back(starts: Starts) -> None:
+def hold_back(starts: StartCounter) -> None:
     """Wait before a start if those before it led to nothing, however they ended."""
     seconds = pause(starts.note(time.monotonic()))
     if not seconds:
@@ -205,13 +205,13 @@ def hold_back(starts: Starts) -> None:
 async def run(config: DaemonConfig) -> None:
     """Run the daemon until SIGTERM or SIGINT. Raises SwarmletError for what it cannot survive."""
     log.info("starting", version=__version__, state_dir=config.state_dir)
-    limits = Limits.within(raise_descriptors())
+    limits = HttpLimits.within(raise_descriptors())
     path = Path(config.socket)
     # It listens before the node runs, whose tasks may mount it. Clients wait until it is served.
     with listening(path) as listener:
         engine = Engine(Path(config.engine_socket), api=path)
         async with trio.open_nursery() as nursery:
-            node = Node(config, engine=engine, now=clock.wall_clock, rng=clock.system_rng())
+            node = LocalNode(config, engine=engine, now=clock.wall_clock, rng=clock.system_rng())
             await nursery.start(node.run)
             api = Api(node, engine.gate, limits=limits)
             await nursery.start(api.http.serve, listener)
@@ -223,7 +223,7 @@ async def run(config: DaemonConfig) -> None:
                 )
                 await nursery.start(remote.serve, await listen_for_clients(config))
             if config.metrics_addr:
-                collectors = Server(api.metrics, limits=Limits(connections=COLLECTORS))
+                collectors = HttpServer(api.metrics, limits=HttpLimits(connections=COLLECTORS))
                 for metrics_listener in await listen_for_metrics(config):
                     await nursery.start(collectors.serve, metrics_listener)
             nursery.start_soon(_watchdog)
@@ -252,7 +252,7 @@ async def listen_for_metrics(config: DaemonConfig) -> list[trio.SocketListener]:
     return await port.bind(host, number, option="--metrics-addr")
 
 
-def log_settings(configured: Configured) -> None:
+def log_settings(configured: LoadedConfig) -> None:
     """Say which settings are not the default, and who set them: what one asks of a strange log."""
     for name, source in configured.sources.items():
         if source != "default":
@@ -304,7 +304,7 @@ def command(config: str, **flags: str | None) -> None:
     gc.set_threshold(GARBAGE_AFTER, 0, _NEVER)
     # systemd names the directory, and starts again what ended. Elsewhere nobody does.
     directory = os.environ.get("RUNTIME_DIRECTORY")
-    starts = Starts(Path(directory)) if directory else None
+    starts = StartCounter(Path(directory)) if directory else None
     if starts is not None:
         hold_back(starts)
     try:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final, NamedTuple
 
 from swarmlet import unit
-from swarmlet.duplex import Duplex
+from swarmlet.duplex import DuplexStream
 from swarmlet.errors import NotAllowed, Unavailable
 
 if TYPE_CHECKING:  # it costs the start-up, and only ssh needs it
@@ -31,7 +31,7 @@ FAR_SIDE: Final = "dial-stdio"
 _KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
 
 
-class Remote(NamedTuple):
+class TlsAddress(NamedTuple):
     """A manager's API on TCP, and the directory of ca.pem, cert.pem and key.pem."""
 
     host: str
@@ -53,7 +53,7 @@ class Remote(NamedTuple):
         return context
 
 
-class Ssh(NamedTuple):
+class SshAddress(NamedTuple):
     """A daemon's socket on a host that ``ssh`` reaches: ``[user@]host``, its port or 0."""
 
     destination: str
@@ -90,7 +90,7 @@ def _bracket_ipv6(host: str) -> str:
     return f"[{host}]" if ":" in host else host
 
 
-Place = Path | Remote | Ssh
+DaemonAddress = Path | TlsAddress | SshAddress
 
 
 class CertificatesUnreadable(NotAllowed):
@@ -111,17 +111,17 @@ class DaemonUnreachable(Unavailable):
 
     code = "daemon-unreachable"
 
-    def __init__(self, address: Place, why: str) -> None:
+    def __init__(self, address: DaemonAddress, why: str) -> None:
         super().__init__(
             f"cannot reach the swarmlet daemon on {address}", advice=_connection_hint(address)
         )
         self.why = why
 
 
-class NoAnswer(DaemonUnreachable):
+class DaemonTimeout(DaemonUnreachable):
     """The daemon took the call and did not answer in time."""
 
-    def __init__(self, address: Place, why: str) -> None:
+    def __init__(self, address: DaemonAddress, why: str) -> None:
         super().__init__(address, why)
         if isinstance(address, Path):
             restart = unit.restart(installed=address == DEFAULT_SOCKET and unit.installed())
@@ -131,10 +131,10 @@ class NoAnswer(DaemonUnreachable):
 _TRUNCATED: Final = "the connection ended in the middle of an answer"
 
 
-class BrokenOff(DaemonUnreachable):
+class ResponseInterrupted(DaemonUnreachable):
     """The daemon ended in the middle of an answer, or is no manager any more."""
 
-    def __init__(self, address: Place) -> None:
+    def __init__(self, address: DaemonAddress) -> None:
         super().__init__(address, _TRUNCATED)
         self.message = f"lost the connection to the swarmlet daemon on {address}"
         self.advice = "swarmlet node ls shows whether the node is up, and still a manager"
@@ -143,7 +143,7 @@ class BrokenOff(DaemonUnreachable):
 class NoneReachable(DaemonUnreachable):
     """None of several managers answers."""
 
-    def __init__(self, failed: dict[Place, DaemonUnreachable]) -> None:
+    def __init__(self, failed: dict[DaemonAddress, DaemonUnreachable]) -> None:
         addresses, errors = list(failed), list(failed.values())
         super().__init__(addresses[0], "; ".join(f"{p}: {e.why}" for p, e in failed.items()))
         self.message = f"cannot reach any of {len(addresses)} managers"
@@ -184,7 +184,7 @@ class _SshConnection(http.client.HTTPConnection):
     As Docker's: it has no terminal, so that ^C does not end it, and it cannot ask for anything.
     """
 
-    def __init__(self, address: Ssh, timeout: float) -> None:
+    def __init__(self, address: SshAddress, timeout: float) -> None:
         super().__init__("swarmlet", timeout=timeout)
         self._place = address
         self._ssh: subprocess.Popen[bytes] | None = None
@@ -237,22 +237,22 @@ class _SshConnection(http.client.HTTPConnection):
             self._stderr.close()
 
 
-def dial(address: Place, timeout: float) -> http.client.HTTPConnection:
+def dial(address: DaemonAddress, timeout: float) -> http.client.HTTPConnection:
     """A connection to a daemon. Raises what :func:`reached` raises."""
     connection: http.client.HTTPConnection
     with reached(address, timeout):
         match address:
-            case Remote():
+            case TlsAddress():
                 connection = http.client.HTTPSConnection(
                     address.host, address.port, timeout=timeout, context=address.context()
                 )
-            case Ssh():
+            case SshAddress():
                 connection = _SshConnection(address, timeout)
             case _:
                 connection = _UnixConnection(address, timeout)
         try:
             connection.connect()
-            if isinstance(address, Remote):
+            if isinstance(address, TlsAddress):
                 _enable_keepalive(connection.sock)
         except BaseException:
             hang_up(connection)
@@ -260,18 +260,20 @@ def dial(address: Place, timeout: float) -> http.client.HTTPConnection:
     return connection
 
 
-def dial_duplex(address: Place, timeout: float) -> tuple[http.client.HTTPConnection, Duplex]:
+def dial_duplex(
+    address: DaemonAddress, timeout: float
+) -> tuple[http.client.HTTPConnection, DuplexStream]:
     """As :func:`dial`, for a connection that HTTP shall leave: TLS is done by the duplex then."""
-    if not isinstance(address, Remote):
+    if not isinstance(address, TlsAddress):
         connection = dial(address, timeout)
-        duplex = Duplex(connection.sock)
+        duplex = DuplexStream(connection.sock)
     else:
         connection = http.client.HTTPConnection(address.host, address.port, timeout=timeout)
         with reached(address, timeout):
             try:
                 connection.connect()
                 _enable_keepalive(connection.sock)
-                duplex = Duplex(connection.sock, address.context(), address.host)
+                duplex = DuplexStream(connection.sock, address.context(), address.host)
             except BaseException:
                 connection.close()
                 raise
@@ -295,12 +297,12 @@ def hang_up(connection: http.client.HTTPConnection) -> None:
 
 
 @contextmanager
-def reached(address: Place, timeout: float) -> Generator[None]:
+def reached(address: DaemonAddress, timeout: float) -> Generator[None]:
     """Tell what went wrong on the way to a daemon: as DaemonUnreachable, NoAnswer, SocketDenied."""
     try:
         yield
     except TimeoutError as exc:
-        raise NoAnswer(address, f"no answer within {timeout:g} s") from exc
+        raise DaemonTimeout(address, f"no answer within {timeout:g} s") from exc
     except ConnectionResetError as exc:
         raise DaemonUnreachable(address, _hung_up(address)) from exc
     except PermissionError as exc:
@@ -310,10 +312,12 @@ def reached(address: Place, timeout: float) -> Generator[None]:
     except ConnectionRefusedError as exc:
         raise DaemonUnreachable(address, _refusal_reason(address)) from exc
     except FileNotFoundError as exc:
-        missing = "there is no ssh on this machine" if isinstance(address, Ssh) else _reason(exc)
+        missing = (
+            "there is no ssh on this machine" if isinstance(address, SshAddress) else _reason(exc)
+        )
         raise DaemonUnreachable(address, missing) from exc
     except http.client.IncompleteRead as exc:
-        raise BrokenOff(address) from exc
+        raise ResponseInterrupted(address) from exc
     except (OSError, http.client.HTTPException) as exc:
         raise DaemonUnreachable(address, _reason(exc)) from exc
 
@@ -337,13 +341,13 @@ def _reason(exc: OSError | http.client.HTTPException) -> str:
     return f"the answer is not HTTP ({type(exc).__name__})"
 
 
-def _connection_hint(address: Place) -> str:
+def _connection_hint(address: DaemonAddress) -> str:
     match address:
-        case Remote():
+        case TlsAddress():
             return (
                 "run swarmletd with --api-addr on that manager, and open the port in all firewalls"
             )
-        case Ssh():
+        case SshAddress():
             return (
                 f"check that this works without a prompt: ssh {address.destination} swarmlet "
                 "version"
@@ -354,16 +358,16 @@ def _connection_hint(address: Place) -> str:
             return f"{start}, or set its socket with -H unix://PATH"
 
 
-def _refusal_reason(address: Place) -> str:
+def _refusal_reason(address: DaemonAddress) -> str:
     """Why nobody takes a connection."""
-    if isinstance(address, Remote):
+    if isinstance(address, TlsAddress):
         return "no program listens on that port"
     return "no program listens on this socket: the daemon ended without removing it"
 
 
-def _hung_up(address: Place) -> str:
+def _hung_up(address: DaemonAddress) -> str:
     """Why a daemon ends a connection without an answer."""
     rejected = "your certificate is not valid for its cluster, or it is not a manager"
     stopped = "it was stopped, or it crashed"
-    reason = rejected if isinstance(address, Remote) else stopped
+    reason = rejected if isinstance(address, TlsAddress) else stopped
     return f"it closed the connection without an answer: {reason}"

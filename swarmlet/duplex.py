@@ -15,7 +15,7 @@ from typing import Final
 CHUNK: Final = 64 * 1024
 
 
-class Duplex:
+class DuplexStream:
     """One end of such a connection. Everything raises OSError when the connection breaks."""
 
     def __init__(
@@ -157,7 +157,7 @@ class Duplex:
 class _Reader(io.RawIOBase):
     """The head of an answer, and a refusal's body."""
 
-    def __init__(self, duplex: Duplex) -> None:
+    def __init__(self, duplex: DuplexStream) -> None:
         self._duplex = duplex
 
     def readable(self) -> bool:

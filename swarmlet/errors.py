@@ -171,7 +171,7 @@ class NoQuorum(Unavailable):
         self.needed = needed
 
 
-class LeaderSilent(Unavailable):
+class LeaderTimeout(Unavailable):
     """A leader is known, and does not answer in time."""
 
     code = "leader-silent"

@@ -9,13 +9,13 @@ from typing import Any
 
 import msgspec
 import trio
-from swarmlet.agent.files import Files
-from swarmlet.agent.storage import Storage
+from swarmlet.agent.files import PayloadStore
+from swarmlet.agent.storage import TaskStorage
 from swarmlet.agent.worker import Worker
 from swarmlet.clock import Seconds, wall_clock
 from swarmlet.engine.client import Engine
 from swarmlet.engine.networks import Endpoint
-from swarmlet.engine.request import Request
+from swarmlet.engine.request import EngineRequest
 from swarmlet.model.ids import new_id
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.specs import ContainerSpec, PortConfig, ResourceRequirements, TaskSpec
@@ -89,7 +89,7 @@ class Rig:
         *,
         alone_after: float = 1e9,
         places: "NoPlaces | None" = None,
-        files: Files | None = None,
+        files: PayloadStore | None = None,
     ) -> None:
         self.engine = engine
         self.places = places or NoPlaces()
@@ -98,10 +98,10 @@ class Rig:
         self.engine_lives: list[str] = []
         self.worker = Worker(
             engine,
-            Storage(directory),
+            TaskStorage(directory),
             lambda task_id, status: self.reports.append((task_id, status)),
             self.places,
-            files or Files(directory / "files"),
+            files or PayloadStore(directory / "files"),
             clock=wall_clock,
             rng=RNG,
             awaits_leader=self._awaits_leader,
@@ -148,7 +148,9 @@ class Rig:
         return container.id
 
     async def kill(self, task):
-        await self.engine.gate.call(Request("POST", f"/containers/{self.container_id(task)}/kill"))
+        await self.engine.gate.call(
+            EngineRequest("POST", f"/containers/{self.container_id(task)}/kill")
+        )
 
     async def inspect(self, task: Assignment) -> Any:
         return await self.engine.inspect(task.name)
@@ -162,7 +164,7 @@ async def running(
     alone_after: float = 1e9,
     full: bool = True,
     places: NoPlaces | None = None,
-    files: Files | None = None,
+    files: PayloadStore | None = None,
 ) -> AsyncIterator[Rig]:
     """A rig whose worker runs; leaving cancels it, as a stop of the daemon does."""
     engine = Engine(socket)

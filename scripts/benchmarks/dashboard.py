@@ -10,9 +10,9 @@ import msgspec
 from scripts.benchmarks.figures import Figure, at_most
 from scripts.benchmarks.steady import cpu_seconds
 from swarmlet.tui import model, views
-from swarmlet.tui.cluster import Cluster, take
-from swarmlet.tui.state import Heard, Key, Resized, Shown, State
-from swarmlet.tui.terminal import Painter
+from swarmlet.tui.cluster import ClusterModel, take
+from swarmlet.tui.state import BoardReceived, DashboardState, KeyPressed, Rendered, Resized
+from swarmlet.tui.terminal import ScreenRenderer
 from swarmlet.tui.theme import Theme
 from tests.fakes import boards
 from tests.fakes.api_server import FakeApi, Pieces, serve
@@ -32,17 +32,19 @@ def measure(trials: int) -> list[Figure]:
     """Processor time; the screens are drawn as for a terminal."""
     figures = []
     for key, name in VIEWS.items():
-        state, painter = _opened(key), Painter(Theme())
+        state, painter = _opened(key), ScreenRenderer(Theme())
 
-        def press(state: State, _: int, painter: Painter = painter) -> State:
-            return _drawn(model.update(state, Key("down"))[0], painter)
+        def press(
+            state: DashboardState, _: int, painter: ScreenRenderer = painter
+        ) -> DashboardState:
+            return _drawn(model.update(state, KeyPressed("down"))[0], painter)
 
         frames = _milliseconds(trials, state, press)
         figures.append(Figure(f"top, {name}: a key and its frame", "ms", frames, at_most(5)))
     lines = [boards.later(boards.crowd(TASKS), tick) for tick in range(LINES)]
 
-    def hear(state: State, number: int) -> State:
-        return model.update(state, Heard(lines[number % LINES], 0.0))[0]
+    def hear(state: DashboardState, number: int) -> DashboardState:
+        return model.update(state, BoardReceived(lines[number % LINES], 0.0))[0]
 
     heard = _milliseconds(trials, _opened("4"), hear)
     figures.append(Figure("top, tasks: a line of the board", "ms", heard, at_most(10)))
@@ -51,22 +53,22 @@ def measure(trials: int) -> list[Figure]:
     return figures
 
 
-def _opened(key: str) -> State:
-    cluster = take(Cluster(), boards.crowd(TASKS))
+def _opened(key: str) -> DashboardState:
+    cluster = take(ClusterModel(), boards.crowd(TASKS))
     state = model.started(cluster, "overview", readonly=False)
-    for message in (Resized(*SIZE), Key(key)):
+    for message in (Resized(*SIZE), KeyPressed(key)):
         state, _ = model.update(state, message)
-    return _drawn(state, Painter(Theme()))
+    return _drawn(state, ScreenRenderer(Theme()))
 
 
-def _drawn(state: State, painter: Painter) -> State:
+def _drawn(state: DashboardState, painter: ScreenRenderer) -> DashboardState:
     screen = views.screen(state)
     painter.paint(screen.lines)
-    return model.update(state, Shown(screen.windows))[0]
+    return model.update(state, Rendered(screen.windows))[0]
 
 
 def _milliseconds(
-    trials: int, state: State, step: Callable[[State, int], State]
+    trials: int, state: DashboardState, step: Callable[[DashboardState, int], DashboardState]
 ) -> tuple[float, ...]:
     values = []
     for _ in range(trials):

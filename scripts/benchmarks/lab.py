@@ -14,8 +14,8 @@ from typing import Any, Final, TypeVar
 from swarmlet.client import Client, DaemonUnreachable, RemoteError, filters
 from swarmlet.errors import SwarmletError
 from swarmlet.playground import cluster
-from swarmlet.playground.playground import Playground, Wish
-from swarmlet.playground.progress import Lines
+from swarmlet.playground.playground import Playground, PlaygroundOptions
+from swarmlet.playground.progress import ConsoleStepReporter
 
 #: Seconds between two looks: what is measured is known to within this.
 POLL: Final = 0.02
@@ -76,8 +76,8 @@ class Lab:
             f"bench-{os.getpid()}",
             managers=len(MANAGERS),
             workers=len(WORKERS),
-            options=Wish(init=init),
-            progress=Lines(),
+            options=PlaygroundOptions(init=init),
+            progress=ConsoleStepReporter(),
         )
         try:
             yield cls(playground)

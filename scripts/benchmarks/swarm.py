@@ -8,8 +8,8 @@ from typing import Final
 
 from scripts.benchmarks.lab import say, until
 from swarmlet.client import Client
-from swarmlet.playground.playground import Playground, Wish
-from swarmlet.playground.progress import Lines
+from swarmlet.playground.playground import Playground, PlaygroundOptions
+from swarmlet.playground.progress import ConsoleStepReporter
 
 MANAGERS: Final = 3
 _PORT: Final = 2377
@@ -22,8 +22,8 @@ def up() -> Iterator[Path]:
         f"bench-swarm-{os.getpid()}",
         managers=MANAGERS,
         workers=0,
-        options=Wish(init=False, daemon=None),
-        progress=Lines(),
+        options=PlaygroundOptions(init=False, daemon=None),
+        progress=ConsoleStepReporter(),
     )
     try:
         hosts = playground.status()

@@ -6,14 +6,14 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.agent import volumes
-from swarmlet.agent.facts import FactFinder
-from swarmlet.agent.files import Files
-from swarmlet.agent.keeping import Keeper
-from swarmlet.agent.lifecycle import Action, Failure
-from swarmlet.agent.places import Places
-from swarmlet.agent.pulls import Pulls
-from swarmlet.agent.units import Unit
-from swarmlet.agent.watch import EngineWatch
+from swarmlet.agent.facts import TemplateContextProvider
+from swarmlet.agent.files import PayloadStore
+from swarmlet.agent.keeping import TaskPersister
+from swarmlet.agent.lifecycle import ActionFailure, TaskAction
+from swarmlet.agent.places import TaskNetworks
+from swarmlet.agent.pulls import ImagePuller
+from swarmlet.agent.units import TaskHandle
+from swarmlet.agent.watch import EngineWatcher
 from swarmlet.engine import convert
 from swarmlet.engine.client import Engine
 from swarmlet.engine.convert import Container
@@ -25,16 +25,16 @@ from swarmlet.model.templates import BadTemplate
 from swarmlet.rpc.messages import Assignment
 
 
-class Actions:
+class TaskExecutor:
     """Acts on a unit's container, and lets the unit learn what came of it."""
 
     def __init__(
         self,
         engine: Engine,
-        watch: EngineWatch,
-        endpoints: Places,
-        files: Files,
-        persister: Keeper,
+        watch: EngineWatcher,
+        endpoints: TaskNetworks,
+        files: PayloadStore,
+        persister: TaskPersister,
         *,
         calls: trio.CapacityLimiter,
     ) -> None:
@@ -42,18 +42,18 @@ class Actions:
         self._watch = watch
         self._endpoints = endpoints
         self._files = files
-        self._facts = FactFinder(engine)
+        self._facts = TemplateContextProvider(engine)
         self._persister = persister
-        self._pulls = Pulls(engine)
+        self._pulls = ImagePuller(engine)
         self._calls = calls
         # Fewer creates at once than starts, so that the first tasks start while others are created.
         self._creates = trio.CapacityLimiter(max(1, int(calls.total_tokens) // 3))
 
-    def awaits(self, unit: Unit) -> bool:
+    def awaits(self, unit: TaskHandle) -> bool:
         """Whether a task needs something that only managers have, and none has spoken yet."""
         return self._files.awaits(unit.task)
 
-    async def act(self, unit: Unit, action: Action) -> None:
+    async def act(self, unit: TaskHandle, action: TaskAction) -> None:
         """Do one thing. Raises EngineUnavailable, or an EngineError that a later try may not get.
 
         A refusal that repeating will not change is noted on the unit instead.
@@ -66,15 +66,15 @@ class Actions:
         finally:
             unit.acting = False
 
-    async def _call(self, unit: Unit, action: Action) -> None:
+    async def _call(self, unit: TaskHandle, action: TaskAction) -> None:
         match action:
-            case Action.WAIT:
+            case TaskAction.WAIT:
                 pass
-            case Action.PULL:
+            case TaskAction.PULL:
                 await self._pull(unit)
-            case Action.CREATE:
+            case TaskAction.CREATE:
                 await self._create(unit)
-            case Action.START:
+            case TaskAction.START:
                 self._will_run(unit)
                 await self._persister.keep(unit)
                 if self._watch.revive(unit):
@@ -82,16 +82,16 @@ class Actions:
                 async with self._calls:
                     await self._start(unit)
                 await self._watch.look(unit)
-            case Action.STOP:
+            case TaskAction.STOP:
                 await self._stop(unit)
-            case Action.REMOVE:
+            case TaskAction.REMOVE:
                 async with self._calls:
                     await self._engine.remove(unit.container_ref)
                 self._watch.see(unit, None)
             case _:
                 assert_never(action)
 
-    async def _pull(self, unit: Unit) -> None:
+    async def _pull(self, unit: TaskHandle) -> None:
         with trio.CancelScope() as scope:
             unit.pulling = scope
             try:
@@ -101,7 +101,7 @@ class Actions:
             finally:
                 unit.pulling = None
 
-    async def _create(self, unit: Unit) -> None:
+    async def _create(self, unit: TaskHandle) -> None:
         async with self._creates:
             if unsupported := convert.too_new(unit.task, parse_version(self._engine.api_version)):
                 raise PreparationFailed(unsupported)
@@ -127,7 +127,7 @@ class Actions:
             raise PreparationFailed(str(exc)) from exc
         return replace(task, spec=replace(task.spec, container_spec=container))
 
-    def _will_run(self, unit: Unit) -> None:
+    def _will_run(self, unit: TaskHandle) -> None:
         """Note under which engine a container is about to run: one that dies with it says no more.
 
         (:mod:`swarmlet.agent.reboot`.)
@@ -136,7 +136,7 @@ class Actions:
             unit.seen_in = self._watch.incarnation
             self._persister.changed()
 
-    async def _start(self, unit: Unit) -> None:
+    async def _start(self, unit: TaskHandle) -> None:
         """Start a container in all of its networks: a daemon may have died after the create.
 
         And with its files: a host that went down has lost them, and bridges that we made.
@@ -151,7 +151,7 @@ class Actions:
                     )
         await self._engine.start(unit.container_ref)
 
-    async def _stop(self, unit: Unit) -> None:
+    async def _stop(self, unit: TaskHandle) -> None:
         # Not under the limit: a stop waits for the grace period, not for the engine.
         has_spec = unit.task.spec.container_spec is not None  # else a stranger: the engine knows
         grace = convert.stop_seconds(unit.task.spec) if has_spec else None
@@ -166,24 +166,24 @@ class Actions:
     # --- refusals -------------------------------------------------------------------------------
 
     async def _handle_refusal(
-        self, unit: Unit, action: Action, exc: EngineError | PreparationFailed | NotFound
+        self, unit: TaskHandle, action: TaskAction, exc: EngineError | PreparationFailed | NotFound
     ) -> None:
         """Judge an answer that repeating will not change."""
         no_image = isinstance(exc, NotFound) and "no such image" in exc.message.lower()
-        if action is Action.CREATE and no_image and not unit.pulled:
+        if action is TaskAction.CREATE and no_image and not unit.pulled:
             unit.learn(image_missing=True)
-        elif action is Action.CREATE and isinstance(exc, EngineError) and exc.status == 409:
+        elif action is TaskAction.CREATE and isinstance(exc, EngineError) and exc.status == 409:
             await self._adopt_by_name(unit, exc)
-        elif action in (Action.CREATE, Action.PULL, Action.START):
-            unit.learn(failure=Failure(action=action, message=exc.message))
-            if action is Action.START:
+        elif action in (TaskAction.CREATE, TaskAction.PULL, TaskAction.START):
+            unit.learn(failure=ActionFailure(action=action, message=exc.message))
+            if action is TaskAction.START:
                 await self._watch.look(unit)
         elif isinstance(exc, NotFound):
             self._watch.see(unit, None)
         else:
             raise exc  # a stop or a removal that the engine cannot do now: again, later
 
-    async def _adopt_by_name(self, unit: Unit, conflict: EngineError) -> None:
+    async def _adopt_by_name(self, unit: TaskHandle, conflict: EngineError) -> None:
         """The name is taken: by this task, when a create was cut off before its answer came."""
         try:
             container = convert.container(await self._engine.inspect(unit.task.name))
@@ -192,10 +192,10 @@ class Actions:
         if container.task_id == unit.task.task_id:
             self._watch.see(unit, container)
         else:
-            unit.learn(failure=Failure(action=Action.CREATE, message=conflict.message))
+            unit.learn(failure=ActionFailure(action=TaskAction.CREATE, message=conflict.message))
 
 
-def _needs_draining(unit: Unit) -> bool:
+def _needs_draining(unit: TaskHandle) -> bool:
     """Whether a manager took a task out of service; one that failed has nothing to answer with."""
     stop_requested = unit.task.desired > TaskState.RUNNING and not unit.gone
     return stop_requested and not unit.known.state(unit.task).ended

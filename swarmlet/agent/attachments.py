@@ -16,12 +16,12 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.backoff import Backoff
-from swarmlet.agent.counterparts import Differences, Intruder, differences, identify
+from swarmlet.agent.counterparts import AttachmentDiff, UnknownAttachment, differences, identify
 from swarmlet.clock import Rng, Seconds
 from swarmlet.control.forwarding import container_on
 from swarmlet.engine import attached
-from swarmlet.engine.attached import ATTACHED_LABEL, Found
-from swarmlet.engine.client import Engine, Event
+from swarmlet.engine.attached import ATTACHED_LABEL, PlainContainer
+from swarmlet.engine.client import ContainerEvent, Engine
 from swarmlet.engine.convert import TASK_LABEL
 from swarmlet.engine.networks import NETWORK_LABEL, Endpoint
 from swarmlet.errors import (
@@ -32,17 +32,17 @@ from swarmlet.errors import (
     SwarmletError,
     Unavailable,
 )
-from swarmlet.model.forwarding import Attachment, NetworkRecord, Tables, TaskRecord
+from swarmlet.model.forwarding import Attachment, ForwardingTables, NetworkRecord, TaskRecord
 from swarmlet.model.objects import AttachedContainer
 from swarmlet.rpc.calls import (
-    Answer,
     AskAttach,
     AskContainers,
     AskDetach,
     AskNetwork,
+    AttachmentRpcRequest,
     ContainersAre,
     NetworkIs,
-    OfContainers,
+    RpcResponse,
     TellContainers,
 )
 
@@ -70,17 +70,17 @@ GIVE_BACK_WITHIN: Final = 10.0
 LEFT_WITHIN: Final = 10.0
 
 #: Makes a call to whichever manager answers. Raises what that refused with, or Unavailable.
-Ask = Callable[[OfContainers], Awaitable[Answer]]
+AttachmentCall = Callable[[AttachmentRpcRequest], Awaitable[RpcResponse]]
 
 
-_Told = TypeVar("_Told", ContainersAre, NetworkIs)
+_Response = TypeVar("_Response", ContainersAre, NetworkIs)
 
 
-class Networks(Protocol):
-    """This node's networks (:class:`swarmlet.agent.networking.Networking`)."""
+class AttachableNetworks(Protocol):
+    """This node's networks (:class:`swarmlet.agent.networking.NetworkManager`)."""
 
     @property
-    def tables(self) -> Tables:
+    def tables(self) -> ForwardingTables:
         """What this node forwards by."""
         ...
 
@@ -95,10 +95,12 @@ class Networks(Protocol):
         ...
 
 
-class Attachments:
+class AttachmentManager:
     """This node's attached containers. ``ask`` reaches the managers."""
 
-    def __init__(self, engine: Engine, networks: Networks, ask: Ask, *, rng: Rng) -> None:
+    def __init__(
+        self, engine: Engine, networks: AttachableNetworks, ask: AttachmentCall, *, rng: Rng
+    ) -> None:
         self._engine = engine
         self._networks = networks
         self._call_manager = ask
@@ -159,7 +161,7 @@ class Attachments:
                 log.debug("engine-events-broken", reason=exc.message)
             await retry.wait()
 
-    def _is_relevant(self, event: Event) -> bool:
+    def _is_relevant(self, event: ContainerEvent) -> bool:
         """Whether an event is about a container that is attached, or says of itself that it is."""
         if TASK_LABEL in event.attributes:
             return False
@@ -200,7 +202,7 @@ class Attachments:
         """
         return (await self._answer(AskNetwork(wanted=reference), NetworkIs)).network
 
-    async def _answer(self, request: OfContainers, kind: type[_Told]) -> _Told:
+    async def _answer(self, request: AttachmentRpcRequest, kind: type[_Response]) -> _Response:
         """Ask for an answer of this kind. Raises Unavailable when it is another."""
         answer = await self._call_manager(request)
         if not isinstance(answer, kind):
@@ -339,7 +341,7 @@ class Attachments:
             )
             await self._disconnect(quorum_diff.intruders)
 
-    async def _list_containers(self) -> list[Found]:
+    async def _list_containers(self) -> list[PlainContainer]:
         """The engine's plain containers.
 
         It tells of an end before its list shows it; who inspects a container waits for that.
@@ -354,7 +356,7 @@ class Attachments:
             for container in containers
         ]
 
-    async def _inspect(self, container: Found) -> Found:
+    async def _inspect(self, container: PlainContainer) -> PlainContainer:
         try:
             return attached.inspected(container, await self._engine.inspect(container.container_id))
         except NotFound:
@@ -368,7 +370,7 @@ class Attachments:
             container.id: container_on(container, own_number) for container in answer.containers
         }
 
-    async def _disconnect(self, unauthorized: Sequence[Intruder]) -> None:
+    async def _disconnect(self, unauthorized: Sequence[UnknownAttachment]) -> None:
         """Disconnect containers; one that the engine keeps does not keep the others."""
         failures: list[EngineError] = []
         for attachment in unauthorized:
@@ -387,7 +389,7 @@ class Attachments:
             raise failures[0]
         self._schedule_reconcile()
 
-    async def _report(self, diff: Differences) -> None:
+    async def _report(self, diff: AttachmentDiff) -> None:
         for start in range(0, len(diff.gone), MAX_TOLD):
             await self._call_manager(AskDetach(ids=diff.gone[start : start + MAX_TOLD]))
         for ident, network_id in diff.left:
@@ -408,7 +410,7 @@ class Attachments:
             with trio.fail_after(LEFT_WITHIN):
                 await self._disconnect_all()
                 if notify_managers:
-                    await self._report(Differences(gone=tuple(sorted(self._attached_records()))))
+                    await self._report(AttachmentDiff(gone=tuple(sorted(self._attached_records()))))
         except (SwarmletError, trio.TooSlowError) as exc:
             log.warning("containers-not-detached", reason=str(exc) or "the engine hangs")
 

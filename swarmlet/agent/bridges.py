@@ -25,7 +25,7 @@ RULES_GONE: Final = (
 )
 
 
-class Bridge(Protocol):
+class BridgeInfo(Protocol):
     """A bridge that the kernel's rules expect for a network of this node's tasks."""
 
     @property
@@ -39,7 +39,7 @@ class Bridge(Protocol):
         ...
 
 
-class Kernel(Protocol):
+class BridgeDriver(Protocol):
     """The kernel's side of bridges (:class:`swarmlet.net.forwarder.Forwarder`)."""
 
     @property
@@ -52,7 +52,7 @@ class Kernel(Protocol):
         """Whether they were there and are no more."""
         ...
 
-    def bridge(self, network: NetworkRecord) -> Bridge:
+    def bridge(self, network: NetworkRecord) -> BridgeInfo:
         """The bridge of a network on this node."""
         ...
 
@@ -69,10 +69,10 @@ class Kernel(Protocol):
         ...
 
 
-class Bridges:
+class BridgeManager:
     """Makes copies when they are needed, and removes them when their networks are gone."""
 
-    def __init__(self, engine: Engine, kernel: Kernel) -> None:
+    def __init__(self, engine: Engine, kernel: BridgeDriver) -> None:
         self._engine = engine
         self._kernel = kernel
         self._creation_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
@@ -130,7 +130,7 @@ class Bridges:
         await self._configure(record)
         return created
 
-    async def _is_outdated(self, network: Json, record: NetworkRecord, bridge: Bridge) -> bool:
+    async def _is_outdated(self, network: Json, record: NetworkRecord, bridge: BridgeInfo) -> bool:
         """Whether a copy has another MTU than its network asks for, and no container is in it.
 
         The first release made copies without a look at that option. Containers know a copy by its

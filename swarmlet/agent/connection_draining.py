@@ -8,17 +8,19 @@ import trio
 from swarmlet.agent import relief
 from swarmlet.clock import Seconds
 from swarmlet.errors import ForwardingFailed
-from swarmlet.model.forwarding import Tables
-from swarmlet.net.connections import Connections
+from swarmlet.model.forwarding import ForwardingTables
+from swarmlet.net.connections import ConnectionCounts
 from swarmlet.rpc.messages import Assignment
 
 log = structlog.get_logger(__name__)
 
 #: Counts the TCP connections to each of these addresses. Raises ForwardingFailed.
-Count = Callable[[Collection[str]], Awaitable[Mapping[str, Connections]]]
+ConnectionCounter = Callable[[Collection[str]], Awaitable[Mapping[str, ConnectionCounts]]]
 
 
-async def drain(task: Assignment, *, tables: Callable[[], Tables], count: Count) -> None:
+async def drain(
+    task: Assignment, *, tables: Callable[[], ForwardingTables], count: ConnectionCounter
+) -> None:
     """Return when they went elsewhere, or cannot; ``tables`` are those of any moment."""
     addresses = [attachment.address for attachment in task.attachments if attachment.address]
     with trio.move_on_after(relief.patience(task)):

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.engine.attached import Found
+from swarmlet.engine.attached import PlainContainer
 from swarmlet.model.forwarding import TaskRecord
 from swarmlet.state.commands import ContainerReport
 
@@ -16,7 +16,7 @@ from swarmlet.state.commands import ContainerReport
 _IDENT: Final = 25
 
 
-class Intruder(msgspec.Struct, frozen=True):
+class UnknownAttachment(msgspec.Struct, frozen=True):
     """A container in a network where the cluster does not know it, or not at this address."""
 
     container_id: str
@@ -25,7 +25,7 @@ class Intruder(msgspec.Struct, frozen=True):
     address: str
 
 
-class Differences(msgspec.Struct, frozen=True, kw_only=True):
+class AttachmentDiff(msgspec.Struct, frozen=True, kw_only=True):
     """What is to be done so that both know the same.
 
     ``gone`` are attached and not there any more; ``left`` have left a network (both by identifier);
@@ -35,16 +35,16 @@ class Differences(msgspec.Struct, frozen=True, kw_only=True):
     gone: tuple[str, ...] = ()
     left: tuple[tuple[str, str], ...] = ()
     news: tuple[ContainerReport, ...] = ()
-    intruders: tuple[Intruder, ...] = ()
+    intruders: tuple[UnknownAttachment, ...] = ()
 
 
 def differences(
     attached: Mapping[str, TaskRecord],
-    containers: Iterable[Found],
+    containers: Iterable[PlainContainer],
     networks: Mapping[str, str],
     *,
     busy: Container[str],
-) -> Differences:
+) -> AttachmentDiff:
     """Compare this node's ``attached`` containers with the ``containers`` on its engine.
 
     ``networks`` are the engine's copies: the cluster's identifier by name. Whoever is ``busy`` is
@@ -53,7 +53,7 @@ def differences(
     removed = {ident for ident in attached if ident not in busy}
     detached: list[tuple[str, str]] = []
     reports: list[ContainerReport] = []
-    unauthorized: list[Intruder] = []
+    unauthorized: list[UnknownAttachment] = []
     for container in containers:
         ident = identify(attached, container.label, container.container_id)
         removed.discard(ident)
@@ -63,7 +63,9 @@ def differences(
         desired = {a.network_id: a.address for a in record.attachments} if record else {}
         for name, address in container.places.items():
             if name in networks and (not address or desired.get(networks[name]) != address):
-                unauthorized.append(Intruder(container.container_id, container.name, name, address))
+                unauthorized.append(
+                    UnknownAttachment(container.container_id, container.name, name, address)
+                )
         if record is None:
             continue
         actual = {networks[name] for name in container.places if name in networks}
@@ -71,7 +73,7 @@ def differences(
         report = ContainerReport(ident, container.container_id, container.name, container.running)
         if report != _report_from_record(record):
             reports.append(report)
-    return Differences(
+    return AttachmentDiff(
         gone=tuple(sorted(removed)),
         left=tuple(detached),
         news=tuple(reports),

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from swarmlet.clock import Seconds
-from swarmlet.model.board import Usage
+from swarmlet.model.board import ResourceUsage
 
 Json = dict[str, Any]
 
@@ -28,7 +28,7 @@ _IO_FIELDS: Final = {
 SECTOR: Final = 512
 
 
-class Counters(msgspec.Struct, frozen=True, kw_only=True):
+class UsageCounters(msgspec.Struct, frozen=True, kw_only=True):
     """What was used since something began, but for ``memory``, which it has now.
 
     ``at`` is of a clock that never goes back; ``cpu`` is in nanoseconds, the rest in bytes.
@@ -43,16 +43,16 @@ class Counters(msgspec.Struct, frozen=True, kw_only=True):
     written: int = 0
 
 
-def between(before: Counters | None, after: Counters) -> Usage:
+def between(before: UsageCounters | None, after: UsageCounters) -> ResourceUsage:
     """What was used from one look to the next. A counter that began anew says nothing yet."""
     if before is None or before.at >= after.at:
-        return Usage(memory=after.memory)
+        return ResourceUsage(memory=after.memory)
     seconds = after.at - before.at
 
     def rate(old: int, new: int) -> int:
         return max(0, round((new - old) / seconds))
 
-    return Usage(
+    return ResourceUsage(
         cpu=rate(before.cpu, after.cpu),
         memory=after.memory,
         received=rate(before.received, after.received),
@@ -65,7 +65,7 @@ def between(before: Counters | None, after: Counters) -> Usage:
 # --- control groups -----------------------------------------------------------------------------
 
 
-class Group(NamedTuple):
+class CgroupFiles(NamedTuple):
     """Files of a control group, below /sys/fs/cgroup, and whether they are of version 2."""
 
     cpu: str
@@ -75,7 +75,7 @@ class Group(NamedTuple):
     unified: bool
 
 
-def group(text: str, container_id: str) -> Group | None:
+def group(text: str, container_id: str) -> CgroupFiles | None:
     """A container's control group, by /proc/PID/cgroup of a process in it.
 
     What the container has made of it, for its own processes, counts too. None: the process is of
@@ -90,7 +90,7 @@ def group(text: str, container_id: str) -> Group | None:
             paths |= dict.fromkeys(controllers.split(","), group_path)
     if {"cpuacct", "memory", "blkio"} <= paths.keys():
         memory = f"memory{paths['memory']}/memory"
-        return Group(
+        return CgroupFiles(
             cpu=f"cpuacct{paths['cpuacct']}/cpuacct.usage",
             memory=f"{memory}.usage_in_bytes",
             memory_parts=f"{memory}.stat",
@@ -100,7 +100,7 @@ def group(text: str, container_id: str) -> Group | None:
     if "" not in paths:
         return None
     folder = paths[""].lstrip("/")
-    return Group(
+    return CgroupFiles(
         cpu=f"{folder}/cpu.stat",
         memory=f"{folder}/memory.current",
         memory_parts=f"{folder}/memory.stat",
@@ -190,7 +190,7 @@ def disks(text: str) -> dict[str, tuple[int, int]]:
 # --- the engine ---------------------------------------------------------------------------------
 
 
-def of_engine(stats: Json, timestamp: Seconds) -> Counters:
+def of_engine(stats: Json, timestamp: Seconds) -> UsageCounters:
     """The same from the answer of an engine (``/containers/ID/stats``)."""
     memory = stats.get("memory_stats") or {}
     parts = memory.get("stats") or {}
@@ -200,7 +200,7 @@ def of_engine(stats: Json, timestamp: Seconds) -> Counters:
     io_bytes: Counter[str] = Counter()
     for entry in (stats.get("blkio_stats") or {}).get("io_service_bytes_recursive") or ():
         io_bytes[_IO_FIELDS.get(entry["op"], "")] += entry["value"]
-    return Counters(
+    return UsageCounters(
         at=timestamp,
         cpu=stats["cpu_stats"]["cpu_usage"]["total_usage"],
         memory=max(0, memory.get("usage", 0) - dropped),

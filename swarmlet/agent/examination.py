@@ -6,10 +6,10 @@ import trio
 
 from swarmlet.clock import Seconds
 from swarmlet.errors import ForwardingFailed
-from swarmlet.model.checks import NodeCheck, Refusal
-from swarmlet.model.forwarding import Tables
+from swarmlet.model.checks import FirewallBlock, NodeCheck
+from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net.numbers import DEVICE, ENCRYPTED_DEVICE
-from swarmlet.net.plan import Plan
+from swarmlet.net.plan import ForwardingPlan
 
 #: Seconds for what was said last to reach the kernel: until then it differs for a good reason.
 SETTLED_WITHIN: Final = Seconds(2.0)
@@ -28,7 +28,7 @@ NAMED: Final = 50
 _NO_RECORDS: Final = "no manager has sent this node its forwarding records yet"
 
 
-class Forwarding(Protocol):
+class ForwardingInspector(Protocol):
     """The part of :class:`swarmlet.net.forwarder.Forwarder` that is asked here."""
 
     @property
@@ -36,7 +36,7 @@ class Forwarding(Protocol):
         """Why the kernel lags behind, or nothing."""
         ...
 
-    def planned(self) -> Plan:
+    def planned(self) -> ForwardingPlan:
         """What the records of now want."""
         ...
 
@@ -48,7 +48,7 @@ class Forwarding(Protocol):
         """Each thing in which the host is not as planned."""
         ...
 
-    async def firewalls(self) -> tuple[tuple[Refusal, ...], tuple[str, ...]]:
+    async def firewalls(self) -> tuple[tuple[FirewallBlock, ...], tuple[str, ...]]:
         """Chains of other programs that refuse what this node needs, and who may do so."""
         ...
 
@@ -58,13 +58,13 @@ class Forwarding(Protocol):
 
 
 async def examine(
-    forwarder: Forwarding, tables: Tables, *, resolver: str, fix: bool = False
+    forwarder: ForwardingInspector, tables: ForwardingTables, *, resolver: str, fix: bool = False
 ) -> NodeCheck:
     """Look at the kernel; with ``fix`` have it repaired first. ``resolver``: what ails names."""
     if not tables.me:
         return NodeCheck(failure=_NO_RECORDS, resolver=resolver)
     failure, drift, remaining = "", list[str](), list[str]()
-    refusals, suspects = tuple[Refusal, ...](), tuple[str, ...]()
+    refusals, suspects = tuple[FirewallBlock, ...](), tuple[str, ...]()
     with trio.move_on_after(SETTLED_WITHIN):
         await forwarder.applied()
     try:
@@ -96,7 +96,7 @@ async def examine(
     )
 
 
-async def _lasting_differences(forwarder: Forwarding) -> list[str]:
+async def _lasting_differences(forwarder: ForwardingInspector) -> list[str]:
     differences = await forwarder.differences()
     for _ in range(LOOKS - 1):
         if not differences:

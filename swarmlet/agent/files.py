@@ -24,10 +24,10 @@ import structlog
 
 from swarmlet.agent import memory
 from swarmlet.errors import PreparationFailed
-from swarmlet.model.expansion import Facts
-from swarmlet.model.files import File, files_of
+from swarmlet.model.expansion import TemplateContext
+from swarmlet.model.files import ContainerFile, files_of
 from swarmlet.model.specs import ContainerSpec
-from swarmlet.model.templates import LOOKUPS, BadTemplate, Lookup, Scope, Template
+from swarmlet.model.templates import LOOKUPS, BadTemplate, Template, TemplateLookup, TemplateScope
 from swarmlet.rpc.messages import Assignment, Payloads
 
 log = structlog.get_logger(__name__)
@@ -35,14 +35,14 @@ log = structlog.get_logger(__name__)
 _SHARED: Final = "shared"
 
 
-class Mounted(msgspec.Struct, frozen=True):
+class FileMount(msgspec.Struct, frozen=True):
     """A file of this host, and where a container sees it."""
 
     source: str
     target: str
 
 
-class Files:
+class PayloadStore:
     """The data, and the files below ``directory``, which is made when a task first needs one."""
 
     def __init__(self, directory: Path) -> None:
@@ -76,8 +76,8 @@ class Files:
     # --- files ----------------------------------------------------------------------------------
 
     async def prepare(
-        self, task: Assignment, facts_of: Callable[[Assignment], Awaitable[Facts]]
-    ) -> list[Mounted]:
+        self, task: Assignment, facts_of: Callable[[Assignment], Awaitable[TemplateContext]]
+    ) -> list[FileMount]:
         """Make the files of a task that are not there yet.
 
         Raises PreparationFailed, and what ``facts_of`` raises, which templates need.
@@ -102,7 +102,7 @@ class Files:
             raise PreparationFailed(
                 f"secrets and configs cannot be written to {self._directory}: {exc.strerror}"
             ) from exc
-        return [Mounted(str(self._link(task, file)), file.path) for file in files]
+        return [FileMount(str(self._link(task, file)), file.path) for file in files]
 
     def release(self, task_id: str) -> None:
         """Remove the files of a task, if it has any."""
@@ -128,7 +128,7 @@ class Files:
         self._data, self._templates, self._has_payloads = {}, set(), False
         await memory.remove(self._directory)
 
-    def _missing_files(self, task: Assignment) -> list[File]:
+    def _missing_files(self, task: Assignment) -> list[ContainerFile]:
         """The files of a task that are not there and cannot be made."""
         return [
             file
@@ -136,10 +136,10 @@ class Files:
             if file.ident not in self._data and not self._link(task, file).exists()
         ]
 
-    def _link(self, task: Assignment, file: File) -> Path:
+    def _link(self, task: Assignment, file: ContainerFile) -> Path:
         return self._directory / task.task_id / file.key
 
-    def _place(self, task: Assignment, file: File, facts: Facts | None) -> None:
+    def _place(self, task: Assignment, file: ContainerFile, facts: TemplateContext | None) -> None:
         link = self._link(task, file)
         if link.exists():
             return
@@ -151,17 +151,19 @@ class Files:
             self._write(shared, file, self._data[file.ident])
         link.hardlink_to(shared)
 
-    def _render(self, task: Assignment, file: File, facts: Facts) -> bytes:
+    def _render(self, task: Assignment, file: ContainerFile, facts: TemplateContext) -> bytes:
         """A template, filled in. Raises PreparationFailed."""
         try:
             template = Template(_text(self._data[file.ident]), LOOKUPS)
-            rendered = template.fill(Scope(facts.fields, self._lookups(task.spec.container)))
+            rendered = template.fill(
+                TemplateScope(facts.fields, self._lookups(task.spec.container))
+            )
         except BadTemplate as exc:
             self.release(task.task_id)
             raise PreparationFailed(f"{file.kind} {file.name}: {exc}") from exc
         return rendered.encode(errors="surrogateescape")
 
-    def _lookups(self, container: ContainerSpec) -> dict[str, Lookup]:
+    def _lookups(self, container: ContainerSpec) -> dict[str, TemplateLookup]:
         """What a template can ask for: variables, and the task's other files, as they are."""
         split = (entry.partition("=") for entry in reversed(container.env))
         variables = {name: value for name, _, value in split}
@@ -180,7 +182,7 @@ class Files:
     def _payload_text(self, ident: str | None) -> str | None:
         return _text(self._data[ident]) if ident in self._data else None
 
-    def _write(self, path: Path, file: File, data: bytes) -> None:
+    def _write(self, path: Path, file: ContainerFile, data: bytes) -> None:
         """Whole or not at all, and nobody else's for a moment."""
         half = self._shared_dir / "half"
         half.unlink(missing_ok=True)

@@ -8,7 +8,7 @@ import structlog
 import trio
 
 from swarmlet import durable
-from swarmlet.model.forwarding import Tables
+from swarmlet.model.forwarding import ForwardingTables
 
 log = structlog.get_logger(__name__)
 
@@ -24,19 +24,19 @@ class ForwardingFile:
         self._path = directory / FILE
         self._write_lock = trio.Lock()
 
-    def load(self) -> Tables:
+    def load(self) -> ForwardingTables:
         """What was kept; nothing if it is not there or damaged: managers will say it again."""
         try:
             raw = self._path.read_bytes()
             if raw[:1] == bytes([VERSION]):
-                return msgspec.msgpack.decode(raw[1:], type=Tables)
+                return msgspec.msgpack.decode(raw[1:], type=ForwardingTables)
         except FileNotFoundError:
-            return Tables()
+            return ForwardingTables()
         except (OSError, msgspec.MsgspecError, ValueError) as exc:
             log.warning("forwarding-damaged", reason=str(exc))
-        return Tables()
+        return ForwardingTables()
 
-    async def save(self, tables: Tables) -> None:
+    async def save(self, tables: ForwardingTables) -> None:
         """Keep this. Raises DiskFailed."""
         data = bytes([VERSION]) + msgspec.msgpack.encode(tables)
         async with self._write_lock:

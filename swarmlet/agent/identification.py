@@ -21,9 +21,9 @@ from swarmlet.engine.client import Engine
 from swarmlet.engine.networks import NETWORK_LABEL
 from swarmlet.errors import SwarmletError
 from swarmlet.model.networks import is_address
-from swarmlet.net.facts import Owner, Port, PortMapping
+from swarmlet.net.facts import BridgePort, PortMapping, PortOwner
 from swarmlet.net.numbers import bridge_name
-from swarmlet.net.owners import Guest, strangers
+from swarmlet.net.owners import Sandbox, strangers
 
 log = structlog.get_logger(__name__)
 
@@ -41,11 +41,11 @@ SEARCH_INTERVAL: Final = 1.0
 _MAC: Final = re.compile(r"[0-9a-f]{2}(:[0-9a-f]{2}){5}")
 
 
-class Kernel(Protocol):
+class PortOwnerSink(Protocol):
     """The kernel's side of it (:class:`swarmlet.net.forwarder.Forwarder`)."""
 
     @property
-    def ports(self) -> Mapping[str, Port]:
+    def ports(self) -> Mapping[str, BridgePort]:
         """The ports of this node's bridges, by name."""
         ...
 
@@ -53,15 +53,15 @@ class Kernel(Protocol):
         """Return when other ports are found than before, or owners of some become known."""
         ...
 
-    async def identify(self, containers: Sequence[Guest]) -> None:
+    async def identify(self, containers: Sequence[Sandbox]) -> None:
         """Take in who is plugged in. Raises ForwardingFailed."""
         ...
 
 
-class Identification:
+class PortOwnerResolver:
     """Asks when a container starts, and while there is a port whose container is not known."""
 
-    def __init__(self, engine: Engine, kernel: Kernel, *, rng: Rng) -> None:
+    def __init__(self, engine: Engine, kernel: PortOwnerSink, *, rng: Rng) -> None:
         self._engine = engine
         self._kernel = kernel
         self._rng = rng
@@ -126,7 +126,7 @@ class Identification:
         copies = {str(n["Id"]): bridge_name(n["Labels"][NETWORK_LABEL]) for n in local_networks}
         containers = started | await self._unidentified_containers(copies) if search else started
         with ExitStack() as files:
-            namespaces: list[Guest] = []
+            namespaces: list[Sandbox] = []
             async with trio.open_nursery() as nursery:
                 for container in containers:
                     nursery.start_soon(self._open_namespace, container, copies, files, namespaces)
@@ -150,7 +150,7 @@ class Identification:
         }
 
     async def _open_namespace(
-        self, container: str, copies: Mapping[str, str], files: ExitStack, namespaces: list[Guest]
+        self, container: str, copies: Mapping[str, str], files: ExitStack, namespaces: list[Sandbox]
     ) -> None:
         """Open a container's network namespace, if it is sure to be its."""
         async with self._calls:
@@ -165,7 +165,7 @@ class Identification:
                 if networks.process(rechecked) == process:
                     forwarded = (await self._engine.dialect()).forwards_ports
                     mappings = () if forwarded else tuple(_port_mappings(rechecked))
-                    namespaces.append(Guest(namespace, _port_owners(rechecked, copies, mappings)))
+                    namespaces.append(Sandbox(namespace, _port_owners(rechecked, copies, mappings)))
 
 
 def _open(process: int) -> int | None:
@@ -188,10 +188,10 @@ def _port_mappings(details: Json) -> Iterator[PortMapping]:
 
 def _port_owners(
     container: Json, copies: Mapping[str, str], mappings: tuple[PortMapping, ...] = ()
-) -> dict[str, Owner]:
+) -> dict[str, PortOwner]:
     """What a container was given at the bridges of these networks of the engine."""
     return {
-        copies[network]: Owner(address, mac, mappings)
+        copies[network]: PortOwner(address, mac, mappings)
         for network, (address, mac) in networks.plugged(container).items()
         if network in copies and is_address(address) and _MAC.fullmatch(mac)
     }

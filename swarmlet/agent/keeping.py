@@ -10,8 +10,8 @@ from typing import Final, NamedTuple, NoReturn
 import structlog
 import trio
 
-from swarmlet.agent.storage import Kept, Storage
-from swarmlet.agent.units import Unit
+from swarmlet.agent.storage import StoredTask, TaskStorage
+from swarmlet.agent.units import TaskHandle
 from swarmlet.clock import Seconds
 from swarmlet.durable import TRY_AGAIN
 from swarmlet.errors import DiskFailed
@@ -26,25 +26,25 @@ KEPT_WITHIN: Final = Seconds(2.0)
 log = structlog.get_logger(__name__)
 
 
-class _OnDisk(NamedTuple):
+class _PersistedState(NamedTuple):
     """What of a task must be on disk before its container starts."""
 
     desired: TaskState
     seen_in: str
 
 
-class Keeper:
+class TaskPersister:
     """Writes what ``get_records`` returns soon after it changed."""
 
-    def __init__(self, storage: Storage, get_records: Callable[[], list[Kept]]) -> None:
+    def __init__(self, storage: TaskStorage, get_records: Callable[[], list[StoredTask]]) -> None:
         self._storage = storage
         self._get_records = get_records
         self._dirty = trio.Event()
         self._flush_requested = trio.Event()
         self._write_attempted = trio.Event()  # set, and replaced, after each write
-        self._on_disk: dict[str, _OnDisk] = {}
+        self._on_disk: dict[str, _PersistedState] = {}
 
-    async def load(self) -> list[Kept]:
+    async def load(self) -> list[StoredTask]:
         """Read what was there when this node stopped."""
         return await trio.to_thread.run_sync(self._storage.load)
 
@@ -52,12 +52,12 @@ class Keeper:
         """Something is to be written."""
         self._dirty.set()
 
-    async def keep(self, unit: Unit) -> None:
+    async def keep(self, unit: TaskHandle) -> None:
         """Return once a task is on disk as it is now, or when that takes too long or fails.
 
         What many wait for is written at once.
         """
-        expected = _OnDisk(unit.task.desired, unit.seen_in)
+        expected = _PersistedState(unit.task.desired, unit.seen_in)
         if self._holds(unit, expected):
             return
         self._dirty.set()
@@ -69,7 +69,7 @@ class Keeper:
                     return
         log.warning("task-starts-unkept", task=unit.task.task_id)
 
-    def _holds(self, unit: Unit, expected: _OnDisk) -> bool:
+    def _holds(self, unit: TaskHandle, expected: _PersistedState) -> bool:
         return self._on_disk.get(unit.task.task_id) == expected
 
     async def run(self) -> NoReturn:
@@ -91,7 +91,9 @@ class Keeper:
             log.warning("assignments-not-kept", reason=exc.message)
             self._dirty.set()
         else:
-            self._on_disk = {k.task.task_id: _OnDisk(k.task.desired, k.seen_in) for k in records}
+            self._on_disk = {
+                k.task.task_id: _PersistedState(k.task.desired, k.seen_in) for k in records
+            }
             saved = True
         self._write_attempted.set()
         self._write_attempted = trio.Event()

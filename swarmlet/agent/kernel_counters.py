@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from swarmlet.agent import counters
-from swarmlet.agent.counters import Counters, Group
+from swarmlet.agent.counters import CgroupFiles, UsageCounters
 from swarmlet.clock import SECOND, Seconds
 
 #: Nanoseconds of a tick, in which /proc/stat counts.
@@ -25,7 +25,7 @@ _CARDS: Final = ("en", "eth", "wl", "ib")
 _PIECE: Final = 16_384
 
 
-class Process(NamedTuple):
+class ContainerProcess(NamedTuple):
     """A container by its first process."""
 
     container_id: str
@@ -41,9 +41,11 @@ class KernelCounters:
         self._proc = f"{root}/proc"
         self._sys = f"{root}/sys"
         self._clock = clock
-        self._cgroups_by_process: dict[Process, Group] = {}
+        self._cgroups_by_process: dict[ContainerProcess, CgroupFiles] = {}
 
-    def read(self, processes: Mapping[str, Process]) -> tuple[Counters, dict[str, Counters]]:
+    def read(
+        self, processes: Mapping[str, ContainerProcess]
+    ) -> tuple[UsageCounters, dict[str, UsageCounters]]:
         """The host's, and the containers' by whatever names them; of some there may be none."""
         cached = self._cgroups_by_process  # two threads may read at once
         self._cgroups_by_process = {
@@ -57,7 +59,7 @@ class KernelCounters:
             name: sample for name, sample in samples.items() if sample is not None
         }
 
-    def _container(self, process: Process, host_namespace: int) -> Counters | None:
+    def _container(self, process: ContainerProcess, host_namespace: int) -> UsageCounters | None:
         """None: it has ended, or its control group is not to be seen from here."""
         try:
             group = self._place(process)
@@ -72,7 +74,7 @@ class KernelCounters:
             return None
         received, sent = counters.total(devices.values())
         read, written = self._blocks(group)
-        return Counters(
+        return UsageCounters(
             at=timestamp,
             cpu=counters.cpu(cpu, unified=group.unified),
             memory=max(0, int(memory) - counters.cache(parts, unified=group.unified)),
@@ -82,7 +84,7 @@ class KernelCounters:
             written=written,
         )
 
-    def _place(self, process: Process) -> Group | None:
+    def _place(self, process: ContainerProcess) -> CgroupFiles | None:
         """A container stays in its group."""
         group = self._cgroups_by_process.get(process)
         if group is None:
@@ -91,20 +93,20 @@ class KernelCounters:
                 self._cgroups_by_process[process] = group
         return group
 
-    def _blocks(self, group: Group) -> tuple[int, int]:
+    def _blocks(self, group: CgroupFiles) -> tuple[int, int]:
         """Not every host counts them by group."""
         try:
             return counters.blocks(self._group(group.blocks), unified=group.unified)
         except OSError:
             return 0, 0
 
-    def _host(self) -> Counters:
+    def _host(self) -> UsageCounters:
         timestamp, processors = Seconds(self._clock()), _text(f"{self._proc}/stat")
         received, sent = self._sum(
             "class/net", counters.traffic(self._read_proc("self", "net/dev"))
         )
         read, written = self._sum("block", counters.disks(_text(f"{self._proc}/diskstats")))
-        return Counters(
+        return UsageCounters(
             at=timestamp,
             cpu=counters.busy(processors, _TICK),
             memory=counters.taken(_text(f"{self._proc}/meminfo")),

@@ -18,7 +18,7 @@ from swarmlet.clock import SECOND, Instant, Nanos
 SESSION: Final = Nanos(180 * SECOND)
 
 
-class Pace(msgspec.Struct, frozen=True, kw_only=True):
+class RotationSchedule(msgspec.Struct, frozen=True, kw_only=True):
     """How fast keys are replaced.
 
     A key serves for ``period``. A new one is announced for ``least`` before it is used, or longer
@@ -33,7 +33,7 @@ class Pace(msgspec.Struct, frozen=True, kw_only=True):
     keep: Nanos = Nanos(600 * SECOND)
 
 
-class Ring(msgspec.Struct, frozen=True, kw_only=True):
+class TunnelKeyring(msgspec.Struct, frozen=True, kw_only=True):
     """The private keys of both lanes ("" for none), and which of them the node sends by.
 
     ``coming``: the other lane's key is newer and about to be used; else it is older. ``since`` is
@@ -52,7 +52,7 @@ class Ring(msgspec.Struct, frozen=True, kw_only=True):
         return 1 - self.lane
 
 
-class Step(enum.Enum):
+class RotationStep(enum.Enum):
     """What to do next."""
 
     WAIT = "wait"
@@ -62,38 +62,52 @@ class Step(enum.Enum):
 
 
 #: For each lane, when each node last shook hands, in seconds since the epoch.
-Handshakes = Sequence[Mapping[int, int]]
+HandshakeTimes = Sequence[Mapping[int, int]]
 
 
-def decide(ring: Ring, handshakes: Handshakes, now: Instant, pace: Pace) -> Step:
+def decide(
+    ring: TunnelKeyring, handshakes: HandshakeTimes, now: Instant, pace: RotationSchedule
+) -> RotationStep:
     """The next step. A clock that was set back counts as time that has passed."""
     if not ring.lanes[ring.idle]:
-        return Step.MAKE if _has_elapsed(ring.since, now, pace.period) else Step.WAIT
+        return (
+            RotationStep.MAKE if _has_elapsed(ring.since, now, pace.period) else RotationStep.WAIT
+        )
     if ring.coming:
         ready = _has_elapsed(ring.made, now, pace.least) and _peers_have_key(ring, handshakes, now)
-        return Step.SWITCH if ready or _has_elapsed(ring.made, now, pace.most) else Step.WAIT
+        return (
+            RotationStep.SWITCH
+            if ready or _has_elapsed(ring.made, now, pace.most)
+            else RotationStep.WAIT
+        )
     unused = _has_elapsed(ring.since, now, pace.keep) and not _active_peers(
         handshakes[ring.idle], now
     )
-    return Step.FORGET if unused or _has_elapsed(ring.since, now, pace.period) else Step.WAIT
+    return (
+        RotationStep.FORGET
+        if unused or _has_elapsed(ring.since, now, pace.period)
+        else RotationStep.WAIT
+    )
 
 
-def made(ring: Ring, key: str, now: Instant) -> Ring:
-    """After :attr:`Step.MAKE`."""
-    return Ring(lanes=_lanes(ring, key), lane=ring.lane, coming=True, since=ring.since, made=now)
+def made(ring: TunnelKeyring, key: str, now: Instant) -> TunnelKeyring:
+    """After :attr:`RotationStep.MAKE`."""
+    return TunnelKeyring(
+        lanes=_lanes(ring, key), lane=ring.lane, coming=True, since=ring.since, made=now
+    )
 
 
-def switched(ring: Ring, now: Instant) -> Ring:
-    """After :attr:`Step.SWITCH`."""
-    return Ring(lanes=ring.lanes, lane=ring.idle, since=now)
+def switched(ring: TunnelKeyring, now: Instant) -> TunnelKeyring:
+    """After :attr:`RotationStep.SWITCH`."""
+    return TunnelKeyring(lanes=ring.lanes, lane=ring.idle, since=now)
 
 
-def forgot(ring: Ring) -> Ring:
-    """After :attr:`Step.FORGET`."""
-    return Ring(lanes=_lanes(ring, ""), lane=ring.lane, since=ring.since)
+def forgot(ring: TunnelKeyring) -> TunnelKeyring:
+    """After :attr:`RotationStep.FORGET`."""
+    return TunnelKeyring(lanes=_lanes(ring, ""), lane=ring.lane, since=ring.since)
 
 
-def _lanes(ring: Ring, key: str) -> tuple[str, str]:
+def _lanes(ring: TunnelKeyring, key: str) -> tuple[str, str]:
     active_key = ring.lanes[ring.lane]
     return (active_key, key) if ring.lane == 0 else (key, active_key)
 
@@ -102,7 +116,7 @@ def _has_elapsed(since: Instant, now: Instant, span: Nanos) -> bool:
     return not 0 <= now - since < span
 
 
-def _peers_have_key(ring: Ring, handshakes: Handshakes, now: Instant) -> bool:
+def _peers_have_key(ring: TunnelKeyring, handshakes: HandshakeTimes, now: Instant) -> bool:
     """Whether every node that packets are exchanged with has shown that it has the new key."""
     busy = _active_peers(handshakes[ring.lane], now)
     return busy <= {

@@ -13,11 +13,11 @@ import trio
 
 from swarmlet import durable
 from swarmlet.agent import key_rotation
-from swarmlet.agent.key_rotation import Pace, Ring, Step
+from swarmlet.agent.key_rotation import RotationSchedule, RotationStep, TunnelKeyring
 from swarmlet.clock import Seconds, WallClock
 from swarmlet.errors import DiskFailed, SwarmletError
 from swarmlet.model.tunnels import TunnelKeys
-from swarmlet.net.facts import OwnTunnel
+from swarmlet.net.facts import LocalTunnel
 from swarmlet.security import tunnel_keys
 
 log = structlog.get_logger(__name__)
@@ -30,7 +30,7 @@ LOOK_SOON: Final = Seconds(5.0)
 LOOK_LATER: Final = Seconds(60.0)
 
 
-class Tunnels(Protocol):
+class TunnelDriver(Protocol):
     """What encrypts by the keys (:class:`swarmlet.net.forwarder.Forwarder`)."""
 
     async def cannot_encrypt(self) -> str:
@@ -38,7 +38,7 @@ class Tunnels(Protocol):
         ...
 
     def set_tunnel(
-        self, tunnel: OwnTunnel | None, private: Mapping[str, str], reason: str = ""
+        self, tunnel: LocalTunnel | None, private: Mapping[str, str], reason: str = ""
     ) -> None:
         """Encrypt with these keys from now on."""
         ...
@@ -48,24 +48,24 @@ class Tunnels(Protocol):
         ...
 
 
-class KeyKeeper:
+class TunnelKeyManager:
     """Holds the keys; ``changed`` is called when what others must know of them has."""
 
     def __init__(
         self,
         directory: Path,
-        tunnels: Tunnels,
+        tunnels: TunnelDriver,
         changed: Callable[[], None],
         *,
         clock: WallClock,
-        pace: Pace | None = None,
+        pace: RotationSchedule | None = None,
     ) -> None:
         self._file = directory / FILE
         self._tunnels = tunnels
         self._changed = changed
         self._clock = clock
-        self._pace = pace or Pace()
-        self._ring: Ring | None = None
+        self._pace = pace or RotationSchedule()
+        self._ring: TunnelKeyring | None = None
         self._last_error = ""
         self._stopped = False
 
@@ -101,15 +101,15 @@ class KeyKeeper:
         assert ring is not None
         handshakes = await self._tunnels.handshakes()
         match key_rotation.decide(ring, handshakes, now, self._pace):
-            case Step.WAIT:
+            case RotationStep.WAIT:
                 return
-            case Step.MAKE:
+            case RotationStep.MAKE:
                 ring = key_rotation.made(ring, tunnel_keys.new_key(), now)
                 log.info("tunnel-key-made", lane=ring.idle)
-            case Step.SWITCH:
+            case RotationStep.SWITCH:
                 ring = key_rotation.switched(ring, now)
                 log.info("tunnel-key-used", lane=ring.lane)
-            case Step.FORGET:
+            case RotationStep.FORGET:
                 ring = key_rotation.forgot(ring)
                 log.info("tunnel-key-forgotten", lane=ring.idle)
         await self._use(ring)
@@ -131,13 +131,13 @@ class KeyKeeper:
             self._tunnels.set_tunnel(None, {}, error)
         self._last_error = error
 
-    def _new_ring(self) -> Ring:
-        return Ring(lanes=(tunnel_keys.new_key(), ""), since=self._clock())
+    def _new_ring(self) -> TunnelKeyring:
+        return TunnelKeyring(lanes=(tunnel_keys.new_key(), ""), since=self._clock())
 
-    def _load(self) -> Ring | None:
+    def _load(self) -> TunnelKeyring | None:
         """What was kept; a file that cannot be read is as good as none: keys are soon replaced."""
         try:
-            ring = msgspec.json.decode(self._file.read_bytes(), type=Ring)
+            ring = msgspec.json.decode(self._file.read_bytes(), type=TunnelKeyring)
             if ring.lane in {0, 1} and ring.lanes[ring.lane]:
                 for key in filter(None, ring.lanes):
                     tunnel_keys.public_of(key)
@@ -148,7 +148,7 @@ class KeyKeeper:
             log.warning("tunnel-keys-damaged", reason=str(exc))
         return None
 
-    async def _use(self, ring: Ring) -> None:
+    async def _use(self, ring: TunnelKeyring) -> None:
         """Keep the keys, then use them, then tell of them; not once they are forgotten.
 
         Raises DiskFailed.
@@ -161,5 +161,5 @@ class KeyKeeper:
         public = self.public
         assert public is not None
         private = dict(zip(public.lanes, ring.lanes, strict=True))
-        self._tunnels.set_tunnel(OwnTunnel(public, warming=ring.coming), private)
+        self._tunnels.set_tunnel(LocalTunnel(public, warming=ring.coming), private)
         self._changed()

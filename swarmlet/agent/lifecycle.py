@@ -20,7 +20,7 @@ from swarmlet.rpc.messages import Assignment
 UNHEALTHY: Final = "unhealthy container"
 
 
-class Action(enum.Enum):
+class TaskAction(enum.Enum):
     """What the worker does next. Each is safe to repeat."""
 
     WAIT = enum.auto()  # nothing, until something changes
@@ -31,14 +31,14 @@ class Action(enum.Enum):
     REMOVE = enum.auto()
 
 
-class Failure(msgspec.Struct, frozen=True):
+class ActionFailure(msgspec.Struct, frozen=True):
     """An action that the engine refused for good, in its words."""
 
-    action: Action
+    action: TaskAction
     message: str
 
 
-class Known(msgspec.Struct, frozen=True, kw_only=True):
+class ObservedTask(msgspec.Struct, frozen=True, kw_only=True):
     """What is known of one task.
 
     ``hold``: nothing new may begin before a manager spoke. ``slot_busy``: another task of the slot
@@ -49,7 +49,7 @@ class Known(msgspec.Struct, frozen=True, kw_only=True):
     status: TaskStatus | None = None
     container: Container | None = None
     image_missing: bool = False
-    failure: Failure | None = None
+    failure: ActionFailure | None = None
     host_ended: bool = False
     hold: bool = False
     slot_busy: bool = False
@@ -60,14 +60,14 @@ class Known(msgspec.Struct, frozen=True, kw_only=True):
         return max(self.status.state, task.state) if self.status else task.state
 
 
-class Step(msgspec.Struct, frozen=True):
+class LifecycleStep(msgspec.Struct, frozen=True):
     """A decision: report ``status`` unless None, then act, then ask again."""
 
-    action: Action
+    action: TaskAction
     status: TaskStatus | None = None
 
 
-def step(task: Assignment, observed: Known, now: Instant) -> Step:
+def step(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleStep:
     """Decide the next step of one task."""
     if observed.state(task).ended:
         return _step_ended(task, observed)
@@ -79,97 +79,99 @@ def step(task: Assignment, observed: Known, now: Instant) -> Step:
     if container.running:
         return _step_running(task, observed, now)
     if container.created or (
-        observed.failure is not None and observed.failure.action is Action.START
+        observed.failure is not None and observed.failure.action is TaskAction.START
     ):
         return _step_created(task, observed, now)
     return _step_exited(task, observed, container, now)
 
 
-def settled(task: Assignment, observed: Known) -> bool:
+def settled(task: Assignment, observed: ObservedTask) -> bool:
     """Whether a task that is gone leaves nothing behind."""
     return observed.container is None and observed.state(task).ended
 
 
-def _step_ended(task: Assignment, observed: Known) -> Step:
+def _step_ended(task: Assignment, observed: ObservedTask) -> LifecycleStep:
     container = observed.container
     if container is None:
-        return Step(Action.WAIT)
+        return LifecycleStep(TaskAction.WAIT)
     if container.running:
-        return Step(Action.STOP)
+        return LifecycleStep(TaskAction.STOP)
     # Ended containers stay while their task is kept: its logs can still be read.
-    return Step(Action.REMOVE if task.desired >= TaskState.REMOVE else Action.WAIT)
+    return LifecycleStep(TaskAction.REMOVE if task.desired >= TaskState.REMOVE else TaskAction.WAIT)
 
 
-def _step_stopping(observed: Known, now: Instant) -> Step:
+def _step_stopping(observed: ObservedTask, now: Instant) -> LifecycleStep:
     if observed.container is not None and observed.container.running:
-        return Step(Action.STOP)
-    return _report(observed, now, TaskState.SHUTDOWN, "shutdown", Action.WAIT)
+        return LifecycleStep(TaskAction.STOP)
+    return _report(observed, now, TaskState.SHUTDOWN, "shutdown", TaskAction.WAIT)
 
 
-def _step_absent(task: Assignment, observed: Known, now: Instant) -> Step:
+def _step_absent(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleStep:
     """No container yet, or no more."""
     state = observed.state(task)
     if state >= TaskState.STARTING:
         return _fail(observed, now, "the container was removed, but not by swarmlet")
     if state < TaskState.ACCEPTED:
-        return _report(observed, now, TaskState.ACCEPTED, "accepted", Action.WAIT)
+        return _report(observed, now, TaskState.ACCEPTED, "accepted", TaskAction.WAIT)
     if state < TaskState.PREPARING:
-        return _report(observed, now, TaskState.PREPARING, "preparing", Action.WAIT)
+        return _report(observed, now, TaskState.PREPARING, "preparing", TaskAction.WAIT)
     if observed.failure is not None:
         return _report(
             observed,
             now,
             TaskState.REJECTED,
             "preparing",
-            Action.WAIT,
+            TaskAction.WAIT,
             err=observed.failure.message,
         )
     if observed.hold:
-        return Step(Action.WAIT)
-    return Step(Action.PULL if observed.image_missing else Action.CREATE)
+        return LifecycleStep(TaskAction.WAIT)
+    return LifecycleStep(TaskAction.PULL if observed.image_missing else TaskAction.CREATE)
 
 
-def _step_created(task: Assignment, observed: Known, now: Instant) -> Step:
+def _step_created(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleStep:
     """A container that was not started, or could not be."""
     state = observed.state(task)
     if observed.failure is not None:
         err = f"starting container failed: {observed.failure.message}"
-        return _report(observed, now, TaskState.FAILED, "starting", Action.WAIT, err=err)
+        return _report(observed, now, TaskState.FAILED, "starting", TaskAction.WAIT, err=err)
     if state < TaskState.READY:
-        return _report(observed, now, TaskState.READY, "prepared", Action.WAIT)
+        return _report(observed, now, TaskState.READY, "prepared", TaskAction.WAIT)
     if task.desired <= TaskState.READY or observed.hold or observed.slot_busy:
-        return Step(Action.WAIT)
+        return LifecycleStep(TaskAction.WAIT)
     if state < TaskState.STARTING:
-        return _report(observed, now, TaskState.STARTING, "starting", Action.START)
-    return Step(Action.START)
+        return _report(observed, now, TaskState.STARTING, "starting", TaskAction.START)
+    return LifecycleStep(TaskAction.START)
 
 
-def _step_running(task: Assignment, observed: Known, now: Instant) -> Step:
+def _step_running(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleStep:
     """A container with a process: running, unless its health check has yet to say so."""
     container = observed.container
     match container and container.health:
         case "unhealthy":
-            return Step(Action.STOP)
+            return LifecycleStep(TaskAction.STOP)
         case "starting" if observed.state(task) > TaskState.STARTING:
-            return Step(Action.WAIT)  # it was started again in place
+            return LifecycleStep(TaskAction.WAIT)  # it was started again in place
         case "starting":
-            return _report(observed, now, TaskState.STARTING, "starting", Action.WAIT)
+            return _report(observed, now, TaskState.STARTING, "starting", TaskAction.WAIT)
         case _:
             return _report(
-                observed, now, TaskState.RUNNING, "started", Action.WAIT, err=observed.remark
+                observed, now, TaskState.RUNNING, "started", TaskAction.WAIT, err=observed.remark
             )
 
 
-def _step_exited(task: Assignment, observed: Known, container: Container, now: Instant) -> Step:
+def _step_exited(
+    task: Assignment, observed: ObservedTask, container: Container, now: Instant
+) -> LifecycleStep:
     succeeded = container.exit_code == 0 and not container.error and not container.oom_killed
     # What completed a job is never started again, not even if its engine stopped at that time.
     if observed.host_ended and container.health != "unhealthy" and not (task.job and succeeded):
         should_run = task.desired is TaskState.RUNNING and not (observed.hold or observed.slot_busy)
-        return Step(Action.START if should_run else Action.WAIT)
+        return LifecycleStep(TaskAction.START if should_run else TaskAction.WAIT)
     if container.health == "unhealthy":
         return _fail(observed, now, UNHEALTHY)
     if succeeded:
-        return _report(observed, now, TaskState.COMPLETE, "finished", Action.WAIT)
+        return _report(observed, now, TaskState.COMPLETE, "finished", TaskAction.WAIT)
     return _fail(observed, now, _cause(container))
 
 
@@ -184,13 +186,19 @@ def _cause(container: Container) -> str:
     return message
 
 
-def _fail(observed: Known, now: Instant, err: str) -> Step:
-    return _report(observed, now, TaskState.FAILED, "started", Action.WAIT, err=err)
+def _fail(observed: ObservedTask, now: Instant, err: str) -> LifecycleStep:
+    return _report(observed, now, TaskState.FAILED, "started", TaskAction.WAIT, err=err)
 
 
 def _report(
-    observed: Known, now: Instant, state: TaskState, message: str, action: Action, *, err: str = ""
-) -> Step:
+    observed: ObservedTask,
+    now: Instant,
+    state: TaskState,
+    message: str,
+    action: TaskAction,
+    *,
+    err: str = "",
+) -> LifecycleStep:
     """Act, and report unless the managers were told: forward only, or the container changed."""
     last_status = observed.status
     container_status = observed.container.status if observed.container is not None else None
@@ -202,6 +210,6 @@ def _report(
             and not last_status.halted
         )
     ):
-        return Step(action)
+        return LifecycleStep(action)
     status = TaskStatus(state=state, at=now, message=message, err=err, container=container_status)
-    return Step(action, status)
+    return LifecycleStep(action, status)

@@ -31,7 +31,7 @@ PEERS_PER_IDLE_ROUND: Final = 60
 MISSES: Final = 2
 
 
-class Answers:
+class PeerProbeHistory:
     """Who answered, round after round. Pure."""
 
     def __init__(self) -> None:
@@ -52,7 +52,7 @@ class Answers:
         return frozenset(number for number, times in missed.items() if times >= MISSES)
 
 
-class Lookout:
+class PeerMonitor:
     """Asks.
 
     ``disconnected_for`` is for how long no manager was there, ``ask`` has all nodes asked, by their
@@ -71,7 +71,7 @@ class Lookout:
 
     async def run(self) -> NoReturn:
         """Look out until cancelled."""
-        answers, next_round, pause = Answers(), trio.current_time(), FIRST_IDLE_ROUND
+        answers, next_round, pause = PeerProbeHistory(), trio.current_time(), FIRST_IDLE_ROUND
         while True:
             is_disconnected = self._disconnected_for() >= ALONE_AFTER
             if not is_disconnected:

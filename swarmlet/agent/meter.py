@@ -14,12 +14,12 @@ import structlog
 import trio
 
 from swarmlet.agent import counters
-from swarmlet.agent.counters import Counters
-from swarmlet.agent.kernel_counters import KernelCounters, Process
+from swarmlet.agent.counters import UsageCounters
+from swarmlet.agent.kernel_counters import ContainerProcess, KernelCounters
 from swarmlet.clock import SECOND, Instant, Nanos, Seconds, WallClock
 from swarmlet.engine.convert import Container
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
-from swarmlet.model.board import Sample, Usage
+from swarmlet.model.board import ResourceUsage, UsageSample
 from swarmlet.model.usage import LIVE_STEP, PAST_SAMPLES, PAST_STEP, NodeUsage
 from swarmlet.rpc.messages import Assignment
 
@@ -36,10 +36,10 @@ SHORTEST: Final = Nanos(SECOND // 4)
 ENGINE_WITHIN: Final = 5.0
 
 #: A task that runs, and its container.
-Running = tuple[Assignment, Container]
+RunningTask = tuple[Assignment, Container]
 
 
-class Counting(Protocol):
+class StatsSource(Protocol):
     """The part of :class:`swarmlet.engine.client.Engine` that is asked here."""
 
     async def stats(self, container: str) -> counters.Json:
@@ -48,37 +48,39 @@ class Counting(Protocol):
 
 
 #: Reads the counters of the host, and of containers by task; of some there may be none.
-Read = Callable[[Mapping[str, Process]], Awaitable[tuple[Counters, dict[str, Counters]]]]
+CounterReader = Callable[
+    [Mapping[str, ContainerProcess]], Awaitable[tuple[UsageCounters, dict[str, UsageCounters]]]
+]
 
 
-class Look(NamedTuple):
+class CounterSnapshot(NamedTuple):
     """What was counted at one time: of the host, and of the tasks that ran."""
 
-    host: Counters
-    tasks: Mapping[str, Counters]
+    host: UsageCounters
+    tasks: Mapping[str, UsageCounters]
 
 
-class Meter:
+class UsageCollector:
     """``running`` says what is to be looked at."""
 
     def __init__(
         self,
         node_id: str,
-        running: Callable[[], Iterable[Running]],
-        engine: Counting,
+        running: Callable[[], Iterable[RunningTask]],
+        engine: StatsSource,
         *,
         clock: WallClock,
-        reader: Read | None = None,
+        reader: CounterReader | None = None,
     ) -> None:
         self._node_id = node_id
         self._running = running
         self._engine = engine
         self._clock = clock
         self._read = reader or _threaded_reader(KernelCounters())
-        self._last: Look | None = None
-        self._baseline: Look | None = None  # where the next sample of the past begins
-        self._now: Sample | None = None
-        self._history: deque[Sample] = deque(maxlen=PAST_SAMPLES)
+        self._last: CounterSnapshot | None = None
+        self._baseline: CounterSnapshot | None = None  # where the next sample of the past begins
+        self._now: UsageSample | None = None
+        self._history: deque[UsageSample] = deque(maxlen=PAST_SAMPLES)
         self._step = Instant(0)
         self._sample_count = self._samples = 0  # since the start
         self._sampled = trio.Event()
@@ -108,7 +110,7 @@ class Meter:
         running, reading = await self._count()
         self._record(reading, {ident: task.service_id for ident, (task, _) in running.items()})
 
-    async def totals(self) -> dict[str, Counters]:
+    async def totals(self) -> dict[str, UsageCounters]:
         """What tasks that run have used so far, by their names without identifiers.
 
         While a task is replaced, two may have a name: the one that began last counts.
@@ -120,19 +122,19 @@ class Meter:
             for ident in by_start_time
         }
 
-    async def _count(self) -> tuple[dict[str, Running], Look]:
+    async def _count(self) -> tuple[dict[str, RunningTask], CounterSnapshot]:
         running = {task.task_id: (task, container) for task, container in self._running()}
-        processes = {ident: Process(c.id, c.pid) for ident, (_, c) in running.items()}
+        processes = {ident: ContainerProcess(c.id, c.pid) for ident, (_, c) in running.items()}
         host, tasks = await self._read(processes)
         if unseen := {i: process for i, process in processes.items() if i not in tasks}:
             tasks |= await self._fetch_engine_stats(unseen, host.at)
-        return running, Look(host, tasks)
+        return running, CounterSnapshot(host, tasks)
 
     async def _fetch_engine_stats(
-        self, unseen: Mapping[str, Process], timestamp: Seconds
-    ) -> dict[str, Counters]:
+        self, unseen: Mapping[str, ContainerProcess], timestamp: Seconds
+    ) -> dict[str, UsageCounters]:
         """What the engine says of containers whose files are not to be seen from here."""
-        by_task: dict[str, Counters] = {}
+        by_task: dict[str, UsageCounters] = {}
         with trio.move_on_after(ENGINE_WITHIN), suppress(EngineUnavailable):
             for ident, process in unseen.items():
                 with suppress(NotFound, EngineError):  # it has ended meanwhile
@@ -140,7 +142,7 @@ class Meter:
                     by_task[ident] = counters.of_engine(stats, timestamp)
         return by_task
 
-    def _record(self, reading: Look, owners: Mapping[str, str]) -> None:
+    def _record(self, reading: CounterSnapshot, owners: Mapping[str, str]) -> None:
         timestamp = self._clock()
         self._now = self._sample(timestamp, self._last, reading, owners)
         self._last = reading
@@ -157,17 +159,23 @@ class Meter:
         self._sampled = trio.Event()
 
     def _sample(
-        self, timestamp: Instant, before: Look | None, after: Look, owners: Mapping[str, str]
-    ) -> Sample:
+        self,
+        timestamp: Instant,
+        before: CounterSnapshot | None,
+        after: CounterSnapshot,
+        owners: Mapping[str, str],
+    ) -> UsageSample:
         tasks = {
             ident: counters.between(before.tasks.get(ident) if before else None, task_counters)
             for ident, task_counters in after.tasks.items()
         }
-        services: dict[str, Usage] = {}
+        services: dict[str, ResourceUsage] = {}
         for ident, usage in tasks.items():
-            services[owners[ident]] = services.get(owners[ident], Usage()) + usage
+            services[owners[ident]] = services.get(owners[ident], ResourceUsage()) + usage
         host = counters.between(before.host if before else None, after.host)
-        return Sample(at=timestamp, nodes={self._node_id: host}, services=services, tasks=tasks)
+        return UsageSample(
+            at=timestamp, nodes={self._node_id: host}, services=services, tasks=tasks
+        )
 
     @contextmanager
     def watching(self) -> Iterator[Callable[[], Awaitable[NodeUsage]]]:
@@ -199,8 +207,10 @@ class Meter:
                 await stream.send_all(msgspec.json.encode(await next_usage()) + b"\n")
 
 
-def _threaded_reader(kernel: KernelCounters) -> Read:
-    async def read(processes: Mapping[str, Process]) -> tuple[Counters, dict[str, Counters]]:
+def _threaded_reader(kernel: KernelCounters) -> CounterReader:
+    async def read(
+        processes: Mapping[str, ContainerProcess],
+    ) -> tuple[UsageCounters, dict[str, UsageCounters]]:
         return await trio.to_thread.run_sync(kernel.read, processes)
 
     return read

@@ -9,12 +9,12 @@ import trio
 
 from swarmlet.durable import TRY_AGAIN
 from swarmlet.errors import DiskFailed
-from swarmlet.model.forwarding import Tables
+from swarmlet.model.forwarding import ForwardingTables
 
 log = structlog.get_logger(__name__)
 
 
-class Names(Protocol):
+class DnsService(Protocol):
     """What answers the names of services and tasks (:mod:`swarmlet.net.resolver_keeper`)."""
 
     async def run(self) -> None:
@@ -23,7 +23,7 @@ class Names(Protocol):
 
     async def publish(
         self,
-        tables: Tables,
+        tables: ForwardingTables,
         listen: Sequence[str],
         nameservers: Mapping[str, Sequence[str]],
     ) -> None:
@@ -43,10 +43,10 @@ class Names(Protocol):
         ...
 
 
-class Naming:
+class DnsPublisher:
     """Has names answered by what ``tables`` are at any moment."""
 
-    def __init__(self, names: Names, tables: Callable[[], Tables]) -> None:
+    def __init__(self, names: DnsService, tables: Callable[[], ForwardingTables]) -> None:
         self._names = names
         self._tables = tables
         #: Of each task and container, those that it wants asked for what is not the cluster's.

@@ -17,11 +17,11 @@ from msgspec.structs import replace
 
 from swarmlet.agent import bridges, connection_draining, examination, identification, peers
 from swarmlet.agent.backoff import Backoff
-from swarmlet.agent.bridges import Bridges
+from swarmlet.agent.bridges import BridgeManager
 from swarmlet.agent.forwarding_file import ForwardingFile
-from swarmlet.agent.identification import Identification
-from swarmlet.agent.naming import Names, Naming
-from swarmlet.agent.records import Records
+from swarmlet.agent.identification import PortOwnerResolver
+from swarmlet.agent.naming import DnsPublisher, DnsService
+from swarmlet.agent.records import ForwardingReceiver
 from swarmlet.clock import Rng, Seconds
 from swarmlet.engine.client import Engine
 from swarmlet.engine.networks import Endpoint
@@ -32,10 +32,10 @@ from swarmlet.errors import (
     SwarmletError,
 )
 from swarmlet.model.checks import NodeCheck
-from swarmlet.model.forwarding import Attachment, NetworkRecord, Tables
-from swarmlet.net.connections import Connections
-from swarmlet.net.plan import Plan
-from swarmlet.rpc.messages import Assignment, Forwarding
+from swarmlet.model.forwarding import Attachment, ForwardingTables, NetworkRecord
+from swarmlet.net.connections import ConnectionCounts
+from swarmlet.net.plan import ForwardingPlan
+from swarmlet.rpc.messages import Assignment, ForwardingUpdate
 
 log = structlog.get_logger(__name__)
 
@@ -53,18 +53,20 @@ READY_WITHIN: Final = Seconds(10.0)
 SWEPT_WITHIN: Final = Seconds(10.0)
 
 
-class Forwarder(examination.Forwarding, bridges.Kernel, identification.Kernel, Protocol):
+class DataPlane(
+    examination.ForwardingInspector, bridges.BridgeDriver, identification.PortOwnerSink, Protocol
+):
     """What makes the kernel forward (:class:`swarmlet.net.forwarder.Forwarder`)."""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = ...) -> None:
         """Keep the kernel as the tables say, until cancelled."""
         ...
 
-    def set_tables(self, tables: Tables) -> None:
+    def set_tables(self, tables: ForwardingTables) -> None:
         """Forward by these from now on."""
         ...
 
-    async def connections(self, addresses: Collection[str]) -> dict[str, Connections]:
+    async def connections(self, addresses: Collection[str]) -> dict[str, ConnectionCounts]:
         """The TCP connections to tasks of this node, by address. Raises ForwardingFailed."""
         ...
 
@@ -81,14 +83,14 @@ class Forwarder(examination.Forwarding, bridges.Kernel, identification.Kernel, P
         ...
 
 
-class Networking:
-    """:class:`swarmlet.agent.places.Places`, and the receiver of what managers say."""
+class NetworkManager:
+    """:class:`swarmlet.agent.places.TaskNetworks`, and the receiver of what managers say."""
 
     def __init__(
         self,
         engine: Engine,
-        forwarder: Forwarder,
-        names: Names,
+        forwarder: DataPlane,
+        names: DnsService,
         *,
         control_port: int,
         directory: Path,
@@ -97,12 +99,12 @@ class Networking:
         self._control_port = control_port
         self._forwarder = forwarder
         self._names = names
-        self._dns = Naming(names, self._reachable_tables)
-        self._bridges = Bridges(engine, forwarder)
-        self._identification = Identification(engine, forwarder, rng=rng)
+        self._dns = DnsPublisher(names, self._reachable_tables)
+        self._bridges = BridgeManager(engine, forwarder)
+        self._identification = PortOwnerResolver(engine, forwarder, rng=rng)
         self._file = ForwardingFile(directory)
         self._rng = rng
-        self._records = Records(self._file.load())
+        self._records = ForwardingReceiver(self._file.load())
         self._halted: frozenset[str] = frozenset()
         self._silent: frozenset[int] = frozenset()
         self._version = 1  # of what the disk must show
@@ -110,11 +112,11 @@ class Networking:
         self._follow_scope = trio.CancelScope()
 
     @property
-    def tables(self) -> Tables:
+    def tables(self) -> ForwardingTables:
         """What this node forwards by."""
         return self._records.tables
 
-    def take(self, message: Forwarding) -> None:
+    def take(self, message: ForwardingUpdate) -> None:
         """A manager said what to forward by."""
         if self._records.take(message):
             self._forward()
@@ -123,10 +125,10 @@ class Networking:
     def _forward(self) -> None:
         self._forwarder.set_tables(self._own_tables())
 
-    def _reachable_tables(self) -> Tables:
+    def _reachable_tables(self) -> ForwardingTables:
         return peers.avoiding(self.tables, self._silent)
 
-    def _own_tables(self) -> Tables:
+    def _own_tables(self) -> ForwardingTables:
         return replace(
             self._reachable_tables(),
             control_port=self._control_port,
@@ -144,7 +146,7 @@ class Networking:
         await self._forwarder.applied()
 
     async def ready(self) -> None:
-        """See :class:`swarmlet.agent.places.Places`."""
+        """See :class:`swarmlet.agent.places.TaskNetworks`."""
         await _ready(self._forwarder.applied())
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -184,7 +186,7 @@ class Networking:
 
     # --- what operators ask ---------------------------------------------------------------------
 
-    def planned(self) -> tuple[Plan, str]:
+    def planned(self) -> tuple[ForwardingPlan, str]:
         """What the kernel shall hold, and why it does not (or nothing)."""
         return self._forwarder.planned(), self._forwarder.failure
 
@@ -220,7 +222,7 @@ class Networking:
     # --- places for tasks -----------------------------------------------------------------------
 
     async def prepare(self, task: Assignment) -> list[Endpoint]:
-        """See :class:`swarmlet.agent.places.Places`."""
+        """See :class:`swarmlet.agent.places.TaskNetworks`."""
         if not task.attachments:
             return []
         dns = task.spec.container.dns_config
@@ -241,7 +243,7 @@ class Networking:
         return endpoints
 
     def set_halted(self, task_ids: frozenset[str]) -> None:
-        """See :class:`swarmlet.agent.places.Places`."""
+        """See :class:`swarmlet.agent.places.TaskNetworks`."""
         if task_ids != self._halted:
             self._halted = task_ids
             self._forward()
@@ -251,7 +253,7 @@ class Networking:
         self._dns.know_nameservers(nameservers)
 
     async def relieve(self, task: Assignment) -> None:
-        """See :class:`swarmlet.agent.places.Places`."""
+        """See :class:`swarmlet.agent.places.TaskNetworks`."""
         await connection_draining.drain(
             task, tables=lambda: self.tables, count=self._forwarder.connections
         )

@@ -6,7 +6,7 @@ from swarmlet.engine.networks import Endpoint
 from swarmlet.rpc.messages import Assignment
 
 
-class Places(Protocol):
+class TaskNetworks(Protocol):
     """The node's networks, as its worker needs them."""
 
     async def prepare(self, task: Assignment) -> list[Endpoint]:

@@ -8,9 +8,9 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.agent.probing import Health, after
+from swarmlet.agent.probing import ContainerHealth, after
 from swarmlet.clock import SECOND, Nanos, Seconds, WallClock
-from swarmlet.engine.convert import Check, Container
+from swarmlet.engine.convert import Container, HealthCheck
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 
 #: Seconds between two looks whether a check has ended: the first, and the longest.
@@ -23,7 +23,7 @@ _NOT_NOW: Final = 409
 log = structlog.get_logger(__name__)
 
 
-class Executes(Protocol):
+class ExecRunner(Protocol):
     """The part of :class:`swarmlet.engine.client.Engine` that is needed."""
 
     async def execute(self, container: str, command: Sequence[str]) -> str:
@@ -35,7 +35,7 @@ class Executes(Protocol):
         ...
 
 
-class Checks(Protocol):
+class HealthCheckTrigger(Protocol):
     """The part of the same that :func:`check_when_due` needs."""
 
     async def check_health(self, container: str, *, within: Seconds) -> None:
@@ -43,7 +43,9 @@ class Checks(Protocol):
         ...
 
 
-async def check_when_due(engine: Checks, container: Container, *, runs: Callable[[], bool]) -> None:
+async def check_when_due(
+    engine: HealthCheckTrigger, container: Container, *, runs: Callable[[], bool]
+) -> None:
     """Have an engine check a container whenever it is time, as long as that runs.
 
     For one that leaves the time to somebody else.
@@ -58,16 +60,16 @@ async def check_when_due(engine: Checks, container: Container, *, runs: Callable
             await engine.check_health(container.id, within=timeout)
 
 
-class Prober:
+class HealthChecker:
     """Knows the health of the containers that it checks. ``changed`` is told of whom it changed."""
 
     def __init__(
-        self, engine: Executes, changed: Callable[[Container], None], *, clock: WallClock
+        self, engine: ExecRunner, changed: Callable[[Container], None], *, clock: WallClock
     ) -> None:
         self._engine = engine
         self._changed = changed
         self._clock = clock
-        self._probes: dict[str, _Checked] = {}
+        self._probes: dict[str, _CheckedContainer] = {}
 
     def seen(self, container: Container) -> Container:
         """A container that the engine showed, with the health that it really has."""
@@ -83,7 +85,9 @@ class Prober:
         for container in containers:
             previous = before.get(container.id)
             is_same = previous is not None and previous.is_same(container)
-            self._probes[container.id] = previous if previous and is_same else _Checked(container)
+            self._probes[container.id] = (
+                previous if previous and is_same else _CheckedContainer(container)
+            )
         async with trio.open_nursery() as nursery:
             for probe in self._probes.values():
                 log.info(
@@ -95,7 +99,7 @@ class Prober:
                 )
                 nursery.start_soon(self._check, probe)
 
-    async def _check(self, probe: "_Checked") -> None:
+    async def _check(self, probe: "_CheckedContainer") -> None:
         container, check = probe.container, probe.container.check
         assert check is not None
         running: str | None = None  # a check that did not end in time, and may still run
@@ -113,7 +117,7 @@ class Prober:
                     self._changed(container)
 
     async def _passes(
-        self, container: str, check: Check, running: str | None
+        self, container: str, check: HealthCheck, running: str | None
     ) -> tuple[bool, str | None]:
         """Whether a check ends well and in time; and if it runs on, its identifier."""
         try:
@@ -131,10 +135,10 @@ class Prober:
         return False, ident
 
 
-class _Checked:
+class _CheckedContainer:
     def __init__(self, container: Container) -> None:
         self.container = container
-        self.health = Health(container.health)
+        self.health = ContainerHealth(container.health)
 
     def is_same(self, other: Container) -> bool:
         """Whether this is the same process still."""

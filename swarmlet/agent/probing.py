@@ -11,14 +11,14 @@ from typing import Final
 import msgspec
 
 from swarmlet.clock import Nanos
-from swarmlet.engine.convert import Check, Container
+from swarmlet.engine.convert import Container, HealthCheck
 from swarmlet.engine.incarnation import Incarnation
 
 #: The first API version of which the engines go on to check.
 MENDED: Final = (1, 42)
 
 
-class Health(msgspec.Struct, frozen=True):
+class ContainerHealth(msgspec.Struct, frozen=True):
     """What is known of a container's health, as engines have it; failures in a row."""
 
     status: str
@@ -43,11 +43,13 @@ def forgotten(
     ]
 
 
-def after(health: Health, check: Check, *, passed: bool, age: Nanos) -> Health:
+def after(
+    health: ContainerHealth, check: HealthCheck, *, passed: bool, age: Nanos
+) -> ContainerHealth:
     """The health after a check; ``age`` is how long the container runs (moby, daemon/health.go)."""
     if passed:
-        return Health("healthy")
+        return ContainerHealth("healthy")
     if health.status == "starting" and age < check.start_period:
         return health
     streak = health.streak + 1
-    return Health("unhealthy" if streak >= check.retries else health.status, streak)
+    return ContainerHealth("unhealthy" if streak >= check.retries else health.status, streak)

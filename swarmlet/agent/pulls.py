@@ -15,7 +15,7 @@ PARALLEL_PULLS: Final = 2
 log = structlog.get_logger(__name__)
 
 
-class Pulls:
+class ImagePuller:
     """The pulls of one engine."""
 
     def __init__(self, engine: Engine) -> None:

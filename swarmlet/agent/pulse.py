@@ -28,7 +28,7 @@ PROBE_TIMEOUT: Final = 10.0
 PROBE_AGAIN: Final = 1.0
 
 
-class Pinged(Protocol):
+class Pingable(Protocol):
     """The one thing that is asked of an engine here."""
 
     async def ping(self) -> None:
@@ -36,13 +36,13 @@ class Pinged(Protocol):
         ...
 
 
-class Pulse:
+class EngineMonitor:
     """For how long an engine is away.
 
     ``missed`` is called at each question without an answer.
     """
 
-    def __init__(self, engine: Pinged, *, missed: Callable[[], None]) -> None:
+    def __init__(self, engine: Pingable, *, missed: Callable[[], None]) -> None:
         self._engine = engine
         self._on_missed = missed
         self._silent_since: float | None = None  # no sign of life since then

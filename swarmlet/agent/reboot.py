@@ -34,7 +34,7 @@ CLOCK_SLACK: Final = 2 * SECOND
 FOUND_DEAD: Final = 255
 
 
-class Death(msgspec.Struct, frozen=True):
+class ContainerExit(msgspec.Struct, frozen=True):
     """A container found ended. ``seen_in`` names the engine under which it was last seen alive.
 
     ``finished_at`` is 0 if nobody knows when.
@@ -46,13 +46,13 @@ class Death(msgspec.Struct, frozen=True):
     seen_in: str
 
 
-def ended_by_host(deaths: Sequence[Death], engine: Incarnation) -> frozenset[str]:
+def ended_by_host(deaths: Sequence[ContainerExit], engine: Incarnation) -> frozenset[str]:
     """The tasks whose containers their host or engine took down. ``engine`` is the one now."""
     unknown = frozenset(death.task_id for death in deaths if not death.finished_at)
     return unknown | _killed_by_restart([death for death in deaths if death.finished_at], engine)
 
 
-def _killed_by_restart(deaths: Sequence[Death], engine: Incarnation) -> frozenset[str]:
+def _killed_by_restart(deaths: Sequence[ContainerExit], engine: Incarnation) -> frozenset[str]:
     earlier_deaths = [death for death in deaths if death.seen_in and death.seen_in != engine.name]
     discovered_ids = {
         death.task_id for death in earlier_deaths if _was_discovered_dead(death, engine)
@@ -63,7 +63,7 @@ def _killed_by_restart(deaths: Sequence[Death], engine: Incarnation) -> frozense
     return frozenset(d.task_id for d in earlier_deaths if last - d.finished_at <= SHUTDOWN_SPAN)
 
 
-def _was_discovered_dead(death: Death, engine: Incarnation) -> bool:
+def _was_discovered_dead(death: ContainerExit, engine: Incarnation) -> bool:
     """Whether it ended under the present engine, which did not run it."""
     if death.exit_code == FOUND_DEAD:
         return death.finished_at >= engine.started_at - CLOCK_SLACK

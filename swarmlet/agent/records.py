@@ -4,29 +4,29 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from swarmlet.model.forwarding import Record, Tables
-from swarmlet.rpc.messages import Forwarding
+from swarmlet.model.forwarding import ForwardingRecord, ForwardingTables
+from swarmlet.rpc.messages import ForwardingUpdate
 
-R = TypeVar("R", bound=Record)
+R = TypeVar("R", bound=ForwardingRecord)
 
 
-class Records:
+class ForwardingReceiver:
     """The tables so far. A change counts when its last piece is there."""
 
-    def __init__(self, tables: Tables | None = None) -> None:
-        self.tables = tables or Tables()
-        self._next: Tables | None = None
+    def __init__(self, tables: ForwardingTables | None = None) -> None:
+        self.tables = tables or ForwardingTables()
+        self._next: ForwardingTables | None = None
 
-    def take(self, message: Forwarding) -> bool:
+    def take(self, message: ForwardingUpdate) -> bool:
         """Take in one message; returns whether :attr:`tables` changed."""
-        base = Tables() if message.full else self._next or self.tables
+        base = ForwardingTables() if message.full else self._next or self.tables
         self._next = merged(base, message)
         if message.last:
             self.tables, self._next = self._next, None
         return message.last
 
 
-def merged(tables: Tables, message: Forwarding) -> Tables:
+def merged(tables: ForwardingTables, message: ForwardingUpdate) -> ForwardingTables:
     """The tables with a message's changes."""
     removed = message.gone
     return replace(

@@ -10,7 +10,7 @@ from typing import Final
 
 from swarmlet.clock import SECOND, Seconds
 from swarmlet.model import defaults
-from swarmlet.model.forwarding import Reach, Tables
+from swarmlet.model.forwarding import ForwardingTables, Reachability
 from swarmlet.rpc.messages import Assignment
 
 #: Seconds between two looks at a task's connections; longer when a look takes long: there are many
@@ -29,9 +29,9 @@ def pause(elapsed: Seconds) -> Seconds:
     return Seconds(max(LOOK_EVERY, REST * elapsed))
 
 
-def others_serve(tables: Tables, task: Assignment) -> bool:
+def others_serve(tables: ForwardingTables, task: Assignment) -> bool:
     """Whether clients that leave a task find another one; if not, waiting makes it worse."""
-    ready = {peer.number for peer in tables.peers.values() if peer.reach is Reach.READY}
+    ready = {peer.number for peer in tables.peers.values() if peer.reach is Reachability.READY}
     return task.service_id in tables.services and any(
         other.service_id == task.service_id
         and other.id != task.task_id

@@ -21,25 +21,25 @@ from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.frames import RemoteProtocolError
 from swarmlet.rpc.messages import (
     REPORT_WINDOW,
-    Acknowledged,
     Assignments,
-    Beat,
-    Described,
-    Forwarded,
-    Forwarding,
-    FromManager,
+    DescriptionUpdate,
+    ForwardingAck,
+    ForwardingUpdate,
     Goodbye,
     GoodbyeReason,
+    Heartbeat,
+    HeartbeatResponse,
     Hello,
+    ManagerMessage,
     Payloads,
     Peer,
-    ProbeAnswer,
     ProbeRequest,
-    Pulse,
+    ProbeResponse,
     Redirect,
-    Refused,
-    Report,
-    Settings,
+    SessionRefused,
+    SessionSettings,
+    StatusAck,
+    StatusReport,
     Welcome,
 )
 from swarmlet.state.commands import FORMAT
@@ -92,7 +92,7 @@ class NodeRemoved(SwarmletError):
     code = "node-removed"
 
 
-class Reporter:
+class StatusReporter:
     """Statuses that the leader has not acknowledged. Only the newest of a task counts."""
 
     def __init__(self) -> None:
@@ -128,7 +128,7 @@ class Reporter:
         self._has_capacity.set()
         self._has_capacity = trio.Event()
 
-    async def next(self) -> Report:
+    async def next(self) -> StatusReport:
         """Wait for the next report to send."""
         while len(self._sent) >= REPORT_WINDOW:
             await self._has_capacity.wait()
@@ -143,10 +143,10 @@ class Reporter:
             self._wake, self._urgent = trio.Event(), trio.Event()
         self._seq += 1
         self._sent[self._seq] = batch
-        return Report(seq=self._seq, statuses=tuple(batch.items()))
+        return StatusReport(seq=self._seq, statuses=tuple(batch.items()))
 
 
-class NodeSide(Protocol):
+class SessionHandler(Protocol):
     """What a session needs of its node."""
 
     @property
@@ -191,7 +191,7 @@ class NodeSide(Protocol):
         """The leader assigned tasks, or gave data for those that it assigns next."""
         ...
 
-    def on_forwarding(self, forwarding: Forwarding) -> None:
+    def on_forwarding(self, forwarding: ForwardingUpdate) -> None:
         """The leader said what to forward by."""
         ...
 
@@ -199,7 +199,7 @@ class NodeSide(Protocol):
         """Return once the kernel forwards by all that was said so far."""
         ...
 
-    def on_settings(self, settings: Settings) -> None:
+    def on_settings(self, settings: SessionSettings) -> None:
         """The leader said how to behave: heartbeat, managers, role, certificate."""
         ...
 
@@ -212,7 +212,7 @@ class AgentSession:
 
     def __init__(
         self,
-        node: NodeSide,
+        node: SessionHandler,
         *,
         managers: Sequence[Peer],
         saved_addrs: Callable[[], Sequence[str]] = tuple,
@@ -224,8 +224,8 @@ class AgentSession:
         self._announced_addrs: dict[str, str] = {}
         self._dial_scope = trio.CancelScope()
         self._rng = rng
-        self._reporter = Reporter()
-        self._channel: Channel[FromManager] | None = None
+        self._reporter = StatusReporter()
+        self._channel: Channel[ManagerMessage] | None = None
         self._hint: str | None = None
         self._period = HEARTBEAT
         self._beat_timer = trio.CancelScope()
@@ -394,7 +394,7 @@ class AgentSession:
         description = await self._node.describe()
         running = await self._node.running()
         stream = await self._dial(addr)
-        channel: Channel[FromManager] = Channel(stream, FromManager, peer=addr)
+        channel: Channel[ManagerMessage] = Channel(stream, ManagerMessage, peer=addr)
         try:
             hello = Hello(
                 description=description,
@@ -431,7 +431,7 @@ class AgentSession:
         self._dial_timeout = min(self._dial_timeout * 1.5, DIAL_MOST)
         raise ConnectionLost(f"{addr} does not answer")
 
-    async def _handshake(self, channel: Channel[FromManager], hello: Hello) -> bool:
+    async def _handshake(self, channel: Channel[ManagerMessage], hello: Hello) -> bool:
         """Say hello; whether the other side is the leader and welcomes us."""
         await channel.send(hello)
         self.awaits_leader = True
@@ -443,7 +443,7 @@ class AgentSession:
             case Welcome():
                 self._resumed = True
                 self._apply_settings(
-                    Settings(
+                    SessionSettings(
                         heartbeat=answer.heartbeat,
                         managers=answer.managers,
                         role=answer.role,
@@ -458,13 +458,13 @@ class AgentSession:
                 self._hint = answer.leader.addr if answer.leader else None
                 self.awaits_leader = self._hint is not None
                 return False
-            case Refused():
+            case SessionRefused():
                 raise _refusal(answer)
             case _:
                 raise RemoteProtocolError("the manager did not answer hello")
 
     async def _run_session(
-        self, channel: Channel[FromManager], description: NodeDescription
+        self, channel: Channel[ManagerMessage], description: NodeDescription
     ) -> None:
         self._reporter.restart()
         for task_id, status in self._node.statuses().items():
@@ -478,36 +478,36 @@ class AgentSession:
             while True:
                 self._handle_message(await self._listen(channel), channel, nursery)
 
-    async def _listen(self, channel: Channel[FromManager]) -> FromManager:
+    async def _listen(self, channel: Channel[ManagerMessage]) -> ManagerMessage:
         """Wait for a message. Raises ConnectionLost after too long a silence."""
         with trio.move_on_after(_seconds(self._period) * SILENCE):
             return await channel.receive()
         raise ConnectionLost(f"{channel.peer} sends nothing")
 
     def _handle_message(
-        self, message: FromManager, channel: Channel[FromManager], nursery: trio.Nursery
+        self, message: ManagerMessage, channel: Channel[ManagerMessage], nursery: trio.Nursery
     ) -> None:
         match message:
             case Payloads() | Assignments():
                 self._node.on_work(message)
-            case Forwarding():
+            case ForwardingUpdate():
                 self._node.on_forwarding(message)
                 if message.last and message.confirm:
                     nursery.start_soon(self._confirm, channel, message.seq)
-            case Acknowledged():
+            case StatusAck():
                 self._reporter.acknowledged(message.seq)
-            case Settings():
+            case SessionSettings():
                 self._apply_settings(message)
             case ProbeRequest():
                 nursery.start_soon(self._answer_probe, channel, message)
-            case Pulse():
+            case HeartbeatResponse():
                 self._beat_timer.deadline += message.shift
-            case Refused():
+            case SessionRefused():
                 raise _refusal(message)
             case Redirect() | Welcome():
                 raise RemoteProtocolError("the manager sent a second welcome")
 
-    def _apply_settings(self, settings: Settings) -> None:
+    def _apply_settings(self, settings: SessionSettings) -> None:
         self._managers = list(settings.managers) or self._managers
         if settings.heartbeat < self._period:
             # The leader judges by the new period from now on. All agents hear of it at once.
@@ -518,14 +518,14 @@ class AgentSession:
         self._reporter.delay = min(GATHER_PER_NODE * settings.cluster_size, MAX_GATHER)
         self._node.on_settings(settings)
 
-    async def _confirm(self, channel: Channel[FromManager], seq: int) -> None:
+    async def _confirm(self, channel: Channel[ManagerMessage], seq: int) -> None:
         await self._node.forwards()
-        await channel.send(Forwarded(seq=seq))
+        await channel.send(ForwardingAck(seq=seq))
 
-    async def _beat(self, channel: Channel[FromManager]) -> None:
+    async def _beat(self, channel: Channel[ManagerMessage]) -> None:
         while True:
             self._beat_timer = trio.move_on_at(trio.current_time() + _seconds(self._period))
-            await channel.send(Beat())
+            await channel.send(Heartbeat())
             with self._beat_timer:
                 await trio.sleep_forever()
 
@@ -538,12 +538,12 @@ class AgentSession:
         await self._address_changed.wait()
         raise ConnectionLost("the address of this node changed")
 
-    async def _send_reports(self, channel: Channel[FromManager]) -> None:
+    async def _send_reports(self, channel: Channel[ManagerMessage]) -> None:
         while True:
             await channel.send(await self._reporter.next())
 
     async def _send_descriptions(
-        self, channel: Channel[FromManager], last_sent: NodeDescription
+        self, channel: Channel[ManagerMessage], last_sent: NodeDescription
     ) -> None:
         while True:
             with trio.move_on_after(DESCRIBE_AGAIN):
@@ -551,22 +551,22 @@ class AgentSession:
             self._changed = trio.Event()
             description = await self._node.describe()
             if description != last_sent:
-                await channel.send(Described(description=description))
+                await channel.send(DescriptionUpdate(description=description))
                 last_sent = description
 
-    async def _answer_probe(self, channel: Channel[FromManager], request: ProbeRequest) -> None:
+    async def _answer_probe(self, channel: Channel[ManagerMessage], request: ProbeRequest) -> None:
         healthy = await self._node.finds_fit(request.node_id, request.addr)
-        await channel.send(ProbeAnswer(seq=request.seq, heard=healthy))
+        await channel.send(ProbeResponse(seq=request.seq, heard=healthy))
 
 
-async def _answer(channel: Channel[FromManager]) -> FromManager:
+async def _answer(channel: Channel[ManagerMessage]) -> ManagerMessage:
     """What the manager says to hello. Raises ConnectionLost when that takes too long."""
     with trio.move_on_after(ANSWER_TIMEOUT):
         return await channel.receive()
     raise ConnectionLost(f"{channel.peer} does not answer hello")
 
 
-def _refusal(refusal: Refused) -> SwarmletError:
+def _refusal(refusal: SessionRefused) -> SwarmletError:
     """What a refusal means: who was removed, or is a copy, has to let its tasks go."""
     if refusal.code in {NodeRemoved.code, IdentityInUse.code}:
         return NodeRemoved(refusal.message)

@@ -25,7 +25,7 @@ FILE: Final = "assignments.msgpack"
 log = structlog.get_logger(__name__)
 
 
-class Kept(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class StoredTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One task. ``seen_in``: the engine's incarnation under which its container last ran."""
 
     task: Assignment
@@ -34,16 +34,16 @@ class Kept(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
-_DECODER: Final = msgspec.msgpack.Decoder(list[Kept])
+_DECODER: Final = msgspec.msgpack.Decoder(list[StoredTask])
 
 
-class Storage:
+class TaskStorage:
     """The file in ``directory``. Both methods block: call them in a thread."""
 
     def __init__(self, directory: Path) -> None:
         self.path = directory / FILE
 
-    def load(self) -> list[Kept]:
+    def load(self) -> list[StoredTask]:
         """Read what was saved; nothing when there is no file, or none that can be read."""
         try:
             return _decode(self.path.read_bytes())
@@ -61,7 +61,7 @@ class Storage:
             )
             return []
 
-    def save(self, records: list[Kept]) -> None:
+    def save(self, records: list[StoredTask]) -> None:
         """Replace the file atomically; it is on disk when this returns. Raises DiskFailed."""
         public = [
             replace(record, task=replace(record.task, registry_auth="")) for record in records
@@ -69,7 +69,7 @@ class Storage:
         durable.keep_file(self.path, bytes([VERSION]) + _ENCODER.encode(public))
 
 
-def _decode(raw: bytes) -> list[Kept]:
+def _decode(raw: bytes) -> list[StoredTask]:
     if not raw:
         msg = "it is empty"
         raise ValueError(msg)

@@ -6,11 +6,11 @@ import structlog
 import trio
 
 from swarmlet.agent import lifecycle
-from swarmlet.agent.actions import Actions
+from swarmlet.agent.actions import TaskExecutor
 from swarmlet.agent.backoff import Backoff
-from swarmlet.agent.lifecycle import Action
-from swarmlet.agent.units import Unit, Units
-from swarmlet.agent.watch import EngineWatch
+from swarmlet.agent.lifecycle import TaskAction
+from swarmlet.agent.units import TaskHandle, TaskHandles
+from swarmlet.agent.watch import EngineWatcher
 from swarmlet.clock import Rng, WallClock
 from swarmlet.errors import EngineError, EngineRulesGone, EngineUnavailable
 from swarmlet.model.objects import TaskStatus
@@ -18,16 +18,16 @@ from swarmlet.model.objects import TaskStatus
 log = structlog.get_logger(__name__)
 
 
-class Supervisor:
+class TaskSupervisor:
     """Runs one loop a task. ``publish`` takes each status that is news."""
 
     def __init__(
         self,
-        units: Units,
-        watch: EngineWatch,
-        actions: Actions,
+        units: TaskHandles,
+        watch: EngineWatcher,
+        actions: TaskExecutor,
         *,
-        publish: Callable[[Unit, TaskStatus], None],
+        publish: Callable[[TaskHandle, TaskStatus], None],
         clock: WallClock,
         rng: Rng,
     ) -> None:
@@ -47,7 +47,7 @@ class Supervisor:
             unit.learn(hold=False)
             unit.wake()
 
-    async def supervise(self, unit: Unit) -> None:
+    async def supervise(self, unit: TaskHandle) -> None:
         """Keep one task going, whatever happens to it: the one place that catches everything.
 
         Returns when a task that is gone has left nothing behind.
@@ -83,7 +83,7 @@ class Supervisor:
             self._warned_incarnation = incarnation
             log.error("engine-rules-gone", reason=exc.message, advice=exc.advice)
 
-    async def _advance(self, unit: Unit) -> bool:
+    async def _advance(self, unit: TaskHandle) -> bool:
         """Make one step. Returns whether anything was done (else: wait for news)."""
         if unit.stale:
             await self._watch.look(unit)
@@ -93,6 +93,6 @@ class Supervisor:
         step = lifecycle.step(unit.task, unit.known, self._clock())
         if step.status is not None:
             self._publish(unit, step.status)
-        if step.action is not Action.WAIT:
+        if step.action is not TaskAction.WAIT:
             await self._actions.act(unit, step.action)
-        return step.status is not None or step.action is not Action.WAIT
+        return step.status is not None or step.action is not TaskAction.WAIT

@@ -5,18 +5,18 @@ from collections.abc import Iterator
 import msgspec
 import trio
 
-from swarmlet.agent.lifecycle import Known
-from swarmlet.agent.storage import Kept
+from swarmlet.agent.lifecycle import ObservedTask
+from swarmlet.agent.storage import StoredTask
 from swarmlet.model.generic import names
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import TaskSpec
 from swarmlet.rpc.messages import Assignment
 
 
-class Unit:
+class TaskHandle:
     """One task: what is known of it, and its supervisor's alarm clock."""
 
-    def __init__(self, task: Assignment, observed: Known, *, seen_in: str = "") -> None:
+    def __init__(self, task: Assignment, observed: ObservedTask, *, seen_in: str = "") -> None:
         self.task = task
         self.known = observed
         self.seen_in = seen_in  # the engine's incarnation under which its container last ran
@@ -59,16 +59,16 @@ class Unit:
         return container.id if container else self.task.name
 
 
-class Units:
+class TaskHandles:
     """All tasks of a node by identifier, ended and dismissed ones included."""
 
     def __init__(self) -> None:
-        self._by_id: dict[str, Unit] = {}
-        self._by_slot: dict[tuple[str, int], set[Unit]] = {}
+        self._by_id: dict[str, TaskHandle] = {}
+        self._by_slot: dict[tuple[str, int], set[TaskHandle]] = {}
         #: Units whose containers are ours by label, of tasks that nobody named yet.
-        self.strangers: dict[str, Unit] = {}
+        self.strangers: dict[str, TaskHandle] = {}
 
-    def __iter__(self) -> Iterator[Unit]:
+    def __iter__(self) -> Iterator[TaskHandle]:
         """Those that were named; what comes or goes meanwhile does no harm."""
         return iter(list(self._by_id.values()))
 
@@ -78,7 +78,7 @@ class Units:
     def __contains__(self, task_id: str) -> bool:
         return task_id in self._by_id
 
-    def get(self, task_id: str) -> Unit | None:
+    def get(self, task_id: str) -> TaskHandle | None:
         """The unit of a task that was named."""
         return self._by_id.get(task_id)
 
@@ -86,12 +86,12 @@ class Units:
         """Identifiers of the tasks that were named."""
         return set(self._by_id)
 
-    def add(self, unit: Unit) -> None:
+    def add(self, unit: TaskHandle) -> None:
         """Take in a task that was named."""
         self._by_id[unit.task.task_id] = unit
         self._by_slot.setdefault(unit.slot, set()).add(unit)
 
-    def forget(self, unit: Unit) -> None:
+    def forget(self, unit: TaskHandle) -> None:
         """A task is gone and left nothing behind."""
         del self._by_id[unit.task.task_id]
         others = self._by_slot[unit.slot]
@@ -117,21 +117,21 @@ class Units:
             desired=TaskState.RUNNING,
             state=TaskState.ASSIGNED,
         )
-        self.strangers[task_id] = Unit(task, Known())
+        self.strangers[task_id] = TaskHandle(task, ObservedTask())
 
-    def slot_busy(self, unit: Unit) -> bool:
+    def slot_busy(self, unit: TaskHandle) -> bool:
         """Whether another task must stop first: of its slot, or with a resource that it was given.
 
         Managers give a resource away while it is in use only when the node was lost to them.
         """
         return any(other.leaving for other in self._conflicting(unit))
 
-    def wake_slot(self, unit: Unit) -> None:
+    def wake_slot(self, unit: TaskHandle) -> None:
         """Let those look again that may have waited for a task to stop."""
         for other in self._conflicting(unit):
             other.wake()
 
-    def _conflicting(self, unit: Unit) -> Iterator[Unit]:
+    def _conflicting(self, unit: TaskHandle) -> Iterator[TaskHandle]:
         claimed = names(unit.task.generic_resources)
         same_slot = self._by_slot.get(unit.slot, set())
         for other in self if claimed else list(same_slot):
@@ -145,9 +145,9 @@ class Units:
         """Tasks that have no process any more, or not now."""
         return frozenset(task_id for task_id, unit in self._by_id.items() if unit.halted)
 
-    def kept(self) -> list[Kept]:
+    def kept(self) -> list[StoredTask]:
         """What is to be on disk."""
         return [
-            Kept(task=unit.task, status=unit.known.status, seen_in=unit.seen_in)
+            StoredTask(task=unit.task, status=unit.known.status, seen_in=unit.seen_in)
             for unit in self._by_id.values()
         ]

@@ -14,13 +14,13 @@ import trio
 
 from swarmlet.agent import probing, processes
 from swarmlet.agent.backoff import Backoff
-from swarmlet.agent.prober import Prober, check_when_due
-from swarmlet.agent.pulse import Pulse
-from swarmlet.agent.reboot import Death, ended_by_host
-from swarmlet.agent.units import Unit, Units
+from swarmlet.agent.prober import HealthChecker, check_when_due
+from swarmlet.agent.pulse import EngineMonitor
+from swarmlet.agent.reboot import ContainerExit, ended_by_host
+from swarmlet.agent.units import TaskHandle, TaskHandles
 from swarmlet.clock import Rng, Seconds, WallClock
 from swarmlet.engine import convert
-from swarmlet.engine.client import Engine, Event
+from swarmlet.engine.client import ContainerEvent, Engine
 from swarmlet.engine.convert import Container
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.engine.versions import parse_version
@@ -35,7 +35,7 @@ OPEN_TIMEOUT: Final = 30.0
 log = structlog.get_logger(__name__)
 
 
-class EngineWatch:
+class EngineWatcher:
     """Tells the units what their containers do.
 
     ``calls`` bounds the calls of a look at all; ``changed`` is called when something is to be kept
@@ -46,13 +46,13 @@ class EngineWatch:
     def __init__(  # noqa: PLR0913 - what it stands on, and whom it tells by name
         self,
         engine: Engine,
-        units: Units,
+        units: TaskHandles,
         *,
         calls: trio.CapacityLimiter,
         clock: WallClock,
         rng: Rng,
         changed: Callable[[], None],
-        halted: Callable[[Unit], None],
+        halted: Callable[[TaskHandle], None],
         resynced: Callable[[], None],
     ) -> None:
         self._engine = engine
@@ -64,8 +64,8 @@ class EngineWatch:
         self._on_resync = resynced
         self._incarnation = Incarnation(name="", started_at=convert.instant(""))
         self._ready = trio.Event()  # the event stream is up and the units know their containers
-        self._health_monitor = Pulse(engine, missed=self._on_missed_ping)
-        self._prober = Prober(engine, self._health_changed, clock=clock)
+        self._health_monitor = EngineMonitor(engine, missed=self._on_missed_ping)
+        self._prober = HealthChecker(engine, self._health_changed, clock=clock)
         self._check_scope = trio.CancelScope()
         self._engine_runs_checks = True
         self._stream = trio.CancelScope()  # of the present try to hold a stream of events
@@ -87,7 +87,7 @@ class EngineWatch:
 
     # --- one container --------------------------------------------------------------------------
 
-    async def look(self, unit: Unit) -> None:
+    async def look(self, unit: TaskHandle) -> None:
         """Inspect a unit's container."""
         generation = self._generation
         unit.stale = False
@@ -102,7 +102,7 @@ class EngineWatch:
         if container is None or container.task_id == unit.task.task_id:
             self.see(unit, container)
 
-    def see(self, unit: Unit, container: Container | None) -> None:
+    def see(self, unit: TaskHandle, container: Container | None) -> None:
         """Take over what the engine showed of a unit's container; None: there is none."""
         container = self._prober.seen(container) if container else None
         unit.learn(container=container)
@@ -117,11 +117,11 @@ class EngineWatch:
 
     # --- its process ----------------------------------------------------------------------------
 
-    def revive(self, unit: Unit) -> bool:
+    def revive(self, unit: TaskHandle) -> bool:
         """Its container is about to get a process; returns whether it had lost one."""
         return self._set_halted(unit, halted=False)
 
-    def _track_process(self, unit: Unit, container: Container | None) -> None:
+    def _track_process(self, unit: TaskHandle, container: Container | None) -> None:
         if container is None or container.created:
             return
         if not container.running:
@@ -131,28 +131,28 @@ class EngineWatch:
             self._set_halted(unit, halted=False)
             self._watch_process(unit, container)
 
-    def _set_halted(self, unit: Unit, *, halted: bool) -> bool:
+    def _set_halted(self, unit: TaskHandle, *, halted: bool) -> bool:
         if unit.halted is halted:
             return False
         unit.halted = halted
         self._halted(unit)
         return True
 
-    def _watch_process(self, unit: Unit, container: Container) -> None:
+    def _watch_process(self, unit: TaskHandle, container: Container) -> None:
         if self._nursery is not None and unit.watched_pid != container.pid:
             unit.watched_pid = container.pid
             self._nursery.start_soon(self._await_end, unit, container)
             if container.check is not None and not self._engine_runs_checks:
                 self._nursery.start_soon(self._check_when_due, unit, container)
 
-    async def _await_end(self, unit: Unit, container: Container) -> None:
+    async def _await_end(self, unit: TaskHandle, container: Container) -> None:
         """Nothing follows for the task: why it ended only the engine can tell."""
         if await processes.ended(container.pid, container.id):
             unit.ended_pid = container.pid
             if unit.known.container is not None and unit.known.container.pid == container.pid:
                 self._set_halted(unit, halted=True)
 
-    async def _check_when_due(self, unit: Unit, container: Container) -> None:
+    async def _check_when_due(self, unit: TaskHandle, container: Container) -> None:
         """Have the engine check a container's health as long as it has this process."""
 
         def runs() -> bool:
@@ -206,7 +206,7 @@ class EngineWatch:
         if self._ready.is_set():
             self._stream.cancel()
 
-    def _on_event(self, event: Event) -> None:
+    def _on_event(self, event: ContainerEvent) -> None:
         unit = self._units.get(event.attributes.get(convert.TASK_LABEL, ""))
         if unit is None:
             return  # a stranger
@@ -285,7 +285,7 @@ class EngineWatch:
     def _attribute_deaths(self, containers: dict[str, Container]) -> None:
         """Note which tasks went down with the host or the engine, and for no fault of their own."""
         deaths = [
-            Death(
+            ContainerExit(
                 task_id=unit.task.task_id,
                 exit_code=container.exit_code,
                 finished_at=container.finished_at,

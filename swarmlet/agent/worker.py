@@ -14,15 +14,15 @@ import msgspec
 import structlog
 import trio
 
-from swarmlet.agent.actions import Actions
-from swarmlet.agent.files import Files
-from swarmlet.agent.keeping import Keeper
-from swarmlet.agent.lifecycle import Known
-from swarmlet.agent.places import Places
-from swarmlet.agent.storage import Kept, Storage
-from swarmlet.agent.supervisor import Supervisor
-from swarmlet.agent.units import Unit, Units
-from swarmlet.agent.watch import EngineWatch
+from swarmlet.agent.actions import TaskExecutor
+from swarmlet.agent.files import PayloadStore
+from swarmlet.agent.keeping import TaskPersister
+from swarmlet.agent.lifecycle import ObservedTask
+from swarmlet.agent.places import TaskNetworks
+from swarmlet.agent.storage import StoredTask, TaskStorage
+from swarmlet.agent.supervisor import TaskSupervisor
+from swarmlet.agent.units import TaskHandle, TaskHandles
+from swarmlet.agent.watch import EngineWatcher
 from swarmlet.clock import Rng, Seconds, WallClock
 from swarmlet.engine.client import Engine
 from swarmlet.engine.convert import Container
@@ -47,7 +47,7 @@ HALTED: Final = "its container ended"
 
 log = structlog.get_logger(__name__)
 
-Report = Callable[[str, TaskStatus], None]
+StatusCallback = Callable[[str, TaskStatus], None]
 
 
 class Worker:
@@ -60,10 +60,10 @@ class Worker:
     def __init__(  # noqa: PLR0913 - what it stands on, and two settings by name
         self,
         engine: Engine,
-        storage: Storage,
-        report: Report,
-        endpoints: Places,
-        files: Files,
+        storage: TaskStorage,
+        report: StatusCallback,
+        endpoints: TaskNetworks,
+        files: PayloadStore,
         *,
         clock: WallClock,
         rng: Rng,
@@ -82,10 +82,10 @@ class Worker:
         self._assignments_received = trio.Event()  # a manager named all tasks since the start
         self._containers_listed = trio.Event()  # the engine showed its containers since the start
         self._nursery: trio.Nursery | None = None
-        self._units = Units()
-        self._persister = Keeper(storage, self._units.kept)
+        self._units = TaskHandles()
+        self._persister = TaskPersister(storage, self._units.kept)
         calls = trio.CapacityLimiter(parallel)
-        self._watch = EngineWatch(
+        self._watch = EngineWatcher(
             engine,
             self._units,
             calls=calls,
@@ -95,10 +95,10 @@ class Worker:
             halted=self._on_halted,
             resynced=self._on_resync,
         )
-        self._supervisor = Supervisor(
+        self._supervisor = TaskSupervisor(
             self._units,
             self._watch,
-            Actions(engine, self._watch, endpoints, files, self._persister, calls=calls),
+            TaskExecutor(engine, self._watch, endpoints, files, self._persister, calls=calls),
             publish=self._publish,
             clock=clock,
             rng=rng,
@@ -197,14 +197,14 @@ class Worker:
             self._supervisor.release()
         self._persister.changed()
 
-    def _remember(self, record: Kept) -> None:
+    def _remember(self, record: StoredTask) -> None:
         """Take over what was on disk; a manager may have spoken before."""
         unit = self._units.get(record.task.task_id)
         if unit is not None:
             unit.learn(status=record.status)
             unit.seen_in = record.seen_in
             return
-        unit = Unit(record.task, Known(status=record.status), seen_in=record.seen_in)
+        unit = TaskHandle(record.task, ObservedTask(status=record.status), seen_in=record.seen_in)
         self._units.add(unit)
         if self._assignments_received.is_set():
             self._unassign(unit)
@@ -212,7 +212,7 @@ class Worker:
     def _apply_assignment(self, task: Assignment) -> None:
         unit = self._units.get(task.task_id)
         if unit is None:
-            unit = self._units.strangers.pop(task.task_id, None) or Unit(task, Known())
+            unit = self._units.strangers.pop(task.task_id, None) or TaskHandle(task, ObservedTask())
             unit.task = task  # a stranger's slot was read from its labels: now it is known
             self._units.add(unit)
         unit.task = task
@@ -224,7 +224,7 @@ class Worker:
         self._supervise_soon(unit)
         unit.wake()
 
-    def _unassign(self, unit: Unit) -> None:
+    def _unassign(self, unit: TaskHandle) -> None:
         self._apply_assignment(msgspec.structs.replace(unit.task, desired=TaskState.REMOVE))
         unit.gone = True
         if unit.relieving is not None:
@@ -257,12 +257,12 @@ class Worker:
 
     # --- supervisors ----------------------------------------------------------------------------
 
-    def _supervise_soon(self, unit: Unit) -> None:
+    def _supervise_soon(self, unit: TaskHandle) -> None:
         if self._nursery is not None and not unit.supervised:
             unit.supervised = True
             self._nursery.start_soon(self._supervise, unit)
 
-    async def _supervise(self, unit: Unit) -> None:
+    async def _supervise(self, unit: TaskHandle) -> None:
         try:
             await self._supervisor.supervise(unit)
             self._units.wake_slot(unit)
@@ -272,7 +272,7 @@ class Worker:
         finally:
             unit.supervised = False
 
-    def _on_halted(self, unit: Unit) -> None:
+    def _on_halted(self, unit: TaskHandle) -> None:
         """A task lost its process, or has one again. When it serves again, its supervisor says."""
         self._endpoints.set_halted(self._units.halted())
         status = unit.known.status
@@ -281,7 +281,7 @@ class Worker:
         if unit.halted and unit.task.desired <= TaskState.RUNNING:
             self._publish(unit, msgspec.structs.replace(status, halted=True, message=HALTED))
 
-    def _publish(self, unit: Unit, status: TaskStatus) -> None:
+    def _publish(self, unit: TaskHandle, status: TaskStatus) -> None:
         unit.learn(status=status)
         self._persister.changed()
         if status.state.ended:
@@ -291,6 +291,6 @@ class Worker:
             self._report(unit.task.task_id, status)
 
 
-def _may_start(unit: Unit) -> bool:
+def _may_start(unit: TaskHandle) -> bool:
     """Whether a container of a task may be started, for the first time or again."""
     return unit.task.desired <= TaskState.RUNNING and not unit.known.state(unit.task).ended

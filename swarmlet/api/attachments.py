@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.api import network_shapes, wording
-from swarmlet.api.calls import Call
+from swarmlet.api.calls import ApiCall
 from swarmlet.api.engine_networks import EngineNetworks
 from swarmlet.api.freshness import fresh_view
 from swarmlet.errors import EngineUnavailable, NotAllowed, NotFound
@@ -21,24 +21,24 @@ from swarmlet.model.problems import refuse
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec
 from swarmlet.model.validate_endpoint import node_local_problems
 from swarmlet.state.lookup import find_network
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
-Attachments = tuple[NetworkAttachment, ...]
+NetworkAttachments = tuple[NetworkAttachment, ...]
 
 
 class _Template(msgspec.Struct, frozen=True, rename="pascal"):
-    networks: Attachments | None = None
+    networks: NetworkAttachments | None = None
 
 
-class Named(msgspec.Struct, frozen=True, rename="pascal"):
+class RequestedNetworks(msgspec.Struct, frozen=True, rename="pascal"):
     """The networks of a request, by place; None where it says nothing, () where it wants none."""
 
-    networks: Attachments | None = None
+    networks: NetworkAttachments | None = None
     task_template: _Template = _Template()
 
 
 def with_changed_networks(
-    spec: ServiceSpec, resolved: Named, stored: ServiceSpec, view: View
+    spec: ServiceSpec, resolved: RequestedNetworks, stored: ServiceSpec, view: StoreView
 ) -> ServiceSpec:
     """The spec with its networks in the place where the client changed them, if it names both.
 
@@ -59,7 +59,7 @@ def with_changed_networks(
     return replace(spec, networks=()) if changed and not service_changed else spec
 
 
-def _resolve_targets(view: View, attachments: Attachments) -> Attachments:
+def _resolve_targets(view: StoreView, attachments: NetworkAttachments) -> NetworkAttachments:
     """Attachments with identifiers, as far as their networks are the cluster's."""
     pairs = ((attachment, find_network(view, attachment.target)) for attachment in attachments)
     return tuple(
@@ -68,7 +68,7 @@ def _resolve_targets(view: View, attachments: Attachments) -> Attachments:
     )
 
 
-async def with_network_ids(call: Call, spec: ServiceSpec) -> ServiceSpec:
+async def with_network_ids(call: ApiCall, spec: ServiceSpec) -> ServiceSpec:
     """The spec with its networks named by identifier, where the client put them.
 
     The nodes' own keep their names. Raises NotFound, NotAllowed, InvalidInput.
@@ -85,7 +85,7 @@ async def with_network_ids(call: Call, spec: ServiceSpec) -> ServiceSpec:
     return spec
 
 
-async def _id_of(call: Call, reference: str) -> str:
+async def _id_of(call: ApiCall, reference: str) -> str:
     if reference in NODE_LOCAL:
         return reference
     view = await fresh_view(call)

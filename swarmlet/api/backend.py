@@ -7,21 +7,21 @@ from typing import Any, Protocol
 import msgspec
 
 from swarmlet.clock import Instant
-from swarmlet.engine.doings import Doings
-from swarmlet.engine.gate import EngineGate
+from swarmlet.engine.doings import OwnEventFilter
+from swarmlet.engine.gate import EngineHttpClient
 from swarmlet.engine.networks import Endpoint
-from swarmlet.host.facts import Facts
-from swarmlet.manager.chronicle import Chronicle
-from swarmlet.model.board import Raft, Sample
+from swarmlet.host.facts import HostFacts
+from swarmlet.manager.chronicle import EventLog
+from swarmlet.model.board import RaftStatus, UsageSample
 from swarmlet.model.checks import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord, ServiceRecord
 from swarmlet.model.listeners import Listener
 from swarmlet.model.networks import DEFAULT_DATA_PORT, DEFAULT_SUBNET_SIZE
 from swarmlet.model.objects import AttachedContainer
 from swarmlet.model.specs import Availability, ClusterSpec, NodeSpec, Role
-from swarmlet.obs.metrics import Reading
+from swarmlet.obs.metrics import MetricSample
 from swarmlet.state.commands import AnyCommand
-from swarmlet.state.store import Change, View
+from swarmlet.state.store import ChangeSet, StoreView
 
 Json = dict[str, Any]
 
@@ -91,7 +91,7 @@ class FormerNode(msgspec.Struct, frozen=True, rename="pascal"):
     labels: dict[str, str]
 
 
-class Restored(msgspec.Struct, frozen=True):
+class RestoreResult(msgspec.Struct, frozen=True):
     """A cluster that was made of a backup: its only node, and who was in it before."""
 
     node_id: str
@@ -128,11 +128,11 @@ class ClusterUsage(Protocol):
         """Wait until all nodes that answer have said something; a second at most."""
         ...
 
-    def past(self) -> Sequence[Sample]:
+    def past(self) -> Sequence[UsageSample]:
         """What nodes and services used in the last minutes, by time."""
         ...
 
-    def now(self, timestamp: Instant) -> Sample:
+    def now(self, timestamp: Instant) -> UsageSample:
         """What is used, by all nodes that answer."""
         ...
 
@@ -152,7 +152,7 @@ class Backend(Protocol):
         """A fresh object identifier."""
         ...
 
-    def view(self) -> View:
+    def view(self) -> StoreView:
         """This manager's replica, perhaps behind. Raises NotASwarmManager."""
         ...
 
@@ -167,11 +167,11 @@ class Backend(Protocol):
     async def barrier(self, *, within: float | None = None) -> None:
         """Bring the replica up to now, in so many seconds; None: as long as a write may take.
 
-        Raises NoQuorum, LeaderSilent, or ReplicaBehind.
+        Raises NoQuorum, LeaderTimeout, or ReplicaBehind.
         """
         ...
 
-    def changes(self) -> AbstractContextManager[Callable[[], Awaitable[tuple[Change, bool]]]]:
+    def changes(self) -> AbstractContextManager[Callable[[], Awaitable[tuple[ChangeSet, bool]]]]:
         """Inside, wait for the next change of the view, and whether all before it is void.
 
         That is so at first, at once: anything may have changed then. Raises NotASwarmManager.
@@ -182,23 +182,23 @@ class Backend(Protocol):
         """Inside, nodes are asked what they and their tasks use. Raises Unavailable."""
         ...
 
-    def raft(self) -> Raft:
+    def raft(self) -> RaftStatus:
         """Consensus as this manager sees it. Raises NotASwarmManager."""
         ...
 
-    def chronicle(self) -> Chronicle | None:
+    def chronicle(self) -> EventLog | None:
         """The latest events of the cluster; None on a node that is no manager."""
         ...
 
-    async def measurements(self) -> Sequence[Reading]:
+    async def measurements(self) -> Sequence[MetricSample]:
         """What this node counts, for those who collect metrics; on every node."""
         ...
 
-    async def condition(self) -> Facts:
+    async def condition(self) -> HostFacts:
         """How this machine is, and its part in its cluster; on every node, in one or not."""
         ...
 
-    def doings(self) -> Doings:
+    def doings(self) -> OwnEventFilter:
         """What swarmlet does at this node's engine for itself."""
         ...
 
@@ -206,7 +206,7 @@ class Backend(Protocol):
         """Identifiers of this node's tasks that have not ended."""
         ...
 
-    async def engine_of(self, node_id: str) -> EngineGate:
+    async def engine_of(self, node_id: str) -> EngineHttpClient:
         """The way to a node's engine, for what managers may ask about containers of tasks.
 
         Raises Unavailable when the node is down.
@@ -229,7 +229,7 @@ class Backend(Protocol):
         """Form a new cluster of this node; returns its node identifier."""
         ...
 
-    async def restore(self, request: RestoreRequest) -> Restored:
+    async def restore(self, request: RestoreRequest) -> RestoreResult:
         """Form a cluster of this node from a backup."""
         ...
 

@@ -12,7 +12,7 @@ import trio
 
 from swarmlet.api import bodies
 from swarmlet.api.backend import RestoreRequest
-from swarmlet.api.calls import Answer, Call
+from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.freshness import fresh_view
 from swarmlet.model.naming import docker_name
 
@@ -26,7 +26,7 @@ _STATE_SECONDS: Final = 300.0
 _CHUNK_BYTES: Final = 3 << 16
 
 
-async def take(call: Call) -> Answer:
+async def take(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/backup``: without a quorum too, as far as this manager knows."""
     await fresh_view(call)
     state = await trio.to_thread.run_sync(call.backend.state())
@@ -37,7 +37,7 @@ async def take(call: Call) -> Answer:
             await call.exchange.send(base64.b64encode(state[start : start + _CHUNK_BYTES]))
         await call.exchange.send(b'"}\n')
 
-    return Answer(headers=[(b"Content-Type", b"application/json")], stream=send)
+    return ApiResponse(headers=[(b"Content-Type", b"application/json")], stream=send)
 
 
 class RestoreBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
@@ -50,7 +50,7 @@ class RestoreBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name)
     force: bool = False
 
 
-async def restore(call: Call) -> Answer:
+async def restore(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/restore``: this node becomes the only manager of what a backup holds."""
     raw = await call.exchange.read_body(limit=STATE_BYTES, seconds=_STATE_SECONDS)
     body = bodies.decode(raw, RestoreBody)
@@ -62,4 +62,4 @@ async def restore(call: Call) -> Answer:
         force=body.force,
     )
     done = await call.backend.restore(request)
-    return Answer({"NodeID": done.node_id, "Former": done.former})
+    return ApiResponse({"NodeID": done.node_id, "Former": done.former})

@@ -16,16 +16,16 @@ import trio
 
 from swarmlet.api import happenings, streaming
 from swarmlet.api.backend import ClusterUsage
-from swarmlet.api.board_tables import Tables
-from swarmlet.api.calls import Answer, Call
+from swarmlet.api.board_tables import BoardTables
+from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.freshness import cluster_of, doubt, fresh_view, stale_reason
 from swarmlet.api.streaming import Fragments, json_array, json_object
 from swarmlet.clock import SECOND
-from swarmlet.manager.chronicle import Page
-from swarmlet.model.board import Board, Happening, Raft, Sample
+from swarmlet.manager.chronicle import EventPage
+from swarmlet.model.board import Board, BoardEvent, RaftStatus, UsageSample
 from swarmlet.model.objects import Task
 from swarmlet.model.usage import LIVE_STEP
-from swarmlet.state.store import Change, View, everything
+from swarmlet.state.store import ChangeSet, StoreView, everything
 
 #: Seconds between two lines at most: new samples have come by then.
 TICK: Final = LIVE_STEP / SECOND
@@ -37,25 +37,27 @@ PACE: Final = 0.2
 MOST_EVENTS: Final = 200
 
 #: Waits for a change; see :meth:`swarmlet.api.backend.Backend.changes`.
-Changed = Callable[[], Awaitable[tuple[Change, bool]]]
+ChangeWaiter = Callable[[], Awaitable[tuple[ChangeSet, bool]]]
 
 
-async def stream(call: Call) -> Answer:
+async def stream(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/board``. Managers only."""
     await fresh_view(call)
-    return Answer(headers=[(b"Content-Type", b"application/json")], stream=_Telling(call).run)
+    return ApiResponse(
+        headers=[(b"Content-Type", b"application/json")], stream=_BoardStream(call).run
+    )
 
 
-class _Telling:
+class _BoardStream:
     """One dashboard."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: ApiCall) -> None:
         self._call = call
         self._backend = call.backend
         self._stale_reason = next(iter(call.doubts), "")
-        self._tables = Tables()
+        self._tables = BoardTables()
         self._place = 0  # in the chronicle
-        self._raft: Raft | None = None
+        self._raft: RaftStatus | None = None
 
     async def run(self) -> None:
         """Tell until the client leaves, or this is no manager any more."""
@@ -65,16 +67,16 @@ class _Telling:
                 await usage.ready()
                 await self._stream_changes(changed, usage)
 
-    async def _stream_changes(self, changed: Changed, usage: ClusterUsage) -> None:
+    async def _stream_changes(self, changed: ChangeWaiter, usage: ClusterUsage) -> None:
         tick = math.inf
         while True:
-            change, was_reset = Change(), False
+            change, was_reset = ChangeSet(), False
             with trio.move_on_at(tick) as timeout_scope:
                 change, was_reset = await changed()
             if timeout_scope.cancelled_caught:
                 self._stale_reason = await doubt(self._backend)
             if was_reset:
-                self._tables, self._place, self._raft = Tables(), 0, None
+                self._tables, self._place, self._raft = BoardTables(), 0, None
             sampled = was_reset or timeout_scope.cancelled_caught
             if sampled:
                 tick = trio.current_time() + TICK
@@ -83,7 +85,7 @@ class _Telling:
                 await streaming.send(self._call, line)
             await trio.sleep(PACE)
 
-    def _line(self, change: Change, usage: ClusterUsage | None, *, full: bool) -> Fragments:
+    def _line(self, change: ChangeSet, usage: ClusterUsage | None, *, full: bool) -> Fragments:
         """What is news, as an encoded :class:`Board`."""
         view, raft = self._backend.view(), self._backend.raft()
         change = everything(view) if full else change
@@ -105,12 +107,12 @@ class _Telling:
         yield from json_object(msgspec.to_builtins(head) | body)
         yield b"\n"
 
-    def _samples(self, usage: ClusterUsage, *, with_past: bool) -> Iterator[Sample]:
+    def _samples(self, usage: ClusterUsage, *, with_past: bool) -> Iterator[UsageSample]:
         if with_past:
             yield from usage.past()
         yield usage.now(self._backend.now())
 
-    def _events(self, view: View, problem_tasks: list[Task]) -> Iterator[Happening | None]:
+    def _events(self, view: StoreView, problem_tasks: list[Task]) -> Iterator[BoardEvent | None]:
         events = self._new_events(view)
         for task in problem_tasks:
             events.append(happenings.of_task(task, view))
@@ -119,13 +121,13 @@ class _Telling:
             yield None
         yield from _newest(events)
 
-    def _new_events(self, view: View) -> list[Happening]:
+    def _new_events(self, view: StoreView) -> list[BoardEvent]:
         """What the chronicle has that is new. Who lost its place has missed what is old by now."""
         event_log = self._backend.chronicle()
-        page = event_log.page(self._place) if event_log else Page(0, ())
+        page = event_log.page(self._place) if event_log else EventPage(0, ())
         self._place = page.end
         return [happenings.of_event(event, view) for event in page.events]
 
 
-def _newest(events: list[Happening]) -> list[Happening]:
+def _newest(events: list[BoardEvent]) -> list[BoardEvent]:
     return sorted(events, key=attrgetter("at"))[-MOST_EVENTS:]

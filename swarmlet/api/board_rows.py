@@ -2,13 +2,13 @@
 
 from swarmlet.api.backend import ManagerHealth
 from swarmlet.clock import Instant
-from swarmlet.control.health import Health, total
-from swarmlet.control.template import Template
+from swarmlet.control.health import ServiceHealth, total
+from swarmlet.control.template import TaskTemplate
 from swarmlet.model.board import HealthSummary, NetworkRow, NodeRow, ServiceRow, TaskRow
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Network, Node, Service, Task, TaskState
 from swarmlet.model.specs import PortConfig, Resources, Role, ServiceSpec
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 
 def node(node: Node, health: ManagerHealth | None) -> NodeRow:
@@ -33,7 +33,7 @@ def node(node: Node, health: ManagerHealth | None) -> NodeRow:
     )
 
 
-def service(service: Service, health: Health) -> ServiceRow:
+def service(service: Service, health: ServiceHealth) -> ServiceRow:
     """A service."""
     spec, before, update = service.spec, service.previous_spec, service.update_status
     counts, reason = health.counts, health.main_reason
@@ -78,7 +78,7 @@ def _port(port: PortConfig) -> str:
     return f"{text} host" if port.publish_mode == "host" else text
 
 
-def task(task: Task, template: Template | None) -> TaskRow:
+def task(task: Task, template: TaskTemplate | None) -> TaskRow:
     """A task; ``template`` is that of its service, None if that was removed."""
     limits = task.spec.limits
     return TaskRow(
@@ -105,7 +105,7 @@ def _since(task: Task) -> Instant:
     return timestamp or task.status.at
 
 
-def network(network: Network, view: View) -> NetworkRow:
+def network(network: Network, view: StoreView) -> NetworkRow:
     """A network."""
     return NetworkRow(
         id=network.id,

@@ -14,15 +14,15 @@ from swarmlet.api.backend import ManagerHealth
 from swarmlet.api.filters import template_of
 from swarmlet.control import lost_nodes
 from swarmlet.control.health import judge
-from swarmlet.model.board import Row, Rows
+from swarmlet.model.board import BoardRow, BoardRows
 from swarmlet.model.objects import Task
-from swarmlet.state.store import Change, View
+from swarmlet.state.store import ChangeSet, StoreView
 
 #: Encoded rows that are new or differ; None is a step without one.
 RowStream = Iterator[msgspec.Raw | None]
 
 
-class News(msgspec.Struct, frozen=True):
+class BoardDelta(msgspec.Struct, frozen=True):
     """What changed, by table. ``gone`` and ``troubled`` fill up while ``rows`` are consumed.
 
     ``troubled`` are tasks that failed, or have begun to wait for a reason.
@@ -33,19 +33,23 @@ class News(msgspec.Struct, frozen=True):
     troubled: list[Task] = []
 
 
-class Tables:
+class BoardTables:
     """All that one dashboard was told."""
 
     def __init__(self) -> None:
-        self._hashes: dict[str, dict[str, int]] = {table: {} for table in Rows.__struct_fields__}
+        self._hashes: dict[str, dict[str, int]] = {
+            table: {} for table in BoardRows.__struct_fields__
+        }
         #: The state of each task that was shown with an error.
         self._errors: dict[str, str] = {}
         #: The template of each service by which its tasks were judged, by version.
         self._evaluated: dict[str, int] = {}
 
-    def news(self, view: View, change: Change, health: Mapping[str, ManagerHealth]) -> News:
+    def news(
+        self, view: StoreView, change: ChangeSet, health: Mapping[str, ManagerHealth]
+    ) -> BoardDelta:
         """Take over a change. ``health`` is that of all managers: no change tells of it."""
-        delta = News()
+        delta = BoardDelta()
         tables = {
             "nodes": _nodes(view, change, health),
             "services": _services(view, change),
@@ -57,12 +61,12 @@ class Tables:
         return delta
 
     def _changed_rows(
-        self, table: str, rows: Iterable[Row | str | None], removed: dict[str, list[str]]
+        self, table: str, rows: Iterable[BoardRow | str | None], removed: dict[str, list[str]]
     ) -> RowStream:
         """Compare rows with those that were sent. A bare identifier is of a deleted object."""
         hashes = self._hashes[table]
         for row in rows:
-            if isinstance(row, Row):
+            if isinstance(row, BoardRow):
                 encoded = msgspec.json.encode(row)
                 if hashes.get(row.id) != hash(encoded):
                     hashes[row.id] = hash(encoded)
@@ -73,8 +77,8 @@ class Tables:
             yield None
 
     def _tasks(
-        self, view: View, change: Change, problem_tasks: list[Task]
-    ) -> Iterator[Row | str | None]:
+        self, view: StoreView, change: ChangeSet, problem_tasks: list[Task]
+    ) -> Iterator[BoardRow | str | None]:
         dirty, template = set(change.tasks), cache(partial(template_of, view))
         for tasks in self._affected_tasks(view, change):
             dirty.update(task.id for task in tasks)
@@ -92,7 +96,7 @@ class Tables:
                     problem_tasks.append(task)
             yield row
 
-    def _affected_tasks(self, view: View, change: Change) -> Iterator[Iterable[Task]]:
+    def _affected_tasks(self, view: StoreView, change: ChangeSet) -> Iterator[Iterable[Task]]:
         """Tasks of nodes that are down or back, and of services with another template."""
         yield from map(view.tasks_on_node, change.nodes)
         for ident in change.services:
@@ -106,13 +110,15 @@ class Tables:
             yield view.tasks_of_service(ident)
 
 
-def _nodes(view: View, change: Change, health: Mapping[str, ManagerHealth]) -> Iterator[Row | str]:
+def _nodes(
+    view: StoreView, change: ChangeSet, health: Mapping[str, ManagerHealth]
+) -> Iterator[BoardRow | str]:
     for ident in change.nodes | health.keys():
         node = view.node(ident)
         yield board_rows.node(node, health.get(ident)) if node else ident
 
 
-def _services(view: View, change: Change) -> Iterator[Row | str | None]:
+def _services(view: StoreView, change: ChangeSet) -> Iterator[BoardRow | str | None]:
     """Those that changed, and those whose tasks did: a row says how many of them run."""
     dirty = change.services | {task.service_id for task in change.tasks.values()}
     for node_id in change.nodes:
@@ -126,7 +132,7 @@ def _services(view: View, change: Change) -> Iterator[Row | str | None]:
             yield ident
 
 
-def _networks(view: View, change: Change) -> Iterator[Row | str]:
+def _networks(view: StoreView, change: ChangeSet) -> Iterator[BoardRow | str]:
     """Networks that changed, or in which addresses may have been taken or given back."""
     if change.services or change.containers:
         dirty = {network.id for network in view.networks()}

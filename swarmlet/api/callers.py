@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 import trio
 
-from swarmlet.api.calls import Call
-from swarmlet.api.secured import SecuredStream
+from swarmlet.api.calls import ApiCall
+from swarmlet.api.secured import HalfCloseableTlsStream
 from swarmlet.model.revisions import Author
 
 #: Process, user and group of a unix socket's peer (struct ucred, unix(7)).
@@ -43,7 +43,7 @@ class _Process(NamedTuple):
     login: int
 
 
-async def author(call: Call) -> Author:
+async def author(call: ApiCall) -> Author:
     """Who asks for a change of a service, and with which program."""
     program = call.exchange.request.header(b"user-agent")[:_PROGRAM_CHARS]
     return Author(
@@ -54,7 +54,7 @@ async def author(call: Call) -> Author:
 
 
 async def _identify_caller(stream: trio.abc.Stream) -> Mapping[str, str]:
-    if isinstance(stream, SecuredStream):
+    if isinstance(stream, HalfCloseableTlsStream):
         return {"client": stream.client, "address": stream.address}
     process = _process(stream)
     if process is None:

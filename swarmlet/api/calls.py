@@ -9,8 +9,8 @@ import msgspec
 from swarmlet.api import bodies
 from swarmlet.api.backend import Backend
 from swarmlet.api.exchange import Exchange
-from swarmlet.engine.gate import EngineAnswer, EngineGate
-from swarmlet.engine.tunnel import Headers
+from swarmlet.engine.gate import EngineHttpClient, EngineResponse
+from swarmlet.engine.tunnel import RawHeaders
 from swarmlet.engine.versions import clamp, dotted
 from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.pacing import Pacer
@@ -37,7 +37,7 @@ _TRUE: Final = frozenset({"1", "t", "true"})
 _FALSE: Final = frozenset({"", "0", "f", "false"})
 
 
-class Answer(msgspec.Struct, frozen=True):
+class ApiResponse(msgspec.Struct, frozen=True):
     """An answer of our own. ``body`` None means no bytes at all; bytes go out as they are.
 
     ``stream`` sends the body through the exchange, which was started, instead.
@@ -45,7 +45,7 @@ class Answer(msgspec.Struct, frozen=True):
 
     body: Json = None
     status: int = 200
-    headers: Headers = []
+    headers: RawHeaders = []
     stream: Callable[[], Awaitable[None]] | None = None
 
     def encoded(self) -> bytes:
@@ -57,7 +57,7 @@ class Answer(msgspec.Struct, frozen=True):
         return msgspec.json.encode(self.body) + b"\n"
 
 
-class Call(msgspec.Struct, frozen=True, kw_only=True):
+class ApiCall(msgspec.Struct, frozen=True, kw_only=True):
     """One call of a route: who can answer it, and what was asked.
 
     ``metrics`` has the text of all metrics made. ``doubts`` collects why the answer may be behind,
@@ -65,7 +65,7 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     backend: Backend
-    engine: EngineGate
+    engine: EngineHttpClient
     exchange: Exchange
     pacer: Pacer
     metrics: Callable[[], Awaitable[bytes]]
@@ -78,7 +78,7 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
         """A path of the engine's, in the client's version or the nearest that it speaks."""
         return f"/v{dotted(clamp(self.version, await self.engine.versions()))}{path}"
 
-    async def ask_engine(self, method: str, path: str, body: Json = None) -> EngineAnswer:
+    async def ask_engine(self, method: str, path: str, body: Json = None) -> EngineResponse:
         """Ask the engine in the client's version. Raises EngineError, EngineUnavailable."""
         data = b"" if body is None else msgspec.json.encode(body)
         return await self.engine.ask(
@@ -123,10 +123,10 @@ def parse_query(raw: bytes) -> dict[str, str]:
     return dict(reversed(pairs))
 
 
-def error_answer(exc: SwarmletError) -> Answer:
+def error_answer(exc: SwarmletError) -> ApiResponse:
     """The body that tells a client what went wrong, and how to go on."""
     body = {"message": exc.message, "code": exc.code}
     if exc.advice:
         body["advice"] = exc.advice
     status = getattr(exc, "status", exc.http_status)  # the engine's own, if it was the engine's
-    return Answer(body, status)
+    return ApiResponse(body, status)

@@ -7,7 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.api import shapes
-from swarmlet.api.calls import Answer, Call, Json
+from swarmlet.api.calls import ApiCall, ApiResponse, Json
 from swarmlet.api.freshness import cluster_of, fresh_view
 from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.errors import AlreadyExists, InvalidInput, NotFound, Unavailable
@@ -30,7 +30,7 @@ _MAX_CLIENTS: Final = 1000
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,62}")
 
 
-class CreateBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
+class CreateClientBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
     """``POST /swarmlet/clients/create``. ``life`` is in nanoseconds; 0 is the default."""
 
     name: str = ""
@@ -38,22 +38,22 @@ class CreateBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
     life: int = 0
 
 
-async def listing(call: Call) -> Answer:
+async def listing(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/clients``."""
     await fresh_view(call)
     now = call.backend.now()
     cluster = cluster_of(call.backend)
     clients = sorted(cluster.api_clients, key=lambda client: client.name)
-    return Answer([_shape(client, cluster, now) for client in clients])
+    return ApiResponse([_shape(client, cluster, now) for client in clients])
 
 
-async def create(call: Call) -> Answer:
+async def create(call: ApiCall) -> ApiResponse:
     """Sign a client's request. It counts once the cluster lists it, which is before the answer.
 
     It takes the place of one with this name that counts no more.
     """
     call.backend.view()  # a node that is no manager says so before anything else
-    body = await call.body(CreateBody)
+    body = await call.body(CreateClientBody)
     if not _NAME.fullmatch(body.name):
         raise InvalidInput(
             f'invalid client name "{body.name[:80]}": use at most 63 letters, digits and the '
@@ -64,7 +64,7 @@ async def create(call: Call) -> Answer:
     return await written_anew(lambda: _create(call, body))
 
 
-async def _create(call: Call, body: CreateBody) -> Answer:
+async def _create(call: ApiCall, body: CreateClientBody) -> ApiResponse:
     await fresh_view(call)
     cluster, now = cluster_of(call.backend), call.backend.now()
     same_name = [client for client in cluster.api_clients if client.name == body.name]
@@ -95,25 +95,25 @@ async def _create(call: Call, body: CreateBody) -> Answer:
     )
     await _put(call, cluster, (*retained, client))
     response = {"Certificate": cert, "CA": cluster.root_ca.cert}
-    return Answer({**_shape(client, cluster, now), **response}, 201)
+    return ApiResponse({**_shape(client, cluster, now), **response}, 201)
 
 
-async def remove(call: Call) -> Answer:
+async def remove(call: ApiCall) -> ApiResponse:
     """Revoke a client's certificate."""
     return await written_anew(lambda: _remove(call))
 
 
-async def _remove(call: Call) -> Answer:
+async def _remove(call: ApiCall) -> ApiResponse:
     await fresh_view(call)
     cluster, name = cluster_of(call.backend), call.params["id"]
     remaining = tuple(client for client in cluster.api_clients if client.name != name)
     if len(remaining) == len(cluster.api_clients):
         raise NotFound(f"client {name} not found")
     await _put(call, cluster, remaining)
-    return Answer(status=204)
+    return ApiResponse(status=204)
 
 
-async def _put(call: Call, cluster: Cluster, clients: tuple[ApiClient, ...]) -> None:
+async def _put(call: ApiCall, cluster: Cluster, clients: tuple[ApiClient, ...]) -> None:
     changed = replace(cluster, api_clients=clients)
     await call.backend.propose(PutCluster(cluster=changed, expect=cluster.version))
 

@@ -8,7 +8,7 @@ import structlog
 import trio
 
 from swarmlet.api.backend import Backend
-from swarmlet.api.calls import Answer, Call
+from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.freshness import fresh_view
 from swarmlet.clock import Seconds
 from swarmlet.errors import SwarmletError
@@ -23,7 +23,7 @@ ANSWERED_WITHIN: Final = Seconds(3.0)
 AT_ONCE: Final = 32
 
 
-async def of_service(call: Call) -> Answer:
+async def of_service(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/services/{id}/connections``: ask its nodes, and name the silent ones."""
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
@@ -45,7 +45,7 @@ async def of_service(call: Call) -> Answer:
     async with trio.open_nursery() as nursery:
         for _ in range(min(len(tasks), AT_ONCE)):
             nursery.start_soon(ask_nodes)
-    return Answer({"Connections": counts, "Silent": sorted(silent)})
+    return ApiResponse({"Connections": counts, "Silent": sorted(silent)})
 
 
 async def _fetch_counts(

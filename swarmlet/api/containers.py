@@ -11,7 +11,7 @@ from urllib.parse import quote, urlencode
 import msgspec
 
 from swarmlet.api import filters, network_shapes, networks, pruning, wording
-from swarmlet.api.calls import Answer, Call
+from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.engine_networks import EngineNetworks
 from swarmlet.api.versions import demand_known
 from swarmlet.control import forwarding
@@ -38,7 +38,7 @@ Json = Any
 _BY_NETWORK: Final = (1, 44)
 
 
-async def listing(call: Call) -> Answer | None:
+async def listing(call: ApiCall) -> ApiResponse | None:
     """``GET /containers/json``: the engine's, unless the cluster knows better.
 
     The engine takes only a real Swarm's containers for tasks'. And it names its copies of the
@@ -60,14 +60,14 @@ async def listing(call: Call) -> Answer | None:
     for container in containers:
         for endpoint in _endpoints(container).values():
             endpoint["NetworkID"] = copies.get(endpoint["NetworkID"], endpoint["NetworkID"])
-    return Answer(
+    return ApiResponse(
         [container for container in containers if tasks in {None, bool(task_of(container))}][
             : last or None
         ]
     )
 
 
-async def with_listed_networks(call: Call, container: Json, task: Task | None) -> Json:
+async def with_listed_networks(call: ApiCall, container: Json, task: Task | None) -> Json:
     """An inspected container with the identifiers that lists of networks have.
 
     ``task``: it is that task's, on another node, whose engine's copies nobody knows here.
@@ -100,14 +100,14 @@ def _engine_filters(criteria: filters.Filters, copies: Mapping[str, str]) -> str
     return msgspec.json.encode(rest).decode()
 
 
-async def _copies(call: Call) -> list[Json]:
+async def _copies(call: ApiCall) -> list[Json]:
     """The engine's copies of the cluster's networks; none while the node is in no cluster."""
     if call.backend.local().state == "inactive":
         return []
     return await EngineNetworks(call).copies()
 
 
-async def create(call: Call) -> Answer | None:
+async def create(call: ApiCall) -> ApiResponse | None:
     """``POST /containers/create``: the engine's, unless it names a network of the cluster."""
     body = await _body(call)
     engine_version = (await call.engine.versions()).newest
@@ -151,8 +151,8 @@ async def create(call: Call) -> Answer | None:
 
 
 async def _create(
-    call: Call, body: Json, extra_endpoints: Mapping[str, Json], warnings: list[str]
-) -> Answer:
+    call: ApiCall, body: Json, extra_endpoints: Mapping[str, Json], warnings: list[str]
+) -> ApiResponse:
     """Have the engine create the container, and connect it to further networks.
 
     Raises EngineError when there is none then.
@@ -168,15 +168,15 @@ async def _create(
         await call.ask_engine("DELETE", f"/containers/{container_id}?force=1&v=1")
         raise
     created["Warnings"] = [*(created.get("Warnings") or ()), *warnings]
-    return Answer(created, answer.status)
+    return ApiResponse(created, answer.status)
 
 
-async def update(call: Call) -> None:
+async def update(call: ApiCall) -> None:
     """``POST /containers/{id}/update``: the engine's, if it knows all that is asked for."""
     await demand_known(call.engine, call.version, attached.of_update(await _body(call)))
 
 
-async def start(call: Call) -> Answer | None:
+async def start(call: ApiCall) -> ApiResponse | None:
     """``POST /containers/{id}/start`` and ``/restart``: the engine's, unless a service has a port.
 
     The engine does not see that: a service's ports are rules of the kernel, and no sockets. Refused
@@ -206,7 +206,7 @@ async def start(call: Call) -> Answer | None:
     )
 
 
-async def connect(call: Call) -> Answer | None:
+async def connect(call: ApiCall) -> ApiResponse | None:
     """``POST /networks/{id}/connect``."""
     body = await _body(call)
     config = attached.field(body, "EndpointConfig")
@@ -238,10 +238,10 @@ async def connect(call: Call) -> Answer | None:
             "EndpointConfig": attached.with_address(config, endpoint.address),
         }
         await call.ask_engine("POST", f"/networks/{endpoint.network}/connect", changed)
-    return Answer()
+    return ApiResponse()
 
 
-async def disconnect(call: Call) -> Answer | None:
+async def disconnect(call: ApiCall) -> ApiResponse | None:
     """``POST /networks/{id}/disconnect``."""
     record = await _overlay(call, call.params["id"])
     if record is None:
@@ -252,12 +252,12 @@ async def disconnect(call: Call) -> Answer | None:
     except EngineError as exc:
         own_place = attached.field(body, "Container") == network_shapes.own_place(record.name)
         if exc.status == 404 and own_place and attached.field(body, "Force"):
-            return Answer()  # it goes with the last container
+            return ApiResponse()  # it goes with the last container
         raise
     labels = details["Config"].get("Labels") or {}
     if TASK_LABEL in labels:
         if attached.field(body, "Force") and _is_leaving(call, labels):
-            return Answer()
+            return ApiResponse()
         raise _task_container_error(
             str(details["Name"]).removeprefix("/"), "--network-rm", record.name
         )
@@ -265,10 +265,10 @@ async def disconnect(call: Call) -> Answer | None:
     changed = attached.replaced(body, Container=details["Id"])
     await call.ask_engine("POST", f"/networks/{network}/disconnect", changed)
     await call.backend.detach(call.backend.identify(labels, details["Id"]), record.id)
-    return Answer()
+    return ApiResponse()
 
 
-def _is_leaving(call: Call, labels: Mapping[str, str]) -> bool:
+def _is_leaving(call: ApiCall, labels: Mapping[str, str]) -> bool:
     """Whether a task's service was removed: then it leaves its networks as soon as it stops."""
     try:
         return call.backend.view().service(labels.get(SERVICE_LABEL, "")) is None
@@ -288,7 +288,7 @@ def _require_attachable(network: NetworkRecord) -> None:
         raise NotAllowed(wording.NOT_ATTACHABLE.format(name=network.name))
 
 
-async def _overlay(call: Call, reference: str) -> NetworkRecord | None:
+async def _overlay(call: ApiCall, reference: str) -> NetworkRecord | None:
     """The network of the cluster that a user means; None for one of the engine's."""
     network = await networks.find(call, reference)
     if isinstance(network, Network):
@@ -299,7 +299,7 @@ async def _overlay(call: Call, reference: str) -> NetworkRecord | None:
     return await call.backend.overlay(reference)
 
 
-async def _is_of_engine(call: Call, reference: str) -> bool:
+async def _is_of_engine(call: ApiCall, reference: str) -> bool:
     try:
         engine_network = await EngineNetworks(call).named(reference)
     except EngineUnavailable:
@@ -307,7 +307,7 @@ async def _is_of_engine(call: Call, reference: str) -> bool:
     return engine_network is not None and not network_shapes.is_copy(engine_network)
 
 
-async def _inspect(call: Call, body: Mapping[str, Json]) -> Json:
+async def _inspect(call: ApiCall, body: Mapping[str, Json]) -> Json:
     """The container that a body names, as the engine shows it. Raises EngineError."""
     reference = str(attached.field(body, "Container") or "")
     if not reference:
@@ -316,7 +316,7 @@ async def _inspect(call: Call, body: Mapping[str, Json]) -> Json:
     return msgspec.json.decode(answer.body)
 
 
-async def _body(call: Call) -> dict[str, Json]:
+async def _body(call: ApiCall) -> dict[str, Json]:
     """The body as it came; what is wrong with one that is no object, the engine says."""
     try:
         body = msgspec.json.decode(await call.raw_body())

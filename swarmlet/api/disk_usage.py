@@ -9,7 +9,7 @@ from urllib.parse import parse_qs
 
 import msgspec
 
-from swarmlet.api.calls import Answer, Call
+from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.errors import InvalidInput
 
 Json = dict[str, Any]
@@ -20,7 +20,7 @@ _SUMS: Final = (1, 52)
 _RUN: Final = frozenset({"running", "paused", "restarting"})
 
 
-class _Sums(NamedTuple):
+class _UsageTotals(NamedTuple):
     """How many of them are in use, the bytes of all, and those that a prune would free."""
 
     active: int
@@ -28,7 +28,7 @@ class _Sums(NamedTuple):
     free: int
 
 
-async def show(call: Call) -> Answer | None:
+async def show(call: ApiCall) -> ApiResponse | None:
     """Add the sums to the answer of an engine that has none."""
     if call.version < _SUMS or (await call.engine.versions()).newest >= _SUMS:
         return None
@@ -51,44 +51,44 @@ async def show(call: Call) -> Answer | None:
             "Reclaimable": total.free,
             **({"Items": items} if verbose else {}),
         }
-    return Answer(response)
+    return ApiResponse(response)
 
 
-def _images(disk: Json, images: list[Json]) -> _Sums:
+def _images(disk: Json, images: list[Json]) -> _UsageTotals:
     unused = [image for image in images if image["Containers"] == 0 and image["SharedSize"] >= 0]
-    return _Sums(
+    return _UsageTotals(
         active=sum(image["Containers"] > 0 for image in images),
         size=disk.get("LayersSize") or 0,
         free=sum(image["Size"] - image["SharedSize"] for image in unused),
     )
 
 
-def _containers(_: Json, containers: list[Json]) -> _Sums:
+def _containers(_: Json, containers: list[Json]) -> _UsageTotals:
     sizes = [container.get("SizeRw", 0) for container in containers]
     active_sizes = [
         container.get("SizeRw", 0) for container in containers if container.get("State") in _RUN
     ]
-    return _Sums(len(active_sizes), sum(sizes), sum(sizes) - sum(active_sizes))
+    return _UsageTotals(len(active_sizes), sum(sizes), sum(sizes) - sum(active_sizes))
 
 
-def _volumes(_: Json, volumes: list[Json]) -> _Sums:
+def _volumes(_: Json, volumes: list[Json]) -> _UsageTotals:
     usages = [volume.get("UsageData") or {"RefCount": 0, "Size": 0} for volume in volumes]
     active_sizes = [max(usage["Size"], 0) for usage in usages if usage["RefCount"] > 0]
     size = sum(max(usage["Size"], 0) for usage in usages)
-    return _Sums(len(active_sizes), size, size - sum(active_sizes))
+    return _UsageTotals(len(active_sizes), size, size - sum(active_sizes))
 
 
-def _cache(_: Json, records: list[Json]) -> _Sums:
+def _cache(_: Json, records: list[Json]) -> _UsageTotals:
     """What others share is counted with them."""
     active_sizes = [
         0 if record["Shared"] else record["Size"] for record in records if record["InUse"]
     ]
     size = sum(record["Size"] for record in records if not record["Shared"])
-    return _Sums(len(active_sizes), size, size - sum(active_sizes))
+    return _UsageTotals(len(active_sizes), size, size - sum(active_sizes))
 
 
 #: The words of a query for each kind: its field before, its field since, and its sums.
-_KINDS: Final[dict[str, tuple[str, str, Callable[[Json, list[Json]], _Sums]]]] = {
+_KINDS: Final[dict[str, tuple[str, str, Callable[[Json, list[Json]], _UsageTotals]]]] = {
     "image": ("Images", "ImageUsage", _images),
     "container": ("Containers", "ContainerUsage", _containers),
     "volume": ("Volumes", "VolumeUsage", _volumes),

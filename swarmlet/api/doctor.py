@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from swarmlet.api.calls import Answer, Call
+from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.clock import SECOND
 from swarmlet.model.checks import NodeCheck
 from swarmlet.model.tunnels import lane_ports
@@ -11,10 +11,10 @@ from swarmlet.state.lookup import find_node
 Json = dict[str, Any]
 
 
-async def plan(call: Call) -> Answer:
+async def plan(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/network/plan``."""
     network_plan = call.backend.network_plan()
-    return Answer(
+    return ApiResponse(
         {
             "NodeID": network_plan.node_id,
             "Failure": network_plan.failure,
@@ -24,21 +24,21 @@ async def plan(call: Call) -> Answer:
     )
 
 
-async def check(call: Call) -> Answer:
+async def check(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/network/check``: look; ``?node=`` names another one, on a manager."""
     return await _run_check(call, fix=False)
 
 
-async def repair(call: Call) -> Answer:
+async def repair(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/network/check``: have what differs repaired, and look again."""
     return await _run_check(call, fix=True)
 
 
-async def _run_check(call: Call, *, fix: bool) -> Answer:
+async def _run_check(call: ApiCall, *, fix: bool) -> ApiResponse:
     reference, own_id = call.query.get("node", ""), call.backend.local().node_id
     node_id = own_id if reference in {"", own_id} else find_node(call.backend.view(), reference).id
     check = await call.backend.check_network("" if node_id == own_id else node_id, fix=fix)
-    return Answer(_shape(node_id, check))
+    return ApiResponse(_shape(node_id, check))
 
 
 def _shape(node_id: str, check: NodeCheck) -> Json:

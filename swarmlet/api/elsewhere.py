@@ -19,13 +19,13 @@ from swarmlet.errors import NotASwarmManager, Unavailable
 from swarmlet.model.ids import ENGINE_ID, SHORT_ID
 from swarmlet.model.objects import Task
 from swarmlet.state.lookup import find_node
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 #: Commands whose node is remembered. Clients ask for theirs within moments.
 _REMEMBERED: Final = 10_000
 
 
-class Place(NamedTuple):
+class ProxyTarget(NamedTuple):
     """Where something is, and its path there. ``node_id`` is "" on this node."""
 
     node_id: str
@@ -37,14 +37,14 @@ class Place(NamedTuple):
         return self.path.startswith("/containers/") and self.path.endswith("/exec")
 
 
-class Elsewhere:
+class ContainerRouter:
     """Knows on which node's engine a path is to be asked."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._commands: OrderedDict[str, str] = OrderedDict()
 
-    def place(self, segments: tuple[str, ...]) -> Place | None:
+    def place(self, segments: tuple[str, ...]) -> ProxyTarget | None:
         """Where a path leads, if it is about a task's container; else None."""
         if len(segments) != 3:
             return None
@@ -53,15 +53,15 @@ class Elsewhere:
             return None
         if kind == "exec":
             exec_target = self._commands.get(ref)
-            return Place(exec_target, f"/exec/{ref}/{action}") if exec_target else None
+            return ProxyTarget(exec_target, f"/exec/{ref}/{action}") if exec_target else None
         task = self.task(ref)
         if task is None or not ENGINE_ID.fullmatch(task.container_id):
             return None  # it is a path's part
         is_local = task.node_id == self._backend.local().node_id
         path = f"/containers/{task.container_id}/{action}"
-        return Place("" if is_local else task.node_id, path)
+        return ProxyTarget("" if is_local else task.node_id, path)
 
-    def of_node(self, method: str, segments: tuple[str, ...]) -> Place | None:
+    def of_node(self, method: str, segments: tuple[str, ...]) -> ProxyTarget | None:
         """Where ``/swarmlet/nodes/{ref}/…`` leads: what a node's own API is asked; else None.
 
         Raises NotFound, NotASwarmManager.
@@ -72,7 +72,7 @@ class Elsewhere:
         if (method, path) not in OF_NODES:
             return None
         node = find_node(self._backend.view(), segments[2])
-        return Place("" if node.id == self._backend.local().node_id else node.id, path)
+        return ProxyTarget("" if node.id == self._backend.local().node_id else node.id, path)
 
     def task(self, ref: str) -> Task | None:
         """The task that a container's reference means, on a manager: see :func:`of_task`."""
@@ -103,7 +103,7 @@ def is_inspection(segments: tuple[str, ...]) -> bool:
     return len(segments) == 3 and (segments[0], segments[2]) == ("containers", "json")
 
 
-def of_task(view: View, ref: str) -> Task | None:
+def of_task(view: StoreView, ref: str) -> Task | None:
     """The task that a container's reference means: whole identifier, name, or container."""
     task_by_name = view.task(ref.rpartition(".")[2])  # a task's name ends with its identifier
     if task_by_name is not None and ref in {task_by_name.id, task_by_name.name}:

@@ -7,15 +7,15 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from swarmlet.api.calls import Call
+from swarmlet.api.calls import ApiCall
 from swarmlet.clock import SECOND, Instant
-from swarmlet.engine.lines import Lines
+from swarmlet.engine.lines import LineSplitter
 
 #: Seconds for an engine to tell what it remembers: some hundred events.
 _PAST_SECONDS: Final = 10.0
 
 
-class Told(NamedTuple):
+class EncodedEvent(NamedTuple):
     """An event in JSON, and when it was."""
 
     at: Instant
@@ -28,19 +28,19 @@ class EngineEvents:
     May raise EngineUnavailable, NotFound, and EngineError.
     """
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: ApiCall) -> None:
         self._call = call
         self._filters = call.query.get("filters", "")
         self._own_events = call.backend.doings()
 
-    async def past(self, since: Instant, until: Instant) -> list[Told]:
+    async def past(self, since: Instant, until: Instant) -> list[EncodedEvent]:
         """What the engine remembers of a time that is over."""
         target = await self._target(since=since, until=until)
         answer = await self._call.engine.ask("GET", target, seconds=_PAST_SECONDS)
         return list(self._filter_events(answer.body.splitlines()))
 
     @asynccontextmanager
-    async def follow(self, since: Instant) -> AsyncIterator[AsyncIterator[Told]]:
+    async def follow(self, since: Instant) -> AsyncIterator[AsyncIterator[EncodedEvent]]:
         """What happens from a moment on, until the engine goes away."""
         target = await self._target(since=since)
         async with (
@@ -49,17 +49,19 @@ class EngineEvents:
         ):
             yield events
 
-    async def _read_events(self, pieces: AsyncIterator[bytes]) -> AsyncGenerator[Told, None]:
-        lines = Lines()
+    async def _read_events(
+        self, pieces: AsyncIterator[bytes]
+    ) -> AsyncGenerator[EncodedEvent, None]:
+        lines = LineSplitter()
         async for piece in pieces:
             for event in self._filter_events(lines.feed(piece)):
                 yield event
 
-    def _filter_events(self, lines: Iterable[bytes]) -> Iterable[Told]:
+    def _filter_events(self, lines: Iterable[bytes]) -> Iterable[EncodedEvent]:
         for line in filter(None, lines):
             visible = self._own_events.shown(line)
             if visible is not None:
-                yield Told(msgspec.json.decode(line, type=_Timed).at, visible)
+                yield EncodedEvent(msgspec.json.decode(line, type=_EventTime).at, visible)
 
     async def _target(self, **times: Instant) -> str:
         query = {
@@ -70,7 +72,7 @@ class EngineEvents:
         return await self._call.engine_path(f"/events?{urlencode(query)}")
 
 
-class _Timed(msgspec.Struct):
+class _EventTime(msgspec.Struct):
     """The part of an event that tells when it was."""
 
     at: Instant = msgspec.field(default=Instant(0), name="timeNano")

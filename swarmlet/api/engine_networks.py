@@ -6,7 +6,7 @@ from urllib.parse import quote
 import msgspec
 
 from swarmlet.api import network_shapes as shapes
-from swarmlet.api.calls import Call
+from swarmlet.api.calls import ApiCall
 from swarmlet.errors import EngineError, InvalidInput
 
 Json = shapes.Json
@@ -17,7 +17,7 @@ _COPIES: Final = {"label": [shapes.COPY_LABEL]}
 class EngineNetworks:
     """Questions to the engine, in the client's version. May raise EngineUnavailable."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: ApiCall) -> None:
         self._call = call
 
     async def listing(self, filter_json: str) -> list[Json]:

@@ -17,13 +17,13 @@ import structlog
 import trio
 
 from swarmlet.api import filters, shapes
-from swarmlet.api.calls import Answer, Call
-from swarmlet.api.engine_events import EngineEvents, Told
-from swarmlet.api.exchange import AnswerCut
+from swarmlet.api.calls import ApiCall, ApiResponse
+from swarmlet.api.engine_events import EncodedEvent, EngineEvents
+from swarmlet.api.exchange import ResponseTruncated
 from swarmlet.clock import SECOND, Instant, Seconds
 from swarmlet.errors import EngineError, EngineUnavailable, InvalidInput, NotFound
-from swarmlet.manager.chronicle import Chronicle
-from swarmlet.state.events import Event
+from swarmlet.manager.chronicle import EventLog
+from swarmlet.state.events import ClusterEvent
 
 log = structlog.get_logger(__name__)
 
@@ -41,30 +41,30 @@ _WEIGHT: Final = re.compile(r"q=([01](?:\.[0-9]{0,3})?)")
 _TIME: Final = re.compile(r"(\d{1,10})(?:\.(\d{1,9}))?")
 
 
-class Wanted(msgspec.Struct, frozen=True, kw_only=True):
+class EventQuery(msgspec.Struct, frozen=True, kw_only=True):
     """What a client asked for. ``until`` is 0 for a stream without an end."""
 
     since: Instant
     until: Instant
     filters: filters.Filters
 
-    def told(self, events: Sequence[Event]) -> list[Told]:
+    def told(self, events: Sequence[ClusterEvent]) -> list[EncodedEvent]:
         """Those events of the cluster that are to be told."""
         return [
-            Told(event.at, msgspec.json.encode(shapes.event(event)))
+            EncodedEvent(event.at, msgspec.json.encode(shapes.event(event)))
             for event in events
             if (not self.until or event.at <= self.until) and filters.event(event, self.filters)
         ]
 
 
-def wanted(call: Call, now: Instant) -> Wanted:
+def wanted(call: ApiCall, now: Instant) -> EventQuery:
     """Read a query. Without ``since`` and ``until`` the stream begins now. Raises InvalidInput."""
     since, until = (_time(call.query.get(name, "")) for name in ("since", "until"))
     if until and since > until:
         begin, end = since // SECOND, until // SECOND
         raise InvalidInput(f"`since` time ({begin}) cannot be after `until` time ({end})")
     criteria = filters.parse(call.query.get("filters", ""))
-    return Wanted(since=since if since or until else now, until=until, filters=criteria)
+    return EventQuery(since=since if since or until else now, until=until, filters=criteria)
 
 
 def _time(text: str) -> Instant:
@@ -75,7 +75,7 @@ def _time(text: str) -> Instant:
     return Instant(int(match[1]) * SECOND + int((match[2] or "").ljust(9, "0")))
 
 
-def form(call: Call) -> str:
+def form(call: ApiCall) -> str:
     """The type of content that a client accepts; without a wish, what its version names.
 
     All are lines of JSON, but a sequence (RFC 7464) has a separator before each.
@@ -92,12 +92,12 @@ def form(call: Call) -> str:
     return _FORMS[0] if call.version >= _HAS_FORMS else "application/json"
 
 
-async def stream(call: Call) -> Answer:
+async def stream(call: ApiCall) -> ApiResponse:
     """``GET /events``."""
     now = call.backend.now()
     options = wanted(call, now)
     event_log = call.backend.chronicle()
-    streamer = _Telling(call, options, event_log, now)
+    streamer = _EventStream(call, options, event_log, now)
     try:
         past = await streamer.engine.past(options.since, min(options.until or now, now))
     except EngineUnavailable:
@@ -108,14 +108,14 @@ async def stream(call: Call) -> Answer:
     async def send_events() -> None:
         await streamer.run(past)
 
-    return Answer(headers=[(b"Content-Type", streamer.form.encode())], stream=send_events)
+    return ApiResponse(headers=[(b"Content-Type", streamer.form.encode())], stream=send_events)
 
 
-class _Telling:
+class _EventStream:
     """One client that listens."""
 
     def __init__(
-        self, call: Call, options: Wanted, event_log: Chronicle | None, now: Instant
+        self, call: ApiCall, options: EventQuery, event_log: EventLog | None, now: Instant
     ) -> None:
         self.engine = EngineEvents(call)
         self.form = form(call)
@@ -127,7 +127,7 @@ class _Telling:
         self._send_lock = trio.Lock()
         self._partial_write = False
 
-    async def run(self, past: list[Told]) -> None:
+    async def run(self, past: list[EncodedEvent]) -> None:
         """Tell what was, and then what happens until the client leaves or its time is up."""
         options, backlog = self._options, self._backlog
         if backlog is not None:
@@ -145,9 +145,9 @@ class _Telling:
             if self._event_log is not None and backlog is not None:
                 nursery.start_soon(self._follow_cluster, self._event_log, backlog.end)
         if self._partial_write:
-            raise AnswerCut("the client's time limit ended before it had read an event")
+            raise ResponseTruncated("the client's time limit ended before it had read an event")
 
-    async def _send(self, event: Told) -> None:
+    async def _send(self, event: EncodedEvent) -> None:
         async with self._send_lock:
             self._partial_write = True
             separator = b"\x1e" if self.form == _SEQUENCE else b""
@@ -168,20 +168,20 @@ class _Telling:
             except (EngineUnavailable, EngineError, NotFound) as exc:
                 reason = exc.message
             if self._event_log is None:
-                raise AnswerCut(f"the Docker Engine sends no more events: {reason}")
+                raise ResponseTruncated(f"the Docker Engine sends no more events: {reason}")
             if reason != last_reason:
                 log.info("engine-events-broken", reason=reason)
             last_reason = reason
             await trio.sleep(RETRY)
 
-    async def _follow_cluster(self, event_log: Chronicle, cursor: int) -> None:
+    async def _follow_cluster(self, event_log: EventLog, cursor: int) -> None:
         while self._call.backend.chronicle() is event_log:
             page = event_log.page(cursor)
             if page.first != cursor:
-                raise AnswerCut("the client reads events more slowly than they happen")
+                raise ResponseTruncated("the client reads events more slowly than they happen")
             for event in self._options.told(page.events):
                 await self._send(event)
             cursor = page.end
             if not page.events:
                 await event_log.wait()
-        raise AnswerCut("this node is no longer a manager")
+        raise ResponseTruncated("this node is no longer a manager")

@@ -9,7 +9,7 @@ from typing import Final
 import h11
 import trio
 
-from swarmlet.engine.tunnel import CHUNK, Headers, PushbackStream
+from swarmlet.engine.tunnel import CHUNK, PushbackStream, RawHeaders
 from swarmlet.errors import InvalidInput
 
 #: Bytes of further requests that are kept while one is answered; a client that sends more waits.
@@ -42,7 +42,7 @@ class ClientGone(Exception):
     """The client closed its connection, or does not read its answer: nobody is left to tell."""
 
 
-class AnswerCut(Exception):
+class ResponseTruncated(Exception):
     """An answer ended in its middle, and not by our fault: its client must see that it is cut."""
 
 
@@ -67,7 +67,7 @@ def client_errors() -> Iterator[None]:
         raise ClientGone from exc
 
 
-class Wire:
+class HttpConnection:
     """A client's connection: h11's state and the stream below it."""
 
     def __init__(self, stream: trio.abc.HalfCloseableStream, *, header_bytes: int) -> None:
@@ -96,9 +96,9 @@ class Wire:
             self._count_lines()
         return self.http.next_event()
 
-    def begin(self, head: h11.Request) -> "Request":
+    def begin(self, head: h11.Request) -> "HttpRequest":
         """A request whose head has come; one without a body has ended with it."""
-        request = Request(head)
+        request = HttpRequest(head)
         if not request.has_body:
             self.http.next_event()
         return request
@@ -125,13 +125,13 @@ class Wire:
         return bytes(self.http.trailing_data[0])
 
 
-class Request:
+class HttpRequest:
     """The head of a request. Header names are in lower case."""
 
     def __init__(self, event: h11.Request) -> None:
         self.method = event.method.decode("ascii")
         self.target = event.target
-        self.headers: Headers = list(event.headers)
+        self.headers: RawHeaders = list(event.headers)
 
     @property
     def has_body(self) -> bool:
@@ -157,12 +157,12 @@ class Request:
         return self.header(b"upgrade") if "upgrade" in words else ""
 
 
-def answer_head(status: int, headers: Headers) -> h11.Response:
+def answer_head(status: int, headers: RawHeaders) -> h11.Response:
     """The head of an answer, for h11 to write."""
     return h11.Response(status_code=status, headers=headers, reason=_WORDS.get(status, b""))
 
 
-def last_head(status: int, headers: Headers, length: int) -> bytes:
+def last_head(status: int, headers: RawHeaders, length: int) -> bytes:
     """What h11 writes before the last body of a connection; b"" for what it has to judge."""
     is_plain = all(_PLAIN_NAME.fullmatch(k) and _PLAIN_VALUE.fullmatch(v) for k, v in headers)
     if status in _BODILESS or not is_plain:
@@ -181,8 +181,8 @@ class Exchange:
 
     def __init__(
         self,
-        wire: Wire,
-        request: Request,
+        wire: HttpConnection,
+        request: HttpRequest,
         *,
         send_seconds: float,
         silence_seconds: float,
@@ -232,7 +232,7 @@ class Exchange:
             return self._buffered_body
         raise RequestTooSlow(f"the request's body did not arrive within {seconds:g} s")
 
-    async def respond(self, status: int, headers: Headers, body: bytes = b"") -> None:
+    async def respond(self, status: int, headers: RawHeaders, body: bytes = b"") -> None:
         """Answer at once. A client that does not read its answer in time is dropped."""
         payload = b"" if self.request.method == "HEAD" else body
         with trio.move_on_after(self._send_seconds):
@@ -251,11 +251,11 @@ class Exchange:
             return
         raise ClientGone
 
-    async def inform(self, status: int, headers: Headers) -> None:
+    async def inform(self, status: int, headers: RawHeaders) -> None:
         """Send an interim answer (1xx)."""
         await self._wire.send(h11.InformationalResponse(status_code=status, headers=headers))
 
-    async def start(self, status: int, headers: Headers) -> None:
+    async def start(self, status: int, headers: RawHeaders) -> None:
         """Begin a streamed answer."""
         await self._wire.send(self._head(status, headers))
 
@@ -264,18 +264,21 @@ class Exchange:
         await self._wire.send(h11.Data(data=data))
 
     async def send_promptly(self, data: bytes) -> None:
-        """Send a piece of an answer that holds memory. Raises AnswerCut for a stalled reader."""
+        """Send a piece of an answer that holds memory.
+
+        Raises ResponseTruncated for a stalled reader.
+        """
         with trio.move_on_after(self._send_seconds):
             if data:  # an empty chunk would end the answer
                 await self.send(data)
             return
-        raise AnswerCut(f"the client did not read for {self._send_seconds:g} s")
+        raise ResponseTruncated(f"the client did not read for {self._send_seconds:g} s")
 
     async def end(self, trailers: Iterable[tuple[bytes, bytes]] = ()) -> None:
         """End a streamed answer."""
         await self._wire.send(h11.EndOfMessage(headers=list(trailers)))
 
-    async def take_over(self, status: int, headers: Headers) -> PushbackStream:
+    async def take_over(self, status: int, headers: RawHeaders) -> PushbackStream:
         """Answer with 101 (only if the client asked to upgrade) or a raw stream after another head.
 
         The request's body must have been read. Returns the connection, from its next byte on.
@@ -310,7 +313,7 @@ class Exchange:
         await self.wait_gone()
         raise ClientGone
 
-    def _head(self, status: int, headers: Headers) -> h11.Response:
+    def _head(self, status: int, headers: RawHeaders) -> h11.Response:
         self.started = True
         if self.closing or self._draining.is_set():
             headers = [*headers, (b"connection", b"close")]

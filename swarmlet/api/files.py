@@ -15,17 +15,17 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.api import bodies, filters, shapes, streaming, wording
-from swarmlet.api.calls import Answer, Call
+from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.freshness import fresh_view
 from swarmlet.errors import InvalidInput, OutOfSequence
 from swarmlet.model.objects import Config, Secret
-from swarmlet.model.problems import Problem
+from swarmlet.model.problems import FieldProblem
 from swarmlet.model.specs import ConfigSpec, SecretSpec
 from swarmlet.model.validate_files import config_problems, secret_problems
 from swarmlet.state.commands import AnyCommand, DeleteConfig, DeleteSecret, PutConfig, PutSecret
 from swarmlet.state.lookup import find_config, find_secret
-from swarmlet.state.store import View
-from swarmlet.state.tables import Lookup
+from swarmlet.state.store import StoreView
+from swarmlet.state.tables import TableView
 
 _F = TypeVar("_F", Secret, Config)
 
@@ -43,27 +43,27 @@ class _Data(msgspec.Struct, frozen=True, rename="pascal"):
     data: str = ""
 
 
-class Files(Generic[_F]):
+class FileObjectRoutes(Generic[_F]):
     """The routes of one kind."""
 
     def __init__(
         self,
         *,
-        find: Callable[[View, str], _F],
-        table: Callable[[View], Lookup[_F]],
+        find: Callable[[StoreView, str], _F],
+        table: Callable[[StoreView], TableView[_F]],
         decode: Callable[[bytes, str], _F],
-        problems: Callable[[_F], list[Problem]],
+        problems: Callable[[_F], list[FieldProblem]],
         put: Callable[[_F, int], AnyCommand],
         delete: Callable[[str], AnyCommand],
     ) -> None:
-        self._find: Callable[[View, str], _F] = find
-        self._table: Callable[[View], Lookup[_F]] = table
+        self._find: Callable[[StoreView, str], _F] = find
+        self._table: Callable[[StoreView], TableView[_F]] = table
         self._read: Callable[[bytes, str], _F] = decode
-        self._problems: Callable[[_F], list[Problem]] = problems
+        self._problems: Callable[[_F], list[FieldProblem]] = problems
         self._put: Callable[[_F, int], AnyCommand] = put
         self._delete = delete
 
-    async def listing(self, call: Call) -> Answer:
+    async def listing(self, call: ApiCall) -> ApiResponse:
         """List them."""
         criteria = filters.parse(call.query.get("filters", ""), filters.OBJECT_FILTERS)
         objects = self._table(await fresh_view(call)).all()
@@ -73,19 +73,19 @@ class Files(Generic[_F]):
         )
         return await streaming.answer(call, streaming.json_array(entries))
 
-    async def create(self, call: Call) -> Answer:
+    async def create(self, call: ApiCall) -> ApiResponse:
         """Create one."""
         call.backend.view()  # a node that is no manager says so before anything else
         new = self._read(await call.raw_body(), call.backend.new_id())
         _refuse(self._problems(new))
         await call.backend.propose(self._put(new, 0))
-        return Answer({"ID": new.id}, 201)
+        return ApiResponse({"ID": new.id}, 201)
 
-    async def inspect(self, call: Call) -> Answer:
+    async def inspect(self, call: ApiCall) -> ApiResponse:
         """Show one."""
-        return Answer(shapes.file(self._find(await fresh_view(call), call.params["id"])))
+        return ApiResponse(shapes.file(self._find(await fresh_view(call), call.params["id"])))
 
-    async def update(self, call: Call) -> Answer:
+    async def update(self, call: ApiCall) -> ApiResponse:
         """Change the labels of one: nothing else of it ever changes."""
         call.backend.view()  # a node that is no manager says so before anything else
         version = call.object_version()
@@ -104,16 +104,16 @@ class Files(Generic[_F]):
         _refuse(self._problems(changed))
         if new.spec.labels != old.spec.labels:
             await call.backend.propose(self._put(changed, version))
-        return Answer()
+        return ApiResponse()
 
-    async def remove(self, call: Call) -> Answer:
+    async def remove(self, call: ApiCall) -> ApiResponse:
         """Remove one."""
         stored = self._find(await fresh_view(call), call.params["id"])
         await call.backend.propose(self._delete(stored.id))
-        return Answer(status=204)
+        return ApiResponse(status=204)
 
 
-def _refuse(problems: list[Problem]) -> None:
+def _refuse(problems: list[FieldProblem]) -> None:
     if problems:
         raise InvalidInput(
             wording.INVALID_ARGUMENT + "; ".join(str(problem) for problem in problems)
@@ -143,7 +143,7 @@ def _config(raw: bytes, ident: str) -> Config:
     return Config(id=ident, spec=bodies.decode(raw, ConfigSpec), data=_data(raw))
 
 
-SECRETS: Final = Files(
+SECRETS: Final = FileObjectRoutes(
     find=find_secret,
     table=lambda view: view.secrets,
     decode=_secret,
@@ -152,7 +152,7 @@ SECRETS: Final = Files(
     delete=lambda ident: DeleteSecret(id=ident),
 )
 
-CONFIGS: Final = Files(
+CONFIGS: Final = FileObjectRoutes(
     find=find_config,
     table=lambda view: view.configs,
     decode=_config,

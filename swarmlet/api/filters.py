@@ -11,13 +11,13 @@ import msgspec
 from swarmlet.api.streaming import in_order
 from swarmlet.clock import SECOND, Instant
 from swarmlet.control import lost_nodes
-from swarmlet.control.template import Template
+from swarmlet.control.template import TaskTemplate
 from swarmlet.errors import InvalidInput
 from swarmlet.model.objects import Config, Node, Secret, Service, Task, TaskState
 from swarmlet.model.specs import Role
 from swarmlet.stack.quantities import duration
-from swarmlet.state.events import Event
-from swarmlet.state.store import View
+from swarmlet.state.events import ClusterEvent
+from swarmlet.state.store import StoreView
 
 Filters = Mapping[str, tuple[str, ...]]
 
@@ -86,7 +86,7 @@ def _enum_values(criteria: Filters, key: str, allowed: Iterable[str]) -> tuple[s
     return values
 
 
-def nodes(view: View, criteria: Filters) -> list[Node]:
+def nodes(view: StoreView, criteria: Filters) -> list[Node]:
     """The nodes that match."""
     roles = _enum_values(criteria, "role", [role.value for role in Role])
     memberships = _enum_values(criteria, "membership", ["accepted", "pending"])
@@ -111,7 +111,7 @@ def mode_of(service: Service) -> str:
     return f"{kind}-job" if service.spec.is_job else kind
 
 
-def services(view: View, criteria: Filters) -> list[Service]:
+def services(view: StoreView, criteria: Filters) -> list[Service]:
     """The services that match."""
     if not criteria:  # as in most lists
         return list(view.services())
@@ -129,7 +129,7 @@ def services(view: View, criteria: Filters) -> list[Service]:
     ]
 
 
-def tasks(view: View, criteria: Filters) -> Iterator[Task | None]:
+def tasks(view: StoreView, criteria: Filters) -> Iterator[Task | None]:
     """The tasks that match, by identifier and in steps (see :mod:`.streaming`).
 
     ``service`` and ``node`` hold identifiers here (see lookup).
@@ -154,7 +154,7 @@ def tasks(view: View, criteria: Filters) -> Iterator[Task | None]:
     return (t if t and matches(t) else None for t in in_order(_candidates(view, criteria)))
 
 
-def _candidates(view: View, criteria: Filters) -> Iterable[Task]:
+def _candidates(view: StoreView, criteria: Filters) -> Iterable[Task]:
     """Tasks to look at: clients ask for those of one service five times a second."""
     for name, index in (("service", view.tasks_of_service), ("node", view.tasks_on_node)):
         if criteria.get(name):
@@ -162,14 +162,14 @@ def _candidates(view: View, criteria: Filters) -> Iterable[Task]:
     return view.tasks()
 
 
-def template_of(view: View, service_id: str) -> Template | None:
+def template_of(view: StoreView, service_id: str) -> TaskTemplate | None:
     """What the tasks of a service are compared with; None if the service was removed."""
     service = view.service(service_id)
-    return Template(view, service) if service else None
+    return TaskTemplate(view, service) if service else None
 
 
 def _fits_service(
-    view: View, criteria: Filters, task: Task, templates: Callable[[str], Template | None]
+    view: StoreView, criteria: Filters, task: Task, templates: Callable[[str], TaskTemplate | None]
 ) -> bool:
     """Filters that look at the task's service: its labels, and whether the task is current.
 
@@ -188,7 +188,7 @@ def _fits_service(
     return not current or is_current in {_normalize_bool(value) for value in current}
 
 
-def _last_labels(view: View, task: Task) -> Mapping[str, str]:
+def _last_labels(view: StoreView, task: Task) -> Mapping[str, str]:
     """Those of its removed service; where nobody kept them, its own, which name the stack too."""
     saved_labels = view.removed_labels(task.service_id)
     return task.spec.container.labels if saved_labels is None else saved_labels
@@ -221,7 +221,7 @@ _SUBJECTS: Final = (
 )  # fmt: skip
 
 
-def event(event: Event, criteria: Filters) -> bool:
+def event(event: ClusterEvent, criteria: Filters) -> bool:
     """Whether an event of the cluster matches; filters that nobody knows do not count."""
     exact = {"type": event.kind, "event": event.action, "scope": "swarm", "image": event.id}
     return (

@@ -8,17 +8,17 @@ or nearly so, and is told why it may be behind; a writer is refused.
 from typing import Final
 
 from swarmlet.api.backend import Backend
-from swarmlet.api.calls import Call
-from swarmlet.errors import LeaderSilent, NoQuorum, OutOfSequence, ReplicaBehind, Unavailable
+from swarmlet.api.calls import ApiCall
+from swarmlet.errors import LeaderTimeout, NoQuorum, OutOfSequence, ReplicaBehind, Unavailable
 from swarmlet.model.objects import Cluster, Node
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 #: Seconds that a reader waits for the leader's word. It takes milliseconds; a leader that died is
 #: missed by its followers only after an election timeout, and a reader shall not wait for that.
 READ_PATIENCE: Final = 0.5
 
 #: Why nobody can confirm that the replica is up to date.
-UNCONFIRMED: Final = (NoQuorum, LeaderSilent, ReplicaBehind)
+UNCONFIRMED: Final = (NoQuorum, LeaderTimeout, ReplicaBehind)
 
 
 def stale_reason(backend: Backend) -> str:
@@ -40,10 +40,10 @@ def cluster_of(backend: Backend) -> Cluster:
     return cluster
 
 
-async def fresh_view(call: Call) -> View:
+async def fresh_view(call: ApiCall) -> StoreView:
     """The replica, brought up to now; for readers, marked when it may be behind.
 
-    Raises NotASwarmManager; for writers also NoQuorum, LeaderSilent, and ReplicaBehind.
+    Raises NotASwarmManager; for writers also NoQuorum, LeaderTimeout, and ReplicaBehind.
     """
     backend = call.backend
     backend.view()  # raises when this is no manager
@@ -67,7 +67,7 @@ async def _stale_reasons(backend: Backend) -> list[str]:
     return []
 
 
-def demand_unedited(view: View, stored: Node | Cluster, version: int) -> None:
+def demand_unedited(view: StoreView, stored: Node | Cluster, version: int) -> None:
     """Refuse a change of what a person changed since ``version``, which its client read.
 
     What managers noted there meanwhile is no reason: the change is made on the present version.

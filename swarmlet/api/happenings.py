@@ -4,11 +4,11 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from swarmlet.api.board_rows import short_image
-from swarmlet.model.board import Happening
+from swarmlet.model.board import BoardEvent
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.objects import Task, UpdateState
-from swarmlet.state.events import Event
-from swarmlet.state.store import View
+from swarmlet.state.events import ClusterEvent
+from swarmlet.state.store import StoreView
 
 #: States that want somebody's attention.
 _PROBLEM_STATES: Final = frozenset(
@@ -19,7 +19,7 @@ _PROBLEM_STATES: Final = frozenset(
 _DONE: Final = {"create": "created", "remove": "removed"}
 
 
-def of_event(event: Event, view: View) -> Happening:
+def of_event(event: ClusterEvent, view: StoreView) -> BoardEvent:
     """What happened to a node, a service, a network, a secret or a config.
 
     A node that had just joined had no name yet; by now it has.
@@ -31,7 +31,7 @@ def of_event(event: Event, view: View) -> Happening:
     is_problem = any(
         attributes.get(f"{name}.new") in _PROBLEM_STATES for name in ("state", "updatestate")
     )
-    return Happening(at=event.at, kind=event.kind, name=name, text=text, bad=is_problem)
+    return BoardEvent(at=event.at, kind=event.kind, name=name, text=text, bad=is_problem)
 
 
 def _changes(attributes: Mapping[str, str]) -> Iterator[str]:
@@ -59,11 +59,11 @@ def _updates(state: str) -> str:
     return state.replace("_", " ") if state.startswith("rollback") else f"update {state}"
 
 
-def of_task(task: Task, view: View) -> Happening:
+def of_task(task: Task, view: StoreView) -> BoardEvent:
     """Why a task ended, or waits."""
     node = view.node(task.node_id)
     slot = task.number or (node.hostname if node else task.node_id)
-    return Happening(
+    return BoardEvent(
         at=task.ended_at or task.status.at,
         kind="task",
         name=f"{task.service_name}.{slot}",

@@ -3,26 +3,26 @@
 from collections.abc import Iterator
 
 from swarmlet.api import shapes
-from swarmlet.api.calls import Answer, Call, Json
+from swarmlet.api.calls import ApiCall, ApiResponse, Json
 from swarmlet.api.freshness import fresh_view
 from swarmlet.errors import NotFound
-from swarmlet.model.differences import Difference, comparable, differences
+from swarmlet.model.differences import FieldDiff, comparable, differences
 from swarmlet.model.objects import Service
 from swarmlet.model.revisions import THE_CLUSTER, Author
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.state.history import Step, steps
+from swarmlet.state.history import SpecChange, steps
 from swarmlet.state.lookup import find_service
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 
-async def of_service(call: Call) -> Answer:
+async def of_service(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/services/{id}/history``: the latest change first."""
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
-    return Answer([_shape(step, view) for step in steps(view, service)])
+    return ApiResponse([_shape(step, view) for step in steps(view, service)])
 
 
-def _shape(step: Step, view: View) -> Json:
+def _shape(step: SpecChange, view: StoreView) -> Json:
     """``Differences`` is null where a spec on either side is not kept any more."""
     revision = step.revision
     changes = _differences(step)
@@ -38,7 +38,7 @@ def _shape(step: Step, view: View) -> Json:
     }
 
 
-def _author(author: Author, view: View) -> Json:
+def _author(author: Author, view: StoreView) -> Json:
     node = view.node(author.node_id)
     return {
         "User": author.user,
@@ -51,18 +51,18 @@ def _author(author: Author, view: View) -> Json:
     }
 
 
-def _differences(step: Step) -> Iterator[Difference] | None:
+def _differences(step: SpecChange) -> Iterator[FieldDiff] | None:
     if step.after is None or (step.before is None and not step.created):
         return None
     before = comparable(shapes.service_spec(step.before)) if step.before else None
     return differences(before, comparable(shapes.service_spec(step.after)))
 
 
-def _difference(difference: Difference) -> Json:
+def _difference(difference: FieldDiff) -> Json:
     return {"Path": difference.path, "Before": difference.before, "After": difference.after}
 
 
-def spec_of(view: View, service: Service, version: int) -> ServiceSpec:
+def spec_of(view: StoreView, service: Service, version: int) -> ServiceSpec:
     """The spec that a service had from a version on. Raises NotFound."""
     for step in steps(view, service):
         if step.revision.version == version and step.after is not None:

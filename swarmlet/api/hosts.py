@@ -2,9 +2,9 @@
 
 import msgspec
 
-from swarmlet.api.calls import Answer, Call
+from swarmlet.api.calls import ApiCall, ApiResponse
 
 
-async def show(call: Call) -> Answer:
+async def show(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/host``, on every node, and before it is one: facts, no verdicts."""
-    return Answer(msgspec.to_builtins(await call.backend.condition()))
+    return ApiResponse(msgspec.to_builtins(await call.backend.condition()))

@@ -1,8 +1,8 @@
 """HTTP/1.1 server on trio and h11 (docs/design/api.md).
 
 One task a connection. A handler gets an :class:`Exchange`; whatever it raises, or what answering
-for it raises, ends its connection and nothing else. Cancelling :meth:`Server.serve` drains: no new
-connections or requests, running ones get a deadline.
+for it raises, ends its connection and nothing else. Cancelling :meth:`HttpServer.serve` drains: no
+new connections or requests, running ones get a deadline.
 """
 
 import contextlib
@@ -15,11 +15,18 @@ import msgspec
 import structlog
 import trio
 
-from swarmlet.api.exchange import AnswerCut, ClientGone, Exchange, Request, Wire, answer_head
+from swarmlet.api.exchange import (
+    ClientGone,
+    Exchange,
+    HttpConnection,
+    HttpRequest,
+    ResponseTruncated,
+    answer_head,
+)
 
 _log: Final = structlog.get_logger("swarmlet.api")
 
-Handler = Callable[[Exchange], Awaitable[None]]
+HttpHandler = Callable[[Exchange], Awaitable[None]]
 
 #: Seconds between two lines of the log on refused connections.
 _REFUSAL_LOG_INTERVAL: Final = 30.0
@@ -31,7 +38,7 @@ _ACCEPT_RETRY_DELAY: Final = 0.1
 _JSON: Final = (b"content-type", b"application/json")
 
 
-class Limits(msgspec.Struct, frozen=True, kw_only=True):
+class HttpLimits(msgspec.Struct, frozen=True, kw_only=True):
     """Bounds on what clients can make the daemon do."""
 
     #: All headers of a request. ``docker build`` sends all stored credentials in one, some 2 KiB
@@ -58,7 +65,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     drain_seconds: float = 5.0
 
     @classmethod
-    def within(cls, descriptors: int) -> "Limits":
+    def within(cls, descriptors: int) -> "HttpLimits":
         """For a process with so many descriptors.
 
         A proxied connection takes two, and half of all are for Raft, agents and the engine. More
@@ -67,7 +74,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
         return cls(connections=min(max(descriptors // 4, 64), 4096))
 
 
-class Statistics(msgspec.Struct, frozen=True, kw_only=True):
+class HttpStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """Counters of a server."""
 
     connections: int
@@ -82,7 +89,7 @@ class Statistics(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Counters:
-    """What :class:`Statistics` shows."""
+    """What :class:`HttpStatistics` shows."""
 
     def __init__(self) -> None:
         self.accepted = self.refused = self.requests = 0
@@ -90,21 +97,21 @@ class _Counters:
         self.broken_handlers = self.broken_connections = 0
 
 
-class Server:
+class HttpServer:
     """Serves one handler on any number of streams."""
 
-    def __init__(self, handler: Handler, *, limits: Limits | None = None) -> None:
+    def __init__(self, handler: HttpHandler, *, limits: HttpLimits | None = None) -> None:
         self._handler = handler
-        self._limits = limits or Limits()
+        self._limits = limits or HttpLimits()
         self._count = _Counters()
         self._open = 0
         self._idle: set[trio.CancelScope] = set()
         self._draining = trio.Event()
         self._refusals_logged_at = float("-inf")
 
-    def statistics(self) -> Statistics:
+    def statistics(self) -> HttpStatistics:
         """A snapshot of the counters."""
-        return Statistics(connections=self._open, idle=len(self._idle), **vars(self._count))
+        return HttpStatistics(connections=self._open, idle=len(self._idle), **vars(self._count))
 
     async def serve(
         self,
@@ -170,7 +177,7 @@ class Server:
         """Serve one connection to its end, and close it."""
         self._count.accepted += 1
         self._open += 1
-        wire = Wire(stream, header_bytes=self._limits.header_bytes)
+        wire = HttpConnection(stream, header_bytes=self._limits.header_bytes)
         try:
             if self._open > self._limits.connections:
                 await self._refuse(wire)
@@ -187,7 +194,7 @@ class Server:
             # Bounded within: linger_seconds, and cancellation cuts it short.
             await self._close(wire)  # noqa: ASYNC102
 
-    async def _refuse(self, wire: Wire) -> None:
+    async def _refuse(self, wire: HttpConnection) -> None:
         """Say that there are too many connections, at once: waiting would cost a descriptor."""
         self._count.refused += 1
         now = trio.current_time()
@@ -196,14 +203,14 @@ class Server:
             _log.warning("connections-refused", open=self._open, refused=self._count.refused)
         await self._reject(wire, 503, "too many connections to the swarmlet daemon")
 
-    async def _requests(self, wire: Wire) -> None:
+    async def _requests(self, wire: HttpConnection) -> None:
         while True:
             request = await self._next_request(wire)
             if request is None or not await self._answer(wire, request):
                 return
             wire.http.start_next_cycle()
 
-    async def _next_request(self, wire: Wire) -> Request | None:
+    async def _next_request(self, wire: HttpConnection) -> HttpRequest | None:
         """Wait for a request's head; None when the connection is over."""
         if not wire.buffered and not await self._wait_first_byte(wire):
             return None
@@ -219,7 +226,7 @@ class Server:
             await self._reject(wire, exc.error_status_hint, f"malformed request: {exc}")
         return None
 
-    async def _wait_first_byte(self, wire: Wire) -> bool:
+    async def _wait_first_byte(self, wire: HttpConnection) -> bool:
         """Wait while the connection is idle; False when it ends, times out or the server drains."""
         if self._draining.is_set():
             return False
@@ -231,7 +238,7 @@ class Server:
                 self._idle.discard(scope)
         return False
 
-    async def _reject(self, wire: Wire, status: int, message: str) -> None:
+    async def _reject(self, wire: HttpConnection, status: int, message: str) -> None:
         """Answer what cannot be handed to the handler; the connection ends after it."""
         self._count.bad_requests += 1
         if wire.http.our_state not in {h11.IDLE, h11.SEND_RESPONSE}:
@@ -245,7 +252,7 @@ class Server:
                 h11.EndOfMessage(),
             )
 
-    async def _answer(self, wire: Wire, request: Request) -> bool:
+    async def _answer(self, wire: HttpConnection, request: HttpRequest) -> bool:
         """Run the handler; whether the connection can take another request."""
         self._count.requests += 1
         number = self._count.requests
@@ -261,7 +268,7 @@ class Server:
             await self._handler(exchange)
         except ClientGone:
             raise
-        except AnswerCut as exc:
+        except ResponseTruncated as exc:
             _log.warning("answer-cut", request=number, reason=str(exc))
             return False
         except h11.RemoteProtocolError as exc:
@@ -295,7 +302,7 @@ class Server:
             exchange.closing = True
             await exchange.respond(status, [_JSON], msgspec.json.encode({"message": message}))
 
-    async def _reusable(self, wire: Wire) -> bool:
+    async def _reusable(self, wire: HttpConnection) -> bool:
         """Whether another request may follow; what is left of this one's body is skipped first.
 
         That is done for a client that closes, too: one that still sends must not be cut off before
@@ -309,7 +316,7 @@ class Server:
             await self._skip_rest(wire)
         return wire.http.our_state is h11.DONE and wire.http.their_state is h11.DONE
 
-    async def _skip_rest(self, wire: Wire) -> None:
+    async def _skip_rest(self, wire: HttpConnection) -> None:
         """Take the rest of a body, if it is little."""
         skipped = 0
         with trio.move_on_after(self._limits.linger_seconds):
@@ -317,13 +324,13 @@ class Server:
                 event = await self._body_event(wire)
                 skipped += len(event.data) if isinstance(event, h11.Data) else 0
 
-    async def _body_event(self, wire: Wire) -> object:
+    async def _body_event(self, wire: HttpConnection) -> object:
         try:
             return await wire.next_event()
         except h11.RemoteProtocolError:  # the body was malformed, and is of no interest any more
             return None
 
-    async def _close(self, wire: Wire) -> None:
+    async def _close(self, wire: HttpConnection) -> None:
         """Let the last bytes be read before the connection goes: a reset would lose them.
 
         Cut short or broken, it is closed all the same (trio.abc.AsyncResource).

@@ -11,7 +11,7 @@ from datetime import datetime
 from typing import Final, NamedTuple
 from urllib.parse import quote_plus
 
-from swarmlet.engine.lines import LINE_LIMIT, Lines
+from swarmlet.engine.lines import LINE_LIMIT, LineSplitter
 from swarmlet.errors import EngineUnavailable
 
 _HEADER: Final = struct.Struct(">BxxxI")
@@ -23,23 +23,23 @@ SYSTEM_ERROR: Final = 3
 _FRACTION: Final = re.compile(rb"\.(\d{1,9})")
 
 
-class Line(NamedTuple):
+class LogLine(NamedTuple):
     """One line, or a piece of a long one. ``text`` begins with what the engine put before it."""
 
     stream: int
     text: bytes
 
 
-class Frames:
+class MultiplexedLogDecoder:
     """Cuts the multiplexed stream of a container without a terminal into lines."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
 
-    def feed(self, data: bytes) -> list[Line]:
+    def feed(self, data: bytes) -> list[LogLine]:
         """Take bytes; return the lines that are complete. Raises EngineUnavailable."""
         self._buffer += data
-        lines: list[Line] = []
+        lines: list[LogLine] = []
         start = 0
         while len(self._buffer) - start >= _HEADER.size:
             stream, size = _HEADER.unpack_from(self._buffer, start)
@@ -48,30 +48,30 @@ class Frames:
             end = start + _HEADER.size + size
             if len(self._buffer) < end:
                 break
-            lines.append(Line(stream, bytes(self._buffer[start + _HEADER.size : end])))
+            lines.append(LogLine(stream, bytes(self._buffer[start + _HEADER.size : end])))
             start = end
         del self._buffer[:start]
         return lines
 
-    def rest(self) -> list[Line]:
+    def rest(self) -> list[LogLine]:
         """What is left at the end of the stream: half a frame is nothing."""
         return []
 
 
-class TerminalLines:
+class TtyLogDecoder:
     """Cuts the raw stream of a container with a terminal into lines."""
 
     def __init__(self) -> None:
-        self._lines = Lines()
+        self._lines = LineSplitter()
 
-    def feed(self, data: bytes) -> list[Line]:
+    def feed(self, data: bytes) -> list[LogLine]:
         """Take bytes; return the lines that are complete. Raises EngineUnavailable."""
-        return [Line(STDOUT, line + b"\n") for line in self._lines.feed(data)]
+        return [LogLine(STDOUT, line + b"\n") for line in self._lines.feed(data)]
 
-    def rest(self) -> list[Line]:
+    def rest(self) -> list[LogLine]:
         """What is left at the end of the stream."""
         remainder = self._lines.rest()
-        return [Line(STDOUT, remainder)] if remainder else []
+        return [LogLine(STDOUT, remainder)] if remainder else []
 
 
 def context(pairs: Iterable[tuple[str, str]]) -> list[bytes]:
@@ -80,13 +80,13 @@ def context(pairs: Iterable[tuple[str, str]]) -> list[bytes]:
 
 
 def worded(
-    line: Line,
+    line: LogLine,
     task_details: Iterable[bytes],
     *,
     details: bool,
     timestamps: bool,
     has_details: bool = True,
-) -> Line:
+) -> LogLine:
     """A line as the client asked for it; ``task_details`` is whose it is (:func:`context`).
 
     The engine was asked for timestamps, and for details as the client did. ``has_details``: it has
@@ -97,15 +97,15 @@ def worded(
     if details:
         line_details, _, text = text.partition(b" ") if has_details else (b"", b"", text)
         parts.append(b",".join(sorted([*task_details, *filter(None, line_details.split(b","))])))
-    return Line(line.stream, b" ".join([*parts, text]))
+    return LogLine(line.stream, b" ".join([*parts, text]))
 
 
-def framed(line: Line) -> bytes:
+def framed(line: LogLine) -> bytes:
     """A line in the multiplexed stream."""
     return _HEADER.pack(line.stream, len(line.text)) + line.text
 
 
-def time_of(line: Line) -> bytes:
+def time_of(line: LogLine) -> bytes:
     """The engine's timestamp (RFC 3339 with nine digits): times of one engine sort as text."""
     return line.text.partition(b" ")[0]
 

@@ -16,14 +16,14 @@ import structlog
 import trio
 
 from swarmlet.api import log_lines
-from swarmlet.api.calls import Answer, Call
+from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.freshness import fresh_view
-from swarmlet.api.log_lines import Line
+from swarmlet.api.log_lines import LogLine
 from swarmlet.clock import Seconds
 from swarmlet.errors import InvalidInput, NotFound, SwarmletError
 from swarmlet.model.objects import Task
 from swarmlet.state.lookup import find_service, find_task
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 log = structlog.get_logger(__name__)
 
@@ -41,7 +41,7 @@ _NEGATIVE: Final = re.compile("-[0-9]+")
 _SINCE: Final = re.compile(r"-?\d{1,18}(\.\d{1,9})?")
 
 
-class Wanted(msgspec.Struct, frozen=True, kw_only=True):
+class LogQuery(msgspec.Struct, frozen=True, kw_only=True):
     """What a client asked for. ``since`` is in seconds since the epoch; "0" is all."""
 
     stdout: bool
@@ -53,9 +53,9 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
     since: str
 
 
-def wanted(call: Call) -> Wanted:
+def wanted(call: ApiCall) -> LogQuery:
     """Read a query. Raises InvalidInput, in the words of Docker's daemon/cluster/services.go."""
-    options = Wanted(
+    options = LogQuery(
         stdout=call.flag("stdout"),
         stderr=call.flag("stderr"),
         follow=call.flag("follow"),
@@ -75,55 +75,55 @@ def wanted(call: Call) -> Wanted:
     return options
 
 
-async def of_service(call: Call) -> Answer:
+async def of_service(call: ApiCall) -> ApiResponse:
     """``GET /services/{id}/logs``: of tasks that have a container; followed, of later ones too."""
     options = wanted(call)
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
 
-    def tasks(view: View) -> Iterable[Task]:
+    def tasks(view: StoreView) -> Iterable[Task]:
         return view.tasks_of_service(service.id)
 
-    def is_finished(view: View) -> bool:
+    def is_finished(view: StoreView) -> bool:
         return view.service(service.id) is None
 
     tty = service.spec.task_template.container.tty
-    return _answer(call, _Reading(call, options, tasks, is_finished, tty=tty), tty=tty)
+    return _answer(call, _LogStream(call, options, tasks, is_finished, tty=tty), tty=tty)
 
 
-async def of_task(call: Call) -> Answer:
+async def of_task(call: ApiCall) -> ApiResponse:
     """``GET /tasks/{id}/logs``."""
     options = wanted(call)
     task = find_task(await fresh_view(call), call.params["id"])
 
-    def tasks(view: View) -> Iterable[Task]:
+    def tasks(view: StoreView) -> Iterable[Task]:
         current = view.task(task.id)
         return [current] if current else []
 
-    def is_finished(view: View) -> bool:
+    def is_finished(view: StoreView) -> bool:
         current = view.task(task.id)
         return current is None or current.status.state.ended
 
     tty = task.spec.container.tty
-    return _answer(call, _Reading(call, options, tasks, is_finished, tty=tty), tty=tty)
+    return _answer(call, _LogStream(call, options, tasks, is_finished, tty=tty), tty=tty)
 
 
-def _answer(call: Call, reading: "_Reading", *, tty: bool) -> Answer:
+def _answer(call: ApiCall, reading: "_LogStream", *, tty: bool) -> ApiResponse:
     multiplexed = call.version >= _TYPED and not tty
     kind = "multiplexed" if multiplexed else "raw"
     headers = [(b"Content-Type", f"application/vnd.docker.{kind}-stream".encode())]
-    return Answer(headers=headers, stream=reading.run)
+    return ApiResponse(headers=headers, stream=reading.run)
 
 
-class _Reading:
+class _LogStream:
     """One client that reads logs."""
 
     def __init__(
         self,
-        call: Call,
-        options: Wanted,
-        tasks: Callable[[View], Iterable[Task]],
-        is_finished: Callable[[View], bool],
+        call: ApiCall,
+        options: LogQuery,
+        tasks: Callable[[StoreView], Iterable[Task]],
+        is_finished: Callable[[StoreView], bool],
         *,
         tty: bool,
     ) -> None:
@@ -138,7 +138,7 @@ class _Reading:
         """Send everything, and if it is followed go on until the client leaves."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._call.exchange.watch_client)
-            send, receive = trio.open_memory_channel[Line](0)
+            send, receive = trio.open_memory_channel[LogLine](0)
             nursery.start_soon(self._read_all, send)
             async with receive:
                 async for line in receive:
@@ -147,11 +147,11 @@ class _Reading:
                 await self._send(_incomplete(reason))
             nursery.cancel_scope.cancel()
 
-    async def _send(self, line: Line) -> None:
+    async def _send(self, line: LogLine) -> None:
         data = line.text if self._tty else log_lines.framed(line)
         await self._call.exchange.send(data)
 
-    async def _read_all(self, send: trio.MemorySendChannel[Line]) -> None:
+    async def _read_all(self, send: trio.MemorySendChannel[LogLine]) -> None:
         started_ids: set[str] = set()
         limit = trio.Semaphore(AT_ONCE)
         backend = self._call.backend
@@ -172,9 +172,9 @@ class _Reading:
             yield task if task.id not in started_ids and task.status.container is not None else None
 
     async def _read(
-        self, task: Task, send: trio.MemorySendChannel[Line], limit: trio.Semaphore
+        self, task: Task, send: trio.MemorySendChannel[LogLine], limit: trio.Semaphore
     ) -> None:
-        log_of = _Log(self._call, self._options, task, tty=self._tty)
+        log_of = _TaskLog(self._call, self._options, task, tty=self._tty)
         async with send:
             if self._options.follow:
                 limit.release()
@@ -190,7 +190,9 @@ class _Reading:
             finally:
                 limit.release()
 
-    async def _follow(self, log_of: "_Log", task: Task, send: trio.MemorySendChannel[Line]) -> None:
+    async def _follow(
+        self, log_of: "_TaskLog", task: Task, send: trio.MemorySendChannel[LogLine]
+    ) -> None:
         """Read until the task has ended, whatever happens to the connection."""
         while True:
             current = self._call.backend.view().task(task.id)
@@ -206,10 +208,10 @@ class _Reading:
             await trio.sleep(RETRY)
 
 
-class _Log:
+class _TaskLog:
     """The log of one task's container; read again, it goes on where it broke off."""
 
-    def __init__(self, call: Call, options: Wanted, task: Task, *, tty: bool) -> None:
+    def __init__(self, call: ApiCall, options: LogQuery, task: Task, *, tty: bool) -> None:
         self._call = call
         self._options = options
         self._task = task
@@ -223,7 +225,7 @@ class _Log:
             )
         )
 
-    async def read(self, send: trio.MemorySendChannel[Line]) -> None:
+    async def read(self, send: trio.MemorySendChannel[LogLine]) -> None:
         """Read to the end. Raises NotFound, Unavailable, EngineError."""
         gate = await self._call.backend.engine_of(self._task.node_id)
         async with (
@@ -261,9 +263,9 @@ class _Log:
         return f"/containers/{container.container_id}/logs?{urlencode(query)}"
 
 
-async def _lines(pieces: AsyncIterator[bytes], *, tty: bool) -> AsyncGenerator[Line, None]:
+async def _lines(pieces: AsyncIterator[bytes], *, tty: bool) -> AsyncGenerator[LogLine, None]:
     """Cut a log into lines."""
-    splitter = log_lines.TerminalLines() if tty else log_lines.Frames()
+    splitter = log_lines.TtyLogDecoder() if tty else log_lines.MultiplexedLogDecoder()
     async for piece in pieces:
         for line in splitter.feed(piece):
             yield line
@@ -271,10 +273,10 @@ async def _lines(pieces: AsyncIterator[bytes], *, tty: bool) -> AsyncGenerator[L
         yield line
 
 
-def _incomplete(reason: str) -> Line:
+def _incomplete(reason: str) -> LogLine:
     """What a client prints as an error; the words are Docker's (swarmkit, manager/logbroker)."""
     text = (
         "Error grabbing logs: rpc error: code = Unknown desc = warning: incomplete log stream. "
         f"some logs could not be retrieved for the following reasons: {reason}\n"
     )
-    return Line(log_lines.SYSTEM_ERROR, text.encode())
+    return LogLine(log_lines.SYSTEM_ERROR, text.encode())

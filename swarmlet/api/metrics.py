@@ -10,23 +10,23 @@ from swarmlet.api import wording
 from swarmlet.api.backend import Backend
 from swarmlet.api.calls import error_answer
 from swarmlet.api.exchange import Exchange
-from swarmlet.api.http1 import Statistics
+from swarmlet.api.http1 import HttpStatistics
 from swarmlet.errors import NotFound
 from swarmlet.obs import metrics
-from swarmlet.obs.metrics import Metrics, Reading
+from swarmlet.obs.metrics import MetricSample, MetricsRegistry
 from swarmlet.pacing import Pacer
 
 #: Seconds that the same text is shown. On a port that anybody may reach, asking must cost little.
 MADE_EVERY: Final = 1.0
 
 
-class Exposition:
+class MetricsExporter:
     """What a daemon shows; ``server_stats`` is what its API counts."""
 
-    def __init__(self, backend: Backend, server_stats: Callable[[], Statistics]) -> None:
+    def __init__(self, backend: Backend, server_stats: Callable[[], HttpStatistics]) -> None:
         self._backend = backend
         self._server_stats = server_stats
-        self._metrics = Metrics()
+        self._metrics = MetricsRegistry()
         self.answered = self._metrics.answered
         self._render_lock = trio.Lock()
         self._cache = (-math.inf, b"")
@@ -56,8 +56,8 @@ class Exposition:
         await exchange.respond(200, [kind], await self.text())
 
 
-def _server_metrics(stats: Statistics) -> Iterator[Reading]:
-    yield Reading(metrics.API_CONNECTIONS, stats.connections)
-    yield Reading(metrics.API_REQUESTS, stats.requests)
-    yield Reading(metrics.API_REFUSED, stats.refused)
-    yield Reading(metrics.API_FAILURES, stats.broken_handlers + stats.broken_connections)
+def _server_metrics(stats: HttpStatistics) -> Iterator[MetricSample]:
+    yield MetricSample(metrics.API_CONNECTIONS, stats.connections)
+    yield MetricSample(metrics.API_REQUESTS, stats.requests)
+    yield MetricSample(metrics.API_REFUSED, stats.refused)
+    yield MetricSample(metrics.API_FAILURES, stats.broken_handlers + stats.broken_connections)

@@ -9,7 +9,7 @@ from swarmlet.clock import Instant
 from swarmlet.control.forwarding import networks_on
 from swarmlet.engine.networks import NETWORK_LABEL
 from swarmlet.model.objects import AttachedContainer, Network, NodeState, Service, Task
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 Json = dict[str, Any]
 
@@ -105,7 +105,7 @@ def containers(copy: Json) -> Json:
     return {**copy["Containers"], f"lb-{copy['Name']}": endpoint}
 
 
-def status(network: Network, view: View, now: Instant) -> Json:
+def status(network: Network, view: StoreView, now: Instant) -> Json:
     """How many addresses of a network are in use, and how many can still be given.
 
     A subnet's first and last address are nobody's, and count as in use.
@@ -118,12 +118,12 @@ def status(network: Network, view: View, now: Instant) -> Json:
     return {"IPAM": {"Subnets": {network.subnet: counts}}}
 
 
-def is_used(network: Network, view: View) -> bool:
+def is_used(network: Network, view: StoreView) -> bool:
     """Whether a service, a task or a container is in a network."""
     return any(view.services_in(network.id)) or view.taken_addresses(network.id) > 0
 
 
-def peers(network: Network, view: View) -> Iterator[Json | None]:
+def peers(network: Network, view: StoreView) -> Iterator[Json | None]:
     """The nodes that take part in a network, in steps: those with a task or a container in it.
 
     Published ports are on every node.
@@ -135,7 +135,7 @@ def peers(network: Network, view: View) -> Iterator[Json | None]:
         yield {"Name": name, "IP": node.status.addr} if is_peer else None
 
 
-def services(network: Network, view: View) -> Fragments:
+def services(network: Network, view: StoreView) -> Fragments:
     """What ``verbose`` adds: the services of a network, with their addresses and tasks.
 
     Plain containers are those of a service without a name, as in Docker.
@@ -149,7 +149,7 @@ def services(network: Network, view: View) -> Fragments:
     yield from json_object(entries)
 
 
-def _service(network: Network, service: Service, view: View) -> Fragments:
+def _service(network: Network, service: Service, view: StoreView) -> Fragments:
     ports = (p for p in service.ports if p.publish_mode != "host")
     document = {
         "VIP": next((a.address for a in service.attachments if a.network_id == network.id), ""),
@@ -160,14 +160,14 @@ def _service(network: Network, service: Service, view: View) -> Fragments:
     yield from json_object(document)
 
 
-def _tasks(network: Network, service: Service, view: View) -> Iterator[Json | None]:
+def _tasks(network: Network, service: Service, view: StoreView) -> Iterator[Json | None]:
     for task in in_order(view.tasks_of_service(service.id), key=lambda t: (t.slot, t.id)):
         yield None
         if task is not None and not task.status.state.ended:
             yield from _endpoints(network, task, view)
 
 
-def _endpoints(network: Network, owner: Task | AttachedContainer, view: View) -> list[Json]:
+def _endpoints(network: Network, owner: Task | AttachedContainer, view: StoreView) -> list[Json]:
     node = view.node(owner.node_id)
     info = {"Host IP": node.status.addr} if node else {}
     return [

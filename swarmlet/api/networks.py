@@ -15,13 +15,13 @@ from msgspec.structs import replace
 
 from swarmlet.api import bodies, filters, pruning, streaming, wording
 from swarmlet.api import network_shapes as shapes
-from swarmlet.api.calls import Answer, Call
+from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.engine_networks import EngineNetworks
 from swarmlet.api.freshness import UNCONFIRMED, fresh_view
 from swarmlet.api.versions import demand_known
 from swarmlet.clock import SECOND
 from swarmlet.control import subnets
-from swarmlet.engine.older import Wish
+from swarmlet.engine.older import ApiFeature
 from swarmlet.errors import (
     AlreadyExists,
     EngineUnavailable,
@@ -33,13 +33,13 @@ from swarmlet.errors import (
 from swarmlet.model import defaults
 from swarmlet.model.networks import NODE_LOCAL, NetworkSpec
 from swarmlet.model.objects import Network, Task
-from swarmlet.model.problems import NOT_YET, Problem
+from swarmlet.model.problems import NOT_YET, FieldProblem
 from swarmlet.model.validate import refuse
 from swarmlet.model.validate_network import PREDEFINED, network_problems, network_warnings
 from swarmlet.state import ingress
 from swarmlet.state.commands import DeleteNetwork, PutNetwork
 from swarmlet.state.lookup import network_named, network_of_prefix
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 Json = shapes.Json
 
@@ -58,10 +58,10 @@ _REPORT_MARGIN: Final = 1.0
 _HAS_STATUS: Final = (1, 52)
 
 #: What engines ignored before: they gave the network addresses of IPv4.
-_WITHOUT_IPV4: Final = Wish((1, 48), "a network without IPv4")
+_WITHOUT_IPV4: Final = ApiFeature((1, 48), "a network without IPv4")
 
 
-class NetworkRequest(msgspec.Struct, frozen=True, rename="pascal"):
+class CreateNetworkBody(msgspec.Struct, frozen=True, rename="pascal"):
     """What tells a swarm's network from an engine's own, and what no overlay can have."""
 
     name: str = ""
@@ -91,7 +91,7 @@ class NetworkExtras(msgspec.Struct, frozen=True, rename="pascal"):
 # --- reading ------------------------------------------------------------------------------------
 
 
-async def listing(call: Call) -> Answer | None:
+async def listing(call: ApiCall) -> ApiResponse | None:
     """``GET /networks``."""
     if call.backend.local().state == "inactive":
         return None
@@ -116,7 +116,7 @@ async def listing(call: Call) -> Answer | None:
 
 
 def _overlays(
-    view: View | None, copies: list[Json], criteria: filters.Filters
+    view: StoreView | None, copies: list[Json], criteria: filters.Filters
 ) -> Iterator[Json | None]:
     if view is None:
         yield from (
@@ -132,23 +132,23 @@ def _overlays(
         )
 
 
-def _as_of(call: Call, shape: Json) -> Json:
+def _as_of(call: ApiCall, shape: Json) -> Json:
     """A network with what the client's version of the API has beyond older ones."""
     return shape | {"EnableIPv4": True} if call.version >= (1, 47) else shape
 
 
-async def inspect(call: Call) -> Answer | None:
+async def inspect(call: ApiCall) -> ApiResponse | None:
     """``GET /networks/{id}``, with ``verbose`` and ``scope``."""
     reference, scope = call.params["id"], call.query.get("scope", "")
     if reference in NODE_LOCAL and scope == "swarm" and call.backend.local().state != "inactive":
-        return Answer(shapes.node_local(reference))
+        return ApiResponse(shapes.node_local(reference))
     network = await find(call, reference, scope=scope)
     if network is None:
         return None
     if not isinstance(network, Network):
         shape = shapes.of_copy(network) | {"Containers": shapes.containers(network)}
         shape.pop("Status", None)  # this engine knows only its own part of the addresses
-        return Answer(_as_of(call, shape))
+        return ApiResponse(_as_of(call, shape))
     local = await _local_network(call, network)
     view = call.backend.view()
     shape = shapes.network(network)
@@ -162,7 +162,7 @@ async def inspect(call: Call) -> Answer | None:
     return await streaming.answer(call, streaming.json_object(_as_of(call, shape)))
 
 
-async def _local_network(call: Call, network: Network) -> Json:
+async def _local_network(call: ApiCall, network: Network) -> Json:
     """What this node's engine knows of a network: the containers that are in it."""
     try:
         copy = await EngineNetworks(call).named(network.spec.name)
@@ -171,7 +171,7 @@ async def _local_network(call: Call, network: Network) -> Json:
     return copy if copy and shapes.original(copy) == network.id else {}
 
 
-async def _manager_view(call: Call) -> View | None:
+async def _manager_view(call: ApiCall) -> StoreView | None:
     """The replica, as new as it can be; None on a node that is no manager.
 
     Without a leader or a fresh replica the engine's own networks can still be changed, so that is
@@ -185,7 +185,7 @@ async def _manager_view(call: Call) -> View | None:
         return None
 
 
-async def find(call: Call, reference: str, *, scope: str = "") -> Network | Json | None:
+async def find(call: ApiCall, reference: str, *, scope: str = "") -> Network | Json | None:
     """What a user means: a network of the cluster, a copy on a worker, or None for the engine's.
 
     An identifier or a whole name comes before the beginning of an identifier.
@@ -210,7 +210,7 @@ async def find(call: Call, reference: str, *, scope: str = "") -> Network | Json
     return network
 
 
-async def _find_in_engine(call: Call, reference: str) -> Json | None:
+async def _find_in_engine(call: ApiCall, reference: str) -> Json | None:
     try:
         return await EngineNetworks(call).named(reference)
     except EngineUnavailable:
@@ -220,10 +220,10 @@ async def _find_in_engine(call: Call, reference: str) -> Json | None:
 # --- create -------------------------------------------------------------------------------------
 
 
-async def create(call: Call) -> Answer | None:
+async def create(call: ApiCall) -> ApiResponse | None:
     """``POST /networks/create``; None passes one of the engine's own on to it."""
     raw = await call.raw_body()
-    request = bodies.decode(raw, NetworkRequest)
+    request = bodies.decode(raw, CreateNetworkBody)
     if not request.is_ours:
         view = await _manager_view(call)
         if view is not None and view.network_named(request.name) is not None:
@@ -243,26 +243,26 @@ async def create(call: Call) -> Answer | None:
     await _require_unused_name(call, spec.name)
     network = Network(id=call.backend.new_id(), spec=replace(spec, driver="overlay", scope="swarm"))
     await call.backend.propose(PutNetwork(network=network, avoid=subnets.avoided(view, spec)))
-    return Answer({"Id": network.id, "Warning": "; ".join(warnings)}, 201)
+    return ApiResponse({"Id": network.id, "Warning": "; ".join(warnings)}, 201)
 
 
-def _refuse_worker(call: Call) -> None:
+def _refuse_worker(call: ApiCall) -> None:
     try:
         call.backend.view()
     except NotASwarmManager as exc:
         raise NotAllowed(wording.OVERLAY_ON_WORKER) from exc
 
 
-def _extra_problems(extras: NetworkExtras) -> list[Problem]:
+def _extra_problems(extras: NetworkExtras) -> list[FieldProblem]:
     problems = []
     if extras.config_from.network:
-        problems.append(Problem("ConfigFrom", f"config-only networks are {NOT_YET}"))
+        problems.append(FieldProblem("ConfigFrom", f"config-only networks are {NOT_YET}"))
     if not extras.enable_ipv4:
-        problems.append(Problem("EnableIPv4", "overlay networks always have IPv4 addresses"))
+        problems.append(FieldProblem("EnableIPv4", "overlay networks always have IPv4 addresses"))
     return problems
 
 
-async def _require_unused_name(call: Call, name: str) -> None:
+async def _require_unused_name(call: ApiCall, name: str) -> None:
     """The engine's own names are taken: containers on this node could not tell the two apart."""
     engine_network = await _find_in_engine(call, name)
     if (
@@ -280,7 +280,7 @@ async def _require_unused_name(call: Call, name: str) -> None:
 # --- remove -------------------------------------------------------------------------------------
 
 
-async def remove(call: Call) -> Answer | None:
+async def remove(call: ApiCall) -> ApiResponse | None:
     """``DELETE /networks/{id}``."""
     network = await find(call, call.params["id"])
     if network is None:
@@ -291,10 +291,10 @@ async def remove(call: Call) -> Answer | None:
     for ident in ingress.together(call.backend.view(), network.id):
         await _wait_stopped(call, ident)
     await call.backend.propose(DeleteNetwork(id=network.id))
-    return Answer(status=204)
+    return ApiResponse(status=204)
 
 
-async def _wait_stopped(call: Call, network_id: str) -> None:
+async def _wait_stopped(call: ApiCall, network_id: str) -> None:
     """Wait while all that uses a network are tasks that have been told to stop.
 
     A container that was just removed is in it for a moment more, until its node has said so.
@@ -307,7 +307,7 @@ async def _wait_stopped(call: Call, network_id: str) -> None:
         await _wait_while(call, lambda view: bool(_stopping_tasks(view, network_id)))
 
 
-async def _wait_while(call: Call, holds: Callable[[View], bool]) -> None:
+async def _wait_while(call: ApiCall, holds: Callable[[StoreView], bool]) -> None:
     with call.backend.changes() as changed:
         while holds(call.backend.view()):
             await changed()
@@ -318,7 +318,7 @@ def _stop_time(task: Task) -> int:
     return defaults.drain(container) + defaults.stop_grace(container)
 
 
-def _stopping_tasks(view: View, network_id: str) -> list[Task]:
+def _stopping_tasks(view: StoreView, network_id: str) -> list[Task]:
     """The tasks that are still in a network and stop; none when something else uses it too."""
     if any(view.services_in(network_id)):
         return []
@@ -328,12 +328,12 @@ def _stopping_tasks(view: View, network_id: str) -> list[Task]:
     return tasks if stop and len(tasks) == len(owners) else []
 
 
-def _has_containers_only(view: View, network_id: str) -> bool:
+def _has_containers_only(view: StoreView, network_id: str) -> bool:
     owners = view.address_holders(network_id)
     return bool(owners) and all(view.container(owner) is not None for owner in owners)
 
 
-async def prune(call: Call) -> Answer | None:
+async def prune(call: ApiCall) -> ApiResponse | None:
     """``POST /networks/prune``: the engine's unused networks, and on a manager the cluster's."""
     if call.backend.local().state == "inactive":
         return None
@@ -348,10 +348,10 @@ async def prune(call: Call) -> Answer | None:
             continue  # somebody began to use it, or was faster
         removed.append(network.spec.name)
     removed += await pruning.networks(call)
-    return Answer({"NetworksDeleted": removed or None})
+    return ApiResponse({"NetworksDeleted": removed or None})
 
 
-def _prunable(call: Call, view: View, criteria: filters.Filters) -> list[Network]:
+def _prunable(call: ApiCall, view: StoreView, criteria: filters.Filters) -> list[Network]:
     """Unused networks; never the one of published ports, which nobody would miss before it is."""
     before = filters.until(criteria, call.backend.now())
     return [

@@ -3,7 +3,7 @@
 import msgspec
 
 from swarmlet.api import filters, shapes, streaming
-from swarmlet.api.calls import Answer, Call
+from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.freshness import demand_unedited, fresh_view
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.manager.proposer import written_anew
@@ -22,11 +22,11 @@ class NodeUpdate(msgspec.Struct, frozen=True, rename="pascal"):
     availability: str = ""
 
 
-def _shape(call: Call, node: Node) -> dict[str, object]:
+def _shape(call: ApiCall, node: Node) -> dict[str, object]:
     return shapes.node(node, call.backend.view().cluster, call.backend.manager_health())
 
 
-async def listing(call: Call) -> Answer:
+async def listing(call: ApiCall) -> ApiResponse:
     """``GET /nodes``."""
     criteria = filters.parse(call.query.get("filters", ""), filters.NODE_FILTERS)
     view, health = await fresh_view(call), call.backend.manager_health()
@@ -35,12 +35,12 @@ async def listing(call: Call) -> Answer:
     return await streaming.answer(call, streaming.json_array(entries))
 
 
-async def inspect(call: Call) -> Answer:
+async def inspect(call: ApiCall) -> ApiResponse:
     """``GET /nodes/{id}``."""
-    return Answer(_shape(call, find_node(await fresh_view(call), call.params["id"])))
+    return ApiResponse(_shape(call, find_node(await fresh_view(call), call.params["id"])))
 
 
-async def update(call: Call) -> Answer:
+async def update(call: ApiCall) -> ApiResponse:
     """``POST /nodes/{id}/update``."""
     call.backend.view()  # a node that is no manager says so before anything else
     version = call.object_version()
@@ -49,14 +49,14 @@ async def update(call: Call) -> Answer:
     return await written_anew(lambda: _write(call, version, spec))
 
 
-async def _write(call: Call, version: int, spec: NodeSpec) -> Answer:
+async def _write(call: ApiCall, version: int, spec: NodeSpec) -> ApiResponse:
     """Raises OutOfSequence, also when only what managers noted is news."""
     view = await fresh_view(call)
     node = find_node(view, call.params["id"])
     demand_unedited(view, node, version)
     if spec != node.spec:
         await call.backend.update_node(node.id, node.version, spec)
-    return Answer()
+    return ApiResponse()
 
 
 def _spec_of(requested: NodeUpdate) -> NodeSpec:
@@ -73,7 +73,7 @@ def _spec_of(requested: NodeUpdate) -> NodeSpec:
     )
 
 
-async def lead(call: Call) -> Answer:
+async def lead(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/nodes/{id}/lead``: have this manager lead the others."""
     node = find_node(await fresh_view(call), call.params["id"])
     if node.role is not Role.MANAGER:
@@ -81,11 +81,11 @@ async def lead(call: Call) -> Answer:
             f"node {node.id} is not a manager", advice=f"swarmlet node promote {node.id}"
         )
     await call.backend.let_lead(node.id)
-    return Answer()
+    return ApiResponse()
 
 
-async def remove(call: Call) -> Answer:
+async def remove(call: ApiCall) -> ApiResponse:
     """``DELETE /nodes/{id}``."""
     node = find_node(await fresh_view(call), call.params["id"])
     await written_anew(lambda: call.backend.remove_node(node.id, force=call.flag("force")))
-    return Answer()
+    return ApiResponse()

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 from msgspec import structs
 from msgspec.structs import replace
 
-from swarmlet.engine.versions import Version
+from swarmlet.engine.versions import ApiVersion
 from swarmlet.model.specs import (
     BindOptions,
     ContainerSpec,
@@ -28,7 +28,7 @@ Json = Any
 _S = TypeVar("_S", bound=Spec)
 
 #: Fields of services by the version that they came with (Docker's API version history).
-_SINCE: Final[dict[type[Spec], dict[str, Version]]] = {
+_SINCE: Final[dict[type[Spec], dict[str, ApiVersion]]] = {
     Placement: {"max_replicas": (1, 40)},
     Resources: {"pids": (1, 41)},
     ContainerSpec: {
@@ -51,7 +51,7 @@ _SINCE: Final[dict[type[Spec], dict[str, Version]]] = {
 }
 
 
-def with_newer_fields(requested: _S, stored: _S, body: Json, version: Version) -> _S:
+def with_newer_fields(requested: _S, stored: _S, body: Json, version: ApiVersion) -> _S:
     """A part of a spec with what a client of that version could not say; ``body`` is what it said.
 
     A part that either side lacks is the client's to give or to take.
@@ -80,7 +80,7 @@ def _field_values(field: str, *specs: Spec) -> list[Any]:
     return [getattr(spec, field) for spec in specs]
 
 
-def _mount(requested: Mount, stored: tuple[Mount, ...], body: Json, version: Version) -> Mount:
+def _mount(requested: Mount, stored: tuple[Mount, ...], body: Json, version: ApiVersion) -> Mount:
     for old in stored:
         if (old.type, old.source, old.target) == (
             requested.type,

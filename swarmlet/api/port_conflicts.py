@@ -6,15 +6,15 @@ from msgspec.structs import replace
 
 from swarmlet.api import streaming
 from swarmlet.api.backend import Backend
-from swarmlet.api.calls import Answer, Call
+from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.freshness import fresh_view
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.forwarding import PUBLISH_ADDRESS_LABEL
-from swarmlet.model.listeners import OVERRIDE_LABEL, Conflict, Host, conflicts
+from swarmlet.model.listeners import OVERRIDE_LABEL, HostListeners, PortConflict, conflicts
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import PortConfig, ServiceSpec
 from swarmlet.state.endpoints import FIRST_PORT, LAST_PORT
-from swarmlet.state.store import PortKey, View, ingress_ports
+from swarmlet.state.store import PortKey, StoreView, ingress_ports
 
 
 async def settled(
@@ -38,7 +38,7 @@ async def settled(
     return spec, list(map(str, port_conflicts))
 
 
-def _refusal(conflict: Conflict) -> FailedPrecondition:
+def _refusal(conflict: PortConflict) -> FailedPrecondition:
     port = f"{conflict.port}/{conflict.protocol}"
     return FailedPrecondition(
         f"port {port} is the ssh port of {conflict.where} ({conflict.program} listens there): if a "
@@ -48,7 +48,7 @@ def _refusal(conflict: Conflict) -> FailedPrecondition:
     )
 
 
-async def listing(call: Call) -> Answer:
+async def listing(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/port-conflicts``: of all services, as it is now."""
     view = await fresh_view(call)
     services = [s for s in view.services() if s.ports and OVERRIDE_LABEL not in s.spec.labels]
@@ -56,7 +56,9 @@ async def listing(call: Call) -> Answer:
     return await streaming.answer(call, streaming.json_array(_list_entries(services, hosts)))
 
 
-def _list_entries(services: list[Service], hosts: list[Host]) -> Iterator[dict[str, str] | None]:
+def _list_entries(
+    services: list[Service], hosts: list[HostListeners]
+) -> Iterator[dict[str, str] | None]:
     for service in sorted(services, key=lambda service: service.spec.name):
         yield None
         for conflict in _conflicts(service.spec, set(ingress_ports(service.ports)), hosts):
@@ -64,18 +66,18 @@ def _list_entries(services: list[Service], hosts: list[Host]) -> Iterator[dict[s
 
 
 def _conflicts(
-    spec: ServiceSpec, ports: Collection[PortKey], hosts: Collection[Host]
-) -> list[Conflict]:
+    spec: ServiceSpec, ports: Collection[PortKey], hosts: Collection[HostListeners]
+) -> list[PortConflict]:
     return conflicts(ports, hosts, address=spec.labels.get(PUBLISH_ADDRESS_LABEL, ""))
 
 
-async def _hosts(backend: Backend) -> list[Host]:
+async def _hosts(backend: Backend) -> list[HostListeners]:
     by_node = await backend.listeners()
     nodes = (
         (backend.view().node(ident), node_listeners) for ident, node_listeners in by_node.items()
     )
     return [
-        Host(node.hostname or node.id, node.status.addr, node_listeners)
+        HostListeners(node.hostname or node.id, node.status.addr, node_listeners)
         for node, node_listeners in nodes
         if node
     ]
@@ -84,11 +86,11 @@ async def _hosts(backend: Backend) -> list[Host]:
 # --- ports that the cluster chooses -------------------------------------------------------------
 
 #: Ports that a service got for its own, by protocol and target; whether its spec names them.
-Chosen = dict[PortKey, tuple[int, bool]]
+AllocatedPorts = dict[PortKey, tuple[int, bool]]
 
 
 def with_free_ports(
-    view: View, spec: ServiceSpec, old_ports: Chosen, occupied: Collection[PortKey]
+    view: StoreView, spec: ServiceSpec, old_ports: AllocatedPorts, occupied: Collection[PortKey]
 ) -> ServiceSpec:
     """Name other ports than the ``occupied`` ones that the state machine would choose.
 
@@ -117,7 +119,7 @@ def with_free_ports(
     return replace(spec, endpoint_spec=replace(spec.endpoint_spec, ports=tuple(ports)))
 
 
-def _allocated_ports(old: Service) -> Chosen:
+def _allocated_ports(old: Service) -> AllocatedPorts:
     return {
         _target(allocated): (allocated.published_port, bool(requested.published_port))
         for requested, allocated in zip(old.spec.ports, old.ports, strict=False)

@@ -10,10 +10,10 @@ from typing import Final
 import h11
 import trio
 
-from swarmlet.api.exchange import AnswerCut, ClientGone, Exchange, RequestTooSlow
-from swarmlet.engine.gate import EngineGate
+from swarmlet.api.exchange import ClientGone, Exchange, RequestTooSlow, ResponseTruncated
+from swarmlet.engine.gate import EngineHttpClient
 from swarmlet.engine.joining import join
-from swarmlet.engine.tunnel import Headers, Tunnel
+from swarmlet.engine.tunnel import EngineConnection, RawHeaders
 from swarmlet.errors import EngineUnavailable
 
 #: Headers about one connection, not about the message; each side has its own.
@@ -32,14 +32,14 @@ _HOP_BY_HOP: Final = frozenset(
 )
 
 
-class Proxy:
+class EngineProxy:
     """Passes exchanges on to an engine."""
 
     def __init__(self, *, patches: dict[bytes, bytes]) -> None:
         self._patches = patches
 
     async def forward(
-        self, exchange: Exchange, engine: EngineGate, target: bytes, body: bytes | None = None
+        self, exchange: Exchange, engine: EngineHttpClient, target: bytes, body: bytes | None = None
     ) -> None:
         """Pass one exchange on; ``body`` is its body if that was read already."""
         tunnel = await engine.open()
@@ -58,7 +58,7 @@ def _request_head(exchange: Exchange, target: bytes) -> h11.Request:
     return h11.Request(method=request.method, target=target, headers=headers)
 
 
-def _end_to_end(headers: Headers) -> Headers:
+def _end_to_end(headers: RawHeaders) -> RawHeaders:
     """Headers to pass on. Both sides frame the body in the same way, so that stays."""
     return [(name, value) for name, value in headers if name not in _HOP_BY_HOP]
 
@@ -67,7 +67,11 @@ class _Relay:
     """One exchange with the engine."""
 
     def __init__(
-        self, exchange: Exchange, tunnel: Tunnel, patches: dict[bytes, bytes], body: bytes | None
+        self,
+        exchange: Exchange,
+        tunnel: EngineConnection,
+        patches: dict[bytes, bytes],
+        body: bytes | None,
     ) -> None:
         self._exchange = exchange
         self._tunnel = tunnel
@@ -82,7 +86,12 @@ class _Relay:
             nursery.start_soon(self._upload, nursery.cancel_scope)
             try:
                 await self._download()
-            except (ClientGone, EngineUnavailable, AnswerCut, h11.RemoteProtocolError) as exc:
+            except (
+                ClientGone,
+                EngineUnavailable,
+                ResponseTruncated,
+                h11.RemoteProtocolError,
+            ) as exc:
                 self._error = self._error or exc
             nursery.cancel_scope.cancel()
         if self._error is not None:
@@ -147,19 +156,19 @@ class _Relay:
                 elif isinstance(event, h11.EndOfMessage):
                     return await self._exchange.end(event.headers)
         except EngineUnavailable as exc:
-            raise AnswerCut(str(exc)) from exc
+            raise ResponseTruncated(str(exc)) from exc
 
     async def _send(self, data: bytes) -> None:
         if self._exchange.request.method != "HEAD":
             await self._exchange.send(data)
 
-    def _answer_headers(self, event: h11.Response | h11.InformationalResponse) -> Headers:
+    def _answer_headers(self, event: h11.Response | h11.InformationalResponse) -> RawHeaders:
         forwarded = [
             pair for pair in _end_to_end(list(event.headers)) if pair[0] not in self._patches
         ]
         return [*forwarded, *self._patches.items()]
 
-    def _upgrade_headers(self, event: h11.InformationalResponse) -> Headers:
+    def _upgrade_headers(self, event: h11.InformationalResponse) -> RawHeaders:
         protocol = next((v for k, v in event.headers if k == b"upgrade"), b"tcp")
         return [
             *self._answer_headers(event),
@@ -173,7 +182,7 @@ class _Relay:
         framed = names & {b"content-length", b"transfer-encoding"}
         return self._exchange.request.method == "POST" and event.status_code == 200 and not framed
 
-    async def _join(self, status: int, headers: Headers) -> None:
+    async def _join(self, status: int, headers: RawHeaders) -> None:
         """Join the two connections."""
         self._uploader.cancel()
         client = await self._exchange.take_over(status, headers)

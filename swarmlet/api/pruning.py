@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.api import bodies, filters, network_shapes
-from swarmlet.api.calls import Answer, Call
+from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.clock import SECOND
 from swarmlet.engine import convert
 from swarmlet.errors import EngineError
@@ -22,16 +22,18 @@ Json = dict[str, Any]
 _STOPPED: Final = ["created", "exited", "dead"]
 
 
-async def listed(call: Call, path: str, **query: str) -> list[Json]:
+async def listed(call: ApiCall, path: str, **query: str) -> list[Json]:
     """What the engine has of a kind of objects."""
     answer = await call.ask_engine("GET", f"{path}?{urlencode(query)}")
     return msgspec.json.decode(answer.body, type=list[Json])
 
 
-class Pruning:
+class Pruner:
     """One prune: what a client means by it, and the engine that it is about."""
 
-    def __init__(self, call: Call, allowed_filters: frozenset[str] = filters.PRUNE_FILTERS) -> None:
+    def __init__(
+        self, call: ApiCall, allowed_filters: frozenset[str] = filters.PRUNE_FILTERS
+    ) -> None:
         self.wanted = filters.parse(call.query.get("filters", ""), allowed_filters)
         self._call = call
         self._cutoff = filters.until(self.wanted, call.backend.now())
@@ -52,11 +54,11 @@ class Pruning:
         return True
 
 
-async def containers(call: Call) -> Answer | None:
+async def containers(call: ApiCall) -> ApiResponse | None:
     """``POST /containers/prune``: stopped ones, but for those that tasks will be started in."""
     if call.backend.local().state == "inactive":
         return None
-    pruning = Pruning(call)
+    pruning = Pruner(call)
     stopped = msgspec.json.encode({"status": _STOPPED}).decode()
     candidates = await listed(call, "/containers/json", all="1", size="1", filters=stopped)
     live_tasks = call.backend.live_tasks()
@@ -70,12 +72,12 @@ async def containers(call: Call) -> Answer | None:
     ]
     reclaimed = sum(container.get("SizeRw", 0) for container in removed)
     names = [container["Id"] for container in removed]
-    return Answer({"ContainersDeleted": names or None, "SpaceReclaimed": reclaimed})
+    return ApiResponse({"ContainersDeleted": names or None, "SpaceReclaimed": reclaimed})
 
 
-async def networks(call: Call) -> list[str]:
+async def networks(call: ApiCall) -> list[str]:
     """The names of the engine's unused networks, which are removed: no copies of overlays."""
-    pruning = Pruning(call)
+    pruning = Pruner(call)
     custom = msgspec.json.encode({"type": ["custom"]}).decode()
     return [
         network["Name"]
@@ -87,19 +89,19 @@ async def networks(call: Call) -> list[str]:
     ]
 
 
-class _Sparing(msgspec.Struct, rename="pascal"):
+class _PruneExclusions(msgspec.Struct, rename="pascal"):
     """What our own command line adds to a prune: names of images that stay."""
 
     keep: frozenset[str] = frozenset()
 
 
-async def images(call: Call) -> Answer | None:
+async def images(call: ApiCall) -> ApiResponse | None:
     """``POST /images/prune``: the engine's, but for names by which containers know their images.
 
     The engine leaves an image that a container has, and of its names only one. A task that is
     started again asks for it by name, and not every image is in a registry.
     """
-    if (raw := await call.raw_body()) and (keep := bodies.decode(raw, _Sparing).keep):
+    if (raw := await call.raw_body()) and (keep := bodies.decode(raw, _PruneExclusions).keep):
         return await _images_but(call, keep)
     if call.backend.local().state == "inactive":
         return None
@@ -114,7 +116,7 @@ async def images(call: Call) -> Answer | None:
         query = urlencode({"repo": repository, "tag": tag})
         await call.ask_engine("POST", f"/images/{protected[name]}/tag?{query}")
     reported = [entry for entry in deleted if entry.get("Untagged") not in protected]
-    return Answer({**report, "ImagesDeleted": reported or None})
+    return ApiResponse({**report, "ImagesDeleted": reported or None})
 
 
 class _Image(msgspec.Struct, rename="pascal"):
@@ -132,9 +134,9 @@ class _Disk(msgspec.Struct, rename="pascal"):
     images: list[_Image] | None = None
 
 
-async def _images_but(call: Call, keep: frozenset[str]) -> Answer:
+async def _images_but(call: ApiCall, keep: frozenset[str]) -> ApiResponse:
     """Remove every unused image that has none of these names: tasks may come that need them."""
-    pruning = Pruning(call, filters.PRUNE_FILTERS | {"dangling"})
+    pruning = Pruner(call, filters.PRUNE_FILTERS | {"dangling"})
     # Newer versions may leave the list of images out.
     listing = replace(call, version=min(call.version, (1, 51)))
     answer = await listing.ask_engine("GET", "/system/df")
@@ -153,10 +155,10 @@ async def _images_but(call: Call, keep: frozenset[str]) -> Answer:
             removed.append(image)
     reclaimed = sum(image.size - max(image.shared_size, 0) for image in removed)
     deleted = [{"Deleted": image.id} for image in removed]
-    return Answer({"ImagesDeleted": deleted or None, "SpaceReclaimed": reclaimed})
+    return ApiResponse({"ImagesDeleted": deleted or None, "SpaceReclaimed": reclaimed})
 
 
-async def _other_names(call: Call) -> dict[str, str]:
+async def _other_names(call: ApiCall) -> dict[str, str]:
     """The names by which containers know images that have several, and these images."""
     in_use = {container["Image"] for container in await listed(call, "/containers/json", all="1")}
     return {

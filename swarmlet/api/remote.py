@@ -17,10 +17,10 @@ from swarmlet.api.backend import Backend
 from swarmlet.api.calls import error_answer
 from swarmlet.api.exchange import Exchange
 from swarmlet.api.freshness import cluster_of
-from swarmlet.api.http1 import Handler, Limits, Server
-from swarmlet.api.secured import Secured, SecuredStream, secured
+from swarmlet.api.http1 import HttpHandler, HttpLimits, HttpServer
+from swarmlet.api.secured import HalfCloseableTlsStream, ServerTlsStream, secured
 from swarmlet.errors import NotAllowed, SwarmletError, Unavailable
-from swarmlet.rpc.admission import Handshakes
+from swarmlet.rpc.admission import HandshakeLimiter
 from swarmlet.rpc.listener import ask_silent_peers, shake_hands
 from swarmlet.security import access, tls
 
@@ -34,7 +34,7 @@ _CERTIFICATE_REUSE: Final = 600.0
 _REVOCATION_INTERVAL: Final = 1.0
 
 
-class _Shown(msgspec.Struct, frozen=True):
+class _ServerCertificate(msgspec.Struct, frozen=True):
     """What clients are shown at present, and until when (trio's clock)."""
 
     context: ssl.SSLContext
@@ -50,21 +50,21 @@ class RemoteApi:
 
     def __init__(
         self,
-        handler: Handler,
+        handler: HttpHandler,
         backend: Backend,
         *,
         hosts: Callable[[], Iterable[str]],
-        limits: Limits | None = None,
+        limits: HttpLimits | None = None,
     ) -> None:
-        self._limits = limits or Limits()
+        self._limits = limits or HttpLimits()
         #: Its own limits: clients from elsewhere must not lock out those of this machine.
-        self.http = Server(handler, limits=self._limits)
-        self._refusal_server = Server(_refuse, limits=self._limits)
+        self.http = HttpServer(handler, limits=self._limits)
+        self._refusal_server = HttpServer(_refuse, limits=self._limits)
         self._backend = backend
         self._hosts = hosts
-        self._handshakes = Handshakes()
+        self._handshakes = HandshakeLimiter()
         self._pending_handshakes = 0
-        self._certificate: _Shown | None = None
+        self._certificate: _ServerCertificate | None = None
         #: The connections of clients, by serial number of their certificate.
         self._connections: dict[trio.CancelScope, str] = {}
 
@@ -113,7 +113,7 @@ class RemoteApi:
         finally:
             await trio.aclose_forcefully(raw)
 
-    async def _handshake(self, raw: trio.SocketStream) -> Secured:
+    async def _handshake(self, raw: trio.SocketStream) -> ServerTlsStream:
         """Shake hands. Raises SwarmletError, also when too many others are at it."""
         if self._pending_handshakes >= self._limits.connections:
             raise Unavailable("too many connections have not finished their TLS handshake")
@@ -124,7 +124,7 @@ class RemoteApi:
             self._pending_handshakes -= 1
         return stream
 
-    def _wrap_tls(self, raw: trio.SocketStream) -> Secured:
+    def _wrap_tls(self, raw: trio.SocketStream) -> ServerTlsStream:
         ask_silent_peers(raw)
         return secured(raw, self._context())
 
@@ -133,21 +133,21 @@ class RemoteApi:
         if cached is None or cached.authority != cluster.root_ca.cert or cached.until < now:
             pair = access.server_pair(cluster, self._hosts(), now=self._backend.now())
             context = tls.api_context(pair.key, pair.cert, cluster.root_ca.cert)
-            cached = self._certificate = _Shown(
+            cached = self._certificate = _ServerCertificate(
                 context, cluster.root_ca.cert, now + _CERTIFICATE_REUSE
             )
         return cached.context
 
-    async def _serve(self, stream: Secured) -> None:
+    async def _serve(self, stream: ServerTlsStream) -> None:
         serial = access.serial_of_client(stream.getpeercert(binary_form=True))
         client = self._valid_clients().get(serial)
         if client is None:
-            await self._refusal_server.serve_stream(SecuredStream(stream, ""))
+            await self._refusal_server.serve_stream(HalfCloseableTlsStream(stream, ""))
             return
         with trio.CancelScope() as scope:
             self._connections[scope] = serial
             try:
-                await self.http.serve_stream(SecuredStream(stream, client))
+                await self.http.serve_stream(HalfCloseableTlsStream(stream, client))
             finally:
                 del self._connections[scope]
 

@@ -29,9 +29,9 @@ from swarmlet.api import (
     tasks,
     volumes,
 )
-from swarmlet.api.calls import Answer, Call
+from swarmlet.api.calls import ApiCall, ApiResponse
 
-Handler = Callable[[Call], Awaitable[Answer | None]]
+RouteHandler = Callable[[ApiCall], Awaitable[ApiResponse | None]]
 
 
 class Route(msgspec.Struct, frozen=True):
@@ -39,7 +39,7 @@ class Route(msgspec.Struct, frozen=True):
 
     method: str
     pattern: tuple[str, ...]
-    handler: Handler
+    handler: RouteHandler
     from_replica: bool = False
 
     @property
@@ -59,7 +59,7 @@ _REPLICATED: Final = frozenset(
 )
 
 
-def _route(method: str, pattern: str, handler: Handler) -> Route:
+def _route(method: str, pattern: str, handler: RouteHandler) -> Route:
     segments = tuple(pattern.split("/")[1:])
     return Route(method, segments, handler, method == "GET" and _resource(segments) in _REPLICATED)
 

@@ -31,21 +31,21 @@ class _Transport(trio.abc.Stream):
         await self.raw.send_eof()
 
 
-Secured = trio.SSLStream[_Transport]
+ServerTlsStream = trio.SSLStream[_Transport]
 
 
-def secured(raw: trio.SocketStream, context: ssl.SSLContext) -> Secured:
+def secured(raw: trio.SocketStream, context: ssl.SSLContext) -> ServerTlsStream:
     """The server's side of TLS on a connection."""
     return trio.SSLStream(_Transport(raw), context, server_side=True)
 
 
-class SecuredStream(trio.abc.HalfCloseableStream):
+class HalfCloseableTlsStream(trio.abc.HalfCloseableStream):
     """TLS, after its handshake, of which each side can end its own direction.
 
     ``client`` is the name that its certificate is listed by.
     """
 
-    def __init__(self, tls: Secured, client: str) -> None:
+    def __init__(self, tls: ServerTlsStream, client: str) -> None:
         self.client = client
         self._tls = tls
         self._raw = tls.transport_stream.raw

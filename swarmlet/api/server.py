@@ -17,23 +17,23 @@ from swarmlet.api.backend import Backend
 from swarmlet.api.calls import (
     BODY_BYTES,
     BODY_SECONDS,
-    Answer,
-    Call,
+    ApiCall,
+    ApiResponse,
     error_answer,
     parse_query,
 )
-from swarmlet.api.elsewhere import Elsewhere, Place, is_inspection
-from swarmlet.api.exchange import AnswerCut, ClientGone, Exchange
+from swarmlet.api.elsewhere import ContainerRouter, ProxyTarget, is_inspection
+from swarmlet.api.exchange import ClientGone, Exchange, ResponseTruncated
 from swarmlet.api.freshness import stale_reason
-from swarmlet.api.http1 import Limits, Server
-from swarmlet.api.metrics import Exposition
-from swarmlet.api.proxy import Proxy
+from swarmlet.api.http1 import HttpLimits, HttpServer
+from swarmlet.api.metrics import MetricsExporter
+from swarmlet.api.proxy import EngineProxy
 from swarmlet.api.routes import Route, find, is_ours
 from swarmlet.api.versions import NEWEST, OF_RELEASE, check_version, demand_known, split_version
 from swarmlet.engine import older
-from swarmlet.engine.gate import EngineGate
-from swarmlet.engine.tunnel import Headers
-from swarmlet.engine.versions import Version, clamp, dotted
+from swarmlet.engine.gate import EngineHttpClient
+from swarmlet.engine.tunnel import RawHeaders
+from swarmlet.engine.versions import ApiVersion, clamp, dotted
 from swarmlet.errors import InvalidInput, NotFound, SwarmletError, Unavailable, first_of
 from swarmlet.pacing import Pacer
 
@@ -45,27 +45,27 @@ _NOT_PRINTABLE: Final = re.compile(r"[^\x20-\x7e]+")
 
 
 class Api:
-    """Answers exchanges: the handler of :class:`swarmlet.api.http1.Server`."""
+    """Answers exchanges: the handler of :class:`swarmlet.api.http1.HttpServer`."""
 
     def __init__(
-        self, backend: Backend, engine: EngineGate, *, limits: Limits | None = None
+        self, backend: Backend, engine: EngineHttpClient, *, limits: HttpLimits | None = None
     ) -> None:
         self._backend = backend
         self._engine = engine
         system = platform.system().lower().encode()
         api_version = dotted(NEWEST).encode()
-        self._proxy = Proxy(patches={b"api-version": api_version})
+        self._proxy = EngineProxy(patches={b"api-version": api_version})
         #: What every answer of our own begins with.
-        self._first_headers: Headers = [
+        self._first_headers: RawHeaders = [
             (b"Api-Version", api_version),
             (b"Docker-Experimental", b"false"),
             (b"Ostype", system),
             (b"Server", b"swarmlet/%s (%s)" % (__version__.encode(), system)),
         ]
-        self._remote_containers = Elsewhere(backend)
+        self._remote_containers = ContainerRouter(backend)
         self._pacer = Pacer()
-        self.http = Server(self, limits=limits)
-        self.metrics = Exposition(backend, self.http.statistics)
+        self.http = HttpServer(self, limits=limits)
+        self.metrics = MetricsExporter(backend, self.http.statistics)
 
     async def __call__(self, exchange: Exchange) -> None:
         """Answer one exchange."""
@@ -74,7 +74,7 @@ class Api:
                 await self._dispatch(exchange)
         except SwarmletError as exc:
             if exchange.started:  # the client is told by a cut, and the log why
-                raise AnswerCut(exc.message) from exc
+                raise ResponseTruncated(exc.message) from exc
             await self._respond(exchange, error_answer(exc))
 
     async def _dispatch(self, exchange: Exchange) -> None:
@@ -91,7 +91,7 @@ class Api:
             segments = _segments(path)
         matched = find(exchange.request.method, segments)
         if matched is None and not is_ours(segments):
-            location = self._remote_containers.place(segments) or Place("", path.decode())
+            location = self._remote_containers.place(segments) or ProxyTarget("", path.decode())
             if exchange.request.method == "GET" and is_inspection(segments):
                 call = self._call(exchange, version, {"id": segments[1]}, query)
                 await self._respond(exchange, await self._inspect(call, location, query))
@@ -113,9 +113,9 @@ class Api:
             await self._respond(exchange, self._with_status_headers(route, call, answer))
 
     def _call(
-        self, exchange: Exchange, version: Version, params: Mapping[str, str], query: bytes
-    ) -> Call:
-        return Call(
+        self, exchange: Exchange, version: ApiVersion, params: Mapping[str, str], query: bytes
+    ) -> ApiCall:
+        return ApiCall(
             backend=self._backend,
             engine=self._engine,
             exchange=exchange,
@@ -129,7 +129,7 @@ class Api:
     async def _forward(
         self,
         exchange: Exchange,
-        version: Version,
+        version: ApiVersion,
         path: bytes,
         query: bytes,
         body: bytes | None = None,
@@ -143,7 +143,7 @@ class Api:
         target = b"/v" + dotted(engine_version).encode() + path + (b"?" + query if query else b"")
         await self._proxy.forward(exchange, self._engine, target, body)
 
-    async def _inspect(self, call: Call, location: Place, query: bytes) -> Answer:
+    async def _inspect(self, call: ApiCall, location: ProxyTarget, query: bytes) -> ApiResponse:
         """A container; with its task if that was named: each client finds what it looks for.
 
         Raises NotFound where a task's container cannot be seen: then clients ask for the task.
@@ -171,10 +171,10 @@ class Api:
         )
         if requested_task is not None:
             details = shapes.task(requested_task, self._backend.view()) | details
-        return Answer(details)
+        return ApiResponse(details)
 
     async def _forward_to_node(
-        self, exchange: Exchange, location: Place, version: Version, query: bytes
+        self, exchange: Exchange, location: ProxyTarget, version: ApiVersion, query: bytes
     ) -> None:
         """Pass a call on to another node's engine, which is asked in a version that it speaks."""
         engine = await self._backend.engine_of(location.node_id)
@@ -185,9 +185,9 @@ class Api:
         body = await exchange.read_body(limit=BODY_BYTES, seconds=BODY_SECONDS)
         answer = await engine.ask("POST", target.decode(), seconds=COMMAND_SECONDS, body=body)
         self._remote_containers.remember(answer.body, location.node_id)
-        await self._respond(exchange, Answer(answer.body, answer.status))
+        await self._respond(exchange, ApiResponse(answer.body, answer.status))
 
-    def _with_status_headers(self, route: Route, call: Call, answer: Answer) -> Answer:
+    def _with_status_headers(self, route: Route, call: ApiCall, answer: ApiResponse) -> ApiResponse:
         """Say when an answer from the replica may be behind, and what is wrong with this node."""
         if not route.from_replica:
             return answer
@@ -201,7 +201,7 @@ class Api:
         stale = [(b"Swarmlet-Stale", text), (b"Warning", b'110 swarmlet "' + text + b'"')]
         return replace(answer, headers=[*answer.headers, *stale])
 
-    async def _respond(self, exchange: Exchange, answer: Answer) -> None:
+    async def _respond(self, exchange: Exchange, answer: ApiResponse) -> None:
         body = answer.encoded()
         header_names = {name.lower() for name, _ in answer.headers}
         default_headers = [
@@ -243,9 +243,9 @@ def plain_errors() -> Iterator[None]:
     try:
         yield
     except BaseExceptionGroup as group:
-        _, others = group.split((SwarmletError, ClientGone, AnswerCut))
+        _, others = group.split((SwarmletError, ClientGone, ResponseTruncated))
         if others is not None:
             raise others from None
-        for kind in (ClientGone, AnswerCut, SwarmletError):
+        for kind in (ClientGone, ResponseTruncated, SwarmletError):
             if error := first_of(group, kind):
                 raise error from group

@@ -7,15 +7,15 @@ from typing import Any
 from swarmlet.api.shapes import rfc3339
 from swarmlet.api.streaming import Fragments, json_array, json_object
 from swarmlet.control import health
-from swarmlet.control.health import Cause, Reason
+from swarmlet.control.health import SlotProblem, SlotProblemCause
 from swarmlet.control.lacking import lacking
 from swarmlet.model.objects import Service, Task
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 Json = dict[str, Any]
 
 
-def counts(service: Service, view: View) -> health.Steps[Json]:
+def counts(service: Service, view: StoreView) -> health.Steps[Json]:
     """How many tasks a service has and wants (``status=true``)."""
     task_counts = yield from health.count(view, service)
     return {
@@ -25,7 +25,7 @@ def counts(service: Service, view: View) -> health.Steps[Json]:
     }
 
 
-def document(service: Service, view: View, *, detailed: bool) -> Fragments:
+def document(service: Service, view: StoreView, *, detailed: bool) -> Fragments:
     """Where a service stands, and why (``health=true``, which is not Docker's).
 
     ``detailed`` (``health=why``) looks at all nodes for those tasks that have no place.
@@ -50,18 +50,20 @@ def document(service: Service, view: View, *, detailed: bool) -> Fragments:
     yield from json_object(fields)
 
 
-def _reasons(reasons: Iterable[Reason], view: View, *, detailed: bool) -> Iterator[Json | None]:
+def _reasons(
+    reasons: Iterable[SlotProblem], view: StoreView, *, detailed: bool
+) -> Iterator[Json | None]:
     """Tasks of one version lack the same, unless each is bound to its own node."""
     shortages: dict[tuple[int, str], tuple[str, ...]] = {}
     for reason in reasons:
         key = reason.task.spec_version, reason.task.node_id
-        placeless = detailed and reason.cause is Cause.NO_PLACE
+        placeless = detailed and reason.cause is SlotProblemCause.NO_PLACE
         if placeless and key not in shortages:
             shortages[key] = yield from lacking(view, reason.task)
         yield _reason(reason, view) | {"Lacking": shortages[key] if placeless else ()}
 
 
-def _reason(reason: Reason, view: View) -> Json:
+def _reason(reason: SlotProblem, view: StoreView) -> Json:
     task = reason.task
     return {
         "Cause": reason.cause,
@@ -74,6 +76,6 @@ def _reason(reason: Reason, view: View) -> Json:
     }
 
 
-def _host(task: Task, view: View) -> str:
+def _host(task: Task, view: StoreView) -> str:
     node = view.node(task.node_id)
     return node.hostname if node else ""

@@ -18,8 +18,8 @@ from swarmlet.api import (
     shapes,
     streaming,
 )
-from swarmlet.api.attachments import Named, with_changed_networks, with_network_ids
-from swarmlet.api.calls import Answer, Call, Json
+from swarmlet.api.attachments import RequestedNetworks, with_changed_networks, with_network_ids
+from swarmlet.api.calls import ApiCall, ApiResponse, Json
 from swarmlet.api.freshness import cluster_of, fresh_view
 from swarmlet.api.older_clients import with_newer_fields
 from swarmlet.control import constraints
@@ -32,7 +32,7 @@ from swarmlet.model.objects import Service
 from swarmlet.model.revisions import Author
 from swarmlet.model.specs import ResourceRequirements, ServiceSpec
 from swarmlet.model.validate import (
-    Problem,
+    FieldProblem,
     refuse,
     service_change_problems,
     service_problems,
@@ -41,7 +41,7 @@ from swarmlet.model.validate import (
 from swarmlet.state import formats
 from swarmlet.state.commands import DeleteService, PutService
 from swarmlet.state.lookup import find_service
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 #: Tries of an update: another one may make progress at that moment.
 _TRIES: Final = 3
@@ -57,7 +57,7 @@ _HAS_SWAP: Final = (1, 52)
 _LIST_CACHE: Final = WeakKeyDictionary[Service, bytes]()
 
 
-async def listing(call: Call) -> Answer:
+async def listing(call: ApiCall) -> ApiResponse:
     """``GET /services``."""
     criteria = filters.parse(call.query.get("filters", ""), filters.SERVICE_FILTERS)
     view = await fresh_view(call)
@@ -66,7 +66,7 @@ async def listing(call: Call) -> Answer:
 
 
 def _list_entries(
-    view: View, criteria: filters.Filters, *, with_status: bool
+    view: StoreView, criteria: filters.Filters, *, with_status: bool
 ) -> Iterator[Json | None]:
     for service in sorted(filters.services(view, criteria), key=attrgetter("id")):
         encoded = _list_entry(service, view)
@@ -76,7 +76,7 @@ def _list_entries(
         yield msgspec.Raw(encoded)
 
 
-def _list_entry(service: Service, view: View) -> bytes:
+def _list_entry(service: Service, view: StoreView) -> bytes:
     """Only the service itself counts: networks keep their subnets."""
     encoded = _LIST_CACHE.get(service)
     if encoded is None:
@@ -84,7 +84,7 @@ def _list_entry(service: Service, view: View) -> bytes:
     return encoded
 
 
-async def inspect(call: Call) -> Answer:
+async def inspect(call: ApiCall) -> ApiResponse:
     """``GET /services/{id}``; with ``health=true``, which Docker has not, how it stands."""
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
@@ -93,10 +93,10 @@ async def inspect(call: Call) -> Answer:
         detailed = call.query["health"] == "why"
         response["Health"] = service_status.document(service, view, detailed=detailed)
         return await streaming.answer(call, streaming.json_object(response))
-    return Answer(response)
+    return ApiResponse(response)
 
 
-async def create(call: Call) -> Answer:
+async def create(call: ApiCall) -> ApiResponse:
     """``POST /services/create``."""
     backend = call.backend
     backend.view()  # a node that is no manager says so before anything else
@@ -105,7 +105,7 @@ async def create(call: Call) -> Answer:
     refuse(problems(spec))
     _require_storable(backend.view(), spec)
     await _require_privileges_allowed(call, spec)
-    network_fields = await call.body(Named)
+    network_fields = await call.body(RequestedNetworks)
     spec = with_changed_networks(spec, network_fields, ServiceSpec(), backend.view())
     spec = await with_network_ids(call, spec)
     spec, port_warnings = await port_conflicts.settled(backend, spec)
@@ -113,10 +113,10 @@ async def create(call: Call) -> Answer:
     await backend.propose(PutService(service=service, expect=0, author=await callers.author(call)))
     warnings = [*_warnings(spec, await call.raw_body()), *port_warnings]
     extra = {"Warnings": warnings} if warnings else {}
-    return Answer({"ID": service.id, **extra}, 201)
+    return ApiResponse({"ID": service.id, **extra}, 201)
 
 
-def _with_default_name(spec: ServiceSpec, ident: str, view: View) -> ServiceSpec:
+def _with_default_name(spec: ServiceSpec, ident: str, view: StoreView) -> ServiceSpec:
     """The spec with a name, if only one that says nothing."""
     if spec.name:
         return spec
@@ -125,7 +125,7 @@ def _with_default_name(spec: ServiceSpec, ident: str, view: View) -> ServiceSpec
     return replace(spec, name=f"{name}_{ident[:5]}" if name_taken else name)
 
 
-async def update(call: Call) -> Answer:
+async def update(call: ApiCall) -> ApiResponse:
     """``POST /services/{id}/update``: replaces the whole spec, or goes back to the previous one."""
     call.backend.view()  # a node that is no manager says so before anything else
     version = call.object_version()
@@ -138,8 +138,8 @@ async def update(call: Call) -> Answer:
 
 
 async def _write(
-    call: Call, version: int, requested: ServiceSpec, author: Author, rollback: str
-) -> Answer:
+    call: ApiCall, version: int, requested: ServiceSpec, author: Author, rollback: str
+) -> ApiResponse:
     """Raises OutOfSequence, also when only the progress of an update is news."""
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
@@ -166,7 +166,7 @@ async def _write(
         refuse(problems(requested) + service_change_problems(service.spec, requested))
         _require_storable(view, requested)
         await _require_privileges_allowed(call, requested)
-        network_fields = await call.body(Named)
+        network_fields = await call.body(RequestedNetworks)
         requested = with_changed_networks(
             requested, network_fields, service.spec, call.backend.view()
         )
@@ -181,7 +181,9 @@ async def _write(
     await call.backend.propose(
         PutService(service=changed, expect=service.version, author=author, reason=reason)
     )
-    return Answer({"Warnings": [*_warnings(spec, await call.raw_body()), *port_warnings] or None})
+    return ApiResponse(
+        {"Warnings": [*_warnings(spec, await call.raw_body()), *port_warnings] or None}
+    )
 
 
 def _with_swap(requested: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
@@ -199,7 +201,7 @@ def _with_swap(requested: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
     return replace(requested, task_template=replace(requested.task_template, resources=merged))
 
 
-def _require_storable(view: View, spec: ServiceSpec) -> None:
+def _require_storable(view: StoreView, spec: ServiceSpec) -> None:
     """Raise FailedPrecondition for what managers of an older release would leave out."""
     if names := formats.lost(spec, view.format):
         raise FailedPrecondition(
@@ -208,10 +210,10 @@ def _require_storable(view: View, spec: ServiceSpec) -> None:
         )
 
 
-def problems(spec: ServiceSpec) -> list[Problem]:
+def problems(spec: ServiceSpec) -> list[FieldProblem]:
     """Everything that is wrong with a spec, constraints included (the scheduler reads those)."""
     return service_problems(spec) + [
-        Problem("TaskTemplate.Placement.Constraints", text)
+        FieldProblem("TaskTemplate.Placement.Constraints", text)
         for text in constraints.problems(spec.task_template.where.constraints)
     ]
 
@@ -222,7 +224,7 @@ def _warnings(spec: ServiceSpec, body: bytes) -> list[str]:
     return service_warnings(spec) + constraints.preference_warnings(placement) + ignored
 
 
-async def _require_privileges_allowed(call: Call, spec: ServiceSpec) -> None:
+async def _require_privileges_allowed(call: ApiCall, spec: ServiceSpec) -> None:
     """Raise NotAllowed for a service that wants power over hosts where no service may have it."""
     powers = host_access.read(spec.template.container.labels).powers
     if not powers:
@@ -236,14 +238,14 @@ async def _require_privileges_allowed(call: Call, spec: ServiceSpec) -> None:
         )
 
 
-async def remove(call: Call) -> Answer:
+async def remove(call: ApiCall) -> ApiResponse:
     """``DELETE /services/{id}``."""
     service = find_service(await fresh_view(call), call.params["id"])
     await call.backend.propose(DeleteService(id=service.id))
-    return Answer()
+    return ApiResponse()
 
 
-def _rollback(call: Call) -> str:
+def _rollback(call: ApiCall) -> str:
     """To which spec to go back: the previous one, that of a version (not Docker's), or "": none."""
     word = call.query.get("rollback", "")
     if word in {"", "none"}:
@@ -253,11 +255,11 @@ def _rollback(call: Call) -> str:
     return word
 
 
-def _registry_auth(call: Call) -> str:
+def _registry_auth(call: ApiCall) -> str:
     return call.exchange.request.header(b"x-registry-auth")
 
 
-def _auth_of_update(call: Call, service: Service) -> str:
+def _auth_of_update(call: ApiCall, service: Service) -> str:
     """The credentials for pulls: the client's, or those of the spec that it names."""
     source = call.query.get("registryAuthFrom", "")
     if source not in {"", "spec", "previous-spec"}:

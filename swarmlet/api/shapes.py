@@ -23,7 +23,7 @@ from swarmlet.model.objects import (
     NodeDescription,
     Secret,
     Service,
-    Stored,
+    StoreObject,
     Task,
     TaskState,
     TaskStatus,
@@ -42,8 +42,8 @@ from swarmlet.model.specs import (
 from swarmlet.model.validate_container import is_name_server
 from swarmlet.model.validate_references import MODE_MAX
 from swarmlet.security.ca import digest, issuer_info
-from swarmlet.state.events import Event
-from swarmlet.state.store import View
+from swarmlet.state.events import ClusterEvent
+from swarmlet.state.store import StoreView
 
 Json = dict[str, Any]
 
@@ -89,7 +89,7 @@ def _number(value: float) -> float:
     return int(value) if value == int(value) else value
 
 
-def _head(stored: Stored) -> Json:
+def _head(stored: StoreObject) -> Json:
     return {
         "ID": stored.id,
         "Version": {"Index": stored.version},
@@ -176,7 +176,7 @@ def _manager_status(node: Node, health: ManagerHealth | None) -> Json:
 # --- service ------------------------------------------------------------------------------------
 
 
-def service(service: Service, view: View, *, with_defaults: bool = False) -> Json:
+def service(service: Service, view: StoreView, *, with_defaults: bool = False) -> Json:
     """A service; ``with_defaults`` fills what its spec leaves open (``insertDefaults``)."""
     document = {**_head(service), "Spec": service_spec(service.spec, with_defaults=with_defaults)}
     document["Version"] = {"Index": service.written or service.version}
@@ -277,7 +277,7 @@ def _full_update(update: UpdateConfig | None) -> Json:
     }
 
 
-def _endpoint(service: Service, view: View) -> Json:
+def _endpoint(service: Service, view: StoreView) -> Json:
     """What was asked for, and what was given: published ports, and an address in each network."""
     spec = service.spec.endpoint_spec or EndpointSpec()
     if not service.attachments and spec in {EndpointSpec(), EndpointSpec(mode="vip")}:
@@ -297,7 +297,7 @@ def _endpoint(service: Service, view: View) -> Json:
     }
 
 
-def _with_length(attachment: Attachment, view: View) -> str:
+def _with_length(attachment: Attachment, view: StoreView) -> str:
     """``10.0.1.2/24``: an address with the length of its subnet.
 
     Ended tasks outlive their network. Nobody remembers its length, and clients refuse a whole list
@@ -320,15 +320,15 @@ def _update_status(status: UpdateStatus) -> Json:
 # --- task ---------------------------------------------------------------------------------------
 
 
-def task(task: Task, view: View) -> Json:
+def task(task: Task, view: StoreView) -> Json:
     """A task."""
-    return TaskShaper(view).shape(task)
+    return TaskSerializer(view).shape(task)
 
 
-class TaskShaper:
+class TaskSerializer:
     """Shapes the tasks of one list. The specs and networks that they share are shaped once."""
 
-    def __init__(self, view: View) -> None:
+    def __init__(self, view: StoreView) -> None:
         self._view = view
         self._specs: dict[tuple[str, int], Json] = {}
         self._networks: dict[str, Json] = {}
@@ -437,7 +437,7 @@ def file(obj: Secret | Config) -> Json:
 # --- swarm --------------------------------------------------------------------------------------
 
 
-def event(event: Event) -> Json:
+def event(event: ClusterEvent) -> Json:
     """An event. Go's encoder sorts attributes, and so do we."""
     return {
         "Type": event.kind,
@@ -492,7 +492,7 @@ def swarm(stored: Cluster) -> Json:
     return {**cluster(stored), "JoinTokens": tokens}
 
 
-def swarm_info(local: LocalState, view: View | None) -> Json:
+def swarm_info(local: LocalState, view: StoreView | None) -> Json:
     """The ``Swarm`` section of ``/info``; ``view`` is None on a node that is no manager."""
     managers = [{"NodeID": node_id, "Addr": addr} for node_id, addr in local.managers]
     document: Json = {

@@ -10,7 +10,7 @@ from urllib.parse import quote, urlencode
 import msgspec
 import trio
 
-from swarmlet.api.calls import Answer, Call
+from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.freshness import fresh_view
 from swarmlet.clock import Seconds
 from swarmlet.errors import SwarmletError
@@ -33,7 +33,7 @@ class _Volumes(msgspec.Struct, rename="pascal"):
     volumes: list[_Volume] | None = None
 
 
-class Outcome(msgspec.Struct, rename="pascal"):
+class VolumeRemoval(msgspec.Struct, rename="pascal"):
     """A volume of a node; ``error`` says why it is still there. Without a name: the node's own."""
 
     node: str
@@ -41,11 +41,11 @@ class Outcome(msgspec.Struct, rename="pascal"):
     error: str = ""
 
 
-async def remove(call: Call) -> Answer:
+async def remove(call: ApiCall) -> ApiResponse:
     """Remove them; what is in use, or on a node that does not answer, is told with the reason."""
     stack = call.params["name"]
     view = await fresh_view(call)
-    outcomes: list[Outcome] = []
+    outcomes: list[VolumeRemoval] = []
     limit = trio.CapacityLimiter(_CONCURRENCY)
 
     async def clear(node: Node) -> None:
@@ -55,17 +55,17 @@ async def remove(call: Call) -> Answer:
     async with trio.open_nursery() as nursery:
         for node in view.nodes() if is_service_name(stack) else ():
             nursery.start_soon(clear, node)
-    return Answer(
+    return ApiResponse(
         sorted(
             msgspec.to_builtins(outcomes), key=lambda outcome: (outcome["Node"], outcome["Name"])
         )
     )
 
 
-async def _remove_on_node(call: Call, node: Node, stack: str) -> list[Outcome]:
+async def _remove_on_node(call: ApiCall, node: Node, stack: str) -> list[VolumeRemoval]:
     name = node.description.hostname if node.description else node.id
     if node.status.state is not NodeState.READY:
-        return [Outcome(name, "", f"the node is {node.status.state.value}")]
+        return [VolumeRemoval(name, "", f"the node is {node.status.state.value}")]
     query = urlencode({"filters": msgspec.json.encode({"label": [f"{STACK_LABEL}={stack}"]})})
     try:
         engine = call.engine
@@ -73,13 +73,13 @@ async def _remove_on_node(call: Call, node: Node, stack: str) -> list[Outcome]:
             engine = await call.backend.engine_of(node.id)
         answer = await engine.ask("GET", f"/volumes?{query}", seconds=_WITHIN)
     except SwarmletError as exc:
-        return [Outcome(name, "", exc.message)]
+        return [VolumeRemoval(name, "", exc.message)]
     outcomes = []
     for volume in msgspec.json.decode(answer.body, type=_Volumes).volumes or ():
         try:
             await engine.ask("DELETE", f"/volumes/{quote(volume.name, safe='')}", seconds=_WITHIN)
         except SwarmletError as exc:
-            outcomes.append(Outcome(name, volume.name, exc.message))
+            outcomes.append(VolumeRemoval(name, volume.name, exc.message))
         else:
-            outcomes.append(Outcome(name, volume.name))
+            outcomes.append(VolumeRemoval(name, volume.name))
     return outcomes

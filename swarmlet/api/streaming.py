@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from swarmlet.api.calls import Answer, Call, Json
+from swarmlet.api.calls import ApiCall, ApiResponse, Json
 
 T = TypeVar("T")
 
@@ -67,25 +67,28 @@ def joined(document: Fragments) -> bytes:
     return b"".join(filter(None, document))
 
 
-async def answer(call: Call, document: Fragments) -> Answer:
+async def answer(call: ApiCall, document: Fragments) -> ApiResponse:
     """Answer with a document. It ends with a newline, as those of Go's encoder do."""
     fragments = chain(document, (b"\n",))
     first, has_more = await _next_chunk(call, fragments)
     if not has_more:
-        return Answer(first)
+        return ApiResponse(first)
     headers = [(b"Content-Type", b"application/json")]
-    return Answer(headers=headers, stream=lambda: send(call, chain((first,), fragments)))
+    return ApiResponse(headers=headers, stream=lambda: send(call, chain((first,), fragments)))
 
 
-async def send(call: Call, fragments: Fragments) -> None:
-    """Send fragments in an answer that has begun. Raises AnswerCut if the client stops reading."""
+async def send(call: ApiCall, fragments: Fragments) -> None:
+    """Send fragments in an answer that has begun.
+
+    Raises ResponseTruncated if the client stops reading.
+    """
     has_more = True
     while has_more:
         chunk, has_more = await _next_chunk(call, fragments)
         await call.exchange.send_promptly(chunk)
 
 
-async def _next_chunk(call: Call, fragments: Fragments) -> tuple[bytes, bool]:
+async def _next_chunk(call: ApiCall, fragments: Fragments) -> tuple[bytes, bool]:
     """The next chunk, and whether more may follow."""
     chunk = b"".join(await call.pacer.collect(_up_to(CHUNK_BYTES, fragments)))
     return chunk, len(chunk) >= CHUNK_BYTES

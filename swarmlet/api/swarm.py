@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from swarmlet.api import shapes
 from swarmlet.api.backend import InitRequest, JoinRequest
-from swarmlet.api.calls import Answer, Call
+from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.freshness import cluster_of, demand_unedited, fresh_view
 from swarmlet.errors import InvalidInput
 from swarmlet.manager.proposer import written_anew
@@ -52,10 +52,10 @@ def _availability(word: str) -> Availability:
         raise InvalidInput(f'invalid Availability: "{word}"') from None
 
 
-async def inspect(call: Call) -> Answer:
+async def inspect(call: ApiCall) -> ApiResponse:
     """``GET /swarm``."""
     await fresh_view(call)
-    return Answer(shapes.swarm(cluster_of(call.backend)))
+    return ApiResponse(shapes.swarm(cluster_of(call.backend)))
 
 
 def _spec_with_autolock(body: InitBody) -> ClusterSpec:
@@ -77,7 +77,7 @@ def _pools(body: InitBody) -> tuple[str, ...]:
     return tuple(pool for pool in body.default_addr_pool if pool)
 
 
-async def init(call: Call) -> Answer:
+async def init(call: ApiCall) -> ApiResponse:
     """``POST /swarm/init``."""
     body = await call.body(InitBody)
     pools = _pools(body)
@@ -95,10 +95,10 @@ async def init(call: Call) -> Answer:
         data_port=body.data_path_port or DEFAULT_DATA_PORT,
         spec=_spec_with_autolock(body),
     )
-    return Answer(await call.backend.init(request))
+    return ApiResponse(await call.backend.init(request))
 
 
-async def join(call: Call) -> Answer:
+async def join(call: ApiCall) -> ApiResponse:
     """``POST /swarm/join``."""
     body = await call.body(JoinBody)
     if not body.remote_addrs:
@@ -116,13 +116,13 @@ async def join(call: Call) -> Answer:
         availability=_availability(body.availability),
     )
     await call.backend.join(request)
-    return Answer()
+    return ApiResponse()
 
 
-async def leave(call: Call) -> Answer:
+async def leave(call: ApiCall) -> ApiResponse:
     """``POST /swarm/leave``."""
     await call.backend.leave(force=call.flag("force"))
-    return Answer()
+    return ApiResponse()
 
 
 def _settings(cluster: Cluster) -> tuple[object, ...]:
@@ -130,7 +130,7 @@ def _settings(cluster: Cluster) -> tuple[object, ...]:
     return shapes.cluster_spec(cluster.spec), cluster.next_ca, cluster.unlock_key
 
 
-async def update(call: Call) -> Answer:
+async def update(call: ApiCall) -> ApiResponse:
     """``POST /swarm/update``: settings and the CA, then tokens."""
     version = call.object_version()
     worker, manager = map(call.checked_flag, ("rotateWorkerToken", "rotateManagerToken"))
@@ -139,10 +139,10 @@ async def update(call: Call) -> Answer:
     await written_anew(lambda: _write(call, version, spec))
     if worker or manager:
         await written_anew(lambda: call.backend.rotate_tokens(worker=worker, manager=manager))
-    return Answer()
+    return ApiResponse()
 
 
-async def _write(call: Call, version: int, spec: ClusterSpec) -> None:
+async def _write(call: ApiCall, version: int, spec: ClusterSpec) -> None:
     """Raises OutOfSequence, also when only what managers noted is news."""
     view = await fresh_view(call)
     cluster = cluster_of(call.backend)
@@ -157,10 +157,10 @@ async def _write(call: Call, version: int, spec: ClusterSpec) -> None:
         await call.backend.propose(PutCluster(cluster=changed, expect=cluster.version))
 
 
-async def unlock_key(call: Call) -> Answer:
+async def unlock_key(call: ApiCall) -> ApiResponse:
     """``GET /swarm/unlockkey``: "" while autolock is off."""
     await fresh_view(call)
-    return Answer({"UnlockKey": cluster_of(call.backend).unlock_key})
+    return ApiResponse({"UnlockKey": cluster_of(call.backend).unlock_key})
 
 
 class UnlockBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
@@ -169,7 +169,7 @@ class UnlockBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
     unlock_key: str = ""
 
 
-async def unlock(call: Call) -> Answer:
+async def unlock(call: ApiCall) -> ApiResponse:
     """``POST /swarm/unlock``."""
     await call.backend.unlock((await call.body(UnlockBody)).unlock_key)
-    return Answer()
+    return ApiResponse()

@@ -10,13 +10,13 @@ import msgspec
 
 from swarmlet import __version__
 from swarmlet.api import shapes
-from swarmlet.api.calls import Answer, Call
+from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.versions import NEWEST, OLDEST
-from swarmlet.engine.versions import EngineVersions, Version, dotted
+from swarmlet.engine.versions import ApiVersion, EngineVersions, dotted
 from swarmlet.errors import EngineError, EngineUnavailable, Unavailable
 from swarmlet.model.specs import Role
 from swarmlet.obs.metrics import CONTENT_TYPE
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 Json = dict[str, Any]
 
@@ -24,7 +24,7 @@ _NEWEST: Final = dotted(NEWEST)
 _OLDEST: Final = dotted(OLDEST)
 
 
-async def ping(call: Call) -> Answer:
+async def ping(call: ApiCall) -> ApiResponse:
     """Say that the daemon lives, and what it speaks. An engine that hangs costs little time."""
     headers = [
         (b"Content-Type", b"text/plain; charset=utf-8"),
@@ -38,10 +38,10 @@ async def ping(call: Call) -> Answer:
     if engine is not None and engine.builder:
         headers.append((b"Builder-Version", engine.builder.encode()))
     body = b"" if call.exchange.request.method == "HEAD" else b"OK"
-    return Answer(body, headers=headers)
+    return ApiResponse(body, headers=headers)
 
 
-def swarm_word(call: Call) -> str:
+def swarm_word(call: ApiCall) -> str:
     """The ``Swarm`` header: ``active/manager``, ``inactive`` and so on."""
     local = call.backend.local()
     if local.state != "active":
@@ -49,14 +49,14 @@ def swarm_word(call: Call) -> str:
     return "active/manager" if local.role is Role.MANAGER else "active/worker"
 
 
-async def _engine(call: Call) -> EngineVersions | None:
+async def _engine(call: ApiCall) -> EngineVersions | None:
     try:
         return await call.engine.versions()
     except (EngineUnavailable, EngineError):
         return None
 
 
-async def version(call: Call) -> Answer:
+async def version(call: ApiCall) -> ApiResponse:
     """The engine's version with ours in it: clients print both."""
     try:
         body = await _engine_json(call, "/version")
@@ -72,7 +72,7 @@ async def version(call: Call) -> Answer:
     for component in body["Components"]:
         if component.get("Name") == "Engine" and isinstance(component.get("Details"), dict):
             component["Details"] |= {"ApiVersion": _NEWEST, "MinAPIVersion": _OLDEST}
-    return Answer(body)
+    return ApiResponse(body)
 
 
 def _fallback_version() -> Json:
@@ -89,7 +89,7 @@ def _fallback_version() -> Json:
     }
 
 
-async def info(call: Call) -> Answer:
+async def info(call: ApiCall) -> ApiResponse:
     """The engine's information with our ``Swarm`` section."""
     try:
         body = await _engine_json(call, "/info", call.version)
@@ -99,10 +99,10 @@ async def info(call: Call) -> Answer:
     body["Swarm"] = shapes.swarm_info(call.backend.local(), view)
     if view is not None and view.cluster and (warnings := shapes.raft_warnings(view.cluster.spec)):
         body["Warnings"] = [*(body.get("Warnings") or ()), *warnings]
-    return Answer(body)
+    return ApiResponse(body)
 
 
-def manager_view(call: Call) -> View | None:
+def manager_view(call: ApiCall) -> StoreView | None:
     """The replica, None on a node that is no manager."""
     try:
         return call.backend.view()
@@ -122,11 +122,11 @@ def _fallback_info(problem: str) -> Json:
     }
 
 
-async def _engine_json(call: Call, target: str, version: Version | None = None) -> Json:
+async def _engine_json(call: ApiCall, target: str, version: ApiVersion | None = None) -> Json:
     answer = await call.engine.get(target, version)
     return msgspec.json.decode(answer.body, type=Json)
 
 
-async def metrics(call: Call) -> Answer:
+async def metrics(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/metrics``, on every node."""
-    return Answer(await call.metrics(), headers=[(b"Content-Type", CONTENT_TYPE.encode())])
+    return ApiResponse(await call.metrics(), headers=[(b"Content-Type", CONTENT_TYPE.encode())])

@@ -1,16 +1,16 @@
 """``/tasks``."""
 
 from swarmlet.api import filters, shapes, streaming
-from swarmlet.api.calls import Answer, Call
+from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.freshness import fresh_view
 from swarmlet.control.decision import shut_down
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.state.commands import ChangeTasks
 from swarmlet.state.lookup import find_node, find_service, find_task
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 
-async def listing(call: Call) -> Answer:
+async def listing(call: ApiCall) -> ApiResponse:
     """``GET /tasks``."""
     criteria = dict(filters.parse(call.query.get("filters", ""), filters.TASK_FILTERS))
     view = await fresh_view(call)
@@ -18,12 +18,12 @@ async def listing(call: Call) -> Answer:
         criteria["service"] = tuple(_service_id(view, name) for name in criteria["service"])
     if "node" in criteria:
         criteria["node"] = tuple(find_node(view, name).id for name in criteria["node"])
-    shape = shapes.TaskShaper(view).shape
+    shape = shapes.TaskSerializer(view).shape
     tasks = (task and shape(task) for task in filters.tasks(view, criteria))
     return await streaming.answer(call, streaming.json_array(tasks))
 
 
-def _service_id(view: View, name: str) -> str:
+def _service_id(view: StoreView, name: str) -> str:
     """The service's identifier; one that was removed is still known by its tasks."""
     try:
         return find_service(view, name).id
@@ -33,7 +33,7 @@ def _service_id(view: View, name: str) -> str:
         raise
 
 
-async def restart(call: Call) -> Answer:
+async def restart(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/tasks/{id}/restart``: stop it; its service gets another one in its place."""
     task = find_task(await fresh_view(call), call.params["id"])
     if not task.wanted:
@@ -42,11 +42,11 @@ async def restart(call: Call) -> Answer:
             advice="swarmlet task ls lists the current tasks",
         )
     await call.backend.propose(ChangeTasks(changes=(shut_down(task.id),)))
-    return Answer()
+    return ApiResponse()
 
 
-async def inspect(call: Call) -> Answer:
+async def inspect(call: ApiCall) -> ApiResponse:
     """``GET /tasks/{id}``."""
     view = await fresh_view(call)
     task = await call.pacer.call(lambda: find_task(view, call.params["id"]))
-    return Answer(shapes.task(task, view))
+    return ApiResponse(shapes.task(task, view))

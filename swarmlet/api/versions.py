@@ -6,8 +6,8 @@ from typing import Final
 
 from swarmlet.api import wording
 from swarmlet.engine import older
-from swarmlet.engine.gate import EngineGate
-from swarmlet.engine.versions import Version, dotted, parse_version
+from swarmlet.engine.gate import EngineHttpClient
+from swarmlet.engine.versions import ApiVersion, dotted, parse_version
 from swarmlet.errors import InvalidInput
 
 #: The range of API versions that is implemented, whatever the engine speaks (``engine.older``):
@@ -15,16 +15,16 @@ from swarmlet.errors import InvalidInput
 #: were built years ago ask in one version for ever: Traefik up to 3.5 in 1.24, which Docker 28
 #: still speaks too. The cluster's part is answered to them as in 1.41, of which they read what they
 #: know.
-OLDEST: Final[Version] = (1, 24)
-NEWEST: Final[Version] = (1, 55)
+OLDEST: Final[ApiVersion] = (1, 24)
+NEWEST: Final[ApiVersion] = (1, 55)
 
 #: What the API of every node speaks, whatever release of swarmlet it has.
-OF_RELEASE: Final[Version] = (1, 47)
+OF_RELEASE: Final[ApiVersion] = (1, 47)
 
 _PREFIX: Final = re.compile(rb"/v([0-9]{1,3}\.[0-9]{1,5})(?=/)")
 
 
-def split_version(path: bytes) -> tuple[Version | None, bytes]:
+def split_version(path: bytes) -> tuple[ApiVersion | None, bytes]:
     """Take ``/v1.41`` off a path."""
     match = _PREFIX.match(path)
     if match is None:
@@ -32,7 +32,7 @@ def split_version(path: bytes) -> tuple[Version | None, bytes]:
     return parse_version(match[1].decode()), path[match.end() :]
 
 
-def check_version(requested: Version | None) -> Version:
+def check_version(requested: ApiVersion | None) -> ApiVersion:
     """The version to answer in: the newest unless the client names one. Raises InvalidInput."""
     if requested is None:
         return NEWEST
@@ -43,7 +43,9 @@ def check_version(requested: Version | None) -> Version:
     return requested
 
 
-async def demand_known(engine: EngineGate, client: Version, features: Iterable[older.Wish]) -> None:
+async def demand_known(
+    engine: EngineHttpClient, client: ApiVersion, features: Iterable[older.ApiFeature]
+) -> None:
     """Raise InvalidInput for what a client's version has, and the engine would ignore."""
     if unsupported := older.ignored(features, client, (await engine.versions()).newest):
         raise InvalidInput("; ".join(unsupported))

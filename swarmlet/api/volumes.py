@@ -10,8 +10,8 @@ from urllib.parse import quote
 
 import msgspec
 
-from swarmlet.api.calls import Answer, Call
-from swarmlet.api.pruning import Pruning
+from swarmlet.api.calls import ApiCall, ApiResponse
+from swarmlet.api.pruning import Pruner
 from swarmlet.errors import NotSupported
 
 #: From this API version on a prune spares volumes that have names, unless all are asked for.
@@ -23,7 +23,7 @@ _FILTERS: Final = frozenset({"label", "label!", "all"})
 _ANONYMOUS: Final = re.compile("[0-9a-f]{64}")
 
 
-class _Wanted(msgspec.Struct, rename="pascal"):
+class _CreateVolumeBody(msgspec.Struct, rename="pascal"):
     cluster_volume_spec: Any = None
 
 
@@ -42,14 +42,14 @@ class _Disk(msgspec.Struct, rename="pascal"):
     volumes: list[_Volume] | None = None
 
 
-async def create(call: Call) -> Answer | None:
+async def create(call: ApiCall) -> ApiResponse | None:
     """``POST /volumes/create``."""
-    if (await call.body(_Wanted)).cluster_volume_spec is not None:
+    if (await call.body(_CreateVolumeBody)).cluster_volume_spec is not None:
         _refuse()
     return None
 
 
-async def update(call: Call) -> Answer:
+async def update(call: ApiCall) -> ApiResponse:
     """``PUT /volumes/{name}``: only cluster volumes can be changed."""
     del call
     _refuse()
@@ -63,12 +63,12 @@ def _refuse() -> NoReturn:
     )
 
 
-async def prune(call: Call) -> Answer | None:
+async def prune(call: ApiCall) -> ApiResponse | None:
     """``POST /volumes/prune``: the engine's, if it means the same by it as the client."""
     newest = (await call.engine.versions()).newest
     if call.version < _SPARES_NAMED or newest >= _SPARES_NAMED:
         return None
-    pruning = Pruning(call, _FILTERS)
+    pruning = Pruner(call, _FILTERS)
     include_named = set(pruning.wanted.get("all", ())) & {"1", "true"}
     answer = await call.ask_engine("GET", "/system/df")
     disk = msgspec.json.decode(answer.body, type=_Disk)
@@ -81,6 +81,6 @@ async def prune(call: Call) -> Answer | None:
         and await pruning.removes(f"/volumes/{quote(volume.name, safe='')}", volume.labels)
     ]
     reclaimed = sum(max(volume.usage_data.size, 0) for volume in removed if volume.usage_data)
-    return Answer(
+    return ApiResponse(
         {"VolumesDeleted": [volume.name for volume in removed], "SpaceReclaimed": reclaimed}
     )

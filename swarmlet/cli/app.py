@@ -13,8 +13,8 @@ from typing import Any, Final, NamedTuple
 import click
 
 from swarmlet.cli import contexts
-from swarmlet.cli.problems import Refused, plain
-from swarmlet.client import TIMEOUT, Client, Place
+from swarmlet.cli.problems import NotConfirmed, plain
+from swarmlet.client import TIMEOUT, Client, DaemonAddress
 
 Json = Any
 
@@ -22,7 +22,7 @@ Json = Any
 SOON: Final = 1.0
 
 
-class Collected(NamedTuple):
+class CapturedOutput(NamedTuple):
     """Lines that were kept."""
 
     data: list[str]
@@ -36,9 +36,9 @@ class App:
     ``sleep`` are the clock of everything that waits; tests hand in their own.
     """
 
-    def __init__(self, path: Place | None = None) -> None:
+    def __init__(self, path: DaemonAddress | None = None) -> None:
         self._path = path
-        self.given = contexts.Given()
+        self.given = contexts.ConnectionFlags()
         self.color = "auto"
         self.style = ""
         self.quiet = False
@@ -50,22 +50,24 @@ class App:
         self._printed_warnings: set[str] = set()
         #: What was said of a place in a file: the daemon's warning of it would say it again.
         self.explained: set[str] = set()
-        self._capture: Collected | None = None
+        self._capture: CapturedOutput | None = None
 
-    def configure(self, *, flags: contexts.Given, color: str, style: str, quiet: bool) -> None:
+    def configure(
+        self, *, flags: contexts.ConnectionFlags, color: str, style: str, quiet: bool
+    ) -> None:
         """Take the global options."""
         self.given = flags
         self.color, self.style, self.quiet = color, style, quiet
 
     @cached_property
-    def places(self) -> tuple[Place, ...]:
+    def places(self) -> tuple[DaemonAddress, ...]:
         """Where the daemon is; or several managers, of which one will do."""
         if self._path and not (self.given.host or self.given.context):
             return (self._path,)
         return contexts.places(self.given, os.environ)
 
     @property
-    def path(self) -> Place:
+    def path(self) -> DaemonAddress:
         """The daemon that answers, as far as is known."""
         return self.client.path
 
@@ -96,11 +98,11 @@ class App:
             self._capture.data.append(text)
 
     @contextmanager
-    def collecting(self) -> Generator[Collected]:
+    def collecting(self) -> Generator[CapturedOutput]:
         """Keep data and warnings instead of printing them. A warning that was said counts anew."""
         quiet, self.quiet = self.quiet, False
         self._stale_warned, self._printed_warnings = False, set()
-        self._capture = Collected([], [])
+        self._capture = CapturedOutput([], [])
         try:
             yield self._capture
         finally:
@@ -166,9 +168,11 @@ class App:
         if not isinstance(self.path, Path):  # a context is easily forgotten
             question = f"{question}  This applies to {self.path}."
         if not sys.stdin.isatty() or not self.terminal(err=True):
-            raise Refused(question, why="there is no terminal to confirm it", advice="add --yes")
+            raise NotConfirmed(
+                question, why="there is no terminal to confirm it", advice="add --yes"
+            )
         if not click.confirm(f"{plain(question)}  Continue?", err=True, default=False):
-            raise Refused("nothing was changed", advice="answer y, or add --yes")
+            raise NotConfirmed("nothing was changed", advice="answer y, or add --yes")
 
     def _warn_stale(self, reason: str) -> None:
         if not self._stale_warned:
@@ -200,7 +204,7 @@ def example(*lines: str) -> str:
 
 def each(app: App, names: Sequence[str], action: Callable[[str], None]) -> None:
     """Do something to each name; report failures as they come, then fail if there were any."""
-    from swarmlet.cli.problems import Partial, render
+    from swarmlet.cli.problems import PartialFailure, render
     from swarmlet.errors import SwarmletError
 
     failed: list[SwarmletError] = []
@@ -213,4 +217,4 @@ def each(app: App, names: Sequence[str], action: Callable[[str], None]) -> None:
             failed.append(error)
             click.echo(render(error, color=app.colorful(err=True)), err=True, color=True)
     if failed:
-        raise Partial(f"{len(failed)} of {len(names)} failed", advice="see the errors above")
+        raise PartialFailure(f"{len(failed)} of {len(names)} failed", advice="see the errors above")

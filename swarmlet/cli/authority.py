@@ -8,9 +8,9 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.options import DETACH, HUSH, TIMEOUT
-from swarmlet.cli.problems import DidNotConverge, Usage, plain
+from swarmlet.cli.problems import DidNotConverge, UsageError, plain
 from swarmlet.cli.settings import nanos, seconds
-from swarmlet.cli.waiting import POLL, Patience
+from swarmlet.cli.waiting import POLL, RetryingPoller
 
 Json = Any
 
@@ -56,7 +56,7 @@ def ca(app: App, /, **given: Json) -> None:
     limit = seconds(given["timeout"])
     if not given["rotate"]:
         if change:
-            raise Usage("these options replace the CA", advice="add --rotate")
+            raise UsageError("these options replace the CA", advice="add --rotate")
         if given["wait"]:
             app.note(_REPLACED if _wait(app, limit) else "The CA is not being replaced.")
         else:
@@ -92,7 +92,7 @@ def _ca_config(
 ) -> Json:
     """What the options change in ``CAConfig``."""
     if (ca_cert is None) is not (ca_key is None):
-        raise Usage(
+        raise UsageError(
             "a CA needs a certificate and its key", advice="add both --ca-cert and --ca-key"
         )
     config: Json = {}
@@ -108,7 +108,7 @@ def _wait(app: App, limit: float | None) -> bool:
 
     Tells whether any had to be waited for.
     """
-    retry, started, before = Patience(app, app.note), app.monotonic(), ""
+    retry, started, before = RetryingPoller(app, app.note), app.monotonic(), ""
     while True:
         line = retry.ask(lambda: _rotation_status(app))
         if line == "":

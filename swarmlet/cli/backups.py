@@ -16,7 +16,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster import ADVERTISE, DATA_PATH, FORMING, LISTEN, tell_formed
 from swarmlet.cli.options import FILE, FORMAT, YES
 from swarmlet.cli.output import writable, write
-from swarmlet.cli.problems import BadValue, Refused, plain
+from swarmlet.cli.problems import BadValue, NotConfirmed, plain
 from swarmlet.cli.unlocking import tell_key
 
 _PASSPHRASE: Final = click.option(
@@ -126,7 +126,7 @@ def _passphrase(file: str | None, *, confirm: bool) -> str:
             click.prompt("Passphrase", hide_input=True, confirmation_prompt=confirm, err=True)
         )
     else:
-        raise Refused(
+        raise NotConfirmed(
             "a backup needs a passphrase, because it contains all secrets and the key of the CA",
             why="there is no terminal to ask for it",
             advice="add --passphrase-file FILE",

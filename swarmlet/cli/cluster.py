@@ -225,13 +225,13 @@ def join(app: App, /, token: str, remote: tuple[str, ...], **rest: str) -> None:
 def _warn_of_routes(app: App) -> None:
     """Tell what the doctor says of this machine's subnets, if it is no good."""
     from swarmlet.host import checks
-    from swarmlet.host.facts import Facts
+    from swarmlet.host.facts import HostFacts
 
     try:
-        facts = msgspec.convert(app.client.get("/swarmlet/host"), Facts)
+        facts = msgspec.convert(app.client.get("/swarmlet/host"), HostFacts)
     except (SwarmletError, msgspec.ValidationError):
         return  # it joined, and the doctor can be asked later
-    case = checks.Case(facts, Instant(0), "")
+    case = checks.CheckContext(facts, Instant(0), "")
     for verdict in checks.judge(case, selected=("addresses",)):
         if verdict.result != checks.OK:
             app.warn(f"{verdict.detail}; {verdict.fix}")

@@ -27,10 +27,10 @@ PATIENCE: Final = 0.3
 OPEN: Final = "open"
 
 #: A text, and what is said of it.
-Offer = tuple[str, str]
+Completion = tuple[str, str]
 
 
-class _Silent(App):
+class _QuietApp(App):
     """Nobody wants to read warnings in the middle of a command line."""
 
     def warn(self, text: str) -> None:
@@ -86,15 +86,15 @@ def _app(ctx: click.Context) -> App:
     """A command line that goes where the one goes that is being typed."""
     params = ctx.find_root().params
     flags = (params.get(name) or "" for name in ("host", "certs", "context_name"))
-    app = _Silent()
-    app.configure(flags=contexts.Given(*flags), color="never", style="", quiet=True)
+    app = _QuietApp()
+    app.configure(flags=contexts.ConnectionFlags(*flags), color="never", style="", quiet=True)
     app.timeout = PATIENCE
     return app
 
 
-def _read_with_timeout(read: Callable[[], Iterable[Offer]]) -> list[Offer]:
+def _read_with_timeout(read: Callable[[], Iterable[Completion]]) -> list[Completion]:
     """What is read, if that is done soon. The thread ends with the process."""
-    candidates: list[Offer] = []
+    candidates: list[Completion] = []
 
     def run() -> None:
         with suppress(Exception):
@@ -106,25 +106,25 @@ def _read_with_timeout(read: Callable[[], Iterable[Offer]]) -> list[Offer]:
     return [] if reader.is_alive() else candidates
 
 
-def _services(app: App) -> Iterable[Offer]:
+def _services(app: App) -> Iterable[Completion]:
     for service in services.fetch(app):
         yield service["Spec"]["Name"], f"{services.replicas(service)} {services.image(service)}"
 
 
-def _scales(app: App) -> Iterable[Offer]:
+def _scales(app: App) -> Iterable[Completion]:
     for service in services.fetch(app):
         yield f"{service['Spec']['Name']}=", services.replicas(service)
 
 
-def _nodes(app: App) -> Iterable[Offer]:
+def _nodes(app: App) -> Iterable[Completion]:
     for node in app.client.get("/nodes"):
         spec = node["Spec"]
         details = (spec["Role"], node["Status"]["State"], spec["Availability"])
         yield node["Description"]["Hostname"], ", ".join(details)
 
 
-def _tasks(app: App) -> Iterable[Offer]:
-    names = tasks.Names(app)
+def _tasks(app: App) -> Iterable[Completion]:
+    names = tasks.NameCache(app)
     for task in tasks.ordered(tasks.fetch(app, {}), names):
         if task["DesiredState"] == "running":
             slot = task.get("Slot") or names.node(task)
@@ -135,7 +135,7 @@ def _tasks(app: App) -> Iterable[Offer]:
             )
 
 
-def _stacks(app: App) -> Iterable[Offer]:
+def _stacks(app: App) -> Iterable[Completion]:
     labels = [service["Spec"].get("Labels") or {} for service in services.fetch(app)]
     counts = Counter(
         service_labels[STACK_LABEL] for service_labels in labels if STACK_LABEL in service_labels
@@ -144,13 +144,13 @@ def _stacks(app: App) -> Iterable[Offer]:
         yield name, f"{count} service{'s' if count != 1 else ''}"
 
 
-def _networks(app: App) -> Iterable[Offer]:
+def _networks(app: App) -> Iterable[Completion]:
     for network in app.client.get("/networks"):
         yield network["Name"], f"{network['Driver']}, {network['Scope']}"
 
 
-def _files(path: str) -> Callable[[App], Iterable[Offer]]:
-    def read(app: App) -> Iterable[Offer]:
+def _files(path: str) -> Callable[[App], Iterable[Completion]]:
+    def read(app: App) -> Iterable[Completion]:
         from swarmlet.cli import ago
 
         for obj in app.client.get(path):
@@ -159,12 +159,12 @@ def _files(path: str) -> Callable[[App], Iterable[Offer]]:
     return read
 
 
-def _clients(app: App) -> Iterable[Offer]:
+def _clients(app: App) -> Iterable[Completion]:
     for client in app.client.get("/swarmlet/clients"):
         yield client["Name"], f"until {client['ExpiresAt'][:10]}"
 
 
-def _contexts(app: App) -> Iterable[Offer]:
+def _contexts(app: App) -> Iterable[Completion]:
     del app
     store = contexts.store(os.environ)
     yield contexts.DEFAULT, "this machine's daemon"
@@ -173,7 +173,7 @@ def _contexts(app: App) -> Iterable[Offer]:
         yield name, context.description or ", ".join(context.hosts)
 
 
-def _constraints(app: App) -> Iterable[Offer]:
+def _constraints(app: App) -> Iterable[Completion]:
     yield from (("node.role==manager", ""), ("node.role==worker", ""))
     nodes = app.client.get("/nodes")
     for node in nodes:
@@ -183,7 +183,7 @@ def _constraints(app: App) -> Iterable[Offer]:
         yield f"node.labels.{key}=={value}", ""
 
 
-_KINDS: Final[dict[str, Callable[[App], Iterable[Offer]]]] = {
+_KINDS: Final[dict[str, Callable[[App], Iterable[Completion]]]] = {
     "service": _services,
     "scale": _scales,
     "node": _nodes,

@@ -12,7 +12,7 @@ from swarmlet.cli.options import CONTEXT, FOLDER, INSPECT_FORMAT, lists
 from swarmlet.cli.problems import BadValue
 from swarmlet.cli.settings import print_objects
 from swarmlet.cli.table import Column, show
-from swarmlet.dial import DEFAULT_SOCKET, Remote
+from swarmlet.dial import DEFAULT_SOCKET, TlsAddress
 
 Json = Any
 
@@ -50,7 +50,9 @@ def create(app: App, name: str, host: tuple[str, ...], certs: str, description: 
     folder = contexts.certificates(certs or app.given.certs, os.environ)
     addresses = [hosts.place(url, folder) for url in host]
     files = (
-        _certificates(folder) if any(isinstance(address, Remote) for address in addresses) else {}
+        _certificates(folder)
+        if any(isinstance(address, TlsAddress) for address in addresses)
+        else {}
     )
     texts = [hosts.text(address) for address in addresses]
     contexts.store(os.environ).create(name, texts, description, files)
@@ -60,7 +62,7 @@ def create(app: App, name: str, host: tuple[str, ...], certs: str, description: 
 
 def _certificates(folder: Path) -> dict[str, bytes]:
     """The files of a client, which must fit together. Raises CertificatesUnreadable."""
-    Remote("", 0, folder).context()
+    TlsAddress("", 0, folder).context()
     return {name: (folder / name).read_bytes() for name in contexts.CERTIFICATES}
 
 
@@ -75,7 +77,7 @@ def use(app: App, name: str) -> None:
         app.warn(f"{choice.by} is set, and takes precedence over the current context")
 
 
-def _overridden(app: App) -> contexts.Choice | None:
+def _overridden(app: App) -> contexts.ContextSelection | None:
     """What counts instead of the context that ``context use`` was given."""
     choice = contexts.chosen(app.given, os.environ, contexts.store(os.environ).current())
     return choice if choice.by in ("SWARMLET_HOST", "SWARMLET_CONTEXT") else None
@@ -101,7 +103,9 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
     show(app, COLUMNS, rows, style=style, ids=names, no_trunc=no_trunc)
 
 
-def _row(name: str, host_list: str, description: str, choice: contexts.Choice) -> dict[str, str]:
+def _row(
+    name: str, host_list: str, description: str, choice: contexts.ContextSelection
+) -> dict[str, str]:
     selected_by = (choice.by or "nothing else") if name == choice.context else ""
     return {"Name": name, "Hosts": host_list, "Description": description, "ChosenBy": selected_by}
 

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from swarmlet.cli import hosts
-from swarmlet.cli.problems import Absent, BadValue, CliError
-from swarmlet.dial import DEFAULT_SOCKET, Place
+from swarmlet.cli.problems import BadValue, CliError, NoSuchObject
+from swarmlet.dial import DEFAULT_SOCKET, DaemonAddress
 
 Json = Any
 
@@ -40,12 +40,12 @@ class Context(NamedTuple):
     folder: Path
 
     @property
-    def places(self) -> tuple[Place, ...]:
+    def places(self) -> tuple[DaemonAddress, ...]:
         """Where its managers are."""
         return tuple(hosts.place(host, self.folder) for host in self.hosts)
 
 
-class Given(NamedTuple):
+class ConnectionFlags(NamedTuple):
     """What a command line says of where to go: ``-H``, ``--certs``, ``--context``."""
 
     host: str = ""
@@ -53,7 +53,7 @@ class Given(NamedTuple):
     context: str = ""
 
 
-class Choice(NamedTuple):
+class ContextSelection(NamedTuple):
     """Which context is meant or, for the default one, which host; and who says so."""
 
     context: str
@@ -61,7 +61,7 @@ class Choice(NamedTuple):
     by: str
 
 
-def chosen(flags: Given, env: Mapping[str, str], current: str) -> Choice:
+def chosen(flags: ConnectionFlags, env: Mapping[str, str], current: str) -> ContextSelection:
     """The first that says something: flags, the environment, ``context use``. Pure.
 
     In either of the first two a host comes before a context, as in Docker.
@@ -70,14 +70,16 @@ def chosen(flags: Given, env: Mapping[str, str], current: str) -> Choice:
         raise BadValue("-H and --context cannot be used together", advice="leave out one of them")
     host = env.get("SWARMLET_HOST", "")
     if flags.host:
-        return Choice(DEFAULT, flags.host, "-H")
+        return ContextSelection(DEFAULT, flags.host, "-H")
     if flags.context:
-        return Choice(flags.context, host if flags.context == DEFAULT else "", "--context")
+        return ContextSelection(
+            flags.context, host if flags.context == DEFAULT else "", "--context"
+        )
     if host:
-        return Choice(DEFAULT, host, "SWARMLET_HOST")
+        return ContextSelection(DEFAULT, host, "SWARMLET_HOST")
     if env_context := env.get("SWARMLET_CONTEXT"):
-        return Choice(env_context, "", "SWARMLET_CONTEXT")
-    return Choice(current, "", "" if current == DEFAULT else "context use")
+        return ContextSelection(env_context, "", "SWARMLET_CONTEXT")
+    return ContextSelection(current, "", "" if current == DEFAULT else "context use")
 
 
 def certificates(option: str, env: Mapping[str, str]) -> Path:
@@ -86,7 +88,7 @@ def certificates(option: str, env: Mapping[str, str]) -> Path:
     return Path(next(filter(None, candidates), "~/.docker")).expanduser()
 
 
-class Store:
+class ContextStore:
     """The contexts of a user. Raises CliError when its folder cannot be written."""
 
     def __init__(self, folder: Path) -> None:
@@ -101,7 +103,7 @@ class Store:
             return DEFAULT
 
     def use(self, name: str) -> None:
-        """Have commands without another wish use this context. Raises Absent."""
+        """Have commands without another wish use this context. Raises NoSuchObject."""
         if name != DEFAULT:
             self.get(name)
         with self._write_errors():
@@ -116,7 +118,7 @@ class Store:
         return sorted(name for name in entries if not name.startswith(_STAGING_PREFIX))
 
     def get(self, name: str) -> Context:
-        """One by its name. Raises Absent; CliError for one that somebody has broken."""
+        """One by its name. Raises NoSuchObject; CliError for one that somebody has broken."""
         if name == DEFAULT:
             raise BadValue(
                 f"{DEFAULT} is not a saved context",
@@ -125,7 +127,7 @@ class Store:
             )
         folder = self._folder / name
         if not re.fullmatch(_NAME, name) or not folder.exists():
-            raise Absent(
+            raise NoSuchObject(
                 f"there is no context {name}",
                 advice="swarmlet context ls lists the contexts, swarmlet context create creates "
                 "one",
@@ -162,7 +164,7 @@ class Store:
             staging.rename(self._folder / name)
 
     def remove(self, name: str) -> None:
-        """Remove one, also one that cannot be read. Raises Absent."""
+        """Remove one, also one that cannot be read. Raises NoSuchObject."""
         if name not in self.names():
             self.get(name)
         with self._write_errors(), self._staging_dir(name) as staging:
@@ -200,13 +202,13 @@ def _write(path: Path, data: bytes) -> None:
     durable.replace_file(path, data)
 
 
-def store(env: Mapping[str, str]) -> Store:
+def store(env: Mapping[str, str]) -> ContextStore:
     """The contexts of who runs this."""
     base = env.get("XDG_CONFIG_HOME") or "~/.config"
-    return Store(Path(base).expanduser() / "swarmlet")
+    return ContextStore(Path(base).expanduser() / "swarmlet")
 
 
-def places(flags: Given, env: Mapping[str, str]) -> tuple[Place, ...]:
+def places(flags: ConnectionFlags, env: Mapping[str, str]) -> tuple[DaemonAddress, ...]:
     """Where a command goes: one place, or several managers of which one will do."""
     context_store = store(env)
     choice = chosen(flags, env, context_store.current())

@@ -13,7 +13,7 @@ Json = Any
 
 
 @dataclass(frozen=True, slots=True)
-class Trouble:
+class TaskProblem:
     """Why a task is not running: who, where, in what words, and how often already."""
 
     task: str
@@ -35,7 +35,7 @@ class Trouble:
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class ServiceProgress:
     """Where a service stands. ``failed`` says why it will never converge, "" while it may.
 
     ``undone`` says that an update was or is being rolled back by itself, and why, while that is
@@ -48,8 +48,8 @@ class Standing:
     wanted: int
     running: int
     others: Mapping[str, int] = field(default_factory=dict)
-    troubles: Sequence[Trouble] = ()
-    endings: Sequence[Trouble] = ()
+    troubles: Sequence[TaskProblem] = ()
+    endings: Sequence[TaskProblem] = ()
     failed: str = ""
     updating: bool = False
     updated: int = 0
@@ -62,7 +62,7 @@ class Standing:
     #: Its spec wants no task at all.
     idle: bool = False
     #: What a user should know of tasks that run.
-    remarks: Sequence[Trouble] = ()
+    remarks: Sequence[TaskProblem] = ()
     #: How many tasks may still run on nodes that are down, by their names.
     unheard: Mapping[str, int] = field(default_factory=dict)
     #: Since when all of its tasks are as they are, by the clocks of their nodes; None if unknown.
@@ -103,7 +103,7 @@ class Standing:
         return f"{self.running} of {self.wanted} tasks {'have completed' if self.job else 'run'}"
 
 
-def read(client: Client, name: str, *, detailed: bool = False) -> tuple[Json, Standing]:
+def read(client: Client, name: str, *, detailed: bool = False) -> tuple[Json, ServiceProgress]:
     """A service and where it stands."""
     query = {"health": "why" if detailed else "true"}
     service = client.get(f"/services/{segment(name)}", query)
@@ -124,7 +124,7 @@ def _legacy_health(client: Client, service: Json) -> Json:
     return health_of(service, client.get("/nodes"), up_to_date, others)
 
 
-def standing(service: Json) -> Standing:
+def standing(service: Json) -> ServiceProgress:
     """What a manager says of a service that was asked for with its health."""
     health, spec = service["Health"], service["Spec"]
     mode, job = spec.get("Mode") or {}, service.get("JobStatus") is not None
@@ -136,7 +136,7 @@ def standing(service: Json) -> Standing:
     reasons = health["Reasons"]
     is_partial = health["State"] == "waiting" and running > 0
     failed = sum(reason["Cause"] == "failed" for reason in reasons)
-    return Standing(
+    return ServiceProgress(
         name=str(spec["Name"]),
         wanted=desired,
         running=running,
@@ -162,23 +162,24 @@ def _sort_by_state(others: Mapping[str, int]) -> dict[str, int]:
     return {state: others[state] for state in (*ORDER, "waiting") if others.get(state)}
 
 
-def _parse_problem(reason: Json) -> Trouble:
+def _parse_problem(reason: Json) -> TaskProblem:
     ident = reason["TaskID"] if reason["TaskState"] in ("failed", "complete") else ""
     message = reason["Message"] or reason["TaskState"]
     placeless = reason["Cause"] == "no-place"
     missing = reason.get("Lacking", ())  # earlier managers do not say it
-    return Trouble(
+    return TaskProblem(
         reason["Task"], reason["Node"], message, reason["Times"], ident, placeless, missing
     )
 
 
-def _group_warnings(name: str, warnings: Sequence[Json]) -> list[Trouble]:
+def _group_warnings(name: str, warnings: Sequence[Json]) -> list[TaskProblem]:
     """One for all tasks whose nodes say the same."""
     hosts: dict[str, set[str]] = {}
     for warning in warnings:
         hosts.setdefault(warning["Message"], set()).add(warning["Node"])
     return [
-        Trouble(name, ", ".join(sorted(hostnames)), message) for message, hostnames in hosts.items()
+        TaskProblem(name, ", ".join(sorted(hostnames)), message)
+        for message, hostnames in hosts.items()
     ]
 
 

@@ -9,7 +9,7 @@ import click
 from swarmlet.cli import terminal
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.problems import BadValue
-from swarmlet.duplex import Duplex
+from swarmlet.duplex import DuplexStream
 
 
 @click.command(epilog=example("ssh mgr-1 swarmlet dial-stdio"))
@@ -24,5 +24,5 @@ def dial_stdio(app: App) -> None:
     with socket.socket(socket.AF_UNIX) as sock:
         with app.client.reached():
             sock.connect(str(address))
-        connection = Duplex(sock)
+        connection = DuplexStream(sock)
         terminal.relay(app.client, connection, app.pour, source=sys.stdin.fileno(), bells={})

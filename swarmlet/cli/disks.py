@@ -11,25 +11,25 @@ _ANONYMOUS: Final = "com.docker.volume.anonymous"
 _STOPPED: Final = frozenset({"created", "exited", "dead"})
 
 
-class Amount(NamedTuple):
+class DiskAmount(NamedTuple):
     """So many things, and their bytes."""
 
     number: int = 0
     size: int = 0
 
-    def __add__(self, other: object) -> "Amount":
+    def __add__(self, other: object) -> "DiskAmount":
         """Both together."""
-        assert isinstance(other, Amount)
-        return Amount(self.number + other.number, self.size + other.size)
+        assert isinstance(other, DiskAmount)
+        return DiskAmount(self.number + other.number, self.size + other.size)
 
 
-class Usage(NamedTuple):
+class DiskUsage(NamedTuple):
     """What there is of each kind."""
 
-    containers: Amount = Amount()
-    images: Amount = Amount()
-    volumes: Amount = Amount()
-    cache: Amount = Amount()
+    containers: DiskAmount = DiskAmount()
+    images: DiskAmount = DiskAmount()
+    volumes: DiskAmount = DiskAmount()
+    cache: DiskAmount = DiskAmount()
 
     @property
     def size(self) -> int:
@@ -37,7 +37,7 @@ class Usage(NamedTuple):
         return sum(amount.size for amount in self)
 
 
-class Wish(NamedTuple):
+class PruneOptions(NamedTuple):
     """What a prune takes: ``every`` unused image and not only nameless ones, ``volumes`` too.
 
     Images that have one of the names in ``keep`` stay.
@@ -48,26 +48,26 @@ class Wish(NamedTuple):
     keep: frozenset[str] = frozenset()
 
 
-def total(usages: Iterable[Usage]) -> Usage:
+def total(usages: Iterable[DiskUsage]) -> DiskUsage:
     """All of these together."""
-    combined = Usage()
+    combined = DiskUsage()
     for usage in usages:
-        combined = Usage(*(a + b for a, b in zip(combined, usage, strict=True)))
+        combined = DiskUsage(*(a + b for a, b in zip(combined, usage, strict=True)))
     return combined
 
 
-def used(disk: Json) -> Usage:
+def used(disk: Json) -> DiskUsage:
     """Everything that is there. Layers that images share count once."""
     images = disk.get("Images") or ()
-    return Usage(
+    return DiskUsage(
         containers=_sum(container.get("SizeRw") for container in disk.get("Containers") or ()),
-        images=Amount(len(images), int(disk.get("LayersSize") or 0)),
+        images=DiskAmount(len(images), int(disk.get("LayersSize") or 0)),
         volumes=_sum(_volume(volume)[1] for volume in disk.get("Volumes") or ()),
         cache=_sum(0 if record.get("Shared") else record.get("Size") for record in _cache(disk)),
     )
 
 
-def unused(disk: Json, live: Collection[str], options: Wish) -> Usage:
+def unused(disk: Json, live: Collection[str], options: PruneOptions) -> DiskUsage:
     """What a prune would remove. ``live`` are tasks that have not ended: theirs stays."""
     prunable = [
         container
@@ -85,7 +85,7 @@ def unused(disk: Json, live: Collection[str], options: Wish) -> Usage:
         for volume in disk.get("Volumes") or ()
         if options.volumes and _is_prunable_volume(volume, released)
     )
-    return Usage(
+    return DiskUsage(
         containers=_sum(container.get("SizeRw") for container in prunable),
         images=_sum(image["Size"] - max(image.get("SharedSize") or 0, 0) for image in images),
         volumes=_sum(_volume(volume)[1] for volume in volumes),
@@ -97,17 +97,17 @@ def unused(disk: Json, live: Collection[str], options: Wish) -> Usage:
     )
 
 
-def _sum(sizes: Iterable[int | None]) -> Amount:
+def _sum(sizes: Iterable[int | None]) -> DiskAmount:
     """-1 is Docker's word for a size that nobody has counted."""
     valid_sizes = [max(size or 0, 0) for size in sizes]
-    return Amount(len(valid_sizes), sum(valid_sizes))
+    return DiskAmount(len(valid_sizes), sum(valid_sizes))
 
 
 def _is_prunable_container(container: Json, live: Collection[str]) -> bool:
     return container["State"] in _STOPPED and _labels(container).get(_TASK) not in live
 
 
-def _is_free(image: Json, released: Mapping[str, int], options: Wish) -> bool:
+def _is_free(image: Json, released: Mapping[str, int], options: PruneOptions) -> bool:
     if (image.get("Containers") or 0) > released.get(str(image.get("Id")), 0):
         return False
     names = [name for name in image.get("RepoTags") or () if name != "<none>:<none>"]

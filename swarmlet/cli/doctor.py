@@ -12,18 +12,25 @@ from msgspec.structs import replace
 from swarmlet import __version__, unit
 from swarmlet.cli import services, verdicts
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.network_doctor import COLUMNS, LOOKING, Unwell, ask_all, check_network, nodes_of
+from swarmlet.cli.network_doctor import (
+    COLUMNS,
+    LOOKING,
+    ChecksFailed,
+    ask_all,
+    check_network,
+    nodes_of,
+)
 from swarmlet.cli.network_doctor import examine as examine_networks
 from swarmlet.cli.options import FORMAT
 from swarmlet.cli.problems import BadValue, plain
 from swarmlet.cli.table import render, show
-from swarmlet.cli.tasks import Names, error_of, fetch
-from swarmlet.cli.verdicts import Finding, Node, Silent
+from swarmlet.cli.tasks import NameCache, error_of, fetch
+from swarmlet.cli.verdicts import CheckResult, CheckTarget, QueryFailure
 from swarmlet.client import (
     DaemonUnreachable,
-    Remote,
     RemoteError,
     SocketDenied,
+    TlsAddress,
     filters,
     segment,
 )
@@ -31,8 +38,8 @@ from swarmlet.clock import wall_clock
 from swarmlet.config import DEFAULT_FILE, load
 from swarmlet.errors import SwarmletError
 from swarmlet.host import checks
-from swarmlet.host.checks import CHECKS, OK, PROBLEM, WARNING, Case, Verdict
-from swarmlet.host.facts import Facts
+from swarmlet.host.checks import CHECKS, OK, PROBLEM, WARNING, CheckContext, HostCheckResult
+from swarmlet.host.facts import HostFacts
 from swarmlet.model.listeners import OVERRIDE_LABEL
 from swarmlet.model.objects import STATE_DIFFERS
 
@@ -51,7 +58,7 @@ _BY_PAIRS: Final = frozenset({"firewall"})
 #: look around, which may be long.
 ALIVE_WITHIN: Final = 10.0
 
-_OLDER_RELEASE: Final = Verdict(
+_OLDER_RELEASE: Final = HostCheckResult(
     "daemon", WARNING, "swarmletd is an older version, which has fewer checks", "upgrade this node"
 )
 
@@ -117,7 +124,7 @@ def _validate_checks(names: Sequence[str], available: Collection[str] = CHECKS) 
     return names
 
 
-def examine(app: App) -> Sequence[Finding]:
+def examine(app: App) -> Sequence[CheckResult]:
     """All that can be found out from here: on a manager of all nodes, else of this one."""
     if (app.client.get("/info").get("Swarm") or {}).get("ControlAvailable"):
         return _cluster(app, ())
@@ -127,20 +134,20 @@ def examine(app: App) -> Sequence[Finding]:
 # --- this machine --------------------------------------------------------------------------------
 
 
-def _check_local(app: App, to_fix: Sequence[str], selected: Sequence[str]) -> list[Finding]:
+def _check_local(app: App, to_fix: Sequence[str], selected: Sequence[str]) -> list[CheckResult]:
     facts = _facts(app)
     if to_fix:
         _apply_fixes(app, to_fix, _run_checks(facts))
         facts = _facts(app)
-    return [Finding(facts.hostname, *verdict) for verdict in _run_checks(facts, selected)]
+    return [CheckResult(facts.hostname, *verdict) for verdict in _run_checks(facts, selected)]
 
 
-def _run_checks(facts: Facts, selected: Collection[str] = ()) -> list[Verdict]:
+def _run_checks(facts: HostFacts, selected: Collection[str] = ()) -> list[HostCheckResult]:
     program = str(unit.program())
-    return checks.judge(Case(facts, wall_clock(), __version__, program), selected)
+    return checks.judge(CheckContext(facts, wall_clock(), __version__, program), selected)
 
 
-def _facts(app: App) -> Facts:
+def _facts(app: App) -> HostFacts:
     """What the daemon finds, as it sees the machine; without one we look ourselves."""
     try:
         app.client_with(timeout=ALIVE_WITHIN).node_id()
@@ -148,17 +155,17 @@ def _facts(app: App) -> Facts:
     except SocketDenied:
         return _collect_facts()
     except DaemonUnreachable:
-        if isinstance(app.path, Remote):
+        if isinstance(app.path, TlsAddress):
             raise
         return replace(_collect_facts(), daemon="")
     except RemoteError as error:
         if error.status != 404:
             raise
         return replace(_collect_facts(), daemon="older")  # than this question
-    return msgspec.convert(response, Facts)
+    return msgspec.convert(response, HostFacts)
 
 
-def _collect_facts() -> Facts:
+def _collect_facts() -> HostFacts:
     import trio
 
     from swarmlet.host import looking
@@ -166,7 +173,7 @@ def _collect_facts() -> Facts:
     return trio.run(looking.look_alone, load({}, os.environ, DEFAULT_FILE).config)
 
 
-def _apply_fixes(app: App, names: Sequence[str], results: Sequence[Verdict]) -> None:
+def _apply_fixes(app: App, names: Sequence[str], results: Sequence[HostCheckResult]) -> None:
     from swarmlet.host.mending import MENDERS
 
     passing = {verdict.check for verdict in results if verdict.result == OK}
@@ -184,24 +191,26 @@ def _apply_fixes(app: App, names: Sequence[str], results: Sequence[Verdict]) -> 
 # --- all nodes -----------------------------------------------------------------------------------
 
 
-def _cluster(app: App, selected: Sequence[str]) -> list[Finding]:
+def _cluster(app: App, selected: Sequence[str]) -> list[CheckResult]:
     """What nodes find on themselves, what managers say of all, and then their networks."""
     nodes = nodes_of(app)
     up = [node for node in nodes if node.up]
     replies, silent = ask_all(app, up, lambda node: _query_node(app, node))
     facts = {ident: host for ident, (host, _) in replies.items() if host is not None}
-    networks = {i: report for i, (_, report) in replies.items() if not isinstance(report, Silent)}
-    silent |= {i: report for i, (_, report) in replies.items() if isinstance(report, Silent)}
+    networks = {
+        i: report for i, (_, report) in replies.items() if not isinstance(report, QueryFailure)
+    }
+    silent |= {i: report for i, (_, report) in replies.items() if isinstance(report, QueryFailure)}
     own_facts = facts.get(app.client.node_id())
     findings = [
         *(
-            Finding("cluster", *v)
+            CheckResult("cluster", *v)
             for v in (_run_checks(own_facts, _CLUSTER_CHECKS) if own_facts else ())
         ),
         *_published_ports(app),
         *_node_findings(nodes, facts),
         *(
-            Finding(node.name, *_OLDER_RELEASE)
+            CheckResult(node.name, *_OLDER_RELEASE)
             for node in up
             if node.id in replies.keys() - facts.keys()
         ),
@@ -215,35 +224,37 @@ def _cluster(app: App, selected: Sequence[str]) -> list[Finding]:
     return [finding for finding in findings if finding.check in check_names]
 
 
-def _published_ports(app: App) -> Iterator[Finding]:
+def _published_ports(app: App) -> Iterator[CheckResult]:
     for conflict in services.port_conflicts(app):
         fix = (
             f"choose another port for service {conflict['Service']}, or for the program; "
             f"if the service should keep it: swarmlet service update --label-add "
             f"{OVERRIDE_LABEL}=true {conflict['Service']}"
         )
-        yield Finding("cluster", _PORTS, checks.WARNING, conflict["Conflict"], fix)
+        yield CheckResult("cluster", _PORTS, checks.WARNING, conflict["Conflict"], fix)
 
 
-def _node_findings(nodes: Sequence[Node], facts: Mapping[str, Facts]) -> Iterator[Finding]:
+def _node_findings(
+    nodes: Sequence[CheckTarget], facts: Mapping[str, HostFacts]
+) -> Iterator[CheckResult]:
     for node in sorted(nodes, key=lambda node: (node.name, node.id)):
         if node.copied:
             fix = "on that machine, run sudo swarmlet leave --force, then join again"
-            yield Finding(node.name, _IDENTITY, WARNING, node.copied, fix)
+            yield CheckResult(node.name, _IDENTITY, WARNING, node.copied, fix)
         if node.differs:
             fix = f"run swarmlet node demote {node.name}, then swarmlet node promote {node.name}"
-            yield Finding(node.name, _STATE, PROBLEM, STATE_DIFFERS, fix)
+            yield CheckResult(node.name, _STATE, PROBLEM, STATE_DIFFERS, fix)
         if node.id in facts:
             names = CHECKS.keys() - _CLUSTER_CHECKS - _BY_PAIRS
             for verdict in _run_checks(facts[node.id], names):
                 fix = verdict.fix and f"on {node.name}, {verdict.fix}"
-                yield Finding(node.name, verdict.check, verdict.result, verdict.detail, fix)
+                yield CheckResult(node.name, verdict.check, verdict.result, verdict.detail, fix)
 
 
-def _volume_findings(app: App) -> Iterator[Finding]:
+def _volume_findings(app: App) -> Iterator[CheckResult]:
     """What agents said of volumes when they started tasks."""
     running = [t for t in fetch(app, filters(**{"desired-state": ["running"]})) if error_of(t)]
-    names = Names(app) if running else None
+    names = NameCache(app) if running else None
     warnings = {
         (names.node(task), error_of(task))
         for task in running
@@ -254,10 +265,10 @@ def _volume_findings(app: App) -> Iterator[Finding]:
             f"on {node}, run docker volume rm while no task uses the volume (this deletes its "
             "data), or give the volume another name in the stack file"
         )
-        yield Finding(node, "volumes", checks.WARNING, message, fix)
+        yield CheckResult(node, "volumes", checks.WARNING, message, fix)
 
 
-def _query_node(app: App, node: Node) -> tuple[Facts | None, Json | Silent]:
+def _query_node(app: App, node: CheckTarget) -> tuple[HostFacts | None, Json | QueryFailure]:
     """What a node finds on itself, and of its networks.
 
     An older one knows only the latter; without a leader, nobody does.
@@ -265,20 +276,22 @@ def _query_node(app: App, node: Node) -> tuple[Facts | None, Json | Silent]:
     client, facts = app.client_with(timeout=LOOKING), None
     try:
         response = client.get(f"/swarmlet/nodes/{segment(node.id)}/swarmlet/host")
-        facts = msgspec.convert(response, Facts)
+        facts = msgspec.convert(response, HostFacts)
     except RemoteError as error:
         if error.status not in {403, 404}:
             raise
     try:
         return facts, check_network(app, node.id)
     except SwarmletError as error:
-        return facts, Silent(error.message, error.advice)
+        return facts, QueryFailure(error.message, error.advice)
 
 
 # --- what is printed -----------------------------------------------------------------------------
 
 
-def _print_findings(app: App, findings: Sequence[Finding], *, style: str, changed: bool) -> None:
+def _print_findings(
+    app: App, findings: Sequence[CheckResult], *, style: str, changed: bool
+) -> None:
     results = [finding.result for finding in findings]
     rows = [
         {c.field: cell for c, cell in zip(COLUMNS, finding, strict=True)} for finding in findings
@@ -288,7 +301,7 @@ def _print_findings(app: App, findings: Sequence[Finding], *, style: str, change
     else:
         show(app, COLUMNS, rows, style=style)
     if PROBLEM in results:
-        raise Unwell(checks.counted(results), advice="the lines above say what to do")
+        raise ChecksFailed(checks.counted(results), advice="the lines above say what to do")
     end = "" if changed else " Nothing was changed."
     number = "1 check" if len(findings) == 1 else f"{len(findings)} checks"
     app.note(f"{number}, {checks.counted(results)}.{end}")

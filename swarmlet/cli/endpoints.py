@@ -7,7 +7,7 @@ import click
 from swarmlet.cli import services
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.options import FORMAT, SERVICE
-from swarmlet.cli.table import Column, Row, show
+from swarmlet.cli.table import Column, TableRow, show
 from swarmlet.client import filters
 
 Json = Any
@@ -50,13 +50,13 @@ def endpoints(app: App, service: str, style: str) -> None:
     show(app, COLUMNS, rows, style=style)
 
 
-def _row(network: str, address: str, endpoint: str, *extra_cells: str) -> Row:
+def _row(network: str, address: str, endpoint: str, *extra_cells: str) -> TableRow:
     cells = (network, address, endpoint, *extra_cells)
     padded = (*cells, *("" for _ in range(len(COLUMNS) - len(cells))))
     return {column.field: cell for column, cell in zip(COLUMNS, padded, strict=True)}
 
 
-def _vip_rows(service: Json, names: dict[str, str]) -> list[Row]:
+def _vip_rows(service: Json, names: dict[str, str]) -> list[TableRow]:
     addresses = (service.get("Endpoint") or {}).get("VirtualIPs") or ()
     return [
         _row(
@@ -70,7 +70,7 @@ def _vip_rows(service: Json, names: dict[str, str]) -> list[Row]:
     ]
 
 
-def _published_rows(service: Json) -> list[Row]:
+def _published_rows(service: Json) -> list[TableRow]:
     name = str(service["Spec"]["Name"])
     ports = services.ports(service)
     return [
@@ -81,7 +81,7 @@ def _published_rows(service: Json) -> list[Row]:
 
 def _task_rows(
     task: Json, service: str, nodes: dict[str, Json], counts: dict[str, int]
-) -> list[Row]:
+) -> list[TableRow]:
     state = str((task.get("Status") or {}).get("State", ""))
     if state in _ENDED:
         return []

@@ -9,7 +9,7 @@ import click
 
 from swarmlet.cli import template
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.options import FORMAT, Wanted, filtered, query
+from swarmlet.cli.options import FORMAT, FilterValues, filtered, query
 from swarmlet.cli.problems import plain
 from swarmlet.cli.times import since_1970
 
@@ -34,7 +34,7 @@ FILTERS: Final = (
 @filtered(*FILTERS)
 @FORMAT
 @pass_app
-def events(app: App, since: str, until: str, wanted: Wanted, style: str) -> None:
+def events(app: App, since: str, until: str, wanted: FilterValues, style: str) -> None:
     """Show events as they happen: of the cluster, and of containers on this node."""
     params = query(wanted)
     for name, text in (("since", since), ("until", until)):

@@ -9,11 +9,11 @@ from typing import Any, Final
 
 import click
 
-from swarmlet.api.log_lines import Frames
+from swarmlet.api.log_lines import MultiplexedLogDecoder
 from swarmlet.cli import places, service_values
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.options import Named
-from swarmlet.cli.problems import BadValue, Usage
+from swarmlet.cli.options import ObjectNameType
+from swarmlet.cli.problems import BadValue, UsageError
 from swarmlet.client import segment
 from swarmlet.errors import SwarmletError, Unavailable
 
@@ -25,7 +25,7 @@ SHELL: Final = ("sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
 _STDERR: Final = 2
 
 
-class ConnectionLost(Unavailable):
+class ExecInterrupted(Unavailable):
     """Nobody knows how the command ends."""
 
     code = "connection-lost"
@@ -55,7 +55,7 @@ class ConnectionLost(Unavailable):
     "-w", "--workdir", default="", metavar="PATH", help="Working directory of the command."
 )
 @click.option("--privileged", is_flag=True, help="Give the command all privileges on the host.")
-@click.argument("task", type=Named("task", "service"))
+@click.argument("task", type=ObjectNameType("task", "service"))
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @pass_app
 def execute(app: App, /, task: str, command: tuple[str, ...], **given: Json) -> int:
@@ -92,7 +92,7 @@ def _streams(interactive: bool, tty: bool | None) -> tuple[bool, bool]:  # noqa:
     if tty is None and not interactive:
         return terminals, terminals
     if interactive and tty and not sys.stdin.isatty():
-        raise Usage("stdin is not a terminal", advice="leave out -t")
+        raise UsageError("stdin is not a terminal", advice="leave out -t")
     return interactive, bool(tty)
 
 
@@ -115,11 +115,11 @@ def _run(app: App, path: str, *, interactive: bool, tty: bool) -> None:
             after.enter_context(terminal.raw(source))
         if tty and sys.stdout.isatty():
             bells[after.enter_context(terminal.resizes())] = partial(_resize, app, path)
-        deliver = app.pour if tty else partial(_demultiplex, app, Frames())
+        deliver = app.pour if tty else partial(_demultiplex, app, MultiplexedLogDecoder())
         terminal.relay(app.client, connection, deliver, source=source, bells=bells)
 
 
-def _demultiplex(app: App, frames: Frames, data: bytes) -> None:
+def _demultiplex(app: App, frames: MultiplexedLogDecoder, data: bytes) -> None:
     for stream, text in frames.feed(data):
         app.pour(text, err=stream == _STDERR)
 
@@ -137,11 +137,11 @@ def _size() -> tuple[int, int]:
 
 
 def _exit_status(app: App, path: str, *, may_detach: bool) -> int:
-    """How the command ended. Raises ConnectionLost if it has not."""
+    """How the command ended. Raises ExecInterrupted if it has not."""
     status = app.client.get(f"{path}/json")["ExitCode"]
     if status is not None:
         return int(status)
     if not may_detach:
-        raise ConnectionLost
+        raise ExecInterrupted
     app.note("detached: the command continues in the container")  # by the engine's keys, ^P ^Q
     return 0

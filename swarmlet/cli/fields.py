@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.problems import plain
-from swarmlet.model.differences import Difference
+from swarmlet.model.differences import FieldDiff
 from swarmlet.model.naming import IMAGE_LABEL
 
 Json = Any
@@ -28,7 +28,7 @@ _SHOWN_WITH_VALUES: Final = {
 _FORCED: Final = "TaskTemplate.ForceUpdate"
 
 
-def show_fields(app: App, changed: Iterable[Difference]) -> None:
+def show_fields(app: App, changed: Iterable[FieldDiff]) -> None:
     """Print each field with what it was and what it is."""
     for difference in changed:
         app.out(plain(f"  {difference.path}"))
@@ -41,7 +41,7 @@ def show_fields(app: App, changed: Iterable[Difference]) -> None:
                 app.out(app.paint(plain(f"    {sign} {text}"), colour))
 
 
-def in_words(changed: Iterable[Difference]) -> str:
+def in_words(changed: Iterable[FieldDiff]) -> str:
     """``image nginx:1.28 → nginx:1.29, replicas 2 → 3, Env``."""
     by_path = {
         difference.path: difference
@@ -57,7 +57,7 @@ def in_words(changed: Iterable[Difference]) -> str:
     return ", ".join([*with_values, *forced, *_names(by_path)])
 
 
-def _values(difference: Difference) -> str:
+def _values(difference: FieldDiff) -> str:
     before, after = (
         str(value).partition("@sha256:")[0] for value in (difference.before, difference.after)
     )

@@ -10,13 +10,21 @@ import click
 
 from swarmlet.cli import ago
 from swarmlet.cli.app import App, each, example, pass_app
-from swarmlet.cli.options import FILE, INSPECT_FORMAT, Named, Wanted, lists, pairs, query
+from swarmlet.cli.options import (
+    FILE,
+    INSPECT_FORMAT,
+    FilterValues,
+    ObjectNameType,
+    lists,
+    pairs,
+    query,
+)
 from swarmlet.cli.pretty import facts_of_file
-from swarmlet.cli.problems import Absent, BadValue, harmless
+from swarmlet.cli.problems import BadValue, NoSuchObject, harmless
 from swarmlet.cli.settings import print_objects
 from swarmlet.cli.table import Column, show
 from swarmlet.client import segment
-from swarmlet.stack.references import CONFIG, SECRET, Kind
+from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
 
 Json = Any
 
@@ -58,7 +66,7 @@ def data_of(file: str) -> bytes:
 
 
 def identify(app: App, spec: Json) -> None:
-    """Give a service's references the identifiers of what they name. Raises Absent."""
+    """Give a service's references the identifiers of what they name. Raises NoSuchObject."""
     container = spec["TaskTemplate"].get("ContainerSpec") or {}
     for kind in (SECRET, CONFIG):
         for reference in container.get(kind.field) or ():
@@ -67,18 +75,18 @@ def identify(app: App, spec: Json) -> None:
                 reference |= {kind.ident: stored["ID"], kind.name: stored["Spec"]["Name"]}
 
 
-def get(app: App, kind: Kind, name: str) -> Json:
-    """One that must be there. Raises Absent."""
+def get(app: App, kind: FileObjectKind, name: str) -> Json:
+    """One that must be there. Raises NoSuchObject."""
     stored = app.client.find(f"{kind.path}/{segment(name)}")
     if stored is None:
-        raise Absent(
+        raise NoSuchObject(
             f"there is no {kind.noun} {name}",
             advice=f"swarmlet {kind.noun} create {name} FILE creates it",
         )
     return stored
 
 
-def _create(kind: Kind) -> click.Command:
+def _create(kind: FileObjectKind) -> click.Command:
     @click.command(
         "create",
         help=f"Create a {kind.noun} from FILE or stdin.",
@@ -116,7 +124,7 @@ def _create(kind: Kind) -> click.Command:
     return create
 
 
-def _ls(kind: Kind) -> click.Command:
+def _ls(kind: FileObjectKind) -> click.Command:
     @click.command(
         "ls",
         help=f"List {kind.noun}s.",
@@ -124,7 +132,7 @@ def _ls(kind: Kind) -> click.Command:
     )
     @lists(*FILTERS)
     @pass_app
-    def ls(app: App, wanted: Wanted, style: str, *, quiet: bool, no_trunc: bool) -> None:
+    def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
         objects = app.client.get(kind.path, query(wanted) or None) or ()
         rows = [
             {
@@ -141,14 +149,18 @@ def _ls(kind: Kind) -> click.Command:
     return ls
 
 
-def _inspect(kind: Kind) -> click.Command:
+def _inspect(kind: FileObjectKind) -> click.Command:
     @click.command(
         "inspect",
         help=f"Show details of {kind.noun}s" + (", without their data." if kind is SECRET else "."),
         epilog=example(f"swarmlet {kind.noun} inspect --pretty site"),
     )
     @click.argument(
-        "names", nargs=-1, required=True, metavar=f"{kind.noun.upper()}...", type=Named(kind.noun)
+        "names",
+        nargs=-1,
+        required=True,
+        metavar=f"{kind.noun.upper()}...",
+        type=ObjectNameType(kind.noun),
     )
     @click.option("--pretty", is_flag=True, help="Show readable text instead of JSON.")
     @INSPECT_FORMAT
@@ -176,12 +188,16 @@ def _print_pretty(app: App, obj: Json) -> None:
         app.pour(data)
 
 
-def _rm(kind: Kind) -> click.Command:
+def _rm(kind: FileObjectKind) -> click.Command:
     @click.command(
         "rm", help=f"Remove {kind.noun}s.", epilog=example(f"swarmlet {kind.noun} rm site")
     )
     @click.argument(
-        "names", nargs=-1, required=True, metavar=f"{kind.noun.upper()}...", type=Named(kind.noun)
+        "names",
+        nargs=-1,
+        required=True,
+        metavar=f"{kind.noun.upper()}...",
+        type=ObjectNameType(kind.noun),
     )
     @pass_app
     def rm(app: App, names: tuple[str, ...]) -> None:

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from swarmlet.cli.app import example
-from swarmlet.cli.problems import Unsupported, Usage
-from swarmlet.cli.tree import ALIASES, NOT_SUPPORTED, Branch, Entry, Tree
+from swarmlet.cli.problems import UnsupportedCommand, UsageError
+from swarmlet.cli.tree import ALIASES, NOT_SUPPORTED, CommandEntry, CommandTree, GroupEntry
 
 if TYPE_CHECKING:  # only completion needs it
     from click.shell_completion import CompletionItem
@@ -39,10 +39,10 @@ GROUP_EXAMPLES: Final = {
 }
 
 
-class Lazy(click.Group):
+class LazyGroup(click.Group):
     """A group made of a piece of the command tree."""
 
-    def __init__(self, *, tree: Tree, prefix: str = "", **attrs: Any) -> None:  # noqa: ANN401
+    def __init__(self, *, tree: CommandTree, prefix: str = "", **attrs: Any) -> None:  # noqa: ANN401
         super().__init__(**attrs)
         self.tree = tree
         self.prefix = prefix
@@ -67,7 +67,7 @@ class Lazy(click.Group):
 
     def _find(self, name: str) -> click.Command | None:
         entry = self.tree.get(name)
-        if isinstance(entry, Branch):
+        if isinstance(entry, GroupEntry):
             return branch(name, entry)
         path = f"{self.prefix} {name}".strip()
         if entry is not None:
@@ -82,7 +82,7 @@ class Lazy(click.Group):
         name = args[0]
         if not name.startswith("-") and self.get_command(ctx, name) is None:
             suggestions = get_close_matches(name, self.tree, n=2)
-            raise Usage(
+            raise UsageError(
                 f"there is no command {ctx.command_path} {name}",
                 advice=f"did you mean {' or '.join(suggestions)}?"
                 if suggestions
@@ -109,9 +109,9 @@ class Lazy(click.Group):
             formatter.write_dl(rows)
 
 
-def branch(name: str, entry: Branch) -> Lazy:
+def branch(name: str, entry: GroupEntry) -> LazyGroup:
     """The group of a noun."""
-    return Lazy(
+    return LazyGroup(
         name=name,
         tree=entry.verbs,
         prefix=name,
@@ -122,7 +122,7 @@ def branch(name: str, entry: Branch) -> Lazy:
     )
 
 
-def _load(path: str, entry: Entry) -> click.Command:
+def _load(path: str, entry: CommandEntry) -> click.Command:
     module, _, attribute = entry.target.partition(":")
     try:
         loaded = getattr(importlib.import_module(module), attribute)
@@ -138,7 +138,7 @@ def _load(path: str, entry: Entry) -> click.Command:
 def _unsupported_command(path: str, reason: str) -> click.Command:
     def refuse(args: tuple[str, ...]) -> None:
         del args
-        raise Unsupported(
+        raise UnsupportedCommand(
             f"swarmlet {path} is not supported", why=reason, advice=_alternative_hint(path)
         )
 

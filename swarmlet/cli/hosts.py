@@ -1,6 +1,6 @@
 """Where daemons are, as users write it: ``unix://PATH``, ``tcp://HOST``, ``ssh://USER@HOST``. Pure.
 
-Each text stands for a :data:`swarmlet.dial.Place`, and back.
+Each text stands for a :data:`swarmlet.dial.DaemonAddress`, and back.
 """
 
 import re
@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmlet.cli.problems import BadValue
-from swarmlet.dial import DEFAULT_SOCKET, Place, Remote, Ssh
+from swarmlet.dial import DEFAULT_SOCKET, DaemonAddress, SshAddress, TlsAddress
 
 #: Where Docker's clients look for an API behind TLS.
 TCP_PORT: Final = 2376
@@ -22,7 +22,7 @@ _TCP_FORM: Final = rf"{_HOST}/*"
 _SSH_FORM: Final = rf"(?P<user>[\w.+-]+@)?{_HOST}(?P<path>/.*)?"
 
 
-def place(host: str, certs: Path) -> Place:
+def place(host: str, certs: Path) -> DaemonAddress:
     """What a host stands for; ``certs`` are for ``tcp://``. Raises BadValue."""
     if host.startswith(_TCP):
         return _remote(host, certs)
@@ -31,7 +31,7 @@ def place(host: str, certs: Path) -> Place:
     return _socket(host)
 
 
-def text(address: Place) -> str:
+def text(address: DaemonAddress) -> str:
     """How a user writes it."""
     return f"{_UNIX}{address}" if isinstance(address, Path) else str(address)
 
@@ -54,15 +54,15 @@ def _socket(host: str) -> Path:
     return Path(path)
 
 
-def _remote(host: str, certs: Path) -> Remote:
+def _remote(host: str, certs: Path) -> TlsAddress:
     match = re.fullmatch(_TCP_FORM, host.removeprefix(_TCP))
     port = int((match and match["port"]) or TCP_PORT)
     if match is None or not 0 < port < 65536:
         raise BadValue(f"cannot use the host {host}", advice=f"use {_TCP}HOST:{TCP_PORT}")
-    return Remote(match["host"].strip("[]"), port, certs)
+    return TlsAddress(match["host"].strip("[]"), port, certs)
 
 
-def _ssh(host: str) -> Ssh:
+def _ssh(host: str) -> SshAddress:
     match = re.fullmatch(_SSH_FORM, host.removeprefix(_SSH))
     port = int((match and match["port"]) or 0)
     if match is None or match["host"].startswith("-") or port > 65535:
@@ -75,4 +75,4 @@ def _ssh(host: str) -> Ssh:
         )
     path = (match["path"] or "").rstrip("/")
     destination = (match["user"] or "") + match["host"].strip("[]")
-    return Ssh(destination, port, Path(path) if path else DEFAULT_SOCKET)
+    return SshAddress(destination, port, Path(path) if path else DEFAULT_SOCKET)

@@ -17,7 +17,7 @@ import click
 from swarmlet import __version__, unit
 from swarmlet.cli import contexts, man, shells
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.problems import CliError, Refused
+from swarmlet.cli.problems import CliError, NotConfirmed
 from swarmlet.client import Client, DaemonUnreachable
 
 #: What a link leads to. Any other is not ours.
@@ -27,7 +27,7 @@ _PROGRAM: Final = "swarmlet"
 _BOOTED: Final = Path("/run/systemd/system")
 
 
-class Places(NamedTuple):
+class InstallPaths(NamedTuple):
     """Where swarmlet is on a machine: what ``install`` makes, and the daemon.
 
     One of the ``links`` leads to the program. ``manual`` is the first man page, and has the others
@@ -67,14 +67,14 @@ def leads_to_us(link: Path) -> bool:
     return link.is_symlink() and link.readlink().name == _PROGRAM
 
 
-def here() -> Places:
+def here() -> InstallPaths:
     """The places of this machine, by the daemon's settings."""
     from swarmlet import config
     from swarmlet.host.mending import SYSCTL_FILE
 
     settings = config.load({}, {}, config.DEFAULT_FILE).config
     shared = Path("/usr/local/share")
-    return Places(
+    return InstallPaths(
         unit=unit.FILE,
         # The second one is for systems whose sudo does not look into the first: Red Hat's.
         links=(Path("/usr/local/bin", _PROGRAM), Path("/usr/bin", _PROGRAM)),
@@ -117,7 +117,7 @@ def refuse_others(app: App, command: str, socket: Path) -> None:
     """Who is at work on another machine, or on a playground's host, does not mean this one."""
     choice = contexts.chosen(app.given, os.environ, contexts.store(os.environ).current())
     if choice.by and contexts.places(app.given, os.environ) != (socket,):
-        raise Refused(
+        raise NotConfirmed(
             f"{command} changes only this machine",
             why=f"{choice.by} sends commands to {choice.host or choice.context}",
             advice=f"run it on that machine; for this machine: swarmlet -H unix://{socket} "
@@ -134,7 +134,7 @@ def install(app: App) -> None:
     """
     program = unit.program()
     if os.geteuid() != 0:
-        raise Refused("only root can install the service", advice=f"sudo {program} install")
+        raise NotConfirmed("only root can install the service", advice=f"sudo {program} install")
     paths = here()
     refuse_others(app, "install", paths.socket)
     Installer(app, paths, program, systemctl).run()
@@ -143,7 +143,9 @@ def install(app: App) -> None:
 class Installer:
     """Checks everything first, then writes files, then starts the daemon. It can run again."""
 
-    def __init__(self, app: App, paths: Places, program: Path, manage: Callable[..., None]) -> None:
+    def __init__(
+        self, app: App, paths: InstallPaths, program: Path, manage: Callable[..., None]
+    ) -> None:
         self._app = app
         self._paths = paths
         self._program = program

@@ -9,7 +9,7 @@ from rich.console import Console
 from rich.live import Live as RichLive
 from rich.text import Text
 
-from swarmlet.cli.convergence import Standing
+from swarmlet.cli.convergence import ServiceProgress
 from swarmlet.cli.problems import plain
 
 BAR: Final = 20
@@ -17,7 +17,7 @@ BAR: Final = 20
 SHOWN_TROUBLES: Final = 3
 
 
-class Live:
+class LiveProgress:
     """Bars that are redrawn in place, one a service, and the reasons of what does not run."""
 
     def __init__(self, *, color: bool) -> None:
@@ -40,7 +40,7 @@ class Live:
     ) -> None:
         self._live.__exit__(kind, error, traceback)
 
-    def show(self, statuses: Sequence[Standing], *, stable_in: float | None) -> None:
+    def show(self, statuses: Sequence[ServiceProgress], *, stable_in: float | None) -> None:
         """Draw the bars."""
         unicode = self._console.encoding.lower().startswith("utf")
         text = draw(statuses, stable_in=stable_in, height=self._console.height, unicode=unicode)
@@ -52,7 +52,11 @@ class Live:
 
 
 def draw(
-    statuses: Sequence[Standing], *, stable_in: float | None, height: int, unicode: bool = True
+    statuses: Sequence[ServiceProgress],
+    *,
+    stable_in: float | None,
+    height: int,
+    unicode: bool = True,
 ) -> Text:
     """The lines of one frame. Data goes in as text, never as markup."""
     full, empty = ("█", "░") if unicode else ("#", ".")

@@ -6,7 +6,7 @@ from urllib.parse import parse_qsl
 from swarmlet.api import log_lines
 
 
-class Said(NamedTuple):
+class TaskLogLine(NamedTuple):
     """A line, and whose it is. ``task`` is "" for one that is no task's: the API's own."""
 
     stream: int
@@ -16,7 +16,7 @@ class Said(NamedTuple):
     text: bytes
 
 
-def read(line: log_lines.Line) -> Said:
+def read(line: log_lines.LogLine) -> TaskLogLine:
     """A line that was asked for with details and timestamps."""
     time, _, rest = line.text.partition(b" ")
     details, _, text = rest.partition(b" ")
@@ -26,5 +26,5 @@ def read(line: log_lines.Line) -> Said:
         attributes.get("com.docker.swarm.node.id", ""),
     )
     if not task:
-        return Said(line.stream, b"", "", "", line.text)
-    return Said(line.stream, time, task, node, text)
+        return TaskLogLine(line.stream, b"", "", "", line.text)
+    return TaskLogLine(line.stream, time, task, node, text)

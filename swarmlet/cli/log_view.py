@@ -7,9 +7,9 @@ from typing import Final
 
 from swarmlet.api.log_lines import SYSTEM_ERROR
 from swarmlet.cli.app import App
-from swarmlet.cli.log_lines import Said
-from swarmlet.cli.problems import Partial, harmless, plain
-from swarmlet.cli.tasks import Names
+from swarmlet.cli.log_lines import TaskLogLine
+from swarmlet.cli.problems import PartialFailure, harmless, plain
+from swarmlet.cli.tasks import NameCache
 from swarmlet.client import segment
 
 #: Colours of tasks, in the order in which they speak up.
@@ -18,7 +18,7 @@ COLOURS: Final = ("cyan", "yellow", "green", "magenta", "blue", "bright_cyan", "
 _STDERR: Final = 2
 
 
-class LogView:
+class LogPrinter:
     """Prints lines of many tasks; what was an error there is one here."""
 
     def __init__(self, app: App, *, timestamps: bool, show_names: bool) -> None:
@@ -26,10 +26,10 @@ class LogView:
         self._timestamps = timestamps
         self._show_names = show_names
         self._heads: dict[str, tuple[str, str]] = {}  # by task: its name, and its colour
-        self._names: Names | None = None
+        self._names: NameCache | None = None
         self._incomplete_notice = ""
 
-    def show(self, lines: Sequence[Said]) -> None:
+    def show(self, lines: Sequence[TaskLogLine]) -> None:
         """Print lines."""
         for stream, group in groupby(lines, attrgetter("stream")):
             if stream == SYSTEM_ERROR:
@@ -41,18 +41,20 @@ class LogView:
             self._app.pour(b"".join(self._format_line(line, err=err) for line in group), err=err)
 
     def end(self) -> None:
-        """Say what is missing. Raises Partial."""
+        """Say what is missing. Raises PartialFailure."""
         if self._incomplete_notice:
             reasons = self._incomplete_notice.rpartition("reasons: ")[2].strip()
-            raise Partial("some logs could not be read", why=reasons, advice="swarmlet node ls")
+            raise PartialFailure(
+                "some logs could not be read", why=reasons, advice="swarmlet node ls"
+            )
 
-    def _format_line(self, line: Said, *, err: bool) -> bytes:
+    def _format_line(self, line: TaskLogLine, *, err: bool) -> bytes:
         head = self._head(line, err=err) if self._show_names and line.task else ""
         time = line.time + b" " if self._timestamps and line.time else b""
         text = harmless(line.text) if self._app.terminal(err=err) else line.text
         return head.encode() + time + text
 
-    def _head(self, line: Said, *, err: bool) -> str:
+    def _head(self, line: TaskLogLine, *, err: bool) -> str:
         """``web.1@wrk-1 | ``, as wide as the widest so far."""
         if line.task not in self._heads:
             colour = COLOURS[len(self._heads) % len(COLOURS)]
@@ -61,8 +63,8 @@ class LogView:
         width = max(len(other) for other, _ in self._heads.values())
         return self._app.paint(f"{name:<{width}} | ", colour, err=err)
 
-    def _name(self, line: Said) -> str:
-        self._names = self._names or Names(self._app)
+    def _name(self, line: TaskLogLine) -> str:
+        self._names = self._names or NameCache(self._app)
         node = self._names.node({"NodeID": line.node})
         task = self._app.client.find(f"/tasks/{segment(line.task)}")
         return f"{self._names.task(task) if task else line.task}@{node}"

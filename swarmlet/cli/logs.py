@@ -10,11 +10,11 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from swarmlet.api.log_lines import Frames, TerminalLines
+from swarmlet.api.log_lines import MultiplexedLogDecoder, TtyLogDecoder
 from swarmlet.cli import log_lines, places, services
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.log_lines import Said
-from swarmlet.cli.log_view import LogView
+from swarmlet.cli.log_lines import TaskLogLine
+from swarmlet.cli.log_view import LogPrinter
 from swarmlet.cli.options import SERVICE, STACK, TASK, F
 from swarmlet.cli.problems import BadValue
 from swarmlet.cli.stack import present
@@ -33,7 +33,7 @@ EVERYTHING: Final = {"stdout": "1", "stderr": "1", "details": "1", "timestamps":
 _TAIL: Final = re.compile(r"all|\d{1,9}")
 
 
-class Source(NamedTuple):
+class LogSource(NamedTuple):
     """A log of the API, and whether its containers have terminals."""
 
     path: str
@@ -90,14 +90,16 @@ def task(app: App, /, task: tuple[str, ...], **how: Json) -> None:
     _show(app, [of_task(places.latest(app, name)) for name in task], how, show_names=len(task) > 1)
 
 
-def of_service(service: Json) -> Source:
+def of_service(service: Json) -> LogSource:
     """The log of a service."""
-    return Source(f"/services/{segment(service['ID'])}/logs", _tty(service["Spec"]["TaskTemplate"]))
+    return LogSource(
+        f"/services/{segment(service['ID'])}/logs", _tty(service["Spec"]["TaskTemplate"])
+    )
 
 
-def of_task(task: Json) -> Source:
+def of_task(task: Json) -> LogSource:
     """The log of a task."""
-    return Source(f"/tasks/{segment(task['ID'])}/logs", _tty(task["Spec"]))
+    return LogSource(f"/tasks/{segment(task['ID'])}/logs", _tty(task["Spec"]))
 
 
 def _tty(template: Json) -> bool:
@@ -105,7 +107,7 @@ def _tty(template: Json) -> bool:
 
 
 def _show(
-    app: App, sources: Sequence[Source], options: Mapping[str, Json], *, show_names: bool = True
+    app: App, sources: Sequence[LogSource], options: Mapping[str, Json], *, show_names: bool = True
 ) -> None:
     if not _TAIL.fullmatch(options["tail"]):
         raise BadValue(
@@ -117,7 +119,7 @@ def _show(
         "tail": options["tail"],
         "since": since_1970("--since", options["since"]),
     }
-    view = LogView(
+    view = LogPrinter(
         app, timestamps=options["timestamps"], show_names=show_names and not options["raw"]
     )
     readers = [partial(_lines, app, source, query) for source in sources]
@@ -145,26 +147,26 @@ def last_lines(app: App, task: str, count: int) -> list[str]:
     return [line.text.decode(errors="replace").rstrip() for line in last]
 
 
-def _lines(app: App, source: Source, query: Mapping[str, str]) -> Iterator[list[Said]]:
+def _lines(app: App, source: LogSource, query: Mapping[str, str]) -> Iterator[list[TaskLogLine]]:
     """A log, in pieces as they come."""
     return lines_of(source, app.client.stream(source.path, query))
 
 
-def lines_of(source: Source, pieces: Iterable[bytes]) -> Iterator[list[Said]]:
+def lines_of(source: LogSource, pieces: Iterable[bytes]) -> Iterator[list[TaskLogLine]]:
     """The lines of a log that was asked for with :data:`EVERYTHING`."""
-    splitter = TerminalLines() if source.tty else Frames()
+    splitter = TtyLogDecoder() if source.tty else MultiplexedLogDecoder()
     for piece in pieces:
         yield [log_lines.read(line) for line in splitter.feed(piece)]
     yield [log_lines.read(line) for line in splitter.rest()]
 
 
 def _read_concurrently(
-    readers: Sequence[Callable[[], Iterator[list[Said]]]],
-) -> Iterator[list[Said]]:
+    readers: Sequence[Callable[[], Iterator[list[TaskLogLine]]]],
+) -> Iterator[list[TaskLogLine]]:
     """Several logs at once. Threads, since each waits for its own; they end with the process."""
-    batches: queue.Queue[list[Said] | Exception | None] = queue.Queue(WAITING)
+    batches: queue.Queue[list[TaskLogLine] | Exception | None] = queue.Queue(WAITING)
 
-    def run(reader: Callable[[], Iterator[list[Said]]]) -> None:
+    def run(reader: Callable[[], Iterator[list[TaskLogLine]]]) -> None:
         try:
             for lines in reader():
                 batches.put(lines)

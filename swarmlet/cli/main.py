@@ -15,9 +15,9 @@ from typing import Any, Final
 import click
 
 from swarmlet.cli.app import App, example, wants_color
-from swarmlet.cli.contexts import Given
-from swarmlet.cli.groups import GROUP_EXAMPLES, Lazy
-from swarmlet.cli.options import CONTEXT, FOLDER, Words
+from swarmlet.cli.contexts import ConnectionFlags
+from swarmlet.cli.groups import GROUP_EXAMPLES, LazyGroup
+from swarmlet.cli.options import CONTEXT, FOLDER, OpenChoiceType
 from swarmlet.cli.problems import CliError, exit_status_of, from_click, render
 from swarmlet.cli.tree import COMPLETING, ROOT
 from swarmlet.errors import SwarmletError
@@ -45,14 +45,14 @@ def _root(
         context.exit()
     del debug  # run() reads it: it must work for errors in the options too
     app = context.ensure_object(App)
-    app.configure(flags=Given(host, certs, context_name), **options)
+    app.configure(flags=ConnectionFlags(host, certs, context_name), **options)
     context.call_on_close(app.close)
     if context.invoked_subcommand is None:
         click.echo(context.get_help())
         context.exit(0)
 
 
-class _Root(Lazy):
+class _Root(LazyGroup):
     """Everything that can be typed after ``swarmlet``."""
 
     def invoke(self, ctx: click.Context) -> object:
@@ -80,7 +80,7 @@ cli: Final = _Root(
             ["-H", "--host"],
             default="",
             metavar="HOST",
-            type=Words("unix://", "tcp://", "ssh://"),
+            type=OpenChoiceType("unix://", "tcp://", "ssh://"),
             help="The daemon to use: unix://PATH, tcp://HOST:2376 or ssh://USER@HOST "
             "(SWARMLET_HOST).",
         ),
@@ -103,7 +103,7 @@ cli: Final = _Root(
             ["--format", "style"],
             default="",
             metavar="FORMAT",
-            type=Words("table", "json"),
+            type=OpenChoiceType("table", "json"),
             help="table, json (one object on each line) or a template such as '{{.Name}}'.",
         ),
         click.Option(

@@ -37,10 +37,10 @@ ENVIRONMENT: Final = (
 )
 
 #: A command's context, with the command; the words that were typed are in it.
-Found = tuple[click.Context, click.Command]
+CommandWithContext = tuple[click.Context, click.Command]
 
 
-def commands(context: click.Context, command: click.Command) -> Iterator[Found]:
+def commands(context: click.Context, command: click.Command) -> Iterator[CommandWithContext]:
     """A command and all below it, but for the hidden ones."""
     yield context, command
     if not isinstance(command, click.Group):

@@ -6,7 +6,16 @@ from typing import Any, Final
 import click
 
 from swarmlet.cli.app import App, each, example, pass_app
-from swarmlet.cli.options import INSPECT_FORMAT, NETWORK, F, Wanted, filtered, lists, pairs, query
+from swarmlet.cli.options import (
+    INSPECT_FORMAT,
+    NETWORK,
+    F,
+    FilterValues,
+    filtered,
+    lists,
+    pairs,
+    query,
+)
 from swarmlet.cli.settings import print_objects
 from swarmlet.cli.table import Column, show
 from swarmlet.client import RemoteError, segment
@@ -93,7 +102,7 @@ def _ranges(options: Json) -> list[Json]:
 @click.command(epilog=example("swarmlet network ls", "swarmlet network ls -f scope=swarm"))
 @lists(*FILTERS)
 @pass_app
-def ls(app: App, wanted: Wanted, style: str, *, quiet: bool, no_trunc: bool) -> None:
+def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
     """List networks: of the cluster, and of this node's engine."""
     networks = app.client.get("/networks", query(wanted) or None) or ()
     rows = [
@@ -147,7 +156,7 @@ def rm(app: App, network: tuple[str, ...], *, force: bool) -> None:
 @filtered("until", "label", "label!", flags=("--filter",))
 @click.option("-y", "-f", "--yes", "--force", is_flag=True, help="Do not ask for confirmation.")
 @pass_app
-def prune(app: App, wanted: Wanted, *, yes: bool) -> None:
+def prune(app: App, wanted: FilterValues, *, yes: bool) -> None:
     """Remove all unused networks: of the cluster, and of this node's engine."""
     app.confirm("This removes every network that no service and no container uses.", assume_yes=yes)
     answer = app.client_with(timeout=REMOVING).post("/networks/prune", query=query(wanted) or None)

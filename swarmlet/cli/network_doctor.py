@@ -12,7 +12,7 @@ from swarmlet.cli.options import FORMAT
 from swarmlet.cli.problems import CliError, plain
 from swarmlet.cli.settings import print_object
 from swarmlet.cli.table import Column, show
-from swarmlet.cli.verdicts import Finding, Node, Silent
+from swarmlet.cli.verdicts import CheckResult, CheckTarget, QueryFailure
 from swarmlet.errors import SwarmletError
 from swarmlet.model.objects import HEARD_BY_OTHERS, STATE_DIFFERS
 
@@ -39,7 +39,7 @@ SHOWN: Final = 100
 _CHECK: Final = "/swarmlet/network/check"
 
 
-class Unwell(CliError):
+class ChecksFailed(CliError):
     """Something was found that should not be; the table names it."""
 
     code = "failed"
@@ -76,7 +76,7 @@ def doctor(app: App, style: str, *, fix: bool) -> None:
     _print_findings(app, examine(app, fix=fix), style=style or app.style)
 
 
-def examine(app: App, *, fix: bool = False) -> Sequence[Finding]:
+def examine(app: App, *, fix: bool = False) -> Sequence[CheckResult]:
     """Ask all nodes that this one can ask."""
     info = app.client.get("/info")
     swarm_info = info.get("Swarm") or {}
@@ -85,27 +85,27 @@ def examine(app: App, *, fix: bool = False) -> Sequence[Finding]:
         up = [node for node in nodes if node.up]
         reports, silent = ask_all(app, up, lambda node: check_network(app, node.id, fix=fix))
     else:
-        own_node = Node(
+        own_node = CheckTarget(
             str(swarm_info.get("NodeID", "")),
             str(info.get("Name", "")),
             swarm_info.get("NodeAddr", ""),
         )
         report = check_network(app, fix=fix)
         nodes = [own_node, *(_peer(peer) for peer in report["Peers"])]
-        reports, silent = {own_node.id: report}, dict[str, Silent]()
+        reports, silent = {own_node.id: report}, dict[str, QueryFailure]()
     return verdicts.judge(nodes, reports, silent, fixed=fix)
 
 
-def nodes_of(app: App) -> list[Node]:
+def nodes_of(app: App) -> list[CheckTarget]:
     """All nodes of the cluster, as a manager lists them."""
     return [_node(node) for node in app.client.get("/nodes") or ()]
 
 
-def _node(node: Json) -> Node:
+def _node(node: Json) -> CheckTarget:
     status = node.get("Status") or {}
     message = str(status.get("Message", "")) if status.get("State") == "ready" else ""
     name = str((node.get("Description") or {}).get("Hostname", "")) or str(node["ID"])
-    return Node(
+    return CheckTarget(
         str(node["ID"]),
         name,
         str(status.get("Addr", "")),
@@ -117,9 +117,9 @@ def _node(node: Json) -> Node:
     )
 
 
-def _peer(peer: Json) -> Node:
+def _peer(peer: Json) -> CheckTarget:
     """A node that only its peer spoke of."""
-    return Node(str(peer["NodeID"]), str(peer["Hostname"] or peer["NodeID"]), asked=False)
+    return CheckTarget(str(peer["NodeID"]), str(peer["Hostname"] or peer["NodeID"]), asked=False)
 
 
 def check_network(app: App, node: str = "", *, fix: bool = False) -> Json:
@@ -130,8 +130,12 @@ def check_network(app: App, node: str = "", *, fix: bool = False) -> Json:
 
 
 def ask_all(
-    app: App, nodes: Sequence[Node], ask: Callable[[Node], T], *, done: str = "checked"
-) -> tuple[dict[str, T], dict[str, Silent]]:
+    app: App,
+    nodes: Sequence[CheckTarget],
+    ask: Callable[[CheckTarget], T],
+    *,
+    done: str = "checked",
+) -> tuple[dict[str, T], dict[str, QueryFailure]]:
     """What each node answers, and why others did not; says how far it is.
 
     By threads that end with the process: ^C waits for no node that is silent.
@@ -139,7 +143,7 @@ def ask_all(
     from queue import Empty, SimpleQueue
     from threading import Thread
 
-    todo, replies = SimpleQueue[Node](), SimpleQueue[tuple[Node, T | Exception]]()
+    todo, replies = SimpleQueue[CheckTarget](), SimpleQueue[tuple[CheckTarget, T | Exception]]()
 
     def run() -> None:
         with suppress(Empty):
@@ -155,11 +159,11 @@ def ask_all(
     for _ in nodes[:AT_ONCE]:
         Thread(target=run, daemon=True).start()
     reports: dict[str, T] = {}
-    silent: dict[str, Silent] = {}
+    silent: dict[str, QueryFailure] = {}
     for number in range(1, len(nodes) + 1):
         node, answer = replies.get()
         if isinstance(answer, SwarmletError):
-            silent[node.id] = Silent(answer.message, answer.advice)
+            silent[node.id] = QueryFailure(answer.message, answer.advice)
         elif isinstance(answer, Exception):
             raise answer
         else:
@@ -168,7 +172,7 @@ def ask_all(
     return reports, silent
 
 
-def _print_findings(app: App, findings: Sequence[Finding], *, style: str) -> None:
+def _print_findings(app: App, findings: Sequence[CheckResult], *, style: str) -> None:
     rows = [
         {c.field: cell for c, cell in zip(COLUMNS, finding, strict=True)} for finding in findings
     ]
@@ -180,5 +184,5 @@ def _print_findings(app: App, findings: Sequence[Finding], *, style: str) -> Non
     if hidden:
         app.note(f"{hidden} more checks are ok; --format json shows them")
     if any(finding.result == verdicts.PROBLEM for finding in findings):
-        raise Unwell(verdicts.count(findings), advice="the last column says what to do")
+        raise ChecksFailed(verdicts.count(findings), advice="the last column says what to do")
     app.note(f"{len(findings)} checks, no problem.")

@@ -6,9 +6,9 @@ import click
 
 from swarmlet.cli import tasks
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.options import INSPECT_FORMAT, NO_RESOLVE, NODE, Wanted, lists, query
+from swarmlet.cli.options import INSPECT_FORMAT, NO_RESOLVE, NODE, FilterValues, lists, query
 from swarmlet.cli.settings import print_objects
-from swarmlet.cli.table import Column, Row, show
+from swarmlet.cli.table import Column, TableRow, show
 from swarmlet.client import filters, segment
 
 Json = Any
@@ -27,7 +27,7 @@ FILTERS: Final = ("id", "label", "membership", "name", "node.label", "role")
 @click.command(epilog=example("swarmlet node ls", "swarmlet node ls -f role=manager"))
 @lists(*FILTERS)
 @pass_app
-def ls(app: App, wanted: Wanted, style: str, *, quiet: bool, no_trunc: bool) -> None:
+def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
     """List nodes. The star marks the node that answers this command."""
     nodes = list(app.client.get("/nodes", query(wanted) or None) or ())
     own_id = app.client.node_id()
@@ -38,7 +38,7 @@ def ls(app: App, wanted: Wanted, style: str, *, quiet: bool, no_trunc: bool) -> 
     show(app, COLUMNS, cells, style=style, ids=ids, no_trunc=no_trunc)
 
 
-def _row(node: Json, own_id: str, *, mark: bool) -> Row:
+def _row(node: Json, own_id: str, *, mark: bool) -> TableRow:
     spec = node.get("Spec") or {}
     self_ = node["ID"] == own_id
     return {
@@ -66,7 +66,7 @@ def _manager(node: Json) -> str:
 @lists("id", "name", "label", "desired-state")
 @NO_RESOLVE
 @pass_app
-def ps(app: App, /, node: tuple[str, ...], wanted: Wanted, style: str, **how: bool) -> None:
+def ps(app: App, /, node: tuple[str, ...], wanted: FilterValues, style: str, **how: bool) -> None:
     """List the tasks of nodes (default: this node)."""
     node_tasks = []
     for name in node or ("self",):

@@ -9,7 +9,7 @@ from swarmlet.cli import emptying, tasks
 from swarmlet.cli.app import App, each, example, pass_app
 from swarmlet.cli.node import resolve
 from swarmlet.cli.options import NODE, TIMEOUT
-from swarmlet.cli.problems import BadValue, DidNotConverge, Usage
+from swarmlet.cli.problems import BadValue, DidNotConverge, UsageError
 from swarmlet.cli.settings import seconds
 from swarmlet.client import RemoteError, filters, segment
 from swarmlet.errors import OutOfSequence
@@ -60,7 +60,7 @@ def out_of_sequence(error: RemoteError) -> bool:
 def update(app: App, /, node: str, **given: Json) -> None:
     """Change a node's availability, role or labels."""
     if not any(given.values()):
-        raise Usage("nothing to change", advice="give at least one option; --help lists them")
+        raise UsageError("nothing to change", advice="give at least one option; --help lists them")
     for label in given["label_add"]:
         if not label.partition("=")[0]:
             raise BadValue(f"--label-add {label!r}: a label is written KEY=VALUE")

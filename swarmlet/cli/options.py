@@ -16,10 +16,10 @@ if TYPE_CHECKING:  # only completion needs it
 F = TypeVar("F", bound=Callable[..., Any])
 
 #: What ``-f`` was given: keys, each with its values.
-Wanted = Mapping[str, list[str]]
+FilterValues = Mapping[str, list[str]]
 
 
-class Named(click.types.StringParamType):
+class ObjectNameType(click.types.StringParamType):
     """Texts that stand for something: shells complete them (:mod:`swarmlet.cli.completion`)."""
 
     def __init__(self, *names: str) -> None:
@@ -36,7 +36,7 @@ class Named(click.types.StringParamType):
         return completion.offers(ctx, self.names, incomplete)
 
 
-class Words(click.types.StringParamType):
+class OpenChoiceType(click.types.StringParamType):
     """Texts of which some are known; others are the command's to judge."""
 
     name = "word"
@@ -54,17 +54,17 @@ class Words(click.types.StringParamType):
         return [CompletionItem(word) for word in self.words if word.startswith(incomplete)]
 
 
-SERVICE, NODE, TASK, STACK = map(Named, ("service", "node", "task", "stack"))
-NETWORK, CONTEXT, CLIENT = map(Named, ("network", "context", "client"))
-FILE, FOLDER = map(Named, ("file", "dir"))
+SERVICE, NODE, TASK, STACK = map(ObjectNameType, ("service", "node", "task", "stack"))
+NETWORK, CONTEXT, CLIENT = map(ObjectNameType, ("network", "context", "client"))
+FILE, FOLDER = map(ObjectNameType, ("file", "dir"))
 
 FORMAT: Final = click.option(
-    "--format", "style", default="", metavar="FORMAT", type=Words("table", "json"),
+    "--format", "style", default="", metavar="FORMAT", type=OpenChoiceType("table", "json"),
     help="Output format: table, json or a template.",
 )  # fmt: skip
 #: What Docker's ``inspect`` has.
 INSPECT_FORMAT: Final = click.option(
-    "-f", "--format", "style", default="", metavar="FORMAT", type=Words("json"),
+    "-f", "--format", "style", default="", metavar="FORMAT", type=OpenChoiceType("json"),
     help="Output format: json (one object on each line) or a template.",
 )  # fmt: skip
 QUIET: Final = click.option("-q", "--quiet", is_flag=True, help="Show identifiers only.")
@@ -103,7 +103,7 @@ PROFILE: Final = click.option(
 
 
 def filtered(*keys: str, flags: Sequence[str] = ("-f", "--filter")) -> Callable[[F], F]:
-    """Give a command ``-f KEY=VALUE``; what it is handed is :data:`Wanted`."""
+    """Give a command ``-f KEY=VALUE``; what it is handed is :data:`FilterValues`."""
     return click.option(
         *flags, "wanted", multiple=True, metavar="KEY=VALUE",
         callback=lambda _context, _param, values: _parse_filters(values, keys),
@@ -143,7 +143,7 @@ def pairs(flag: str, texts: Sequence[str]) -> dict[str, str]:
         raise BadValue(f"{flag}: {exc}") from exc
 
 
-def _parse_filters(terms: Sequence[str], allowed: Sequence[str]) -> Wanted:
+def _parse_filters(terms: Sequence[str], allowed: Sequence[str]) -> FilterValues:
     """What ``-f key=value`` was given. Raises BadValue: an unknown key lists the known ones."""
     criteria: dict[str, list[str]] = {}
     for term in terms:
@@ -166,6 +166,6 @@ def _filter_offers(
     return completion.filter_offers(ctx, keys, incomplete)
 
 
-def query(criteria: Wanted) -> dict[str, str]:
+def query(criteria: FilterValues) -> dict[str, str]:
     """The ``filters`` parameter of the API; none where nothing is wanted."""
     return filters(**criteria) if criteria else {}

@@ -10,11 +10,11 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 from swarmlet.cli.app import App
-from swarmlet.client import Client, NoAnswer, RemoteError
+from swarmlet.client import Client, DaemonTimeout, RemoteError
 from swarmlet.model.naming import tagged
 
 Json = Any
-Headers = Mapping[str, str]
+RegistryHeaders = Mapping[str, str]
 
 #: Seconds for all registries together: they are asked at the same time. An engine itself waits
 #: much longer for one that drops packets, and nobody wants to wait for a digest.
@@ -25,20 +25,20 @@ AT_ONCE: Final = 32
 _DIGEST: Final = re.compile(r"[a-z0-9]+(?:[.+_-][a-z0-9]+)*:[0-9a-fA-F]{32,}")
 
 
-class Pinned(NamedTuple):
+class PinnedImage(NamedTuple):
     """An image with its digest, and the platforms that it is made for."""
 
     image: str
     platforms: list[Json]
 
 
-class Unknown(NamedTuple):
+class UnresolvedImage(NamedTuple):
     """No digest, and the reason why."""
 
     why: str
 
 
-Answer = Pinned | Unknown
+DigestResult = PinnedImage | UnresolvedImage
 
 
 def is_pinned(image: str) -> bool:
@@ -51,7 +51,7 @@ def same_name(image: str, other: str) -> bool:
     return tagged(image.partition("@")[0]) == tagged(other.partition("@")[0])
 
 
-def ask(app: App, images: Mapping[str, Headers]) -> dict[str, Answer]:
+def ask(app: App, images: Mapping[str, RegistryHeaders]) -> dict[str, DigestResult]:
     """Ask the registries for images; ``images`` has the login for each. Pinned ones are skipped."""
     open_ = {image: headers for image, headers in images.items() if image and not is_pinned(image)}
     client = app.client_with(timeout=PATIENCE)
@@ -64,37 +64,37 @@ def ask(app: App, images: Mapping[str, Headers]) -> dict[str, Answer]:
         return dict(zip(open_, answers, strict=True))
 
 
-def _resolve_digest(client: Client, image: str, headers: Headers) -> Answer:
+def _resolve_digest(client: Client, image: str, headers: RegistryHeaders) -> DigestResult:
     name = tagged(image)
     path = f"/distribution/{quote(name, safe='/:')}/json"
     try:
         distribution = client.call("GET", path, headers=headers)
     except RemoteError as error:
-        return Unknown(error.message)
-    except NoAnswer as error:
-        return Unknown(error.why)
+        return UnresolvedImage(error.message)
+    except DaemonTimeout as error:
+        return UnresolvedImage(error.why)
     try:
         digest = str(distribution["Descriptor"]["digest"])
         platforms = [_platform(platform) for platform in distribution.get("Platforms") or ()]
     except (AttributeError, KeyError, TypeError):
         digest, platforms = "", []
     if not _DIGEST.fullmatch(digest):
-        return Unknown("the engine's answer has no digest")
-    return Pinned(f"{name}@{digest}", platforms)
+        return UnresolvedImage("the engine's answer has no digest")
+    return PinnedImage(f"{name}@{digest}", platforms)
 
 
 def _platform(platform: Json) -> Json:
     return {"Architecture": platform.get("architecture", ""), "OS": platform.get("os", "")}
 
 
-def put(spec: Json, answer: Answer | None) -> None:
+def put(spec: Json, answer: DigestResult | None) -> None:
     """Write an answer about a spec's image into the spec.
 
     The platforms of another image go in any case: they would keep the new one from its nodes.
     """
     template = spec["TaskTemplate"]
     (template.get("Placement") or {}).pop("Platforms", None)
-    if isinstance(answer, Pinned):
+    if isinstance(answer, PinnedImage):
         template["ContainerSpec"]["Image"] = answer.image
         if answer.platforms:
             template["Placement"] = (template.get("Placement") or {}) | {
@@ -102,7 +102,7 @@ def put(spec: Json, answer: Answer | None) -> None:
             }
 
 
-def unknown(image: str, answer: Unknown, *, keeps_digest: bool = False) -> str:
+def unknown(image: str, answer: UnresolvedImage, *, keeps_digest: bool = False) -> str:
     """What to warn of when a digest is not known.
 
     ``keeps_digest`` when an older one goes on to count.

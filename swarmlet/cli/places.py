@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from swarmlet.cli import tasks
 from swarmlet.cli.app import App
-from swarmlet.cli.problems import Absent
+from swarmlet.cli.problems import NoSuchObject
 from swarmlet.client import RemoteError, filters, segment
 
 Json = Any
@@ -17,16 +17,18 @@ RUNNING: Final = ("starting", "running")
 def running(app: App, reference: str) -> Json | None:
     """The task that is meant; None for what only an engine can know: a container.
 
-    A service stands for one of its tasks. Raises Absent when it has none that runs.
+    A service stands for one of its tasks. Raises NoSuchObject when it has none that runs.
     """
     return _find(app, reference, runs=True)
 
 
 def latest(app: App, reference: str) -> Json:
-    """The task that is meant, also one that has ended. Raises Absent."""
+    """The task that is meant, also one that has ended. Raises NoSuchObject."""
     task = _find(app, reference, runs=False)
     if task is None:
-        raise Absent(f"there is no task {reference}", advice="swarmlet task ls lists the tasks")
+        raise NoSuchObject(
+            f"there is no task {reference}", advice="swarmlet task ls lists the tasks"
+        )
     return task
 
 
@@ -39,10 +41,10 @@ def _find(app: App, reference: str, *, runs: bool) -> Json | None:
         return _get(app, f"/tasks/{segment(reference)}")
     candidates = tasks.fetch(app, filters(service=[owner["ID"]]))
     by_name = slot and not slot.isdigit()
-    task = best(candidates, slot, tasks.Names(app).nodes if by_name else {}, runs=runs)
+    task = best(candidates, slot, tasks.NameCache(app).nodes if by_name else {}, runs=runs)
     if task is None:
         problem = "does not run" if runs else "has no tasks"
-        raise Absent(
+        raise NoSuchObject(
             f"{reference} {problem}", advice=f"swarmlet service ps {service} shows its tasks"
         )
     return task

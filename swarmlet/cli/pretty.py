@@ -6,7 +6,7 @@ from typing import Any
 from swarmlet.cli import ago, services
 from swarmlet.cli.problems import plain
 from swarmlet.stack import quantities
-from swarmlet.stack.references import CONFIG, SECRET, Kind
+from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
 
 Json = Any
 
@@ -65,7 +65,7 @@ def _lines(values: Mapping[str, Json]) -> list[str]:
     return [plain(f"{name + ':':<14}{value}") for name, value in values.items() if str(value) != ""]
 
 
-def _files(container: Json, kind: Kind) -> str:
+def _files(container: Json, kind: FileObjectKind) -> str:
     """``key -> site.key``: names, and what the containers call them."""
     references = container.get(kind.field) or ()
     return ", ".join(

@@ -20,7 +20,7 @@ class CliError(SwarmletError):
         self.why = why
 
 
-class Usage(CliError):
+class UsageError(CliError):
     """The command was typed wrongly; nothing was sent."""
 
     code, exit_status = "usage", 2
@@ -32,25 +32,25 @@ class BadValue(CliError):
     code, exit_status = "usage", 2
 
 
-class Unsupported(CliError):
+class UnsupportedCommand(CliError):
     """Docker knows this command; swarmlet does not."""
 
     code, exit_status = "not-supported", 16
 
 
-class Absent(CliError):
+class NoSuchObject(CliError):
     """No object of that name."""
 
     code, exit_status = "not-found", 3
 
 
-class Refused(CliError):
+class NotConfirmed(CliError):
     """It is dangerous and nobody confirmed it."""
 
     code, exit_status = "not-confirmed", 7
 
 
-class Unfit(CliError):
+class InvalidSpec(CliError):
     """A file or a spec is wrong; nothing was changed."""
 
     code, exit_status = "invalid", 8
@@ -62,7 +62,7 @@ class DidNotConverge(CliError):
     code, exit_status = "not-converged", 9
 
 
-class Partial(CliError):
+class PartialFailure(CliError):
     """Several objects were named and some failed; each has been reported."""
 
     code = "failed"
@@ -102,7 +102,7 @@ def render(error: SwarmletError, *, color: bool) -> str:
     code = code_of(error)
     reason = str(getattr(error, "why", ""))
     # How a command is typed is no way out for a file that cannot be read.
-    fix = error.advice or ("" if reason and code == Usage.code else _ADVICE.get(code, ""))
+    fix = error.advice or ("" if reason and code == UsageError.code else _ADVICE.get(code, ""))
     head = click.style("error:", fg="red", bold=True) if color else "error:"
     lines = [f"{head} {plain(ours(error.message))}"]
     if reason:
@@ -123,13 +123,15 @@ def from_click(error: click.ClickException) -> CliError:
     fix = f"{command} --help shows the options and an example"
     if isinstance(error, click.NoSuchOption):
         if reason := NO_OPTIONS.get(error.option_name):
-            return Unsupported(f"{command} has no {error.option_name}", why=reason, advice=fix)
+            return UnsupportedCommand(
+                f"{command} has no {error.option_name}", why=reason, advice=fix
+            )
         if error.option_name in ROOT_OPTIONS:
             fix = f"put it before the command: swarmlet {error.option_name} … {_tail(command)}"
         elif error.possibilities:
             message = f"no such option: {error.option_name}"
             fix = f"did you mean {' or '.join(sorted(error.possibilities))}?   {fix}"
-    return Usage(message, advice=fix)
+    return UsageError(message, advice=fix)
 
 
 def ours(message: str) -> str:

@@ -130,7 +130,7 @@ def _spellings(value: str) -> Iterator[str]:
         yield json.dumps(value, ensure_ascii=ascii_only)[1:-1]
 
 
-class Cleaner:
+class Redactor:
     """Takes private values, and what looks like a secret, out of texts."""
 
     def __init__(self, private: Iterable[str]) -> None:

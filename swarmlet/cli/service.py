@@ -6,7 +6,7 @@ import click
 
 from swarmlet.cli import services, tasks
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.options import INSPECT_FORMAT, NO_RESOLVE, SERVICE, Wanted, lists, query
+from swarmlet.cli.options import INSPECT_FORMAT, NO_RESOLVE, SERVICE, FilterValues, lists, query
 from swarmlet.cli.settings import print_objects
 from swarmlet.client import filters
 
@@ -16,7 +16,7 @@ Json = Any
 @click.command(epilog=example("swarmlet service ls", "swarmlet service ls --format json"))
 @lists(*services.FILTERS)
 @pass_app
-def ls(app: App, wanted: Wanted, style: str, *, quiet: bool, no_trunc: bool) -> None:
+def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
     """List services."""
     matches = services.fetch(app, query(wanted))
     services.print_services(app, matches, style=style, quiet=quiet, no_trunc=no_trunc)
@@ -27,7 +27,9 @@ def ls(app: App, wanted: Wanted, style: str, *, quiet: bool, no_trunc: bool) -> 
 @lists("id", "name", "node", "desired-state")
 @NO_RESOLVE
 @pass_app
-def ps(app: App, /, service: tuple[str, ...], wanted: Wanted, style: str, **how: bool) -> None:
+def ps(
+    app: App, /, service: tuple[str, ...], wanted: FilterValues, style: str, **how: bool
+) -> None:
     """List the tasks of services, earlier ones included."""
     ids = [str(services.get(app, name)["ID"]) for name in service]
     service_tasks = tasks.fetch(app, filters(**wanted, service=ids))

@@ -8,8 +8,8 @@ import click
 from swarmlet.cli import files, service_edit, service_flags, services
 from swarmlet.cli.app import App, each, example, pass_app
 from swarmlet.cli.node_change import out_of_sequence
-from swarmlet.cli.options import DETACH, HUSH, SERVICE, TIMEOUT, Named
-from swarmlet.cli.problems import BadValue, Usage, plain
+from swarmlet.cli.options import DETACH, HUSH, SERVICE, TIMEOUT, ObjectNameType
+from swarmlet.cli.problems import BadValue, UsageError, plain
 from swarmlet.cli.settings import seconds
 from swarmlet.client import RemoteError, segment
 
@@ -104,7 +104,9 @@ def _update(context: click.Context, /, service: str, **given: Json) -> None:
         _roll_back(app, service)
     else:
         if not service_edit.anything(given):
-            raise Usage("nothing to change", advice="give at least one option; --help lists them")
+            raise UsageError(
+                "nothing to change", advice="give at least one option; --help lists them"
+            )
         change(app, service, _with_network_ids(app, given))
     app.out(service)
     _wait_for_service(app, service, detach=given["detach"], timeout=timeout)
@@ -178,7 +180,7 @@ def _pin(app: App, options: Json) -> Callable[[Json], None]:
     headers = service_edit.registry_headers(image, with_auth=options.get("with_registry_auth"))
     images = {} if options.get("no_resolve_image") else {image: headers}
     answer = pinning.ask(app, images).get(image)
-    if isinstance(answer, pinning.Unknown):
+    if isinstance(answer, pinning.UnresolvedImage):
         app.warn(pinning.unknown(image, answer))
     return lambda spec: pinning.put(spec, answer)
 
@@ -192,7 +194,7 @@ def _wait_for_service(app: App, name: str, *, detach: bool, timeout: float | Non
 
 @click.command(epilog=example("swarmlet service scale web=5 worker=2"))
 @click.argument(
-    "scales", nargs=-1, required=True, metavar="SERVICE=REPLICAS...", type=Named("scale")
+    "scales", nargs=-1, required=True, metavar="SERVICE=REPLICAS...", type=ObjectNameType("scale")
 )
 @DETACH
 @TIMEOUT
@@ -204,7 +206,9 @@ def scale(app: App, scales: tuple[str, ...], timeout: str, *, detach: bool) -> N
     for argument in scales:
         name, equals, number = argument.rpartition("=")
         if not equals or not number.isdigit():
-            raise Usage(f"expected SERVICE=REPLICAS, not {argument!r}", advice="for example web=3")
+            raise UsageError(
+                f"expected SERVICE=REPLICAS, not {argument!r}", advice="for example web=3"
+            )
         replicas[name] = number
     done: list[str] = []
 

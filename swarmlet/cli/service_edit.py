@@ -7,12 +7,20 @@ from pathlib import Path
 from typing import Any, Final
 
 from swarmlet.cli.problems import BadValue
-from swarmlet.cli.service_flags import CONTAINER, LABELS, MANY, SCALARS, SWITCHES, Many, keyword
+from swarmlet.cli.service_flags import (
+    CONTAINER,
+    LABELS,
+    MANY,
+    SCALARS,
+    SWITCHES,
+    RepeatedFlag,
+    keyword,
+)
 from swarmlet.cli.service_values import capability, env, words
 from swarmlet.stack import quantities
 
 Json = Any
-Given = Mapping[str, Any]
+FlagValues = Mapping[str, Any]
 
 #: Options that change nothing in a spec.
 _NOT_SPEC: Final = frozenset(
@@ -27,7 +35,7 @@ _MODES: Final = {
 }
 
 
-def created(image: str, args: Sequence[str], options: Given) -> Json:
+def created(image: str, args: Sequence[str], options: FlagValues) -> Json:
     """The spec of a new service."""
     container: dict[str, Json] = {"Image": image}
     if args:
@@ -47,7 +55,7 @@ def created(image: str, args: Sequence[str], options: Given) -> Json:
     return spec
 
 
-def updated(before: Json, options: Given) -> Json:
+def updated(before: Json, options: FlagValues) -> Json:
     """A spec with the options of an update applied."""
     spec = copy.deepcopy(before)
     container = _ensure_path(spec, CONTAINER)
@@ -68,7 +76,7 @@ def updated(before: Json, options: Given) -> Json:
     return spec
 
 
-def _remove_superseded(spec: Json, options: Given) -> None:
+def _remove_superseded(spec: Json, options: FlagValues) -> None:
     """Remove old values that would defeat the new ones."""
     container = _ensure_path(spec, CONTAINER)
     for flag, opposite in (("--cap-add", "CapabilityDrop"), ("--cap-drop", "CapabilityAdd")):
@@ -81,7 +89,7 @@ def _remove_superseded(spec: Json, options: Given) -> None:
         logging.pop("Options", None)  # another driver would refuse them
 
 
-def removal_warnings(spec: Json, options: Given) -> Iterator[str]:
+def removal_warnings(spec: Json, options: FlagValues) -> Iterator[str]:
     """A warning for each ``-rm`` option that names something which the service does not have."""
     for list_flag in MANY:
         for text in options.get(keyword(f"{list_flag.flag}-rm")) or ():
@@ -92,7 +100,7 @@ def removal_warnings(spec: Json, options: Given) -> Iterator[str]:
                 yield f"{list_flag.flag}-rm {text} has no effect: the service has no such {noun}"
 
 
-def anything(options: Given) -> bool:
+def anything(options: FlagValues) -> bool:
     """Whether an update was given an option that changes the spec."""
     return any(
         value not in (None, (), False) or (value is False and key.startswith("f_"))
@@ -106,7 +114,7 @@ def image_of(spec: Json) -> str:
     return str(((spec.get("TaskTemplate") or {}).get("ContainerSpec") or {}).get("Image", ""))
 
 
-def _apply_scalars(spec: Json, options: Given) -> None:
+def _apply_scalars(spec: Json, options: FlagValues) -> None:
     absent = [section for section in ("UpdateConfig", "RollbackConfig") if not spec.get(section)]
     for scalar in SCALARS:
         text = options.get(keyword(scalar.flag))
@@ -119,7 +127,7 @@ def _apply_scalars(spec: Json, options: Given) -> None:
             spec[section].setdefault("Parallelism", 1)
 
 
-def _apply(spec: Json, options: Given) -> None:
+def _apply(spec: Json, options: FlagValues) -> None:
     _apply_scalars(spec, options)
     for flag, path, _ in SWITCHES:
         switch = options.get(keyword(flag))
@@ -139,7 +147,7 @@ def _apply(spec: Json, options: Given) -> None:
         _set_max_concurrent(spec, options["max_concurrent"])
 
 
-def _apply_labels(spec: Json, options: Given) -> None:
+def _apply_labels(spec: Json, options: FlagValues) -> None:
     """Options that are labels of the containers; several values are one, with commas."""
     for flag, label, _, _ in LABELS:
         value = options.get(keyword(flag))
@@ -152,7 +160,7 @@ def _apply_labels(spec: Json, options: Given) -> None:
             _ensure_path(spec, (*CONTAINER, "Labels"))[label] = text
 
 
-def _disable_healthcheck(spec: Json, options: Given) -> None:
+def _disable_healthcheck(spec: Json, options: FlagValues) -> None:
     if any(value for key, value in options.items() if key.startswith("f_health_")):
         raise BadValue("--no-healthcheck and --health-… cannot be used together")
     _ensure_path(spec, CONTAINER)["Healthcheck"] = {"Test": ["NONE"]}
@@ -198,7 +206,7 @@ def _read(flag: str, parse: Any, text: str) -> Json:  # noqa: ANN401 - readers d
         raise BadValue(f"{flag}: {exc}") from exc
 
 
-def _add(spec: Json, list_flag: Many, texts: Sequence[str]) -> None:
+def _add(spec: Json, list_flag: RepeatedFlag, texts: Sequence[str]) -> None:
     """Add items; one with the key of an old one takes its place."""
     if not texts:
         return
@@ -214,7 +222,7 @@ def _add(spec: Json, list_flag: Many, texts: Sequence[str]) -> None:
     parent[list_flag.path[-1]] = list(merged.values())
 
 
-def _remove(spec: Json, list_flag: Many, texts: Sequence[str]) -> None:
+def _remove(spec: Json, list_flag: RepeatedFlag, texts: Sequence[str]) -> None:
     if not texts:
         return
     parent = _ensure_path(spec, list_flag.path[:-1])

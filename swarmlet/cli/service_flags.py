@@ -11,12 +11,12 @@ from typing import Any, Final, NamedTuple
 import click
 
 from swarmlet.cli import service_values as values
-from swarmlet.cli.options import FILE, NETWORK, SERVICE, Named, Words
+from swarmlet.cli.options import FILE, NETWORK, SERVICE, ObjectNameType, OpenChoiceType
 from swarmlet.model import host_access
 from swarmlet.stack import quantities, references
 
 Json = Any
-Parse = Callable[[str], Json]
+FlagParser = Callable[[str], Json]
 
 CONTAINER: Final = ("TaskTemplate", "ContainerSpec")
 _LIMITS: Final = ("TaskTemplate", "Resources", "Limits")
@@ -27,22 +27,22 @@ _HEALTH: Final = (*CONTAINER, "Healthcheck")
 _DNS: Final = (*CONTAINER, "DNSConfig")
 
 
-class Scalar(NamedTuple):
+class ScalarFlag(NamedTuple):
     """An option with one value: its flag, the place in the spec, the reader of its text."""
 
     flag: str
     path: tuple[str, ...]
-    parse: Parse
+    parse: FlagParser
     metavar: str
     help: str
 
 
-class Many(NamedTuple):
+class RepeatedFlag(NamedTuple):
     """An option that may be repeated. ``key`` tells which old item a new one replaces."""
 
     flag: str
     path: tuple[str, ...]
-    parse: Parse
+    parse: FlagParser
     key: Callable[[Json], str]
     metavar: str
     help: str
@@ -54,31 +54,31 @@ class Many(NamedTuple):
     rm_key: Callable[[Json], str] | None = None
 
 
-def _time(flag: str, path: tuple[str, ...], help_: str) -> Scalar:
-    return Scalar(flag, path, quantities.duration, "TIME", help_)
+def _time(flag: str, path: tuple[str, ...], help_: str) -> ScalarFlag:
+    return ScalarFlag(flag, path, quantities.duration, "TIME", help_)
 
 
-def _update(prefix: str, section: str) -> tuple[Scalar, ...]:
+def _update(prefix: str, section: str) -> tuple[ScalarFlag, ...]:
     operation = prefix.strip("-")
     undone = ("rollback",) if operation == "update" else ()
     after = values.OneOf("pause", "continue", *undone)
     return (
-        Scalar(f"{prefix}-parallelism", (section, "Parallelism"), quantities.count, "N",
-               f"Tasks to replace at the same time during the {operation}; 0 is all."),
+        ScalarFlag(f"{prefix}-parallelism", (section, "Parallelism"), quantities.count, "N",
+            f"Tasks to replace at the same time during the {operation}; 0 is all."),
         _time(f"{prefix}-delay", (section, "Delay"), "Pause between two batches of tasks."),
         _time(f"{prefix}-monitor", (section, "Monitor"),
               "Time during which a new task is watched for failures."),
-        Scalar(f"{prefix}-failure-action", (section, "FailureAction"), after,
-               "WORD", f"What to do after a failure: {', '.join(after.words)}."),
-        Scalar(f"{prefix}-max-failure-ratio", (section, "MaxFailureRatio"), quantities.ratio,
-               "RATIO", f"Share of tasks that may fail during the {operation}: 0 to 1."),
-        Scalar(f"{prefix}-order", (section, "Order"), values.OneOf("stop-first", "start-first"),
-               "WORD", "stop-first (old task, then new one) or start-first."),
+        ScalarFlag(f"{prefix}-failure-action", (section, "FailureAction"), after, "WORD",
+            f"What to do after a failure: {', '.join(after.words)}."),
+        ScalarFlag(f"{prefix}-max-failure-ratio", (section, "MaxFailureRatio"), quantities.ratio,
+            "RATIO", f"Share of tasks that may fail during the {operation}: 0 to 1."),
+        ScalarFlag(f"{prefix}-order", (section, "Order"), values.OneOf("stop-first", "start-first"),
+            "WORD", "stop-first (old task, then new one) or start-first."),
     )  # fmt: skip
 
 
-def _files(kind: references.Kind) -> Many:
-    return Many(
+def _files(kind: references.FileObjectKind) -> RepeatedFlag:
+    return RepeatedFlag(
         f"--{kind.noun}", (*CONTAINER, kind.field), values.file_reference(kind),
         values.file_target, "OPTIONS",
         f"{kind.noun.capitalize()} for the tasks: NAME, or "
@@ -88,55 +88,58 @@ def _files(kind: references.Kind) -> Many:
 
 
 SCALARS: Final = (
-    Scalar("--hostname", (*CONTAINER, "Hostname"), str, "NAME", "Host name of the containers."),
-    Scalar("--user", (*CONTAINER, "User"), str, "NAME[:GROUP]", "User in the containers."),
-    Scalar("--workdir", (*CONTAINER, "Dir"), str, "PATH", "Working directory in the containers."),
-    Scalar("--entrypoint", (*CONTAINER, "Command"), values.words, "COMMAND",
-           "Entry point of the containers."),
-    Scalar("--oom-score-adj", (*CONTAINER, "OomScoreAdj"), values.whole, "N",
-           "Which containers are killed first if memory is full: -1000 (last) to 1000."),
-    Scalar("--log-driver", ("TaskTemplate", "LogDriver", "Name"), str, "NAME",
-           "Log driver, such as json-file."),
-    Scalar("--stop-signal", (*CONTAINER, "StopSignal"), str, "SIGNAL",
-           "Signal that stops the containers."),
+    ScalarFlag("--hostname", (*CONTAINER, "Hostname"), str, "NAME", "Host name of the containers."),
+    ScalarFlag("--user", (*CONTAINER, "User"), str, "NAME[:GROUP]", "User in the containers."),
+    ScalarFlag("--workdir", (*CONTAINER, "Dir"), str, "PATH",
+        "Working directory in the containers."),
+    ScalarFlag("--entrypoint", (*CONTAINER, "Command"), values.words, "COMMAND",
+        "Entry point of the containers."),
+    ScalarFlag("--oom-score-adj", (*CONTAINER, "OomScoreAdj"), values.whole, "N",
+        "Which containers are killed first if memory is full: -1000 (last) to 1000."),
+    ScalarFlag("--log-driver", ("TaskTemplate", "LogDriver", "Name"), str, "NAME",
+        "Log driver, such as json-file."),
+    ScalarFlag("--stop-signal", (*CONTAINER, "StopSignal"), str, "SIGNAL",
+        "Signal that stops the containers."),
     _time("--stop-grace-period", (*CONTAINER, "StopGracePeriod"),
           "Time for containers to stop before they are killed."),
-    Scalar("--limit-cpu", (*_LIMITS, "NanoCPUs"), quantities.cpus, "N", "Maximum CPUs of a task."),
-    Scalar("--limit-memory", (*_LIMITS, "MemoryBytes"), quantities.size, "SIZE",
-           "Maximum memory of a task."),
-    Scalar("--memory-swap", ("TaskTemplate", "Resources", "SwapBytes"), values.swap, "SIZE",
-           "Maximum swap of a task, beside its memory; -1 is no limit, '' as much as memory."),
-    Scalar("--memory-swappiness", ("TaskTemplate", "Resources", "MemorySwappiness"), values.whole,
-           "N", "How readily memory is swapped out: 0 to 100; -1 is the host's own value."),
-    Scalar("--limit-pids", (*_LIMITS, "Pids"), quantities.count, "N",
-           "Maximum number of processes of a task."),
-    Scalar("--reserve-cpu", (*_RESERVED, "NanoCPUs"), quantities.cpus, "N",
-           "CPUs reserved for a task."),
-    Scalar("--reserve-memory", (*_RESERVED, "MemoryBytes"), quantities.size, "SIZE",
-           "Memory reserved for a task."),
-    Scalar("--replicas-max-per-node", (*_PLACEMENT, "MaxReplicas"), quantities.count, "N",
-           "Maximum number of tasks on one node."),
-    Scalar("--restart-condition", (*_RESTART, "Condition"),
-           values.OneOf("none", "on-failure", "any"), "WORD",
-           "When a task that ended is replaced: none (never), on-failure, any."),
+    ScalarFlag("--limit-cpu", (*_LIMITS, "NanoCPUs"), quantities.cpus, "N",
+        "Maximum CPUs of a task."),
+    ScalarFlag("--limit-memory", (*_LIMITS, "MemoryBytes"), quantities.size, "SIZE",
+        "Maximum memory of a task."),
+    ScalarFlag("--memory-swap", ("TaskTemplate", "Resources", "SwapBytes"), values.swap, "SIZE",
+        "Maximum swap of a task, beside its memory; -1 is no limit, '' as much as memory."),
+    ScalarFlag("--memory-swappiness", ("TaskTemplate", "Resources", "MemorySwappiness"),
+        values.whole, "N",
+        "How readily memory is swapped out: 0 to 100; -1 is the host's own value."),
+    ScalarFlag("--limit-pids", (*_LIMITS, "Pids"), quantities.count, "N",
+        "Maximum number of processes of a task."),
+    ScalarFlag("--reserve-cpu", (*_RESERVED, "NanoCPUs"), quantities.cpus, "N",
+        "CPUs reserved for a task."),
+    ScalarFlag("--reserve-memory", (*_RESERVED, "MemoryBytes"), quantities.size, "SIZE",
+        "Memory reserved for a task."),
+    ScalarFlag("--replicas-max-per-node", (*_PLACEMENT, "MaxReplicas"), quantities.count, "N",
+        "Maximum number of tasks on one node."),
+    ScalarFlag("--restart-condition", (*_RESTART, "Condition"),
+        values.OneOf("none", "on-failure", "any"), "WORD",
+        "When a task that ended is replaced: none (never), on-failure, any."),
     _time("--restart-delay", (*_RESTART, "Delay"), "Pause before a task is replaced."),
-    Scalar("--restart-max-attempts", (*_RESTART, "MaxAttempts"), quantities.count, "N",
-           "Maximum number of replacements; 0 is no limit."),
+    ScalarFlag("--restart-max-attempts", (*_RESTART, "MaxAttempts"), quantities.count, "N",
+        "Maximum number of replacements; 0 is no limit."),
     _time("--restart-window", (*_RESTART, "Window"), "Time in which replacements are counted."),
     *_update("--update", "UpdateConfig"),
     *_update("--rollback", "RollbackConfig"),
-    Scalar("--health-cmd", (*_HEALTH, "Test"), values.health_command, "COMMAND",
-           "Command that checks whether a container is healthy."),
+    ScalarFlag("--health-cmd", (*_HEALTH, "Test"), values.health_command, "COMMAND",
+        "Command that checks whether a container is healthy."),
     _time("--health-interval", (*_HEALTH, "Interval"), "Time between two checks."),
     _time("--health-timeout", (*_HEALTH, "Timeout"), "Maximum time for one check."),
     _time("--health-start-period", (*_HEALTH, "StartPeriod"),
           "Time after the start in which failed checks do not count."),
     _time("--health-start-interval", (*_HEALTH, "StartInterval"),
           "Time between two checks during the start period."),
-    Scalar("--health-retries", (*_HEALTH, "Retries"), quantities.count, "N",
-           "Failed checks in a row after which a container is unhealthy."),
-    Scalar("--endpoint-mode", ("EndpointSpec", "Mode"), values.OneOf("vip", "dnsrr"), "WORD",
-           "How clients reach tasks: vip (virtual address) or dnsrr (DNS round-robin)."),
+    ScalarFlag("--health-retries", (*_HEALTH, "Retries"), quantities.count, "N",
+        "Failed checks in a row after which a container is unhealthy."),
+    ScalarFlag("--endpoint-mode", ("EndpointSpec", "Mode"), values.OneOf("vip", "dnsrr"), "WORD",
+        "How clients reach tasks: vip (virtual address) or dnsrr (DNS round-robin)."),
 )  # fmt: skip
 
 #: Options without a value, with a ``--no-`` form to switch off again.
@@ -147,44 +150,45 @@ SWITCHES: Final = (
 )
 
 MANY: Final = (
-    Many("--env", (*CONTAINER, "Env"), values.env, values.before_equals, "KEY=VALUE",
-         "Environment variable.", short="-e"),
-    Many("--label", ("Labels",), values.pair, values.first, "KEY=VALUE", "Label of the service.",
-         is_map=True, short="-l"),
-    Many("--container-label", (*CONTAINER, "Labels"), values.pair, values.first, "KEY=VALUE",
-         "Label of the containers.", is_map=True),
-    Many("--constraint", (*_PLACEMENT, "Constraints"), values.constraint, values.squeezed,
-         "EXPRESSION", "Nodes that may run tasks, such as node.role==worker.", rm=values.squeezed),
-    Many("--placement-pref", (*_PLACEMENT, "Preferences"), values.preference,
-         values.preference_key, "spread=LABEL", "Spread tasks over the values of this label.",
-         rm=values.preference_rm),
-    Many("--generic-resource", (*_RESERVED, "GenericResources"), values.generic_resource,
-         values.generic_kind, "KIND=N", "Resource reserved for a task, such as gpu=1.",
-         rm=values.generic_rm),
-    Many("--mount", (*CONTAINER, "Mounts"), values.mount, values.mount_target, "OPTIONS",
-         "Mount: type=volume|bind|tmpfs,source=…,target=…[,readonly]."),
+    RepeatedFlag("--env", (*CONTAINER, "Env"), values.env, values.before_equals, "KEY=VALUE",
+        "Environment variable.", short="-e"),
+    RepeatedFlag("--label", ("Labels",), values.pair, values.first, "KEY=VALUE",
+        "Label of the service.", is_map=True, short="-l"),
+    RepeatedFlag("--container-label", (*CONTAINER, "Labels"), values.pair, values.first,
+        "KEY=VALUE", "Label of the containers.", is_map=True),
+    RepeatedFlag("--constraint", (*_PLACEMENT, "Constraints"), values.constraint, values.squeezed,
+        "EXPRESSION", "Nodes that may run tasks, such as node.role==worker.", rm=values.squeezed),
+    RepeatedFlag("--placement-pref", (*_PLACEMENT, "Preferences"), values.preference,
+        values.preference_key, "spread=LABEL", "Spread tasks over the values of this label.",
+        rm=values.preference_rm),
+    RepeatedFlag("--generic-resource", (*_RESERVED, "GenericResources"), values.generic_resource,
+        values.generic_kind, "KIND=N", "Resource reserved for a task, such as gpu=1.",
+        rm=values.generic_rm),
+    RepeatedFlag("--mount", (*CONTAINER, "Mounts"), values.mount, values.mount_target, "OPTIONS",
+        "Mount: type=volume|bind|tmpfs,source=…,target=…[,readonly]."),
     *(_files(kind) for kind in (references.SECRET, references.CONFIG)),
-    Many("--publish", ("EndpointSpec", "Ports"), values.port, values.port_key, "OPTIONS",
-         "Port: published=8080,target=80,mode=host, or 8080:80.", short="-p", rm=values.port_rm,
-         rm_key=values.port_target),
-    Many("--network", ("TaskTemplate", "Networks"), values.network, values.network_target,
-         "NAME", "Network to join: NAME, or name=NAME,alias=OTHER."),
-    Many("--cap-add", (*CONTAINER, "CapabilityAdd"), values.capability, str, "NAME",
-         "Capability to add."),
-    Many("--cap-drop", (*CONTAINER, "CapabilityDrop"), values.capability, str, "NAME",
-         "Capability to drop."),
-    Many("--group", (*CONTAINER, "Groups"), str, str, "NAME", "Additional group of the user."),
-    Many("--log-opt", ("TaskTemplate", "LogDriver", "Options"), values.pair, values.first,
-         "KEY=VALUE", "Option of the log driver.", is_map=True),
-    Many("--ulimit", (*CONTAINER, "Ulimits"), values.ulimit, values.name_of, "NAME=SOFT[:HARD]",
-         "Resource limit."),
-    Many("--sysctl", (*CONTAINER, "Sysctls"), values.pair, values.first, "KEY=VALUE",
-         "Kernel parameter.", is_map=True),
-    Many("--dns", (*_DNS, "Nameservers"), str, str, "ADDRESS", "Name server."),
-    Many("--dns-search", (*_DNS, "Search"), str, str, "DOMAIN", "Search domain."),
-    Many("--dns-option", (*_DNS, "Options"), str, str, "OPTION", "Resolver option."),
-    Many("--host", (*CONTAINER, "Hosts"), values.host, str, "NAME:ADDRESS",
-         "Additional line in /etc/hosts.", rm=values.host),
+    RepeatedFlag("--publish", ("EndpointSpec", "Ports"), values.port, values.port_key, "OPTIONS",
+        "Port: published=8080,target=80,mode=host, or 8080:80.", short="-p", rm=values.port_rm,
+        rm_key=values.port_target),
+    RepeatedFlag("--network", ("TaskTemplate", "Networks"), values.network, values.network_target,
+        "NAME", "Network to join: NAME, or name=NAME,alias=OTHER."),
+    RepeatedFlag("--cap-add", (*CONTAINER, "CapabilityAdd"), values.capability, str, "NAME",
+        "Capability to add."),
+    RepeatedFlag("--cap-drop", (*CONTAINER, "CapabilityDrop"), values.capability, str, "NAME",
+        "Capability to drop."),
+    RepeatedFlag("--group", (*CONTAINER, "Groups"), str, str, "NAME",
+        "Additional group of the user."),
+    RepeatedFlag("--log-opt", ("TaskTemplate", "LogDriver", "Options"), values.pair, values.first,
+        "KEY=VALUE", "Option of the log driver.", is_map=True),
+    RepeatedFlag("--ulimit", (*CONTAINER, "Ulimits"), values.ulimit, values.name_of,
+        "NAME=SOFT[:HARD]", "Resource limit."),
+    RepeatedFlag("--sysctl", (*CONTAINER, "Sysctls"), values.pair, values.first, "KEY=VALUE",
+        "Kernel parameter.", is_map=True),
+    RepeatedFlag("--dns", (*_DNS, "Nameservers"), str, str, "ADDRESS", "Name server."),
+    RepeatedFlag("--dns-search", (*_DNS, "Search"), str, str, "DOMAIN", "Search domain."),
+    RepeatedFlag("--dns-option", (*_DNS, "Options"), str, str, "OPTION", "Resolver option."),
+    RepeatedFlag("--host", (*CONTAINER, "Hosts"), values.host, str, "NAME:ADDRESS",
+        "Additional line in /etc/hosts.", rm=values.host),
 )  # fmt: skip
 
 #: Options that are labels of the containers (docs/stack-files.md), since the API has no field for
@@ -200,9 +204,9 @@ LABELS: Final = (
 #: What the values of some options stand for.
 _KINDS: Final = {
     "--network": NETWORK,
-    "--secret": Named("secret"),
-    "--config": Named("config"),
-    "--constraint": Named("constraint"),
+    "--secret": ObjectNameType("secret"),
+    "--config": ObjectNameType("config"),
+    "--constraint": ObjectNameType("constraint"),
 }
 
 #: Capabilities are added and dropped by the same flag on create and update, as in Docker.
@@ -227,7 +231,7 @@ def _scalar_options() -> list[click.Option]:
             [*_short(s.flag), s.flag, keyword(s.flag)],
             metavar=s.metavar,
             help=s.help,
-            type=Words(*s.parse.words) if isinstance(s.parse, values.OneOf) else None,
+            type=OpenChoiceType(*s.parse.words) if isinstance(s.parse, values.OneOf) else None,
         )
         for s in SCALARS
     ]
@@ -282,7 +286,7 @@ def _common_options() -> list[click.Option]:
     ]
 
 
-def _list_option(list_flag: Many, suffix: str = "", help_: str = "") -> click.Option:
+def _list_option(list_flag: RepeatedFlag, suffix: str = "", help_: str = "") -> click.Option:
     names = [list_flag.flag + suffix, keyword(list_flag.flag + suffix)]
     if list_flag.short and not suffix:
         names.insert(0, list_flag.short)

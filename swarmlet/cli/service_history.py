@@ -10,11 +10,11 @@ from swarmlet.cli import ago
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.fields import in_words, show_fields
 from swarmlet.cli.options import FORMAT, SERVICE
-from swarmlet.cli.problems import Absent, Usage, plain
+from swarmlet.cli.problems import NoSuchObject, UsageError, plain
 from swarmlet.cli.services import SHORT_ID
-from swarmlet.cli.table import Column, Row, show
+from swarmlet.cli.table import Column, TableRow, show
 from swarmlet.client import segment
-from swarmlet.model.differences import Difference
+from swarmlet.model.differences import FieldDiff
 
 Json = Any
 
@@ -59,12 +59,14 @@ def history(app: App, service: str | None, diff: str | None, style: str) -> None
     if service is None and diff not in (None, _ALL):
         service, diff = diff, _ALL  # --diff web
     if service is None:
-        raise Usage("the name of the service is missing", advice="swarmlet service history SERVICE")
+        raise UsageError(
+            "the name of the service is missing", advice="swarmlet service history SERVICE"
+        )
     revisions = app.client.get(_path(service)) or []
     if diff not in (None, _ALL):
         revisions = [entry for entry in revisions if str(entry["Version"]["Index"]) == diff]
         if not revisions:
-            raise Absent(
+            raise NoSuchObject(
                 f"version {diff} of {service} is not in the history",
                 advice=f"swarmlet service history {service} shows the known versions",
             )
@@ -93,7 +95,7 @@ def latest(app: App, service: str) -> list[str]:
     ]
 
 
-def _row(change: Json) -> Row:
+def _row(change: Json) -> TableRow:
     return {
         "Version": str(change["Version"]["Index"]),
         "When": ago.age(change["At"]),
@@ -123,9 +125,9 @@ def _program(author: Json) -> str:
     return str((author or {"Program": ""})["Program"]).partition(" ")[0]
 
 
-def _fields(change: Json) -> list[Difference]:
+def _fields(change: Json) -> list[FieldDiff]:
     return [
-        Difference(difference["Path"], difference["Before"], difference["After"])
+        FieldDiff(difference["Path"], difference["Before"], difference["After"])
         for difference in change["Differences"]
     ]
 

@@ -164,7 +164,7 @@ def mount(text: str) -> Json:
     return values.mount_of_fields(fields)
 
 
-def file_reference(kind: references.Kind) -> Callable[[str], Json]:
+def file_reference(kind: references.FileObjectKind) -> Callable[[str], Json]:
     """A reader of ``site.key`` or ``source=site.key,target=/etc/site.key,uid=0,mode=0400``."""
 
     def parse(text: str) -> Json:

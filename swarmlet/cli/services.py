@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from swarmlet.cli.app import App
-from swarmlet.cli.table import Column, Row, show
+from swarmlet.cli.table import Column, TableRow, show
 from swarmlet.client import RemoteError, segment
 
 Json = Any
@@ -48,7 +48,7 @@ def print_services(
     show(app, COLUMNS, cells, style=style, ids=ids, no_trunc=no_trunc)
 
 
-def _row(service: Json, *, no_trunc: bool) -> Row:
+def _row(service: Json, *, no_trunc: bool) -> TableRow:
     spec = service["Spec"]
     return {
         "ID": service["ID"] if no_trunc else service["ID"][:SHORT_ID],
@@ -119,7 +119,7 @@ def ports(service: Json) -> str:
     return ", ".join(formatted)
 
 
-class Port(NamedTuple):
+class ServicePort(NamedTuple):
     """A port of a service, in the order in which they are shown; ``bound`` on tasks' nodes only."""
 
     bound: bool
@@ -128,8 +128,8 @@ class Port(NamedTuple):
     target: int
 
 
-def _port(port: Json) -> Port:
-    return Port(
+def _port(port: Json) -> ServicePort:
+    return ServicePort(
         port.get("PublishMode") == "host",
         port.get("Protocol") or "tcp",
         port.get("PublishedPort") or 0,
@@ -137,9 +137,9 @@ def _port(port: Json) -> Port:
     )
 
 
-def side_by_side(ports: Sequence[Json]) -> list[list[Port]]:
+def side_by_side(ports: Sequence[Json]) -> list[list[ServicePort]]:
     """Runs of ports that lead each to the next target, or all to one."""
-    runs: list[list[Port]] = []
+    runs: list[list[ServicePort]] = []
     for port in sorted(map(_port, ports)):
         run = runs[-1] if runs else []
         steps = {run[-1].target - run[-2].target} if len(run) > 1 else {0, 1}

@@ -9,7 +9,7 @@ import click
 from swarmlet import __version__
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.options import AUTOLOCK, FORMAT
-from swarmlet.cli.problems import BadValue, Usage
+from swarmlet.cli.problems import BadValue, UsageError
 from swarmlet.cli.unlocking import tell_key
 from swarmlet.errors import SwarmletError
 from swarmlet.model import host_access
@@ -85,7 +85,7 @@ def update(
     autolock = False if no_autolock else autolock
     changes = _times(given)
     if not changes and {task_history_limit, autolock, allow_privileged} == {None}:
-        raise Usage("nothing to change", advice="give at least one option; --help lists them")
+        raise UsageError("nothing to change", advice="give at least one option; --help lists them")
     swarm = app.client.get("/swarm")
     spec = swarm["Spec"]
     _set_history_limit(spec, task_history_limit)

@@ -20,7 +20,7 @@ from click.shell_completion import (
 from swarmlet.cli.tree import COMPLETING
 
 
-class Bash(ShellComplete):
+class BashCompletion(ShellComplete):
     """It shows no descriptions, and ends words at ``=`` and ``:``: only the rest is offered."""
 
     name: ClassVar[str] = "bash"
@@ -56,7 +56,7 @@ complete -o nosort -F %(complete_func)s %(prog_name)s
         return f"{item.type},{item.value[prefix_length:]}"
 
 
-class Zsh(ZshComplete):
+class ZshCompletion(ZshComplete):
     """It shows descriptions."""
 
     source_template: ClassVar[str] = """\
@@ -93,7 +93,7 @@ fi
         return f"{item.type}\n{value or '_'}\n{item.help or '_'}"
 
 
-class Fish(FishComplete):
+class FishCompletion(FishComplete):
     """It shows descriptions, and adds no blank behind an ``=`` by itself."""
 
     source_template: ClassVar[str] = """\
@@ -115,7 +115,11 @@ complete --no-files --command %(prog_name)s --arguments "(%(complete_func)s)"
 """
 
 
-SHELLS: Final[dict[str, type[ShellComplete]]] = {"bash": Bash, "zsh": Zsh, "fish": Fish}
+SHELLS: Final[dict[str, type[ShellComplete]]] = {
+    "bash": BashCompletion,
+    "zsh": ZshCompletion,
+    "fish": FishCompletion,
+}
 
 
 def source(cli: click.Command, shell: str) -> str:

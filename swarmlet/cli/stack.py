@@ -8,8 +8,8 @@ import click
 from swarmlet.cli import emptying, stack_files, stack_networks, stack_sharing, stack_volumes, tasks
 from swarmlet.cli import services as listing
 from swarmlet.cli.app import App, each, example, pass_app
-from swarmlet.cli.options import NO_RESOLVE, STACK, TIMEOUT, YES, Wanted, lists, query
-from swarmlet.cli.problems import Absent, DidNotConverge
+from swarmlet.cli.options import NO_RESOLVE, STACK, TIMEOUT, YES, FilterValues, lists, query
+from swarmlet.cli.problems import DidNotConverge, NoSuchObject
 from swarmlet.cli.settings import seconds
 from swarmlet.cli.table import Column, show
 from swarmlet.client import filters, segment
@@ -26,10 +26,10 @@ def of_stack(app: App, name: str) -> list[Json]:
 
 
 def present(app: App, name: str) -> list[Json]:
-    """The services of a stack that exists. Raises Absent."""
+    """The services of a stack that exists. Raises NoSuchObject."""
     stack_services = of_stack(app, name)
     if not stack_services:
-        raise Absent(f"there is no stack {name}", advice="swarmlet stack ls lists the stacks")
+        raise NoSuchObject(f"there is no stack {name}", advice="swarmlet stack ls lists the stacks")
     return stack_services
 
 
@@ -49,7 +49,7 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
 @click.argument("stack", type=STACK)
 @lists(*listing.FILTERS)
 @pass_app
-def services(app: App, /, stack: str, wanted: Wanted, style: str, **how: bool) -> None:
+def services(app: App, /, stack: str, wanted: FilterValues, style: str, **how: bool) -> None:
     """List the services of a stack."""
     stack_services = present(app, stack)
     if wanted:
@@ -65,7 +65,7 @@ def services(app: App, /, stack: str, wanted: Wanted, style: str, **how: bool) -
 @lists("id", "name", "node", "desired-state")
 @NO_RESOLVE
 @pass_app
-def ps(app: App, /, stack: str, wanted: Wanted, style: str, **how: bool) -> None:
+def ps(app: App, /, stack: str, wanted: FilterValues, style: str, **how: bool) -> None:
     """List the tasks of a stack."""
     ids = [str(s["ID"]) for s in present(app, stack)]
     stack_tasks = tasks.fetch(app, filters(**wanted, service=ids))

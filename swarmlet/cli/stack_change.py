@@ -30,7 +30,7 @@ def replaces_tasks(before: Json, after: Json) -> bool:
     )
 
 
-def kept(spec: Json, before: Json, answer: pinning.Answer | None = None) -> Json:
+def kept(spec: Json, before: Json, answer: pinning.DigestResult | None = None) -> Json:
     """The spec to send: with what others set and a file cannot say.
 
     Without a digest from a registry the image stays the pinned one while the file's word for it is
@@ -38,11 +38,11 @@ def kept(spec: Json, before: Json, answer: pinning.Answer | None = None) -> Json
     """
     desired = comparable(spec)
     template, old = desired["TaskTemplate"], before.get("TaskTemplate") or {}
-    if isinstance(answer, pinning.Pinned):
+    if isinstance(answer, pinning.PinnedImage):
         pinning.put(desired, answer)
     elif keeps_image(spec, before):
         platforms = (old.get("Placement") or {}).get("Platforms") or []
-        pinning.put(desired, pinning.Pinned(image_of(before), platforms))
+        pinning.put(desired, pinning.PinnedImage(image_of(before), platforms))
     if old.get("ForceUpdate"):
         template["ForceUpdate"] = old["ForceUpdate"]
     return desired

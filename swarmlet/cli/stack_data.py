@@ -12,11 +12,11 @@ from typing import Any, Final
 
 from swarmlet.cli.files import create_body, data_of
 from swarmlet.cli.problems import BadValue
-from swarmlet.cli.stack_files import VERSION_LABEL, Wanted
+from swarmlet.cli.stack_files import VERSION_LABEL, DesiredFile
 from swarmlet.model.specs import ConfigSpec, Driver, SecretSpec
 from swarmlet.model.validate_files import config_problems, secret_problems
-from swarmlet.stack.files import Origin, StackFile
-from swarmlet.stack.problems import Problem
+from swarmlet.stack.files import DataSource, StackFileObject
+from swarmlet.stack.problems import Diagnostic
 from swarmlet.stack.references import SECRET
 
 Json = Any
@@ -26,8 +26,8 @@ _DIGEST: Final = 5
 
 
 def contents(
-    files: Sequence[StackFile], variables: Mapping[str, str]
-) -> tuple[list[bytes], list[Problem]]:
+    files: Sequence[StackFileObject], variables: Mapping[str, str]
+) -> tuple[list[bytes], list[Diagnostic]]:
     """What each file holds (nothing for those that must exist), some of which may be in variables.
 
     And everything that cannot be read or would be refused.
@@ -42,20 +42,22 @@ def contents(
                 messages = [": ".join(filter(None, (error.message, error.why)))]
             else:
                 messages = _refusals(file, data)
-            problems += [Problem(file.origin.mark, file.origin.path, text) for text in messages]
+            problems += [Diagnostic(file.origin.mark, file.origin.path, text) for text in messages]
         payloads.append(data)
     return payloads, problems
 
 
-def wanted(files: Sequence[StackFile], data: Sequence[bytes]) -> list[Wanted]:
+def wanted(files: Sequence[StackFileObject], data: Sequence[bytes]) -> list[DesiredFile]:
     """What a stack wants of the cluster."""
     return [
-        _desired_object(file, payload) if file.origin else Wanted(file.kind, file.name, file.name)
+        _desired_object(file, payload)
+        if file.origin
+        else DesiredFile(file.kind, file.name, file.name)
         for file, payload in zip(files, data, strict=True)
     ]
 
 
-def _data(origin: Origin, variables: Mapping[str, str]) -> bytes:
+def _data(origin: DataSource, variables: Mapping[str, str]) -> bytes:
     """Raises BadValue."""
     if origin.source == "content":
         return origin.text.encode()
@@ -66,16 +68,16 @@ def _data(origin: Origin, variables: Mapping[str, str]) -> bytes:
     return os.fsencode(variables[origin.text])  # the environment's own bytes
 
 
-def _desired_object(file: StackFile, data: bytes) -> Wanted:
+def _desired_object(file: StackFileObject, data: bytes) -> DesiredFile:
     name, labels = file.name, dict(file.labels)
     if not file.fixed:
         name = f"{name}.{digest(file, data)}"
         labels[VERSION_LABEL] = file.name
     body = create_body(name, data, labels, file.driver)
-    return Wanted(file.kind, file.name, name, body, fixed=file.fixed)
+    return DesiredFile(file.kind, file.name, name, body, fixed=file.fixed)
 
 
-def digest(file: StackFile, data: bytes) -> str:
+def digest(file: StackFileObject, data: bytes) -> str:
     """What tells two contents of a file apart.
 
     Names are shown to many. That of a password must cost who guesses it: 40 ms a guess.
@@ -87,7 +89,7 @@ def digest(file: StackFile, data: bytes) -> str:
     return hashlib.scrypt(metadata, salt=salt, n=2**14, r=8, p=1, dklen=_DIGEST).hex()
 
 
-def _refusals(file: StackFile, data: bytes) -> list[str]:
+def _refusals(file: StackFileObject, data: bytes) -> list[str]:
     """What the cluster would say against it."""
     name = file.name if file.fixed else f"{file.name}.{'0' * 2 * _DIGEST}"
     driver = Driver(name=file.driver) if file.driver else None

@@ -20,7 +20,7 @@ from swarmlet.cli.options import DETACH, ENV_FILE, FILE, HUSH, PROFILE, STACK
 from swarmlet.cli.service_change import settle
 from swarmlet.cli.settings import seconds
 from swarmlet.cli.stack import of_stack
-from swarmlet.cli.stack_file import Given, Read, read
+from swarmlet.cli.stack_file import LoadedStack, StackInputs, read
 from swarmlet.cli.stack_powers import permitted
 from swarmlet.client import segment
 
@@ -71,7 +71,7 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     limit = seconds(timeout)
     start = app.monotonic()
     dry = how["dry_run"] or how["diff"]
-    sources = Given(files, how["env_files"], how["profiles"])
+    sources = StackInputs(files, how["env_files"], how["profiles"])
     loaded = read(app, sources, name, after="nothing was deployed.", deploys=True)
     stack = loaded.stack
     existing = {s["Spec"]["Name"]: s for s in of_stack(app, name)}
@@ -115,7 +115,7 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
         app.note(line)
 
 
-def _prepare_specs(app: App, loaded: Read, name: str, *, dry: bool) -> list[Json]:
+def _prepare_specs(app: App, loaded: LoadedStack, name: str, *, dry: bool) -> list[Json]:
     """The specs of a stack's services, having made what they need, unless it is a ``dry`` run."""
     stack = loaded.stack
     desired = stack_data.wanted(stack.files, loaded.data)

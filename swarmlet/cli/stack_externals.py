@@ -5,19 +5,21 @@ from typing import Any
 
 from swarmlet.cli import stack_files, stack_networks
 from swarmlet.cli.app import App
-from swarmlet.cli.problems import Absent
+from swarmlet.cli.problems import NoSuchObject
 from swarmlet.client import segment
-from swarmlet.stack.references import Kind
+from swarmlet.stack.references import FileObjectKind
 
 Json = Any
 
 
 def find(
-    app: App, networks: Sequence[stack_networks.Wanted], files: Sequence[stack_files.Wanted]
-) -> tuple[dict[str, str], dict[tuple[Kind, str], Json]]:
+    app: App,
+    networks: Sequence[stack_networks.DesiredNetwork],
+    files: Sequence[stack_files.DesiredFile],
+) -> tuple[dict[str, str], dict[tuple[FileObjectKind, str], Json]]:
     """Identifiers of networks by name, and references to secrets and configs by the stack's name.
 
-    Raises Absent, which names everything that is missing.
+    Raises NoSuchObject, which names everything that is missing.
     """
     missing: dict[str, str] = {}  # and the command that makes it
     ids: dict[str, str] = {}
@@ -28,7 +30,7 @@ def find(
                 ids[network.name] = str(existing["Id"])
             else:
                 missing[f"network {network.name}"] = f"swarmlet network create {network.name}"
-    references: dict[tuple[Kind, str], Json] = {}
+    references: dict[tuple[FileObjectKind, str], Json] = {}
     for file in files:
         if file.body is None:
             if existing := app.client.find(f"{file.kind.path}/{segment(file.name)}"):
@@ -38,7 +40,7 @@ def find(
                 missing[f"{noun} {file.name}"] = f"swarmlet {noun} create {file.name} FILE"
     if missing:
         verb = "does" if len(missing) == 1 else "do"
-        raise Absent(
+        raise NoSuchObject(
             f"{', '.join(missing)} {verb} not exist, nothing was deployed",
             why="the stack file declares this as external, so swarmlet does not create it",
             advice=", ".join(missing.values()),

@@ -16,13 +16,13 @@ import click
 from swarmlet.cli import stack_data
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.options import ENV_FILE, FILE, PROFILE
-from swarmlet.cli.problems import BadValue, Unfit
+from swarmlet.cli.problems import BadValue, InvalidSpec
 from swarmlet.stack.check import checked, namespace_checked
 from swarmlet.stack.dump import dumped
-from swarmlet.stack.files import StackFile
-from swarmlet.stack.load import Node
+from swarmlet.stack.files import StackFileObject
+from swarmlet.stack.load import YamlNode
 from swarmlet.stack.plan import Stack
-from swarmlet.stack.problems import Problem, StackError
+from swarmlet.stack.problems import Diagnostic, StackError
 from swarmlet.stack.project import load_project
 
 Json = Any
@@ -30,7 +30,7 @@ Json = Any
 UNNAMED: Final = "stack"
 
 
-class Given(NamedTuple):
+class StackInputs(NamedTuple):
     """What a stack is read from: files, and what decides how they are read."""
 
     files: Sequence[str]
@@ -38,17 +38,23 @@ class Given(NamedTuple):
     profiles: Sequence[str] = ()
 
 
-class Read(NamedTuple):
+class LoadedStack(NamedTuple):
     """What stack files stand for, their tree, and the data of each of the stack's files."""
 
     stack: Stack
-    root: Node
+    root: YamlNode
     data: list[bytes]
 
 
 def read(
-    app: App, sources: Given, name: str, *, after: str, deploys: bool = False, has_name: bool = True
-) -> Read:
+    app: App,
+    sources: StackInputs,
+    name: str,
+    *,
+    after: str,
+    deploys: bool = False,
+    has_name: bool = True,
+) -> LoadedStack:
     """Read stack files; prints every problem, then fails. Warns of the rest.
 
     ``after`` says what did not happen because of them. Data of secrets and configs that cannot be
@@ -69,7 +75,7 @@ def read(
             profiles=sources.profiles,
         )
 
-        def data_problems(files: Sequence[StackFile]) -> Sequence[Problem]:
+        def data_problems(files: Sequence[StackFileObject]) -> Sequence[Diagnostic]:
             payloads, problems = stack_data.contents(files, project.variables)
             data.extend(payloads)
             if deploys:
@@ -81,7 +87,7 @@ def read(
     for warning in stack.warnings:
         app.warn(warning.line)
         app.explained.add(warning.message)
-    return Read(stack, project.root, data)
+    return LoadedStack(stack, project.root, data)
 
 
 def _split_file_list(files: str) -> list[str]:
@@ -98,7 +104,7 @@ def explained(app: App, *, after: str) -> Generator[None]:
     except StackError as error:
         for problem in error.problems:
             click.echo(_highlight(app, problem.render()), err=True, color=True)
-        raise Unfit(
+        raise InvalidSpec(
             f"{error.message}, {after}", advice="correct the file; the lines above say where"
         ) from error
 
@@ -123,7 +129,7 @@ def validate(
     """Check stack files without a cluster. Several files are merged into one stack."""
     if not (files := (*file, *more)):
         raise click.UsageError("Missing argument 'FILE...'.")
-    loaded = read(app, Given(files, **how), UNNAMED, after="nothing would be deployed")
+    loaded = read(app, StackInputs(files, **how), UNNAMED, after="nothing would be deployed")
     count = len(loaded.stack.services)
     app.note(f"valid: {count} service{'s' if count != 1 else ''}")
 
@@ -148,7 +154,7 @@ def config(app: App, /, name: str, **given: tuple[str, ...]) -> None:
     With --format json: the services of the stack NAME, in the form of the API.
     """
     loaded = read(
-        app, Given(**given), name or UNNAMED, after="nothing to show", has_name=bool(name)
+        app, StackInputs(**given), name or UNNAMED, after="nothing to show", has_name=bool(name)
     )
     if app.style == "json":
         app.out(json.dumps(loaded.stack.services, indent=4, ensure_ascii=False))

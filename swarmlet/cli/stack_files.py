@@ -8,10 +8,10 @@ from typing import Any, Final, NamedTuple
 
 from swarmlet.cli import stack_sharing
 from swarmlet.cli.app import App
-from swarmlet.cli.problems import Unfit
+from swarmlet.cli.problems import InvalidSpec
 from swarmlet.cli.stack_networks import LABEL
 from swarmlet.client import RemoteError, filters, segment
-from swarmlet.stack.references import CONFIG, SECRET, Kind
+from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
 
 Json = Any
 
@@ -19,14 +19,14 @@ Json = Any
 VERSION_LABEL: Final = "swarmlet.version-of"
 
 
-class Wanted(NamedTuple):
+class DesiredFile(NamedTuple):
     """A secret or a config that services get.
 
     ``called`` is the stack's name for it, ``name`` that of the cluster; ``body`` makes it, None is
     for one that must exist. A ``fixed`` name stays while the data changes.
     """
 
-    kind: Kind
+    kind: FileObjectKind
     called: str
     name: str
     body: Json | None = None
@@ -37,7 +37,9 @@ class Wanted(NamedTuple):
         return {self.kind.ident: str(ident), self.kind.name: self.name}
 
 
-def make(app: App, objects: Sequence[Wanted], *, dry: bool = False) -> dict[tuple[Kind, str], Json]:
+def make(
+    app: App, objects: Sequence[DesiredFile], *, dry: bool = False
+) -> dict[tuple[FileObjectKind, str], Json]:
     """Make what is missing; references to each by the stack's name for it.
 
     A ``dry`` run only says what it would make.
@@ -49,7 +51,7 @@ def make(app: App, objects: Sequence[Wanted], *, dry: bool = False) -> dict[tupl
     }
 
 
-def _ensure_file(app: App, desired: Wanted, *, dry: bool) -> Json:
+def _ensure_file(app: App, desired: DesiredFile, *, dry: bool) -> Json:
     """Its identifier."""
     path = desired.kind.path
     existing = _find_file(app, desired)
@@ -67,7 +69,7 @@ def _ensure_file(app: App, desired: Wanted, *, dry: bool) -> Json:
         try:
             app.client.post(f"{path}/{segment(existing['ID'])}/update", desired.body, version)
         except RemoteError as error:
-            raise Unfit(
+            raise InvalidSpec(
                 f"the {desired.kind.noun} {desired.name} cannot be changed as the file says: "
                 f"{error.message}",
                 advice="remove its name: from the file; each new content then gets a new version",
@@ -75,7 +77,7 @@ def _ensure_file(app: App, desired: Wanted, *, dry: bool) -> Json:
     return existing["ID"]
 
 
-def _find_file(app: App, desired: Wanted) -> Json:
+def _find_file(app: App, desired: DesiredFile) -> Json:
     """The one that has its name already, or None."""
     candidates = app.client.get(desired.kind.path, filters(name=[desired.name]))
     return next(
@@ -83,7 +85,7 @@ def _find_file(app: App, desired: Wanted) -> Json:
     )
 
 
-def joined(specs: Sequence[Json], ids: Mapping[tuple[Kind, str], Json]) -> list[Json]:
+def joined(specs: Sequence[Json], ids: Mapping[tuple[FileObjectKind, str], Json]) -> list[Json]:
     """Specs with secrets and configs as the cluster knows them."""
     resolved = copy.deepcopy(list(specs))
     for spec in resolved:
@@ -93,13 +95,13 @@ def joined(specs: Sequence[Json], ids: Mapping[tuple[Kind, str], Json]) -> list[
     return resolved
 
 
-def of_stack(app: App, stack: str) -> list[tuple[Kind, Json]]:
+def of_stack(app: App, stack: str) -> list[tuple[FileObjectKind, Json]]:
     """The secrets and configs of a stack."""
     label = filters(label=[f"{LABEL}={stack}"])
     return [(k, obj) for k in (SECRET, CONFIG) for obj in app.client.get(k.path, label) or ()]
 
 
-def remove(app: App, files: Sequence[tuple[Kind, Json]]) -> None:
+def remove(app: App, files: Sequence[tuple[FileObjectKind, Json]]) -> None:
     """Remove secrets and configs, but for those that somebody else removed meanwhile."""
     for kind, obj in files:
         if stack_sharing.remove(app.client, f"{kind.path}/{segment(obj['ID'])}"):

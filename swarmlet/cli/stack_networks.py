@@ -24,7 +24,7 @@ _FIXED: Final[tuple[tuple[str, Json], ...]] = (
 )
 
 
-class Wanted(Protocol):
+class DesiredNetwork(Protocol):
     """A network of a stack (:class:`swarmlet.stack.networks.StackNetwork`, not imported here)."""
 
     @property
@@ -44,7 +44,9 @@ def of_stack(app: App, name: str) -> list[Json]:
     return sorted(networks or (), key=lambda n: str(n["Name"]))
 
 
-def make(app: App, name: str, networks: Sequence[Wanted], *, dry: bool = False) -> dict[str, str]:
+def make(
+    app: App, name: str, networks: Sequence[DesiredNetwork], *, dry: bool = False
+) -> dict[str, str]:
     """Make the networks of the stack that are missing; identifiers by name.
 
     A ``dry`` run only says what it would make.

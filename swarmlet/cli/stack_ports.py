@@ -6,11 +6,11 @@ from typing import Any
 
 from swarmlet.cli import services
 from swarmlet.cli.app import App
-from swarmlet.cli.problems import Unfit
+from swarmlet.cli.problems import InvalidSpec
 from swarmlet.stack.sequence import Dependency, waves
 
 Json = Any
-Port = tuple[str, int]
+ProtocolPort = tuple[str, int]
 
 
 def givers(
@@ -18,7 +18,8 @@ def givers(
 ) -> dict[str, list[str]]:
     """For services of a stack, which others of it have a port now that they ask for.
 
-    ``existing`` are the services of the stack by name. Raises Unfit for a port that stays taken.
+    ``existing`` are the services of the stack by name. Raises InvalidSpec for a port that stays
+    taken.
     """
     desired = {spec["Name"]: dict(_published_ports(spec.get("EndpointSpec"))) for spec in specs}
     current = {
@@ -27,7 +28,7 @@ def givers(
     }
     if all(ports.items() <= current.get(name, {}).items() for name, ports in desired.items()):
         return {}  # as every time but the first
-    owners: dict[Port, list[tuple[str, str]]] = {}
+    owners: dict[ProtocolPort, list[tuple[str, str]]] = {}
     for other in services.fetch(app):
         for port, mode in _published_ports(
             other.get("Endpoint") or other["Spec"].get("EndpointSpec")
@@ -48,7 +49,7 @@ def givers(
                         f"port {port[1]}/{port[0]} of {name} is taken by {other}{hint}"
                     )
     if conflicts:
-        raise Unfit(
+        raise InvalidSpec(
             "; ".join(conflicts),
             why="nothing was deployed",
             advice="publish another port, or remove it from the other service first",
@@ -72,7 +73,7 @@ def doors(deployed: Sequence[Json]) -> Iterator[str]:
             yield f"{service['Spec']['Name']} answers on {port_list} of every node"
 
 
-def _published_ports(endpoint: Json) -> Iterator[tuple[Port, str]]:
+def _published_ports(endpoint: Json) -> Iterator[tuple[ProtocolPort, str]]:
     """Each published port, and its mode."""
     for port in (endpoint or {}).get("Ports") or ():
         if number := port.get("PublishedPort"):

@@ -6,7 +6,7 @@ from typing import Any, Final, NamedTuple
 
 from swarmlet.cli import pinning, service_edit, stack_sharing
 from swarmlet.cli.app import App
-from swarmlet.cli.convergence import Standing
+from swarmlet.cli.convergence import ServiceProgress
 from swarmlet.cli.fields import show_fields
 from swarmlet.cli.node_change import out_of_sequence
 from swarmlet.cli.problems import DidNotConverge
@@ -17,12 +17,12 @@ from swarmlet.cli.stack_change import keeps_image, kept, replaces_tasks, runs_ag
 from swarmlet.cli.waiting import wait
 from swarmlet.client import RemoteError, segment
 from swarmlet.model.differences import comparable, differences
-from swarmlet.stack.sequence import Condition, Dependency, waves
+from swarmlet.stack.sequence import Dependency, DependencyCondition, waves
 
 Json = Any
 
 
-class Wish(NamedTuple):
+class DesiredService(NamedTuple):
     """What a service shall be, and what it is (None for nothing).
 
     ``answer`` is what a registry says of its image, ``headers`` the login for it.
@@ -30,7 +30,7 @@ class Wish(NamedTuple):
 
     spec: Json
     found: Json
-    answer: pinning.Answer | None
+    answer: pinning.DigestResult | None
     headers: Mapping[str, str]
 
     @property
@@ -53,7 +53,7 @@ class Wish(NamedTuple):
 
 def wishes(
     app: App, specs: Sequence[Json], existing: Mapping[str, Json], *, when: str, auth: bool
-) -> dict[str, Wish]:
+) -> dict[str, DesiredService]:
     """By name, with digests of images from the registries; warns of images that are not known.
 
     ``when`` to ask: ``changed`` is for those whose image is another one than before, as in Docker.
@@ -76,10 +76,10 @@ def wishes(
             keeps_digest[image] = keeps_digest.get(image, True) and pinned
     answers = pinning.ask(app, {image: headers[image] for image in to_resolve.values()})
     for image, answer in answers.items():
-        if isinstance(answer, pinning.Unknown):
+        if isinstance(answer, pinning.UnresolvedImage):
             app.warn(pinning.unknown(image, answer, keeps_digest=keeps_digest[image]))
     return {
-        spec["Name"]: Wish(
+        spec["Name"]: DesiredService(
             spec,
             existing.get(spec["Name"]),
             answers.get(to_resolve.get(spec["Name"], "")),
@@ -92,7 +92,7 @@ def wishes(
 # --- what would be done -------------------------------------------------------------------------
 
 
-def explain(app: App, changes: Mapping[str, Wish], *, fields: bool) -> None:
+def explain(app: App, changes: Mapping[str, DesiredService], *, fields: bool) -> None:
     """Print what would become of each service; with ``fields`` what changes in it."""
     for name, change in changes.items():
         if change.found is None:
@@ -112,7 +112,11 @@ def explain(app: App, changes: Mapping[str, Wish], *, fields: bool) -> None:
 # --- doing it -----------------------------------------------------------------------------------
 
 #: What of a stack's services is waited for, by the strictest wish of those that depend on it.
-_ORDER: Final = (Condition.STARTED, Condition.HEALTHY, Condition.COMPLETED)
+_ORDER: Final = (
+    DependencyCondition.STARTED,
+    DependencyCondition.HEALTHY,
+    DependencyCondition.COMPLETED,
+)
 
 
 class Rollout:
@@ -125,7 +129,7 @@ class Rollout:
         self,
         app: App,
         stack: str,
-        changes: Mapping[str, Wish],
+        changes: Mapping[str, DesiredService],
         after: Mapping[str, Sequence[Dependency]],
         limit: float | None,
     ) -> None:
@@ -165,8 +169,8 @@ class Rollout:
             return
         strictest = max((dependency.condition for dependency in needs), key=_ORDER.index)
 
-        def is_satisfied(status: Standing) -> bool:
-            return status.started if strictest == Condition.STARTED else status.converged
+        def is_satisfied(status: ServiceProgress) -> bool:
+            return status.started if strictest == DependencyCondition.STARTED else status.converged
 
         try:
             follow = f"swarmlet stack ps {self._stack}"

@@ -3,7 +3,7 @@
 from typing import Any, Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.problems import Partial
+from swarmlet.cli.problems import PartialFailure
 from swarmlet.client import segment
 
 Json = Any
@@ -16,7 +16,7 @@ _POLL: Final = 0.5
 
 
 def remove(app: App, stack: str, limit: float | None) -> None:
-    """Remove them. Raises Partial with what is left, when the time is over."""
+    """Remove them. Raises PartialFailure with what is left, when the time is over."""
     client = app.client_with(timeout=PATIENCE)
     start = app.monotonic()
     while True:
@@ -33,7 +33,7 @@ def remove(app: App, stack: str, limit: float | None) -> None:
     if failed:
         first = failed[0]
         subject = f"volume {first['Name']} on {first['Node']}" if first["Name"] else first["Node"]
-        raise Partial(
+        raise PartialFailure(
             f"volumes of {stack} may be left on {len({outcome['Node'] for outcome in failed})} "
             "nodes",
             why=f"{subject}: {first['Error']}",

@@ -8,9 +8,9 @@ from typing import Any, Final
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.options import FORMAT, NO_TRUNC, Named
-from swarmlet.cli.problems import Absent
-from swarmlet.cli.table import Column, Row, show
+from swarmlet.cli.options import FORMAT, NO_TRUNC, ObjectNameType
+from swarmlet.cli.problems import NoSuchObject
+from swarmlet.cli.table import Column, TableRow, show
 from swarmlet.model.sizes import amount
 
 Json = Any
@@ -34,14 +34,16 @@ _OTHER_LINES: Final = 3
 @click.command(
     epilog=example("swarmlet stats", "swarmlet stats --no-stream web db.1", "swarmlet stats api")
 )
-@click.argument("names", nargs=-1, metavar="[SERVICE|TASK]...", type=Named("service", "task"))
+@click.argument(
+    "names", nargs=-1, metavar="[SERVICE|TASK]...", type=ObjectNameType("service", "task")
+)
 @click.option("--no-stream", is_flag=True, help="Show the usage once, and end.")
 @FORMAT
 @NO_TRUNC
 @pass_app
 def stats(app: App, names: tuple[str, ...], style: str, *, no_stream: bool, no_trunc: bool) -> None:
     """Show the resource usage of tasks: processor, memory, network and disk."""
-    usage, stale_reason = Known(), ""
+    usage, stale_reason = StatsTable(), ""
     for board in boards(app):
         usage.take(board)
         if board.get("doubt", "") not in {"", stale_reason}:
@@ -69,7 +71,7 @@ def boards(app: App) -> Iterator[Json]:
         yield from map(json.loads, filter(None, complete))
 
 
-class Known:
+class StatsTable:
     """What the lines of a board have said so far (:mod:`swarmlet.model.board`)."""
 
     def __init__(self) -> None:
@@ -87,12 +89,17 @@ class Known:
         if samples := board.get("samples"):
             self._usage = samples[-1].get("tasks", {})
 
-    def rows(self, names: Sequence[str]) -> list[Row]:
-        """Tasks that run, of these names or all; who works most comes first. Raises Absent."""
+    def rows(self, names: Sequence[str]) -> list[TableRow]:
+        """Tasks that run, of these names or all; who works most comes first.
+
+        Raises NoSuchObject.
+        """
         tasks = [(task, self._name(task)) for task in self._tables["tasks"].values()]
         for name in names:
             if not any(self._matches_name(task, task_name, name) for task, task_name in tasks):
-                raise Absent(f"{name} has no tasks", advice="swarmlet service ls lists services")
+                raise NoSuchObject(
+                    f"{name} has no tasks", advice="swarmlet service ls lists services"
+                )
         visible = [
             (task, task_name)
             for task, task_name in tasks
@@ -114,7 +121,7 @@ class Known:
         node = task.get("node", "")
         return str(self._tables["nodes"].get(node, {}).get("name", node))
 
-    def _row(self, task: Json, task_name: str) -> Row:
+    def _row(self, task: Json, task_name: str) -> TableRow:
         row = {"ID": task["id"], "Name": task_name, "Node": self._node(task)}
         usage = self._usage.get(task["id"])
         if usage is None:  # its node does not answer, or has not looked yet

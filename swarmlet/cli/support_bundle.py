@@ -84,7 +84,7 @@ class _Collector:
         self._app = app
         self._log = log
         self._missing_parts: list[str] = []
-        self._cleaner = redaction.Cleaner(())
+        self._cleaner = redaction.Redactor(())
 
     def collect(self) -> tuple[dict[str, str], list[str]]:
         """The files by name, and what could not be had."""
@@ -95,7 +95,7 @@ class _Collector:
                 ask,
             )
             private += redaction.private_values(document)
-        self._cleaner = redaction.Cleaner(private)
+        self._cleaner = redaction.Redactor(private)
         parts: dict[str, Callable[[], str]] = {
             "version.json": lambda: self._answer("/version"),
             "info.json": lambda: self._answer("/info"),

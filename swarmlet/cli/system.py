@@ -11,12 +11,12 @@ import click
 
 from swarmlet.cli import disks
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.disks import Amount, Usage, Wish
+from swarmlet.cli.disks import DiskAmount, DiskUsage, PruneOptions
 from swarmlet.cli.network_doctor import ask_all, nodes_of
 from swarmlet.cli.options import FORMAT
-from swarmlet.cli.problems import Partial
+from swarmlet.cli.problems import PartialFailure
 from swarmlet.cli.table import Column, render, show
-from swarmlet.cli.verdicts import Node, Silent
+from swarmlet.cli.verdicts import CheckTarget, QueryFailure
 from swarmlet.client import Client, segment
 from swarmlet.model.naming import tagged
 from swarmlet.model.sizes import amount
@@ -49,7 +49,7 @@ _RECLAIMED_COLUMNS: Final = (
 )
 
 
-class _Gone(NamedTuple):
+class _PruneReport(NamedTuple):
     """What was removed from a node, and the bytes that this freed."""
 
     containers: Sequence[str]
@@ -68,7 +68,7 @@ def df(app: App, style: str) -> None:
     A worker shows only its own disk.
     """
     by_node, missing = _query_nodes(app, _disk, "measured")
-    live, options = _live(app), Wish(every=True, volumes=True, keep=_images(app))
+    live, options = _live(app), PruneOptions(every=True, volumes=True, keep=_images(app))
     usage = {name: disks.used(disk) for name, disk in by_node.items()}
     free = {name: disks.unused(disk, live, options) for name, disk in by_node.items()}
     rows = [
@@ -97,7 +97,9 @@ def prune(app: App, style: str, *, every: bool, volumes: bool, yes: bool) -> Non
     Images of the cluster's services stay, also on nodes that do not run them at the moment. A
     worker prunes only itself, and does not know which images other nodes run.
     """
-    options = Wish(every=every, volumes=volumes, keep=_images(app) if every else frozenset())
+    options = PruneOptions(
+        every=every, volumes=volumes, keep=_images(app) if every else frozenset()
+    )
     if not yes:
         _preview(app, options)
     reclaimed, missing = _query_nodes(
@@ -118,7 +120,7 @@ def prune(app: App, style: str, *, every: bool, volumes: bool, yes: bool) -> Non
     _name_missing(app, missing)
 
 
-def _preview(app: App, options: Wish) -> None:
+def _preview(app: App, options: PruneOptions) -> None:
     """Show what would go, and ask. Raises Refused."""
     by_node, missing = _query_nodes(app, _disk, "measured")
     live = _live(app)
@@ -137,7 +139,7 @@ def _preview(app: App, options: Wish) -> None:
 
 def _query_nodes(
     app: App, ask: Callable[[Client, str], T], done: str
-) -> tuple[dict[str, T], dict[str, Silent]]:
+) -> tuple[dict[str, T], dict[str, QueryFailure]]:
     """What each node answers, by name, and why others do not; ``ask`` gets the way to the node."""
     info = app.client.get("/info")
     client = app.client_with(timeout=WORKING)
@@ -150,7 +152,7 @@ def _query_nodes(
         lambda node: ask(client, f"/swarmlet/nodes/{segment(node.id)}"),
         done=done,
     )
-    silent |= {node.id: Silent("it is down", "") for node in nodes if not node.up}
+    silent |= {node.id: QueryFailure("it is down", "") for node in nodes if not node.up}
     names = _names(nodes)
     return (
         {names[node.id]: replies[node.id] for node in nodes if node.id in replies},
@@ -158,7 +160,7 @@ def _query_nodes(
     )
 
 
-def _names(nodes: Sequence[Node]) -> Mapping[str, str]:
+def _names(nodes: Sequence[CheckTarget]) -> Mapping[str, str]:
     """Names of nodes by identifier; two of one name are told apart."""
     names = [node.name for node in nodes]
     return {
@@ -198,7 +200,7 @@ def _live(app: App) -> frozenset[str]:
     return frozenset(str(task["ID"]) for task in tasks if task["Status"]["State"] not in _ENDED)
 
 
-def _prune(client: Client, prefix: str, options: Wish) -> _Gone:
+def _prune(client: Client, prefix: str, options: PruneOptions) -> _PruneReport:
     """In the order in which one thing frees the next."""
 
     def remove(kind: str, body: Json = None, **filters: str) -> Json:
@@ -212,7 +214,7 @@ def _prune(client: Client, prefix: str, options: Wish) -> _Gone:
     images = remove("images", keep, dangling="false" if options.every else "true")
     cache = remove("build")
     reports = (containers, networks, volumes, images, cache)
-    return _Gone(
+    return _PruneReport(
         containers.get("ContainersDeleted") or (),
         networks.get("NetworksDeleted") or (),
         volumes.get("VolumesDeleted") or (),
@@ -224,7 +226,7 @@ def _prune(client: Client, prefix: str, options: Wish) -> _Gone:
 # --- what is printed -----------------------------------------------------------------------------
 
 
-def _row(name: str, usage: Usage) -> dict[str, str]:
+def _row(name: str, usage: DiskUsage) -> dict[str, str]:
     return {
         "Node": name,
         "Containers": _amount(usage.containers),
@@ -235,15 +237,15 @@ def _row(name: str, usage: Usage) -> dict[str, str]:
     }
 
 
-def _amount(total: Amount) -> str:
+def _amount(total: DiskAmount) -> str:
     return f"{total.number} ({amount(total.size)})" if total.number else "0"
 
 
-def _name_missing(app: App, missing: Mapping[str, Silent]) -> None:
-    """Say who did not answer. Raises Partial."""
+def _name_missing(app: App, missing: Mapping[str, QueryFailure]) -> None:
+    """Say who did not answer. Raises PartialFailure."""
     for name, reason in missing.items():
         app.warn(f"{name} is not included: {reason.message}")
     if missing:
-        raise Partial(
+        raise PartialFailure(
             f"{', '.join(missing)} did not answer", advice="swarmlet doctor --cluster says more"
         )

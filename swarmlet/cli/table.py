@@ -46,13 +46,13 @@ class Column(NamedTuple):
     shrinks: int = 0
 
 
-Row = Mapping[str, str]
+TableRow = Mapping[str, str]
 
 
 def show(
     app: App,
     columns: Sequence[Column],
-    rows: Sequence[Row],
+    rows: Sequence[TableRow],
     *,
     style: str = "",
     ids: Sequence[str] | None = None,
@@ -78,7 +78,7 @@ def show(
 
 
 def render(
-    columns: Sequence[Column], rows: Sequence[Row], *, width: int | None, color: bool = False
+    columns: Sequence[Column], rows: Sequence[TableRow], *, width: int | None, color: bool = False
 ) -> list[str]:
     """The lines of a table no wider than ``width``. Nothing wraps; the name shrinks last."""
     cells = [[plain(row.get(c.field, "")) for c in columns] for row in rows]
@@ -123,7 +123,9 @@ def _colorize(text: str, *, color: bool) -> str:
     return click.style(text, fg=colour)
 
 
-def _render_template(app: App, columns: Sequence[Column], rows: Sequence[Row], style: str) -> None:
+def _render_template(
+    app: App, columns: Sequence[Column], rows: Sequence[TableRow], style: str
+) -> None:
     r"""``{{.Name}}\t{{.Image}}`` a row; with ``table`` before it, aligned and with titles."""
     aligned = style.startswith("table ")
     compiled = template.parse(style.removeprefix("table ") if aligned else style)
@@ -132,7 +134,7 @@ def _render_template(app: App, columns: Sequence[Column], rows: Sequence[Row], s
             app.out(compiled.render(row))
         return
     titles = {c.field: c.title for c in columns}
-    lines = [compiled.render(template.Titles(titles)).split("\t")]
+    lines = [compiled.render(template.HeaderRow(titles)).split("\t")]
     lines += [compiled.render(row).split("\t") for row in rows]
     count = max(len(line) for line in lines)
     widths = [max(len(line[i]) for line in lines if i < len(line)) for i in range(count)]

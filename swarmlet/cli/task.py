@@ -4,8 +4,8 @@ import click
 
 from swarmlet.cli import places, tasks
 from swarmlet.cli.app import App, each, example, pass_app
-from swarmlet.cli.options import INSPECT_FORMAT, NO_RESOLVE, TASK, Wanted, lists, query
-from swarmlet.cli.problems import Usage
+from swarmlet.cli.options import INSPECT_FORMAT, NO_RESOLVE, TASK, FilterValues, lists, query
+from swarmlet.cli.problems import UsageError
 from swarmlet.cli.settings import print_objects
 from swarmlet.client import segment
 
@@ -14,7 +14,7 @@ from swarmlet.client import segment
 @lists(*tasks.FILTERS)
 @NO_RESOLVE
 @pass_app
-def ls(app: App, /, wanted: Wanted, style: str, **how: bool) -> None:
+def ls(app: App, /, wanted: FilterValues, style: str, **how: bool) -> None:
     """List the tasks of all services."""
     matches = tasks.fetch(app, query(wanted))
     tasks.print_tasks(app, matches, style=style, **how)
@@ -29,7 +29,7 @@ def restart(app: App, task: tuple[str, ...]) -> None:
     def restart_task(name: str) -> None:
         latest = places.latest(app, name)
         if "." not in name and not latest["ID"].startswith(name):
-            raise Usage(
+            raise UsageError(
                 f"{name} is a service, not one of its tasks",
                 advice=f"swarmlet service update --force {name} replaces all of them",
             )

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from swarmlet.cli import ago
 from swarmlet.cli.app import App
-from swarmlet.cli.table import Column, Row, show
+from swarmlet.cli.table import Column, TableRow, show
 from swarmlet.errors import SwarmletError
 
 Json = Any
@@ -37,7 +37,7 @@ ENDED: Final = frozenset(ORDER[ORDER.index("complete") :])
 FILTERS: Final = ("id", "name", "node", "service", "desired-state", "label")
 
 
-class Names:
+class NameCache:
     """Names of services and nodes by identifier, read at most once each; or none (``resolve``)."""
 
     def __init__(self, app: App, *, resolve: bool = True) -> None:
@@ -76,7 +76,7 @@ def fetch(app: App, query: Mapping[str, str]) -> list[Json]:
     return list(app.client.get("/tasks", dict(query) or None) or ())
 
 
-def ordered(tasks: Sequence[Json], names: Names) -> list[Json]:
+def ordered(tasks: Sequence[Json], names: NameCache) -> list[Json]:
     """By name, and the newest of a slot first (a global service names its tasks by node)."""
     newest = sorted(tasks, key=lambda t: str(t.get("CreatedAt", "")), reverse=True)
     return sorted(newest, key=lambda t: _natural(names.task(t)))
@@ -87,9 +87,9 @@ def _natural(name: str) -> tuple[str, int]:
     return (head, int(tail)) if tail.isdigit() else (name, 0)
 
 
-def rows(tasks: Sequence[Json], names: Names, *, no_trunc: bool = False) -> list[Row]:
+def rows(tasks: Sequence[Json], names: NameCache, *, no_trunc: bool = False) -> list[TableRow]:
     """Cells of tasks; earlier tasks of the same slot are drawn below it with a branch."""
-    result: list[Row] = []
+    result: list[TableRow] = []
     before = ""
     for task in ordered(tasks, names):
         name = names.task(task)
@@ -99,7 +99,7 @@ def rows(tasks: Sequence[Json], names: Names, *, no_trunc: bool = False) -> list
     return result
 
 
-def _row(task: Json, name: str, node: str, *, no_trunc: bool) -> Row:
+def _row(task: Json, name: str, node: str, *, no_trunc: bool) -> TableRow:
     status = task.get("Status") or {}
     state = str(status.get("State", "")).capitalize()
     since = ago.age(str(status.get("Timestamp", "")))
@@ -154,7 +154,7 @@ def print_tasks(
     no_resolve: bool = False,
 ) -> None:
     """Print tasks as a list command prints them."""
-    names = Names(app, resolve=not no_resolve)
+    names = NameCache(app, resolve=not no_resolve)
     if no_trunc and not quiet:
         tasks = _with_shortages(app, _with_log_tails(app, tasks, names))
     cells = rows(tasks, names, no_trunc=no_trunc)
@@ -163,7 +163,7 @@ def print_tasks(
     show(app, columns, cells, style=style, ids=ids, no_trunc=no_trunc)
 
 
-def _with_log_tails(app: App, tasks: Sequence[Json], names: Names) -> list[Json]:
+def _with_log_tails(app: App, tasks: Sequence[Json], names: NameCache) -> list[Json]:
     """The tasks; the last ones that failed say how their logs end."""
     from swarmlet.cli.logs import last_lines  # it costs, and is rarely needed
 

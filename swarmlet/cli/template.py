@@ -18,10 +18,10 @@ _WORD: Final = re.compile(r'"((?:[^"\\]|\\.)*)"|(\S+)')
 _FIELD: Final = re.compile(r"(\.[A-Za-z_][\w-]*)+|\.")
 _FUNCTIONS: Final = ("json", "join", "upper", "lower", "truncate")
 
-Step = Callable[[Json], Json]
+PipelineStep = Callable[[Json], Json]
 
 
-class Titles(Mapping[str, str]):
+class HeaderRow(Mapping[str, str]):
     """Stands in for a row when a template prints its head: unknown fields get their own name."""
 
     def __init__(self, titles: Mapping[str, str]) -> None:
@@ -37,10 +37,10 @@ class Titles(Mapping[str, str]):
         return len(self._titles)
 
 
-class Template:
+class FormatTemplate:
     """A parsed template: literal texts and actions in turn."""
 
-    def __init__(self, parts: list[str | Step]) -> None:
+    def __init__(self, parts: list[str | PipelineStep]) -> None:
         self._parts = parts
 
     def render(self, data: Json) -> str:
@@ -48,10 +48,10 @@ class Template:
         return "".join(p if isinstance(p, str) else _text(p(data)) for p in self._parts)
 
 
-def parse(source: str) -> Template:
+def parse(source: str) -> FormatTemplate:
     """Parse a template. Raises BadValue with what is not understood."""
     source = source.replace("\\t", "\t").replace("\\n", "\n")
-    parts: list[str | Step] = []
+    parts: list[str | PipelineStep] = []
     position = 0
     for match in _ACTION.finditer(source):
         parts.append(source[position : match.start()])
@@ -60,10 +60,10 @@ def parse(source: str) -> Template:
     rest = source[position:]
     if not parts or "{{" in rest:
         raise _format_error(source, "it has no {{.Field}}" if not parts else "a {{ is not closed")
-    return Template([*parts, rest])
+    return FormatTemplate([*parts, rest])
 
 
-def _action(source: str) -> Step:
+def _action(source: str) -> PipelineStep:
     steps = [_step(piece.strip(), first=i == 0) for i, piece in enumerate(source.split("|"))]
 
     def run(data: Json) -> Json:
@@ -74,7 +74,7 @@ def _action(source: str) -> Step:
     return run
 
 
-def _step(source: str, *, first: bool) -> Step:
+def _step(source: str, *, first: bool) -> PipelineStep:
     tokens = [m[2] or json.loads(f'"{m[1]}"') for m in _WORD.finditer(source)]
     if first and len(tokens) == 1 and _FIELD.fullmatch(tokens[0]):
         return _field(tokens[0])
@@ -91,14 +91,14 @@ def _step(source: str, *, first: bool) -> Step:
     return _function(name, rest, source)
 
 
-def _field(path: str) -> Step:
+def _field(path: str) -> PipelineStep:
     keys = [key for key in path.split(".") if key]
 
     def get(data: Json) -> Json:
         for key in keys:
             if not isinstance(data, Mapping):
                 raise _format_error(path, f"there is no field {key}")
-            if key not in data and not isinstance(data, Titles):
+            if key not in data and not isinstance(data, HeaderRow):
                 if data and key[:1].isupper():
                     raise _format_error(path, f"the fields are {', '.join(sorted(map(str, data)))}")
                 return ""
@@ -108,7 +108,7 @@ def _field(path: str) -> Step:
     return get
 
 
-def _function(name: str, args: list[str], source: str) -> Step:
+def _function(name: str, args: list[str], source: str) -> PipelineStep:
     match name, args:
         case "json", []:
             return lambda v: json.dumps(dict(v) if isinstance(v, Mapping) else v)

@@ -11,7 +11,7 @@ from select import select
 from typing import Final
 
 from swarmlet.client import Client
-from swarmlet.duplex import CHUNK, Duplex
+from swarmlet.duplex import CHUNK, DuplexStream
 
 #: Signals that end us. The terminal is ours no more, so we must get to give it back.
 _EXIT_SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP)
@@ -52,7 +52,7 @@ def resizes() -> Generator[int]:
 
 def relay(
     client: Client,
-    connection: Duplex,
+    connection: DuplexStream,
     deliver: Callable[[bytes], None],
     *,
     source: int | None,

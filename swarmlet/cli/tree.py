@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 COMPLETING: Final = "_SWARMLET_COMPLETE"
 
 
-class Entry(NamedTuple):
+class CommandEntry(NamedTuple):
     """Where a command lives and what the help says of it."""
 
     target: str
@@ -17,25 +17,25 @@ class Entry(NamedTuple):
     hidden: bool = False
 
 
-Tree = dict[str, "Entry | Branch"]
+CommandTree = dict[str, "CommandEntry | GroupEntry"]
 
 
-class Branch(NamedTuple):
+class GroupEntry(NamedTuple):
     """A noun with its verbs."""
 
     help: str
-    verbs: Tree
+    verbs: CommandTree
     hidden: bool = False
 
 
 _CLI: Final = "swarmlet.cli."
 
 
-def _entry(module: str, help_: str) -> Entry:
-    return Entry(_CLI + module, help_)
+def _entry(module: str, help_: str) -> CommandEntry:
+    return CommandEntry(_CLI + module, help_)
 
 
-CLUSTER: Final[Tree] = {
+CLUSTER: Final[CommandTree] = {
     "init": _entry("cluster:init", "Create a cluster with this node as its first manager"),
     "join": _entry("cluster:join", "Join a cluster as a worker or a manager"),
     "leave": _entry("cluster:leave", "Leave the cluster"),
@@ -53,19 +53,19 @@ CLUSTER: Final[Tree] = {
 _EXEC: Final = _entry("exec:execute", "Run a command in a task, on any node")
 
 
-def _files(noun: str, help_: str) -> Branch:
+def _files(noun: str, help_: str) -> GroupEntry:
     verbs = {
         "create": f"Create a {noun}",
         "ls": f"List {noun}s",
         "inspect": f"Show details of {noun}s",
         "rm": f"Remove {noun}s",
     }
-    return Branch(
+    return GroupEntry(
         help_, {verb: _entry(f"files:{noun}_{verb}", text) for verb, text in verbs.items()}
     )
 
 
-SYSTEM: Final[Tree] = {
+SYSTEM: Final[CommandTree] = {
     "info": _entry("settings:info", "Show the state of this node and its cluster"),
     "df": _entry("system:df", "Show the disk usage of all nodes"),
     "prune": _entry("system:prune", "Remove unused data on all nodes"),
@@ -80,9 +80,9 @@ SYSTEM: Final[Tree] = {
     "events": _entry("events:events", "Show events as they happen"),
 }
 
-ROOT: Final[Tree] = {
+ROOT: Final[CommandTree] = {
     **CLUSTER,
-    "node": Branch(
+    "node": GroupEntry(
         "Manage the nodes of the cluster",
         {
             "ls": _entry("node:ls", "List nodes"),
@@ -99,7 +99,7 @@ ROOT: Final[Tree] = {
             "rm": _entry("node_change:rm", "Remove nodes that have left or are down"),
         },
     ),
-    "service": Branch(
+    "service": GroupEntry(
         "Manage services",
         {
             "ls": _entry("service:ls", "List services"),
@@ -122,7 +122,7 @@ ROOT: Final[Tree] = {
             ),
         },
     ),
-    "task": Branch(
+    "task": GroupEntry(
         "Manage tasks",
         {
             "ls": _entry("task:ls", "List tasks"),
@@ -133,7 +133,7 @@ ROOT: Final[Tree] = {
             "why": _entry("why:task", "Explain the state of a task"),
         },
     ),
-    "stack": Branch(
+    "stack": GroupEntry(
         "Deploy and manage stack files",
         {
             "deploy": _entry(
@@ -150,7 +150,7 @@ ROOT: Final[Tree] = {
             ),
         },
     ),
-    "network": Branch(
+    "network": GroupEntry(
         "Manage networks",
         {
             "create": _entry("network:create", "Create a network"),
@@ -167,7 +167,7 @@ ROOT: Final[Tree] = {
     "secret": _files("secret", "Manage secrets: files that only tasks can read"),
     "config": _files("config", "Manage configs: files for tasks"),
     "exec": _EXEC,
-    "client": Branch(
+    "client": GroupEntry(
         "Manage access to the API from other machines",
         {
             "create": _entry("clients:create", "Create the certificate of a client"),
@@ -175,8 +175,8 @@ ROOT: Final[Tree] = {
             "rm": _entry("clients:rm", "Revoke the certificates of clients"),
         },
     ),
-    "system": Branch("Manage disk space and backups", SYSTEM),
-    "context": Branch(
+    "system": GroupEntry("Manage disk space and backups", SYSTEM),
+    "context": GroupEntry(
         "Choose the cluster for your commands",
         {
             "create": _entry("context:create", "Create a context: a name for a cluster"),
@@ -186,7 +186,7 @@ ROOT: Final[Tree] = {
             "rm": _entry("context:rm", "Remove contexts; their clusters continue"),
         },
     ),
-    "top": Entry("swarmlet.tui.command:top", "Show the live dashboard"),
+    "top": CommandEntry("swarmlet.tui.command:top", "Show the live dashboard"),
     "doctor": _entry("doctor:doctor", "Check this machine or all nodes, and fix problems"),
     "events": _entry("events:events", "Show events as they happen"),
     "stats": _entry("stats:stats", "Show the resource usage of all tasks"),
@@ -194,18 +194,20 @@ ROOT: Final[Tree] = {
     "version": _entry("settings:version", "Show the versions of command line and daemon"),
     "completion": _entry("settings:completion", "Print the completion script of a shell"),
     "man": _entry("man:man", "Write man pages into a folder"),
-    "playground": Entry("swarmlet.playground.cli:playground", "Run a test cluster on this machine"),
-    "dial-stdio": Entry(
+    "playground": CommandEntry(
+        "swarmlet.playground.cli:playground", "Run a test cluster on this machine"
+    ),
+    "dial-stdio": CommandEntry(
         _CLI + "dial_stdio:dial_stdio",
         "Connect stdin and stdout to the daemon, for ssh",
         hidden=True,
     ),
-    "daemon": Entry("swarmlet.daemon:command", "Run the daemon in the foreground"),
+    "daemon": CommandEntry("swarmlet.daemon:command", "Run the daemon in the foreground"),
     "install": _entry(
         "installing:install", "Set up the service, man pages and completion on this machine"
     ),
     "uninstall": _entry("uninstalling:uninstall", "Remove swarmlet from this machine"),
-    "swarm": Branch("Docker's names for the commands above", CLUSTER, hidden=True),
+    "swarm": GroupEntry("Docker's names for the commands above", CLUSTER, hidden=True),
 }
 
 _ENGINE: Final = (

@@ -14,9 +14,9 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster import FORMING
-from swarmlet.cli.installing import Places, here, refuse_others, systemctl
+from swarmlet.cli.installing import InstallPaths, here, refuse_others, systemctl
 from swarmlet.cli.options import YES
-from swarmlet.cli.problems import CliError, Refused
+from swarmlet.cli.problems import CliError, NotConfirmed
 from swarmlet.client import Client, DaemonUnreachable, SocketDenied
 
 #: Seconds between two looks whether a daemon answers that was started for its last task.
@@ -36,16 +36,16 @@ def uninstall(app: App, *, force: bool, yes: bool) -> None:
     The Docker Engine, its volumes and images, and containers outside the cluster stay.
     """
     if os.geteuid() != 0:
-        raise Refused("only root can remove swarmlet", advice="sudo swarmlet uninstall")
+        raise NotConfirmed("only root can remove swarmlet", advice="sudo swarmlet uninstall")
     paths = here()
     refuse_others(app, "uninstall", paths.socket)
-    Remover(app, paths, systemctl).run(force=force, assume_yes=yes)
+    Uninstaller(app, paths, systemctl).run(force=force, assume_yes=yes)
 
 
-class Remover:
+class Uninstaller:
     """Takes it away step by step; after an interruption, the next one goes on."""
 
-    def __init__(self, app: App, paths: Places, manage: Callable[..., None]) -> None:
+    def __init__(self, app: App, paths: InstallPaths, manage: Callable[..., None]) -> None:
         self._app = app
         self._paths = paths
         self._manage = manage
@@ -59,7 +59,7 @@ class Remover:
             return
         member = self._is_member()
         if member and not force:
-            raise Refused(
+            raise NotConfirmed(
                 "this node is in a cluster",
                 why="its tasks would continue unattended, and the other nodes would wait for it",
                 advice="run sudo swarmlet leave first, or add --force",

@@ -27,7 +27,7 @@ _LOG: Final = "the log of swarmletd on {} says why (of a service: journalctl -u 
 _FIX: Final = "swarmlet network doctor --fix"
 
 
-class Finding(NamedTuple):
+class CheckResult(NamedTuple):
     """A check of a node or of a pair: ``detail`` is what was found, ``fix`` the way out."""
 
     where: str
@@ -37,7 +37,7 @@ class Finding(NamedTuple):
     fix: str = ""
 
 
-class Node(NamedTuple):
+class CheckTarget(NamedTuple):
     """A node of the cluster. ``addr`` is its address; ``up``: managers do not call it down.
 
     One that was not ``asked`` is judged only by what others say of it. ``heard``: the leader hears
@@ -56,7 +56,7 @@ class Node(NamedTuple):
     differs: bool = False
 
 
-class Silent(NamedTuple):
+class QueryFailure(NamedTuple):
     """Why a node could not be asked, and the way out."""
 
     message: str
@@ -64,31 +64,31 @@ class Silent(NamedTuple):
 
 
 #: Who looked, at whom, what it found in all, and of the other.
-View = tuple[Node, Node, Json, Json]
+NodePair = tuple[CheckTarget, CheckTarget, Json, Json]
 
 
 def judge(
-    nodes: Sequence[Node],
+    nodes: Sequence[CheckTarget],
     reports: Mapping[str, Json],
-    silent: Mapping[str, Silent],
+    silent: Mapping[str, QueryFailure],
     *,
     fixed: bool = False,
-) -> list[Finding]:
+) -> list[CheckResult]:
     """Everything that was checked, nodes first. ``fixed``: a repair was asked for already."""
     ordered = sorted(nodes, key=lambda n: (n.name, n.id))
-    findings: list[Finding] = []
+    findings: list[CheckResult] = []
     for node in filter(lambda n: n.asked, ordered):
         report = reports.get(node.id)
         if not node.up:
             is_unique = [peer.name for peer in nodes].count(node.name) == 1
             findings.append(_down_node_finding(node, node.name if is_unique else node.id))
         elif report is None:
-            silence = silent.get(node.id, Silent("it was not asked", ""))
+            silence = silent.get(node.id, QueryFailure("it was not asked", ""))
             fix = silence.fix or f"check that {node.name} is up and that swarmletd runs on it"
             if node.heard and not silence.fix:
                 fix = f"{node.name} runs, because the leader receives its heartbeats: {LET_THROUGH}"
             detail = "; ".join([silence.message, *_describe_reachability(node, ordered, reports)])
-            findings.append(Finding(node.name, CONTROL, PROBLEM, detail, fix))
+            findings.append(CheckResult(node.name, CONTROL, PROBLEM, detail, fix))
         else:
             findings += _node_findings(node, report, fixed=fixed)
     if len(reports) > 1:
@@ -101,20 +101,20 @@ def judge(
     return findings
 
 
-def _down_node_finding(node: Node, reference: str) -> Finding:
+def _down_node_finding(node: CheckTarget, reference: str) -> CheckResult:
     if node.heard:
         detail = "the node cannot reach the leader, but other nodes received its heartbeats"
         fix = f"allow tcp from {node.addr or node.name} to the managers' ports"
-        return Finding(node.name, CONTROL, PROBLEM, detail, fix)
+        return CheckResult(node.name, CONTROL, PROBLEM, detail, fix)
     lost = f"swarmlet node rm {reference}"
     if node.manager:  # its removal is refused otherwise
         lost = f"swarmlet node demote {reference} && {lost}"
     fix = f"run sudo swarmlet doctor on {node.name}; if the node is permanently lost: {lost}"
-    return Finding(node.name, CONTROL, PROBLEM, "the node is down", fix)
+    return CheckResult(node.name, CONTROL, PROBLEM, "the node is down", fix)
 
 
 def _describe_reachability(
-    node: Node, nodes: Sequence[Node], reports: Mapping[str, Json]
+    node: CheckTarget, nodes: Sequence[CheckTarget], reports: Mapping[str, Json]
 ) -> Iterator[str]:
     """Who reaches a node that did not answer, and who does not."""
     by_reachability: dict[bool, list[str]] = {}
@@ -126,45 +126,45 @@ def _describe_reachability(
         yield f"{', '.join(names)} {'can' if reachable else 'cannot'} reach it"
 
 
-def count(findings: Sequence[Finding]) -> str:
+def count(findings: Sequence[CheckResult]) -> str:
     """How many problems there are, in words."""
     number = sum(1 for finding in findings if finding.result == PROBLEM)
     return f"{number} problem{'' if number == 1 else 's'}"
 
 
-def _node_findings(node: Node, report: Json, *, fixed: bool) -> Iterator[Finding]:
+def _node_findings(node: CheckTarget, report: Json, *, fixed: bool) -> Iterator[CheckResult]:
     log = _LOG.format(node.name)
     for text in report["Repaired"]:
-        yield Finding(node.name, FORWARDING, REPAIRED, str(text))
+        yield CheckResult(node.name, FORWARDING, REPAIRED, str(text))
     fix = log if fixed else _FIX
     for text in report["Differences"]:
-        yield Finding(node.name, FORWARDING, PROBLEM, str(text), fix)
+        yield CheckResult(node.name, FORWARDING, PROBLEM, str(text), fix)
     for text in report["Unmade"]:
         hint = (
             f"run docker network ls on {node.name}, and remove the network that has these "
             "addresses; or choose other addresses for the cluster's network"
         )
-        yield Finding(node.name, FORWARDING, PROBLEM, str(text), hint)
+        yield CheckResult(node.name, FORWARDING, PROBLEM, str(text), hint)
     if omitted := int(report["MoreDifferences"]):
-        yield Finding(node.name, FORWARDING, PROBLEM, f"{omitted} more differences", fix)
+        yield CheckResult(node.name, FORWARDING, PROBLEM, f"{omitted} more differences", fix)
     for text in filter(None, [report["Failure"], *report["Problems"]]):
-        yield Finding(node.name, FORWARDING, PROBLEM, str(text), log)
+        yield CheckResult(node.name, FORWARDING, PROBLEM, str(text), log)
     if not (report["Failure"] or report["Differences"] or report["Repaired"]):
-        yield Finding(node.name, FORWARDING, detail="the kernel is as planned")
+        yield CheckResult(node.name, FORWARDING, detail="the kernel is as planned")
     for refusal in report["Refusals"]:
         traffic, opener = _firewall_advice(refusal["Traffic"], str(refusal["Chain"]), report)
         detail = f"{refusal['Chain']} refuses {traffic}"
-        yield Finding(node.name, FIREWALL, PROBLEM, detail, opener)
+        yield CheckResult(node.name, FIREWALL, PROBLEM, detail, opener)
     if engine_problem := str(report["Engine"]):
         # It knows no other way to make them.
         hint = (
             f"run systemctl restart docker on {node.name}; with live-restore, containers continue"
         )
-        yield Finding(node.name, ENGINE, PROBLEM, engine_problem, hint)
+        yield CheckResult(node.name, ENGINE, PROBLEM, engine_problem, hint)
     if report["Resolver"]:
-        yield Finding(node.name, NAMES, PROBLEM, str(report["Resolver"]), fix)
+        yield CheckResult(node.name, NAMES, PROBLEM, str(report["Resolver"]), fix)
     else:
-        yield Finding(node.name, NAMES)
+        yield CheckResult(node.name, NAMES)
 
 
 #: What passes by devices of ours: in words, and the devices.
@@ -202,7 +202,7 @@ def _firewall_advice(traffic: str, chain: str, report: Json) -> tuple[str, str]:
     )
 
 
-def _suspects(node: Node, report: Json, port: str) -> str:
+def _suspects(node: CheckTarget, report: Json, port: str) -> str:
     """Who may refuse packets on a node, and what opens it."""
     if not report or not report["Suspects"]:
         return ""
@@ -214,7 +214,7 @@ def _suspects(node: Node, report: Json, port: str) -> str:
     return f"; on {node.name}, check {names}{hints.get(names, '')}"
 
 
-def _clocks(offsets: Mapping[Node, float]) -> Iterator[Finding]:
+def _clocks(offsets: Mapping[CheckTarget, float]) -> Iterator[CheckResult]:
     """Compare each clock with the middle one: whose own is wrong must not blame all others.
 
     Where no single one is to blame, the two that differ most are named.
@@ -222,9 +222,11 @@ def _clocks(offsets: Mapping[Node, float]) -> Iterator[Finding]:
     ordered = sorted(offsets, key=lambda n: offsets[n])
     first, middle, last = ordered[0], ordered[len(ordered) // 2], ordered[-1]
     skew = {node: offsets[node] - offsets[middle] for node in offsets}
-    skewed = {n for n in offsets if abs(skew[n]) > CLOCK} if len(offsets) > 2 else set[Node]()
+    skewed = (
+        {n for n in offsets if abs(skew[n]) > CLOCK} if len(offsets) > 2 else set[CheckTarget]()
+    )
     if not skewed and (spread := offsets[last] - offsets[first]) > CLOCK:
-        yield Finding(
+        yield CheckResult(
             f"{first.name} <-> {last.name}",
             CLOCKS,
             PROBLEM,
@@ -234,10 +236,10 @@ def _clocks(offsets: Mapping[Node, float]) -> Iterator[Finding]:
         return
     for node in offsets:
         if node not in skewed:
-            yield Finding(node.name, CLOCKS)
+            yield CheckResult(node.name, CLOCKS)
             continue
         direction = "ahead of" if skew[node] > 0 else "behind"
-        yield Finding(
+        yield CheckResult(
             node.name,
             CLOCKS,
             PROBLEM,
@@ -246,7 +248,9 @@ def _clocks(offsets: Mapping[Node, float]) -> Iterator[Finding]:
         )
 
 
-def _pair_findings(first: Node, other: Node, reports: Mapping[str, Json]) -> Iterator[Finding]:
+def _pair_findings(
+    first: CheckTarget, other: CheckTarget, reports: Mapping[str, Json]
+) -> Iterator[CheckResult]:
     """What two nodes say of each other; nothing when neither could be asked."""
     views = [
         (a, b, report, peer)
@@ -267,24 +271,24 @@ def _pair_findings(first: Node, other: Node, reports: Mapping[str, Json]) -> Ite
         yield _encryption_finding(subject, sealed)
 
 
-def _peer(report: Json, node: Node) -> Json:
+def _peer(report: Json, node: CheckTarget) -> Json:
     return next((p for p in report["Peers"] if p["NodeID"] == node.id), None) if report else None
 
 
-def _control(subject: str, probed: Sequence[tuple[Node, Node, Json]]) -> Finding:
+def _control(subject: str, probed: Sequence[tuple[CheckTarget, CheckTarget, Json]]) -> CheckResult:
     lost = [(a, b, p) for a, b, p in probed if p["Control"] != "well"]
     if not lost:
-        return Finding(subject, CONTROL)
+        return CheckResult(subject, CONTROL)
     detail = "; ".join(f"{a.name} cannot reach {b.name} at {p['Addr']}" for a, b, p in lost)
     ports = sorted({str(p["Addr"]).rpartition(":")[2] for _, _, p in lost})
     fix = f"allow tcp {', '.join(ports)} {_describe_pair(lost[0][0], lost[0][1])}"
-    return Finding(subject, CONTROL, PROBLEM, detail, fix)
+    return CheckResult(subject, CONTROL, PROBLEM, detail, fix)
 
 
-def _encryption_finding(subject: str, views: Sequence[View]) -> Finding:
+def _encryption_finding(subject: str, views: Sequence[NodePair]) -> CheckResult:
     failing = [view for view in views if view[3]["Encrypted"] != "well"]
     if not failing:
-        return Finding(subject, ENCRYPTED, detail="large packets pass")
+        return CheckResult(subject, ENCRYPTED, detail="large packets pass")
     a, b, report, peer = failing[0]
     if peer["Encrypted"] == "small":
         detail = "large packets do not pass, small ones do"
@@ -293,18 +297,20 @@ def _encryption_finding(subject: str, views: Sequence[View]) -> Finding:
         detail = f"{a.name} receives no answer"
         ports = " and ".join(map(str, report["EncryptedPorts"]))
         fix = f"allow udp {ports} in both directions {_describe_pair(a, b)}"
-    return Finding(subject, ENCRYPTED, PROBLEM, detail, fix)
+    return CheckResult(subject, ENCRYPTED, PROBLEM, detail, fix)
 
 
-def _vxlan(subject: str, views: Sequence[View]) -> Finding:
+def _vxlan(subject: str, views: Sequence[NodePair]) -> CheckResult:
     """Each question is answered: so it went both ways. If it was only heard, it went one way."""
     failing = [view for view in views if view[3]["Overlay"] != "well"]
     if not failing:
-        return Finding(subject, VXLAN, detail=f"{min(int(v[2]['MTU']) for v in views)} bytes pass")
+        return CheckResult(
+            subject, VXLAN, detail=f"{min(int(v[2]['MTU']) for v in views)} bytes pass"
+        )
     unknown_pairs = [(a, b) for a, b, _, peer in failing if peer["Overlay"] == "unknown"]
     if unknown_pairs:
         a, b = unknown_pairs[0]
-        return Finding(
+        return CheckResult(
             *(subject, VXLAN, PROBLEM, f"{a.name} does not know {b.name} yet"),
             f"if this does not change, {_LOG.format(a.name)}",
         )
@@ -316,7 +322,9 @@ def _vxlan(subject: str, views: Sequence[View]) -> Finding:
     )
 
 
-def _packet_loss_finding(subject: str, views: Sequence[View], lost: Sequence[View]) -> Finding:
+def _packet_loss_finding(
+    subject: str, views: Sequence[NodePair], lost: Sequence[NodePair]
+) -> CheckResult:
     first, other, report, _ = lost[0]
     port = report["DataPathPort"]
     if direction := _blocked_direction(views, passing={"well", "small"}):
@@ -332,15 +340,17 @@ def _packet_loss_finding(subject: str, views: Sequence[View], lost: Sequence[Vie
         path = f"in both directions {_describe_pair(first, other)}"
     fix = f"allow udp {port} {path}: in both hosts' firewalls, and on the network between them"
     fix += "".join(_suspects(node, node_report, f"{port}/udp") for node, _, node_report, _ in views)
-    return Finding(subject, VXLAN, PROBLEM, detail, fix)
+    return CheckResult(subject, VXLAN, PROBLEM, detail, fix)
 
 
-def _mtu_finding(subject: str, views: Sequence[View], failing: Sequence[View]) -> Finding:
+def _mtu_finding(
+    subject: str, views: Sequence[NodePair], failing: Sequence[NodePair]
+) -> CheckResult:
     first, other, _, _ = failing[0]
     size = max(int(view[2]["MTU"]) for view in failing)
     direction = _blocked_direction(views, passing={"well"})
     direction_text = f" from {direction[0].name} to {direction[1].name}" if direction else ""
-    return Finding(
+    return CheckResult(
         *(
             subject,
             VXLAN,
@@ -351,7 +361,7 @@ def _mtu_finding(subject: str, views: Sequence[View], failing: Sequence[View]) -
     )
 
 
-def _smaller(first: Node, other: Node) -> str:
+def _smaller(first: CheckTarget, other: CheckTarget) -> str:
     """The way out where the path carries less than the links at its ends."""
     return (
         f"lower the MTU of their interfaces to what the path {_describe_pair(first, other)} "
@@ -361,8 +371,8 @@ def _smaller(first: Node, other: Node) -> str:
 
 
 def _blocked_direction(
-    views: Sequence[View], *, passing: Collection[str]
-) -> tuple[Node, Node] | None:
+    views: Sequence[NodePair], *, passing: Collection[str]
+) -> tuple[CheckTarget, CheckTarget] | None:
     """From whom to whom nothing arrives, if it does the other way: each listens while all ask."""
     open_pairs = [(b, a) for a, b, _, peer in views if peer["Heard"] in passing]
     blocked_pairs = [
@@ -371,5 +381,5 @@ def _blocked_direction(
     return blocked_pairs[0] if len(open_pairs) == len(blocked_pairs) == 1 else None
 
 
-def _describe_pair(first: Node, other: Node) -> str:
+def _describe_pair(first: CheckTarget, other: CheckTarget) -> str:
     return f"between {first.addr or first.name} and {other.addr or other.name}"

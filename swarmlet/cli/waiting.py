@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import Any, Final, Protocol, Self, TypeVar
 
 from swarmlet.cli.app import App
-from swarmlet.cli.convergence import Standing, Trouble, read
+from swarmlet.cli.convergence import ServiceProgress, TaskProblem, read
 from swarmlet.cli.problems import DidNotConverge, plain
 from swarmlet.client import DaemonUnreachable, RemoteError
 
@@ -38,7 +38,7 @@ UPDATE_DEADLINE: Final = 600.0
 CRASH_LOOP: Final = 3
 
 
-class View(Protocol):
+class ProgressView(Protocol):
     """Shows how the wait goes."""
 
     def __enter__(self) -> Self: ...
@@ -49,7 +49,7 @@ class View(Protocol):
         traceback: TracebackType | None,
     ) -> None: ...
 
-    def show(self, statuses: Sequence[Standing], *, stable_in: float | None) -> None:
+    def show(self, statuses: Sequence[ServiceProgress], *, stable_in: float | None) -> None:
         """Show where the services stand; ``stable_in`` counts down once all have converged."""
         ...
 
@@ -58,7 +58,7 @@ class View(Protocol):
         ...
 
 
-class Lines:
+class PlainProgress:
     """For pipes: one plain line for each change of state.
 
     What flaps would fill them: a text is told at its first, second, fourth … time only.
@@ -82,7 +82,7 @@ class Lines:
     ) -> None:
         pass
 
-    def show(self, statuses: Sequence[Standing], *, stable_in: float | None) -> None:
+    def show(self, statuses: Sequence[ServiceProgress], *, stable_in: float | None) -> None:
         """Print what changed since last time."""
         for status in statuses:
             if self._last_lines.get(status.name) != status.line:
@@ -100,7 +100,7 @@ class Lines:
         if times.bit_count() == 1:
             self.say(f"{text} ({times} times)" if times > 1 else text)
 
-    def _print_problem(self, problem: Trouble) -> None:
+    def _print_problem(self, problem: TaskProblem) -> None:
         """Tell a reason at its first, second, fourth … time, whatever numbers it holds."""
         key = (problem.task, _DIGITS.sub("", problem.words), problem.times.bit_length())
         if key not in self._printed:
@@ -118,9 +118,9 @@ def wait(
     *,
     timeout: float | None,
     follow: str,
-    until: Callable[[Standing], bool] | None = None,
+    until: Callable[[ServiceProgress], bool] | None = None,
     unchanged: Container[str] = (),
-) -> list[Standing]:
+) -> list[ServiceProgress]:
     """Wait until all services have converged and stayed so. Raises DidNotConverge.
 
     ``follow`` is the command that shows the progress to somebody who interrupts the wait. With
@@ -129,7 +129,7 @@ def wait(
     """
     if not ids:
         return []
-    watch = _Watch(app, ids, until, unchanged)
+    watch = _ConvergenceWatcher(app, ids, until, unchanged)
     with _view(app) as view:
         try:
             return watch.run(view, timeout)
@@ -142,7 +142,7 @@ def wait(
             raise
 
 
-def last_words(app: App, problems: Iterable[Trouble]) -> list[str]:
+def last_words(app: App, problems: Iterable[TaskProblem]) -> list[str]:
     """What the task said last that failed last, if it can be had."""
     idents = [problem.ident for problem in problems if problem.ident]
     if not idents:
@@ -154,12 +154,12 @@ def last_words(app: App, problems: Iterable[Trouble]) -> list[str]:
     return [*(f"  | {line}" for line in lines), hint] if lines else []
 
 
-def _view(app: App) -> View:
+def _view(app: App) -> ProgressView:
     if app.terminal(err=True) and not app.quiet and not _is_dumb_terminal():
-        from swarmlet.cli.live import Live
+        from swarmlet.cli.live import LiveProgress
 
-        return Live(color=app.colorful(err=True))
-    return Lines(app)
+        return LiveProgress(color=app.colorful(err=True))
+    return PlainProgress(app)
 
 
 def _is_dumb_terminal() -> bool:
@@ -168,7 +168,7 @@ def _is_dumb_terminal() -> bool:
     return os.environ.get("TERM") == "dumb"
 
 
-class Patience:
+class RetryingPoller:
     """Asks the daemon again and again: a lost leader or a restart is silence, for a while."""
 
     def __init__(self, app: App, notify: Callable[[str], None]) -> None:
@@ -207,7 +207,7 @@ class _ProgressDeadline:
         self._failing_since: float | None = None
         self._ended_tasks: defaultdict[str, set[str]] = defaultdict(set)
 
-    def observe(self, service: Json, status: Standing, now: float) -> None:
+    def observe(self, service: Json, status: ServiceProgress, now: float) -> None:
         """Take one answer of the manager."""
         if status.progress > self._best:
             self._best, self._failing_since = status.progress, None
@@ -246,12 +246,12 @@ def _update_deadline(spec: Json) -> float:
     return UPDATE_DEADLINE + (pause + grace) / NANOS
 
 
-class _Watch:
+class _ConvergenceWatcher:
     def __init__(
         self,
         app: App,
         ids: Sequence[str],
-        until: Callable[[Standing], bool] | None,
+        until: Callable[[ServiceProgress], bool] | None,
         unchanged: Container[str],
     ) -> None:
         self.app = app
@@ -259,7 +259,7 @@ class _Watch:
         self._until = until
         self._unchanged_ids = unchanged
         self.monitor = MONITOR
-        self._problems: dict[str, Trouble] = {}
+        self._problems: dict[str, TaskProblem] = {}
         self._started = app.monotonic()
         self._all_since: float | None = None
         self._rollbacks: dict[str, str] = {}
@@ -268,9 +268,9 @@ class _Watch:
         self._shortages: dict[tuple[str, str], Sequence[str]] = {}
         self._deadlines: defaultdict[str, _ProgressDeadline] = defaultdict(_ProgressDeadline)
 
-    def run(self, view: View, timeout: float | None) -> list[Standing]:
-        statuses: list[Standing] = []
-        retry = Patience(self.app, view.say)
+    def run(self, view: ProgressView, timeout: float | None) -> list[ServiceProgress]:
+        statuses: list[ServiceProgress] = []
+        retry = RetryingPoller(self.app, view.say)
         while True:
             now = self.app.monotonic()
             latest = retry.ask(self._fetch_statuses)
@@ -287,7 +287,7 @@ class _Watch:
                 raise _timeout_error(statuses, timeout, self._problems)
             self.app.sleep(POLL)
 
-    def _require_progress(self, statuses: Sequence[Standing]) -> None:
+    def _require_progress(self, statuses: Sequence[ServiceProgress]) -> None:
         for status in statuses:
             if seconds := self._deadlines[status.name].exceeded:
                 raise DidNotConverge(
@@ -297,7 +297,7 @@ class _Watch:
                     "and --timeout waits longer",
                 )
 
-    def _is_stable(self, statuses: list[Standing], now: float, view: View) -> bool:
+    def _is_stable(self, statuses: list[ServiceProgress], now: float, view: ProgressView) -> bool:
         for status in statuses:
             if status.undone:
                 self._rollbacks.setdefault(status.name, status.undone)  # the first one says why
@@ -323,16 +323,16 @@ class _Watch:
         view.show(statuses, stable_in=max(0.0, remaining))
         return remaining <= 0
 
-    def troubles(self) -> list[Trouble]:
+    def troubles(self) -> list[TaskProblem]:
         """The worst of each service that was seen."""
         return list(self._problems.values())
 
-    def _is_satisfied(self, status: Standing, now: float) -> bool:
+    def _is_satisfied(self, status: ServiceProgress, now: float) -> bool:
         if status.wanted == 0 and status.others == {} and not status.updating and not status.idle:
             return now - self._started >= min(NO_NODE, self.monitor)
         return status.converged
 
-    def _with_shortages(self, service_id: str, status: Standing) -> Standing:
+    def _with_shortages(self, service_id: str, status: ServiceProgress) -> ServiceProgress:
         """Name what no node has. The manager checks all nodes for it, so it is asked only once."""
         problems = list(status.troubles)
         for index, problem in enumerate(problems[:SHOWN]):
@@ -348,7 +348,7 @@ class _Watch:
             )
         return replace(status, troubles=problems)
 
-    def _fetch_statuses(self) -> list[Standing]:
+    def _fetch_statuses(self) -> list[ServiceProgress]:
         now = dt.datetime.now(dt.UTC)
         statuses, monitors = [], []
         for service_id in self.ids:
@@ -373,7 +373,7 @@ class _Watch:
         return statuses
 
 
-def _failure_error(status: Standing, failed: str) -> DidNotConverge:
+def _failure_error(status: ServiceProgress, failed: str) -> DidNotConverge:
     worst = str(status.troubles[0]) if status.troubles else ""
     return DidNotConverge(
         f"{status.name} did not converge: {failed}",
@@ -383,7 +383,7 @@ def _failure_error(status: Standing, failed: str) -> DidNotConverge:
 
 
 def _timeout_error(
-    statuses: Sequence[Standing], timeout: float, problems: Mapping[str, Trouble]
+    statuses: Sequence[ServiceProgress], timeout: float, problems: Mapping[str, TaskProblem]
 ) -> DidNotConverge:
     """The error of a wait that took too long. ``problems`` are the latest that were seen."""
     limit = ceil(timeout)
@@ -411,4 +411,4 @@ def _timeout_error(
     )
 
 
-__all__ = ["POLL", "Lines", "Patience", "View", "last_words", "wait"]
+__all__ = ["POLL", "PlainProgress", "ProgressView", "RetryingPoller", "last_words", "wait"]

@@ -9,9 +9,9 @@ from typing import Any, Final
 import click
 
 from swarmlet.cli import template
-from swarmlet.cli.app import App, Collected
+from swarmlet.cli.app import App, CapturedOutput
 from swarmlet.cli.problems import plain
-from swarmlet.cli.waiting import Patience
+from swarmlet.cli.waiting import RetryingPoller
 
 Json = Any
 
@@ -33,8 +33,8 @@ def watch(read: Callable[..., object], options: Mapping[str, Json]) -> None:
 
 
 def _redraw(app: App, read: Callable[[], object]) -> None:
-    frame, table, warnings = Frame(), list[str](), list[str]()
-    retry = Patience(app, warnings.append)
+    frame, table, warnings = LiveRegion(), list[str](), list[str]()
+    retry = RetryingPoller(app, warnings.append)
     while True:
         output = retry.ask(lambda: _capture(app, read))
         if output is not None:
@@ -44,7 +44,7 @@ def _redraw(app: App, read: Callable[[], object]) -> None:
         app.sleep(PERIOD)
 
 
-class Frame:
+class LiveRegion:
     """Lines on a terminal that are replaced where they stand."""
 
     def __init__(self) -> None:
@@ -74,7 +74,7 @@ class Frame:
 def _follow(app: App, read: Callable[[], object], style: str, options: Mapping[str, Json]) -> None:
     compiled = None if style.startswith("table") or style == "json" else template.parse(style)
     quiet = options["quiet"] or app.quiet
-    retry = Patience(app, app.note)
+    retry = RetryingPoller(app, app.note)
     before: dict[str, Json] = {}
     warnings: list[str] = []
     while True:
@@ -114,7 +114,7 @@ def _ident(row: Json) -> str:
     return str(row.get("ID") or row["Name"])
 
 
-def _capture(app: App, read: Callable[[], object]) -> Collected:
+def _capture(app: App, read: Callable[[], object]) -> CapturedOutput:
     with app.collecting() as output:
         read()
     return output

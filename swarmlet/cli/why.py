@@ -7,10 +7,10 @@ import click
 
 from swarmlet.cli import ago, places, services
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.convergence import Standing, read
+from swarmlet.cli.convergence import ServiceProgress, read
 from swarmlet.cli.options import SERVICE, TASK
 from swarmlet.cli.problems import plain
-from swarmlet.cli.tasks import Names, error_of
+from swarmlet.cli.tasks import NameCache, error_of
 from swarmlet.cli.waiting import last_words
 
 Json = Any
@@ -31,13 +31,13 @@ def service(app: App, name: str) -> None:
             app.out(plain(f"Its {conflict['Conflict']}."))
 
 
-def told(status: Standing, details: Json) -> list[str]:
+def told(status: ServiceProgress, details: Json) -> list[str]:
     """The explanation, a line each."""
     warnings = (f"  {warning}" for warning in status.remarks)
     return [*_explain_status(status, details), *warnings, *_explain_unreachable(status)]
 
 
-def _explain_status(status: Standing, details: Json) -> list[str]:
+def _explain_status(status: ServiceProgress, details: Json) -> list[str]:
     name = status.name
     if status.converged and status.wanted and not status.endings and not status.released:
         return [f"{name} {'is complete' if status.job else 'runs as asked'}: {status.count}."]
@@ -77,7 +77,7 @@ def _explain_completion(details: Json) -> str:
     return f"ended with exit code 0; {reason}"
 
 
-def _advice(status: Standing, details: Json) -> Iterator[str]:
+def _advice(status: ServiceProgress, details: Json) -> Iterator[str]:
     """What of the spec keeps tasks from finding a place."""
     placement = details["Spec"]["TaskTemplate"].get("Placement") or {}
     constraints = placement.get("Constraints") or ()
@@ -96,7 +96,7 @@ def _advice(status: Standing, details: Json) -> Iterator[str]:
         yield f"To stop the old task first: {command}"
 
 
-def _explain_unreachable(status: Standing) -> Iterator[str]:
+def _explain_unreachable(status: ServiceProgress) -> Iterator[str]:
     """What managers cannot know: tasks may run on a node that they do not hear."""
     for name, count in status.unheard.items():
         task_count = "1 task" if count == 1 else f"{count} tasks"
@@ -110,7 +110,7 @@ def _explain_unreachable(status: Standing) -> Iterator[str]:
 def task(app: App, name: str) -> None:
     """Explain the state of a task."""
     details = places.latest(app, name)
-    names = Names(app)
+    names = NameCache(app)
     status = details.get("Status") or {}
     node_name = names.node(details)
     app.out(

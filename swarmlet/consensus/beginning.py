@@ -7,14 +7,14 @@ from contextlib import closing
 from pathlib import Path
 
 from swarmlet.consensus.disk import FileDisk
-from swarmlet.consensus.snapshot import Snapshot, SnapshotStore, encode_snapshot
-from swarmlet.consensus.wal import Configuration, Mark, Wal
+from swarmlet.consensus.snapshot import RaftSnapshot, SnapshotStore, encode_snapshot
+from swarmlet.consensus.wal import LogPosition, RaftConfiguration, Wal
 
 
 def begin_with(state: bytes, index: int, *, member: str, directory: Path, key: bytes) -> None:
     """Write a snapshot, and the log that stands on it. Blocks. Raises DiskFailed."""
-    mark = Mark(index, 0)
-    snapshot = Snapshot(mark, Configuration(index, (member,)), [], state)
+    mark = LogPosition(index, 0)
+    snapshot = RaftSnapshot(mark, RaftConfiguration(index, (member,)), [], state)
     with closing(FileDisk(directory)) as disk:
         SnapshotStore(disk, key).save(mark, encode_snapshot(snapshot))
         wal = Wal(disk, key)

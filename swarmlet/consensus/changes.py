@@ -3,18 +3,22 @@
 import trio
 
 from swarmlet.consensus.port import NoSuccessor, NotLeader
-from swarmlet.consensus.promises import Promises, Waiter
+from swarmlet.consensus.promises import PendingProposals, Waiter
 from swarmlet.consensus.settings import RaftSettings
 from swarmlet.consensus.syncobj_core import RaftCore
-from swarmlet.consensus.turns import Turns
+from swarmlet.consensus.turns import RoundNotifier
 from swarmlet.errors import FailedPrecondition, Unavailable
 
 
-class MemberChanges:
+class MembershipChanger:
     """Steps that a leader takes with the core, round by round."""
 
     def __init__(
-        self, core: RaftCore, promises: Promises, turns: Turns, settings: RaftSettings
+        self,
+        core: RaftCore,
+        promises: PendingProposals,
+        turns: RoundNotifier,
+        settings: RaftSettings,
     ) -> None:
         self._core = core
         self._promises = promises

@@ -16,30 +16,36 @@ import trio
 from trio.abc import Stream
 
 from swarmlet.clock import Rng
-from swarmlet.consensus.changes import MemberChanges
+from swarmlet.consensus.changes import MembershipChanger
 from swarmlet.consensus.disk import FileDisk
 from swarmlet.consensus.entries import MAX_COMMAND_BYTES, Proposal
-from swarmlet.consensus.leadership import LeadershipNews
-from swarmlet.consensus.messages import FrameReader, Kept, Message, ProtocolError, encode_frame
-from swarmlet.consensus.peers import Dial, Peers
+from swarmlet.consensus.leadership import LeadershipNotifier
+from swarmlet.consensus.messages import (
+    FrameReader,
+    ProtocolError,
+    RaftMessage,
+    RemovalRejected,
+    encode_frame,
+)
+from swarmlet.consensus.peers import PeerDialer, RaftTransport
 from swarmlet.consensus.port import (
-    Applied,
+    ApplyResult,
     Leadership,
     MemberStatus,
     NotLeader,
     OutcomeUnknown,
     ProposalId,
+    RaftStatistics,
+    ReadRequester,
     StateMachine,
-    Statistics,
-    Witness,
 )
-from swarmlet.consensus.promises import Promises
+from swarmlet.consensus.promises import PendingProposals
 from swarmlet.consensus.resealing import reseal
 from swarmlet.consensus.sessions import ApplyFailed
 from swarmlet.consensus.settings import LAN, RaftSettings
-from swarmlet.consensus.snapshot import Taken
-from swarmlet.consensus.syncobj_core import Outgoing, RaftCore, Round
-from swarmlet.consensus.turns import Turns
+from swarmlet.consensus.snapshot import SavedSnapshot
+from swarmlet.consensus.syncobj_core import OutgoingMessage, RaftCore, Ready
+from swarmlet.consensus.turns import RoundNotifier
 from swarmlet.errors import (
     Damaged,
     DiskFailed,
@@ -94,7 +100,7 @@ class SyncObjConsensus:
         key: bytes,
         former_key: bytes | None = None,
         state_machine: StateMachine,
-        dial: Dial,
+        dial: PeerDialer,
         rng: Rng,
         settings: RaftSettings = LAN,
         run_blocking: RunBlocking | None = None,
@@ -116,19 +122,19 @@ class SyncObjConsensus:
             rng=rng,
             now=trio.current_time(),
         )
-        self._peers = Peers(
+        self._peers = RaftTransport(
             dial=dial, rng=rng, received=self._receive, changed=self._stream_changed
         )
         self._run_blocking: RunBlocking = run_blocking or _thread_runner(trio.CapacityLimiter(2))
-        self._inbox_in, self._inbox = trio.open_memory_channel[tuple[str, Message]](INBOX)
+        self._inbox_in, self._inbox = trio.open_memory_channel[tuple[str, RaftMessage]](INBOX)
         # A new client with each life of this member, even if the randomness were not random.
         self._client = f"{member_id}-{self._core.wal.life}-{rng.getrandbits(64):016x}"
         self._sequence = count(1)
         self._open: dict[int, None] = {}
-        self._promises = Promises()
-        self._turns = Turns(self._core)
-        self._changes = MemberChanges(self._core, self._promises, self._turns, settings)
-        self._leadership = LeadershipNews(Leadership(term=0, leader=None, is_leader=False))
+        self._promises = PendingProposals()
+        self._turns = RoundNotifier(self._core)
+        self._changes = MembershipChanger(self._core, self._promises, self._turns, settings)
+        self._leadership = LeadershipNotifier(Leadership(term=0, leader=None, is_leader=False))
         self._rounds = self._syncs = 0
         self._sync_seconds = 0.0
         self._sync_started: float | None = None
@@ -181,10 +187,10 @@ class SyncObjConsensus:
         """
         return self._core.regressed_ids()
 
-    def statistics(self) -> Statistics:
+    def statistics(self) -> RaftStatistics:
         """Return counters and sizes."""
         core = self._core
-        return Statistics(
+        return RaftStatistics(
             rounds=self._rounds,
             syncs=self._syncs,
             sync_seconds=self._sync_seconds,
@@ -202,7 +208,7 @@ class SyncObjConsensus:
 
     # -- proposals and reads
 
-    async def propose(self, command: bytes, *, ident: ProposalId | None = None) -> Applied:
+    async def propose(self, command: bytes, *, ident: ProposalId | None = None) -> ApplyResult:
         """Commit ``command`` once and return the state machine's answer."""
         if len(command) > MAX_COMMAND_BYTES:
             raise InvalidInput(
@@ -222,12 +228,12 @@ class SyncObjConsensus:
         finally:
             del self._open[sequence]
 
-    async def _submit(self, proposal: Proposal) -> Applied:
+    async def _submit(self, proposal: Proposal) -> ApplyResult:
         waiter = self._promises.queue(proposal)
         self._turns.wake()
         return await waiter.wait()
 
-    async def read_index(self, witness: Witness | None = None) -> int:
+    async def read_index(self, witness: ReadRequester | None = None) -> int:
         """Return a commit index that a majority confirmed after this call began.
 
         ``witness`` counts for what it said before, since its own read began then.
@@ -313,7 +319,7 @@ class SyncObjConsensus:
         with suppress(ProtocolError):
             while data := await stream.receive_some():
                 for message in reader.feed(bytes(data)):
-                    if isinstance(message, Kept):
+                    if isinstance(message, RemovalRejected):
                         await self._receive(peer_id, message)
 
     def rivals(self) -> list[str]:
@@ -378,7 +384,7 @@ class SyncObjConsensus:
         self._sync_seconds += trio.current_time() - started
         self._turns.wake()  # what was synced may be committed now
 
-    async def _take_snapshot(self, work: Callable[[], Taken]) -> None:
+    async def _take_snapshot(self, work: Callable[[], SavedSnapshot]) -> None:
         snapshot = await self._run_blocking(work)
         self._core.snapshot_taken(snapshot)
         self._turns.wake()
@@ -408,7 +414,7 @@ class SyncObjConsensus:
 
     # -- results
 
-    def _settle(self, done: Round) -> None:
+    def _settle(self, done: Ready) -> None:
         core, promises = self._core, self._promises
         promises.answered(done.answered)
         if promises.lead_ends(leading_term=core.term if core.leads else None):
@@ -440,11 +446,11 @@ class SyncObjConsensus:
 
     # -- inside
 
-    def _send(self, messages: list[Outgoing]) -> None:
+    def _send(self, messages: list[OutgoingMessage]) -> None:
         for peer, message in messages:
             self._peers.send(peer, message)
 
-    async def _receive(self, peer: str, message: Message) -> None:
+    async def _receive(self, peer: str, message: RaftMessage) -> None:
         try:
             self._inbox_in.send_nowait((peer, message))
         except trio.WouldBlock:

@@ -12,7 +12,7 @@ from swarmlet.consensus.packing import pack
 from swarmlet.errors import Damaged
 
 #: (command, index, term), in PySyncObj's order.
-Entry = tuple[bytes, int, int]
+LogEntry = tuple[bytes, int, int]
 
 REGULAR: Final = 0
 NO_OP: Final = 1

@@ -8,7 +8,7 @@ import trio
 from swarmlet.consensus.port import Leadership
 
 
-class LeadershipNews:
+class LeadershipNotifier:
     """The present leadership. Whoever is slow to listen hears the newest, not each."""
 
     def __init__(self, first: Leadership) -> None:

@@ -8,13 +8,13 @@ lacks what it acknowledged knows it by what its leader says of that.
 
 from typing import NamedTuple
 
-from swarmlet.consensus.entries import Entry
-from swarmlet.consensus.messages import Append, SnapshotChunk
+from swarmlet.consensus.entries import LogEntry
+from swarmlet.consensus.messages import AppendEntries, SnapshotChunk
 from swarmlet.consensus.wal import Wal
 from swarmlet.errors import JOIN_ANEW, Damaged
 
 
-class Fit(NamedTuple):
+class AppendMatch(NamedTuple):
     """An append made harmless. ``hint`` is where the leader should start if it does not fit.
 
     ``matched`` is the last index known to be the leader's: what the ack and the commit may cover.
@@ -22,12 +22,12 @@ class Fit(NamedTuple):
 
     prev_index: int
     prev_term: int
-    entries: list[Entry]
+    entries: list[LogEntry]
     matched: int
     hint: int | None
 
 
-def has_lost(wal: Wal, term: int, message: Append | SnapshotChunk) -> bool:
+def has_lost(wal: Wal, term: int, message: AppendEntries | SnapshotChunk) -> bool:
     """Whether this log lacks what it acknowledged to the very leader of ``message``.
 
     An acknowledgement leaves once the disk has the entries and the term; until that term is over
@@ -44,7 +44,7 @@ def has_lost(wal: Wal, term: int, message: Append | SnapshotChunk) -> bool:
     return wal.at(message.prev_index)[2] != message.prev_term
 
 
-def fit(wal: Wal, commit: int, message: Append) -> Fit:
+def fit(wal: Wal, commit: int, message: AppendEntries) -> AppendMatch:
     """Fit a leader's append to this log; raise Damaged if it contradicts what is committed."""
     prev, prev_term, entries = message.prev_index, message.prev_term, message.entries
     end = prev + len(entries)
@@ -53,9 +53,9 @@ def fit(wal: Wal, commit: int, message: Append) -> Fit:
         prev, prev_term = wal.first, wal.at(wal.first)[2]
         end = max(prev, end)
     if prev > wal.last:
-        return Fit(prev, prev_term, [], commit, wal.last + 1)
+        return AppendMatch(prev, prev_term, [], commit, wal.last + 1)
     if wal.at(prev)[2] != prev_term:
-        return Fit(prev, prev_term, [], commit, _conflict(wal, commit, prev))
+        return AppendMatch(prev, prev_term, [], commit, _conflict(wal, commit, prev))
     matched = 0
     while matched < len(entries) and _has_entry(wal, entries[matched]):
         matched += 1
@@ -67,10 +67,10 @@ def fit(wal: Wal, commit: int, message: Append) -> Fit:
         raise Damaged(
             "the leader would remove entries that are committed on this manager", advice=JOIN_ANEW
         )
-    return Fit(prev, wal.at(prev)[2], entries, max(end, commit), None)
+    return AppendMatch(prev, wal.at(prev)[2], entries, max(end, commit), None)
 
 
-def _has_entry(wal: Wal, entry: Entry) -> bool:
+def _has_entry(wal: Wal, entry: LogEntry) -> bool:
     return entry[1] <= wal.last and wal.at(entry[1])[2] == entry[2]
 
 

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.consensus.entries import Entry
+from swarmlet.consensus.entries import LogEntry
 
 #: The protocol's version, first byte of every frame. A change that old members cannot read needs a
 #: new one, and a release that speaks both.
@@ -28,7 +28,7 @@ class ProtocolError(Exception):
     """A peer sent what no correct peer sends; its connection is closed."""
 
 
-class NotUnderstood(ProtocolError):
+class UnknownMessage(ProtocolError):
     """A message whose type, or a value in it, is of a later release."""
 
     def __init__(self, kind: str, reason: str) -> None:
@@ -40,7 +40,7 @@ class _Message(msgspec.Struct, frozen=True, gc=False, array_like=True, tag_field
     pass
 
 
-class Append(_Message, frozen=True, tag="append"):
+class AppendEntries(_Message, frozen=True, tag="append"):
     """Leader: entries after (prev_index, prev_term). ``sent`` is its clock, echoed in the ack.
 
     ``acked`` is how far the receiver has acknowledged the log in this term, if it votes; ``lost``
@@ -51,13 +51,13 @@ class Append(_Message, frozen=True, tag="append"):
     commit: int
     prev_index: int
     prev_term: int
-    entries: list[Entry]
+    entries: list[LogEntry]
     sent: float
     acked: int = 0
     lost: float = 0.0
 
 
-class Ack(_Message, frozen=True, tag="ack"):
+class AppendResponse(_Message, frozen=True, tag="ack"):
     """Follower: ``next_index`` comes next; ``matched`` says that all before it is the leader's.
 
     ``lost`` is when, by its own clock, it first found that it lacks what it acknowledged; 0 if not.
@@ -77,7 +77,7 @@ class Ack(_Message, frozen=True, tag="ack"):
 class SnapshotChunk(_Message, frozen=True, tag="chunk"):
     """Leader: bytes at ``offset`` of the snapshot at (index, snapshot_term), ``total`` long.
 
-    ``acked`` and ``lost`` as in :class:`Append`.
+    ``acked`` and ``lost`` as in :class:`AppendEntries`.
     """
 
     term: int
@@ -100,21 +100,21 @@ class ChunkAck(_Message, frozen=True, tag="chunk-ack"):
     sent: float
 
 
-class Heartbeat(_Message, frozen=True, tag="beat"):
+class RaftHeartbeat(_Message, frozen=True, tag="beat"):
     """Leader, while its disk is slow: alive. Says nothing about the log."""
 
     term: int
     sent: float
 
 
-class Alive(_Message, frozen=True, tag="alive"):
+class RaftHeartbeatResponse(_Message, frozen=True, tag="alive"):
     """Follower: echoes a leader's send time without acknowledging any entry."""
 
     term: int
     sent: float
 
 
-class Stale(_Message, frozen=True, tag="stale"):
+class StaleTerm(_Message, frozen=True, tag="stale"):
     """To one that leads or campaigns in an old term: the term that replaced it."""
 
     term: int
@@ -157,7 +157,7 @@ class TimeoutNow(_Message, frozen=True, tag="timeout-now"):
     term: int
 
 
-class Removed(_Message, frozen=True, tag="removed"):
+class MemberRemoved(_Message, frozen=True, tag="removed"):
     """To one that is no member: the configuration committed at ``index`` does not have it.
 
     ``forks`` are the last terms that its cluster shares with members that it went on without.
@@ -168,7 +168,7 @@ class Removed(_Message, frozen=True, tag="removed"):
     forks: list[int] = []
 
 
-class Kept(_Message, frozen=True, tag="kept"):
+class RemovalRejected(_Message, frozen=True, tag="kept"):
     """Answer to Removed: this member's cluster has gone on too, and has writes of its own."""
 
     term: int
@@ -182,27 +182,27 @@ class Pong(_Message, frozen=True, tag="pong"):
     """The answer to Ping."""
 
 
-Message = (
-    Append
-    | Ack
+RaftMessage = (
+    AppendEntries
+    | AppendResponse
     | SnapshotChunk
     | ChunkAck
-    | Heartbeat
-    | Alive
-    | Stale
+    | RaftHeartbeat
+    | RaftHeartbeatResponse
+    | StaleTerm
     | PreVote
     | PreVoteReply
     | VoteRequest
     | VoteGranted
     | TimeoutNow
-    | Removed
-    | Kept
+    | MemberRemoved
+    | RemovalRejected
     | Ping
     | Pong
 )
 
 
-class _Typed(msgspec.Struct, array_like=True):
+class _MessageHeader(msgspec.Struct, array_like=True):
     """What all messages have in common."""
 
     type: str
@@ -212,25 +212,25 @@ class _Typed(msgspec.Struct, array_like=True):
 _UNREADABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 _encoder: Final = msgspec.msgpack.Encoder()
-_typed: Final = msgspec.msgpack.Decoder(_Typed)
-_decoder: Final[msgspec.msgpack.Decoder[Message]] = msgspec.msgpack.Decoder(Message)
+_typed: Final = msgspec.msgpack.Decoder(_MessageHeader)
+_decoder: Final[msgspec.msgpack.Decoder[RaftMessage]] = msgspec.msgpack.Decoder(RaftMessage)
 
 
-def encode_frame(message: Message) -> bytes:
+def encode_frame(message: RaftMessage) -> bytes:
     """Return a message with its length and version in front."""
     body = _encoder.encode(message)
     return _PREFIX.pack(PROTOCOL, len(body)) + body
 
 
-def decode_message(body: bytes) -> Message:
-    """Decode and check one message; raise ProtocolError, or NotUnderstood."""
+def decode_message(body: bytes) -> RaftMessage:
+    """Decode and check one message; raise ProtocolError, or UnknownMessage."""
     try:
         message = _decoder.decode(body)
     except msgspec.ValidationError as exc:
         raise _decode_error(body, str(exc)) from exc
     except _UNREADABLE as exc:
         raise ProtocolError(f"not a message: {exc}") from exc
-    if isinstance(message, Append):
+    if isinstance(message, AppendEntries):
         _check_entries(message)
     return message
 
@@ -238,12 +238,12 @@ def decode_message(body: bytes) -> Message:
 def _decode_error(body: bytes, reason: str) -> ProtocolError:
     """Why a message is not what its type says: with a type in front, it is a later one."""
     try:
-        return NotUnderstood(_typed.decode(body).type, reason)
+        return UnknownMessage(_typed.decode(body).type, reason)
     except _UNREADABLE:
         return ProtocolError(f"not a message: {reason}")
 
 
-def _check_entries(message: Append) -> None:
+def _check_entries(message: AppendEntries) -> None:
     for position, (command, index, term) in enumerate(message.entries, message.prev_index + 1):
         if index != position or term < 0 or not command:
             raise ProtocolError(f"entry {index} of term {term} stands where {position} should")
@@ -269,7 +269,7 @@ class FrameReader:
         self._limit = limit
         self._skipped = skipped
 
-    def feed(self, data: bytes) -> Iterator[Message]:
+    def feed(self, data: bytes) -> Iterator[RaftMessage]:
         """Yield the messages that ``data`` completes."""
         self._buffer += data
         start = 0
@@ -284,7 +284,7 @@ class FrameReader:
                 break
             try:
                 yield decode_message(bytes(self._buffer[start + _PREFIX.size : end]))
-            except NotUnderstood as exc:
+            except UnknownMessage as exc:
                 self._skipped(exc.kind, exc.reason)
             start = end
         del self._buffer[:start]

@@ -16,15 +16,15 @@ from trio.abc import Stream
 from swarmlet.clock import Rng, next_tick
 from swarmlet.consensus.messages import (
     FrameReader,
-    Message,
     Ping,
     Pong,
     ProtocolError,
+    RaftMessage,
     encode_frame,
 )
-from swarmlet.rpc.channel import Skipped
+from swarmlet.rpc.channel import SkippedMessages
 
-Dial = Callable[[str], Awaitable[Stream]]
+PeerDialer = Callable[[str], Awaitable[Stream]]
 
 #: Bytes that may wait for one stream. Raft's own windows keep below it; beyond, frames are lost.
 OUTBOX_BYTES: Final = 32 << 20
@@ -43,7 +43,7 @@ _RECEIVE_BYTES: Final = 256 << 10
 _BROKEN: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError, ProtocolError)
 
 
-class _Conversation:
+class _PeerConnection:
     """One stream that is up."""
 
     def __init__(self) -> None:
@@ -79,26 +79,26 @@ class _Conversation:
         return data
 
 
-class Peers:
+class RaftTransport:
     """All streams of one member."""
 
     def __init__(
         self,
         *,
-        dial: Dial,
+        dial: PeerDialer,
         rng: Rng,
-        received: Callable[[str, Message], Awaitable[None]],
+        received: Callable[[str, RaftMessage], Awaitable[None]],
         changed: Callable[[str], None],
     ) -> None:
         self._dial = dial
         self._rng = rng
         self._received = received
         self._changed = changed
-        self._outbound: dict[str, _Conversation] = {}
-        self._inbound: dict[str, _Conversation] = {}
+        self._outbound: dict[str, _PeerConnection] = {}
+        self._inbound: dict[str, _PeerConnection] = {}
         self._dialers: dict[str, trio.CancelScope] = {}
 
-    def send(self, peer: str, message: Message) -> None:
+    def send(self, peer: str, message: RaftMessage) -> None:
         """Queue a message if there is any stream to that peer."""
         conversation = self._outbound.get(peer) or self._inbound.get(peer)
         if conversation is not None:
@@ -150,9 +150,9 @@ class Peers:
                 await trio.sleep(REDIAL_AFTER * (1 + self._rng.random()))
 
     async def _run_connection(
-        self, peer: str, stream: Stream, table: dict[str, _Conversation], *, pings: bool
+        self, peer: str, stream: Stream, table: dict[str, _PeerConnection], *, pings: bool
     ) -> None:
-        conversation = table[peer] = _Conversation()
+        conversation = table[peer] = _PeerConnection()
         self._changed(peer)
         try:
             with conversation.scope:
@@ -170,8 +170,8 @@ class Peers:
                 self._changed(peer)
             await trio.aclose_forcefully(stream)
 
-    async def _read(self, peer: str, stream: Stream, conversation: _Conversation) -> None:
-        reader = FrameReader(skipped=Skipped(peer).add)
+    async def _read(self, peer: str, stream: Stream, conversation: _PeerConnection) -> None:
+        reader = FrameReader(skipped=SkippedMessages(peer).add)
         while True:
             data: bytes | bytearray = b""
             with trio.move_on_after(SILENCE):
@@ -186,12 +186,12 @@ class Peers:
                     await self._received(peer, message)
 
 
-async def _write(stream: Stream, conversation: _Conversation) -> None:
+async def _write(stream: Stream, conversation: _PeerConnection) -> None:
     while True:
         await stream.send_all(await conversation.take())
 
 
-async def _ping(conversation: _Conversation) -> None:
+async def _ping(conversation: _PeerConnection) -> None:
     while True:
         conversation.put(encode_frame(Ping()))
         await trio.sleep_until(next_tick(trio.current_time(), PING_EVERY))

@@ -53,7 +53,7 @@ class ProposalId(NamedTuple):
     floor: int
 
 
-class Witness(NamedTuple):
+class ReadRequester(NamedTuple):
     """A member that asks a leader how far it must be, and the term that it was in when it asked.
 
     Had another one been elected before, with this member's vote, that term would be a later one.
@@ -63,7 +63,7 @@ class Witness(NamedTuple):
     term: int
 
 
-class Applied(msgspec.Struct, frozen=True):
+class ApplyResult(msgspec.Struct, frozen=True):
     """A committed proposal: its Raft index and what the state machine answered."""
 
     index: int
@@ -94,7 +94,7 @@ class MemberStatus(msgspec.Struct, frozen=True):
     dialable: bool = True
 
 
-class Statistics(msgspec.Struct, frozen=True, kw_only=True):
+class RaftStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """What a member did and where it is. Counters since its start; sizes in bytes.
 
     ``last`` is the index of its newest entry, which may not be committed yet.
@@ -155,14 +155,14 @@ class Consensus(Protocol):
         """Cancel what is inside, and go on behind it, once another member leads, or none."""
         ...
 
-    async def propose(self, command: bytes, *, ident: ProposalId | None = None) -> Applied:
+    async def propose(self, command: bytes, *, ident: ProposalId | None = None) -> ApplyResult:
         """Commit ``command`` once and return the state machine's answer.
 
         Raises NotLeader, OutcomeUnknown, or DiskFailed.
         """
         ...
 
-    async def read_index(self, witness: Witness | None = None) -> int:
+    async def read_index(self, witness: ReadRequester | None = None) -> int:
         """Index such that a replica that applied it is as fresh as now (ReadIndex, Raft §6.4).
 
         Now is when ``witness`` asked, if there is one. Leader only; raises NotLeader.
@@ -181,7 +181,7 @@ class Consensus(Protocol):
         """Whether a majority answers this leader now, and can dial it."""
         ...
 
-    def statistics(self) -> Statistics:
+    def statistics(self) -> RaftStatistics:
         """Return counters and sizes."""
         ...
 

@@ -11,13 +11,13 @@ from typing import Final
 import trio
 
 from swarmlet.consensus.entries import MAX_COMMAND_BYTES, Proposal
-from swarmlet.consensus.port import Applied, OutcomeUnknown
-from swarmlet.consensus.sessions import Answer
-from swarmlet.consensus.syncobj_core import Answered, Placed
+from swarmlet.consensus.port import ApplyResult, OutcomeUnknown
+from swarmlet.consensus.sessions import ProposalResult
+from swarmlet.consensus.syncobj_core import AppendedEntry, AppliedEntry
 from swarmlet.errors import SwarmletError
 
 #: The answer to a membership change: that it is committed is all there is to say.
-_DONE: Final = Answer(ok=True, value=b"")
+_DONE: Final = ProposalResult(ok=True, value=b"")
 
 
 class Waiter:
@@ -28,13 +28,13 @@ class Waiter:
     def __init__(self, proposal: Proposal | None) -> None:
         self.proposal = proposal
         self._done = trio.Event()
-        self._result: Applied | None = None
+        self._result: ApplyResult | None = None
         self._failure: SwarmletError | None = None
 
-    def answer(self, index: int, answer: Answer) -> None:
+    def answer(self, index: int, answer: ProposalResult) -> None:
         """Tell what the state machine said."""
         if answer.ok:
-            self._result = Applied(index, answer.value)
+            self._result = ApplyResult(index, answer.value)
         else:
             text = answer.value.decode(errors="replace")
             self._failure = SwarmletError(f"the proposal was not applied: {text}")
@@ -45,7 +45,7 @@ class Waiter:
         self._failure = failure
         self._done.set()
 
-    async def wait(self) -> Applied:
+    async def wait(self) -> ApplyResult:
         """Wait to be told."""
         await self._done.wait()
         if self._result is None:
@@ -53,7 +53,7 @@ class Waiter:
         return self._result
 
 
-class Promises:
+class PendingProposals:
     """All waiters of one member."""
 
     def __init__(self) -> None:
@@ -94,7 +94,7 @@ class Promises:
         """Note that the core has them."""
         self._tickets[ticket] = waiters
 
-    def placed(self, placement: Placed, *, term: int, refusal: SwarmletError) -> None:
+    def placed(self, placement: AppendedEntry, *, term: int, refusal: SwarmletError) -> None:
         """Note where an entry was appended, or refuse its waiters."""
         waiters = self._tickets.pop(placement.ticket)
         if placement.index is None:
@@ -103,7 +103,7 @@ class Promises:
             self._awaiting_commit[placement.index] = waiters
             self._term = term
 
-    def answered(self, results: Iterable[Answered]) -> None:
+    def answered(self, results: Iterable[AppliedEntry]) -> None:
         """Answer those whose entry was applied."""
         for result in results:
             waiters = self._awaiting_commit.pop(result.index, [])

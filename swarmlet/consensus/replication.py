@@ -7,8 +7,8 @@ under way, so that neither a slow follower nor a large snapshot fills memory.
 from collections import deque
 from typing import Final
 
-from swarmlet.consensus.entries import Entry
-from swarmlet.consensus.wal import Mark
+from swarmlet.consensus.entries import LogEntry
+from swarmlet.consensus.wal import LogPosition
 
 #: Bytes of commands in one message: a sync and a TLS write of sensible size.
 MESSAGE_BYTES: Final = 1 << 20
@@ -22,10 +22,10 @@ CHUNK_BYTES: Final = 256 << 10
 WINDOW_CHUNKS: Final = 8
 
 
-class Transfer:
+class SnapshotTransfer:
     """One snapshot being sent. It keeps its own bytes: a newer one must not restart it."""
 
-    def __init__(self, mark: Mark, blob: bytes) -> None:
+    def __init__(self, mark: LogPosition, blob: bytes) -> None:
         self.mark = mark
         self.blob = blob
         self._acked = 0
@@ -64,7 +64,7 @@ class Progress:
     """One follower, as its leader sees it."""
 
     def __init__(self) -> None:
-        self.transfer: Transfer | None = None
+        self.transfer: SnapshotTransfer | None = None
         self._flight: deque[tuple[int, int]] = deque()
         self._bytes = 0
         #: When the follower found, by its clock, that it lacks what it acknowledged; else 0.
@@ -76,7 +76,7 @@ class Progress:
         """Whether more entries may be sent before an acknowledgement."""
         return self._bytes < WINDOW_BYTES and len(self._flight) < WINDOW_MESSAGES
 
-    def sent(self, entries: list[Entry]) -> None:
+    def sent(self, entries: list[LogEntry]) -> None:
         """Count entries that went out."""
         size = sum(len(entry[0]) for entry in entries)
         self._flight.append((entries[-1][1], size))

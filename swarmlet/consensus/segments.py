@@ -24,7 +24,7 @@ from swarmlet.errors import JOIN_ANEW, Damaged
 from swarmlet.security.sealed import SALT_BYTES, RecordSealer, new_salt
 
 #: One fact of the log; see :mod:`swarmlet.consensus.wal` for the kinds.
-Record = tuple[object, ...]
+WalRecord = tuple[object, ...]
 
 #: The first field of a record that holds an entry; its second is the entry's index.
 ENTRY: Final = 0
@@ -58,23 +58,23 @@ class Segment(NamedTuple):
         return f"wal-{self.number:016d}"
 
 
-class Loaded(NamedTuple):
+class LoadedSegments(NamedTuple):
     """What the disk held.
 
     ``unsure``: frames were appended to the newest segment, and no later one says that they were
     synced. The first frame of a segment needs no witness: the file got its name after the sync.
     """
 
-    records: list[Record]
+    records: list[WalRecord]
     segments: list[Segment]
     torn: int
     unsure: bool
 
 
-class _Read(NamedTuple):
+class _SegmentContents(NamedTuple):
     number: int
     frames_before: int
-    frames: list[list[Record]]
+    frames: list[list[WalRecord]]
     torn: int
 
 
@@ -83,11 +83,11 @@ def is_segment(name: str) -> bool:
     return _NAME.fullmatch(name) is not None
 
 
-def load_segments(disk: Disk, key: bytes) -> Loaded:
+def load_segments(disk: Disk, key: bytes) -> LoadedSegments:
     """Read every segment in order; raise Damaged unless what was ever synced is all there."""
     names = [name for name in disk.names() if is_segment(name)]
     parsed = [_read_segment(name, disk.read(name), key) for name in names]
-    records: list[Record] = []
+    records: list[WalRecord] = []
     segments: list[Segment] = []
     for position, segment in enumerate(parsed):
         successor = parsed[position + 1] if position + 1 < len(parsed) else None
@@ -96,7 +96,7 @@ def load_segments(disk: Disk, key: bytes) -> Loaded:
         records += valid_records
         segments.append(Segment(segment.number, count, _max_index(valid_records)))
     newest = parsed[-1] if parsed else None
-    return Loaded(
+    return LoadedSegments(
         records,
         segments,
         torn=newest.torn if newest else 0,
@@ -104,7 +104,7 @@ def load_segments(disk: Disk, key: bytes) -> Loaded:
     )
 
 
-def _frames_that_count(segment: _Read, successor: _Read | None) -> int:
+def _frames_that_count(segment: _SegmentContents, successor: _SegmentContents | None) -> int:
     frame_count = len(segment.frames)
     if successor is None:
         return frame_count
@@ -120,13 +120,13 @@ def _frames_that_count(segment: _Read, successor: _Read | None) -> int:
     return successor.frames_before
 
 
-def _max_index(records: list[Record]) -> int:
+def _max_index(records: list[WalRecord]) -> int:
     return max((int(str(r[1])) for r in records if r[0] == ENTRY), default=0)
 
 
-def _read_segment(name: str, raw: bytes, key: bytes) -> _Read:
+def _read_segment(name: str, raw: bytes, key: bytes) -> _SegmentContents:
     number, frames_before, sealer = _read_header(name, raw, key)
-    frames: list[list[Record]] = []
+    frames: list[list[WalRecord]] = []
     offset = _HEADER.size
     while (body := _frame_at(raw, offset, len(frames))) is not None:
         try:
@@ -140,7 +140,7 @@ def _read_segment(name: str, raw: bytes, key: bytes) -> _Read:
         raise Damaged(f"{name}, offset {offset}: the first frame is damaged", advice=JOIN_ANEW)
     if torn:
         _refuse_holes(name, raw, offset, len(frames))
-    return _Read(number, frames_before, frames, torn)
+    return _SegmentContents(number, frames_before, frames, torn)
 
 
 def _read_header(name: str, raw: bytes, key: bytes) -> tuple[int, int, RecordSealer]:
@@ -207,7 +207,7 @@ def _new_header(key: bytes, number: int, frames_before: int) -> tuple[bytes, Rec
     return header, RecordSealer(key, salt=salt, context=header)
 
 
-def _frame(sealer: RecordSealer, ordinal: int, records: list[Record]) -> bytes:
+def _frame(sealer: RecordSealer, ordinal: int, records: list[WalRecord]) -> bytes:
     body = sealer.seal(ordinal, pack(records))
     return _FRAME.pack(_FRAME_MAGIC, ordinal, len(body), _frame_crc(ordinal, body)) + body
 
@@ -237,7 +237,7 @@ class SegmentWriter:
         """Whether this writer has a segment of its own, which it may append to."""
         return self._sealer is not None
 
-    def append(self, records: list[Record]) -> None:
+    def append(self, records: list[WalRecord]) -> None:
         """Write one frame and sync."""
         name = Segment(self._number, 0, 0).name
         data = self._next_frame(records)
@@ -245,7 +245,7 @@ class SegmentWriter:
         self.bytes_written += len(data)
         self._remove_dropped()
 
-    def rotate(self, records: list[Record], *, drop_to: int) -> None:
+    def rotate(self, records: list[WalRecord], *, drop_to: int) -> None:
         """Begin a new segment with ``records``; drop old ones with no entry beyond ``drop_to``.
 
         Only a prefix may go: what a later segment cuts must not come back to life. With
@@ -271,7 +271,7 @@ class SegmentWriter:
         for _ in range(min(len(self._dropped), REMOVED_AT_ONCE)):
             self._disk.remove(self._dropped.popleft().name)
 
-    def _next_frame(self, records: list[Record]) -> bytes:
+    def _next_frame(self, records: list[WalRecord]) -> bytes:
         if self._sealer is None:
             raise RuntimeError("a segment is begun by rotate()")
         frame = _frame(self._sealer, self._frames, records)

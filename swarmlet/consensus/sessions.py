@@ -20,14 +20,14 @@ MAX_CLIENTS: Final = 4096
 MAX_ANSWERS: Final = 4096
 
 
-class Answer(NamedTuple):
+class ProposalResult(NamedTuple):
     """What became of a proposal: the state machine's bytes, or why there are none."""
 
     ok: bool
     value: bytes
 
 
-STALE: Final = Answer(ok=False, value=b"stale: the client said it would never ask again")
+STALE: Final = ProposalResult(ok=False, value=b"stale: the client said it would never ask again")
 
 
 class ApplyFailed(Damaged):
@@ -54,26 +54,26 @@ class ApplyFailed(Damaged):
         )
 
 
-def attempt(machine: StateMachine, index: int, command: bytes) -> Answer:
+def attempt(machine: StateMachine, index: int, command: bytes) -> ProposalResult:
     """Apply a command. Raises Damaged if that fails, for whatever reason.
 
     Others may have applied it: who skipped it, or has a half of it, would differ from them for
     good, and silently.
     """
     try:
-        return Answer(ok=True, value=machine.apply(index, command))
+        return ProposalResult(ok=True, value=machine.apply(index, command))
     except Damaged:
         raise
     except Exception as exc:
         raise ApplyFailed(index, exc) from exc
 
 
-class Session:
+class ClientSession:
     """One client: nothing below ``floor`` is remembered."""
 
     __slots__ = ("answers", "floor")
 
-    def __init__(self, floor: int, answers: dict[int, Answer]) -> None:
+    def __init__(self, floor: int, answers: dict[int, ProposalResult]) -> None:
         self.floor = floor
         self.answers = answers
 
@@ -83,7 +83,7 @@ class Session:
             self.floor = floor
             self.answers = {seq: a for seq, a in self.answers.items() if seq >= floor}
 
-    def remember(self, seq: int, answer: Answer) -> None:
+    def remember(self, seq: int, answer: ProposalResult) -> None:
         """Keep an answer, within bounds."""
         self.answers[seq] = answer
         if len(self.answers) > MAX_ANSWERS:
@@ -91,16 +91,16 @@ class Session:
 
 
 #: What a snapshot holds of a session: client, floor, [(seq, ok, value)].
-Frozen = tuple[str, int, list[tuple[int, bool, bytes]]]
+SessionSnapshot = tuple[str, int, list[tuple[int, bool, bytes]]]
 
 
-class Sessions:
+class ClientSessions:
     """All clients, least recently heard first."""
 
     def __init__(self) -> None:
-        self._clients: OrderedDict[str, Session] = OrderedDict()
+        self._clients: OrderedDict[str, ClientSession] = OrderedDict()
 
-    def once(self, proposal: Proposal, apply: Callable[[bytes], Answer]) -> Answer:
+    def once(self, proposal: Proposal, apply: Callable[[bytes], ProposalResult]) -> ProposalResult:
         """Apply a proposal, unless it was: then return the answer it got."""
         session = self._session(proposal)
         cached = session.answers.get(proposal.seq)
@@ -112,24 +112,29 @@ class Sessions:
         session.remember(proposal.seq, answer)
         return answer
 
-    def freeze(self) -> list[Frozen]:
+    def freeze(self) -> list[SessionSnapshot]:
         """Return everything, in order: the order decides whom the limit forgets."""
         return [
             (client, s.floor, [(seq, a.ok, a.value) for seq, a in s.answers.items()])
             for client, s in self._clients.items()
         ]
 
-    def load(self, frozen: list[Frozen]) -> None:
+    def load(self, frozen: list[SessionSnapshot]) -> None:
         """Undo :meth:`freeze`."""
         self._clients = OrderedDict(
-            (client, Session(floor, {seq: Answer(bool(ok), value) for seq, ok, value in answers}))
+            (
+                client,
+                ClientSession(
+                    floor, {seq: ProposalResult(bool(ok), value) for seq, ok, value in answers}
+                ),
+            )
             for client, floor, answers in frozen
         )
 
-    def _session(self, proposal: Proposal) -> Session:
+    def _session(self, proposal: Proposal) -> ClientSession:
         session = self._clients.get(proposal.client)
         if session is None:
-            session = self._clients[proposal.client] = Session(0, {})
+            session = self._clients[proposal.client] = ClientSession(0, {})
             if len(self._clients) > MAX_CLIENTS:
                 self._clients.popitem(last=False)
         else:

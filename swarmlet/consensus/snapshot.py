@@ -16,8 +16,8 @@ import msgpack
 from swarmlet.consensus.disk import Disk
 from swarmlet.consensus.entries import TooNew
 from swarmlet.consensus.packing import concatenate, pack_with_blob
-from swarmlet.consensus.sessions import Frozen
-from swarmlet.consensus.wal import Configuration, Mark
+from swarmlet.consensus.sessions import SessionSnapshot
+from swarmlet.consensus.wal import LogPosition, RaftConfiguration
 from swarmlet.errors import JOIN_ANEW, Damaged
 from swarmlet.security.sealed import open_blob, seal_blob
 
@@ -28,16 +28,16 @@ _HEADER: Final = struct.Struct(">8sHI")
 _NAME: Final = re.compile(r"snapshot-\d{16}")
 
 
-class Snapshot(NamedTuple):
+class RaftSnapshot(NamedTuple):
     """The whole replicated state at ``mark``."""
 
-    mark: Mark
-    configuration: Configuration
-    sessions: list[Frozen]
+    mark: LogPosition
+    configuration: RaftConfiguration
+    sessions: list[SessionSnapshot]
     state: bytes
 
 
-def encode_snapshot(snapshot: Snapshot) -> bytes:
+def encode_snapshot(snapshot: RaftSnapshot) -> bytes:
     """Return the form that travels."""
     mark, configuration = snapshot.mark, snapshot.configuration
     fields = [mark.index, mark.term, configuration.index, configuration.members, snapshot.sessions]
@@ -45,7 +45,7 @@ def encode_snapshot(snapshot: Snapshot) -> bytes:
     return concatenate(_HEADER.pack(_MAGIC, FORMAT, zlib.crc32(body)), body)
 
 
-def decode_snapshot(blob: bytes) -> Snapshot:
+def decode_snapshot(blob: bytes) -> RaftSnapshot:
     """Undo :func:`encode_snapshot`; raise Damaged or TooNew."""
     body = memoryview(blob)[_HEADER.size :]
     if _version(blob) > FORMAT:
@@ -55,8 +55,8 @@ def decode_snapshot(blob: bytes) -> Snapshot:
     index, term, config_index, members, sessions, state = msgpack.unpackb(
         body, use_list=False, max_bin_len=len(blob)
     )
-    configuration = Configuration(config_index, tuple(members))
-    return Snapshot(Mark(index, term), configuration, list(sessions), state)
+    configuration = RaftConfiguration(config_index, tuple(members))
+    return RaftSnapshot(LogPosition(index, term), configuration, list(sessions), state)
 
 
 def _version(blob: bytes) -> int:
@@ -81,10 +81,10 @@ class SnapshotStore:
         #: What files are sealed with.
         self.key = key
         self.blob: bytes | None = None
-        self.mark = Mark(0, 0)
-        self.configuration = Configuration(0, ())
+        self.mark = LogPosition(0, 0)
+        self.configuration = RaftConfiguration(0, ())
 
-    def load(self) -> Snapshot | None:
+    def load(self) -> RaftSnapshot | None:
         """Read the newest file. An older one is no way out: the log may not reach back to it."""
         names = [name for name in self._disk.names() if _NAME.fullmatch(name)]
         if not names:
@@ -100,11 +100,11 @@ class SnapshotStore:
         self.adopt(snapshot, blob)
         return snapshot
 
-    def adopt(self, snapshot: Snapshot, blob: bytes) -> None:
+    def adopt(self, snapshot: RaftSnapshot, blob: bytes) -> None:
         """Let it be the newest; what makes it durable is :meth:`save`."""
         self.blob, self.mark, self.configuration = blob, snapshot.mark, snapshot.configuration
 
-    def save(self, mark: Mark, blob: bytes) -> None:
+    def save(self, mark: LogPosition, blob: bytes) -> None:
         """Write a snapshot and drop older ones. Blocks; runs in a worker thread."""
         name = f"snapshot-{mark.index:016d}"
         header = _HEADER.pack(_MAGIC, FORMAT, 0)
@@ -119,29 +119,31 @@ class SnapshotStore:
         return open_blob(self.key, raw[_HEADER.size :], context=raw[: _HEADER.size])
 
 
-class Taken(NamedTuple):
+class SavedSnapshot(NamedTuple):
     """A snapshot that was encoded and is on disk."""
 
-    snapshot: Snapshot
+    snapshot: RaftSnapshot
     blob: bytes
 
 
-def take(store: SnapshotStore, snapshot: Snapshot, encode: Callable[[], bytes]) -> Taken:
+def take(
+    store: SnapshotStore, snapshot: RaftSnapshot, encode: Callable[[], bytes]
+) -> SavedSnapshot:
     """Encode a frozen state and store it. Blocks; runs in a worker thread, beside the rounds."""
     full = snapshot._replace(state=encode())
     blob = encode_snapshot(full)
     store.save(full.mark, blob)
-    return Taken(full._replace(state=b"", sessions=[]), blob)
+    return SavedSnapshot(full._replace(state=b"", sessions=[]), blob)
 
 
-class Incoming:
+class SnapshotReceiver:
     """A snapshot on its way in: chunks count only in order, and of one and the same snapshot."""
 
     def __init__(self) -> None:
-        self._mark: Mark | None = None
+        self._mark: LogPosition | None = None
         self._buffer = bytearray()
 
-    def feed(self, mark: Mark, offset: int, data: bytes) -> int:
+    def feed(self, mark: LogPosition, offset: int, data: bytes) -> int:
         """Take a chunk if it is the next one; return how many bytes of that snapshot are here."""
         if mark != self._mark:
             self._mark, self._buffer = mark, bytearray()

@@ -30,7 +30,7 @@ from swarmlet.consensus.disk import Disk
 from swarmlet.consensus.entries import (
     MEMBERSHIP,
     REGULAR,
-    Entry,
+    LogEntry,
     Proposal,
     check_readable,
     decode_members,
@@ -41,46 +41,46 @@ from swarmlet.consensus.entries import (
 from swarmlet.consensus.forks import FORSAKEN_TERMS, fork_from, has_own_writes
 from swarmlet.consensus.matching import fit, has_lost
 from swarmlet.consensus.messages import (
-    Ack,
-    Alive,
-    Append,
+    AppendEntries,
+    AppendResponse,
     ChunkAck,
-    Heartbeat,
-    Kept,
-    Message,
+    MemberRemoved,
     Ping,
     Pong,
     PreVote,
     PreVoteReply,
-    Removed,
+    RaftHeartbeat,
+    RaftHeartbeatResponse,
+    RaftMessage,
+    RemovalRejected,
     SnapshotChunk,
-    Stale,
+    StaleTerm,
     TimeoutNow,
     VoteGranted,
     VoteRequest,
 )
-from swarmlet.consensus.port import StateMachine, Witness
-from swarmlet.consensus.replication import MESSAGE_BYTES, Progress, Transfer
+from swarmlet.consensus.port import ReadRequester, StateMachine
+from swarmlet.consensus.replication import MESSAGE_BYTES, Progress, SnapshotTransfer
 from swarmlet.consensus.resealing import reseal
-from swarmlet.consensus.sessions import Answer, Sessions, attempt
+from swarmlet.consensus.sessions import ClientSessions, ProposalResult, attempt
 from swarmlet.consensus.settings import RaftSettings
 from swarmlet.consensus.snapshot import (
-    Incoming,
-    Snapshot,
+    RaftSnapshot,
+    SavedSnapshot,
+    SnapshotReceiver,
     SnapshotStore,
-    Taken,
     decode_snapshot,
     encode_snapshot,
     take,
 )
-from swarmlet.consensus.syncobj_seam import FOLLOWER, LEADER, Peer, Raw, SeamedSyncObj
-from swarmlet.consensus.wal import Configuration, Mark, Wal
+from swarmlet.consensus.syncobj_seam import FOLLOWER, LEADER, RaftPeer, RawMessage, SyncObjAdapter
+from swarmlet.consensus.wal import LogPosition, RaftConfiguration, Wal
 from swarmlet.errors import JOIN_ANEW, Damaged
 
 NEVER: Final = float("-inf")
 ALWAYS: Final = float("inf")
 
-Outgoing = tuple[str, Message]
+OutgoingMessage = tuple[str, RaftMessage]
 
 #: Seconds for which a member of another cluster counts after its last word; it says it each second.
 RIVAL_SECONDS: Final = 10.0
@@ -107,29 +107,29 @@ PRECEDENCE: Final = 3
 APPLY_AT_ONCE: Final = 500
 
 
-class Placed(msgspec.Struct, frozen=True):
+class AppendedEntry(msgspec.Struct, frozen=True):
     """Where a submitted entry went; ``index`` is None if this member may not append it (now)."""
 
     ticket: int
     index: int | None
 
 
-class Answered(msgspec.Struct, frozen=True):
+class AppliedEntry(msgspec.Struct, frozen=True):
     """Answers to the proposals of an entry that this member appended as a leader."""
 
     index: int
-    answers: list[Answer]
+    answers: list[ProposalResult]
 
 
-class Round(NamedTuple):
+class Ready(NamedTuple):
     """What is to be done, in this order; see the module's docstring."""
 
-    now: list[Outgoing]
+    now: list[OutgoingMessage]
     jobs: list[Callable[[], None]]
-    later: list[Outgoing]
-    placed: list[Placed]
-    answered: list[Answered]
-    background: Callable[[], Taken] | None
+    later: list[OutgoingMessage]
+    placed: list[AppendedEntry]
+    answered: list[AppliedEntry]
+    background: Callable[[], SavedSnapshot] | None
 
 
 class _Submitted(NamedTuple):
@@ -138,7 +138,7 @@ class _Submitted(NamedTuple):
     members: tuple[str, ...] | None
 
 
-class RaftCore(SeamedSyncObj):
+class RaftCore(SyncObjAdapter):
     """One member's Raft state."""
 
     # -- start
@@ -158,9 +158,9 @@ class RaftCore(SeamedSyncObj):
     ) -> None:
         """``alone``: be the only member from now on, whoever else was one."""
         self.me = own_id
-        self._own_peer = Peer(own_id)
+        self._own_peer = RaftPeer(own_id)
         self._machine = machine
-        self._sessions = Sessions()
+        self._sessions = ClientSessions()
         self._disk = disk
         self._store = SnapshotStore(disk, key)
         wal = Wal(disk, key)
@@ -178,52 +178,54 @@ class RaftCore(SeamedSyncObj):
 
     def _prepare(self, now: float) -> None:
         """Set what the library's constructor will find when it walks over this object."""
-        self._out: list[Outgoing] = []
-        self._progress: dict[Peer, Progress] = {}
+        self._out: list[OutgoingMessage] = []
+        self._progress: dict[RaftPeer, Progress] = {}
         # Send times that each peer answered, as this leader's clock read then (ReadIndex).
-        self._acked_at: dict[Peer, float] = {}
+        self._acked_at: dict[RaftPeer, float] = {}
         self._last_led_term = -1
-        self._successor: Peer | None = None
+        self._successor: RaftPeer | None = None
         # Booting counts as hearing the leader: a restart must not help to depose a healthy one.
         self._leader_contact_at = now
         # When each peer became a member: what one of that name said before is another's word.
-        self._since: dict[Peer, float] = {}
+        self._since: dict[RaftPeer, float] = {}
         self._removed_at = 0
         # When members of the other cluster of two spoke last: see swarmlet.consensus.forks.
         self._split_peers: dict[str, float] = {}
-        self._active_configuration: Configuration | None = None  # the one that ``voters`` are of
+        self._active_configuration: RaftConfiguration | None = (
+            None  # the one that ``voters`` are of
+        )
         # Who dials this member, and who says to this leader that it cannot: a broken stream may
         # look whole here. And since when a member that takes part cannot be dialled.
-        self._callers: set[Peer] = set()
-        self._cannot_dial_us: set[Peer] = set()
-        self._undialable_since: dict[Peer, float] = {}
+        self._callers: set[RaftPeer] = set()
+        self._cannot_dial_us: set[RaftPeer] = set()
+        self._undialable_since: dict[RaftPeer, float] = {}
 
-        self._pre_votes: set[Peer] | None = None
+        self._pre_votes: set[RaftPeer] | None = None
         self._may_campaign = False
-        self._votes: set[Peer] = set()
+        self._votes: set[RaftPeer] = set()
         self._transfer_term = -1
         self._successor_until = 0.0
         self._timeout_now_sent_at = NEVER
         self._resend = False
         self._read_requested = False
-        self._first_to_answer: list[Peer] = []  # since the last heartbeat
+        self._first_to_answer: list[RaftPeer] = []  # since the last heartbeat
         # Tries to hand over because others cannot dial this leader, and when the next is due.
         self._step_down_count = 0
         self._step_down_at = NEVER
 
-        self._incoming = Incoming()
+        self._incoming = SnapshotReceiver()
         self._lost_at = 0.0  # when it was found that acknowledged entries are missing here
 
-        self._results: list[Answered] = []
+        self._results: list[AppliedEntry] = []
         self._submitted: list[_Submitted] = []
         self._tickets = 0
-        self._snapshot_to_install: tuple[Mark, bytes] | None = None
+        self._snapshot_to_install: tuple[LogPosition, bytes] | None = None
         self._snapshotting = False
         self._new_key: bytes | None = None
         self._resealing = False
         self._retained_bytes = 0
 
-    def _load_or_begin(self, wal: Wal, bootstrap: Sequence[str] | None) -> Snapshot:
+    def _load_or_begin(self, wal: Wal, bootstrap: Sequence[str] | None) -> RaftSnapshot:
         snapshot = self._store.load()
         if snapshot is not None:
             if wal.empty_disk and snapshot.mark.index > 1:
@@ -233,7 +235,9 @@ class RaftCore(SeamedSyncObj):
             raise Damaged("the snapshot is missing, but there is a log", advice=JOIN_ANEW)
         members = tuple(sorted(bootstrap or ()))
         state = self._machine.snapshot()()
-        first = Snapshot(Mark(1, 0), Configuration(1 if members else 0, members), [], state)
+        first = RaftSnapshot(
+            LogPosition(1, 0), RaftConfiguration(1 if members else 0, members), [], state
+        )
         blob = encode_snapshot(first)
         self._store.adopt(first, blob)
         self._store.save(first.mark, blob)
@@ -268,24 +272,24 @@ class RaftCore(SeamedSyncObj):
         self._submitted.append(_Submitted(self._tickets, command, members))
         return self._tickets
 
-    def deliver(self, source: str, message: Message, now: float) -> None:
+    def deliver(self, source: str, message: RaftMessage, now: float) -> None:
         """Take one message of an authenticated peer."""
         self.set_time(now)
-        if not isinstance(message, Kept | Ping | Pong) and self._is_from_old_cluster(
+        if not isinstance(message, RemovalRejected | Ping | Pong) and self._is_from_old_cluster(
             source, message.term
         ):
-            self._notify_if_removed(Peer(source))
+            self._notify_if_removed(RaftPeer(source))
             return
-        _HANDLERS[type(message)](self, Peer(source), message)
+        _HANDLERS[type(message)](self, RaftPeer(source), message)
         self._reconfigure()
 
-    def is_news(self, message: Message) -> bool:
+    def is_news(self, message: RaftMessage) -> bool:
         """Whether a round should follow soon: the next will do for "I have all that you have".
 
         An idle leader hears that from each follower after each heartbeat.
         """
         return not (
-            isinstance(message, Ack)
+            isinstance(message, AppendResponse)
             and message.matched
             and message.next_index > self.wal.last == self.commit
         )
@@ -306,7 +310,7 @@ class RaftCore(SeamedSyncObj):
         """When the next round is due if nothing happens."""
         return self.heartbeat_due if self.role == LEADER else self.deadline
 
-    def round(self, now: float) -> Round:
+    def round(self, now: float) -> Ready:
         """Do what is due and return what must follow."""
         self.set_time(now)
         was_leader, last, commit = self.role == LEADER, self.wal.last, self.commit
@@ -326,7 +330,7 @@ class RaftCore(SeamedSyncObj):
         self._resend = self._read_requested = False
         return self._finish(placements, parallel=was_leader and self.role == LEADER)
 
-    def _place(self) -> list[Placed]:
+    def _place(self) -> list[AppendedEntry]:
         """Append what was submitted, after the commit rule: it must not count before its sync."""
         if self._successor is not None and self.role == LEADER:
             return []
@@ -337,18 +341,18 @@ class RaftCore(SeamedSyncObj):
             if self.role == LEADER and (members is None or self._may_become(members)):
                 index = self.wal.last + 1
                 self.wal.add(command, index, self.term)
-            placements.append(Placed(ticket, index))
+            placements.append(AppendedEntry(ticket, index))
         return placements
 
-    def _finish(self, placements: list[Placed], *, parallel: bool) -> Round:
+    def _finish(self, placements: list[AppendedEntry], *, parallel: bool) -> Ready:
         out, self._out = self._out, []
         results, self._results = self._results, []
         jobs = self._jobs()
         before_sync, after_sync = (out, []) if not jobs else ([], out)
         if jobs and parallel:
-            before_sync = [o for o in out if isinstance(o[1], Append)]
-            after_sync = [o for o in out if not isinstance(o[1], Append)]
-        return Round(before_sync, jobs, after_sync, placements, results, self._background())
+            before_sync = [o for o in out if isinstance(o[1], AppendEntries)]
+            after_sync = [o for o in out if not isinstance(o[1], AppendEntries)]
+        return Ready(before_sync, jobs, after_sync, placements, results, self._background())
 
     def _jobs(self) -> list[Callable[[], None]]:
         jobs: list[Callable[[], None]] = []
@@ -370,7 +374,7 @@ class RaftCore(SeamedSyncObj):
         self.wal.rekey(new)
         return [partial(reseal, self._disk, old=old, new=new)]
 
-    def _emit(self, peer: Peer, message: Message) -> None:
+    def _emit(self, peer: RaftPeer, message: RaftMessage) -> None:
         self._out.append((str(peer.id), message))
 
     # -- elections
@@ -410,7 +414,7 @@ class RaftCore(SeamedSyncObj):
         for peer in sorted(self.voters, key=_by_id):
             self._emit(peer, question)
 
-    def _on_pre_vote(self, peer: Peer, m: PreVote) -> None:
+    def _on_pre_vote(self, peer: RaftPeer, m: PreVote) -> None:
         if self._notify_if_removed(peer):
             return
         up_to_date = (m.last_term, m.last_index) >= (self.wal.last_term, self.wal.last)
@@ -425,7 +429,7 @@ class RaftCore(SeamedSyncObj):
         since = self.quorum_heard_at() if self.role == LEADER else self._leader_contact_at
         return self.now - since < self.settings.election_min
 
-    def _has_precedence(self, peer: Peer, m: PreVote) -> bool:
+    def _has_precedence(self, peer: RaftPeer, m: PreVote) -> bool:
         """Whether this member should lead rather than a candidate with the same log.
 
         Others can dial it, and not the candidate. That counts for a while: it may fail to win.
@@ -438,7 +442,7 @@ class RaftCore(SeamedSyncObj):
             and self.now - self._leader_contact_at < PRECEDENCE * self.settings.election_max
         )
 
-    def _on_pre_vote_reply(self, peer: Peer, m: PreVoteReply) -> None:
+    def _on_pre_vote_reply(self, peer: RaftPeer, m: PreVoteReply) -> None:
         if m.current > self.term:
             self.become_follower(m.current)
         elif (
@@ -454,7 +458,7 @@ class RaftCore(SeamedSyncObj):
         if self._pre_votes is not None and len(self._pre_votes) * 2 > len(self.voters) + 1:
             self._pre_votes, self._may_campaign, self.deadline = None, True, NEVER
 
-    def emit_raw(self, peer: Peer, raw: Raw) -> None:
+    def emit_raw(self, peer: RaftPeer, raw: RawMessage) -> None:
         """Translate the few messages that the library still makes itself."""
         if raw["type"] == "request_vote":
             self._votes = {self._own_peer}
@@ -465,7 +469,7 @@ class RaftCore(SeamedSyncObj):
         elif raw["type"] == "response_vote":
             self._emit(peer, VoteGranted(raw["term"]))
 
-    def _on_vote_request(self, peer: Peer, m: VoteRequest) -> None:
+    def _on_vote_request(self, peer: RaftPeer, m: VoteRequest) -> None:
         if (not m.transfer and self._is_sticky()) or self._is_old(peer, m.term):
             return
         if m.term == self.term and self.wal.vote == str(peer.id):
@@ -481,19 +485,19 @@ class RaftCore(SeamedSyncObj):
             },
         )
 
-    def _on_vote_granted(self, peer: Peer, m: VoteGranted) -> None:
+    def _on_vote_granted(self, peer: RaftPeer, m: VoteGranted) -> None:
         if peer in self.voters and peer not in self._votes and m.term == self.term:
             self._votes.add(peer)
             self.hand_to_library(peer, {"type": "response_vote", "term": m.term})
 
-    def _is_old(self, peer: Peer, term: int) -> bool:
+    def _is_old(self, peer: RaftPeer, term: int) -> bool:
         """Whether a leader or candidate is of an old term; it is told so."""
         if term >= self.term:
             return False
-        self._emit(peer, Stale(self.term))
+        self._emit(peer, StaleTerm(self.term))
         return True
 
-    def _on_stale(self, _peer: Peer, m: Stale) -> None:
+    def _on_stale(self, _peer: RaftPeer, m: StaleTerm) -> None:
         if m.term > self.term:
             self.become_follower(m.term)
 
@@ -508,15 +512,15 @@ class RaftCore(SeamedSyncObj):
                 progress.transfer.rewind_if_stuck()
         self._replicate(self.voters | self.learners, beat=True)
 
-    def heartbeats(self, now: float) -> list[Outgoing]:
+    def heartbeats(self, now: float) -> list[OutgoingMessage]:
         """Return what to send while the disk is slow: alive, nothing else."""
         self.set_time(now)
         if self.role != LEADER:
             return []
-        beat = Heartbeat(self.term, now)
+        beat = RaftHeartbeat(self.term, now)
         return [(str(peer.id), beat) for peer in self.voters | self.learners]
 
-    def _replicate(self, peers: Iterable[Peer], *, beat: bool) -> None:
+    def _replicate(self, peers: Iterable[RaftPeer], *, beat: bool) -> None:
         for peer in sorted(peers, key=_by_id):
             if peer not in self.reachable:
                 continue
@@ -526,7 +530,7 @@ class RaftCore(SeamedSyncObj):
             else:
                 self._send_entries(peer, progress, beat=beat)
 
-    def _send_entries(self, peer: Peer, progress: Progress, *, beat: bool) -> None:
+    def _send_entries(self, peer: RaftPeer, progress: Progress, *, beat: bool) -> None:
         start = self.next_index[peer]
         while start <= self.wal.last and progress.has_room():
             entries = self.wal.batch(start, limit=MESSAGE_BYTES)
@@ -537,8 +541,8 @@ class RaftCore(SeamedSyncObj):
         if beat:
             self._emit(peer, self._append_after(start - 1, [], peer))
 
-    def _append_after(self, index: int, entries: list[Entry], peer: Peer) -> Append:
-        return Append(
+    def _append_after(self, index: int, entries: list[LogEntry], peer: RaftPeer) -> AppendEntries:
+        return AppendEntries(
             self.term,
             self.commit,
             index,
@@ -549,14 +553,16 @@ class RaftCore(SeamedSyncObj):
             lost=self._progress[peer].regressed,
         )
 
-    def _durable_index(self, peer: Peer) -> int:
+    def _durable_index(self, peer: RaftPeer) -> int:
         """How much of the log a follower may never lose. A learner counts for nothing yet."""
         return self.match_index[peer] if peer in self.voters else 0
 
-    def _send_chunks(self, peer: Peer, progress: Progress, *, beat: bool) -> None:
+    def _send_chunks(self, peer: RaftPeer, progress: Progress, *, beat: bool) -> None:
         transfer = progress.transfer
         if transfer is None:
-            transfer = progress.transfer = Transfer(self._store.mark, self._store.blob or b"")
+            transfer = progress.transfer = SnapshotTransfer(
+                self._store.mark, self._store.blob or b""
+            )
         mark, total = transfer.mark, len(transfer.blob)
         while (chunk := transfer.next_chunk()) is not None:
             message = SnapshotChunk(
@@ -573,9 +579,9 @@ class RaftCore(SeamedSyncObj):
             self._emit(peer, message)
             beat = False
         if beat:
-            self._emit(peer, Heartbeat(self.term, self.now))
+            self._emit(peer, RaftHeartbeat(self.term, self.now))
 
-    def _on_ack(self, peer: Peer, m: Ack) -> None:
+    def _on_ack(self, peer: RaftPeer, m: AppendResponse) -> None:
         if not self._is_answer(peer, m.term, m.sent):
             return
         progress = self._progress.setdefault(peer, Progress())
@@ -600,7 +606,7 @@ class RaftCore(SeamedSyncObj):
             self.next_index[peer] = max(self.match_index[peer], index) + 1
             self._resend = True
 
-    def _on_chunk_ack(self, peer: Peer, m: ChunkAck) -> None:
+    def _on_chunk_ack(self, peer: RaftPeer, m: ChunkAck) -> None:
         if self._is_answer(peer, m.term, m.sent):
             progress = self._progress.get(peer)
             if progress is not None and progress.transfer is not None:
@@ -608,10 +614,10 @@ class RaftCore(SeamedSyncObj):
                     progress.transfer.acknowledge(m.have)
                 self._resend = True
 
-    def _on_alive(self, peer: Peer, m: Alive) -> None:
+    def _on_alive(self, peer: RaftPeer, m: RaftHeartbeatResponse) -> None:
         self._is_answer(peer, m.term, m.sent)
 
-    def _is_answer(self, peer: Peer, term: int, sent: float) -> bool:
+    def _is_answer(self, peer: RaftPeer, term: int, sent: float) -> bool:
         """Whether a follower answers this very leadership; one of another term must not count.
 
         Nor must one of a member of the same name that was removed since.
@@ -628,7 +634,7 @@ class RaftCore(SeamedSyncObj):
 
     def lag(self, member: str) -> int:
         """Entries that a follower lacks, as its leader knows."""
-        return self.wal.last - self.match_index.get(Peer(member), 0)
+        return self.wal.last - self.match_index.get(RaftPeer(member), 0)
 
     def regressed_ids(self) -> list[str]:
         """Followers that said that they lack what they acknowledged."""
@@ -636,7 +642,7 @@ class RaftCore(SeamedSyncObj):
 
     # -- replication: a follower
 
-    def _on_append(self, peer: Peer, m: Append) -> None:
+    def _on_append(self, peer: RaftPeer, m: AppendEntries) -> None:
         if self._is_old(peer, m.term) or self._has_lost_entries(peer, m):
             return
         log_match = fit(self.wal, self.commit, m)
@@ -658,34 +664,34 @@ class RaftCore(SeamedSyncObj):
         )
         self._answer(peer, log_match.matched + 1, m.sent, matched=True)
 
-    def _on_chunk(self, peer: Peer, m: SnapshotChunk) -> None:
+    def _on_chunk(self, peer: RaftPeer, m: SnapshotChunk) -> None:
         if self._is_old(peer, m.term) or self._has_lost_entries(peer, m):
             return
         self._follow_leader(peer, m.term)
         if m.index > self.applied_index:
-            received = self._incoming.feed(Mark(m.index, m.snapshot_term), m.offset, m.data)
+            received = self._incoming.feed(LogPosition(m.index, m.snapshot_term), m.offset, m.data)
             if received < m.total or not self._install(self._incoming.complete()):
                 received = received if received < m.total else 0
                 self._emit(peer, ChunkAck(self.term, m.index, received, m.sent))
                 return
         self._answer(peer, m.index + 1, m.sent, matched=True)
 
-    def _on_heartbeat(self, peer: Peer, m: Heartbeat) -> None:
+    def _on_heartbeat(self, peer: RaftPeer, m: RaftHeartbeat) -> None:
         if self._is_old(peer, m.term):
             return
         if m.term == self.term and peer == self.leader_peer and self.role == FOLLOWER:
             self._leader_contact_at, self._pre_votes = self.now, None
             if self._transfer_term != self.term + 1:
                 self.deadline = self.now + self.election_timeout()
-            self._emit(peer, Alive(m.term, m.sent))
+            self._emit(peer, RaftHeartbeatResponse(m.term, m.sent))
 
-    def _follow_leader(self, peer: Peer, term: int) -> None:
+    def _follow_leader(self, peer: RaftPeer, term: int) -> None:
         """Follow a leader, without touching the log or the commit index."""
         self._leader_contact_at, self._pre_votes = self.now, None
         raw = {"type": "append_entries", "term": term, "commit_index": self.commit}
         self.hand_to_library(peer, raw)
 
-    def _has_lost_entries(self, peer: Peer, m: Append | SnapshotChunk) -> bool:
+    def _has_lost_entries(self, peer: RaftPeer, m: AppendEntries | SnapshotChunk) -> bool:
         """Whether entries that were acknowledged are missing here. Raises Damaged if that is sure.
 
         It is sure once the leader has confirmed it. A message alone may be one that was sent to an
@@ -706,10 +712,10 @@ class RaftCore(SeamedSyncObj):
         return True
 
     def _answer(
-        self, peer: Peer, next_index: int, sent: float, *, matched: bool, lost: float = 0.0
+        self, peer: RaftPeer, next_index: int, sent: float, *, matched: bool, lost: float = 0.0
     ) -> None:
         dialled, dials = self.is_dialled, peer not in self._undialable_since
-        self._emit(peer, Ack(self.term, next_index, matched, sent, lost, dialled, dials))
+        self._emit(peer, AppendResponse(self.term, next_index, matched, sent, lost, dialled, dials))
 
     # -- the state machine: total, deterministic, exactly once
 
@@ -721,18 +727,18 @@ class RaftCore(SeamedSyncObj):
             budget -= self.apply_entry(entry)
             self.applied_index = entry[1]
 
-    def apply_entry(self, entry: Entry) -> int:
+    def apply_entry(self, entry: LogEntry) -> int:
         """Apply one committed entry; return how much work it was."""
         command, index, term = entry
         check_readable(command)
         if command[0] == MEMBERSHIP:
             self._record_removal(index, decode_members(command) or ())
-        answers: list[Answer] = []
+        answers: list[ProposalResult] = []
         if command[0] == REGULAR:
             apply = partial(attempt, self._machine, index)
             answers = [self._sessions.once(p, apply) for p in decode_proposals(command)]
         if term == self._last_led_term:
-            self._results.append(Answered(index, answers))
+            self._results.append(AppliedEntry(index, answers))
         return len(answers) + 1
 
     # -- snapshots
@@ -742,14 +748,14 @@ class RaftCore(SeamedSyncObj):
         """Where the newest snapshot ends."""
         return self._store.mark.index
 
-    def _background(self) -> Callable[[], Taken] | None:
+    def _background(self) -> Callable[[], SavedSnapshot] | None:
         if self._snapshotting or self._resealing or not self._snapshot_due():
             return None
         self._snapshotting = True
-        mark = Mark(self.applied_index, self.wal.at(self.applied_index)[2])
+        mark = LogPosition(self.applied_index, self.wal.at(self.applied_index)[2])
         configurations = [c for c in self.wal.configurations if c.index <= mark.index]
         configuration = configurations[-1] if configurations else self._store.configuration
-        frozen = Snapshot(mark, configuration, self._sessions.freeze(), b"")
+        frozen = RaftSnapshot(mark, configuration, self._sessions.freeze(), b"")
         return partial(take, self._store, frozen, self._machine.snapshot())
 
     def _snapshot_due(self) -> bool:
@@ -762,7 +768,7 @@ class RaftCore(SeamedSyncObj):
             entries >= self.settings.snapshot_entries and grown * 4 >= last_size
         ) or grown >= max(self.settings.snapshot_bytes, last_size)
 
-    def snapshot_taken(self, snapshot: Taken) -> None:
+    def snapshot_taken(self, snapshot: SavedSnapshot) -> None:
         """Note that the background work of an earlier round is done and durable."""
         self._snapshotting = False
         if snapshot.snapshot.mark.index <= self._store.mark.index:
@@ -772,7 +778,7 @@ class RaftCore(SeamedSyncObj):
         self.wal.trim(self._first_retained_index(mark), durable=mark)
         self._retained_bytes = self.wal.size
 
-    def _first_retained_index(self, mark: Mark) -> int:
+    def _first_retained_index(self, mark: LogPosition) -> int:
         """Oldest entry worth keeping for followers that lag, while that costs little memory."""
         sending = [p.transfer.mark.index for p in self._progress.values() if p.transfer]
         if self.wal.size < 2 * self.settings.snapshot_bytes:
@@ -799,7 +805,7 @@ class RaftCore(SeamedSyncObj):
         self._restore(snapshot)
         return True
 
-    def _restore(self, snapshot: Snapshot) -> None:
+    def _restore(self, snapshot: RaftSnapshot) -> None:
         self.applied_index = snapshot.mark.index
         self.commit = max(self.commit, snapshot.mark.index)
         self._machine.load(snapshot.state)
@@ -820,7 +826,7 @@ class RaftCore(SeamedSyncObj):
         """Let the next round ask a majority, so that its answers renew :meth:`quorum_heard_at`."""
         self._read_requested = True
 
-    def _quick_majority(self) -> set[Peer]:
+    def _quick_majority(self) -> set[RaftPeer]:
         """As many voters as make a majority with this one: the first to answer the last heartbeat.
 
         To ask costs more than all else that a read does, here and there. One that has fallen silent
@@ -830,21 +836,21 @@ class RaftCore(SeamedSyncObj):
         quick = [peer for peer in self._first_to_answer if peer in self.voters][:required]
         return set(quick) if len(quick) == required else self.voters
 
-    def quorum_heard_at(self, witness: Witness | None = None) -> float:
+    def quorum_heard_at(self, witness: ReadRequester | None = None) -> float:
         """Newest time such that a majority answered something sent then or later.
 
         ``witness`` need not be asked, if it was in this term.
         """
         answered_at = self._acked_at
         if witness is not None and witness.term == self.term:
-            answered_at = answered_at | {Peer(witness.member): ALWAYS}
+            answered_at = answered_at | {RaftPeer(witness.member): ALWAYS}
         ack_times = [ALWAYS, *(answered_at.get(peer, NEVER) for peer in self.voters)]
         return sorted(ack_times, reverse=True)[len(ack_times) // 2]
 
     # -- membership
 
     @property
-    def configuration(self) -> Configuration:
+    def configuration(self) -> RaftConfiguration:
         """The newest configuration in the log, committed or not: Raft's rule."""
         newest = self.wal.configurations
         return newest[-1] if newest else self._store.configuration
@@ -871,15 +877,15 @@ class RaftCore(SeamedSyncObj):
 
     def add_learner(self, member: str) -> None:
         """Start replicating to a member that has no vote yet."""
-        peer = Peer(member)
+        peer = RaftPeer(member)
         if peer not in self.voters and peer not in self.learners and peer != self._own_peer:
             self.learners.add(peer)
             self._track(peer)
 
     def drop_learner(self, member: str) -> None:
         """Stop replicating to it."""
-        self.learners.discard(Peer(member))
-        self._forget(Peer(member))
+        self.learners.discard(RaftPeer(member))
+        self._forget(RaftPeer(member))
 
     def learner_ids(self) -> list[str]:
         """Members that receive the log and do not vote."""
@@ -887,7 +893,7 @@ class RaftCore(SeamedSyncObj):
 
     def has_caught_up(self, member: str) -> bool:
         """Whether a learner has so much of the log that its vote would not hold up commits."""
-        return self.match_index.get(Peer(member), 0) > 0 and self.lag(member) <= CLOSE_ENOUGH
+        return self.match_index.get(RaftPeer(member), 0) > 0 and self.lag(member) <= CLOSE_ENOUGH
 
     def _reconfigure(self) -> None:
         """Make the library's sets follow the newest configuration in the log."""
@@ -907,7 +913,9 @@ class RaftCore(SeamedSyncObj):
         if self.configuration is self._active_configuration:
             return
         self._active_configuration = self.configuration
-        peers = {Peer(member) for member in self._active_configuration.members if member != self.me}
+        peers = {
+            RaftPeer(member) for member in self._active_configuration.members if member != self.me
+        }
         for peer in peers - self.voters:
             self.learners.discard(peer)
             self._track(peer)
@@ -916,13 +924,13 @@ class RaftCore(SeamedSyncObj):
         self.voters = peers
         self._update_own_dialability()
 
-    def _track(self, peer: Peer) -> None:
+    def _track(self, peer: RaftPeer) -> None:
         self.next_index.setdefault(peer, self.wal.last + 1)
         self.match_index.setdefault(peer, 0)
         self._since.setdefault(peer, self.now)
         self.last_answer[peer] = self.now
 
-    def _forget(self, peer: Peer) -> None:
+    def _forget(self, peer: RaftPeer) -> None:
         for table in (self.next_index, self.match_index):
             table.pop(peer, None)
         for times in (self.last_answer, self._acked_at, self._since):
@@ -946,25 +954,25 @@ class RaftCore(SeamedSyncObj):
         if self.me not in members and since is not None and since < index:
             self._removed_at = index
 
-    def removal(self, member: str) -> Removed | None:
+    def removal(self, member: str) -> MemberRemoved | None:
         """What a former member is told; None for one that is a member, or may be one."""
         current = self.configuration
         if (
             member in current.members
-            or Peer(member) in self.learners
+            or RaftPeer(member) in self.learners
             or not current.members
             or current.index > self.commit
         ):
             return None
-        return Removed(self.term, current.index, self.wal.forks)
+        return MemberRemoved(self.term, current.index, self.wal.forks)
 
-    def _notify_if_removed(self, peer: Peer) -> bool:
+    def _notify_if_removed(self, peer: RaftPeer) -> bool:
         notice = self.removal(str(peer.id))
         if notice is not None:
             self._emit(peer, notice)
         return notice is not None
 
-    def _on_removed(self, peer: Peer, m: Removed) -> None:
+    def _on_removed(self, peer: RaftPeer, m: MemberRemoved) -> None:
         since, fork = self._member_since(), fork_from(m.forks, self.wal.last_term)
         if since is None:
             return
@@ -978,15 +986,15 @@ class RaftCore(SeamedSyncObj):
             if self.role == LEADER:
                 self.become_follower(self.term + 1)
 
-    def _refuse_removal(self, peer: Peer) -> None:
+    def _refuse_removal(self, peer: RaftPeer) -> None:
         """Stay a member, and say so: to give way would throw away what was acknowledged."""
         if self.removed:
             self.deadline = self.now + self.election_timeout()
         self._removed_at = 0
         self._split_peers[str(peer.id)] = self.now
-        self._emit(peer, Kept(self.term))
+        self._emit(peer, RemovalRejected(self.term))
 
-    def _on_kept(self, peer: Peer, _m: Kept) -> None:
+    def _on_kept(self, peer: RaftPeer, _m: RemovalRejected) -> None:
         if self.wal.forks:
             self._split_peers[str(peer.id)] = self.now
 
@@ -1001,7 +1009,7 @@ class RaftCore(SeamedSyncObj):
 
         Their terms and this cluster's must never mix.
         """
-        is_member = member in self.configuration.members or Peer(member) in self.learners
+        is_member = member in self.configuration.members or RaftPeer(member) in self.learners
         return not is_member and fork_from(self.wal.forks, term) is not None
 
     # -- connectivity
@@ -1018,7 +1026,7 @@ class RaftCore(SeamedSyncObj):
 
         ``dials``: the one that this member dialled is up; ``dialled``: the other one's is.
         """
-        peer = Peer(member)
+        peer = RaftPeer(member)
         (self.reachable.add if dials or dialled else self.reachable.discard)(peer)
         (self._callers.add if dialled else self._callers.discard)(peer)
         self._set_undialable(peer, undialable=dialled and not dials)
@@ -1028,11 +1036,11 @@ class RaftCore(SeamedSyncObj):
 
     def is_reachable(self, member: str) -> bool:
         """Whether a stream to that member is up, whoever dialled it."""
-        return Peer(member) in self.reachable
+        return RaftPeer(member) in self.reachable
 
     def answers(self, member: str) -> bool:
         """Whether a follower answered this leader within an election timeout."""
-        sent = self._acked_at.get(Peer(member), NEVER)
+        sent = self._acked_at.get(RaftPeer(member), NEVER)
         return self.leads and self.now - sent < self.settings.election_min
 
     def is_in_touch(self, now: float) -> bool:
@@ -1051,18 +1059,18 @@ class RaftCore(SeamedSyncObj):
 
         One that only dials itself takes part in Raft, which uses both directions of each stream.
         """
-        return self.now - self._undialable_since.get(Peer(member), ALWAYS) < UNDIALLED_SECONDS
+        return self.now - self._undialable_since.get(RaftPeer(member), ALWAYS) < UNDIALLED_SECONDS
 
-    def _is_majority(self, others: set[Peer]) -> bool:
+    def _is_majority(self, others: set[RaftPeer]) -> bool:
         return 2 * (len(others) + 1) > len(self.voters) + 1
 
-    def _record_dial_report(self, peer: Peer, *, dials: bool) -> None:
+    def _record_dial_report(self, peer: RaftPeer, *, dials: bool) -> None:
         """A follower says whether it can dial this leader."""
         if dials is (peer in self._cannot_dial_us):
             (self._cannot_dial_us.discard if dials else self._cannot_dial_us.add)(peer)
             self._update_own_dialability()
 
-    def _set_undialable(self, peer: Peer, *, undialable: bool) -> None:
+    def _set_undialable(self, peer: RaftPeer, *, undialable: bool) -> None:
         if undialable:
             self._undialable_since.setdefault(peer, self.now)
         else:
@@ -1085,7 +1093,7 @@ class RaftCore(SeamedSyncObj):
 
     def start_transfer(self, member: str, *, until: float) -> None:
         """Append nothing more until ``member`` has it all and took over, or until that time."""
-        self._successor, self._successor_until = Peer(member), until
+        self._successor, self._successor_until = RaftPeer(member), until
         self._timeout_now_sent_at = NEVER
         self._resend = True
 
@@ -1104,7 +1112,7 @@ class RaftCore(SeamedSyncObj):
             self._timeout_now_sent_at = self.now
             self._emit(successor, TimeoutNow(self.term))
 
-    def _on_timeout_now(self, peer: Peer, m: TimeoutNow) -> None:
+    def _on_timeout_now(self, peer: RaftPeer, m: TimeoutNow) -> None:
         if m.term == self.term and peer == self.leader_peer and self.is_voter:
             self._transfer_term, self._may_campaign = self.term + 1, True
             self.hand_to_library(peer, {"type": "timeout_now", "term": m.term})
@@ -1134,28 +1142,28 @@ class RaftCore(SeamedSyncObj):
 
     def _may_lead(self, member: str) -> bool:
         """Whether a majority can dial a follower, as it says, and this leader is part of that."""
-        progress = self._progress.get(Peer(member))
+        progress = self._progress.get(RaftPeer(member))
         return self.is_dialable(member) and progress is not None and progress.dialled
 
 
-def _by_id(peer: Peer) -> str:
+def _by_id(peer: RaftPeer) -> str:
     """Order peers the same in every process."""
     return str(peer.id)
 
 
 _HANDLERS: Final[dict[type, Callable[..., None]]] = {
-    Append: RaftCore._on_append,  # noqa: SLF001 -- the class's own table
-    Ack: RaftCore._on_ack,  # noqa: SLF001
+    AppendEntries: RaftCore._on_append,  # noqa: SLF001 -- the class's own table
+    AppendResponse: RaftCore._on_ack,  # noqa: SLF001
     SnapshotChunk: RaftCore._on_chunk,  # noqa: SLF001
     ChunkAck: RaftCore._on_chunk_ack,  # noqa: SLF001
-    Heartbeat: RaftCore._on_heartbeat,  # noqa: SLF001
-    Alive: RaftCore._on_alive,  # noqa: SLF001
-    Stale: RaftCore._on_stale,  # noqa: SLF001
+    RaftHeartbeat: RaftCore._on_heartbeat,  # noqa: SLF001
+    RaftHeartbeatResponse: RaftCore._on_alive,  # noqa: SLF001
+    StaleTerm: RaftCore._on_stale,  # noqa: SLF001
     PreVote: RaftCore._on_pre_vote,  # noqa: SLF001
     PreVoteReply: RaftCore._on_pre_vote_reply,  # noqa: SLF001
     VoteRequest: RaftCore._on_vote_request,  # noqa: SLF001
     VoteGranted: RaftCore._on_vote_granted,  # noqa: SLF001
     TimeoutNow: RaftCore._on_timeout_now,  # noqa: SLF001
-    Removed: RaftCore._on_removed,  # noqa: SLF001
-    Kept: RaftCore._on_kept,  # noqa: SLF001
+    MemberRemoved: RaftCore._on_removed,  # noqa: SLF001
+    RemovalRejected: RaftCore._on_kept,  # noqa: SLF001
 }

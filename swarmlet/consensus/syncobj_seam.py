@@ -24,7 +24,7 @@ FOLLOWER: Final = 0
 LEADER: Final = 2
 
 #: A message of PySyncObj's own: a dict with a "type".
-Raw = dict[str, Any]
+RawMessage = dict[str, Any]
 
 
 #: What Python puts before the library's private names.
@@ -64,7 +64,7 @@ pysyncobj.syncobj.monotonicTime = _TIME
 pysyncobj.syncobj.pickle = _NoPickle
 
 
-class Peer(Node):  # type: ignore[misc]  # the library has no types
+class RaftPeer(Node):  # type: ignore[misc]  # the library has no types
     """A member, hashed alike in every process: sets of nodes must iterate in the same order."""
 
     def __init__(self, name: str) -> None:
@@ -75,21 +75,21 @@ class Peer(Node):  # type: ignore[misc]  # the library has no types
         return self._hash
 
 
-class _Outlet(Transport):  # type: ignore[misc]  # the library has no types
+class _CoreTransport(Transport):  # type: ignore[misc]  # the library has no types
     """Hands every message the library sends to the core."""
 
     def __init__(self) -> None:
         super().__init__(None, None, None)
-        self.core: SeamedSyncObj | None = None
+        self.core: SyncObjAdapter | None = None
 
-    def send(self, node: Peer, message: Raw) -> bool:
+    def send(self, node: RaftPeer, message: RawMessage) -> bool:
         """Pass on; only a core under construction sends to nobody."""
         if self.core is not None:
             self.core.emit_raw(node, message)
         return True
 
 
-class Private(Generic[T]):
+class PrivateAttribute(Generic[T]):
     """A private attribute of the library under a name and a type of our own.
 
     Reads None until the library's constructor has set it: that constructor walks over dir(self).
@@ -99,36 +99,36 @@ class Private(Generic[T]):
         self._key = f"{_PRIVATE}{name}"
 
     @overload
-    def __get__(self, instance: None, owner: type) -> "Private[T]": ...
+    def __get__(self, instance: None, owner: type) -> "PrivateAttribute[T]": ...
     @overload
     def __get__(self, instance: object, owner: type) -> T: ...
-    def __get__(self, instance: object | None, owner: type) -> "T | Private[T]":
+    def __get__(self, instance: object | None, owner: type) -> "T | PrivateAttribute[T]":
         return self if instance is None else cast("T", instance.__dict__.get(self._key))
 
     def __set__(self, instance: object, value: T) -> None:
         instance.__dict__[self._key] = value
 
 
-class SeamedSyncObj(SyncObj):  # type: ignore[misc]  # the library has no types
+class SyncObjAdapter(SyncObj):  # type: ignore[misc]  # the library has no types
     """PySyncObj as a function of messages and time. :class:`RaftCore` completes it."""
 
-    role: Private[int] = Private("raftState")
-    term: Private[int] = Private("raftCurrentTerm")
-    leader_peer: Private[Peer | None] = Private("raftLeader")
-    commit: Private[int] = Private("raftCommitIndex")
-    applied_index: Private[int] = Private("raftLastApplied")
-    deadline: Private[float] = Private("raftElectionDeadline")
-    heartbeat_due: Private[float] = Private("newAppendEntriesTime")
-    no_op_index: Private[int | None] = Private("noopIDx")
-    voters: Private[set[Peer]] = Private("otherNodes")
-    learners: Private[set[Peer]] = Private("readonlyNodes")
-    reachable: Private[set[Peer]] = Private("connectedNodes")
-    next_index: Private[dict[Peer, int]] = Private("raftNextIndex")
-    match_index: Private[dict[Peer, int]] = Private("raftMatchIndex")
-    last_answer: Private[dict[Peer, float]] = Private("lastResponseTime")
-    _raft_log: Private[Wal] = Private("raftLog")
-    _voted_for: Private[str | None] = Private("votedForNodeId")
-    _load_dump: Private[bool] = Private("needLoadDumpFile")
+    role: PrivateAttribute[int] = PrivateAttribute("raftState")
+    term: PrivateAttribute[int] = PrivateAttribute("raftCurrentTerm")
+    leader_peer: PrivateAttribute[RaftPeer | None] = PrivateAttribute("raftLeader")
+    commit: PrivateAttribute[int] = PrivateAttribute("raftCommitIndex")
+    applied_index: PrivateAttribute[int] = PrivateAttribute("raftLastApplied")
+    deadline: PrivateAttribute[float] = PrivateAttribute("raftElectionDeadline")
+    heartbeat_due: PrivateAttribute[float] = PrivateAttribute("newAppendEntriesTime")
+    no_op_index: PrivateAttribute[int | None] = PrivateAttribute("noopIDx")
+    voters: PrivateAttribute[set[RaftPeer]] = PrivateAttribute("otherNodes")
+    learners: PrivateAttribute[set[RaftPeer]] = PrivateAttribute("readonlyNodes")
+    reachable: PrivateAttribute[set[RaftPeer]] = PrivateAttribute("connectedNodes")
+    next_index: PrivateAttribute[dict[RaftPeer, int]] = PrivateAttribute("raftNextIndex")
+    match_index: PrivateAttribute[dict[RaftPeer, int]] = PrivateAttribute("raftMatchIndex")
+    last_answer: PrivateAttribute[dict[RaftPeer, float]] = PrivateAttribute("lastResponseTime")
+    _raft_log: PrivateAttribute[Wal] = PrivateAttribute("raftLog")
+    _voted_for: PrivateAttribute[str | None] = PrivateAttribute("votedForNodeId")
+    _load_dump: PrivateAttribute[bool] = PrivateAttribute("needLoadDumpFile")
 
     def __init__(
         self, own_id: str, *, wal: Wal, settings: RaftSettings, rng: Rng, now: float
@@ -137,8 +137,8 @@ class SeamedSyncObj(SyncObj):  # type: ignore[misc]  # the library has no types
         self.settings = settings
         self._rng = rng
         _TIME.now = now
-        outlet = _Outlet()
-        super().__init__(Peer(own_id), [], conf=_library_settings(settings), transport=outlet)
+        outlet = _CoreTransport()
+        super().__init__(RaftPeer(own_id), [], conf=_library_settings(settings), transport=outlet)
         self._poller = _NoPoller()
         self._raft_log = wal
         self._load_dump = False
@@ -159,7 +159,7 @@ class SeamedSyncObj(SyncObj):  # type: ignore[misc]  # the library has no types
         return _TIME.now
 
     @abstractmethod
-    def emit_raw(self, peer: Peer, raw: Raw) -> None:
+    def emit_raw(self, peer: RaftPeer, raw: RawMessage) -> None:
         """Translate one message of the library and queue it."""
 
     @abstractmethod
@@ -170,7 +170,7 @@ class SeamedSyncObj(SyncObj):  # type: ignore[misc]  # the library has no types
     def replicate_all(self) -> None:
         """Send entries, snapshots or heartbeats to everybody."""
 
-    def hand_to_library(self, peer: Peer, raw: Raw) -> None:
+    def hand_to_library(self, peer: RaftPeer, raw: RawMessage) -> None:
         """Let the library handle a message that was filtered and made harmless."""
         getattr(self, _PRIVATE + "onMessageReceived")(peer, raw)
 

@@ -11,7 +11,7 @@ from swarmlet.consensus.syncobj_core import RaftCore
 from swarmlet.errors import SwarmletError
 
 
-class Turns:
+class RoundNotifier:
     """The rounds of one member's loop."""
 
     def __init__(self, core: RaftCore) -> None:

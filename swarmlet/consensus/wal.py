@@ -18,8 +18,8 @@ from typing import Final, overload
 import msgspec
 
 from swarmlet.consensus.disk import Disk
-from swarmlet.consensus.entries import NO_OP_COMMAND, Entry, decode_members
-from swarmlet.consensus.segments import ALL, ENTRY, Record, SegmentWriter, load_segments
+from swarmlet.consensus.entries import NO_OP_COMMAND, LogEntry, decode_members
+from swarmlet.consensus.segments import ALL, ENTRY, SegmentWriter, WalRecord, load_segments
 from swarmlet.errors import JOIN_ANEW, Damaged
 
 _CUT: Final = 1
@@ -32,14 +32,14 @@ _FORK: Final = 5
 MANY_SEGMENTS: Final = 16
 
 
-class Mark(msgspec.Struct, frozen=True):
+class LogPosition(msgspec.Struct, frozen=True):
     """Where a snapshot stands in the log."""
 
     index: int
     term: int
 
 
-class Configuration(msgspec.Struct, frozen=True):
+class RaftConfiguration(msgspec.Struct, frozen=True):
     """The voters, and the index of the entry that named them."""
 
     index: int
@@ -64,12 +64,12 @@ class Wal:
         self._recorded_commit = 0
         #: Terms after which this member went on without the others, oldest first.
         self.forks: list[int] = []
-        self.configurations: list[Configuration] = []
-        self._entries: list[Entry] = []
+        self.configurations: list[RaftConfiguration] = []
+        self._entries: list[LogEntry] = []
         self._bytes = 0
         for record in loaded.records:
             self._replay(record)
-        self._pending: list[Record] = []
+        self._pending: list[WalRecord] = []
         #: The next write shall hold the whole log.
         self._needs_rewrite = loaded.unsure or len(loaded.segments) >= MANY_SEGMENTS
         if not self._needs_rewrite:
@@ -84,10 +84,10 @@ class Wal:
         return len(self._entries)
 
     @overload
-    def __getitem__(self, position: int) -> Entry: ...
+    def __getitem__(self, position: int) -> LogEntry: ...
     @overload
-    def __getitem__(self, position: slice) -> list[Entry]: ...
-    def __getitem__(self, position: int | slice) -> Entry | list[Entry]:
+    def __getitem__(self, position: slice) -> list[LogEntry]: ...
+    def __getitem__(self, position: int | slice) -> LogEntry | list[LogEntry]:
         return self._entries[position]
 
     @property
@@ -120,17 +120,17 @@ class Wal:
         """Bytes given to the disk since the start."""
         return self._writer.bytes_written
 
-    def at(self, index: int) -> Entry:
+    def at(self, index: int) -> LogEntry:
         """Return the entry with that index, which must be held."""
         return self._entries[index - self.first]
 
-    def holds(self, mark: Mark) -> bool:
+    def holds(self, mark: LogPosition) -> bool:
         """Whether the entry with that index is here, and of that term."""
         return bool(self._entries) and (
             self.first <= mark.index <= self.last and self.at(mark.index)[2] == mark.term
         )
 
-    def batch(self, start: int, *, limit: int) -> list[Entry]:
+    def batch(self, start: int, *, limit: int) -> list[LogEntry]:
         """Return entries from ``start`` on, about ``limit`` bytes of them but at least one."""
         position, size = start - self.first, 0
         begin = position
@@ -175,7 +175,7 @@ class Wal:
 
     # -- snapshots
 
-    def anchor(self, mark: Mark) -> None:
+    def anchor(self, mark: LogPosition) -> None:
         """At start: make the log stand on the snapshot at ``mark``, or refuse to go on."""
         if self.holds(mark):
             return
@@ -190,7 +190,7 @@ class Wal:
             )
         self.reset(mark)  # a crash came between an installed snapshot and the log's reset
 
-    def reset(self, mark: Mark) -> None:
+    def reset(self, mark: LogPosition) -> None:
         """Throw the log away: a snapshot, durable by then, stands in its place."""
         self._entries = [(NO_OP_COMMAND, mark.index, mark.term)]
         self.configurations = []
@@ -198,7 +198,7 @@ class Wal:
         self._pending = [(_RESET, mark.index, mark.term)]
         self._rotate, self._drop_to = True, ALL
 
-    def trim(self, keep_from: int, *, durable: Mark) -> None:
+    def trim(self, keep_from: int, *, durable: LogPosition) -> None:
         """Forget entries before ``keep_from``; the snapshot at ``durable`` is safely on disk."""
         count = max(0, min(keep_from, durable.index) - self.first)
         self._bytes -= sum(len(entry[0]) for entry in self._entries[:count])
@@ -236,20 +236,20 @@ class Wal:
 
     # -- inside
 
-    def _all_records(self) -> list[Record]:
+    def _all_records(self) -> list[WalRecord]:
         """Records that make this log from nothing; term, vote and forks are in each segment."""
         _, index, term = self._entries[0]
         entries = ((ENTRY, i, t, command) for command, i, t in self._entries[1:])
         return [(_RESET, index, term), *entries]
 
-    def _put(self, entry: Entry) -> None:
+    def _put(self, entry: LogEntry) -> None:
         if self._entries and entry[1] != self.last + 1:
             raise Damaged(f"entry {entry[1]} follows entry {self.last} in the log")
         self._entries.append(entry)
         self._bytes += len(entry[0])
         members = decode_members(entry[0])
         if members is not None:
-            self.configurations.append(Configuration(entry[1], members))
+            self.configurations.append(RaftConfiguration(entry[1], members))
 
     def _truncate_from(self, index: int) -> None:
         if not self._entries:
@@ -260,7 +260,7 @@ class Wal:
         while self.configurations and self.configurations[-1].index >= index:
             self.configurations.pop()
 
-    def _replay(self, record: Record) -> None:
+    def _replay(self, record: WalRecord) -> None:
         match record:
             case (0, int(index), int(term), bytes(command)):
                 self._put((command, index, term))

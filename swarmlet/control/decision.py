@@ -1,8 +1,8 @@
 """What a decider returns: commands to propose, and when to look again though nothing changed.
 
-Every ``decide`` of this package is a pure function of a :class:`~swarmlet.state.store.View`, what
-became dirty, and the time. It is idempotent: when its commands have been applied, the same call
-returns nothing. See docs/design/reconciling.md.
+Every ``decide`` of this package is a pure function of a :class:`~swarmlet.state.store.StoreView`,
+what became dirty, and the time. It is idempotent: when its commands have been applied, the same
+call returns nothing. See docs/design/reconciling.md.
 """
 
 from bisect import bisect_left, insort
@@ -16,31 +16,31 @@ from swarmlet.state.commands import AnyCommand, ChangeTasks, TaskChange
 from swarmlet.state.store import SlotKey
 
 #: What a decider is asked about: a service, a node, or a slot.
-Id = str | SlotKey
+DirtyKey = str | SlotKey
 
 
 class Decision(msgspec.Struct, frozen=True):
     """Commands in the order in which they must be applied, in one proposal.
 
     ``wake_at`` is the earliest of ``again``: when which of the dirty ids must be looked at again
-    though nothing changes (see :class:`Alarms`). ``deferred`` ids were not decided, because the
-    step was long enough: they stay dirty.
+    though nothing changes (see :class:`WakeupTimers`). ``deferred`` ids were not decided, because
+    the step was long enough: they stay dirty.
     """
 
     commands: tuple[AnyCommand, ...] = ()
     wake_at: Instant | None = None
-    again: Mapping[Id, Instant] = msgspec.field(default_factory=dict)
-    deferred: frozenset[Id] = frozenset()
+    again: Mapping[DirtyKey, Instant] = msgspec.field(default_factory=dict)
+    deferred: frozenset[DirtyKey] = frozenset()
 
 
-class Alarms:
+class WakeupTimers:
     """What becomes dirty by time alone. A loop keeps one; a new leader starts with all dirty."""
 
     def __init__(self) -> None:
-        self._deadlines: dict[Id, Instant] = {}
-        self._queue: list[tuple[Instant, Id]] = []
+        self._deadlines: dict[DirtyKey, Instant] = {}
+        self._queue: list[tuple[Instant, DirtyKey]] = []
 
-    def note(self, decided_ids: Iterable[Id], decision: Decision) -> None:
+    def note(self, decided_ids: Iterable[DirtyKey], decision: Decision) -> None:
         """These ids were decided, and the decision says when to look at some of them again."""
         for ident in (*decided_ids, *decision.again):
             if ident in self._deadlines:
@@ -49,7 +49,7 @@ class Alarms:
             self._deadlines[ident] = deadline
             insort(self._queue, (deadline, ident))
 
-    def due(self, now: Instant, limit: int | None = None) -> set[Id]:
+    def due(self, now: Instant, limit: int | None = None) -> set[DirtyKey]:
         """What must be decided again by now; with a limit, the earliest of it."""
         return {ident for deadline, ident in self._queue[:limit] if deadline <= now}
 
@@ -59,7 +59,7 @@ class Alarms:
         return self._queue[0][0] if self._queue else None
 
 
-def decision(commands: Sequence[AnyCommand], wakeups: Mapping[Id, Instant]) -> Decision:
+def decision(commands: Sequence[AnyCommand], wakeups: Mapping[DirtyKey, Instant]) -> Decision:
     """A decision that wakes at the earliest of ``wakeups``."""
     return Decision(tuple(commands), min(wakeups.values(), default=None), wakeups)
 

@@ -3,12 +3,12 @@
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import belongs
 from swarmlet.model.objects import Task, TaskState
-from swarmlet.state.store import Change, SlotKey, View
+from swarmlet.state.store import ChangeSet, SlotKey, StoreView
 
 
-def take_part(view: View, backlog: Change, limit: int) -> Change:
+def take_part(view: StoreView, backlog: ChangeSet, limit: int) -> ChangeSet:
     """Take out of a change a part that concerns about ``limit`` tasks, or one larger object."""
-    part = Change()
+    part = ChangeSet()
     part.cluster, backlog.cluster = backlog.cluster, False
     part.networks, backlog.networks = backlog.networks, set()
     part.containers, backlog.containers = backlog.containers, set()
@@ -25,7 +25,7 @@ def take_part(view: View, backlog: Change, limit: int) -> Change:
     return part
 
 
-def touched_slots(view: View, change: Change) -> set[SlotKey]:
+def touched_slots(view: StoreView, change: ChangeSet) -> set[SlotKey]:
     """Slots in which a task changed, or the node of a task."""
     keys = {task.slot_key for task in change.tasks.values()}
     for node_id in change.nodes:
@@ -33,7 +33,7 @@ def touched_slots(view: View, change: Change) -> set[SlotKey]:
     return keys
 
 
-def nodes(view: View, change: Change) -> set[str]:
+def nodes(view: StoreView, change: ChangeSet) -> set[str]:
     """Nodes for :mod:`.enforcer`: those that changed, and those that may not suit a new task.
 
     The latter because a node may have changed between a placement and its commit.
@@ -46,7 +46,7 @@ def nodes(view: View, change: Change) -> set[str]:
     return change.nodes | node_ids
 
 
-def _is_node_eligible(view: View, task: Task) -> bool:
+def _is_node_eligible(view: StoreView, task: Task) -> bool:
     """Whether the node of a task is known to suit it, without a look at its other tasks."""
     node, service = view.node(task.node_id), view.service(task.service_id)
     if node is None or not keeps_tasks(node) or not belongs(task.spec, node):
@@ -55,7 +55,7 @@ def _is_node_eligible(view: View, task: Task) -> bool:
     return is_current or task.status.state > TaskState.ASSIGNED
 
 
-def slots(view: View, change: Change) -> set[SlotKey]:
+def slots(view: StoreView, change: ChangeSet) -> set[SlotKey]:
     """Slots for :mod:`.reaper`. A change of the cluster may be one of the history limit."""
     keys = touched_slots(view, change)
     others = (service.id for service in view.services()) if change.cluster else ()

@@ -10,13 +10,13 @@ from swarmlet.control.slot_index import SlotIndex
 from swarmlet.control.slot_status import SlotCondition, SlotStatus
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, TaskChange
-from swarmlet.state.store import SlotKey, View
+from swarmlet.state.store import SlotKey, StoreView
 
 #: When a new task may start, unless something is said.
 AT_ONCE: Final = Instant(0)
 
 
-class Draft:
+class BaseReconciler:
     """Tasks to stop, to forget and to make; ``wake_at`` is when to look again.
 
     Each kind of step concerns at most ``limit`` slots. The rest follows when these are applied.
@@ -24,7 +24,7 @@ class Draft:
 
     def __init__(
         self,
-        view: View,
+        view: StoreView,
         service: Service,
         now: Instant,
         new_id: Callable[[], str],

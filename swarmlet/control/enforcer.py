@@ -11,24 +11,24 @@ from typing import Final
 
 from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.control import lost_nodes
-from swarmlet.control.decision import Decision, Id, changing, decision, shut_down
+from swarmlet.control.decision import Decision, DirtyKey, changing, decision, shut_down
 from swarmlet.control.filters import belongs
-from swarmlet.control.template import Template
+from swarmlet.control.template import TaskTemplate
 from swarmlet.model.objects import Node, NodeState, Task, TaskState, TaskStatus
 from swarmlet.model.specs import Availability, TaskSpec
 from swarmlet.state import claims
 from swarmlet.state.commands import TaskChange
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 #: How long the tasks of a node that is down may still run there (swarmkit's nodeDownPeriod).
 ORPHANED_AFTER: Final = Nanos(24 * 3600 * SECOND)
 
 
-def decide(view: View, nodes: Iterable[str], now: Instant) -> Decision:
+def decide(view: StoreView, nodes: Iterable[str], now: Instant) -> Decision:
     """Ask the tasks to stop that must leave these nodes; give up those that cannot be asked."""
     changes: list[TaskChange] = []
-    wakeups: dict[Id, Instant] = {}
-    templates: dict[str, Template] = {}
+    wakeups: dict[DirtyKey, Instant] = {}
+    templates: dict[str, TaskTemplate] = {}
     for node_id in sorted(set(nodes)):
         changes += [shut_down(task.id) for task in _tasks_to_evict(view, node_id, now, templates)]
         given_up_at = _orphan_deadline(view, node_id)
@@ -47,7 +47,7 @@ def decide(view: View, nodes: Iterable[str], now: Instant) -> Decision:
     return decision(changing(changes), wakeups)
 
 
-def _orphan_deadline(view: View, node_id: str) -> Instant | None:
+def _orphan_deadline(view: StoreView, node_id: str) -> Instant | None:
     """When nobody waits any more for the tasks of a node that is down."""
     node = view.node(node_id)
     if node is None or node.status.state is not NodeState.DOWN or not _active_tasks(view, node_id):
@@ -55,7 +55,7 @@ def _orphan_deadline(view: View, node_id: str) -> Instant | None:
     return Instant(node.status.since + ORPHANED_AFTER)
 
 
-def _active_tasks(view: View, node_id: str) -> list[Task]:
+def _active_tasks(view: StoreView, node_id: str) -> list[Task]:
     return [task for task in view.tasks_on_node(node_id) if not task.status.state.ended]
 
 
@@ -69,7 +69,7 @@ def keeps_tasks(node: Node | None) -> bool:
 
 
 def _tasks_to_evict(
-    view: View, node_id: str, now: Instant, templates: dict[str, Template]
+    view: StoreView, node_id: str, now: Instant, templates: dict[str, TaskTemplate]
 ) -> list[Task]:
     """Wanted tasks on a node that must go.
 
@@ -89,7 +89,7 @@ def _tasks_to_evict(
     ]
 
 
-def _overcommitted_tasks(view: View, node: Node) -> set[str]:
+def _overcommitted_tasks(view: StoreView, node: Node) -> set[str]:
     """Tasks that hold generic resources which their node no longer has, the youngest first."""
     claimants = [task for task in _active_tasks(view, node.id) if task.generic_resources]
     inventory = claims.inventory(node)
@@ -100,11 +100,11 @@ def _overcommitted_tasks(view: View, node: Node) -> set[str]:
     }
 
 
-def _placement_spec(view: View, task: Task, templates: dict[str, Template]) -> TaskSpec:
+def _placement_spec(view: StoreView, task: Task, templates: dict[str, TaskTemplate]) -> TaskSpec:
     """The spec whose constraints count: they may have changed without a need for a new task."""
     service = view.service(task.service_id)
     if service is None or task.spec_version == service.spec_version:
         return task.spec
     if task.spec.placement == service.spec.task_template.placement:
         return task.spec
-    return templates.setdefault(service.id, Template(view, service)).placed_by(task)
+    return templates.setdefault(service.id, TaskTemplate(view, service)).placed_by(task)

@@ -12,12 +12,12 @@ from typing import Final
 import msgspec
 
 from swarmlet.control.constraints import architecture, satisfied
-from swarmlet.control.nodeset import Load, host_ports
+from swarmlet.control.nodeset import NodeInfo, host_ports
 from swarmlet.model.objects import Node, Task
 from swarmlet.model.specs import Platform, Resources, TaskSpec
 
 
-class Reason(enum.IntEnum):
+class FilterReason(enum.IntEnum):
     """Why a node was refused, in the order of the pipeline."""
 
     NOT_READY = 0
@@ -32,18 +32,18 @@ class Reason(enum.IntEnum):
 
 #: Docker's words. Those with {} end in "1 node" or "N nodes".
 _WORDS: Final = {
-    Reason.NOT_READY: "{} not available for new tasks",
-    Reason.RESOURCES: "insufficient resources on {}",
-    Reason.PLUGIN: "missing plugin on {}",
-    Reason.CONSTRAINT: "scheduling constraints not satisfied on {}",
-    Reason.PLATFORM: "unsupported platform on {}",
-    Reason.HOST_PORT: "host-mode port already in use on {}",
-    Reason.MAX_REPLICAS: "max replicas per node limit exceed",
-    Reason.ENCRYPTION: "encrypted networks are not possible on {}",
+    FilterReason.NOT_READY: "{} not available for new tasks",
+    FilterReason.RESOURCES: "insufficient resources on {}",
+    FilterReason.PLUGIN: "missing plugin on {}",
+    FilterReason.CONSTRAINT: "scheduling constraints not satisfied on {}",
+    FilterReason.PLATFORM: "unsupported platform on {}",
+    FilterReason.HOST_PORT: "host-mode port already in use on {}",
+    FilterReason.MAX_REPLICAS: "max replicas per node limit exceed",
+    FilterReason.ENCRYPTION: "encrypted networks are not possible on {}",
 }
 
 
-class Needs(msgspec.Struct, frozen=True):
+class TaskRequirements(msgspec.Struct, frozen=True):
     """What a task asks of its node; the same for all tasks of one service and version."""
 
     service_id: str
@@ -56,7 +56,7 @@ class Needs(msgspec.Struct, frozen=True):
     encrypted: bool = False
 
     @classmethod
-    def of(cls, task: Task, *, encrypted: bool = False) -> "Needs":
+    def of(cls, task: Task, *, encrypted: bool = False) -> "TaskRequirements":
         """What this task asks; ``encrypted``: one of its networks is."""
         placement = task.spec.where
         return cls(
@@ -70,44 +70,44 @@ class Needs(msgspec.Struct, frozen=True):
             encrypted=encrypted,
         )
 
-    def refusal(self, load: Load) -> Reason | None:
+    def refusal(self, load: NodeInfo) -> FilterReason | None:
         """The first filter that the node fails; None when it may take one more of these tasks."""
         node = load.node
         if not node.schedulable:
-            return Reason.NOT_READY
+            return FilterReason.NOT_READY
         if not load.has_room(self.reservations):
-            return Reason.RESOURCES
+            return FilterReason.RESOURCES
         reason = self._mismatch(node)
         return self.crowded(load) if reason is None else reason
 
-    def _mismatch(self, node: Node) -> Reason | None:
+    def _mismatch(self, node: Node) -> FilterReason | None:
         """What the node is not, however empty it is."""
         if self.plugins and not _has_plugins(self.plugins, node):
-            return Reason.PLUGIN
+            return FilterReason.PLUGIN
         if self.constraints and not satisfied(self.constraints, node):
-            return Reason.CONSTRAINT
+            return FilterReason.CONSTRAINT
         if self.platforms and not runs_on(self.platforms, node):
-            return Reason.PLATFORM
+            return FilterReason.PLATFORM
         if self.encrypted and not _can_encrypt(node):
-            return Reason.ENCRYPTION
+            return FilterReason.ENCRYPTION
         return None
 
-    def full(self, load: Load) -> Reason | None:
+    def full(self, load: NodeInfo) -> FilterReason | None:
         """Like :meth:`refusal`, for what placing a task changes: the rest was checked before."""
         if not load.has_room(self.reservations):
-            return Reason.RESOURCES
+            return FilterReason.RESOURCES
         return self.crowded(load)
 
-    def crowded(self, load: Load) -> Reason | None:
+    def crowded(self, load: NodeInfo) -> FilterReason | None:
         """Whether tasks on the node leave no place for another one, resources aside."""
         if self.ports and any(port in load.ports for port in self.ports):
-            return Reason.HOST_PORT
+            return FilterReason.HOST_PORT
         if self.max_replicas and load.services.get(self.service_id, 0) >= self.max_replicas:
-            return Reason.MAX_REPLICAS
+            return FilterReason.MAX_REPLICAS
         return None
 
 
-def explain(reasons: Iterable[Reason]) -> str:
+def explain(reasons: Iterable[FilterReason]) -> str:
     """Why no node was found, given why each one was refused; the commonest reason first."""
     counts = sorted(Counter(reasons).items(), key=lambda item: (-item[1], item[0]))
     parts = [

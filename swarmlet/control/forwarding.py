@@ -7,17 +7,17 @@ networks are told to all: there are few, and they change seldom.
 
 from typing import Final
 
-from swarmlet.model.expansion import Facts, fill
+from swarmlet.model.expansion import TemplateContext, fill
 from swarmlet.model.forwarding import (
     MAX_WEIGHT,
     PUBLISH_ADDRESS_LABEL,
     STICKY_LABEL,
     WEIGHT_LABEL,
+    ForwardingRecord,
     NetworkRecord,
     PeerRecord,
     PublishedPort,
-    Reach,
-    Record,
+    Reachability,
     ServiceRecord,
     TaskRecord,
 )
@@ -32,14 +32,14 @@ from swarmlet.model.objects import (
     TaskState,
 )
 from swarmlet.model.specs import Platform
-from swarmlet.model.templates import BadTemplate, Scope, is_template
-from swarmlet.state.store import View
+from swarmlet.model.templates import BadTemplate, TemplateScope, is_template
+from swarmlet.state.store import StoreView
 
 #: The topics that all nodes subscribe to. Every other topic is the identifier of a network.
 TOPOLOGY: Final = "*topology"
 PUBLISHED: Final = "*published"
 
-_REACH: Final = {NodeState.DOWN: Reach.LOST, NodeState.DISCONNECTED: Reach.SUSPECT}
+_REACH: Final = {NodeState.DOWN: Reachability.LOST, NodeState.DISCONNECTED: Reachability.SUSPECT}
 
 
 def peer(node: Node) -> PeerRecord | None:
@@ -51,7 +51,7 @@ def peer(node: Node) -> PeerRecord | None:
         id=node.id,
         number=node.number,
         addr=(description.data_addr if description else "") or node.status.addr,
-        reach=_REACH.get(node.status.state, Reach.READY),
+        reach=_REACH.get(node.status.state, Reachability.READY),
         hostname=node.hostname,
         tunnel=description.tunnel if description else None,
     )
@@ -91,7 +91,7 @@ def service(service: Service) -> ServiceRecord | None:
     )
 
 
-def task(view: View, task: Task) -> TaskRecord | None:
+def task(view: StoreView, task: Task) -> TaskRecord | None:
     """A task that has addresses and has not ended; None for others."""
     host = view.node(task.node_id)
     if host is None or task.status.state.ended or not any(a.address for a in task.attachments):
@@ -109,7 +109,7 @@ def task(view: View, task: Task) -> TaskRecord | None:
     )
 
 
-def container(view: View, attached: AttachedContainer) -> TaskRecord | None:
+def container(view: StoreView, attached: AttachedContainer) -> TaskRecord | None:
     """An attached container; all is ready for it before it runs."""
     host = view.node(attached.node_id)
     return container_on(attached, host.number) if host else None
@@ -129,13 +129,13 @@ def container_on(attached: AttachedContainer, number: int) -> TaskRecord:
     )
 
 
-def _hostname(view: View, task: Task, host: Node) -> str:
+def _hostname(view: StoreView, task: Task, host: Node) -> str:
     """The one that was asked for; a template is filled in as the node does it."""
     hostname = task.spec.container.hostname
     if not is_template(hostname):
         return hostname
     owner = view.service(task.service_id)
-    facts = Facts(
+    facts = TemplateContext(
         service_id=task.service_id,
         service_name=task.service_name,
         labels=owner.spec.labels if owner else {},
@@ -148,7 +148,7 @@ def _hostname(view: View, task: Task, host: Node) -> str:
         job=task.job_iteration is not None,
     )
     try:
-        return fill(hostname, Scope(facts.fields))
+        return fill(hostname, TemplateScope(facts.fields))
     except BadTemplate:
         return ""  # no container comes of it
 
@@ -175,7 +175,7 @@ def _weight(task: Task) -> int:
     return min(int(text), MAX_WEIGHT) if text.isascii() and text.isdigit() else 1
 
 
-def networks_on(view: View, node_id: str) -> frozenset[str]:
+def networks_on(view: StoreView, node_id: str) -> frozenset[str]:
     """The networks that a node takes part in: those of its containers, and of its living tasks."""
     tasks = (t.attachments for t in view.tasks_on_node(node_id) if not t.status.state.ended)
     container_attachments = (c.attachments for c in view.containers_on_node(node_id))
@@ -192,7 +192,7 @@ def is_published(service: Service | None) -> bool:
     return service is not None and any(port.publish_mode != "host" for port in service.ports)
 
 
-def record(view: View, ident: str) -> Record | None:
+def record(view: StoreView, ident: str) -> ForwardingRecord | None:
     """The record of an object of any kind, if it has one."""
     if stored_task := view.task(ident):
         return task(view, stored_task)
@@ -206,7 +206,7 @@ def record(view: View, ident: str) -> Record | None:
     return network(overlay) if overlay else None
 
 
-def topics(view: View, record: Record) -> tuple[str, ...]:
+def topics(view: StoreView, record: ForwardingRecord) -> tuple[str, ...]:
     """A node needs a record if it subscribes to one of these."""
     if not isinstance(record, TaskRecord | ServiceRecord):
         return (TOPOLOGY,)
@@ -217,6 +217,6 @@ def topics(view: View, record: Record) -> tuple[str, ...]:
     return tuple(attachment.network_id for attachment in record.attachments)
 
 
-def subscriptions(view: View, node_id: str) -> frozenset[str]:
+def subscriptions(view: StoreView, node_id: str) -> frozenset[str]:
     """The topics that a node needs."""
     return networks_on(view, node_id) | {TOPOLOGY, PUBLISHED}

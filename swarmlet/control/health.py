@@ -17,10 +17,10 @@ from swarmlet.clock import Instant
 from swarmlet.control import lost_nodes, restart, updater
 from swarmlet.control.filters import belongs
 from swarmlet.control.places import is_placeless
-from swarmlet.control.template import Template
+from swarmlet.control.template import TaskTemplate
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import Service, Task, TaskState
-from swarmlet.state.store import SlotKey, View
+from swarmlet.state.store import SlotKey, StoreView
 
 _FAILURES: Final = frozenset({TaskState.FAILED, TaskState.REJECTED})
 
@@ -37,7 +37,7 @@ Steps = Generator[None, None, _T]
 _Slots = list[list[Task]]
 
 
-class State(enum.StrEnum):
+class ServiceState(enum.StrEnum):
     """What a service does, in a word; the first that is true of it."""
 
     PAUSED = "paused"
@@ -53,7 +53,7 @@ class State(enum.StrEnum):
     STARTING = "starting"
 
 
-class Cause(enum.StrEnum):
+class SlotProblemCause(enum.StrEnum):
     """Why a slot does not run, or why its replacement does not."""
 
     #: No node has room for it.
@@ -70,22 +70,22 @@ class Cause(enum.StrEnum):
     ENDED = "ended"
 
 
-class Reason(msgspec.Struct, frozen=True):
+class SlotProblem(msgspec.Struct, frozen=True):
     """Why one slot does not run: what ``task`` says, and how often it came to that."""
 
-    cause: Cause
+    cause: SlotProblemCause
     task: Task
     times: int = 1
 
     @property
     def message(self) -> str:
         """The reason for a user, in one line."""
-        if self.cause is Cause.RESTARTING:
+        if self.cause is SlotProblemCause.RESTARTING:
             return "ended with exit code 0, and is started again"
         return " ".join(self.task.status.err.split()) or self.task.status.state.word
 
 
-class Counts(msgspec.Struct, frozen=True):
+class TaskCounts(msgspec.Struct, frozen=True):
     """Of a job ``wanted`` are the tasks at a time, and ``completed`` those that are done."""
 
     running: int
@@ -93,7 +93,7 @@ class Counts(msgspec.Struct, frozen=True):
     completed: int = 0
 
 
-class Health(msgspec.Struct, frozen=True, kw_only=True):
+class ServiceHealth(msgspec.Struct, frozen=True, kw_only=True):
     """Where a service stands.
 
     ``updated`` are the slots that run the present version. ``others`` counts what does not run by
@@ -103,25 +103,25 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
     that may still run on nodes that are down; they count nowhere else.
     """
 
-    state: State
-    counts: Counts
+    state: ServiceState
+    counts: TaskCounts
     updated: int = 0
     ended: int = 0
     others: Mapping[str, int] = {}
-    reasons: Sequence[Reason] = ()
+    reasons: Sequence[SlotProblem] = ()
     automatic: bool = False
     since: Instant = Instant(0)
     remarks: Sequence[Task] = ()
     unheard: Sequence[Task] = ()
 
     @property
-    def main_reason(self) -> Reason | None:
+    def main_reason(self) -> SlotProblem | None:
         """The reason to show if there is room for only one: a failure before a wait."""
-        reasons = (reason for reason in self.reasons if reason.cause is not Cause.ENDED)
+        reasons = (reason for reason in self.reasons if reason.cause is not SlotProblemCause.ENDED)
         return max(reasons, key=lambda reason: _is_failure(reason.task), default=None)
 
 
-def count(view: View, service: Service) -> Steps[Counts]:
+def count(view: StoreView, service: Service) -> Steps[TaskCounts]:
     """How many tasks of a service run, and how many shall."""
     if service.job_status is not None:
         counts, _ = yield from _execution(view, service)
@@ -130,17 +130,17 @@ def count(view: View, service: Service) -> Steps[Counts]:
     return (yield from _count(view, service, len(steady), slots))
 
 
-def _count(view: View, service: Service, steady: int, slots: _Slots) -> Steps[Counts]:
+def _count(view: StoreView, service: Service, steady: int, slots: _Slots) -> Steps[TaskCounts]:
     running, is_global = steady, service.spec.is_global
     desired = steady if is_global else service.spec.replicas
     for tasks in slots:
         running += any(map(_runs, tasks))
         desired += is_global and _should_have_task(view, service, tasks)
         yield
-    return Counts(running, desired)
+    return TaskCounts(running, desired)
 
 
-def judge(view: View, service: Service) -> Steps[Health]:
+def judge(view: StoreView, service: Service) -> Steps[ServiceHealth]:
     """Where a service stands, and why."""
     if service.job_status is not None:
         return (yield from _job_health(view, service))
@@ -154,9 +154,9 @@ def judge(view: View, service: Service) -> Steps[Health]:
     automatic = updater.is_automatic_rollback(service)
     if automatic and not reasons:
         reasons = list(_last_failure(view.tasks_of_service(service.id)))
-    updated, since, warnings = yield from _survey(Template(view, service), steady, slots)
+    updated, since, warnings = yield from _survey(TaskTemplate(view, service), steady, slots)
     completed = others["complete"]
-    return Health(
+    return ServiceHealth(
         state=_state(service, counts, completed, [reason.cause for reason in reasons]),
         counts=counts,
         updated=updated,
@@ -170,9 +170,9 @@ def judge(view: View, service: Service) -> Steps[Health]:
     )
 
 
-def _explain(service: Service, slots: _Slots) -> Steps[tuple[Counter[str], list[Reason]]]:
+def _explain(service: Service, slots: _Slots) -> Steps[tuple[Counter[str], list[SlotProblem]]]:
     """Count slots by what they do, and say why they do not run."""
-    state_counts, reasons = Counter[str](), list[Reason]()
+    state_counts, reasons = Counter[str](), list[SlotProblem]()
     for tasks in slots:
         state_counts[_slot_state(service, tasks)] += 1
         reasons += _reasons(service, tasks)
@@ -181,7 +181,7 @@ def _explain(service: Service, slots: _Slots) -> Steps[tuple[Counter[str], list[
 
 
 def _survey(
-    template: Template, steady: list[Task], slots: _Slots
+    template: TaskTemplate, steady: list[Task], slots: _Slots
 ) -> Steps[tuple[int, Instant, list[Task]]]:
     """Of what runs: the slots that are up to date, the latest start, the tasks with a remark."""
     updated, since, warnings = 0, Instant(0), list[Task]()
@@ -199,24 +199,26 @@ def _survey(
     return updated, since, warnings
 
 
-def _state(service: Service, counts: Counts, ended: int, causes: Sequence[Cause]) -> State:
+def _state(
+    service: Service, counts: TaskCounts, ended: int, causes: Sequence[SlotProblemCause]
+) -> ServiceState:
     missing = counts.wanted - counts.running - ended
     if updater.paused(service):
-        return State.PAUSED
+        return ServiceState.PAUSED
     if updater.in_progress(service):
-        return State.UPDATING
-    if Cause.FAILED in causes:
-        return State.FAILED
+        return ServiceState.UPDATING
+    if SlotProblemCause.FAILED in causes:
+        return ServiceState.FAILED
     if missing <= 0:
-        return State.ENDED if ended else State.RUNNING
-    unschedulable = causes.count(Cause.NO_PLACE)
-    return State.WAITING if unschedulable >= missing else State.STARTING
+        return ServiceState.ENDED if ended else ServiceState.RUNNING
+    unschedulable = causes.count(SlotProblemCause.NO_PLACE)
+    return ServiceState.WAITING if unschedulable >= missing else ServiceState.STARTING
 
 
 # --- slots --------------------------------------------------------------------------------------
 
 
-def _unreachable_tasks(view: View, service: Service) -> list[Task]:
+def _unreachable_tasks(view: StoreView, service: Service) -> list[Task]:
     down = view.down_nodes()
     tasks = view.tasks_of_service(service.id) if down else ()
     return [
@@ -224,7 +226,7 @@ def _unreachable_tasks(view: View, service: Service) -> list[Task]:
     ]
 
 
-def _slots(view: View, service: Service) -> Steps[tuple[list[Task], _Slots]]:
+def _slots(view: StoreView, service: Service) -> Steps[tuple[list[Task], _Slots]]:
     """The tasks of slots that simply run; and the other slots, without what is to be forgotten."""
     steady = list(view.steady_slots(service.id).values())
     keys = list(view.unsteady_slots(service.id))
@@ -245,13 +247,15 @@ def _sort_slots(service: Service, keys: Iterable[SlotKey]) -> list[SlotKey]:
     return sorted(keys, key=itemgetter(2 if service.spec.is_global else 1))
 
 
-def _slot_tasks(view: View, key: SlotKey) -> list[Task]:
+def _slot_tasks(view: StoreView, key: SlotKey) -> list[Task]:
     """The tasks of a slot. One on a node that is down does not count as wanted."""
     down = view.down_nodes()
     return [lost_nodes.shown(view, t) if t.node_id in down else t for t in view.tasks_in_slot(key)]
 
 
-def _counted_slots(view: View, service: Service, slots: _Slots, replicas: int) -> Steps[_Slots]:
+def _counted_slots(
+    view: StoreView, service: Service, slots: _Slots, replicas: int
+) -> Steps[_Slots]:
     """The slots that count: those with a wanted task, then those whose task ended by itself."""
     live: list[bool] = []
     for tasks in slots:
@@ -274,7 +278,7 @@ def _runs(task: Task) -> bool:
     return task.status.state is TaskState.RUNNING and task.wanted
 
 
-def _should_have_task(view: View, service: Service, tasks: Sequence[Task]) -> bool:
+def _should_have_task(view: StoreView, service: Service, tasks: Sequence[Task]) -> bool:
     """Whether a global service has a task on a node, or is about to have one."""
     node = view.node(tasks[0].node_id)
     if node is None:
@@ -286,7 +290,7 @@ def _should_have_task(view: View, service: Service, tasks: Sequence[Task]) -> bo
     return exited and not _is_finished(service, tasks) and _may_return(view, service, tasks)
 
 
-def _may_return(view: View, service: Service, tasks: Sequence[Task]) -> bool:
+def _may_return(view: StoreView, service: Service, tasks: Sequence[Task]) -> bool:
     node = view.node(tasks[0].node_id)
     return node is not None and node.schedulable and belongs(service.spec.task_template, node)
 
@@ -317,7 +321,7 @@ def _slot_state(service: Service, tasks: Sequence[Task]) -> str:
     return "complete" if last.status.state is TaskState.COMPLETE else "failed"
 
 
-def _reasons(service: Service, tasks: Sequence[Task]) -> Iterator[Reason]:
+def _reasons(service: Service, tasks: Sequence[Task]) -> Iterator[SlotProblem]:
     """Why a slot, or what shall replace its task, does not run."""
     starting = _starting_task(tasks)
     if starting is None and any(map(_runs, tasks)) and not service.spec.is_job:
@@ -328,31 +332,39 @@ def _reasons(service: Service, tasks: Sequence[Task]) -> Iterator[Reason]:
     exits = [task for task in attempts if task.status.state is TaskState.COMPLETE]
     if starting is not None and starting.status.err:
         placeless = is_placeless(starting)
-        yield Reason(Cause.NO_PLACE if placeless else Cause.STARTING, starting)
+        yield SlotProblem(
+            SlotProblemCause.NO_PLACE if placeless else SlotProblemCause.STARTING, starting
+        )
     elif starting is None and last is not None and _is_finished(service, tasks):
         failed = last.status.state is not TaskState.COMPLETE
-        yield Reason(Cause.FAILED if failed else Cause.ENDED, last, max(1, len(failures)))
+        yield SlotProblem(
+            SlotProblemCause.FAILED if failed else SlotProblemCause.ENDED,
+            last,
+            max(1, len(failures)),
+        )
     elif last := restart.newest(failures + exits):
         cause, similar = (
-            (Cause.FAILING, failures) if _is_failure(last) else (Cause.RESTARTING, exits)
+            (SlotProblemCause.FAILING, failures)
+            if _is_failure(last)
+            else (SlotProblemCause.RESTARTING, exits)
         )
-        yield Reason(cause, last, len(similar))
+        yield SlotProblem(cause, last, len(similar))
 
 
 def _is_failure(task: Task) -> bool:
     return task.status.state in _FAILURES
 
 
-def _last_failure(tasks: Iterable[Task]) -> Iterator[Reason]:
+def _last_failure(tasks: Iterable[Task]) -> Iterator[SlotProblem]:
     """After a rollback the tasks that failed are of a version that is no more."""
     if last := restart.newest(filter(_is_failure, tasks)):
-        yield Reason(Cause.FAILING, last)
+        yield SlotProblem(SlotProblemCause.FAILING, last)
 
 
 # --- jobs ---------------------------------------------------------------------------------------
 
 
-def _execution(view: View, service: Service) -> Steps[tuple[Counts, _Slots]]:
+def _execution(view: StoreView, service: Service) -> Steps[tuple[TaskCounts, _Slots]]:
     """The counts of a job's present execution, and its slots that have not completed.
 
     Wanted are the tasks at a time; of a global job, the nodes that have yet to complete one.
@@ -372,31 +384,33 @@ def _execution(view: View, service: Service) -> Steps[tuple[Counts, _Slots]]:
             attempted += any(task.wanted or restart.ended_by_itself(task) for task in tasks)
             open_.append(tasks)
         yield
-    return Counts(running, attempted if job is None else job.max_concurrent or 0, completed), open_
+    return TaskCounts(
+        running, attempted if job is None else job.max_concurrent or 0, completed
+    ), open_
 
 
-def total(service: Service, counts: Counts) -> int:
+def total(service: Service, counts: TaskCounts) -> int:
     """How many tasks of a job shall complete."""
     job = service.spec.mode.replicated_job
     return counts.wanted + counts.completed if job is None else job.total_completions or 0
 
 
-def _job_health(view: View, service: Service) -> Steps[Health]:
+def _job_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
     """A job is where it shall be when a task of each slot has completed."""
     counts, open_ = yield from _execution(view, service)
     others, reasons = yield from _explain(service, open_)
     others["waiting"] += max(0, total(service, counts) - counts.completed - len(open_))
     causes = [reason.cause for reason in reasons]
-    state = State.STARTING
+    state = ServiceState.STARTING
     if counts.completed >= total(service, counts):
-        state = State.COMPLETE
-    elif Cause.FAILED in causes:
-        state = State.FAILED
+        state = ServiceState.COMPLETE
+    elif SlotProblemCause.FAILED in causes:
+        state = ServiceState.FAILED
     elif counts.running:
-        state = State.RUNNING
-    elif Cause.NO_PLACE in causes:
-        state = State.WAITING
-    return Health(
+        state = ServiceState.RUNNING
+    elif SlotProblemCause.NO_PLACE in causes:
+        state = ServiceState.WAITING
+    return ServiceHealth(
         state=state,
         counts=counts,
         others={word: number for word, number in others.items() if number},

@@ -10,13 +10,13 @@ before: a slot that waits for its restart delay leaves its room to others.
 from collections.abc import Iterable
 from itertools import count, islice, takewhile
 
-from swarmlet.control.draft import Draft
+from swarmlet.control.draft import BaseReconciler
 from swarmlet.control.slot_status import SlotCondition
 from swarmlet.state.slots import JobSlots
 from swarmlet.state.store import SlotKey
 
 
-class _Job(Draft):
+class _JobReconciler(BaseReconciler):
     """What one job needs."""
 
     def slots(self) -> Iterable[SlotKey]:
@@ -24,7 +24,7 @@ class _Job(Draft):
         raise NotImplementedError
 
     def make(self) -> None:
-        """See :class:`.draft.Draft`."""
+        """See :class:`.draft.BaseReconciler`."""
         for slot in self.first(SlotCondition.ACTIONABLE):
             self._changes += slot.stops
         capacity = JobSlots(self.view, self.service).room
@@ -32,20 +32,20 @@ class _Job(Draft):
             self.add(key)
 
 
-class ReplicatedJob(_Job):
+class ReplicatedJobReconciler(_JobReconciler):
     """So many completions, so many at a time."""
 
     def slots(self) -> Iterable[SlotKey]:
-        """See :class:`_Job`."""
+        """See :class:`_JobReconciler`."""
         job = self.service.spec.mode.replicated_job
         total = job.total_completions or 0 if job else 0
         numbers = takewhile(lambda number: number <= total, map(self.index.free_number, count()))
         return ((self.service.id, number, "") for number in numbers)
 
 
-class GlobalJob(_Job):
+class GlobalJobReconciler(_JobReconciler):
     """One completion on each node that fits, also on those that come later."""
 
     def slots(self) -> Iterable[SlotKey]:
-        """See :class:`_Job`."""
+        """See :class:`_JobReconciler`."""
         return (slot.key for slot in self.index.slots(SlotCondition.STARTABLE))

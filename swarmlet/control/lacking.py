@@ -7,26 +7,26 @@ from collections.abc import Iterator
 from typing import Final
 
 from swarmlet.control.constraints import satisfied
-from swarmlet.control.filters import Needs, Reason
+from swarmlet.control.filters import FilterReason, TaskRequirements
 from swarmlet.control.health import Steps
-from swarmlet.control.nodeset import Load, load_of
+from swarmlet.control.nodeset import NodeInfo, load_of
 from swarmlet.model.generic import amounts
 from swarmlet.model.objects import Task
 from swarmlet.model.sizes import amount
 from swarmlet.model.specs import Resources
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 _MEMORY: Final = "memory"
 _PROCESSORS: Final = "processors"
 
 
-def lacking(view: View, task: Task) -> Steps[tuple[str, ...]]:
+def lacking(view: StoreView, task: Task) -> Steps[tuple[str, ...]]:
     """In a line each; nothing where the count of nodes says all."""
-    needs = Needs.of(task)
+    needs = TaskRequirements.of(task)
     if not any(node.schedulable for node in view.nodes()):
         return ("no node takes new tasks: see swarmlet node ls",)
     nodes = [view.node(task.node_id)] if task.node_id else view.nodes()
-    loads = [Load(node) for node in nodes if node is not None and node.schedulable]
+    loads = [NodeInfo(node) for node in nodes if node is not None and node.schedulable]
     fit = [load for load in loads if satisfied(needs.constraints, load.node)]
     if not fit:
         return tuple(_unmet(needs.constraints, loads))
@@ -35,12 +35,12 @@ def lacking(view: View, task: Task) -> Steps[tuple[str, ...]]:
     for index, load in enumerate(fit):
         fit[index] = load_of(view, load.node)
         yield
-    if all(needs.refusal(load) is Reason.RESOURCES for load in fit):
+    if all(needs.refusal(load) is FilterReason.RESOURCES for load in fit):
         return tuple(_missing_resources(needs.reservations, fit))
     return ()
 
 
-def _unmet(constraints: tuple[str, ...], loads: list[Load]) -> Iterator[str]:
+def _unmet(constraints: tuple[str, ...], loads: list[NodeInfo]) -> Iterator[str]:
     """Constraints that no node meets; if each is met by some, how many meet each."""
     match_counts = {
         constraint: sum(satisfied((constraint,), load.node) for load in loads)
@@ -55,7 +55,7 @@ def _unmet(constraints: tuple[str, ...], loads: list[Load]) -> Iterator[str]:
         yield f"{count} of {len(loads)} nodes meet {constraint}, and none meets all constraints"
 
 
-def _missing_resources(reservations: Resources, loads: list[Load]) -> Iterator[str]:
+def _missing_resources(reservations: Resources, loads: list[NodeInfo]) -> Iterator[str]:
     """Resources of which no node has enough; if each is to be had, that they are not together."""
     required = {kind: quantity for kind, quantity in _amounts(reservations).items() if quantity}
     free = {load.node.hostname: _free(load) for load in loads}
@@ -71,7 +71,7 @@ def _missing_resources(reservations: Resources, loads: list[Load]) -> Iterator[s
         yield f"no node has {summary} free together"
 
 
-def _free(load: Load) -> dict[str, float]:
+def _free(load: NodeInfo) -> dict[str, float]:
     """What is left of a node's resources."""
     owned = _amounts(load.node.description.resources) if load.node.description else {}
     reserved = {_MEMORY: load.memory, _PROCESSORS: load.cpus / 1e9, **load.generic}

@@ -1,8 +1,8 @@
 """Two-step failure detection: a silent node is *suspect* first and *down* later.
 
 A state machine without I/O: the dispatcher tells it what it hears, with its monotonic clock, and
-asks it when the time came (:meth:`Detector.tick`). What it knows is about this leadership only; the
-judged states are in the store. Rules (docs/design/nodes.md):
+asks it when the time came (:meth:`FailureDetector.tick`). What it knows is about this leadership
+only; the judged states are in the store. Rules (docs/design/nodes.md):
 
 * Only silence counts. A lost connection is not death: a daemon that restarts within the time is
   never noticed.
@@ -48,7 +48,7 @@ ANSWER_COUNTS: Final = 3.0
 UNHEARD: Final = "not heard since this manager began to lead"
 
 
-class Settings(msgspec.Struct, frozen=True):
+class LivenessTimeouts(msgspec.Struct, frozen=True):
     """Silence in seconds after which a node is suspect, and down.
 
     ``stretch`` is the factor by which the cluster's size slows heartbeats and probes down.
@@ -59,13 +59,13 @@ class Settings(msgspec.Struct, frozen=True):
     stretch: float = 1.0
 
     @classmethod
-    def of(cls, spec: ClusterSpec, nodes: int = 0) -> "Settings":
+    def of(cls, spec: ClusterSpec, nodes: int = 0) -> "LivenessTimeouts":
         """Those of a cluster with so many nodes."""
         suspect, down = failure_times(spec, nodes)
         return cls(suspect / SECOND, down / SECOND, heartbeat(ClusterSpec(), nodes) / HEARTBEAT)
 
 
-class Session(enum.Enum):
+class SessionState(enum.Enum):
     """What is known of a node's session with this leader."""
 
     NONE = "none"  # not seen since this leadership began
@@ -75,7 +75,7 @@ class Session(enum.Enum):
     GONE = "gone"  # said goodbye, its host shuts down
 
 
-class Transition(msgspec.Struct, frozen=True):
+class NodeTransition(msgspec.Struct, frozen=True):
     """A node's state changed, and why (for its status message)."""
 
     node_id: str
@@ -83,47 +83,47 @@ class Transition(msgspec.Struct, frozen=True):
     message: str
 
 
-class Judgement(msgspec.Struct, frozen=True):
+class LivenessResult(msgspec.Struct, frozen=True):
     """What a tick found. ``probes``: nodes to ask others about. Tick again at ``wake_at``.
 
     ``unreached``: most of the others live, and do not get through to this leader.
     """
 
-    transitions: tuple[Transition, ...]
+    transitions: tuple[NodeTransition, ...]
     probes: tuple[str, ...]
     wake_at: Seconds
     unreached: bool = False
 
 
-class _Record:
+class _NodeLiveness:
     """What is known of one node."""
 
     __slots__ = ("answered_until", "asked_at", "heard_at", "session", "silent")
 
     def __init__(self, heard_at: float) -> None:
         self.heard_at = heard_at
-        self.session = Session.NONE
+        self.session = SessionState.NONE
         self.silent = False  # found suspect or down since it was last heard
         self.asked_at = float("-inf")  # when peers were asked about it
         self.answered_until = float("-inf")  # until when it counts that one of them heard it
 
 
-class Detector:
+class FailureDetector:
     """The failure detector of one leadership. All times are monotonic seconds.
 
     ``own_id`` is the leader's own node: it hears itself whatever happens to its network.
     """
 
-    def __init__(self, settings: Settings, started_at: float, *, own_id: str = "") -> None:
+    def __init__(self, settings: LivenessTimeouts, started_at: float, *, own_id: str = "") -> None:
         self.settings = settings
         self._own_id = own_id
-        self._records: dict[str, _Record] = {}
+        self._records: dict[str, _NodeLiveness] = {}
         self._expected = started_at + TICK
         #: Nodes of the first tick that have not been heard since, and when the last one arrived.
         self._awaited_nodes: set[str] | None = None
         self._last_arrival = float("-inf")
 
-    def configure(self, settings: Settings, now: float) -> None:
+    def configure(self, settings: LivenessTimeouts, now: float) -> None:
         """Judge by other times. Agents have kept to the old ones until now."""
         if settings.suspect_after < self.settings.suspect_after:
             for record in self._records.values():
@@ -138,26 +138,26 @@ class Detector:
             self._awaited_nodes.remove(node_id)
             self._last_arrival = max(self._last_arrival, now)
         record.heard_at = max(record.heard_at, now)
-        record.session = Session.CONNECTED
+        record.session = SessionState.CONNECTED
         record.silent = False
         record.asked_at = record.answered_until = float("-inf")
 
     def lost(self, node_id: str, now: float) -> None:
         """The connection broke without a goodbye. Nothing but silence follows from that."""
         record = self._record(node_id, now)
-        if record.session is Session.CONNECTED:
-            record.session = Session.LOST
+        if record.session is SessionState.CONNECTED:
+            record.session = SessionState.LOST
 
     def has_heard(self, node_id: str) -> bool:
         """Whether the node was heard in this leadership."""
         record = self._records.get(node_id)
-        return record is not None and record.session is not Session.NONE
+        return record is not None and record.session is not SessionState.NONE
 
     def goodbye(self, node_id: str, now: float, *, restart: bool) -> None:
         """The node ends its session on purpose."""
         record = self._record(node_id, now)
         record.heard_at = max(record.heard_at, now)
-        record.session = Session.RESTARTING if restart else Session.GONE
+        record.session = SessionState.RESTARTING if restart else SessionState.GONE
         record.silent = False
         record.asked_at = record.answered_until = float("-inf")
 
@@ -179,7 +179,7 @@ class Detector:
 
     def tick(
         self, now: float, nodes: Mapping[str, NodeState], *, has_link: bool = True
-    ) -> Judgement:
+    ) -> LivenessResult:
         """Judge the nodes of the store, given the states they have there.
 
         ``has_link``: the leader's own network interface has a link.
@@ -205,16 +205,16 @@ class Detector:
                 probes.append(node_id)
             record.silent |= state is not NodeState.READY
             if _needs_transition(record, nodes[node_id], state):
-                transitions.append(Transition(node_id, state, _message(record, state, now)))
+                transitions.append(NodeTransition(node_id, state, _message(record, state, now)))
         self._expected = wake_at
-        return Judgement(tuple(transitions), tuple(probes), Seconds(wake_at), unreached)
+        return LivenessResult(tuple(transitions), tuple(probes), Seconds(wake_at), unreached)
 
     def _nodes_to_evaluate(self, nodes: Mapping[str, NodeState], until: float) -> list[str]:
         """All nodes but those that are connected, ready, and stay so until then: usually none."""
         recent, ready, connected = (
             until - self.settings.suspect_after,
             NodeState.READY,
-            Session.CONNECTED,
+            SessionState.CONNECTED,
         )
         return [
             node_id
@@ -223,7 +223,7 @@ class Detector:
             or not (state is ready and record.session is connected and record.heard_at > recent)
         ]
 
-    def _peer_records(self) -> list[_Record]:
+    def _peer_records(self) -> list[_NodeLiveness]:
         return [record for node_id, record in self._records.items() if node_id != self._own_id]
 
     def _is_overloaded(self, now: float) -> bool:
@@ -257,17 +257,17 @@ class Detector:
         self._defer_down(reachable, now)
         return True
 
-    def _defer_down(self, records: Iterable[_Record], now: float) -> None:
+    def _defer_down(self, records: Iterable[_NodeLiveness], now: float) -> None:
         """Keep silent nodes from being down now. They are asked about all the while."""
         for record in records:
             if record.silent:
                 suspect_at, _ = self._deadlines(record, now)
                 record.heard_at += max(0.0, now - suspect_at)
 
-    def _record(self, node_id: str, now: float) -> _Record:
+    def _record(self, node_id: str, now: float) -> _NodeLiveness:
         record = self._records.get(node_id)
         if record is None:
-            record = self._records[node_id] = _Record(now)
+            record = self._records[node_id] = _NodeLiveness(now)
         return record
 
     def _compensate_for_stall(self, now: float) -> None:
@@ -277,9 +277,9 @@ class Detector:
             for record in self._records.values():
                 record.heard_at = min(now, record.heard_at + late)
 
-    def _evaluate(self, record: _Record, now: float) -> tuple[NodeState, float]:
+    def _evaluate(self, record: _NodeLiveness, now: float) -> tuple[NodeState, float]:
         """The state that a node's silence deserves, and until when."""
-        if record.session is Session.GONE:
+        if record.session is SessionState.GONE:
             return NodeState.DOWN, float("inf")
         suspect_at, down_at = self._deadlines(record, now)
         if now < suspect_at:
@@ -288,14 +288,14 @@ class Detector:
             return NodeState.DISCONNECTED, down_at
         return NodeState.DOWN, float("inf")
 
-    def _deadlines(self, record: _Record, now: float) -> tuple[float, float]:
+    def _deadlines(self, record: _NodeLiveness, now: float) -> tuple[float, float]:
         suspect, down = self.settings.suspect_after, self.settings.down_after
-        if record.session is Session.RESTARTING:
+        if record.session is SessionState.RESTARTING:
             suspect, down = (
                 max(suspect, RESTART_GRACE),
                 max(suspect, RESTART_GRACE) + down - suspect,
             )
-        elif record.session is Session.NONE:
+        elif record.session is SessionState.NONE:
             queued = self._last_arrival - record.heard_at
             suspect += suspect if record.silent else max(suspect, queued)
             down += max(down, queued)
@@ -304,20 +304,20 @@ class Detector:
         return record.heard_at + suspect, record.heard_at + down
 
 
-def _reset_deadlines(records: Iterable[_Record], now: float) -> None:
+def _reset_deadlines(records: Iterable[_NodeLiveness], now: float) -> None:
     """Give nodes a new leader's time: they could not be heard."""
     for record in records:
-        if record.session is not Session.GONE:
-            record.session, record.heard_at = Session.NONE, now
+        if record.session is not SessionState.GONE:
+            record.session, record.heard_at = SessionState.NONE, now
 
 
-def _is_reachable_by_peer(record: _Record, now: float) -> bool:
+def _is_reachable_by_peer(record: _NodeLiveness, now: float) -> bool:
     """Whether a peer has heard a node that the leader does not hear."""
     return now < record.answered_until
 
 
-def _is_responsive(record: _Record) -> bool:
-    return not record.silent and record.session in {Session.CONNECTED, Session.RESTARTING}
+def _is_responsive(record: _NodeLiveness) -> bool:
+    return not record.silent and record.session in {SessionState.CONNECTED, SessionState.RESTARTING}
 
 
 #: From better to worse.
@@ -329,7 +329,7 @@ _SEVERITY: Final = {
 }
 
 
-def _needs_transition(record: _Record, stored_state: NodeState, new_state: NodeState) -> bool:
+def _needs_transition(record: _NodeLiveness, stored_state: NodeState, new_state: NodeState) -> bool:
     """Whether the judgement changes what the store says.
 
     Silence can make a node worse at any time. Better it gets only by being heard again: neither a
@@ -337,14 +337,14 @@ def _needs_transition(record: _Record, stored_state: NodeState, new_state: NodeS
     """
     if _SEVERITY[new_state] > _SEVERITY[stored_state]:
         return True
-    responsive = record.session is not Session.NONE and not record.silent
+    responsive = record.session is not SessionState.NONE and not record.silent
     return new_state is NodeState.READY and stored_state is not NodeState.READY and responsive
 
 
-def _message(record: _Record, state: NodeState, now: float) -> str:
-    if record.session is Session.GONE:
+def _message(record: _NodeLiveness, state: NodeState, now: float) -> str:
+    if record.session is SessionState.GONE:
         return "the node shut down"
-    if state is not NodeState.READY and record.session is Session.NONE:
+    if state is not NodeState.READY and record.session is SessionState.NONE:
         return UNHEARD
     if state is NodeState.DISCONNECTED:
         return "heartbeat late: other nodes are asked whether they hear it"

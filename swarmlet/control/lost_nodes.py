@@ -19,7 +19,7 @@ from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.model.objects import Credentials, Node, NodeState, Task, TaskState
 from swarmlet.model.specs import Availability
 from swarmlet.state.commands import TaskChange
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 #: How long a successor runs until it has the slot for good. A switch restarts and a VM is moved in
 #: less; whoever restores a backup into the successor needs longer, and must not lose that again.
@@ -85,7 +85,7 @@ def age(task: Task) -> tuple[Instant, str]:
     return (task.created_at, task.id)
 
 
-def stop_ended(view: View, node_id: str, running: Collection[str]) -> list[TaskChange]:
+def stop_ended(view: StoreView, node_id: str, running: Collection[str]) -> list[TaskChange]:
     """Stop what does not run on a node that comes back, and whose successor does.
 
     Before the node is ready: it would start these tasks again first.
@@ -100,7 +100,7 @@ def stop_ended(view: View, node_id: str, running: Collection[str]) -> list[TaskC
     ]
 
 
-def _replaces(view: View, other: Task, task: Task) -> bool:
+def _replaces(view: StoreView, other: Task, task: Task) -> bool:
     return (
         other.id != task.id
         and other.wanted
@@ -113,7 +113,7 @@ def _is_up(task: Task) -> bool:
     return task.status.state is TaskState.RUNNING and not task.status.halted
 
 
-def shown(view: View, task: Task) -> Task:
+def shown(view: StoreView, task: Task) -> Task:
     """A task as users see it: on a node that is down, it is to stop until that is back.
 
     So clients send nobody to it, and count its successor alone.

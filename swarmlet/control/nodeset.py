@@ -10,17 +10,17 @@ from swarmlet.clock import Instant
 from swarmlet.model.generic import amounts, names
 from swarmlet.model.objects import Node, Task, TaskState
 from swarmlet.model.specs import NamedResource, PortConfig, Resources
-from swarmlet.state.store import Change, View
+from swarmlet.state.store import ChangeSet, StoreView
 
 _K = TypeVar("_K")
 
-Port = tuple[str, int]
+HostPort = tuple[str, int]
 
 _NO_RESOURCES: Final = Resources()
 _FAILED: Final = frozenset({TaskState.FAILED, TaskState.REJECTED})
 
 
-class Load:
+class NodeInfo:
     """One node and what its tasks take.
 
     ``tasks`` and ``services`` count the tasks that are wanted there; resources and ports are held
@@ -39,11 +39,11 @@ class Load:
         self.memory = 0
         self.generic: dict[str, int] = {}
         self.named: dict[NamedResource, int] = {}
-        self.ports: dict[Port, int] = {}
+        self.ports: dict[HostPort, int] = {}
         self.failures: dict[tuple[str, int], dict[str, Instant]] = {}
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Load) and all(
+        return isinstance(other, NodeInfo) and all(
             getattr(self, name) == getattr(other, name) for name in self.__slots__
         )
 
@@ -105,24 +105,24 @@ class NodeSet:
     """The load of every node."""
 
     def __init__(self) -> None:
-        self.loads: dict[str, Load] = {}
+        self.loads: dict[str, NodeInfo] = {}
         self._counted_tasks: dict[str, Task] = {}
 
     @classmethod
-    def of(cls, view: View) -> "NodeSet":
+    def of(cls, view: StoreView) -> "NodeSet":
         """Build it from scratch."""
         nodes = cls()
         nodes.reset(view)
         return nodes
 
-    def reset(self, view: View) -> None:
+    def reset(self, view: StoreView) -> None:
         """Start anew, when changes may have been missed."""
-        self.loads = {node.id: Load(node) for node in view.nodes()}
+        self.loads = {node.id: NodeInfo(node) for node in view.nodes()}
         self._counted_tasks = {}
         for task in view.tasks():
             self._add(task)
 
-    def update(self, view: View, change: Change) -> None:
+    def update(self, view: StoreView, change: ChangeSet) -> None:
         """Follow what an entry touched. Cost grows with the change."""
         for task_id in change.tasks:
             self._remove(task_id)
@@ -133,14 +133,14 @@ class NodeSet:
             if task is not None:
                 self._add(task)
 
-    def _refresh(self, view: View, node_id: str) -> None:
+    def _refresh(self, view: StoreView, node_id: str) -> None:
         node, load = view.node(node_id), self.loads.get(node_id)
         if node is None:
             self.loads.pop(node_id, None)
         elif load is not None:
             load.node = node
         else:
-            self.loads[node_id] = Load(node)
+            self.loads[node_id] = NodeInfo(node)
             for task in view.tasks_on_node(node_id):
                 self._add(task)
 
@@ -157,22 +157,22 @@ class NodeSet:
             _apply(load, task, -1)
 
 
-def load_without(view: View, task: Task) -> Load | None:
+def load_without(view: StoreView, task: Task) -> NodeInfo | None:
     """The load of a task's node once the task is gone."""
     node = view.node(task.node_id)
     return None if node is None else load_of(view, node, without=task.id)
 
 
-def load_of(view: View, node: Node, *, without: str = "") -> Load:
+def load_of(view: StoreView, node: Node, *, without: str = "") -> NodeInfo:
     """The load of one node; ``without`` names a task that does not count."""
-    load = Load(node)
+    load = NodeInfo(node)
     for task in view.tasks_on_node(node.id):
         if task.id != without and _counts(task):
             _apply(load, task, 1)
     return load
 
 
-def host_ports(ports: tuple[PortConfig, ...]) -> tuple[Port, ...]:
+def host_ports(ports: tuple[PortConfig, ...]) -> tuple[HostPort, ...]:
     """The ports that a task binds on its node itself."""
     return tuple(
         (port.protocol or "tcp", port.published_port)
@@ -187,7 +187,7 @@ def _counts(task: Task) -> bool:
     return (state >= TaskState.ASSIGNED and not state.ended) or state in _FAILED
 
 
-def _apply(load: Load, task: Task, sign: int) -> None:
+def _apply(load: NodeInfo, task: Task, sign: int) -> None:
     if task.status.state in _FAILED:
         _count_failure(load, task, sign)
         return
@@ -196,7 +196,7 @@ def _apply(load: Load, task: Task, sign: int) -> None:
         load.count(task, sign)
 
 
-def _count_failure(load: Load, task: Task, sign: int) -> None:
+def _count_failure(load: NodeInfo, task: Task, sign: int) -> None:
     key = (task.service_id, task.spec_version)
     if sign > 0:
         load.failures.setdefault(key, {})[task.id] = task.status.at

@@ -24,23 +24,23 @@ from msgspec.structs import replace
 
 from swarmlet.clock import Instant
 from swarmlet.control import dirty
-from swarmlet.control.decision import Decision, Id, decision
-from swarmlet.control.draft import Draft
-from swarmlet.control.jobs import GlobalJob, ReplicatedJob
+from swarmlet.control.decision import Decision, DirtyKey, decision
+from swarmlet.control.draft import BaseReconciler
+from swarmlet.control.jobs import GlobalJobReconciler, ReplicatedJobReconciler
 from swarmlet.control.nodeset import host_ports
-from swarmlet.control.plan import Plan
+from swarmlet.control.plan import ServiceReconciler
 from swarmlet.control.slot_index import SlotIndex, SlotPosition
 from swarmlet.control.slot_status import SlotCondition, SlotRank
 from swarmlet.model.objects import Task
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state.commands import AnyCommand
-from swarmlet.state.store import Change, View
+from swarmlet.state.store import ChangeSet, StoreView
 
 _NO_LIMIT: Final = 1 << 31
 
 
 def decide(
-    view: View, services: Iterable[str], now: Instant, new_id: Callable[[], str]
+    view: StoreView, services: Iterable[str], now: Instant, new_id: Callable[[], str]
 ) -> Decision:
     """Bring the tasks of these services closer to their specs, from scratch and in one step."""
     return Orchestrator(new_id, _NO_LIMIT).decide(view, services, now)
@@ -56,7 +56,7 @@ class Orchestrator:
         self._turns = count(1)
         self._last_turn: dict[str, int] = {}
 
-    def update(self, view: View, change: Change) -> set[str]:
+    def update(self, view: StoreView, change: ChangeSet) -> set[str]:
         """Follow what an entry touched. Returns the services that need a decision."""
         keys = dirty.touched_slots(view, change)
         keys.update((s.id, 0, node_id) for node_id in change.nodes for s in view.global_services())
@@ -65,11 +65,11 @@ class Orchestrator:
                 self._indexes[key[0]].stale.add(key)
         return change.services | {key[0] for key in keys}
 
-    def decide(self, view: View, services: Iterable[str], now: Instant) -> Decision:
+    def decide(self, view: StoreView, services: Iterable[str], now: Instant) -> Decision:
         """Bring the tasks of these services closer to their specs. The services take turns."""
         commands: list[AnyCommand] = []
-        wakeups: dict[Id, Instant] = {}
-        deferred: set[Id] = set()
+        wakeups: dict[DirtyKey, Instant] = {}
+        deferred: set[DirtyKey] = set()
         budget = self._limit
         for service_id in sorted(set(services), key=self._order):
             if budget <= 0:
@@ -110,14 +110,14 @@ class Orchestrator:
         return self._last_turn.get(service_id, 0), service_id
 
 
-def _reconciler_for(spec: ServiceSpec) -> type[Draft]:
+def _reconciler_for(spec: ServiceSpec) -> type[BaseReconciler]:
     """What decides of services of this mode."""
     if spec.is_job:
-        return GlobalJob if spec.is_global else ReplicatedJob
-    return _Global if spec.is_global else _Replicated
+        return GlobalJobReconciler if spec.is_global else ReplicatedJobReconciler
+    return _GlobalReconciler if spec.is_global else _ReplicatedReconciler
 
 
-class _Replicated(Plan):
+class _ReplicatedReconciler(ServiceReconciler):
     """So many slots, numbered from 1. After scaling down, numbers may have gaps."""
 
     def shape(self) -> bool:
@@ -158,7 +158,7 @@ class _Replicated(Plan):
             self.fill(key)
 
 
-class _Global(Plan):
+class _GlobalReconciler(ServiceReconciler):
     """One slot on each node that fits, number 0. A paused node keeps its task and gets no new."""
 
     def shape(self) -> bool:

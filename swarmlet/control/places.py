@@ -9,10 +9,10 @@ from collections.abc import Iterable
 
 from swarmlet.control import restart
 from swarmlet.control.enforcer import keeps_tasks
-from swarmlet.control.filters import Needs
+from swarmlet.control.filters import TaskRequirements
 from swarmlet.control.nodeset import load_without
 from swarmlet.model.objects import Task, TaskState
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 
 def is_placeless(task: Task) -> bool:
@@ -20,7 +20,7 @@ def is_placeless(task: Task) -> bool:
     return task.wanted and task.status.state <= TaskState.PENDING and bool(task.status.err)
 
 
-def replaced(view: View, attempts: Iterable[Task]) -> Task | None:
+def replaced(view: StoreView, attempts: Iterable[Task]) -> Task | None:
     """The task of a slot that an update stopped, or is about to, while no later one has run.
 
     Its place is its successor's. None if nothing ran in the slot, or if what ran there is gone for
@@ -43,7 +43,7 @@ def replaced(view: View, attempts: Iterable[Task]) -> Task | None:
     return None if is_lost else last
 
 
-def precedence(view: View, task: Task) -> tuple[bool, int]:
+def precedence(view: StoreView, task: Task) -> tuple[bool, int]:
     """Who is placed first, the lower the sooner: who replaces what an update stops, the last first.
 
     So the room that a task frees is its successor's, not that of others who wait for any.
@@ -52,7 +52,7 @@ def precedence(view: View, task: Task) -> tuple[bool, int]:
     return (True, 0) if last is None else (False, -last.version)
 
 
-def loses_nothing(view: View, task: Task) -> bool | None:
+def loses_nothing(view: StoreView, task: Task) -> bool | None:
     """Whether a task has no place, and the present update is not the reason.
 
     After an earlier update others may have taken the room. Then the answer is None: it depends on
@@ -72,7 +72,7 @@ def loses_nothing(view: View, task: Task) -> bool | None:
     return None
 
 
-def fits_instead(view: View, task: Task, other: Task) -> bool:
+def fits_instead(view: StoreView, task: Task, other: Task) -> bool:
     """Whether a task would fit on the node of another one, once that is gone."""
     load = load_without(view, other)
-    return load is not None and Needs.of(task).refusal(load) is None
+    return load is not None and TaskRequirements.of(task).refusal(load) is None

@@ -10,7 +10,7 @@ from typing import Final
 
 from swarmlet.clock import Instant
 from swarmlet.control import updater
-from swarmlet.control.draft import AT_ONCE, Draft
+from swarmlet.control.draft import AT_ONCE, BaseReconciler
 from swarmlet.control.places import fits_instead
 from swarmlet.control.slot_index import SlotIndex, SlotPosition
 from swarmlet.control.slot_status import (
@@ -22,7 +22,7 @@ from swarmlet.control.slot_status import (
 )
 from swarmlet.model.objects import Service, Task
 from swarmlet.state.commands import AnyCommand, PutService
-from swarmlet.state.store import SlotKey, View
+from swarmlet.state.store import SlotKey, StoreView
 
 #: A wide update takes several tasks of a node together, because a message to a node costs the
 #: leader more than a task in it. It takes at most so many, and only if its parallelism is enough
@@ -31,7 +31,7 @@ MAX_NODE_BATCH: Final = 8
 MIN_BATCHES: Final = 25
 
 
-class Plan(Draft):
+class ServiceReconciler(BaseReconciler):
     """What one service needs.
 
     The service consists of the slots before ``cutoff``, and of ``new_slots`` more that never had a
@@ -40,7 +40,7 @@ class Plan(Draft):
 
     def __init__(
         self,
-        view: View,
+        view: StoreView,
         service: Service,
         now: Instant,
         new_id: Callable[[], str],
@@ -76,7 +76,7 @@ class Plan(Draft):
                 self._changes += slot.followups
 
     def commands(self) -> list[AnyCommand]:
-        """See :class:`.draft.Draft`."""
+        """See :class:`.draft.BaseReconciler`."""
         if isinstance(self._update_command, PutService):
             return [self._update_command]  # all else is decided on the spec that comes back
         commands = super().commands()
@@ -110,7 +110,7 @@ class Plan(Draft):
         if not updater.in_progress(self.service):
             self._advance()
             return
-        step = updater.Round(self.service, self.now, view=self.view)
+        step = updater.UpdateStep(self.service, self.now, view=self.view)
         total = self._count(SlotCondition.IN_SCOPE) + self.new_slots
         if step.is_failed(self._count(SlotCondition.FAILED), total):
             failed = self.index.slots(SlotCondition.FAILED, self.cutoff)

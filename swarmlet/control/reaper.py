@@ -8,21 +8,21 @@ from collections.abc import Iterable
 
 from swarmlet.clock import Instant
 from swarmlet.control import restart, updater
-from swarmlet.control.decision import Decision, Id, decision, earlier
+from swarmlet.control.decision import Decision, DirtyKey, decision, earlier
 from swarmlet.control.lost_nodes import may_go_on
 from swarmlet.model.defaults import HISTORY_LIMIT, history_limit, restart_policy
 from swarmlet.model.objects import NodeState, Service, Task, TaskState
 from swarmlet.state.commands import AnyCommand, ChangeTasks, DeleteTasks, TaskChange
 from swarmlet.state.slots import is_done
-from swarmlet.state.store import SlotKey, View
+from swarmlet.state.store import SlotKey, StoreView
 
 
-def decide(view: View, slots: Iterable[SlotKey], now: Instant) -> Decision:
+def decide(view: StoreView, slots: Iterable[SlotKey], now: Instant) -> Decision:
     """Forget what may go of these slots (:attr:`Task.slot_key`)."""
     limit = HISTORY_LIMIT if view.cluster is None else history_limit(view.cluster.spec)
     deletable: list[str] = []
     orphans: list[TaskChange] = []
-    wakeups: dict[Id, Instant] = {}
+    wakeups: dict[DirtyKey, Instant] = {}
     for key in sorted(set(slots)):
         tasks = list(view.tasks_in_slot(key))
         service = view.service(key[0])
@@ -48,12 +48,12 @@ def decide(view: View, slots: Iterable[SlotKey], now: Instant) -> Decision:
     return decision(commands, wakeups)
 
 
-def _is_history(view: View, task: Task) -> bool:
+def _is_history(view: StoreView, task: Task) -> bool:
     """Whether only the history limit could remove a task."""
     return task.wanted or (task.desired < TaskState.REMOVE and view.node(task.node_id) is not None)
 
 
-def _may_go(view: View, task: Task) -> bool:
+def _may_go(view: StoreView, task: Task) -> bool:
     """Whether a task that nobody will ask for again can be forgotten."""
     state = task.status.state
     if state.ended:
@@ -65,7 +65,7 @@ def _may_go(view: View, task: Task) -> bool:
 
 
 def _history(
-    view: View, service: Service, tasks: list[Task], limit: int, now: Instant
+    view: StoreView, service: Service, tasks: list[Task], limit: int, now: Instant
 ) -> tuple[list[str], Instant | None]:
     """Surplus tasks of one slot, and when some that are kept for the guard may go."""
     deletable = [t.id for t in tasks if t.desired >= TaskState.REMOVE and _may_go(view, t)]

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from swarmlet.clock import SECOND, Instant
-from swarmlet.model.defaults import Restart
+from swarmlet.model.defaults import EffectiveRestartPolicy
 from swarmlet.model.objects import Task, TaskState
 
 #: How an attempt ends by itself. SHUTDOWN (we asked) and ORPHANED (its node is gone) are no
@@ -33,7 +33,7 @@ def newest(attempts: Iterable[Task]) -> Task | None:
 
 
 def next_start(
-    policy: Restart,
+    policy: EffectiveRestartPolicy,
     attempts: Iterable[Task],
     *,
     spec_version: int,
@@ -66,14 +66,14 @@ def _age(task: Task) -> tuple[int, Instant, str]:
     return (task.spec_version, task.created_at, task.id)
 
 
-def wants_another(policy: Restart, last: Task) -> bool:
+def wants_another(policy: EffectiveRestartPolicy, last: Task) -> bool:
     """Whether the policy's condition asks for a successor to a task that ended by itself."""
     if policy.condition == "on-failure":
         return last.status.state is not TaskState.COMPLETE
     return policy.condition == "any"
 
 
-def _is_exhausted(policy: Restart, history: list[Task]) -> bool:
+def _is_exhausted(policy: EffectiveRestartPolicy, history: list[Task]) -> bool:
     """Whether the attempts are used up. Each end but the first is that of a restarted task.
 
     The window reaches back from the last end, not from now: waiting does not bring attempts back.

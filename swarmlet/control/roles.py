@@ -18,7 +18,7 @@ from typing import Final
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import Node, NodeState
 from swarmlet.model.specs import Role
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 #: Docker's words (swarmkit's controlapi and raft), matched by clients.
 LAST_MANAGER: Final = "attempting to demote the last manager of the swarm"
@@ -37,12 +37,12 @@ def acting_role(node: Node) -> Role:
     return Role.MANAGER if manager else Role.WORKER
 
 
-def members(view: View) -> list[Node]:
+def members(view: StoreView) -> list[Node]:
     """The managers of today: nodes whose certificate says so."""
     return [node for node in view.nodes() if node.role is Role.MANAGER]
 
 
-def refusal(view: View, node_id: str, reachable: AbstractSet[str]) -> str | None:
+def refusal(view: StoreView, node_id: str, reachable: AbstractSet[str]) -> str | None:
     """Why this manager may not be demoted or removed; None when it may.
 
     ``reachable`` are the managers that answer the leader, itself included. What counts is the
@@ -64,7 +64,7 @@ def refusal(view: View, node_id: str, reachable: AbstractSet[str]) -> str | None
     return None
 
 
-def check_demotion(view: View, node_id: str, reachable: AbstractSet[str]) -> None:
+def check_demotion(view: StoreView, node_id: str, reachable: AbstractSet[str]) -> None:
     """Raise FailedPrecondition, in Docker's words, if the cluster cannot lose this manager."""
     if reason := refusal(view, node_id, reachable):
         raise FailedPrecondition(_PRECONDITION + reason)

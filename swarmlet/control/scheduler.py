@@ -14,9 +14,9 @@ from typing import Final, Protocol
 from swarmlet.clock import SECOND, Instant
 from swarmlet.control.constraints import value_of
 from swarmlet.control.decision import Decision, changing
-from swarmlet.control.filters import Needs, Reason, explain
+from swarmlet.control.filters import FilterReason, TaskRequirements, explain
 from swarmlet.control.lost_nodes import is_down
-from swarmlet.control.nodeset import Load, NodeSet
+from swarmlet.control.nodeset import NodeInfo, NodeSet
 from swarmlet.control.places import precedence
 from swarmlet.model.generic import names
 from swarmlet.model.objects import Task, TaskState, TaskStatus
@@ -24,7 +24,7 @@ from swarmlet.state import ingress
 from swarmlet.state.addresses import REST
 from swarmlet.state.commands import TaskChange
 from swarmlet.state.endpoints import full_for_services
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 #: A node on which a version of a service failed this often within the period comes last
 #: (swarmkit's maxFailures and monitorFailures).
@@ -43,10 +43,14 @@ Priority = tuple[bool, int, Instant, str, int, str]
 
 
 def decide(
-    view: View, now: Instant, *, tasks: Iterable[str] | None = None, nodes: NodeSet | None = None
+    view: StoreView,
+    now: Instant,
+    *,
+    tasks: Iterable[str] | None = None,
+    nodes: NodeSet | None = None,
 ) -> Decision:
     """Place these tasks, or all that wait. ``nodes`` must be up to date; it is left as it was."""
-    round_ = _Round(view, NodeSet.of(view) if nodes is None else nodes, now)
+    round_ = _SchedulingPass(view, NodeSet.of(view) if nodes is None else nodes, now)
     waiting = _pending_tasks(view, tasks)
     round_.pass_over(_tasks_being_replaced(view, waiting))
     for group in _groups(waiting):
@@ -57,7 +61,7 @@ def decide(
     return Decision(changing(round_.changes), wake_at)
 
 
-def _pending_tasks(view: View, tasks: Iterable[str] | None) -> list[Task]:
+def _pending_tasks(view: StoreView, tasks: Iterable[str] | None) -> list[Task]:
     """Tasks to place, the oldest first; the order does not depend on that of the tables.
 
     But before all others those that replace a task which an update stops (:mod:`.places`).
@@ -70,12 +74,12 @@ def _pending_tasks(view: View, tasks: Iterable[str] | None) -> list[Task]:
     return sorted(pending, key=lambda task: priority(view, task))
 
 
-def priority(view: View, task: Task) -> Priority:
+def priority(view: StoreView, task: Task) -> Priority:
     """The lower, the sooner a task is placed."""
     return (*precedence(view, task), task.created_at, task.service_id, task.slot, task.id)
 
 
-def _tasks_being_replaced(view: View, waiting: Iterable[Task]) -> list[Task]:
+def _tasks_being_replaced(view: StoreView, waiting: Iterable[Task]) -> list[Task]:
     """Tasks that run until one of those that wait takes their slot (a start-first update)."""
     return [
         other
@@ -98,18 +102,18 @@ def _groups(tasks: Iterable[Task]) -> Iterable[list[Task]]:
     )
 
 
-class _Round:
+class _SchedulingPass:
     """One call of :func:`decide`: placements so far, which later ones must respect."""
 
-    def __init__(self, view: View, nodes: NodeSet, now: Instant) -> None:
+    def __init__(self, view: StoreView, nodes: NodeSet, now: Instant) -> None:
         self.changes: list[TaskChange] = []
         self.full: set[str] = set()  # networks without a free address for a task
         self._view = view
         self._nodes = nodes
         self._free_addresses: dict[str, int] = {}  # addresses left, by network
         self._now = now
-        self._reservations: list[tuple[Load, Task]] = []
-        self._discounted: list[tuple[Load, Task]] = []
+        self._reservations: list[tuple[NodeInfo, Task]] = []
+        self._discounted: list[tuple[NodeInfo, Task]] = []
         self._assigned = TaskStatus(state=TaskState.ASSIGNED, at=now, message=ASSIGNED_MESSAGE)
 
     def pass_over(self, replaced: Iterable[Task]) -> None:
@@ -125,7 +129,7 @@ class _Round:
 
     def place(self, group: list[Task]) -> None:
         """Place the tasks of one service and version."""
-        needs = Needs.of(group[0], encrypted=self._is_encrypted(group[0]))
+        needs = TaskRequirements.of(group[0], encrypted=self._is_encrypted(group[0]))
         unpinned = []
         for task in group:
             if task.node_id:
@@ -156,20 +160,20 @@ class _Round:
                 return False
         return True
 
-    def _schedule_preassigned(self, task: Task, needs: Needs) -> None:
+    def _schedule_preassigned(self, task: Task, needs: TaskRequirements) -> None:
         """A task of a global service: its node is known, whether it fits there is not."""
         if not self._has_addresses(task):
             return
         load = self._nodes.loads.get(task.node_id)
-        reason = Reason.NOT_READY if load is None else needs.refusal(load)
+        reason = FilterReason.NOT_READY if load is None else needs.refusal(load)
         if load is None or reason is not None:
             self._refuse(task, explain([] if reason is None else [reason]))
             return
         load.take(task)
         self._assign(task, load)
 
-    def _schedule_group(self, tasks: list[Task], needs: Needs) -> None:
-        reasons: list[Reason] = []
+    def _schedule_group(self, tasks: list[Task], needs: TaskRequirements) -> None:
+        reasons: list[FilterReason] = []
         tree = self._tree(tasks[0], needs, reasons)
         text = ""
         for task in tasks:
@@ -182,17 +186,19 @@ class _Round:
             text = text or explain(reasons)
             self._refuse(task, text)
 
-    def _tree(self, task: Task, needs: Needs, reasons: list[Reason]) -> "_Place":
+    def _tree(
+        self, task: Task, needs: TaskRequirements, reasons: list[FilterReason]
+    ) -> "_SpreadNode":
         levels = [
             preference.spread.spread_descriptor
             for preference in task.spec.where.preferences
             if preference.spread is not None
         ]
         since = Instant(self._now - FAILURE_PERIOD)
-        leaf = _LeafMaker(task, needs, reasons, since)
+        leaf = _LeafFactory(task, needs, reasons, since)
         return _grow(list(self._nodes.loads.values()), levels, leaf)
 
-    def _assign(self, task: Task, load: Load) -> None:
+    def _assign(self, task: Task, load: NodeInfo) -> None:
         self._reservations.append((load, task))
         for attachment in task.attachments:
             self._free_addresses[attachment.network_id] -= not attachment.address
@@ -215,18 +221,20 @@ class _Round:
             load.count(task, 1)
 
 
-class _Place(Protocol):
+class _SpreadNode(Protocol):
     """A part of the spread tree."""
 
-    def place(self, task: Task) -> Load | None:
+    def place(self, task: Task) -> NodeInfo | None:
         """Put one task of the group on the best node in here; None when all are full."""
         ...
 
 
-class _LeafMaker:
+class _LeafFactory:
     """What all leaves of one group have in common."""
 
-    def __init__(self, task: Task, needs: Needs, reasons: list[Reason], since: Instant) -> None:
+    def __init__(
+        self, task: Task, needs: TaskRequirements, reasons: list[FilterReason], since: Instant
+    ) -> None:
         self.service = task.service_id
         self.needs = needs
         self.reasons = reasons
@@ -234,7 +242,7 @@ class _LeafMaker:
         self._since = since
         self._seed = zlib.crc32(task.service_id.encode())
 
-    def __call__(self, loads: Sequence[Load]) -> "_Leaf":
+    def __call__(self, loads: Sequence[NodeInfo]) -> "_Leaf":
         heap = []
         for load in loads:
             reason = self.needs.refusal(load)
@@ -245,7 +253,7 @@ class _LeafMaker:
         heapq.heapify(heap)
         return _Leaf(heap, self)
 
-    def rank(self, load: Load) -> tuple[bool, int, int, int, str]:
+    def rank(self, load: NodeInfo) -> tuple[bool, int, int, int, str]:
         """The lower the better. Ties fall differently for each service, the same every time."""
         node_id = load.node.id
         failures = load.recent_failures(self.service, self._spec_version, self._since)
@@ -258,13 +266,13 @@ class _Leaf:
     """Nodes that take one more task, the best first."""
 
     def __init__(
-        self, heap: list[tuple[bool, int, int, int, str, Load]], common: _LeafMaker
+        self, heap: list[tuple[bool, int, int, int, str, NodeInfo]], common: _LeafFactory
     ) -> None:
         self._heap = heap
         self._common = common
 
-    def place(self, task: Task) -> Load | None:
-        """See :class:`_Place`."""
+    def place(self, task: Task) -> NodeInfo | None:
+        """See :class:`_SpreadNode`."""
         if not self._heap:
             return None
         failing, fewest, total, tie, node_id, load = self._heap[0]
@@ -282,12 +290,12 @@ class _Leaf:
 class _Branch:
     """The values of one label; each gets the next task when it has the fewest of the service."""
 
-    def __init__(self, children: list[tuple[int, str, _Place]]) -> None:
+    def __init__(self, children: list[tuple[int, str, _SpreadNode]]) -> None:
         self._heap = children
         heapq.heapify(self._heap)
 
-    def place(self, task: Task) -> Load | None:
-        """See :class:`_Place`."""
+    def place(self, task: Task) -> NodeInfo | None:
+        """See :class:`_SpreadNode`."""
         while self._heap:
             count, value, child = self._heap[0]
             load = child.place(task)
@@ -298,7 +306,7 @@ class _Branch:
         return None
 
 
-def _grow(loads: Sequence[Load], levels: Sequence[str], leaf: _LeafMaker) -> _Place:
+def _grow(loads: Sequence[NodeInfo], levels: Sequence[str], leaf: _LeafFactory) -> _SpreadNode:
     """The tree below one set of nodes. Nodes without the label are one value of it, as any other.
 
     A branch counts the tasks on all of its nodes, also on those that take no more: what matters is
@@ -307,7 +315,7 @@ def _grow(loads: Sequence[Load], levels: Sequence[str], leaf: _LeafMaker) -> _Pl
     """
     if not levels:
         return leaf(loads)
-    values: dict[str, list[Load]] = {}
+    values: dict[str, list[NodeInfo]] = {}
     for load in loads:
         values.setdefault(value_of(levels[0], load.node), []).append(load)
     return _Branch(

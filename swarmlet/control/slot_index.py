@@ -14,7 +14,7 @@ from swarmlet.clock import Instant
 from swarmlet.control import updater
 from swarmlet.control.slot_status import SlotCondition, SlotEvaluator, SlotRank, SlotStatus
 from swarmlet.model.objects import Service
-from swarmlet.state.store import SlotKey, View
+from swarmlet.state.store import SlotKey, StoreView
 
 #: Where a slot stands in all lists: rank, number, node.
 SlotPosition = tuple[int, int, str]
@@ -26,7 +26,7 @@ _NO_STATUS: Final = SlotStatus(("", 0, ""))
 class SlotIndex:
     """The status of each slot. Its owner adds to ``stale`` the slots that a change touched."""
 
-    def __init__(self, view: View, service: Service) -> None:
+    def __init__(self, view: StoreView, service: Service) -> None:
         self.stale = {*view.steady_slots(service.id), *view.unsteady_slots(service.id)}
         if service.spec.is_global:
             self.stale.update((service.id, 0, node.id) for node in view.nodes())
@@ -39,7 +39,7 @@ class SlotIndex:
         self._decision_times: list[tuple[Instant, SlotPosition]] = []
         self._expiries: list[tuple[Instant, SlotKey]] = []
 
-    def refresh(self, view: View, service: Service, now: Instant, limit: int) -> int:
+    def refresh(self, view: StoreView, service: Service, now: Instant, limit: int) -> int:
         """Evaluate up to ``limit`` stale slots; returns how many. It is valid when none is left."""
         if service is not self._service:
             self._follow(view, service)
@@ -107,7 +107,7 @@ class SlotIndex:
         """When the next status changes by time alone."""
         return self._expiries[0][0] if self._expiries else None
 
-    def _follow(self, view: View, service: Service) -> None:
+    def _follow(self, view: StoreView, service: Service) -> None:
         """Note what a change of the service makes stale."""
         old, self._service = self._service, service
         if _inputs(old) != _inputs(service):

@@ -16,13 +16,13 @@ from swarmlet.control.decision import earlier, shut_down
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import belongs
 from swarmlet.control.places import is_placeless, loses_nothing
-from swarmlet.control.template import Template
+from swarmlet.control.template import TaskTemplate
 from swarmlet.model.defaults import LAST_GRACE, restart_policy
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.specs import Availability
 from swarmlet.state.commands import TaskChange
 from swarmlet.state.slots import is_done, is_open, may_run
-from swarmlet.state.store import SlotKey, View
+from swarmlet.state.store import SlotKey, StoreView
 
 
 class SlotRank(enum.IntEnum):
@@ -101,14 +101,14 @@ class SlotStatus(msgspec.Struct, gc=False):
 class SlotEvaluator:
     """Evaluates the slots of one service at one time."""
 
-    def __init__(self, view: View, service: Service, now: Instant) -> None:
+    def __init__(self, view: StoreView, service: Service, now: Instant) -> None:
         self._view = view
         self._service = service
         self._now = now
         self._down = view.down_nodes()
         self._global = service.spec.is_global
         self._policy = restart_policy(service.spec.task_template)
-        self._template = Template(view, service)
+        self._template = TaskTemplate(view, service)
         self._terms = updater.terms_of(service)
         self._updating = updater.in_progress(service)
 
@@ -349,7 +349,7 @@ class SlotEvaluator:
             yield SlotCondition.RETRY
 
 
-def is_occupied(view: View, key: SlotKey, *retained: Task | None) -> bool:
+def is_occupied(view: StoreView, key: SlotKey, *retained: Task | None) -> bool:
     """Whether another task than these may still run in a slot. A dead node does not block."""
     return any(task not in retained and may_run(view, task) for task in view.tasks_in_slot(key))
 

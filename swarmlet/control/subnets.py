@@ -13,20 +13,20 @@ from swarmlet.model.networks import (
     overlapping,
 )
 from swarmlet.state.addresses import first_free_subnet, kept_clear
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 #: A link has no more addresses than such a subnet; what is wider, a host routes to many places.
 _LINK: Final = 16
 
 
-class _Foreign(NamedTuple):
+class _HostSubnet(NamedTuple):
     """A subnet of a node's host."""
 
     subnet: str
     hostname: str
 
 
-def avoided(view: View, spec: NetworkSpec) -> tuple[str, ...]:
+def avoided(view: StoreView, spec: NetworkSpec) -> tuple[str, ...]:
     """The subnets of nodes that the cluster keeps clear of when it chooses one for a network.
 
     Raises FailedPrecondition when that leaves none, and names who is in the way.
@@ -57,7 +57,7 @@ def avoided(view: View, spec: NetworkSpec) -> tuple[str, ...]:
     )
 
 
-def hidden_from(view: View, spec: NetworkSpec) -> list[str]:
+def hidden_from(view: StoreView, spec: NetworkSpec) -> list[str]:
     """Warnings of nodes that route the subnet elsewhere that a user chose for a network.
 
     Raises FailedPrecondition for one that would cut a node off from what it has itself. What an
@@ -80,7 +80,7 @@ def hidden_from(view: View, spec: NetworkSpec) -> list[str]:
     ]
 
 
-def _foreign(view: View) -> Iterator[_Foreign]:
+def _foreign(view: StoreView) -> Iterator[_HostSubnet]:
     """What nodes say of themselves, as far as it makes sense, and the addresses that they have."""
     for node in sorted(view.nodes(), key=lambda node: node.hostname):
         subnets = node.description.subnets if node.description else ()
@@ -89,4 +89,4 @@ def _foreign(view: View) -> Iterator[_Foreign]:
                 subnet = ipaddress.IPv4Network(text)
             except ValueError:
                 continue
-            yield _Foreign(str(subnet), node.hostname or node.id)
+            yield _HostSubnet(str(subnet), node.hostname or node.id)

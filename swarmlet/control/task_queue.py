@@ -13,7 +13,7 @@ from swarmlet.control import dirty, scheduler
 from swarmlet.control.decision import Decision
 from swarmlet.control.nodeset import NodeSet
 from swarmlet.model.objects import Task, TaskState
-from swarmlet.state.store import Change, View
+from swarmlet.state.store import ChangeSet, StoreView
 
 #: Ranking so many nodes for a group costs as much as placing one task.
 _NODES_PER_TASK: Final = 8
@@ -52,7 +52,7 @@ class TaskQueue:
         """Look at all groups again: the last decision was not committed."""
         self._retry = True
 
-    def update(self, view: View, change: Change) -> None:
+    def update(self, view: StoreView, change: ChangeSet) -> None:
         """Follow what an entry touched."""
         self._nodes.update(view, change)
         self._retry |= bool(change.nodes)
@@ -68,7 +68,7 @@ class TaskQueue:
                 self._remove(task.id)
                 self._add(task, scheduler.priority(view, task))
 
-    def decide(self, view: View, now: Instant, limit: int) -> Decision:
+    def decide(self, view: StoreView, now: Instant, limit: int) -> Decision:
         """Place about ``limit`` tasks, or say why they wait."""
         if self._retry_at is not None and self._retry_at <= now:
             self._retry, self._retry_at = True, None

@@ -20,13 +20,13 @@ from swarmlet.model.naming import tagged
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.specs import DnsConfig, TaskSpec
 from swarmlet.model.validate_container import is_name_server
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 
-class Template:
+class TaskTemplate:
     """What tasks of a service are made of. All tasks of one version are made of the same."""
 
-    def __init__(self, view: View, service: Service) -> None:
+    def __init__(self, view: StoreView, service: Service) -> None:
         self._view = view
         self._service = service
         self._identical: dict[int, bool] = {}

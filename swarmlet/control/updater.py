@@ -16,15 +16,15 @@ from msgspec.structs import replace
 from swarmlet.clock import Instant
 from swarmlet.control import restart
 from swarmlet.control.places import replaced
-from swarmlet.control.template import Template
+from swarmlet.control.template import TaskTemplate
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.defaults import Terms, come_up_limit, restart_policy, update_terms
+from swarmlet.model.defaults import UpdatePolicy, come_up_limit, restart_policy, update_terms
 from swarmlet.model.objects import Service, Task, TaskState, UpdateState, UpdateStatus
 from swarmlet.model.revisions import THE_CLUSTER
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state import endpoints
 from swarmlet.state.commands import AnyCommand, PutService, SetUpdateStatus
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 #: Separates Docker's message of an update from what the update waits for.
 _WAITING: Final = "; waiting for "
@@ -48,7 +48,7 @@ _PAUSES: Final = {
 }
 
 
-def updated(service: Service, spec: ServiceSpec, view: View, now: Instant) -> Service:
+def updated(service: Service, spec: ServiceSpec, view: StoreView, now: Instant) -> Service:
     """The service with a new spec."""
     return replace(
         service,
@@ -60,7 +60,7 @@ def updated(service: Service, spec: ServiceSpec, view: View, now: Instant) -> Se
 
 
 def _status_of_update(
-    service: Service, spec: ServiceSpec, view: View, now: Instant
+    service: Service, spec: ServiceSpec, view: StoreView, now: Instant
 ) -> UpdateStatus | None:
     """Clients must see ``updating`` before the update is answered, and no older end of one.
 
@@ -71,7 +71,7 @@ def _status_of_update(
         return None
     old = service.spec
     changed = (old.template, old.ports) != (spec.template, spec.ports)
-    template = Template(view, replace(service, spec=spec, spec_version=_NO_VERSION))
+    template = TaskTemplate(view, replace(service, spec=spec, spec_version=_NO_VERSION))
     wanted_tasks = view.wanted_tasks(service.id)
     # What ports the service will have is only known once the change is written.
     ports_changed = old.ports != spec.ports
@@ -136,7 +136,7 @@ def ended(status: UpdateStatus, now: Instant) -> UpdateStatus:
     return replace(status, state=state, completed_at=now, message=message)
 
 
-def terms_of(service: Service) -> Terms:
+def terms_of(service: Service) -> UpdatePolicy:
     """What the user asks of the present update, or of the rollback."""
     status = service.update_status
     if status is not None and status.state in _ROLLBACK_STATES:
@@ -197,10 +197,10 @@ def has_failed(service: Service, task: Task, now: Instant) -> bool:
     return not task.running_at or ended_at - task.running_at <= terms_of(service).monitor
 
 
-class Round:
+class UpdateStep:
     """The next status of an update that is in progress."""
 
-    def __init__(self, service: Service, now: Instant, *, view: View) -> None:
+    def __init__(self, service: Service, now: Instant, *, view: StoreView) -> None:
         self.service = service
         self.terms = terms_of(service)
         self._now = now
@@ -293,7 +293,7 @@ class Round:
         return PutService(service=after, expect=before.version, author=THE_CLUSTER, reason=message)
 
 
-def needed(view: View, service: Service, tasks: Sequence[Task], now: Instant) -> set[str]:
+def needed(view: StoreView, service: Service, tasks: Sequence[Task], now: Instant) -> set[str]:
     """Tasks of one slot that updates still count with, by identifier."""
     needed_tasks = [replaced(view, tasks)]
     if in_progress(service):

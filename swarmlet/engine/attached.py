@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from swarmlet.engine import older
 from swarmlet.engine.convert import TASK_LABEL, mount_too_new
 from swarmlet.engine.networks import Endpoint
-from swarmlet.engine.older import Wish
-from swarmlet.engine.versions import Version
+from swarmlet.engine.older import ApiFeature
+from swarmlet.engine.versions import ApiVersion
 
 Json = Any
 
@@ -44,7 +44,7 @@ _RUNS: Final = frozenset({"running", "paused"})
 _MODES: Final = frozenset({"", "default", "bridge", "host", "none", "nat"})
 
 
-class Found(msgspec.Struct, frozen=True, kw_only=True):
+class PlainContainer(msgspec.Struct, frozen=True, kw_only=True):
     """A container that an engine has. ``places`` are its addresses by the name of the network."""
 
     label: str = ""
@@ -55,7 +55,7 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
     nameservers: tuple[str, ...] = ()
 
 
-class Place(msgspec.Struct, frozen=True, kw_only=True):
+class EndpointRequest(msgspec.Struct, frozen=True, kw_only=True):
     """What a user asks for in one network; ``address`` and ``aliases`` are optional."""
 
     network: str
@@ -66,13 +66,13 @@ class Place(msgspec.Struct, frozen=True, kw_only=True):
 # --- what an engine shows -----------------------------------------------------------------------
 
 
-def found(summary: Mapping[str, Json]) -> Found | None:
+def found(summary: Mapping[str, Json]) -> PlainContainer | None:
     """One entry of ``GET /containers/json``; None for a task's."""
     labels = summary.get("Labels") or {}
     if TASK_LABEL in labels:
         return None
     networks = (summary.get("NetworkSettings") or {}).get("Networks") or {}
-    return Found(
+    return PlainContainer(
         label=labels.get(ATTACHED_LABEL, ""),
         container_id=summary["Id"],
         name=next(iter(summary.get("Names") or ["/"])).removeprefix("/"),
@@ -82,7 +82,7 @@ def found(summary: Mapping[str, Json]) -> Found | None:
     )
 
 
-def inspected(container: Found, details: Mapping[str, Json]) -> Found:
+def inspected(container: PlainContainer, details: Mapping[str, Json]) -> PlainContainer:
     """What ``GET /containers/ID/json`` knows better than a list: whether it runs, and its name."""
     return replace(
         container,
@@ -122,17 +122,17 @@ def is_mode(name: str) -> bool:
     return name in _MODES or name.startswith("container:")
 
 
-def place(body: Mapping[str, Json], network: str) -> Place:
+def place(body: Mapping[str, Json], network: str) -> EndpointRequest:
     """What the body of a create asks for in a network that it names."""
     return asked(network, _endpoints(body).get(network))
 
 
-def asked(network: str, config: Json) -> Place:
+def asked(network: str, config: Json) -> EndpointRequest:
     """What an ``EndpointConfig`` asks for."""
     config = _object(config)
     ipam = _object(field(config, "IPAMConfig"))
     aliases = field(config, "Aliases")
-    return Place(
+    return EndpointRequest(
         network=network,
         address=str(field(ipam, "IPv4Address") or ""),
         aliases=tuple(map(str, aliases)) if isinstance(aliases, list) else (),
@@ -150,7 +150,7 @@ def dns(body: Mapping[str, Json]) -> tuple[str, ...]:
     return tuple(map(str, servers)) if isinstance(servers, list) else ()
 
 
-def too_new(body: Mapping[str, Json], api: Version, client: Version) -> str:
+def too_new(body: Mapping[str, Json], api: ApiVersion, client: ApiVersion) -> str:
     """What a create must not go without, on an engine that would ignore it; see convert.
 
     ``client`` is the version that its client speaks.
@@ -167,25 +167,27 @@ def too_new(body: Mapping[str, Json], api: Version, client: Version) -> str:
         feature for config in _endpoints(body).values() for feature in _required_features(config)
     ]
     if any(field(mount, "Type") == "image" for mount in _mounts(body)):
-        required.append(Wish((1, 48), "a mount of an image"))
+        required.append(ApiFeature((1, 48), "a mount of an image"))
     return "; ".join(older.ignored(required, client, api))
 
 
-def without_effect(body: Mapping[str, Json], api: Version, client: Version) -> list[str]:
+def without_effect(body: Mapping[str, Json], api: ApiVersion, client: ApiVersion) -> list[str]:
     """What a create goes without on an older engine, as clients are warned of it."""
     host, health = _host_config(body), _object(field(body, "Healthcheck"))
     features = [
         feature for config in _endpoints(body).values() for feature in _optional_features(config)
     ]
-    features += [Wish((1, 43), "an annotation")] if field(host, "Annotations") else []
-    features += [Wish((1, 44), "health-start-interval")] if field(health, "StartInterval") else []
+    features += [ApiFeature((1, 43), "an annotation")] if field(host, "Annotations") else []
+    features += (
+        [ApiFeature((1, 44), "health-start-interval")] if field(health, "StartInterval") else []
+    )
     if any(field(_object(field(mount, "TmpfsOptions")), "Options") for mount in _mounts(body)):
-        features.append(Wish((1, 46), "an option of a tmpfs beside its size and mode"))
+        features.append(ApiFeature((1, 46), "an option of a tmpfs beside its size and mode"))
     ignored = older.ignored(dict.fromkeys(features), client, api)
     return [f"{reason}, and has no effect on this node" for reason in ignored]
 
 
-def of_connect(config: Json) -> list[Wish]:
+def of_connect(config: Json) -> list[ApiFeature]:
     """What a container asks for that joins one more network; the answer can warn of nothing.
 
     A MAC address is not among it: clients have sent one since API 1.25, and engines accept it.
@@ -193,25 +195,27 @@ def of_connect(config: Json) -> list[Wish]:
     return [*_required_features(config), *_optional_features(config)]
 
 
-def of_update(body: Mapping[str, Json]) -> list[Wish]:
+def of_update(body: Mapping[str, Json]) -> list[ApiFeature]:
     """What a change of a container's limits asks for."""
     has_limits = any(field(body, name) for name in _DEVICE_LIMITS)
     return (
-        [Wish((1, 55), "a limit for a block device of a running container")] if has_limits else []
+        [ApiFeature((1, 55), "a limit for a block device of a running container")]
+        if has_limits
+        else []
     )
 
 
-def _required_features(endpoint: Json) -> list[Wish]:
+def _required_features(endpoint: Json) -> list[ApiFeature]:
     options = _object(field(_object(endpoint), "DriverOpts"))
-    return [Wish((1, 48), "the name of an interface")] if _INTERFACE in options else []
+    return [ApiFeature((1, 48), "the name of an interface")] if _INTERFACE in options else []
 
 
-def _optional_features(endpoint: Json) -> list[Wish]:
+def _optional_features(endpoint: Json) -> list[ApiFeature]:
     config = _object(endpoint)
     options = _object(field(config, "DriverOpts"))
     return [
-        *([Wish((1, 46), "a sysctl of one interface")] if _SYSCTLS in options else []),
-        *([Wish((1, 48), "gw-priority")] if field(config, "GwPriority") else []),
+        *([ApiFeature((1, 46), "a sysctl of one interface")] if _SYSCTLS in options else []),
+        *([ApiFeature((1, 48), "gw-priority")] if field(config, "GwPriority") else []),
     ]
 
 

@@ -15,12 +15,12 @@ import trio
 
 from swarmlet.clock import Seconds
 from swarmlet.engine import incarnation
-from swarmlet.engine.dialect import Dialect
-from swarmlet.engine.doings import Doings
-from swarmlet.engine.gate import EngineGate
+from swarmlet.engine.dialect import EngineDialect
+from swarmlet.engine.doings import OwnEventFilter
+from swarmlet.engine.gate import EngineHttpClient
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.engine.networks import NETWORK_LABEL, network_body
-from swarmlet.engine.request import READ_TIMEOUT, Json, Request
+from swarmlet.engine.request import READ_TIMEOUT, EngineRequest, Json
 from swarmlet.engine.tunnel import FOREVER, at_socket
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.model.forwarding import NetworkRecord
@@ -35,7 +35,7 @@ PULL_SILENCE: Final = Seconds(600.0)
 STOP_MARGIN: Final = Seconds(60.0)
 
 
-class Event(NamedTuple):
+class ContainerEvent(NamedTuple):
     """Something that happened to a container."""
 
     action: str
@@ -55,8 +55,8 @@ class Engine:
         self.api = api
         self._connect = at_socket(socket_path)
         #: For what needs more than the calls below: the API's proxy, and managers of other nodes.
-        self.gate = EngineGate(self._connect)
-        self.doings = Doings()
+        self.gate = EngineHttpClient(self._connect)
+        self.doings = OwnEventFilter()
 
     @property
     def api_version(self) -> str:
@@ -67,20 +67,20 @@ class Engine:
 
     async def ping(self) -> None:
         """Return when the engine answers."""
-        await self.gate.knock(Request("GET", "/_ping", version=None))
+        await self.gate.knock(EngineRequest("GET", "/_ping", version=None))
 
     async def version(self) -> Json:
         """``GET /version``."""
-        return await self.gate.call(Request("GET", "/version", version=None))
+        return await self.gate.call(EngineRequest("GET", "/version", version=None))
 
-    async def dialect(self) -> Dialect:
+    async def dialect(self) -> EngineDialect:
         """How it differs from other engines."""
         await self.gate.versions(READ_TIMEOUT)
         return self.gate.dialect
 
     async def info(self) -> Json:
         """``GET /info``."""
-        info = await self.gate.call(Request("GET", "/info"))
+        info = await self.gate.call(EngineRequest("GET", "/info"))
         return self.gate.dialect.info(info)
 
     async def incarnation(self) -> Incarnation:
@@ -98,7 +98,7 @@ class Engine:
 
     async def image(self, name: str) -> Json:
         """Inspect an image. Raises NotFound."""
-        return await self.gate.call(Request("GET", f"/images/{_name(name)}/json"))
+        return await self.gate.call(EngineRequest("GET", f"/images/{_name(name)}/json"))
 
     async def pull(self, name: str, *, auth: str = "") -> str:
         """Pull an image; returns its digest (``sha256:…``) as the registry named it, "" if not.
@@ -108,7 +108,7 @@ class Engine:
         image, tag = _image_and_tag(name)
         digest = ""
         async with self.gate.objects(
-            Request(
+            EngineRequest(
                 "POST",
                 "/images/create",
                 query={"fromImage": image, "tag": tag},
@@ -133,12 +133,12 @@ class Engine:
         """
         filters = {"label": list(labels)} | ({"network": list(networks)} if networks else {})
         query = {"all": "1", "filters": json.dumps(filters)}
-        return await self.gate.call(Request("GET", "/containers/json", query=query))
+        return await self.gate.call(EngineRequest("GET", "/containers/json", query=query))
 
     async def create(self, name: str, body: Mapping[str, Json]) -> str:
         """Create a container; returns its identifier."""
         answer = await self.gate.call(
-            Request(
+            EngineRequest(
                 "POST",
                 "/containers/create",
                 query={"name": name},
@@ -151,18 +151,18 @@ class Engine:
     async def start(self, container: str) -> None:
         """Start a container. One that runs already is fine."""
         await self.gate.call(
-            Request("POST", f"/containers/{container}/start", silence=CHANGE_TIMEOUT)
+            EngineRequest("POST", f"/containers/{container}/start", silence=CHANGE_TIMEOUT)
         )
 
     async def inspect(self, container: str) -> Json:
         """Inspect a container."""
-        details = await self.gate.call(Request("GET", f"/containers/{container}/json"))
+        details = await self.gate.call(EngineRequest("GET", f"/containers/{container}/json"))
         return self.gate.dialect.container(details)
 
     async def stats(self, container: str) -> Json:
         """What a container has used since its start. Raises NotFound."""
         query = {"stream": "false", "one-shot": "true"}
-        request = Request("GET", f"/containers/{container}/stats", query=query)
+        request = EngineRequest("GET", f"/containers/{container}/stats", query=query)
         response = await self.gate.call(request)
         if not response or "cpu_stats" not in response:  # Podman says 200 before it looks
             raise NotFound(f"container {container} has ended")
@@ -183,7 +183,7 @@ class Engine:
 
     async def volume(self, name: str) -> Json:
         """Inspect a volume. Raises NotFound."""
-        return await self.gate.call(Request("GET", f"/volumes/{name}"))
+        return await self.gate.call(EngineRequest("GET", f"/volumes/{name}"))
 
     async def stop(self, container: str, *, grace: Seconds | None = None, signal: str = "") -> None:
         """Send the stop signal, and SIGKILL after ``grace``; returns when the container ended.
@@ -196,23 +196,23 @@ class Engine:
             query["signal"] = signal
         silence = FOREVER if grace is None else Seconds(grace + STOP_MARGIN)
         await self.gate.call(
-            Request("POST", f"/containers/{container}/stop", query=query, silence=silence)
+            EngineRequest("POST", f"/containers/{container}/stop", query=query, silence=silence)
         )
 
     async def execute(self, container: str, command: Sequence[str]) -> str:
         """Begin a command in a container, as its own user; returns the command's identifier."""
         with self.doings.executing(container, command):
             answer = await self.gate.call(
-                Request("POST", f"/containers/{container}/exec", body={"Cmd": list(command)})
+                EngineRequest("POST", f"/containers/{container}/exec", body={"Cmd": list(command)})
             )
             ident = str(answer["Id"])
             self.doings.executed(ident)
-        await self.gate.call(Request("POST", f"/exec/{ident}/start", body={"Detach": True}))
+        await self.gate.call(EngineRequest("POST", f"/exec/{ident}/start", body={"Detach": True}))
         return ident
 
     async def command(self, ident: str) -> Json:
         """Inspect a command in a container. Raises NotFound."""
-        return await self.gate.call(Request("GET", f"/exec/{ident}/json"))
+        return await self.gate.call(EngineRequest("GET", f"/exec/{ident}/json"))
 
     async def exit_code(self, ident: str) -> int | None:
         """How a command ended; None while it runs."""
@@ -223,7 +223,7 @@ class Engine:
         """Remove a container and its anonymous volumes, by force. One that is gone is fine."""
         with contextlib.suppress(NotFound):
             await self.gate.call(
-                Request(
+                EngineRequest(
                     "DELETE",
                     f"/containers/{container}",
                     query={"force": "1", "v": "1"},
@@ -256,7 +256,9 @@ class Engine:
     async def remove_network(self, network: str) -> None:
         """Remove a network. One that is gone is fine; one that has containers is an EngineError."""
         with contextlib.suppress(NotFound):
-            await self.gate.call(Request("DELETE", f"/networks/{network}", silence=CHANGE_TIMEOUT))
+            await self.gate.call(
+                EngineRequest("DELETE", f"/networks/{network}", silence=CHANGE_TIMEOUT)
+            )
 
     async def connect(self, network: str, container: str, address: str) -> None:
         """Give a container a place in a further network."""
@@ -265,7 +267,7 @@ class Engine:
             "EndpointConfig": {"IPAMConfig": {"IPv4Address": address}},
         }
         await self.gate.knock(
-            Request("POST", f"/networks/{network}/connect", body=body, silence=CHANGE_TIMEOUT)
+            EngineRequest("POST", f"/networks/{network}/connect", body=body, silence=CHANGE_TIMEOUT)
         )
 
     async def disconnect(self, network: str, container: str) -> None:
@@ -273,7 +275,7 @@ class Engine:
         body = {"Container": container, "Force": True}
         with contextlib.suppress(NotFound):
             await self.gate.knock(
-                Request(
+                EngineRequest(
                     "POST", f"/networks/{network}/disconnect", body=body, silence=CHANGE_TIMEOUT
                 )
             )
@@ -283,7 +285,7 @@ class Engine:
     @contextlib.asynccontextmanager
     async def events(
         self, *, labels: Sequence[str] = (), actions: Sequence[str] = ()
-    ) -> AsyncIterator[AsyncIterator[Event]]:
+    ) -> AsyncIterator[AsyncIterator[ContainerEvent]]:
         """Stream events of containers. Nothing that happens after entering is missed.
 
         Their containers have all ``labels``, with any value.
@@ -297,7 +299,7 @@ class Engine:
             filters["label"] = list(labels)
         async with (
             self.gate.objects(
-                Request(
+                EngineRequest(
                     "GET",
                     "/events",
                     query={"filters": json.dumps({k: v for k, v in filters.items() if v})},
@@ -311,7 +313,7 @@ class Engine:
 
 async def _events(
     messages: AsyncIterator[Json], words: Mapping[str, str], labels: Sequence[str]
-) -> AsyncGenerator[Event, None]:
+) -> AsyncGenerator[ContainerEvent, None]:
     """``words`` are the engine's own for Docker's."""
     actions = {engine_action: action for action, engine_action in words.items()}
     async for message in messages:
@@ -320,7 +322,7 @@ async def _events(
         attributes = actor.get("Attributes") or {}
         if not all(label in attributes for label in labels):
             continue
-        yield Event(
+        yield ContainerEvent(
             action=actions.get(action, action),
             container_id=str(actor.get("ID", "")),
             attributes=attributes,

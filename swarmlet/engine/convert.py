@@ -356,7 +356,7 @@ def _bindings(ports: list[PortConfig]) -> dict[str, list[Json]]:
 # --- inspect ------------------------------------------------------------------------------------
 
 
-class Check(msgspec.Struct, frozen=True, kw_only=True):
+class HealthCheck(msgspec.Struct, frozen=True, kw_only=True):
     """A health check as its engine carries it out, defaults filled in."""
 
     command: tuple[str, ...]
@@ -382,7 +382,7 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
     oom_killed: bool = False
     error: str = ""
     health: str = ""
-    check: Check | None = None
+    check: HealthCheck | None = None
     checked_at: Instant = Instant(0)
     started_at: Instant = Instant(0)
     finished_at: Instant = Instant(0)
@@ -434,7 +434,7 @@ def container(details: Json) -> Container:
     )
 
 
-def _health_of(state: Json, check: Check | None) -> str:
+def _health_of(state: Json, check: HealthCheck | None) -> str:
     """What the checks said.
 
     Engines call every container with a check unhealthy once it has ended (moby,
@@ -447,7 +447,7 @@ def _health_of(state: Json, check: Check | None) -> str:
     return "" if status == "none" or (status == "unhealthy" and caused_by_exit) else status
 
 
-def _check(config: Json) -> Check | None:
+def _check(config: Json) -> HealthCheck | None:
     """The health check of a container, out of its ``Config`` (moby, daemon/health.go)."""
     healthcheck = config.get("Healthcheck") or {}
     match healthcheck.get("Test") or []:
@@ -457,7 +457,7 @@ def _check(config: Json) -> Check | None:
             command = [*(config.get("Shell") or _SHELL), line]
         case _:
             return None
-    return Check(
+    return HealthCheck(
         command=tuple(command),
         interval=Nanos(healthcheck.get("Interval") or HEALTH_PERIOD),
         timeout=Nanos(healthcheck.get("Timeout") or HEALTH_PERIOD),

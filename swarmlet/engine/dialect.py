@@ -1,7 +1,8 @@
 """How engines differ: the one place that knows. Pure.
 
-Every engine speaks the Docker Engine's API. :class:`Dialect` says what Docker means by it, and a
-subclass what another engine does in another way. Callers ask for a property, never for a name.
+Every engine speaks the Docker Engine's API. :class:`EngineDialect` says what Docker means by it,
+and a subclass what another engine does in another way. Callers ask for a property, never for a
+name.
 """
 
 import json
@@ -11,8 +12,8 @@ from typing import ClassVar, Final
 
 from swarmlet.clock import SECOND
 from swarmlet.engine.convert import instant
-from swarmlet.engine.request import Json, Request
-from swarmlet.engine.versions import Version
+from swarmlet.engine.request import EngineRequest, Json
+from swarmlet.engine.versions import ApiVersion
 from swarmlet.model.networks import MTU
 
 _BRIDGE_NAME: Final = "com.docker.network.bridge.name"
@@ -25,7 +26,7 @@ PODMAN_SOCKET: Final = "/run/podman/podman.sock"
 _LATE_START: Final = 2 * SECOND
 
 
-class Dialect:
+class EngineDialect:
     """The Docker Engine."""
 
     name: ClassVar[str] = "Docker Engine"
@@ -34,7 +35,7 @@ class Dialect:
     oldest: ClassVar[str] = ""
 
     #: The oldest API version that all its releases speak; None where ``GET /version`` is asked.
-    oldest_api: ClassVar[Version | None] = None
+    oldest_api: ClassVar[ApiVersion | None] = None
 
     #: Whether it makes the bridge of a network, at each of its starts too, and removes it.
     makes_bridges: ClassVar[bool] = True
@@ -61,7 +62,7 @@ class Dialect:
         """Whether it can have timers of systemd, by its answer to ``GET /info``."""
         return False
 
-    def check_health(self, container: str) -> Request:
+    def check_health(self, container: str) -> EngineRequest:
         """Ask it to check the health of a container now, as such a timer does."""
         raise NotImplementedError
 
@@ -73,26 +74,26 @@ class Dialect:
         """A container of its answers, as Docker shows one."""
         return details
 
-    def list_networks(self, label: str) -> Request:
+    def list_networks(self, label: str) -> EngineRequest:
         """Ask for all networks that have a label."""
-        return Request("GET", "/networks", query=_label_filter(label))
+        return EngineRequest("GET", "/networks", query=_label_filter(label))
 
-    def create_network(self, body: Json) -> Request:
+    def create_network(self, body: Json) -> EngineRequest:
         """Ask for a bridge network; the body is Docker's."""
-        return Request("POST", "/networks/create", body=body)
+        return EngineRequest("POST", "/networks/create", body=body)
 
     def network(self, details: Json) -> Json:
         """A network of its answers, as Docker shows one."""
         return details
 
 
-class Podman(Dialect):
+class PodmanDialect(EngineDialect):
     """Podman. Its own API, at the same socket, is asked for what Docker's cannot say."""
 
     name = "Podman"
     oldest = "5.4"  # the first that leaves a bridge alone (mode "unmanaged")
     #: ``GET /version`` starts programs, which may take seconds.
-    oldest_api: ClassVar[Version | None] = (1, 24)
+    oldest_api: ClassVar[ApiVersion | None] = (1, 24)
     makes_bridges = False
     forwards_ports = False  # it only reserves them: an unmanaged bridge gets no firewall rules
     holds_containers = False
@@ -105,7 +106,7 @@ class Podman(Dialect):
         """It is built with or without; only with it can it log to the journal."""
         return "journald" in ((info.get("Plugins") or {}).get("Log") or ())
 
-    def check_health(self, container: str) -> Request:
+    def check_health(self, container: str) -> EngineRequest:
         """Docker's API cannot say that."""
         return _libpod_request("GET", f"/containers/{container}/healthcheck")
 
@@ -126,11 +127,11 @@ class Podman(Dialect):
             return details
         return details | {"State": state | {"ExitCode": 255, "FinishedAt": ""}}
 
-    def list_networks(self, label: str) -> Request:
+    def list_networks(self, label: str) -> EngineRequest:
         """Docker's API does not show the bridge."""
         return _libpod_request("GET", "/networks/json", query=_label_filter(label))
 
-    def create_network(self, body: Json) -> Request:
+    def create_network(self, body: Json) -> EngineRequest:
         """Ask it to plug containers into a bridge that is there, and to do nothing else.
 
         It would make a bridge for the first container only, with a DNS server at the gateway's
@@ -172,9 +173,9 @@ class Podman(Dialect):
         }
 
 
-def of(server: str) -> Dialect:
+def of(server: str) -> EngineDialect:
     """By the header ``Server`` of any answer."""
-    return Podman() if server.startswith("Libpod/") else Dialect()
+    return PodmanDialect() if server.startswith("Libpod/") else EngineDialect()
 
 
 def unit(socket: Path) -> str:
@@ -184,9 +185,9 @@ def unit(socket: Path) -> str:
 
 def _libpod_request(
     method: str, path: str, *, query: Mapping[str, str] | None = None, body: Json = None
-) -> Request:
+) -> EngineRequest:
     """A request of Podman's own API, whose versions are its releases."""
-    return Request(method, f"/v5.0.0/libpod{path}", query=query, body=body, version=None)
+    return EngineRequest(method, f"/v5.0.0/libpod{path}", query=query, body=body, version=None)
 
 
 def _label_filter(label: str) -> dict[str, str]:

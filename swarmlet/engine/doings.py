@@ -29,7 +29,7 @@ class _Event(msgspec.Struct):
     Actor: _Actor = msgspec.field(default_factory=_Actor)
 
 
-class Doings:
+class OwnEventFilter:
     """Networks and commands that swarmlet made at the engine, to tell their events by."""
 
     def __init__(self) -> None:

@@ -19,9 +19,9 @@ import trio
 
 from swarmlet.clock import Seconds
 from swarmlet.engine import convert
-from swarmlet.engine.gate import EngineGate
+from swarmlet.engine.gate import EngineHttpClient
 from swarmlet.engine.joining import join
-from swarmlet.engine.tunnel import CHUNK, Connect
+from swarmlet.engine.tunnel import CHUNK, Connector
 from swarmlet.engine.versions import clamp, dotted, parse_version
 from swarmlet.errors import InvalidInput, NotAllowed, NotFound, SwarmletError
 from swarmlet.model.ids import ENGINE_ID
@@ -75,7 +75,7 @@ _HEAD: Final = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nConnection
 _VERSIONED: Final = re.compile(r"/v(\d{1,3}\.\d{1,5})(/.*)", re.DOTALL)
 
 
-class Inspector(Protocol):
+class EngineInspector(Protocol):
     """The part of :class:`swarmlet.engine.client.Engine` that is asked here."""
 
     async def inspect(self, container: str) -> Json:
@@ -92,10 +92,10 @@ class Inspector(Protocol):
 
 
 #: Says something until the stream breaks, or until there is no more.
-Tell = Callable[[trio.abc.SendStream], Awaitable[None]]
+StreamHandler = Callable[[trio.abc.SendStream], Awaitable[None]]
 
 
-class Door:
+class RemoteEngineProxy:
     """Serves managers, one connection after the other has been let in.
 
     ``local_routes`` is what the node answers to a GET of a path, instead of its engine; ``api``
@@ -104,11 +104,11 @@ class Door:
 
     def __init__(
         self,
-        engine: Inspector,
-        gate: EngineGate,
-        local_routes: Mapping[str, Tell] | None = None,
+        engine: EngineInspector,
+        gate: EngineHttpClient,
+        local_routes: Mapping[str, StreamHandler] | None = None,
         *,
-        api: Connect | None = None,
+        api: Connector | None = None,
     ) -> None:
         self._engine = engine
         self._gate = gate
@@ -158,7 +158,9 @@ class Door:
             raise NotAllowed(f"managers may not ask this of a node's engine: {method} {path}")
         container = match[2]
         if match[1] == "exec":
-            container = msgspec.convert(await self._engine.command(container), _Command).ContainerID
+            container = msgspec.convert(
+                await self._engine.command(container), _ExecBody
+            ).ContainerID
         if not convert.container(await self._engine.inspect(container)).task_id:
             raise NotFound(f"No such container: {container}")
 
@@ -171,7 +173,7 @@ class Door:
             raise NotAllowed(f"managers may remove only volumes of stacks, not {name}")
 
 
-class _Command(msgspec.Struct):
+class _ExecBody(msgspec.Struct):
     ContainerID: str
 
 
@@ -208,7 +210,7 @@ def _split(target: str) -> tuple[tuple[int, int] | None, str]:
     return (parse_version(match[1]), match[2]) if match else (None, target)
 
 
-async def _serve_local(stream: trio.abc.HalfCloseableStream, handler: Tell) -> None:
+async def _serve_local(stream: trio.abc.HalfCloseableStream, handler: StreamHandler) -> None:
     """Answer for the node."""
     await stream.send_all(_HEAD)
     await handler(stream)

@@ -16,15 +16,15 @@ import trio
 
 from swarmlet.clock import Seconds
 from swarmlet.engine import dialect
-from swarmlet.engine.dialect import Dialect
-from swarmlet.engine.lines import Lines
-from swarmlet.engine.request import Json, Request
-from swarmlet.engine.tunnel import FOREVER, Connect, Headers, Tunnel
+from swarmlet.engine.dialect import EngineDialect
+from swarmlet.engine.lines import LineSplitter
+from swarmlet.engine.request import EngineRequest, Json
+from swarmlet.engine.tunnel import FOREVER, Connector, EngineConnection, RawHeaders
 from swarmlet.engine.versions import (
     NEWEST_API,
     OLDEST_API,
+    ApiVersion,
     EngineVersions,
-    Version,
     clamp,
     dotted,
     parse_version,
@@ -59,11 +59,11 @@ _MISSING_CHAIN: Final = re.compile(
 )
 
 
-class EngineAnswer(msgspec.Struct, frozen=True):
+class EngineResponse(msgspec.Struct, frozen=True):
     """A whole answer of the engine."""
 
     status: int
-    headers: Headers
+    headers: RawHeaders
     body: bytes
 
     def header(self, name: bytes) -> str:
@@ -71,25 +71,25 @@ class EngineAnswer(msgspec.Struct, frozen=True):
         return next((v.decode("latin-1") for k, v in self.headers if k == name), "")
 
 
-class EngineGate:
+class EngineHttpClient:
     """The way to an engine.
 
     Each answer of an engine names the engine's release. When another one answers, what was known of
     its versions is asked again.
     """
 
-    def __init__(self, connect: Connect) -> None:
+    def __init__(self, connect: Connector) -> None:
         self._connect = connect
         self._versions: EngineVersions | None = None
         self._versions_current = False  # what it speaks: false again after it was replaced
-        self._release: Headers = []
+        self._release: RawHeaders = []
         self._versions_lock = trio.Lock()
 
     # --- connections ----------------------------------------------------------------------------
 
-    async def open(self) -> Tunnel:
+    async def open(self) -> EngineConnection:
         """Connect, for one request. Raises EngineUnavailable."""
-        return Tunnel(await self.connect(), self._track_release)
+        return EngineConnection(await self.connect(), self._track_release)
 
     async def connect(self) -> trio.abc.HalfCloseableStream:
         """Connect. Raises EngineUnavailable."""
@@ -99,7 +99,7 @@ class EngineGate:
             self._versions_current = False  # whatever answers next may be another version
             raise
 
-    def _track_release(self, headers: Headers) -> None:
+    def _track_release(self, headers: RawHeaders) -> None:
         release = [pair for pair in headers if pair[0] in {b"server", b"api-version"}]
         if release != self._release:
             self._release = release
@@ -113,7 +113,7 @@ class EngineGate:
         return dotted(clamp(NEWEST_API, self._versions)) if self._versions else ""
 
     @property
-    def dialect(self) -> Dialect:
+    def dialect(self) -> EngineDialect:
         """How the engine that answered last differs from others."""
         return dialect.of(dict(self._release).get(b"server", b"").decode("latin-1"))
 
@@ -152,19 +152,19 @@ class EngineGate:
 
     # --- calls that answer JSON -----------------------------------------------------------------
 
-    async def call(self, request: Request) -> Json:
+    async def call(self, request: EngineRequest) -> Json:
         """Return the answer, None for an empty one."""
         async with self._open_response(request) as tunnel:
             raw = await _read_body(tunnel, request.silence)
         return _json_of(raw) if raw.strip() else None
 
-    async def knock(self, request: Request) -> None:
+    async def knock(self, request: EngineRequest) -> None:
         """Return when the engine has begun to answer, whatever it says."""
         async with self._open_response(request):
             pass
 
     @asynccontextmanager
-    async def objects(self, request: Request) -> AsyncIterator[AsyncIterator[Json]]:
+    async def objects(self, request: EngineRequest) -> AsyncIterator[AsyncIterator[Json]]:
         """The objects of an answer that goes on; it has begun once this is entered."""
         async with (
             self._open_response(request) as tunnel,
@@ -174,7 +174,7 @@ class EngineGate:
 
     # --- calls for others: the API's clients, managers of other nodes ---------------------------
 
-    async def get(self, target: str, version: Version | None = None) -> EngineAnswer:
+    async def get(self, target: str, version: ApiVersion | None = None) -> EngineResponse:
         """GET a small answer, from an engine that answers at all.
 
         Raises EngineUnavailable, or EngineError for a status >= 400.
@@ -189,10 +189,12 @@ class EngineGate:
         *,
         seconds: float,
         body: bytes = b"",
-        version: Version | None = None,
-    ) -> EngineAnswer:
+        version: ApiVersion | None = None,
+    ) -> EngineResponse:
         """Ask, with JSON or nothing. Raises EngineUnavailable, or EngineError (status >= 400)."""
-        request = Request(method, target, body=msgspec.Raw(body) if body else None, version=version)
+        request = EngineRequest(
+            method, target, body=msgspec.Raw(body) if body else None, version=version
+        )
         with trio.move_on_after(seconds):
             tunnel, head = await self._begin(request._replace(silence=FOREVER))
             try:
@@ -201,7 +203,7 @@ class EngineGate:
                 await tunnel.aclose()
             if head.status_code >= 400:
                 raise EngineError(_message(head.status_code, raw), status=head.status_code)
-            return EngineAnswer(head.status_code, list(head.headers), raw)
+            return EngineResponse(head.status_code, list(head.headers), raw)
         raise EngineUnavailable(f"the Docker Engine did not answer within {seconds:g} s")
 
     @asynccontextmanager
@@ -210,14 +212,14 @@ class EngineGate:
 
         Raises EngineUnavailable, also when it breaks off; NotFound, or EngineError.
         """
-        request = Request("GET", target, silence=FOREVER, version=None)
+        request = EngineRequest("GET", target, silence=FOREVER, version=None)
         async with self._open_response(request) as tunnel, aclosing(tunnel.pieces()) as pieces:
             yield pieces
 
     # --- one request ----------------------------------------------------------------------------
 
     @asynccontextmanager
-    async def _open_response(self, request: Request) -> AsyncIterator[Tunnel]:
+    async def _open_response(self, request: EngineRequest) -> AsyncIterator[EngineConnection]:
         """The engine has accepted this, and begun to answer. Raises its refusal."""
         tunnel, head = await self._begin(request)
         try:
@@ -227,7 +229,7 @@ class EngineGate:
         finally:
             await tunnel.aclose()
 
-    async def _begin(self, request: Request) -> tuple[Tunnel, h11.Response]:
+    async def _begin(self, request: EngineRequest) -> tuple[EngineConnection, h11.Response]:
         """Ask; return when an answer has begun.
 
         An engine that was replaced may refuse the version of its predecessor. It has done nothing
@@ -239,7 +241,7 @@ class EngineGate:
             tunnel, head = await self._try(request)
         return tunnel, head
 
-    async def _try(self, request: Request) -> tuple[Tunnel, h11.Response]:
+    async def _try(self, request: EngineRequest) -> tuple[EngineConnection, h11.Response]:
         target = request.path + (f"?{urlencode(request.query)}" if request.query else "")
         if request.version is not None:
             versions = await self.versions(request.silence)
@@ -275,7 +277,7 @@ class _Error(msgspec.Struct):
     message: str = ""
 
 
-async def _read_body(tunnel: Tunnel, silence: Seconds) -> bytes:
+async def _read_body(tunnel: EngineConnection, silence: Seconds) -> bytes:
     """Read the body of one answer into memory."""
     body = bytearray()
     async with aclosing(tunnel.pieces(silence)) as pieces:
@@ -286,9 +288,9 @@ async def _read_body(tunnel: Tunnel, silence: Seconds) -> bytes:
     return bytes(body)
 
 
-async def _objects(tunnel: Tunnel, silence: Seconds) -> AsyncGenerator[Json, None]:
+async def _objects(tunnel: EngineConnection, silence: Seconds) -> AsyncGenerator[Json, None]:
     """A stream of JSON objects; engines end each with a newline."""
-    lines = Lines()
+    lines = LineSplitter()
     while not isinstance(event := await tunnel.next_event(silence), h11.EndOfMessage):
         if isinstance(event, h11.Data):
             for line in lines.feed(bytes(event.data)):

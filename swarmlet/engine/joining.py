@@ -14,7 +14,7 @@ Stream = trio.abc.HalfCloseableStream
 _HALF_OPEN_SECONDS: Final = 10.0
 
 
-class _End(enum.Enum):
+class _CopyResult(enum.Enum):
     """Why no more is copied in one direction."""
 
     ENDED = enum.auto()
@@ -31,11 +31,11 @@ async def join(client: Stream, engine: Stream) -> None:
     async with trio.open_nursery() as nursery:
 
         async def up() -> None:
-            if await _copy(client, engine) is _End.SOURCE_BROKE:
+            if await _copy(client, engine) is _CopyResult.SOURCE_BROKE:
                 nursery.cancel_scope.cancel()
 
         async def down() -> None:
-            if await _copy(engine, client) is not _End.ENDED:
+            if await _copy(engine, client) is not _CopyResult.ENDED:
                 nursery.cancel_scope.cancel()
             nursery.cancel_scope.deadline = trio.current_time() + _HALF_OPEN_SECONDS
 
@@ -43,17 +43,17 @@ async def join(client: Stream, engine: Stream) -> None:
         nursery.start_soon(down)
 
 
-async def _copy(source: Stream, target: Stream) -> _End:
+async def _copy(source: Stream, target: Stream) -> _CopyResult:
     """Copy to the end, and pass it on."""
     while True:
         try:
             data = await source.receive_some(CHUNK)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
-            return _End.SOURCE_BROKE
+            return _CopyResult.SOURCE_BROKE
         try:
             if not data:
                 await target.send_eof()
-                return _End.ENDED
+                return _CopyResult.ENDED
             await target.send_all(data)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
-            return _End.TARGET_BROKE
+            return _CopyResult.TARGET_BROKE

@@ -9,7 +9,7 @@ from swarmlet.errors import EngineUnavailable
 LINE_LIMIT: Final = 1024 * 1024
 
 
-class Lines:
+class LineSplitter:
     """A stream of lines that arrives in pieces of any size. ``limit`` is the longest, in bytes."""
 
     def __init__(self, limit: int = LINE_LIMIT) -> None:

@@ -2,7 +2,7 @@
 
 from typing import Any, Final, NamedTuple
 
-from swarmlet.engine.versions import Version
+from swarmlet.engine.versions import ApiVersion
 from swarmlet.model.forwarding import NetworkRecord
 from swarmlet.model.networks import MTU
 
@@ -14,7 +14,7 @@ NETWORK_LABEL: Final = "com.docker.swarm.network.id"
 GATEWAY_MODE: Final = "com.docker.network.bridge.gateway_mode_ipv4"
 
 #: The API version of Docker Engine 28.0.
-_HAS_GATEWAY_MODES: Final[Version] = (1, 48)
+_HAS_GATEWAY_MODES: Final[ApiVersion] = (1, 48)
 
 
 class Endpoint(NamedTuple):
@@ -30,7 +30,7 @@ class Endpoint(NamedTuple):
 
 
 def network_body(
-    record: NetworkRecord, *, bridge: str, mtu: int, api: Version = _HAS_GATEWAY_MODES
+    record: NetworkRecord, *, bridge: str, mtu: int, api: ApiVersion = _HAS_GATEWAY_MODES
 ) -> Json:
     """Body of ``POST /networks/create``, for an engine that speaks ``api``."""
     # Engines from 28 on drop what comes to a container from outside its bridge. Engine 27 has

@@ -9,10 +9,10 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 from urllib.parse import parse_qs
 
-from swarmlet.engine.versions import Version
+from swarmlet.engine.versions import ApiVersion
 
 #: The release of the Docker Engine that each API version came with.
-_RELEASES: Final[dict[Version, str]] = {
+_RELEASES: Final[dict[ApiVersion, str]] = {
     (1, 42): "23.0",
     (1, 43): "24.0",
     (1, 44): "25.0",
@@ -30,26 +30,26 @@ _RELEASES: Final[dict[Version, str]] = {
 }
 
 #: A prune of the build cache says since this version how much stays by another name.
-_RESERVES: Final[Version] = (1, 48)
+_RESERVES: Final[ApiVersion] = (1, 48)
 
 
-class Wish(NamedTuple):
+class ApiFeature(NamedTuple):
     """Something that a client asks for, and the API version that it came with."""
 
-    since: Version
+    since: ApiVersion
     what: str
 
 
-class _Option(NamedTuple):
+class _QueryOption(NamedTuple):
     """A word of a query; "" for the request itself."""
 
     request: re.Pattern[str]
     word: str
-    wish: Wish
+    wish: ApiFeature
 
 
-def _option(request: str, word: str, since: Version, description: str) -> _Option:
-    return _Option(re.compile(request), word, Wish(since, description))
+def _option(request: str, word: str, since: ApiVersion, description: str) -> _QueryOption:
+    return _QueryOption(re.compile(request), word, ApiFeature(since, description))
 
 
 _OPTIONS: Final = (
@@ -70,7 +70,7 @@ _OPTIONS: Final = (
 )
 
 
-def of_query(method: str, path: str, query: str) -> list[Wish]:
+def of_query(method: str, path: str, query: str) -> list[ApiFeature]:
     """What a request asks for outside its body. ``path`` is decoded, without a version."""
     request = f"{method} {path}"
     params = parse_qs(query)
@@ -81,7 +81,7 @@ def of_query(method: str, path: str, query: str) -> list[Wish]:
     ]
 
 
-def ignored(features: Iterable[Wish], client: Version, engine: Version) -> list[str]:
+def ignored(features: Iterable[ApiFeature], client: ApiVersion, engine: ApiVersion) -> list[str]:
     """What an engine would ignore though the client's version has it, each as a sentence."""
     return [
         f"{feature.what} needs Docker Engine {_RELEASES[feature.since]} or newer"
@@ -90,7 +90,7 @@ def ignored(features: Iterable[Wish], client: Version, engine: Version) -> list[
     ]
 
 
-def query_for(engine: Version, path: bytes, query: bytes) -> bytes:
+def query_for(engine: ApiVersion, path: bytes, query: bytes) -> bytes:
     """A query with the words that an engine knows."""
     if path != b"/build/prune" or engine >= _RESERVES:
         return query

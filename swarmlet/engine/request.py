@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from swarmlet.clock import Seconds
-from swarmlet.engine.versions import NEWEST_API, Version
+from swarmlet.engine.versions import NEWEST_API, ApiVersion
 
 Json = Any  # what the engine answers; callers know the shape from the Engine API
 
@@ -12,7 +12,7 @@ Json = Any  # what the engine answers; callers know the shape from the Engine AP
 READ_TIMEOUT: Final = Seconds(30.0)
 
 
-class Request(NamedTuple):
+class EngineRequest(NamedTuple):
     """One call. ``silence`` is the longest one of the engine.
 
     The engine is asked in ``version`` or the nearest that it speaks; None names no version.
@@ -24,4 +24,4 @@ class Request(NamedTuple):
     body: Json = None
     headers: Mapping[str, str] | None = None
     silence: Seconds = READ_TIMEOUT
-    version: Version | None = NEWEST_API
+    version: ApiVersion | None = NEWEST_API

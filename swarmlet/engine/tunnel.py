@@ -27,7 +27,7 @@ FOREVER: Final = Seconds(float("inf"))
 #: Largest header of an engine's answer. Container stats of an archive travel in one header.
 _HEADER_BYTES: Final = 1024 * 1024
 
-Headers = list[tuple[bytes, bytes]]
+RawHeaders = list[tuple[bytes, bytes]]
 
 
 class PushbackStream(trio.abc.HalfCloseableStream):
@@ -63,14 +63,14 @@ class PushbackStream(trio.abc.HalfCloseableStream):
         await self._stream.aclose()
 
 
-class Tunnel:
+class EngineConnection:
     """One connection to the engine, for one request.
 
     ``on_headers`` gets the headers of its answer.
     """
 
     def __init__(
-        self, stream: trio.abc.HalfCloseableStream, on_headers: Callable[[Headers], None]
+        self, stream: trio.abc.HalfCloseableStream, on_headers: Callable[[RawHeaders], None]
     ) -> None:
         self._stream = stream
         self._on_headers = on_headers
@@ -151,7 +151,7 @@ class Tunnel:
 
 
 #: Connects to an engine. Raises EngineUnavailable.
-Connect = Callable[[], Awaitable[trio.abc.HalfCloseableStream]]
+Connector = Callable[[], Awaitable[trio.abc.HalfCloseableStream]]
 
 
 def at_socket(path: str | Path) -> Callable[[], Awaitable[trio.SocketStream]]:

@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 from swarmlet import packages, unit
 from swarmlet.clock import SECOND, Instant
 from swarmlet.errors import LET_THROUGH
-from swarmlet.host.facts import Disk, Facts, Port
-from swarmlet.model.checks import Traffic
+from swarmlet.host.facts import DiskFacts, HostFacts, PortFacts
+from swarmlet.model.checks import TrafficKind
 from swarmlet.model.networks import (
     DEFAULT_POOLS,
     DEFAULT_SUBNET_SIZE,
@@ -68,7 +68,7 @@ _FREE_SPACE_HINT: Final = (
 )
 
 
-class Verdict(NamedTuple):
+class HostCheckResult(NamedTuple):
     """A check's outcome: ``detail`` is what was found, ``fix`` the way out."""
 
     check: str
@@ -77,31 +77,31 @@ class Verdict(NamedTuple):
     fix: str = ""
 
 
-class Case(NamedTuple):
+class CheckContext(NamedTuple):
     """What is judged, when, by which version of swarmlet, and how that is called here."""
 
-    facts: Facts
+    facts: HostFacts
     now: Instant
     version: str
     program: str = "swarmlet"
 
 
 #: The result, what was found, the way out; None: that was not looked at, or does not matter here.
-Judged = tuple[str, str, str] | None
+CheckOutcome = tuple[str, str, str] | None
 
 
-def judge(case: Case, selected: Collection[str] = ()) -> list[Verdict]:
+def judge(case: CheckContext, selected: Collection[str] = ()) -> list[HostCheckResult]:
     """Every check that says something, or only the ``selected`` ones."""
     return [
-        Verdict(name, *outcome)
+        HostCheckResult(name, *outcome)
         for name, check in CHECKS.items()
         if (not selected or name in selected) and (outcome := check(case)) is not None
     ]
 
 
-def hindrances(facts: Facts) -> list[Verdict]:
+def hindrances(facts: HostFacts) -> list[HostCheckResult]:
     """What would keep this machine from being a node of any cluster."""
-    verdicts = judge(Case(facts, Instant(0), ""), selected=_REQUIRED_CHECKS)
+    verdicts = judge(CheckContext(facts, Instant(0), ""), selected=_REQUIRED_CHECKS)
     return [verdict for verdict in verdicts if verdict.result == PROBLEM]
 
 
@@ -131,14 +131,14 @@ def cannot_listen(address: str, reason: str, option: str = "--listen-addr") -> t
 # --- the machine ---------------------------------------------------------------------------------
 
 
-def _root(case: Case) -> Judged:
+def _root(case: CheckContext) -> CheckOutcome:
     if case.facts.root:
         return None
     detail = "without root, some checks are not possible"
     return WARNING, detail, "sudo swarmlet doctor"
 
 
-def _kernel(case: Case) -> Judged:
+def _kernel(case: CheckContext) -> CheckOutcome:
     facts = case.facts
     if not facts.cgroups:
         fix = "mount cgroups (systemd does it), or run swarmlet on the host and not in a container"
@@ -151,7 +151,7 @@ def _kernel(case: Case) -> Judged:
     return OK, summary, ""
 
 
-def _programs(case: Case) -> Judged:
+def _programs(case: CheckContext) -> CheckOutcome:
     if missing := [name for name in PROGRAMS if name in case.facts.missing]:
         # Engines that make no rules of their own do without iptables, and so do we.
         result = WARNING if missing == ["iptables"] else PROBLEM
@@ -160,10 +160,10 @@ def _programs(case: Case) -> Judged:
     return OK, f"{', '.join(PROGRAMS)} are installed", ""
 
 
-def _device_check(kind: str) -> Callable[[Case], Judged]:
+def _device_check(kind: str) -> Callable[[CheckContext], CheckOutcome]:
     """A check of what the kernel was asked to make."""
 
-    def check(case: Case) -> Judged:
+    def check(case: CheckContext) -> CheckOutcome:
         errors = case.facts.refused
         if errors is None:
             return None
@@ -175,7 +175,7 @@ def _device_check(kind: str) -> Callable[[Case], Judged]:
     return check
 
 
-def _nft(case: Case) -> Judged:
+def _nft(case: CheckContext) -> CheckOutcome:
     errors = case.facts.refused
     if errors is None or "nft" in case.facts.missing:
         return None
@@ -185,7 +185,7 @@ def _nft(case: Case) -> Judged:
     return OK, "nftables accepts swarmlet's rules", ""
 
 
-def _wireguard(case: Case) -> Judged:
+def _wireguard(case: CheckContext) -> CheckOutcome:
     if case.facts.refused is None:
         return None
     in_kernel = "wireguard" not in case.facts.refused
@@ -198,7 +198,7 @@ def _wireguard(case: Case) -> Judged:
     return OK, "wireguard-go is used, because the kernel has no WireGuard", ""
 
 
-def _ip_forward(case: Case) -> Judged:
+def _ip_forward(case: CheckContext) -> CheckOutcome:
     enabled = case.facts.ip_forward
     if enabled is None:
         return None
@@ -214,7 +214,7 @@ def _ip_forward(case: Case) -> Judged:
     return WARNING, detail, fix
 
 
-def _clock(case: Case) -> Judged:
+def _clock(case: CheckContext) -> CheckOutcome:
     if case.facts.clock_synchronized is None:
         return None
     if case.facts.clock_synchronized:
@@ -223,7 +223,7 @@ def _clock(case: Case) -> Judged:
     return WARNING, detail, _FIX_COMMAND.format("clock")
 
 
-def _disk(case: Case) -> Judged:
+def _disk(case: CheckContext) -> CheckOutcome:
     disks = case.facts.disks
     if not disks:
         return None
@@ -244,13 +244,13 @@ def _disk(case: Case) -> Judged:
     return OK, ", ".join(f"{disk.path} has {_format_free(disk)}" for disk in disks), ""
 
 
-def _format_free(disk: Disk) -> str:
+def _format_free(disk: DiskFacts) -> str:
     if 0 <= disk.files < FEW_FILES:
         return f"room for {disk.files} more files"
     return f"{amount(disk.free)} left"
 
 
-def _memory(case: Case) -> Judged:
+def _memory(case: CheckContext) -> CheckOutcome:
     facts = case.facts
     if not facts.memory:
         return None
@@ -264,7 +264,7 @@ def _memory(case: Case) -> Judged:
 # --- the engine ----------------------------------------------------------------------------------
 
 
-def _engine(case: Case) -> Judged:
+def _engine(case: CheckContext) -> CheckOutcome:
     engine = case.facts.engine
     if engine.error:
         start = "" if engine.hangs else _FIX_COMMAND.format("engine")
@@ -290,7 +290,7 @@ def _numbers(version: str) -> tuple[int, ...]:
     return tuple(int(part) for part in version.split(".") if part.isdecimal())
 
 
-def _swarm_mode(case: Case) -> Judged:
+def _swarm_mode(case: CheckContext) -> CheckOutcome:
     engine = case.facts.engine
     if not engine.version:
         return None
@@ -305,7 +305,7 @@ def _swarm_mode(case: Case) -> Judged:
 # --- its network ---------------------------------------------------------------------------------
 
 
-def _control_port(case: Case) -> Judged:
+def _control_port(case: CheckContext) -> CheckOutcome:
     port, missed_at = case.facts.control_port, case.facts.member.missed_at
     if missed_at:
         return (
@@ -316,11 +316,11 @@ def _control_port(case: Case) -> Judged:
     return _port(case, port, "tcp", "--listen-addr")
 
 
-def _data_port(case: Case) -> Judged:
+def _data_port(case: CheckContext) -> CheckOutcome:
     return _port(case, case.facts.data_port, "udp", "--data-path-port")
 
 
-def _port(case: Case, port: Port, protocol: str, option: str) -> Judged:
+def _port(case: CheckContext, port: PortFacts, protocol: str, option: str) -> CheckOutcome:
     if case.facts.member.inside:
         return OK, f"this node uses {port.number}/{protocol}", ""
     if port.taken_by:
@@ -329,13 +329,13 @@ def _port(case: Case, port: Port, protocol: str, option: str) -> Judged:
     return OK, f"{port.number}/{protocol} is free", ""
 
 
-def _firewall(case: Case) -> Judged:
+def _firewall(case: CheckContext) -> CheckOutcome:
     facts = case.facts
     if facts.refused is None:
         return None
     ports = {
-        Traffic.CONTROL: f"{facts.control_port.number}/tcp",
-        Traffic.VXLAN: f"{facts.data_port.number}/udp",
+        TrafficKind.CONTROL: f"{facts.control_port.number}/tcp",
+        TrafficKind.VXLAN: f"{facts.data_port.number}/udp",
     }
     blocked = {ports[r.traffic]: r.chain for r in facts.refusals if r.traffic in ports}
     if blocked:
@@ -360,7 +360,7 @@ def _firewall_fix(names: str, ports: Sequence[str]) -> str:
     return f"change it so that it accepts {' and '.join(ports)} from other nodes"
 
 
-def _addresses(case: Case) -> Judged:
+def _addresses(case: CheckContext) -> CheckOutcome:
     facts = case.facts
     if facts.taken_addresses:
         detail = (
@@ -401,11 +401,11 @@ def _addresses(case: Case) -> Judged:
 # --- its part in a cluster -----------------------------------------------------------------------
 
 
-def _log(case: Case) -> str:
+def _log(case: CheckContext) -> str:
     return f"{unit.log(installed=case.facts.unit)} says why"
 
 
-def _daemon(case: Case) -> Judged:
+def _daemon(case: CheckContext) -> CheckOutcome:
     facts = case.facts
     if facts.daemon is None:
         return None
@@ -432,7 +432,7 @@ def _daemon(case: Case) -> Judged:
     return OK, f"swarmletd {facts.daemon} answers", ""
 
 
-def _membership(case: Case) -> Judged:
+def _membership(case: CheckContext) -> CheckOutcome:
     member = case.facts.member
     if not member.inside or member.state == "locked":
         return None
@@ -441,14 +441,14 @@ def _membership(case: Case) -> Judged:
     return OK, "a manager" if member.managers else "a worker", ""
 
 
-def _advertised_address(case: Case) -> Judged:
+def _advertised_address(case: CheckContext) -> CheckOutcome:
     member = case.facts.member
     if member.address_trouble:
         return PROBLEM, member.address_trouble, say_address(installed=case.facts.unit)
     return (OK, f"other nodes reach this node at {member.address}", "") if member.address else None
 
 
-def _certificate(case: Case) -> Judged:
+def _certificate(case: CheckContext) -> CheckOutcome:
     member = case.facts.member
     if not member.expires:
         return None
@@ -485,7 +485,7 @@ def _certificate(case: Case) -> Judged:
     return OK, f"it is valid for another {days} and is renewed automatically", ""
 
 
-def _autolock(case: Case) -> Judged:
+def _autolock(case: CheckContext) -> CheckOutcome:
     member = case.facts.member
     if member.state == "locked":
         fix = (
@@ -500,7 +500,7 @@ def _autolock(case: Case) -> Judged:
     return OK, enabled_detail if member.autolock else "off", ""
 
 
-def _managers(case: Case) -> Judged:
+def _managers(case: CheckContext) -> CheckOutcome:
     count, nodes = case.facts.member.managers, case.facts.member.nodes
     if not count:
         return None
@@ -525,7 +525,7 @@ def _managers(case: Case) -> Judged:
     return OK, f"{count}, of which {(count - 1) // 2} may fail", ""
 
 
-def _quorum(case: Case) -> Judged:
+def _quorum(case: CheckContext) -> CheckOutcome:
     member = case.facts.member
     if not member.managers:
         return None
@@ -544,7 +544,7 @@ def _quorum(case: Case) -> Judged:
 
 
 #: All checks by name, in the order in which they are shown.
-CHECKS: Final[Mapping[str, Callable[[Case], Judged]]] = {
+CHECKS: Final[Mapping[str, Callable[[CheckContext], CheckOutcome]]] = {
     "root": _root,
     "kernel": _kernel,
     "programs": _programs,

@@ -6,7 +6,7 @@ They travel as JSON between nodes, so each one may be missing: None, or empty, i
 import msgspec
 
 from swarmlet.clock import Instant
-from swarmlet.model.checks import Refusal
+from swarmlet.model.checks import FirewallBlock
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
 
 
@@ -37,14 +37,14 @@ class EngineFacts(_Facts, frozen=True, kw_only=True):
     firewall: str = ""
 
 
-class Port(_Facts, frozen=True, kw_only=True):
+class PortFacts(_Facts, frozen=True, kw_only=True):
     """A port of this host that a node needs. ``taken_by`` is a program that has it already."""
 
     number: int
     taken_by: str = ""
 
 
-class Disk(_Facts, frozen=True, kw_only=True):
+class DiskFacts(_Facts, frozen=True, kw_only=True):
     """Room where something is kept, in bytes. ``files`` is how many more it can hold, -1: any.
 
     ``read_only``: nothing can be written there, as after an error the kernel has it.
@@ -56,7 +56,7 @@ class Disk(_Facts, frozen=True, kw_only=True):
     read_only: bool = False
 
 
-class Membership(_Facts, frozen=True, kw_only=True):
+class MembershipFacts(_Facts, frozen=True, kw_only=True):
     """This node's part in its cluster. ``state``: ``inactive``, ``active``, ``error``, ``locked``.
 
     ``address`` is where other nodes reach it, ``address_trouble`` why they may not.
@@ -88,7 +88,7 @@ class Membership(_Facts, frozen=True, kw_only=True):
         return self.state != "inactive"
 
 
-class Facts(_Facts, frozen=True, kw_only=True):
+class HostFacts(_Facts, frozen=True, kw_only=True):
     """What was found.
 
     ``missing`` are programs that are not installed. ``refused`` is what the kernel would not make
@@ -108,13 +108,13 @@ class Facts(_Facts, frozen=True, kw_only=True):
     engine: EngineFacts = EngineFacts()
     missing: tuple[str, ...] = ()
     refused: dict[str, str] | None = None
-    control_port: Port = Port(number=DEFAULT_CONTROL_PORT)
-    data_port: Port = Port(number=DEFAULT_DATA_PORT)
-    refusals: tuple[Refusal, ...] = ()
+    control_port: PortFacts = PortFacts(number=DEFAULT_CONTROL_PORT)
+    data_port: PortFacts = PortFacts(number=DEFAULT_DATA_PORT)
+    refusals: tuple[FirewallBlock, ...] = ()
     suspects: tuple[str, ...] = ()
     ip_forward: bool | None = None
     clock_synchronized: bool | None = None
-    disks: tuple[Disk, ...] = ()
+    disks: tuple[DiskFacts, ...] = ()
     memory: int = 0
     memory_free: int = 0
     taken_addresses: tuple[str, ...] = ()
@@ -124,4 +124,4 @@ class Facts(_Facts, frozen=True, kw_only=True):
     remains: bool = False
     unit: bool = True
     packager: str = "apt-get"
-    member: Membership = Membership()
+    member: MembershipFacts = MembershipFacts()

@@ -27,7 +27,7 @@ _DNS: Final = 53
 _KERNEL: Final = "the kernel"
 
 
-class Bound(NamedTuple):
+class ListeningSocket(NamedTuple):
     """A socket that listens: at one IPv4 address, or ("") at all."""
 
     protocol: str
@@ -43,7 +43,7 @@ async def tell(stream: trio.abc.SendStream) -> None:
 
 def listeners() -> tuple[Listener, ...]:
     """Those of this host, without what containers have; it takes some milliseconds."""
-    sockets = set[Bound]()
+    sockets = set[ListeningSocket]()
     for protocol in _OPEN:
         for family in ("", "6"):
             with suppress(OSError):
@@ -73,13 +73,13 @@ def _is_for_containers(listener: Listener) -> bool:
     )
 
 
-def bound(table: str, protocol: str) -> Iterator[Bound]:
+def bound(table: str, protocol: str) -> Iterator[ListeningSocket]:
     """Read ``/proc/net/tcp`` or its like. What is bound to an IPv6 address is in nobody's way."""
     for line in table.splitlines()[1:]:
         fields = line.split()
         address, _, port = fields[1].partition(":")
         if fields[3] == _OPEN[protocol] and (host := _address(address)) is not None:
-            yield Bound(protocol, host, int(port, 16), fields[9])
+            yield ListeningSocket(protocol, host, int(port, 16), fields[9])
 
 
 def _address(text: str) -> str | None:

@@ -24,12 +24,12 @@ from swarmlet.engine import dialect
 from swarmlet.engine.client import Engine
 from swarmlet.errors import EngineError, EngineUnavailable, ForwardingFailed
 from swarmlet.host.checks import PROGRAMS, WIREGUARD
-from swarmlet.host.facts import Disk, EngineFacts, Facts, Port
-from swarmlet.model.checks import Refusal
-from swarmlet.model.forwarding import Tables
+from swarmlet.host.facts import DiskFacts, EngineFacts, HostFacts, PortFacts
+from swarmlet.model.checks import FirewallBlock
+from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
-from swarmlet.net.commands import Commands
-from swarmlet.net.facts import HostFacts
+from swarmlet.net.commands import CommandRunner
+from swarmlet.net.facts import HostNetworkFacts
 from swarmlet.net.firewall import packets
 from swarmlet.net.foreign_firewalls import refusals
 from swarmlet.net.nft import LIBRARY, open_nft
@@ -64,7 +64,7 @@ _LISTENING: Final = "0A"
 
 async def essentials(
     engine: Engine, state_dir: Path, *, data_port: int = DEFAULT_DATA_PORT
-) -> Facts:
+) -> HostFacts:
     """What no node can do without, and little more: ``init`` and ``join`` wait for it.
 
     The ``data_port`` 0 is one that is not known yet.
@@ -73,7 +73,7 @@ async def essentials(
     return await trio.to_thread.run_sync(_essential_facts, engine_facts, state_dir, data_port)
 
 
-async def look_alone(config: DaemonConfig) -> Facts:
+async def look_alone(config: DaemonConfig) -> HostFacts:
     """The same where no daemon answers, by the settings that it would have."""
     return await look(Engine(config.engine_socket), Path(config.state_dir))
 
@@ -84,7 +84,7 @@ async def look(
     *,
     control_port: int = DEFAULT_CONTROL_PORT,
     data_port: int = DEFAULT_DATA_PORT,
-) -> Facts:
+) -> HostFacts:
     """Everything about the machine; its part in a cluster is for the daemon to add."""
     facts = await essentials(engine, state_dir, data_port=data_port)
     blocked, suspects = await _firewalls(control_port, data_port)
@@ -134,15 +134,17 @@ async def _engine_facts(engine: Engine) -> EngineFacts:
     )
 
 
-def _essential_facts(engine: EngineFacts, state_dir: Path, data_port: int) -> Facts:
+def _essential_facts(engine: EngineFacts, state_dir: Path, data_port: int) -> HostFacts:
     missing = _missing_programs((*PROGRAMS, *WIREGUARD))
-    return Facts(
+    return HostFacts(
         hostname=socket.gethostname(),
         root=os.geteuid() == 0,
         engine=engine,
         missing=missing,
         refused=_try_kernel() if "ip" not in missing else None,
-        data_port=Port(number=data_port, taken_by=_owner("udp", data_port) if data_port else ""),
+        data_port=PortFacts(
+            number=data_port, taken_by=_owner("udp", data_port) if data_port else ""
+        ),
         disks=tuple(_disks(filter(None, (str(state_dir), engine.root_dir)))),
         taken_addresses=node_like_addresses(),
         remains=_has_member(state_dir),
@@ -151,7 +153,7 @@ def _essential_facts(engine: EngineFacts, state_dir: Path, data_port: int) -> Fa
     )
 
 
-def _rest(facts: Facts, control_port: int) -> Facts:
+def _rest(facts: HostFacts, control_port: int) -> HostFacts:
     cgroups, limits_memory = _cgroups()
     total, free = _memory()
     return replace(
@@ -159,7 +161,7 @@ def _rest(facts: Facts, control_port: int) -> Facts:
         kernel=platform.release(),
         cgroups=cgroups,
         limits_memory=limits_memory,
-        control_port=Port(number=control_port, taken_by=_owner("tcp", control_port)),
+        control_port=PortFacts(number=control_port, taken_by=_owner("tcp", control_port)),
         ip_forward=_read("/proc/sys/net/ipv4/ip_forward").strip() != "0",
         clock_synchronized=_clock_synchronized(),
         memory=total,
@@ -186,7 +188,7 @@ def _missing_programs(programs: Iterable[str]) -> tuple[str, ...]:
 
 def _try_kernel() -> dict[str, str] | None:
     """What the kernel does not make, and what was said; None where nothing can be tried."""
-    rules = replacement(plan(Tables(me=1), HostFacts(underlay="eth0")).rules)
+    rules = replacement(plan(ForwardingTables(me=1), HostNetworkFacts(underlay="eth0")).rules)
     try:
         done = subprocess.run(  # noqa: S603  # no shell of ours: a text that does not change
             ["unshare", "--net", "sh", "-c", _TRIAL],  # noqa: S607  # by PATH, as all programs
@@ -213,11 +215,11 @@ def outcome(printed: str) -> dict[str, str] | None:
 
 async def _firewalls(
     control_port: int, data_port: int
-) -> tuple[tuple[Refusal, ...], tuple[str, ...]]:
+) -> tuple[tuple[FirewallBlock, ...], tuple[str, ...]]:
     """Who refuses, or may refuse, what comes from other nodes; nobody where it cannot be read."""
     samples = packets(data_port=data_port, control_port=control_port, underlay="")
     try:
-        return await refusals(open_nft(Commands()), samples)
+        return await refusals(open_nft(CommandRunner()), samples)
     except ForwardingFailed:
         return (), ()
 
@@ -251,7 +253,7 @@ def _program(inode: str) -> str:
     return ""
 
 
-def _disks(paths: Iterable[str]) -> Iterator[Disk]:
+def _disks(paths: Iterable[str]) -> Iterator[DiskFacts]:
     """The file systems of these, each once; of what is not there yet, where it will be."""
     seen = set[int]()
     for path in map(Path, paths):
@@ -262,7 +264,7 @@ def _disks(paths: Iterable[str]) -> Iterator[Disk]:
             seen.add(device)
             stats = os.statvfs(existing)
             files = stats.f_favail if stats.f_files else -1  # btrfs makes them as it goes
-            yield Disk(
+            yield DiskFacts(
                 path=str(path),
                 free=stats.f_bavail * stats.f_frsize,
                 files=files,

@@ -24,7 +24,7 @@ _IP_FORWARD: Final = Path("/proc/sys/net/ipv4/ip_forward")
 _STARTED_WITHIN: Final = 60.0
 
 
-class NotMended(SwarmletError):
+class FixFailed(SwarmletError):
     """It could not be mended here."""
 
     code = "not-mended"
@@ -36,7 +36,7 @@ def ip_forward(file: Path = SYSCTL_FILE, setting: Path = _IP_FORWARD) -> str:
         file.write_text("# By swarmlet doctor --fix ip-forward.\nnet.ipv4.ip_forward = 1\n")
         setting.write_text("1\n")
     except OSError as exc:
-        raise NotMended(
+        raise FixFailed(
             f"{exc.filename or setting} cannot be written: {exc.strerror}",
             advice="run the command with sudo",
         ) from exc
@@ -83,7 +83,7 @@ def _engine() -> str:
 
 def _daemon() -> str:
     if not unit.installed():
-        raise NotMended(
+        raise FixFailed(
             "this machine has no service swarmletd", advice=f"run sudo {unit.program()} install"
         )
     _run("systemctl", "enable", "swarmletd.service")
@@ -92,7 +92,7 @@ def _daemon() -> str:
 
 
 def _run(*words: str) -> None:
-    """Run a program that must succeed. Raises NotMended."""
+    """Run a program that must succeed. Raises FixFailed."""
     command = " ".join(words)
     try:
         done = subprocess.run(  # noqa: S603  # the words are ours
@@ -104,17 +104,17 @@ def _run(*words: str) -> None:
             timeout=_STARTED_WITHIN,
         )
     except (OSError, subprocess.TimeoutExpired) as exc:
-        raise NotMended(f"{command}: {exc}", advice=_BY_HAND) from exc
+        raise FixFailed(f"{command}: {exc}", advice=_BY_HAND) from exc
     if done.returncode:
         message = " ".join(done.stderr.split()) or f"exit status {done.returncode}"
-        raise NotMended(f"{command}: {message}", advice=_BY_HAND)
+        raise FixFailed(f"{command}: {message}", advice=_BY_HAND)
 
 
 _BY_HAND: Final = (
     "this machine may need another command: run that one, then run swarmlet doctor again"
 )
 
-#: What mends a check, by the check's name; it returns what it did. Raises NotMended.
+#: What mends a check, by the check's name; it returns what it did. Raises FixFailed.
 MENDERS: Final[Mapping[str, Callable[[], str]]] = {
     "engine": _engine,
     "ip-forward": ip_forward,

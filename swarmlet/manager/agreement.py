@@ -13,8 +13,8 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.errors import SwarmletError
-from swarmlet.manager.links import Links
-from swarmlet.manager.members import Members
+from swarmlet.manager.links import ManagerConnectionPool
+from swarmlet.manager.members import MembershipServer
 from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica
 from swarmlet.model.objects import STATE_DIFFERS, NodeState
@@ -34,24 +34,24 @@ ANSWERED_WITHIN: Final = 10.0
 SINCE_FORMAT: Final = 6
 
 
-class Verdict(NamedTuple):
+class Divergence(NamedTuple):
     """Managers that differ, and whether it is from a majority; if not, it is from the leader."""
 
     odd: frozenset[str]
     sure: bool
 
 
-def judge(digests: Mapping[str, bytes], leader: str, *, voters: int) -> Verdict:
+def judge(digests: Mapping[str, bytes], leader: str, *, voters: int) -> Divergence:
     """Find managers that differ; ``voters`` counts those as well that did not answer."""
     common, count = Counter(digests.values()).most_common(1)[0]
     has_majority = 2 * count > voters
     right = common if has_majority else digests[leader]
-    return Verdict(
+    return Divergence(
         frozenset(m for m, member_digest in digests.items() if member_digest != right), has_majority
     )
 
 
-class Agreement:
+class ConsistencyChecker:
     """The leader's part. ``reads`` says which format each manager reads that is connected."""
 
     def __init__(
@@ -59,8 +59,8 @@ class Agreement:
         own_id: str,
         replica: Replica,
         proposer: Proposer,
-        members: Members,
-        links: Links,
+        members: MembershipServer,
+        links: ManagerConnectionPool,
         *,
         reads: Callable[[], Mapping[str, int]],
     ) -> None:
@@ -113,7 +113,7 @@ class Agreement:
             if isinstance(answer, DigestIs) and answer.digest:
                 digests[member] = answer.digest
 
-    async def _settle(self, digests: Mapping[str, bytes], verdict: Verdict) -> None:
+    async def _settle(self, digests: Mapping[str, bytes], verdict: Divergence) -> None:
         """Say who differs, and have it begin anew if that is sure."""
         for member in digests:
             await self._record_divergence(member, differs=member in verdict.odd)

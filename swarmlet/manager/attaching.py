@@ -9,15 +9,15 @@ from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica
 from swarmlet.model.forwarding import NetworkRecord
 from swarmlet.rpc.calls import (
-    Answer,
     AskAttach,
     AskContainers,
     AskDetach,
     AskNetwork,
+    AttachmentRpcRequest,
     ContainersAre,
     Done,
     NetworkIs,
-    OfContainers,
+    RpcResponse,
     TellContainers,
 )
 from swarmlet.rpc.listener import RemoteNode
@@ -27,14 +27,14 @@ from swarmlet.state.commands import DetachContainers
 log = structlog.get_logger()
 
 
-class Attaching:
-    """Answers what :data:`swarmlet.rpc.calls.OfContainers` asks, on any manager."""
+class AttachmentHandler:
+    """Answers what :data:`swarmlet.rpc.calls.AttachmentRpcRequest` asks, on any manager."""
 
     def __init__(self, replica: Replica, proposer: Proposer) -> None:
         self._replica = replica
         self._proposer = proposer
 
-    async def answer(self, request: OfContainers, caller: RemoteNode) -> Answer:
+    async def answer(self, request: AttachmentRpcRequest, caller: RemoteNode) -> RpcResponse:
         """Do it, and answer once it is committed. A certificate outlives its node's removal."""
         if self._replica.view.node(caller.node_id) is None:
             await self._proposer.barrier()

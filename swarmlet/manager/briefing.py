@@ -9,21 +9,21 @@ from msgspec.structs import replace
 from swarmlet.model import defaults
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.specs import ClusterSpec, Role, TaskSpec
-from swarmlet.rpc.messages import Assignment, Peer, Settings
+from swarmlet.rpc.messages import Assignment, Peer, SessionSettings
 from swarmlet.security import ca_rotation
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 #: Bytes of tasks in one message: far below a frame's limit, and a heartbeat fits in between.
 MAX_ASSIGNMENTS: Final = 4 << 20
 
 
-def managers(view: View) -> tuple[Peer, ...]:
+def managers(view: StoreView) -> tuple[Peer, ...]:
     """The managers that agents may turn to."""
     peers = [Peer(node.id, node.manager_addr) for node in view.nodes() if node.manager_addr]
     return tuple(sorted(peers, key=lambda peer: peer.id))
 
 
-def settings_of(view: View) -> dict[Role, Settings]:
+def settings_of(view: StoreView) -> dict[Role, SessionSettings]:
     """What agents are told, by the role that their node shall act in."""
     spec = view.cluster.spec if view.cluster else ClusterSpec()
     size = defaults.cluster_size(len(view.nodes()))
@@ -31,7 +31,7 @@ def settings_of(view: View) -> dict[Role, Settings]:
     peers = managers(view)
     due = ca_rotation.due(view.cluster) if view.cluster else None
     return {
-        role: Settings(
+        role: SessionSettings(
             heartbeat=heartbeat, managers=peers, role=role, credentials=due, cluster_size=size
         )
         for role in Role
@@ -43,7 +43,7 @@ def sendable(task: Task) -> bool:
     return task.status.state >= TaskState.ASSIGNED
 
 
-def assignment(view: View, task: Task) -> Assignment:
+def assignment(view: StoreView, task: Task) -> Assignment:
     """What an agent needs to know of a task."""
     service = view.service(task.service_id)
     spec = task.spec if task.wanted or service is None else _with_time_to_stop(task.spec, service)
@@ -78,7 +78,7 @@ def _with_time_to_stop(spec: TaskSpec, service: Service) -> TaskSpec:
     )
 
 
-def _with_defaults(view: View, spec: TaskSpec) -> TaskSpec:
+def _with_defaults(view: StoreView, spec: TaskSpec) -> TaskSpec:
     """A task's spec with what the cluster says of all tasks."""
     defaults = view.cluster.spec.task_defaults if view.cluster else None
     if spec.log_driver is not None or defaults is None or defaults.log_driver is None:

@@ -11,17 +11,17 @@ from typing import Final, NamedTuple
 
 import trio
 
-from swarmlet.state.events import Event
+from swarmlet.state.events import ClusterEvent
 
 #: Events that are kept, of some 500 bytes. The Docker Engine keeps 256, its containers' among them.
 KEPT: Final = 1_000
 
 
-class Page(NamedTuple):
+class EventPage(NamedTuple):
     """Events in order; ``first`` is the place of the first one since the chronicle began."""
 
     first: int
-    events: Sequence[Event]
+    events: Sequence[ClusterEvent]
 
     @property
     def end(self) -> int:
@@ -29,15 +29,15 @@ class Page(NamedTuple):
         return self.first + len(self.events)
 
 
-class Chronicle:
+class EventLog:
     """The latest events of the cluster. Lives as long as its replica."""
 
     def __init__(self) -> None:
-        self._events: deque[Event] = deque(maxlen=KEPT)
+        self._events: deque[ClusterEvent] = deque(maxlen=KEPT)
         self._event_count = 0
         self._appended = trio.Event()
 
-    def tell(self, event: Event) -> None:
+    def tell(self, event: ClusterEvent) -> None:
         """Add an event and wake who waits for one."""
         self._events.append(event)
         self._event_count += 1
@@ -48,11 +48,11 @@ class Chronicle:
         self._appended.set()
         self._appended = trio.Event()
 
-    def page(self, start: int = 0) -> Page:
+    def page(self, start: int = 0) -> EventPage:
         """What is kept from a place on."""
         first = max(start, self._event_count - len(self._events))
         skipped = first - (self._event_count - len(self._events))
-        return Page(first, list(islice(self._events, skipped, None)))
+        return EventPage(first, list(islice(self._events, skipped, None)))
 
     async def wait(self) -> None:
         """Return at the next event, or when there will be none any more."""

@@ -22,7 +22,7 @@ from swarmlet.manager import briefing, hearing
 from swarmlet.manager.committer import Committer
 from swarmlet.manager.fanout import Fanout
 from swarmlet.manager.replica import Replica
-from swarmlet.manager.session import Session
+from swarmlet.manager.session import DispatcherSession
 from swarmlet.model.objects import (
     Credentials,
     NodeDescription,
@@ -34,25 +34,25 @@ from swarmlet.rpc.channel import SEND_TIMEOUT, Channel, ConnectionLost
 from swarmlet.rpc.frames import RemoteProtocolError
 from swarmlet.rpc.messages import (
     REPORT_WINDOW,
-    Acknowledged,
-    Beat,
-    Described,
-    Forwarded,
-    FromAgent,
+    AgentMessage,
+    DescriptionUpdate,
+    ForwardingAck,
     Goodbye,
     GoodbyeReason,
+    Heartbeat,
+    HeartbeatResponse,
     Hello,
-    ProbeAnswer,
     ProbeRequest,
-    Pulse,
-    Refused,
-    Report,
-    Settings,
+    ProbeResponse,
+    SessionRefused,
+    SessionSettings,
+    StatusAck,
+    StatusReport,
     Welcome,
 )
 from swarmlet.state import formats
 from swarmlet.state.commands import ChangeNodes, ChangeTasks, NodeChange
-from swarmlet.state.store import Change
+from swarmlet.state.store import ChangeSet
 
 log = structlog.get_logger()
 
@@ -80,7 +80,7 @@ BEAT_GROUP: Final = 20
 DEFAULT_PORT: Final = 2377
 
 
-class Ears(Protocol):
+class LivenessListener(Protocol):
     """Who wants to know what is heard of nodes: the failure detector's owner."""
 
     def heard(self, node_id: str) -> None:
@@ -107,7 +107,7 @@ class Dispatcher:
         now: WallClock,
         barrier: Callable[[], Awaitable[None]],
         is_reachable: Callable[[str, str], Awaitable[bool]],
-        liveness: Ears,
+        liveness: LivenessListener,
     ) -> None:
         self._replica = replica
         self._committer = committer
@@ -125,7 +125,7 @@ class Dispatcher:
         self._settings = briefing.settings_of(replica.view)
         #: The commit of each node's newest report.
         self._last_report: dict[str, trio.Event] = {}
-        self.sessions: dict[str, Session] = {}
+        self.sessions: dict[str, DispatcherSession] = {}
         #: What was said of copies of nodes that were refused: by node, and by the copy's host.
         self._copies: dict[str, dict[str, str]] = {}
 
@@ -148,7 +148,7 @@ class Dispatcher:
             for session in self.sessions.values():
                 session.scope.cancel()
 
-    def _spread(self, change: Change, *, reset: bool) -> None:
+    def _spread(self, change: ChangeSet, *, reset: bool) -> None:
         view = self._replica.view
         if reset or change.nodes or change.cluster:
             before = self._settings
@@ -168,8 +168,8 @@ class Dispatcher:
 
         ``host`` is where others reach the node, ``caller`` where this connection comes from.
         """
-        channel: Channel[FromAgent] = Channel(
-            stream, FromAgent, peer=node_id, salvage=hearing.salvaged
+        channel: Channel[AgentMessage] = Channel(
+            stream, AgentMessage, peer=node_id, salvage=hearing.salvaged
         )
         try:
             await self._serve(channel, node_id, host, caller or host)
@@ -177,7 +177,7 @@ class Dispatcher:
             await channel.aclose()
 
     async def _serve(
-        self, channel: Channel[FromAgent], node_id: str, host: str, caller: str
+        self, channel: Channel[AgentMessage], node_id: str, host: str, caller: str
     ) -> None:
         hello = await _hello(channel)
         await self._started.wait()
@@ -187,7 +187,7 @@ class Dispatcher:
             await channel.send(_REMOVED)
             return
         with trio.CancelScope() as scope:
-            session = Session(node_id, channel, scope, hello=hello, host=caller)
+            session = DispatcherSession(node_id, channel, scope, hello=hello, host=caller)
             if not await self._replace_session(session):
                 return
             try:
@@ -214,7 +214,7 @@ class Dispatcher:
                 raise ConnectionLost(exc.message) from exc
         return self._replica.view.node(node_id) is not None
 
-    async def _replace_session(self, session: Session) -> bool:
+    async def _replace_session(self, session: DispatcherSession) -> bool:
         """Have a node's newest session be its only one; False for that of a copy of the node.
 
         An older one may be dead without knowing it, so it is asked. If it lives there are two
@@ -243,12 +243,12 @@ class Dispatcher:
         self.sessions[node_id] = session
         return True
 
-    async def _refuse_copy(self, copy: Session) -> None:
+    async def _refuse_copy(self, copy: DispatcherSession) -> None:
         """Tell a machine that it is a copy of a node, and operators where it is."""
         refusal = IdentityInUse(copy.node_id)
         with suppress(ConnectionLost):
             await copy.channel.send(
-                Refused(code=refusal.code, message=f"{refusal.message}; {refusal.advice}")
+                SessionRefused(code=refusal.code, message=f"{refusal.message}; {refusal.advice}")
             )
         warnings = self._copies.setdefault(copy.node_id, {})
         if copy.host in warnings:
@@ -262,7 +262,7 @@ class Dispatcher:
             change = NodeChange(id=node.id, status=replace(node.status, message=warning))
             await self._committer.submit(ChangeNodes(changes=(change,))).wait()
 
-    async def _serve_session(self, session: Session, hello: Hello, host: str) -> None:
+    async def _serve_session(self, session: DispatcherSession, hello: Hello, host: str) -> None:
         self._liveness.heard(session.node_id)
         self.ports[session.node_id] = hello.listen_port
         host = self.hosts[session.node_id] = await self._host_of(session.node_id, hello, host)
@@ -290,7 +290,7 @@ class Dispatcher:
             await self._read(session, nursery)
             nursery.cancel_scope.cancel()
 
-    async def _send_updates(self, session: Session, settings: Settings) -> None:
+    async def _send_updates(self, session: DispatcherSession, settings: SessionSettings) -> None:
         """Send all that a node works by, then each change. Raises ConnectionLost."""
         try:
             await self._fanout.serve(session, settings)
@@ -333,7 +333,7 @@ class Dispatcher:
         await self._committer.submit(ChangeNodes(changes=(change,))).wait()
 
     def _handle_description(
-        self, session: Session, description: NodeDescription, nursery: trio.Nursery
+        self, session: DispatcherSession, description: NodeDescription, nursery: trio.Nursery
     ) -> None:
         """Take what a node says of itself. Raises RemoteProtocolError."""
         hearing.check_description(description, session.node_id)
@@ -353,7 +353,7 @@ class Dispatcher:
             )
         return validated
 
-    async def _describe(self, session: Session) -> None:
+    async def _describe(self, session: DispatcherSession) -> None:
         """Record what a node said of itself, if that is news: one at a time, and the newest."""
         session.describing = True
         while (description := session.described) is not None:
@@ -374,39 +374,41 @@ class Dispatcher:
             change = NodeChange(id=node_id, description=description)
             self._committer.submit(ChangeNodes(changes=(change,)))
 
-    async def _read(self, session: Session, nursery: trio.Nursery) -> None:
+    async def _read(self, session: DispatcherSession, nursery: trio.Nursery) -> None:
         """Take what the agent says until it says goodbye. Raises ConnectionLost."""
         open_reports: set[int] = set()
         while True:
             message = await session.channel.receive()
             self._liveness.heard(session.node_id)
             match message:
-                case Beat():
-                    await session.channel.send(Pulse(shift=self._beat_shift()))
-                case Report():
+                case Heartbeat():
+                    await session.channel.send(HeartbeatResponse(shift=self._beat_shift()))
+                case StatusReport():
                     # Agents keep a window far below this: to stop reading here would be to stop
                     # hearing their beats.
                     if len(open_reports) >= MAX_OPEN_REPORTS:
                         raise RemoteProtocolError(f"node {session.node_id} sends too many reports")
                     open_reports.add(message.seq)
                     nursery.start_soon(self._report, session, message, open_reports)
-                case Described():
+                case DescriptionUpdate():
                     self._handle_description(session, message.description, nursery)
                 case Goodbye():
                     session.goodbye = message.reason
                     return
-                case ProbeAnswer():
+                case ProbeResponse():
                     self._handle_probe_result(session, message)
-                case Forwarded():
+                case ForwardingAck():
                     self._fanout.confirm(session, message.seq)
                 case Hello():
                     return
 
-    def _handle_probe_result(self, session: Session, answer: ProbeAnswer) -> None:
+    def _handle_probe_result(self, session: DispatcherSession, answer: ProbeResponse) -> None:
         if not session.hear_answer(answer):
             self._liveness.probed(answer.seq, reachable=answer.heard)
 
-    async def _report(self, session: Session, report: Report, open_reports: set[int]) -> None:
+    async def _report(
+        self, session: DispatcherSession, report: StatusReport, open_reports: set[int]
+    ) -> None:
         view, node_id = self._replica.view, session.node_id
         previous = self._last_report.get(node_id)
         if previous is None or previous.is_set():  # otherwise the state is about to change
@@ -416,7 +418,7 @@ class Dispatcher:
             self._last_report[node_id] = commits[-1]
             await commits[-1].wait()
         open_reports.discard(report.seq)
-        await session.channel.send(Acknowledged(seq=report.seq))
+        await session.channel.send(StatusAck(seq=report.seq))
 
     def _period(self) -> float:
         return self._settings[Role.WORKER].heartbeat / SECOND
@@ -436,7 +438,7 @@ class Dispatcher:
         """
         until = trio.current_time() + old_period
 
-        async def poll(session: Session, phase: float) -> None:
+        async def poll(session: DispatcherSession, phase: float) -> None:
             await trio.sleep(phase * self._period())
             while self.sessions.get(session.node_id) is session and trio.current_time() < until:
                 if session.welcomed:
@@ -471,14 +473,14 @@ class Dispatcher:
         return f"{host}:{self.ports.get(node_id, DEFAULT_PORT)}"
 
 
-async def _hello(channel: Channel[FromAgent]) -> Hello:
+async def _hello(channel: Channel[AgentMessage]) -> Hello:
     """The first message of a session. Raises ConnectionLost or RemoteProtocolError."""
     with trio.move_on_after(HELLO_TIMEOUT):
         return hearing.checked_hello(await channel.receive(), channel.peer)
     raise ConnectionLost(f"{channel.peer} did not say hello in time")
 
 
-_REMOVED: Final = Refused(
+_REMOVED: Final = SessionRefused(
     code="node-removed",
     message="this node was removed from the cluster; run swarmlet leave on it and join again",
 )

@@ -14,14 +14,14 @@ import structlog
 import trio
 
 from swarmlet.control import forwarding
-from swarmlet.manager.feed import FIRST_SEQ, Feed, RecordTable
+from swarmlet.manager.feed import FIRST_SEQ, ForwardingSync, RecordTable
 from swarmlet.manager.replica import Replica, Watch
-from swarmlet.manager.session import Session
-from swarmlet.manager.withdrawals import Withdrawals
+from swarmlet.manager.session import DispatcherSession
+from swarmlet.manager.withdrawals import DrainTracker
 from swarmlet.model.objects import NodeState, Task
 from swarmlet.pacing import Pacer
-from swarmlet.rpc.messages import Message, Settings
-from swarmlet.state.store import View, everything
+from swarmlet.rpc.messages import SessionMessage, SessionSettings
+from swarmlet.state.store import StoreView, everything
 
 log = structlog.get_logger()
 
@@ -57,10 +57,10 @@ class Fanout:
         self._replica = replica
         self._watch = Watch()
         self._table = RecordTable()
-        self._sessions: dict[str, tuple[Session, Feed]] = {}
+        self._sessions: dict[str, tuple[DispatcherSession, ForwardingSync]] = {}
         self._task_backlog: dict[str, Task] = {}
         self._other_backlog: set[str] = set()
-        self._withdrawals = Withdrawals()
+        self._withdrawals = DrainTracker()
         #: Tasks that still run although they are to stop; by topics, those that are not held yet.
         self._stopping: set[str] = set()
         self._to_withdraw: defaultdict[tuple[str, ...], list[str]] = defaultdict(list)
@@ -86,13 +86,13 @@ class Fanout:
                         await self._watch.wait()
                     await self._catch_up()
 
-    async def serve(self, session: Session, sent_settings: Settings) -> None:
+    async def serve(self, session: DispatcherSession, sent_settings: SessionSettings) -> None:
         """Send all that a node works by, then each change. Raises ConnectionLost.
 
         ``sent_settings`` are the settings that the node was welcomed with.
         """
         node_id, holds = session.node_id, self._withdrawals.holds
-        feed = Feed(node_id, self._table)
+        feed = ForwardingSync(node_id, self._table)
         self._disconnect(node_id)
         self._sessions[node_id] = session, feed
         self._withdrawals.reconnected(node_id, FIRST_SEQ)
@@ -106,18 +106,18 @@ class Fanout:
             if self._feed_of(session):
                 self._disconnect(node_id)
 
-    def confirm(self, session: Session, seq: int) -> None:
+    def confirm(self, session: DispatcherSession, seq: int) -> None:
         """A node's kernel forwards by a message, and by all before it."""
         if feed := self._feed_of(session):
             feed.confirm(seq)
             self._withdrawals.confirmed(session.node_id, seq, trio.current_time())
             self._expiry.deadline = self._withdrawals.wake_at
 
-    def _feed_of(self, session: Session) -> Feed | None:
+    def _feed_of(self, session: DispatcherSession) -> ForwardingSync | None:
         current, feed = self._sessions.get(session.node_id, (None, None))
         return feed if current is session else None
 
-    def _session_of(self, node_id: str) -> Session | None:
+    def _session_of(self, node_id: str) -> DispatcherSession | None:
         return self._sessions[node_id][0] if node_id in self._sessions else None
 
     def _disconnect(self, node_id: str) -> None:
@@ -125,8 +125,10 @@ class Fanout:
             _, feed = self._sessions.pop(node_id)
             feed.close()
 
-    async def _send(self, session: Session, read: Callable[[View], Iterable[Message]]) -> None:
-        def step() -> Iterable[Message] | None:
+    async def _send(
+        self, session: DispatcherSession, read: Callable[[StoreView], Iterable[SessionMessage]]
+    ) -> None:
+        def step() -> Iterable[SessionMessage] | None:
             return read(self._replica.view) if self._advance() else None
 
         messages = None
@@ -174,7 +176,7 @@ class Fanout:
         for feed in self._table.publish():
             self._schedule(self._sessions[feed.node_id][0])
 
-    def _apply_changes(self, view: View) -> None:
+    def _apply_changes(self, view: StoreView) -> None:
         if not self._watch.pending:
             return
         change, reset = self._watch.take()
@@ -191,7 +193,7 @@ class Fanout:
                 self._withdrawals.down(node_id, trio.current_time())
                 self._expiry.deadline = self._withdrawals.wake_at
 
-    def _refresh(self, view: View, ident: str) -> None:
+    def _refresh(self, view: StoreView, ident: str) -> None:
         """Refresh a record that is not a task's, and queue the records that depend on it."""
         was_published = self._table.is_published(ident)
         node, joins = view.node(ident), ident in self._joining
@@ -210,7 +212,7 @@ class Fanout:
         if container is not None and (session := self._session_of(container.node_id)):
             session.flush_records(deadline=trio.current_time())  # its start waits for the record
 
-    def _refresh_task(self, view: View, task: Task) -> None:
+    def _refresh_task(self, view: StoreView, task: Task) -> None:
         session, current = self._session_of(task.node_id), view.task(task.id)
         if session is not None:
             if current is None:
@@ -228,7 +230,7 @@ class Fanout:
             self._stopping.add(task.id)
             self._to_withdraw[record.exposure].append(task.id)
 
-    def _schedule(self, session: Session) -> None:
+    def _schedule(self, session: DispatcherSession) -> None:
         """Give a session the next free time to send records (a token bucket)."""
         if not session.flush_scheduled:
             spacing = min(1 / RECORD_RATE, MAX_RECORD_DELAY / len(self._sessions))
@@ -239,7 +241,7 @@ class Fanout:
 
     # --- withdrawals ----------------------------------------------------------------------------
 
-    def _begin_withdrawals(self, view: View) -> None:
+    def _begin_withdrawals(self, view: StoreView) -> None:
         """Hold the tasks that are to stop while a node may send connections to them."""
         if not self._to_withdraw:
             return

@@ -15,15 +15,15 @@ from msgspec.structs import replace
 
 from swarmlet.control import forwarding
 from swarmlet.model.forwarding import (
+    ForwardingRecord,
     NetworkRecord,
     PeerRecord,
-    Record,
     ServiceRecord,
     TaskRecord,
 )
 from swarmlet.model.networks import DEFAULT_DATA_PORT
-from swarmlet.rpc.messages import Forwarding
-from swarmlet.state.store import View
+from swarmlet.rpc.messages import ForwardingUpdate
+from swarmlet.state.store import StoreView
 
 T = TypeVar("T")
 
@@ -33,7 +33,7 @@ MAX_RECORDS: Final = 400
 #: The number of a session's first message, which replaces all that the node knew.
 FIRST_SEQ: Final = 1
 
-_FIELDS: Final[dict[type[Record], str]] = {
+_FIELDS: Final[dict[type[ForwardingRecord], str]] = {
     PeerRecord: "peers",
     NetworkRecord: "networks",
     ServiceRecord: "services",
@@ -81,14 +81,14 @@ class RecordTable:
         self.records: dict[str, EncodedRecord] = {}
         #: By topic: its records, its feeds, and the feeds with a change that is not confirmed.
         self.members: dict[str, set[str]] = {}
-        self.subscribers: dict[str, set[Feed]] = {}
-        self.lagging: dict[str, set[Feed]] = {}
+        self.subscribers: dict[str, set[ForwardingSync]] = {}
+        self.lagging: dict[str, set[ForwardingSync]] = {}
         self._changed: defaultdict[str, list[str]] = defaultdict(list)
         self._snapshots: dict[str, TopicSnapshot] = {}
         #: Whether a change that is not published yet must not wait.
         self.urgent = False
 
-    def refresh(self, view: View, ident: str, *, urgent: bool = True) -> bool:
+    def refresh(self, view: StoreView, ident: str, *, urgent: bool = True) -> bool:
         """Bring the record of an object up to date; return whether it changed."""
         old = self.records.get(ident)
         new = _encode(view, ident, old.exposure if old else ())
@@ -123,9 +123,9 @@ class RecordTable:
         """Whether a record goes to all nodes because of a published port."""
         return ident in self.members.get(forwarding.PUBLISHED, ())
 
-    def publish(self) -> "set[Feed]":
+    def publish(self) -> "set[ForwardingSync]":
         """Hand the changes since the last call to their subscribers, and return those."""
-        notified: set[Feed] = set()
+        notified: set[ForwardingSync] = set()
         self.urgent = False
         while self._changed:
             topic, idents = self._changed.popitem()
@@ -143,7 +143,7 @@ class RecordTable:
         return required
 
 
-class Feed:
+class ForwardingSync:
     """One session's subscription to the table."""
 
     def __init__(self, node_id: str, table: RecordTable) -> None:
@@ -189,7 +189,7 @@ class Feed:
         for topic in self.unconfirmed:
             _discard(self._table.lagging, topic, self)
 
-    def next(self, view: View) -> Iterable[Forwarding]:
+    def next(self, view: StoreView) -> Iterable[ForwardingUpdate]:
         """The messages that bring the node up to date. Later changes do not affect them."""
         snapshots = self._subscribe(forwarding.subscriptions(view, self.node_id))
         if not self._pending:
@@ -198,7 +198,7 @@ class Feed:
         self._pending = []
         self._seq += 1
         node, cluster = view.node(self.node_id), view.cluster
-        header = Forwarding(
+        header = ForwardingUpdate(
             seq=self._seq,
             confirm=self._seq == self._confirmation_seq,
             me=node.number if node else 0,
@@ -226,7 +226,7 @@ class Feed:
         return snapshots
 
 
-def _encode(view: View, ident: str, exposure: tuple[str, ...]) -> EncodedRecord | None:
+def _encode(view: StoreView, ident: str, exposure: tuple[str, ...]) -> EncodedRecord | None:
     record = forwarding.record(view, ident)
     if record is None:
         return None
@@ -253,7 +253,7 @@ def _pages(changes: Sequence[EncodedRecord | str], topics: frozenset[str]) -> It
         yield {name: tuple(rows) for name, rows in page.items()}
 
 
-def _messages(header: Forwarding, pages: Iterator[_Page]) -> Iterator[Forwarding]:
+def _messages(header: ForwardingUpdate, pages: Iterator[_Page]) -> Iterator[ForwardingUpdate]:
     page, full = next(pages), header.seq == FIRST_SEQ
     for following in pages:
         yield replace(header, full=full, last=False, **page)

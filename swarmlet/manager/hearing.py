@@ -16,7 +16,7 @@ from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.objects import AttachedContainer, NodeDescription, TaskStatus
 from swarmlet.rpc.channel import UNREADABLE
 from swarmlet.rpc.frames import RemoteProtocolError
-from swarmlet.rpc.messages import FromAgent, Hello, Report
+from swarmlet.rpc.messages import AgentMessage, Hello, StatusReport
 from swarmlet.state.commands import (
     AttachContainer,
     ContainerReport,
@@ -24,7 +24,7 @@ from swarmlet.state.commands import (
     ReportTasks,
     TaskReport,
 )
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 #: Bytes that one text of a status, and a description as a whole, may have.
 MAX_TEXT: Final = 2_000
@@ -41,7 +41,7 @@ MAX_NAME: Final = 255
 _IDENT: Final = re.compile(r"[0-9a-z]{25}")
 
 
-def checked_hello(message: FromAgent, peer: str) -> Hello:
+def checked_hello(message: AgentMessage, peer: str) -> Hello:
     """The first message of a session, if it is one. Raises RemoteProtocolError."""
     if not isinstance(message, Hello):
         raise RemoteProtocolError(f"{peer} did not say hello")
@@ -66,7 +66,7 @@ def check_description(description: NodeDescription, peer: str) -> None:
         raise RemoteProtocolError(f"{peer} sent a description that is too long")
 
 
-def with_own_keys(view: View, node_id: str, description: NodeDescription) -> NodeDescription:
+def with_own_keys(view: StoreView, node_id: str, description: NodeDescription) -> NodeDescription:
     """What a node says of itself, without keys if one of them is another node's.
 
     Who announced it first has it: a second one would take that node's packets from it.
@@ -96,7 +96,7 @@ class _Statuses(msgspec.Struct, tag="Report"):
     statuses: tuple[tuple[str, msgspec.Raw], ...]
 
 
-def salvaged(message: bytes) -> Report | None:
+def salvaged(message: bytes) -> StatusReport | None:
     """A report without the statuses that only a later release understands.
 
     An agent repeats what is not acknowledged: as a whole it would keep all others back for ever.
@@ -106,7 +106,9 @@ def salvaged(message: bytes) -> Report | None:
     except UNREADABLE:
         return None
     statuses = ((id_, _status(status)) for id_, status in report.statuses)
-    return Report(seq=report.seq, statuses=tuple((i, status) for i, status in statuses if status))
+    return StatusReport(
+        seq=report.seq, statuses=tuple((i, status) for i, status in statuses if status)
+    )
 
 
 def _status(message: msgspec.Raw) -> TaskStatus | None:
@@ -116,7 +118,7 @@ def _status(message: msgspec.Raw) -> TaskStatus | None:
         return None
 
 
-def without_recorded(view: View, report: Report) -> Report:
+def without_recorded(view: StoreView, report: StatusReport) -> StatusReport:
     """A report without the statuses that the state has: each session begins with all of them."""
     changed = (
         (task_id, status)
@@ -126,7 +128,7 @@ def without_recorded(view: View, report: Report) -> Report:
     return replace(report, statuses=tuple(changed))
 
 
-def commands(view: View, node_id: str, report: Report) -> list[ReportTasks]:
+def commands(view: StoreView, node_id: str, report: StatusReport) -> list[ReportTasks]:
     """A report as commands that fit in the log, whatever the agent said: of its own tasks only."""
     reports = [
         TaskReport(id_, _truncate_status(_with_own_container(view, id_, status)))
@@ -139,7 +141,7 @@ def commands(view: View, node_id: str, report: Report) -> list[ReportTasks]:
     ]
 
 
-def _with_own_container(view: View, task_id: str, status: TaskStatus) -> TaskStatus:
+def _with_own_container(view: StoreView, task_id: str, status: TaskStatus) -> TaskStatus:
     """A status without a container that is none, or is another task's: who told first has it.
 
     What users ask of a container goes to the node of its task.

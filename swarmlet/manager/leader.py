@@ -22,15 +22,26 @@ from swarmlet.control import (
     reaper,
 )
 from swarmlet.control.decision import Decision
-from swarmlet.control.liveness import Detector, Judgement, Settings, has_newer_certificate
+from swarmlet.control.liveness import (
+    FailureDetector,
+    LivenessResult,
+    LivenessTimeouts,
+    has_newer_certificate,
+)
 from swarmlet.control.task_queue import TaskQueue
 from swarmlet.errors import JOIN_ANEW, IdentityInUse, NotAllowed, SwarmletError
 from swarmlet.manager.committer import Committer
 from swarmlet.manager.dispatcher import ANSWER, Dispatcher
-from swarmlet.manager.loops import NODES_PER_STEP, SERVICES_PER_STEP, STEP_ITEMS, Loop, Rule
-from swarmlet.manager.members import Members, Probe
+from swarmlet.manager.loops import (
+    NODES_PER_STEP,
+    SERVICES_PER_STEP,
+    STEP_ITEMS,
+    LoopSpec,
+    ReconcileLoop,
+)
+from swarmlet.manager.members import MembershipServer, NodeProbe
 from swarmlet.manager.proposer import Proposer
-from swarmlet.manager.reach import Reach
+from swarmlet.manager.reach import ReachabilityMonitor
 from swarmlet.manager.replica import Replica
 from swarmlet.model import defaults, ids
 from swarmlet.model.objects import NodeState, NodeStatus
@@ -40,7 +51,7 @@ from swarmlet.rpc.messages import GoodbyeReason
 from swarmlet.security import ca_rotation
 from swarmlet.state import formats
 from swarmlet.state.commands import FORMAT, ChangeNodes, NodeChange, PutCluster
-from swarmlet.state.store import Change, View
+from swarmlet.state.store import ChangeSet, StoreView
 
 log = structlog.get_logger()
 
@@ -67,8 +78,8 @@ class Leader:
         self,
         replica: Replica,
         proposer: Proposer,
-        members: Members,
-        reach: Reach,
+        members: MembershipServer,
+        reach: ReachabilityMonitor,
         *,
         now: WallClock,
         rng: Rng,
@@ -80,7 +91,7 @@ class Leader:
         self._now = now
         self._rng = rng
         self._committer = Committer(proposer)
-        self._detector = Detector(self._settings(), trio.current_time(), own_id=reach.me)
+        self._detector = FailureDetector(self._settings(), trio.current_time(), own_id=reach.me)
         self._liveness_due = trio.Event()
         self._warned_members: set[str] = set()
         self._transition_recorded: dict[str, trio.Event] = {}
@@ -90,7 +101,7 @@ class Leader:
         self._probe_numbers = itertools.count(1)
         pacer = Pacer()
         self.loops = [
-            Loop(rule, replica=replica, proposer=proposer, now=now, pacer=pacer)
+            ReconcileLoop(rule, replica=replica, proposer=proposer, now=now, pacer=pacer)
             for rule in self._rules()
         ]
         self.dispatcher = Dispatcher(
@@ -128,12 +139,12 @@ class Leader:
             for loop in self.loops:
                 nursery.start_soon(loop.run)
 
-    def _rules(self) -> list[Rule]:
+    def _rules(self) -> list[LoopSpec]:
         services = orchestrator.Orchestrator(lambda: ids.new_id(self._rng), STEP_ITEMS)
         return [
-            Rule("orchestrator", services.update, services.decide, batch=SERVICES_PER_STEP),
-            Rule("enforcer", dirty.nodes, enforcer.decide, batch=NODES_PER_STEP),
-            Rule("reaper", dirty.slots, reaper.decide),
+            LoopSpec("orchestrator", services.update, services.decide, batch=SERVICES_PER_STEP),
+            LoopSpec("enforcer", dirty.nodes, enforcer.decide, batch=NODES_PER_STEP),
+            LoopSpec("reaper", dirty.slots, reaper.decide),
             _succession(self._rng),
             _scheduler_rule(TaskQueue()),
         ]
@@ -150,7 +161,7 @@ class Leader:
             await trio.sleep(FORMAT_CHECK)
 
     async def demand_last_certificate(
-        self, node_id: str, expired: Instant, *, instance: str, probe: Probe
+        self, node_id: str, expired: Instant, *, instance: str, probe: NodeProbe
     ) -> None:
         """Refuse a node whose certificate ended, if there was one after it.
 
@@ -177,17 +188,17 @@ class Leader:
 
     # Failure detection: the detector judges, this class hears and writes down.
 
-    def _settings(self) -> Settings:
+    def _settings(self) -> LivenessTimeouts:
         view = self._replica.view
         spec = view.cluster.spec if view.cluster else ClusterSpec()
-        return Settings.of(spec, len(view.nodes()))
+        return LivenessTimeouts.of(spec, len(view.nodes()))
 
     def heard(self, node_id: str) -> None:
-        """See :class:`.dispatcher.Ears`."""
+        """See :class:`.dispatcher.LivenessListener`."""
         self._detector.beat(node_id, trio.current_time())
 
     def ended(self, node_id: str, goodbye: GoodbyeReason | None) -> None:
-        """See :class:`.dispatcher.Ears`."""
+        """See :class:`.dispatcher.LivenessListener`."""
         now = trio.current_time()
         if goodbye is None:
             self._detector.lost(node_id, now)
@@ -197,7 +208,7 @@ class Leader:
             self._liveness_due.set()
 
     def probed(self, number: int, *, reachable: bool) -> None:
-        """See :class:`.dispatcher.Ears`."""
+        """See :class:`.dispatcher.LivenessListener`."""
         node_id = self._probes.pop(number, None)
         if node_id is not None:
             self._detector.probed(node_id, trio.current_time(), reachable=reachable)
@@ -222,7 +233,7 @@ class Leader:
                 with trio.move_on_at(judgement.wake_at):
                     await self._liveness_due.wait()
 
-    def _record(self, judgement: Judgement) -> None:
+    def _record(self, judgement: LivenessResult) -> None:
         changes = []
         for transition in judgement.transitions:
             node = self._replica.view.node(transition.node_id)
@@ -289,14 +300,14 @@ class Leader:
             await self.dispatcher.ask_probe(other, number, node_id)
 
 
-def _scheduler_rule(queue: TaskQueue) -> Rule:
+def _scheduler_rule(queue: TaskQueue) -> LoopSpec:
     """The scheduler has a queue of its own, which knows what is next."""
 
-    def note(view: View, change: Change) -> set[str]:
+    def note(view: StoreView, change: ChangeSet) -> set[str]:
         queue.update(view, change)
         return {_WAITING} if queue.has_work else set()
 
-    def decide(view: View, dirty_ids: AbstractSet[str], now: Instant) -> Decision:
+    def decide(view: StoreView, dirty_ids: AbstractSet[str], now: Instant) -> Decision:
         decision = queue.decide(view, now, STEP_ITEMS) if dirty_ids else Decision()
         return replace(
             decision,
@@ -304,16 +315,16 @@ def _scheduler_rule(queue: TaskQueue) -> Rule:
             deferred=frozenset({_WAITING} if queue.has_work else ()),
         )
 
-    return Rule("scheduler", note, decide, on_refusal=queue.retry)
+    return LoopSpec("scheduler", note, decide, on_refusal=queue.retry)
 
 
-def _succession(rng: Rng) -> Rule:
+def _succession(rng: Rng) -> LoopSpec:
     """Takes a rotation of the CA further: one command a step, so that it is done or not done."""
 
-    def note(_view: View, change: Change) -> set[str]:
+    def note(_view: StoreView, change: ChangeSet) -> set[str]:
         return {_WAITING} if change.cluster or change.nodes else set()
 
-    def decide(view: View, dirty: AbstractSet[str], now: Instant) -> Decision:
+    def decide(view: StoreView, dirty: AbstractSet[str], now: Instant) -> Decision:
         cluster = view.cluster
         changed = (
             ca_rotation.advance(cluster, view.nodes(), now, rng) if cluster and dirty else None
@@ -322,7 +333,7 @@ def _succession(rng: Rng) -> Rule:
             return Decision()
         return Decision((PutCluster(cluster=changed, expect=cluster.version),))
 
-    return Rule("ca-rotation", note, decide)
+    return LoopSpec("ca-rotation", note, decide)
 
 
 #: The one thing that can be dirty for the scheduler (the tasks that wait), and for a rotation.

@@ -5,20 +5,20 @@ from contextlib import suppress
 
 import trio
 
-from swarmlet.rpc.calls import Answer, Caller, Request
+from swarmlet.rpc.calls import RpcClient, RpcRequest, RpcResponse
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.frames import RemoteProtocolError
 
 #: Dials a member by its identifier on the MANAGER protocol. Raises ConnectionLost.
-DialManager = Callable[[str], Awaitable[trio.abc.Stream]]
+ManagerDialer = Callable[[str], Awaitable[trio.abc.Stream]]
 
 
-class Links:
+class ManagerConnectionPool:
     """One connection to each manager that was called."""
 
-    def __init__(self, dial: DialManager) -> None:
+    def __init__(self, dial: ManagerDialer) -> None:
         self._dial = dial
-        self._callers: dict[str, Caller] = {}
+        self._callers: dict[str, RpcClient] = {}
         self._locks: dict[str, trio.Lock] = {}
         self._nursery: trio.Nursery | None = None
 
@@ -29,21 +29,21 @@ class Links:
             task_status.started()
             await trio.sleep_forever()
 
-    async def call(self, member: str, body: Request) -> Answer:
+    async def call(self, member: str, body: RpcRequest) -> RpcResponse:
         """Call a manager. Raises ConnectionLost or CallRefused."""
         return await (await self._caller(member)).call(body)
 
-    async def _caller(self, member: str) -> Caller:
+    async def _caller(self, member: str) -> RpcClient:
         async with self._locks.setdefault(member, trio.Lock()):
             caller = self._callers.get(member)
             if caller is None or caller.lost:
                 assert self._nursery is not None
-                caller = Caller(await self._dial(member), peer=member)
+                caller = RpcClient(await self._dial(member), peer=member)
                 self._callers[member] = caller
                 self._nursery.start_soon(self._read, caller)
             return caller
 
-    async def _read(self, caller: Caller) -> None:
+    async def _read(self, caller: RpcClient) -> None:
         # When it ends, its open calls have failed; the next call dials again.
         with suppress(ConnectionLost, RemoteProtocolError):
             await caller.run()

@@ -16,7 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.clock import Instant, WallClock
-from swarmlet.control.decision import Alarms, Decision, Id
+from swarmlet.control.decision import Decision, DirtyKey, WakeupTimers
 from swarmlet.control.dirty import take_part
 from swarmlet.errors import NoQuorum, SwarmletError
 from swarmlet.manager.proposer import Proposer
@@ -24,7 +24,7 @@ from swarmlet.manager.replica import Replica, Watch
 from swarmlet.model.objects import Task
 from swarmlet.pacing import Pacer
 from swarmlet.state.commands import AnyCommand, ChangeTasks, CreateTasks, DeleteTasks
-from swarmlet.state.store import Change, View, everything
+from swarmlet.state.store import ChangeSet, StoreView, everything
 
 log = structlog.get_logger()
 
@@ -54,7 +54,7 @@ DEBOUNCE_NODES: Final = 50
 DEBOUNCE: Final = 0.1
 
 
-class Rule(NamedTuple):
+class LoopSpec(NamedTuple):
     """What makes one loop: which identifiers a change makes dirty, and what is decided of them.
 
     The identifiers of one rule are of one kind (services, nodes, slots), which the types leave
@@ -62,18 +62,18 @@ class Rule(NamedTuple):
     """
 
     name: str
-    dirty: Callable[[View, Change], set[Any]]
-    decide: Callable[[View, set[Any], Instant], Decision]
+    dirty: Callable[[StoreView, ChangeSet], set[Any]]
+    decide: Callable[[StoreView, set[Any], Instant], Decision]
     batch: int = STEP_ITEMS
     on_refusal: Callable[[], None] = lambda: None
 
 
-class Loop:
+class ReconcileLoop:
     """One reconcile loop. It counts what it decides, what was refused of that, and its seconds."""
 
     def __init__(
         self,
-        rule: Rule,
+        rule: LoopSpec,
         *,
         replica: Replica,
         proposer: Proposer,
@@ -91,8 +91,8 @@ class Loop:
 
     async def run(self) -> None:
         """Reconcile until cancelled."""
-        dirty: set[Id] = set()
-        alarms = Alarms()
+        dirty: set[DirtyKey] = set()
+        alarms = WakeupTimers()
         pause = CONFLICT_PAUSE
         with self._replica.watch() as watch:
             while True:
@@ -124,13 +124,13 @@ class Loop:
             await trio.sleep(DEBOUNCE)
 
     async def _decide(
-        self, watch: Watch, dirty: set[Id], alarms: Alarms
-    ) -> tuple[set[Id], Decision]:
+        self, watch: Watch, dirty: set[DirtyKey], alarms: WakeupTimers
+    ) -> tuple[set[DirtyKey], Decision]:
         """Catch up with all changes, then take a batch out of ``dirty`` and decide on it."""
-        backlog, rule = Change(), self._rule
+        backlog, rule = ChangeSet(), self._rule
         unseen: list[Task] = []  # of a first pass
 
-        def step() -> tuple[set[Id], Decision] | None:
+        def step() -> tuple[set[DirtyKey], Decision] | None:
             view, now, started_at = self._replica.view, self._now(), trio.current_time()
             change, reset = watch.take()
             backlog.merge(change)

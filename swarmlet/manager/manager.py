@@ -11,41 +11,41 @@ from swarmlet.clock import Instant, Rng, WallClock
 from swarmlet.consensus.port import Consensus, NotLeader
 from swarmlet.control import roles
 from swarmlet.errors import FailedPrecondition, NotAllowed, SwarmletError, Unavailable
-from swarmlet.manager.agreement import Agreement
-from swarmlet.manager.attaching import Attaching
+from swarmlet.manager.agreement import ConsistencyChecker
+from swarmlet.manager.attaching import AttachmentHandler
 from swarmlet.manager.briefing import managers
 from swarmlet.manager.dispatcher import DEFAULT_PORT
 from swarmlet.manager.leader import Leader
-from swarmlet.manager.links import DialManager, Links
-from swarmlet.manager.members import Members, Probe
+from swarmlet.manager.links import ManagerConnectionPool, ManagerDialer
+from swarmlet.manager.members import MembershipServer, NodeProbe
 from swarmlet.manager.proposer import Proposer
-from swarmlet.manager.reach import FindsFit, Reach
+from swarmlet.manager.reach import ReachabilityMonitor, ReadinessProbe
 from swarmlet.manager.replica import Replica
-from swarmlet.manager.rivals import Rivals, Witness
+from swarmlet.manager.rivals import SplitClusterDetector, SplitClusterSource
 from swarmlet.model import defaults
 from swarmlet.model.objects import Node, NodeState
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import (
     MAX_OPEN_CALLS,
     AddressesAre,
-    Answer,
     AskAddresses,
     AskDigest,
     AskRenew,
+    AttachmentRpcRequest,
     BeginAnew,
     CallRefused,
     DigestIs,
     Done,
     HandOver,
-    OfContainers,
-    Request,
+    RpcRequest,
+    RpcResponse,
     serve_calls,
 )
 from swarmlet.rpc.channel import Channel, ConnectionLost, stream_errors
 from swarmlet.rpc.frames import MAX_FRAME
-from swarmlet.rpc.guests import Guests
+from swarmlet.rpc.guests import ConnectionRegistry
 from swarmlet.rpc.listener import RemoteNode
-from swarmlet.rpc.messages import FromAgent, Peer, Redirect
+from swarmlet.rpc.messages import AgentMessage, Peer, Redirect
 from swarmlet.state import events
 
 log = structlog.get_logger()
@@ -65,7 +65,7 @@ ADDRESSES_WITHIN: Final = 1.0
 MEETING_PLACES: Final = 32
 
 
-class RaftMember(Consensus, Witness, Protocol):
+class RaftMember(Consensus, SplitClusterSource, Protocol):
     """A Raft member that this node runs: the port, and what its owner needs besides."""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = ...) -> None:
@@ -90,9 +90,9 @@ class Manager:
         *,
         replica: Replica,
         member: RaftMember,
-        dial: DialManager,
-        probe: Probe,
-        probe_health: FindsFit,
+        dial: ManagerDialer,
+        probe: NodeProbe,
+        probe_health: ReadinessProbe,
         has_link: Callable[[], bool],
         now: WallClock,
         rng: Rng,
@@ -100,14 +100,18 @@ class Manager:
         self.node_id = node_id
         self.replica = replica
         self.member = member
-        self._links = Links(dial)
+        self._links = ManagerConnectionPool(dial)
         self.proposer = Proposer(
             member, self._links, replica=replica, member=node_id, now=now, rng=rng
         )
-        self.attaching = Attaching(replica, self.proposer)
-        self.members = Members(replica, member, self.proposer, probe=probe, now=now, rng=rng)
-        self.rivals = Rivals(replica, member)
-        self.reach = Reach(node_id, replica, member, probe_health=probe_health, has_link=has_link)
+        self.attaching = AttachmentHandler(replica, self.proposer)
+        self.members = MembershipServer(
+            replica, member, self.proposer, probe=probe, now=now, rng=rng
+        )
+        self.rivals = SplitClusterDetector(replica, member)
+        self.reach = ReachabilityMonitor(
+            node_id, replica, member, probe_health=probe_health, has_link=has_link
+        )
         self._now = now
         self._rng = rng
         #: Whether the member has been a voter since it was started.
@@ -115,7 +119,7 @@ class Manager:
         #: Set when the leader says that this state is not that of the others.
         self.differs = trio.Event()
         self._leader: Leader | None = None
-        self._peers = Guests()
+        self._peers = ConnectionRegistry()
         self._probe = probe
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -272,7 +276,7 @@ class Manager:
             except NotLeader:
                 return
             self._leader = leader
-            agreement = Agreement(
+            agreement = ConsistencyChecker(
                 self.node_id,
                 self.replica,
                 self.proposer,
@@ -301,7 +305,7 @@ class Manager:
                 host = self._host_of(caller)
                 await leader.dispatcher.serve(stream, caller.node_id, host, caller=caller.host)
             return
-        channel: Channel[FromAgent] = Channel(stream, FromAgent, peer=caller.node_id)
+        channel: Channel[AgentMessage] = Channel(stream, AgentMessage, peer=caller.node_id)
         await channel.receive()
         await channel.send(self._redirect())
 
@@ -333,7 +337,7 @@ class Manager:
             calls=MAX_OPEN_CALLS if manager else STRANGER_CALLS,
         )
 
-    async def _answer(self, request: Request, caller: RemoteNode) -> Answer:
+    async def _answer(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
         self.rivals.refuse(caller)
         if caller.expired is not None:
             await self._require_renewal(request, caller.node_id, caller.expired)
@@ -347,7 +351,7 @@ class Manager:
             self.members.demand_manager(caller)
             self.differs.set()
             return Done()
-        if isinstance(request, OfContainers):
+        if isinstance(request, AttachmentRpcRequest):
             return await self.attaching.answer(request, caller)
         return await self.members.answer_node(request, caller)
 
@@ -359,7 +363,7 @@ class Manager:
             return b""
         return await trio.to_thread.run_sync(marked[1])
 
-    async def _require_renewal(self, request: Request, node_id: str, expired: Instant) -> None:
+    async def _require_renewal(self, request: RpcRequest, node_id: str, expired: Instant) -> None:
         """An expired certificate is good for one thing: to get a new one."""
         if not isinstance(request, AskRenew):
             raise NotAllowed(f"the certificate of node {node_id} has expired")

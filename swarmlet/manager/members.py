@@ -15,7 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.clock import Rng, WallClock
-from swarmlet.consensus.port import Consensus, NotLeader, ProposalId, Witness
+from swarmlet.consensus.port import Consensus, NotLeader, ProposalId, ReadRequester
 from swarmlet.control import roles
 from swarmlet.errors import (
     Damaged,
@@ -33,7 +33,6 @@ from swarmlet.model import defaults, ids
 from swarmlet.model.objects import Cluster, JoinTokens, Node, NodeState, NodeStatus
 from swarmlet.model.specs import NodeSpec, Role
 from swarmlet.rpc.calls import (
-    Answer,
     AskCa,
     AskJoin,
     AskKnown,
@@ -51,7 +50,8 @@ from swarmlet.rpc.calls import (
     ReadIndexIs,
     RemoveMember,
     Renewed,
-    Request,
+    RpcRequest,
+    RpcResponse,
 )
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.security import ca, tokens
@@ -83,10 +83,10 @@ RECONCILE_RETRY: Final = 1.0
 
 
 #: Whether the daemon of a node (identifier) answers at an address.
-Probe = Callable[[str, str], Awaitable[bool]]
+NodeProbe = Callable[[str, str], Awaitable[bool]]
 
 
-class Members:
+class MembershipServer:
     """Answers the JOIN and MANAGER protocols, and keeps Raft's members in line with roles."""
 
     def __init__(
@@ -95,7 +95,7 @@ class Members:
         consensus: Consensus,
         proposer: Proposer,
         *,
-        probe: Probe,
+        probe: NodeProbe,
         now: WallClock,
         rng: Rng,
     ) -> None:
@@ -111,7 +111,7 @@ class Members:
 
     # What strangers may ask (JOIN).
 
-    async def answer_stranger(self, request: Request, caller: RemoteNode) -> Answer:
+    async def answer_stranger(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
         """Answer a machine that has no certificate yet."""
         match request:
             case AskCa():
@@ -220,7 +220,7 @@ class Members:
 
     # What nodes may ask (MANAGER).
 
-    async def answer_node(self, request: Request, caller: RemoteNode) -> Answer:
+    async def answer_node(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
         """Answer a node; what only managers may ask is refused to others."""
         if isinstance(request, AskRenew):
             return await self._renew(request, caller)
@@ -232,7 +232,7 @@ class Members:
                 applied = await self._consensus.propose(request.command, ident=ident)
                 return Committed(index=applied.index, value=applied.value)
             case AskReadIndex():
-                witness = Witness(caller.node_id, request.term)
+                witness = ReadRequester(caller.node_id, request.term)
                 return ReadIndexIs(index=await self._consensus.read_index(witness))
             case BecomeMember():
                 await self._become_member(request, caller)

@@ -13,13 +13,13 @@ from swarmlet.manager import briefing
 from swarmlet.model.files import payloads_of
 from swarmlet.model.objects import Config, Secret, Task
 from swarmlet.rpc.messages import Payloads
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 #: Bytes of data in one message; one that is larger goes alone.
 MAX_DATA: Final = 1 << 20
 
 
-class PayloadFeed:
+class PayloadSync:
     """The payloads of one session."""
 
     def __init__(self) -> None:
@@ -31,7 +31,7 @@ class PayloadFeed:
         """Identifiers of what the node has by now, if it was told all."""
         return tuple(sorted(self._users))
 
-    def next(self, view: View, task_ids: Iterable[str]) -> list[Payloads]:
+    def next(self, view: StoreView, task_ids: Iterable[str]) -> list[Payloads]:
         """What to say before these tasks of the node, which changed or went, are assigned."""
         before = set(self._users)
         for task_id in task_ids:
@@ -59,7 +59,7 @@ def _payload_ids(task: Task | None) -> frozenset[str]:
     return payloads_of(task.spec.container)
 
 
-def _messages(view: View, new: Sequence[str], removed: Sequence[str]) -> Iterator[Payloads]:
+def _messages(view: StoreView, new: Sequence[str], removed: Sequence[str]) -> Iterator[Payloads]:
     """Nothing, or one message or several. What was removed meanwhile is missing: tasks say so."""
     piece: list[Secret | Config] = []
     bytes_left = MAX_DATA

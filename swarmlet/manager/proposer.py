@@ -14,7 +14,7 @@ import trio
 
 from swarmlet.clock import Rng, WallClock
 from swarmlet.consensus.port import (
-    Applied,
+    ApplyResult,
     Consensus,
     NotLeader,
     OutcomeUnknown,
@@ -25,22 +25,22 @@ from swarmlet.errors import (
     REFUSALS,
     FailedPrecondition,
     InvalidInput,
-    LeaderSilent,
+    LeaderTimeout,
     NoQuorum,
     OutOfSequence,
     ReplicaBehind,
     SwarmletError,
 )
-from swarmlet.manager.links import Links
+from swarmlet.manager.links import ManagerConnectionPool
 from swarmlet.manager.replica import Replica
 from swarmlet.rpc.calls import (
-    Answer,
     AskReadIndex,
     CallRefused,
     Committed,
     Forward,
     ReadIndexIs,
-    Request,
+    RpcRequest,
+    RpcResponse,
 )
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.state.commands import AnyCommand, Outcome, Refusal, decode_outcomes, encode
@@ -71,7 +71,7 @@ class Proposer:
     def __init__(
         self,
         consensus: Consensus,
-        links: Links,
+        links: ManagerConnectionPool,
         *,
         replica: Replica,
         member: str,
@@ -134,14 +134,14 @@ class Proposer:
     async def barrier(self, *, within: float | None = None) -> None:
         """Bring the local replica up to now (ReadIndex), in so many seconds; None: as for a write.
 
-        Raises NoQuorum, LeaderSilent, or ReplicaBehind.
+        Raises NoQuorum, LeaderTimeout, or ReplicaBehind.
         """
         deadline = trio.current_time() + (LEADER_SILENT_AFTER if within is None else within)
         index = None
         with trio.move_on_at(deadline):
             index = await self._read_index()
         if index is None:
-            raise self._missing_quorum() or LeaderSilent
+            raise self._missing_quorum() or LeaderTimeout
         with trio.move_on_at(min(deadline, trio.current_time() + FOLLOWS_WITHIN)):
             await self._consensus.wait_applied(index)
             return
@@ -189,7 +189,7 @@ class Proposer:
             return error
         return None
 
-    async def _commit(self, data: bytes, seq: int) -> Applied:
+    async def _commit(self, data: bytes, seq: int) -> ApplyResult:
         started_at = trio.current_time()
         while True:
             ident = ProposalId(self._client, seq, next(iter(self._open)))
@@ -206,15 +206,15 @@ class Proposer:
                     raise InvalidInput(exc.message, advice=exc.advice) from exc
             await self._pause(started_at)
 
-    async def _forward(self, leader: str, data: bytes, ident: ProposalId) -> Applied:
+    async def _forward(self, leader: str, data: bytes, ident: ProposalId) -> ApplyResult:
         answer = await self._call_leader(
             leader,
             Forward(client=ident.client, seq=ident.seq, floor=ident.floor, command=data),
         )
         assert isinstance(answer, Committed)
-        return Applied(answer.index, answer.value)
+        return ApplyResult(answer.index, answer.value)
 
-    async def _call_leader(self, leader: str, body: Request) -> Answer:
+    async def _call_leader(self, leader: str, body: RpcRequest) -> RpcResponse:
         """Call the leader for as long as it is: a host that lost its power never answers.
 
         Raises ConnectionLost, CallRefused, or OutcomeUnknown when leadership moved on meanwhile.

@@ -33,10 +33,10 @@ LOOK_EVERY: Final = 1.0
 
 
 #: Whether a node (identifier) could run tasks; None if its daemon does not answer at an address.
-FindsFit = Callable[[str, str], Awaitable[bool | None]]
+ReadinessProbe = Callable[[str, str], Awaitable[bool | None]]
 
 
-class Reach:
+class ReachabilityMonitor:
     """What this manager knows of it.
 
     ``linked`` says whether this machine's network interface has a link.
@@ -48,7 +48,7 @@ class Reach:
         replica: Replica,
         member: Consensus,
         *,
-        probe_health: FindsFit,
+        probe_health: ReadinessProbe,
         has_link: Callable[[], bool],
     ) -> None:
         self.me = own_id

@@ -6,21 +6,21 @@ from contextlib import contextmanager
 
 import trio
 
-from swarmlet.manager.chronicle import Chronicle
+from swarmlet.manager.chronicle import EventLog
 from swarmlet.state import commands, events, fsm, snapshot
-from swarmlet.state.store import Change, Store, View
+from swarmlet.state.store import ChangeSet, Store, StoreView
 
 
 class Watch:
     """What changed since it was last asked: a set of dirty identifiers, so it cannot overflow."""
 
     def __init__(self) -> None:
-        self._change = Change()
+        self._change = ChangeSet()
         self._event = trio.Event()
         #: Set when the whole state was replaced by a snapshot: everything may have changed.
         self._reset = True
 
-    def notify(self, change: Change, *, reset: bool = False) -> None:
+    def notify(self, change: ChangeSet, *, reset: bool = False) -> None:
         """Add a change and wake the watcher."""
         self._change.merge(change)
         self._reset |= reset
@@ -39,10 +39,10 @@ class Watch:
         """Return when something changed or :meth:`wake` was called since the last :meth:`take`."""
         await self._event.wait()
 
-    def take(self) -> tuple[Change, bool]:
+    def take(self) -> tuple[ChangeSet, bool]:
         """What changed (and whether everything may have) since the last call."""
         pending = self._change, self._reset
-        self._change, self._reset, self._event = Change(), False, trio.Event()
+        self._change, self._reset, self._event = ChangeSet(), False, trio.Event()
         return pending
 
 
@@ -53,10 +53,10 @@ class Replica:
         self._store = Store()
         self._watches: set[Watch] = set()
         self._digest_checkpoint: tuple[int, Callable[[], bytes]] | None = None
-        self.chronicle = Chronicle()
+        self.chronicle = EventLog()
 
     @property
-    def view(self) -> View:
+    def view(self) -> StoreView:
         """The state as far as it is known here; valid until the reader's next await."""
         return self._store
 

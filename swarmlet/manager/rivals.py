@@ -16,7 +16,7 @@ import trio
 from swarmlet.clock import next_tick
 from swarmlet.errors import NotAllowed
 from swarmlet.manager.replica import Replica
-from swarmlet.rpc.guests import Guests
+from swarmlet.rpc.guests import ConnectionRegistry
 from swarmlet.rpc.listener import RemoteNode
 
 log = structlog.get_logger()
@@ -30,7 +30,7 @@ WAY_OUT: Final = (
 )
 
 
-class Witness(Protocol):
+class SplitClusterSource(Protocol):
     """What a Raft member knows of it."""
 
     def rivals(self) -> list[str]:
@@ -48,13 +48,13 @@ class Witness(Protocol):
         ...
 
 
-class Rivals:
+class SplitClusterDetector:
     """The managers of the other cluster, while there is one."""
 
-    def __init__(self, replica: Replica, member: Witness) -> None:
+    def __init__(self, replica: Replica, member: SplitClusterSource) -> None:
         self._replica = replica
         self._member = member
-        self._agents = Guests()
+        self._agents = ConnectionRegistry()
 
     def describe(self) -> str:
         """What an operator must know, and the way out; "" while there is one cluster."""

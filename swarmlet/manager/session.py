@@ -13,22 +13,22 @@ from typing import Final
 import trio
 
 from swarmlet.manager import briefing
-from swarmlet.manager.feed import Feed
-from swarmlet.manager.payloads import PayloadFeed
+from swarmlet.manager.feed import ForwardingSync
+from swarmlet.manager.payloads import PayloadSync
 from swarmlet.model.objects import NodeDescription, Task, TaskState
 from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.messages import (
+    AgentMessage,
     Assignment,
     Assignments,
-    FromAgent,
     GoodbyeReason,
     Hello,
-    Message,
-    ProbeAnswer,
     ProbeRequest,
-    Settings,
+    ProbeResponse,
+    SessionMessage,
+    SessionSettings,
 )
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 #: Changes that follow each other within this time (seconds) go out together (swarmkit: 100 ms).
 FLUSH_DELAY: Final = 0.005
@@ -42,13 +42,13 @@ MAX_START_SPACING: Final = 2.0
 _PING_SEQ: Final = 0
 
 
-class Session:
+class DispatcherSession:
     """One agent that is connected. Owned by the dispatcher."""
 
     def __init__(
         self,
         node_id: str,
-        channel: Channel[FromAgent],
+        channel: Channel[AgentMessage],
         scope: trio.CancelScope,
         *,
         hello: Hello,
@@ -59,7 +59,7 @@ class Session:
         self.host = host
         self.channel = channel
         self.scope = scope
-        self._payloads = PayloadFeed()
+        self._payloads = PayloadSync()
         self.goodbye: GoodbyeReason | None = None
         #: What the node said of itself last, until it is recorded, and whether it is being so.
         self.described: NodeDescription | None = None
@@ -68,7 +68,7 @@ class Session:
         self.welcomed = False
         self._sent: dict[str, TaskState] = {}
         self._dirty: dict[str, None] = {}
-        self._settings: Settings | None = None
+        self._settings: SessionSettings | None = None
         #: When tasks or settings are due to be sent, and when records are.
         self._work_due = self._records_due = math.inf
         self._assigned_at = -math.inf
@@ -89,7 +89,7 @@ class Session:
             await reply_received.wait()
         return reply_received.is_set()
 
-    def hear_answer(self, answer: ProbeAnswer) -> bool:
+    def hear_answer(self, answer: ProbeResponse) -> bool:
         """Take the answer to :meth:`answers`; False for one to another question."""
         if answer.seq == _PING_SEQ:
             self._reply_received.set()
@@ -104,7 +104,7 @@ class Session:
         self._dirty[task_id] = None
         self._wake()
 
-    def assign(self, view: View, task: Task) -> None:
+    def assign(self, view: StoreView, task: Task) -> None:
         """Note a task that the node needs a message about. Those of new slots may wait."""
         replaces = len(view.tasks_in_slot(task.slot_key)) > 1
         if replaces or task.id in self._sent or task.desired is not TaskState.RUNNING:
@@ -114,7 +114,7 @@ class Session:
             size = self._settings.cluster_size if self._settings else 0
             self._wake(self._assigned_at + min(START_SPACING * size, MAX_START_SPACING))
 
-    def set_settings(self, settings: Settings) -> None:
+    def set_settings(self, settings: SessionSettings) -> None:
         """Send these if they differ from what the agent knows."""
         if self._settings != settings:
             self._settings = settings
@@ -141,7 +141,9 @@ class Session:
         with trio.move_on_at(min(self._work_due, self._records_due)) as self._timer:
             await trio.sleep_forever()
 
-    def snapshot(self, view: View, feed: Feed, holds: Callable[[str], bool]) -> Iterable[Message]:
+    def snapshot(
+        self, view: StoreView, feed: ForwardingSync, holds: Callable[[str], bool]
+    ) -> Iterable[SessionMessage]:
         """All that the node forwards by, and the full assignment set.
 
         ``holds`` says whether the node must not learn yet that a task is to stop.
@@ -162,10 +164,12 @@ class Session:
             [Assignments(full=False, tasks=piece) for piece in rest],
         )
 
-    def changes(self, view: View, feed: Feed, holds: Callable[[str], bool]) -> Iterable[Message]:
+    def changes(
+        self, view: StoreView, feed: ForwardingSync, holds: Callable[[str], bool]
+    ) -> Iterable[SessionMessage]:
         """What is due since the last call, or since :meth:`snapshot`."""
         dirty, self._dirty, self._work_due = self._dirty, {}, math.inf
-        messages: list[Message] = [*self._payloads.next(view, dirty)]
+        messages: list[SessionMessage] = [*self._payloads.next(view, dirty)]
         update = self._difference(view, [t for t in dirty if not (holds(t) and view.task(t))])
         if update.gone:
             messages.append(Assignments(full=False, gone=update.gone))
@@ -178,7 +182,7 @@ class Session:
         self._records_due = math.inf
         return chain(feed.next(view), messages)
 
-    async def send_settings(self, sent_settings: Settings) -> Settings:
+    async def send_settings(self, sent_settings: SessionSettings) -> SessionSettings:
         """Send the settings unless they are ``sent_settings``, and return them.
 
         Raises ConnectionLost.
@@ -188,7 +192,7 @@ class Session:
             await self.channel.send(settings)
         return settings
 
-    def _difference(self, view: View, dirty: Iterable[str]) -> Assignments:
+    def _difference(self, view: StoreView, dirty: Iterable[str]) -> Assignments:
         tasks: list[Assignment] = []
         removed: list[str] = []
         for task_id in dirty:

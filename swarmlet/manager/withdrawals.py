@@ -31,7 +31,7 @@ class _Batch(msgspec.Struct):
     deadline: float
 
 
-class Withdrawals:
+class DrainTracker:
     """Who still has to confirm what."""
 
     def __init__(self) -> None:

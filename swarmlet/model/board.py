@@ -14,13 +14,13 @@ from msgspec.structs import astuple
 from swarmlet.clock import Instant
 
 
-class Row(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class BoardRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Base of all rows; ``id`` is the object's."""
 
     id: str
 
 
-class NodeRow(Row, frozen=True):
+class NodeRow(BoardRow, frozen=True):
     """A node. ``state`` is the API's (ready, disconnected, down, unknown).
 
     Of a manager ``reachable`` says whether Raft hears it, ``leader`` whether it leads.
@@ -42,7 +42,7 @@ class NodeRow(Row, frozen=True):
 
 
 class HealthSummary(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The counts and the main reason of :class:`swarmlet.control.health.Health`."""
+    """The counts and the main reason of :class:`swarmlet.control.health.ServiceHealth`."""
 
     running: int = 0
     completed: int = 0
@@ -52,7 +52,7 @@ class HealthSummary(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     reason: str = ""
 
 
-class ServiceRow(Row, frozen=True):
+class ServiceRow(BoardRow, frozen=True):
     """A service. ``wanted`` is how many tasks shall run (or, of a job, complete).
 
     ``health`` says whether it runs as asked. Managers of release 0.1 do not send it.
@@ -77,7 +77,7 @@ class ServiceRow(Row, frozen=True):
     networks: tuple[str, ...] = ()
 
 
-class TaskRow(Row, frozen=True):
+class TaskRow(BoardRow, frozen=True):
     """A task. ``slot`` is 0 for those of global services; ``since`` is when its state was reached.
 
     ``current``: it is what its service wants now, not of an older version. ``error`` is why it
@@ -99,7 +99,7 @@ class TaskRow(Row, frozen=True):
     memory: int = 0
 
 
-class NetworkRow(Row, frozen=True):
+class NetworkRow(BoardRow, frozen=True):
     """A network that spans nodes; ``taken`` addresses are in use."""
 
     name: str
@@ -111,7 +111,7 @@ class NetworkRow(Row, frozen=True):
     encrypted: bool = False
 
 
-class Rows(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class BoardRows(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Rows of all tables, by table."""
 
     nodes: tuple[NodeRow, ...] = ()
@@ -120,7 +120,7 @@ class Rows(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     networks: tuple[NetworkRow, ...] = ()
 
 
-class Gone(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class RemovedRows(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Identifiers of rows that are no more, by table."""
 
     nodes: tuple[str, ...] = ()
@@ -129,7 +129,7 @@ class Gone(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     networks: tuple[str, ...] = ()
 
 
-class Usage(msgspec.Struct, frozen=True, array_like=True):
+class ResourceUsage(msgspec.Struct, frozen=True, array_like=True):
     """What something uses now: nano-CPUs, bytes of memory, and bytes a second of four kinds."""
 
     cpu: int = 0
@@ -139,28 +139,28 @@ class Usage(msgspec.Struct, frozen=True, array_like=True):
     read: int = 0
     written: int = 0
 
-    def __add__(self, other: "Usage") -> "Usage":
+    def __add__(self, other: "ResourceUsage") -> "ResourceUsage":
         """Both together."""
-        return Usage(*map(operator.add, astuple(self), astuple(other)))
+        return ResourceUsage(*map(operator.add, astuple(self), astuple(other)))
 
-    def __sub__(self, other: "Usage") -> "Usage":
+    def __sub__(self, other: "ResourceUsage") -> "ResourceUsage":
         """This without the other."""
-        return Usage(*map(operator.sub, astuple(self), astuple(other)))
+        return ResourceUsage(*map(operator.sub, astuple(self), astuple(other)))
 
 
-class Sample(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class UsageSample(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What was used at a time, by identifier. Nodes: the whole host, not its tasks only.
 
     Those of the past, which come first, have no ``tasks``.
     """
 
     at: Instant
-    nodes: dict[str, Usage] = {}
-    services: dict[str, Usage] = {}
-    tasks: dict[str, Usage] = {}
+    nodes: dict[str, ResourceUsage] = {}
+    services: dict[str, ResourceUsage] = {}
+    tasks: dict[str, ResourceUsage] = {}
 
 
-class Happening(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class BoardEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An event of the cluster in words; ``kind`` is node, service, task, network or the like."""
 
     at: Instant
@@ -170,7 +170,7 @@ class Happening(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     bad: bool = False
 
 
-class Raft(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class RaftStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Consensus as the answering manager sees it; ``matched`` are entries that others have.
 
     ``leader`` is a node's identifier, "" while there is none. ``matched`` is known to the leader.
@@ -195,8 +195,8 @@ class Board(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     whole: bool = False
     cluster: str = ""
     doubt: str = ""
-    rows: Rows = Rows()
-    gone: Gone = Gone()
-    samples: tuple[Sample, ...] = ()
-    events: tuple[Happening, ...] = ()
-    raft: Raft | None = None
+    rows: BoardRows = BoardRows()
+    gone: RemovedRows = RemovedRows()
+    samples: tuple[UsageSample, ...] = ()
+    events: tuple[BoardEvent, ...] = ()
+    raft: RaftStatus | None = None

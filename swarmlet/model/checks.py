@@ -8,7 +8,7 @@ from swarmlet.clock import Instant, Nanos
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
 
 
-class Passage(enum.StrEnum):
+class Connectivity(enum.StrEnum):
     """How one node reaches another in one way."""
 
     UNTRIED = "untried"
@@ -28,13 +28,13 @@ class PeerCheck(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     id: str
     hostname: str = ""
     addr: str = ""
-    control: Passage = Passage.UNTRIED
-    overlay: Passage = Passage.UNTRIED
-    heard: Passage = Passage.UNTRIED
-    encrypted: Passage = Passage.UNTRIED
+    control: Connectivity = Connectivity.UNTRIED
+    overlay: Connectivity = Connectivity.UNTRIED
+    heard: Connectivity = Connectivity.UNTRIED
+    encrypted: Connectivity = Connectivity.UNTRIED
 
 
-class Traffic(enum.StrEnum):
+class TrafficKind(enum.StrEnum):
     """Packets that a node needs."""
 
     VXLAN = "vxlan"
@@ -45,11 +45,11 @@ class Traffic(enum.StrEnum):
     ENCRYPTED = "encrypted"  # the same, out of the tunnels
 
 
-class Refusal(msgspec.Struct, frozen=True, kw_only=True):
+class FirewallBlock(msgspec.Struct, frozen=True, kw_only=True):
     """A chain of another program that refuses what a node needs."""
 
     chain: str
-    traffic: Traffic
+    traffic: TrafficKind
 
 
 class NodeCheck(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -75,7 +75,7 @@ class NodeCheck(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     unmade: tuple[str, ...] = ()
     problems: tuple[str, ...] = ()
     resolver: str = ""
-    refusals: tuple[Refusal, ...] = ()
+    refusals: tuple[FirewallBlock, ...] = ()
     suspects: tuple[str, ...] = ()
     engine: str = ""
     mtu: int = 0

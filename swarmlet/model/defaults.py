@@ -59,7 +59,7 @@ ALWAYS: Final = "always"
 ON_CHANGE: Final = "on-change"
 
 
-class Restart(msgspec.Struct, frozen=True):
+class EffectiveRestartPolicy(msgspec.Struct, frozen=True):
     """A restart policy with nothing left open. ``attempts`` and ``window`` of 0 mean no limit."""
 
     condition: str
@@ -68,10 +68,10 @@ class Restart(msgspec.Struct, frozen=True):
     window: Nanos
 
 
-def restart_policy(spec: TaskSpec) -> Restart:
+def restart_policy(spec: TaskSpec) -> EffectiveRestartPolicy:
     """Any end, after 5 s, without limit, unless the spec says otherwise."""
     policy = spec.restart_policy or RestartPolicy()
-    return Restart(
+    return EffectiveRestartPolicy(
         condition=policy.condition or "any",
         delay=Nanos(RESTART_DELAY if policy.delay is None else policy.delay),
         attempts=policy.max_attempts,
@@ -79,7 +79,7 @@ def restart_policy(spec: TaskSpec) -> Restart:
     )
 
 
-class Terms(msgspec.Struct, frozen=True):
+class UpdatePolicy(msgspec.Struct, frozen=True):
     """How tasks are replaced, with nothing left open. ``parallelism`` 0 is all at once."""
 
     parallelism: int
@@ -90,10 +90,10 @@ class Terms(msgspec.Struct, frozen=True):
     start_first: bool
 
 
-def update_terms(config: UpdateConfig | None) -> Terms:
+def update_terms(config: UpdateConfig | None) -> UpdatePolicy:
     """One task at a time, stop-first, watched for 5 s, paused by a failure; see UpdateConfig."""
     update = UpdateConfig(parallelism=1) if config is None else config
-    return Terms(
+    return UpdatePolicy(
         parallelism=update.parallelism,
         delay=Nanos(update.delay),
         monitor=Nanos(update.monitor or MONITOR),

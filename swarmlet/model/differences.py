@@ -25,7 +25,7 @@ _ITEMS: Final = (
 )  # fmt: skip
 
 
-class Difference(NamedTuple):
+class FieldDiff(NamedTuple):
     """A field that changes: its path, and its values before and after; None for none."""
 
     path: str
@@ -33,7 +33,7 @@ class Difference(NamedTuple):
     after: Json
 
 
-def differences(before: Json, after: Json, path: str = "") -> Iterator[Difference]:
+def differences(before: Json, after: Json, path: str = "") -> Iterator[FieldDiff]:
     """Each field in which two specs differ, at its depth. A spec may be None: it was not there."""
     if before == after:
         return
@@ -43,9 +43,9 @@ def differences(before: Json, after: Json, path: str = "") -> Iterator[Differenc
             key_path = f"{path}.{key}" if path else key
             yield from differences(before.get(key), after.get(key), key_path)
     elif path.rpartition(".")[2] in _ITEMS and isinstance(before or after, list):
-        yield Difference(path, *_without_common(before or [], after or []))
+        yield FieldDiff(path, *_without_common(before or [], after or []))
     else:
-        yield Difference(path, before, after)
+        yield FieldDiff(path, before, after)
 
 
 def _are_mappings(*values: Json) -> bool:

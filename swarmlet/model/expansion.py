@@ -6,12 +6,19 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.model.objects import slot_number
-from swarmlet.model.problems import Problem, Problems
+from swarmlet.model.problems import FieldProblem, FieldProblems
 from swarmlet.model.specs import ContainerSpec, Mount, Platform
-from swarmlet.model.templates import LABELS, BadTemplate, Scope, Template, Value, is_template
+from swarmlet.model.templates import (
+    LABELS,
+    BadTemplate,
+    Template,
+    TemplateScope,
+    TemplateValue,
+    is_template,
+)
 
 
-class Facts(msgspec.Struct, frozen=True, kw_only=True):
+class TemplateContext(msgspec.Struct, frozen=True, kw_only=True):
     """What templates can say of a task. ``slot`` and ``job`` are as in an assignment."""
 
     service_id: str
@@ -26,7 +33,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     job: bool = False
 
     @property
-    def fields(self) -> dict[str, Value]:
+    def fields(self) -> dict[str, TemplateValue]:
         """By their names in templates."""
         return {
             ".Service.ID": self.service_id,
@@ -42,7 +49,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
         }
 
 
-def template_problems(path: str, container: ContainerSpec) -> Problems:
+def template_problems(path: str, container: ContainerSpec) -> FieldProblems:
     """Templates of a spec that cannot be read."""
     for field, text in _texts(container):
         if is_template(text):
@@ -50,7 +57,7 @@ def template_problems(path: str, container: ContainerSpec) -> Problems:
                 Template(text)
             except BadTemplate as exc:
                 kind = field.partition("[")[0].lower()
-                yield Problem(f"{path}.{field}", f"expanding {kind} failed: {exc}")
+                yield FieldProblem(f"{path}.{field}", f"expanding {kind} failed: {exc}")
 
 
 def has_templates(container: ContainerSpec) -> bool:
@@ -76,9 +83,9 @@ def _texts(container: ContainerSpec) -> Iterator[tuple[str, str]]:
                 yield f"{path}.VolumeOptions.DriverConfig.Options.{name}", text
 
 
-def expanded(container: ContainerSpec, facts: Facts) -> ContainerSpec:
+def expanded(container: ContainerSpec, facts: TemplateContext) -> ContainerSpec:
     """The spec with its templates filled in. Raises BadTemplate."""
-    scope = Scope(facts.fields)
+    scope = TemplateScope(facts.fields)
     return replace(
         container,
         hostname=fill(container.hostname, scope),
@@ -87,17 +94,17 @@ def expanded(container: ContainerSpec, facts: Facts) -> ContainerSpec:
     )
 
 
-def fill(text: str, scope: Scope) -> str:
+def fill(text: str, scope: TemplateScope) -> str:
     """A text, filled in if it is a template. Raises BadTemplate."""
     return Template(text).fill(scope) if is_template(text) else text
 
 
-def _entry(entry: str, scope: Scope) -> str:
+def _entry(entry: str, scope: TemplateScope) -> str:
     name, equals, text = entry.partition("=")
     return f"{name}{equals}{fill(text, scope)}"
 
 
-def _mount(mount: Mount, scope: Scope) -> Mount:
+def _mount(mount: Mount, scope: TemplateScope) -> Mount:
     volume = mount.volume_options
     if volume is not None:
         driver = volume.driver_config
@@ -114,5 +121,5 @@ def _mount(mount: Mount, scope: Scope) -> Mount:
     )
 
 
-def _expand_all(texts: Mapping[str, str], scope: Scope) -> dict[str, str]:
+def _expand_all(texts: Mapping[str, str], scope: TemplateScope) -> dict[str, str]:
     return {name: fill(text, scope) for name, text in texts.items()}

@@ -16,7 +16,7 @@ CONFIGS_AT: Final = "/"
 PERMISSIONS: Final = 0o777
 
 
-class File(msgspec.Struct, frozen=True, kw_only=True):
+class ContainerFile(msgspec.Struct, frozen=True, kw_only=True):
     """A file that a container is promised. ``path`` is absolute; ``mode`` is permission bits."""
 
     kind: str
@@ -33,7 +33,7 @@ class File(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.ident}.{self.uid}.{self.gid}.{self.mode:o}"
 
 
-def files_of(container: ContainerSpec) -> list[File]:
+def files_of(container: ContainerSpec) -> list[ContainerFile]:
     """The files of a sound container spec (:mod:`swarmlet.model.validate_container`)."""
     return [
         _file(kind, ident, name, reference.file, path_of(reference))
@@ -65,8 +65,8 @@ def _references(
         yield "config", config.config_id, config.config_name, config
 
 
-def _file(kind: str, ident: str, name: str, target: FileTarget, path: str) -> File:
-    return File(
+def _file(kind: str, ident: str, name: str, target: FileTarget, path: str) -> ContainerFile:
+    return ContainerFile(
         kind=kind,
         ident=ident,
         name=name,

@@ -27,7 +27,7 @@ DEFAULT_DRAIN: Final = 15
 MAX_DRAIN: Final = 3600
 
 
-class Record(
+class ForwardingRecord(
     msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, cache_hash=True
 ):
     """Base of all records."""
@@ -35,7 +35,7 @@ class Record(
     id: str
 
 
-class Reach(enum.StrEnum):
+class Reachability(enum.StrEnum):
     """What managers think of a node: new connections avoid a suspect, those to a lost one end."""
 
     READY = "ready"
@@ -43,7 +43,7 @@ class Reach(enum.StrEnum):
     LOST = "lost"
 
 
-class PeerRecord(Record, frozen=True, kw_only=True, gc=False):
+class PeerRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     """A node of the cluster: ``number`` (1 to 4095) is its own for life, ``addr`` an IP address.
 
     ``tunnel`` are its keys for encrypted networks.
@@ -51,12 +51,12 @@ class PeerRecord(Record, frozen=True, kw_only=True, gc=False):
 
     number: int
     addr: str
-    reach: Reach = Reach.READY
+    reach: Reachability = Reachability.READY
     hostname: str = ""
     tunnel: TunnelKeys | None = None
 
 
-class NetworkRecord(Record, frozen=True, kw_only=True, gc=False):
+class NetworkRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     """An overlay network. In one that is ``ingress``, for published ports, nobody has a name.
 
     ``mtu`` is the size of its largest packet, 0 for as much as fits.
@@ -91,7 +91,7 @@ class PublishedPort(msgspec.Struct, frozen=True, gc=False):
     target: int
 
 
-class ServiceRecord(Record, frozen=True, kw_only=True, gc=False):
+class ServiceRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     """A service. ``attachments`` are its networks: with a virtual address, or "" for dnsrr.
 
     ``publish_address`` limits published ports to one address of a host; "" means all.
@@ -104,7 +104,7 @@ class ServiceRecord(Record, frozen=True, kw_only=True, gc=False):
     publish_address: str = ""
 
 
-class TaskRecord(Record, frozen=True, kw_only=True, gc=False):
+class TaskRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     """A task that has addresses and has not ended; or a plain container, which is of no service.
 
     ``node`` is the number of its node. ``serving``: it runs, is healthy and shall go on; of a plain
@@ -127,7 +127,7 @@ class TaskRecord(Record, frozen=True, kw_only=True, gc=False):
         return not self.service_id
 
 
-class Tables(msgspec.Struct, frozen=True, kw_only=True):
+class ForwardingTables(msgspec.Struct, frozen=True, kw_only=True):
     """All records that a node knows, by identifier. ``me`` is its own number, 0 if not known.
 
     ``control_port`` is where its daemon listens: no service may take that from it. ``halted`` are

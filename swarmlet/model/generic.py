@@ -32,7 +32,7 @@ def amounts(resources: tuple[GenericResource, ...]) -> Mapping[str, int]:
     return +totals
 
 
-class Inventory:
+class ResourceInventory:
     """What of a node's resources nobody holds."""
 
     def __init__(self, owned: Iterable[GenericResource]) -> None:

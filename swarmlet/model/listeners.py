@@ -39,7 +39,7 @@ class Listener(msgspec.Struct, frozen=True, omit_defaults=True, rename="pascal")
         return ssh and self.protocol == "tcp" and not self.address.startswith("127.")
 
 
-class Host(NamedTuple):
+class HostListeners(NamedTuple):
     """A node: its name, the address by which others know it, and who listens there."""
 
     name: str
@@ -47,7 +47,7 @@ class Host(NamedTuple):
     listeners: Collection[Listener]
 
 
-class Conflict(NamedTuple):
+class PortConflict(NamedTuple):
     """A published port that programs of these nodes have. ``is_ssh``: by it operators come in."""
 
     protocol: str
@@ -73,8 +73,8 @@ class Conflict(NamedTuple):
 
 
 def conflicts(
-    ports: Collection[tuple[str, int]], hosts: Iterable[Host], *, address: str = ""
-) -> list[Conflict]:
+    ports: Collection[tuple[str, int]], hosts: Iterable[HostListeners], *, address: str = ""
+) -> list[PortConflict]:
     """Who loses these ports (each a protocol and a number), published at one address or ("") all.
 
     At one address a program that listens at all of them loses only that one: nobody is locked out.
@@ -90,6 +90,6 @@ def conflicts(
             if listener.is_ssh and not address:
                 ssh.add(key)
     return [
-        Conflict(protocol, port, program, tuple(sorted(names)), (protocol, port) in ssh)
+        PortConflict(protocol, port, program, tuple(sorted(names)), (protocol, port) in ssh)
         for (protocol, port, program), names in sorted(nodes.items())
     ]

@@ -29,7 +29,7 @@ LAN_LENGTH: Final = 24
 #: Addresses of the nodes themselves inside the overlay (RFC 6598: not a customer's).
 NODE_POOL: Final = "100.64.0.0/16"
 
-#: The part of it that nodes have: 4,096 numbers in each :class:`Place`.
+#: The part of it that nodes have: 4,096 numbers in each :class:`NodeAddressKind`.
 NODE_ADDRESSES: Final = "100.64.0.0/18"
 
 #: The network of published ports whose service is in no other network.
@@ -110,7 +110,7 @@ def read_mtu(text: str) -> int:
     return size
 
 
-class Place(enum.IntEnum):
+class NodeAddressKind(enum.IntEnum):
     """What an address of a node is for; each has 4,096 of the pool's, one for each number."""
 
     OVERLAY = 0
@@ -123,7 +123,7 @@ class Place(enum.IntEnum):
 LANE_POOL: Final = "100.64.32.0/19"
 
 
-def node_address(number: int, location: Place = Place.OVERLAY) -> str:
+def node_address(number: int, location: NodeAddressKind = NodeAddressKind.OVERLAY) -> str:
     """The address of a node inside the overlay (its VTEP), or another one that it has."""
     return str(ipaddress.IPv4Address(_FIRST_ADDRESS + location * 4096 + number))
 

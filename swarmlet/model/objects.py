@@ -29,7 +29,7 @@ from swarmlet.model.specs import (
 from swarmlet.model.tunnels import TunnelKeys
 
 
-class Stored(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+class StoreObject(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """Base of everything in the store. Times are nanoseconds since the epoch, UTC."""
 
     id: str
@@ -107,7 +107,7 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     halted: bool = False
 
 
-class Task(Stored, frozen=True, kw_only=True, gc=False):
+class Task(StoreObject, frozen=True, kw_only=True, gc=False):
     """One attempt to run one slot of a service; never reused: a restart is a new task in the slot.
 
     ``slot`` counts from 1 for replicated services; it is 0 for global ones, whose slot is the node.
@@ -210,7 +210,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaul
     began_at: Instant
 
 
-class Service(Stored, frozen=True, kw_only=True, gc=True, weakref=True):
+class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
     """A service.
 
     ``spec_version`` is the index at which its tasks' template last changed, or its latest update or
@@ -305,7 +305,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     since: Instant = Instant(0)
 
 
-class Node(Stored, frozen=True, kw_only=True, gc=False):
+class Node(StoreObject, frozen=True, kw_only=True, gc=False):
     """A machine of the cluster.
 
     ``spec.role`` is what the operator wants; ``role`` is what its certificate says and what it may
@@ -351,7 +351,7 @@ class JoinTokens(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     manager: str
 
 
-class Network(Stored, frozen=True, kw_only=True, gc=False):
+class Network(StoreObject, frozen=True, kw_only=True, gc=False):
     """An overlay network. Its addresses are the state machine's to give, see state.addresses.
 
     ``pool`` is the part of ``subnet`` that tasks and services get their addresses from.
@@ -363,7 +363,7 @@ class Network(Stored, frozen=True, kw_only=True, gc=False):
     pool: str = ""
 
 
-class Secret(Stored, frozen=True, kw_only=True, gc=False):
+class Secret(StoreObject, frozen=True, kw_only=True, gc=False):
     """Bytes that only the tasks of services that name it see. No log shows them."""
 
     spec: SecretSpec
@@ -373,7 +373,7 @@ class Secret(Stored, frozen=True, kw_only=True, gc=False):
         return f"Secret({self.id}, {self.spec.name}, {len(self.data)} bytes)"
 
 
-class Config(Stored, frozen=True, kw_only=True, gc=False):
+class Config(StoreObject, frozen=True, kw_only=True, gc=False):
     """As :class:`Secret`, of bytes that users may see too."""
 
     spec: ConfigSpec
@@ -383,7 +383,7 @@ class Config(Stored, frozen=True, kw_only=True, gc=False):
         return f"Config({self.id}, {self.spec.name}, {len(self.data)} bytes)"
 
 
-class AttachedContainer(Stored, frozen=True, kw_only=True, gc=False):
+class AttachedContainer(StoreObject, frozen=True, kw_only=True, gc=False):
     """A plain container in attachable networks, on the engine of one node.
 
     It has its addresses while this object is there, whether it runs or not; the state machine gives
@@ -412,7 +412,7 @@ class ApiClient(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     roots: tuple[str, ...] = ()
 
 
-class Cluster(Stored, frozen=True, kw_only=True, gc=False):
+class Cluster(StoreObject, frozen=True, kw_only=True, gc=False):
     """The one cluster object. ``address_pools`` is where subnets of new networks come from.
 
     All nodes trust ``root_ca``. While it is replaced, ``next_ca`` is its successor, which certifies

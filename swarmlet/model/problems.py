@@ -14,7 +14,7 @@ INT64_MAX: Final = 2**63 - 1
 NOT_YET: Final = "not supported yet by swarmlet"
 
 
-class Problem(msgspec.Struct, frozen=True):
+class FieldProblem(msgspec.Struct, frozen=True):
     """What is wrong with one field. ``path`` is spelled as in the API."""
 
     path: str
@@ -24,32 +24,34 @@ class Problem(msgspec.Struct, frozen=True):
         return f"{self.path}: {self.message}" if self.path else self.message
 
 
-def refuse(problems: Sequence[Problem]) -> None:
+def refuse(problems: Sequence[FieldProblem]) -> None:
     """Raise InvalidInput with all problems in one message, if there are any."""
     if problems:
         raise InvalidInput("; ".join(str(problem) for problem in problems))
 
 
-Problems = Iterator[Problem]
+FieldProblems = Iterator[FieldProblem]
 
 
-def only_if(condition: bool, path: str, message: str) -> Problems:  # noqa: FBT001 - reads as a sentence
+def only_if(condition: bool, path: str, message: str) -> FieldProblems:  # noqa: FBT001 - reads as a sentence
     """One problem, if it is one."""
     if condition:
-        yield Problem(path, message)
+        yield FieldProblem(path, message)
 
 
-def name_problems(name: str) -> Problems:
+def name_problems(name: str) -> FieldProblems:
     """Problems of the name of a service or a network."""
     if not name:
-        yield Problem("Name", "name must be provided (name must be valid as a DNS name component)")
+        yield FieldProblem(
+            "Name", "name must be provided (name must be valid as a DNS name component)"
+        )
     elif len(name) > NAME_MOST:
-        yield Problem("", f"name must be {NAME_MOST} characters or fewer")
+        yield FieldProblem("", f"name must be {NAME_MOST} characters or fewer")
     elif not is_service_name(name):
-        yield Problem("", "name must be valid as a DNS name component")
+        yield FieldProblem("", "name must be valid as a DNS name component")
 
 
-def label_problems(path: str, labels: Labels) -> Problems:
+def label_problems(path: str, labels: Labels) -> FieldProblems:
     """Problems of a set of labels."""
     yield from only_if(any(not key.strip() for key in labels), path, "a label needs a name")
 
@@ -62,7 +64,7 @@ def api_name(struct: msgspec.Struct, field: str) -> str:
 
 def whole(
     path: str, struct: msgspec.Struct | None, *fields: str, option: str | None = None
-) -> Problems:
+) -> FieldProblems:
     """Numbers that must be whole, not negative and fit 63 bits.
 
     ``option`` begins the names of the client's options for them, by which Docker speaks of them.
@@ -72,4 +74,6 @@ def whole(
         if struct is not None and value is not None and not 0 <= value <= INT64_MAX:
             description = "negative" if value < 0 else value
             name = "" if option is None else f"{option}-{field.replace('_', '-')} "
-            yield Problem(f"{path}.{api_name(struct, field)}", f"{name}cannot be {description}")
+            yield FieldProblem(
+                f"{path}.{api_name(struct, field)}", f"{name}cannot be {description}"
+            )

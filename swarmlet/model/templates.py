@@ -13,10 +13,10 @@ from typing import Final, NamedTuple, TypeAlias
 import msgspec
 
 #: What a template computes with. A mapping is a service's labels.
-Value: TypeAlias = str | int | bool | Mapping[str, str]
+TemplateValue: TypeAlias = str | int | bool | Mapping[str, str]
 
 #: Looks something up by its name; None when it is not there.
-Lookup: TypeAlias = Callable[[str], str | None]
+TemplateLookup: TypeAlias = Callable[[str], str | None]
 
 #: Fields of a task, but for single labels.
 LABELS: Final = ".Service.Labels"
@@ -53,14 +53,14 @@ class BadTemplate(ValueError):
         super().__init__(f"template, line {line}, column {column}: {reason}")
 
 
-class Scope(msgspec.Struct, frozen=True):
+class TemplateScope(msgspec.Struct, frozen=True):
     """What a template is filled in with: each of :data:`FIELDS`, and what functions look up."""
 
-    fields: Mapping[str, Value]
-    lookups: Mapping[str, Lookup] = {}
+    fields: Mapping[str, TemplateValue]
+    lookups: Mapping[str, TemplateLookup] = {}
 
 
-class _Unfit(Exception):
+class _BadArguments(Exception):
     """A function cannot take its arguments."""
 
 
@@ -71,10 +71,10 @@ class _Token(NamedTuple):
 
 
 #: A value that depends on the scope.
-_Term: TypeAlias = Callable[[Scope], Value]
+_Term: TypeAlias = Callable[[TemplateScope], TemplateValue]
 
 #: A piece of the result that depends on the scope, in parts.
-_Piece: TypeAlias = Callable[[Scope], Iterable[str]]
+_Piece: TypeAlias = Callable[[TemplateScope], Iterable[str]]
 
 
 def is_template(text: str) -> bool:
@@ -90,9 +90,9 @@ class Template:
 
     def __init__(self, text: str, lookups: frozenset[str] = frozenset()) -> None:
         self._text = text
-        self._pieces = _Reader(text, lookups).read()
+        self._pieces = _Parser(text, lookups).read()
 
-    def fill(self, scope: Scope) -> str:
+    def fill(self, scope: TemplateScope) -> str:
         """Raise BadTemplate for what is not there, and for a result that is too long."""
         parts: list[str] = []
         remaining = RESULT
@@ -128,7 +128,7 @@ _TOKENS: Final = 200
 _CONTROL: Final = frozenset({"if", "else", "end"})
 
 
-class _Reader:
+class _Parser:
     def __init__(self, text: str, lookups: frozenset[str]) -> None:
         self._text = text
         self._lookups = lookups
@@ -311,7 +311,7 @@ class _Reader:
                 token, f"there is no such field; the fields are {', '.join(sorted(FIELDS))}"
             )
 
-        def label_value(scope: Scope) -> Value:
+        def label_value(scope: TemplateScope) -> TemplateValue:
             labels = scope.fields[LABELS]
             if isinstance(labels, Mapping) and label in labels:
                 return labels[label]
@@ -330,13 +330,13 @@ class _Reader:
                 token, f"there is no such function; the functions here are {function_names} and if"
             )
 
-        def call(scope: Scope) -> Value:
+        def call(scope: TemplateScope) -> TemplateValue:
             values = [argument(scope) for argument in arguments]
             if sum(len(value) for value in values if isinstance(value, str)) > RESULT:
                 raise BadTemplate(text, token.position, _TOO_LONG)
             try:
                 return function(*values)
-            except (_Unfit, TypeError) as exc:
+            except (_BadArguments, TypeError) as exc:
                 reason = f"{name} cannot take these arguments"
                 raise BadTemplate(text, token.position, reason) from exc
 
@@ -347,7 +347,7 @@ class _Reader:
         if len(arguments) != 1:
             raise self._error(token, f"{name} takes one argument")
 
-        def look_up(scope: Scope) -> Value:
+        def look_up(scope: TemplateScope) -> TemplateValue:
             key = arguments[0](scope)
             value = scope.lookups[name](key) if isinstance(key, str) else None
             if value is None:
@@ -367,7 +367,7 @@ def _constant(value: str | int | bool) -> _Term:  # noqa: FBT001
 
 
 def _conditional(condition: _Term, then_body: list[_Piece], else_body: list[_Piece]) -> _Piece:
-    def render_branch(scope: Scope) -> Iterable[str]:
+    def render_branch(scope: TemplateScope) -> Iterable[str]:
         pieces = then_body if condition(scope) else else_body
         return chain.from_iterable(piece(scope) for piece in pieces)
 
@@ -377,7 +377,7 @@ def _conditional(condition: _Term, then_body: list[_Piece], else_body: list[_Pie
 # --- functions ----------------------------------------------------------------------------------
 
 
-def _show(value: Value) -> str:
+def _show(value: TemplateValue) -> str:
     """A value as Go prints it."""
     if isinstance(value, bool):
         return "true" if value else "false"
@@ -386,47 +386,47 @@ def _show(value: Value) -> str:
     return str(value)
 
 
-def _and(first: Value, *others: Value) -> Value:
+def _and(first: TemplateValue, *others: TemplateValue) -> TemplateValue:
     for value in (first, *others):
         if not value:
             return value
     return others[-1] if others else first
 
 
-def _or(first: Value, *others: Value) -> Value:
+def _or(first: TemplateValue, *others: TemplateValue) -> TemplateValue:
     for value in (first, *others):
         if value:
             return value
     return others[-1] if others else first
 
 
-def _not(value: Value) -> bool:
+def _not(value: TemplateValue) -> bool:
     return not value
 
 
-def _eq(first: Value, second: Value, *others: Value) -> bool:
+def _eq(first: TemplateValue, second: TemplateValue, *others: TemplateValue) -> bool:
     return any(type(first) is type(other) and first == other for other in (second, *others))
 
 
-def _ne(first: Value, second: Value) -> bool:
+def _ne(first: TemplateValue, second: TemplateValue) -> bool:
     return not _eq(first, second)
 
 
-def _index(mapping: Value, key: Value) -> str:
+def _index(mapping: TemplateValue, key: TemplateValue) -> str:
     if not isinstance(mapping, Mapping) or not isinstance(key, str):
-        raise _Unfit
+        raise _BadArguments
     return mapping.get(key, "")
 
 
-def _join(separator: Value, *texts: Value) -> str:
+def _join(separator: TemplateValue, *texts: TemplateValue) -> str:
     if not isinstance(separator, str) or not all(isinstance(text, str) for text in texts):
-        raise _Unfit
+        raise _BadArguments
     if len(separator) * len(texts) > RESULT:
-        raise _Unfit
+        raise _BadArguments
     return separator.join(str(text) for text in texts)
 
 
-def _print(*values: Value) -> str:
+def _print(*values: TemplateValue) -> str:
     """Go's Sprint: a space between two of which neither is text."""
     output = ""
     for i, value in enumerate(values):
@@ -435,32 +435,32 @@ def _print(*values: Value) -> str:
     return output
 
 
-def _printf(form: Value, *values: Value) -> str:
+def _printf(form: TemplateValue, *values: TemplateValue) -> str:
     """Go's Sprintf, of which: %s %v %d %%."""
     if not isinstance(form, str):
-        raise _Unfit
+        raise _BadArguments
     remaining = list(values)
 
     def substitute(verb: re.Match[str]) -> str:
         if verb[0] == "%%":
             return "%"
         if not remaining or (verb[0] == "%s" and not isinstance(remaining[0], str)):
-            raise _Unfit
+            raise _BadArguments
         if verb[0] == "%d" and (
             not isinstance(remaining[0], int) or isinstance(remaining[0], bool)
         ):
-            raise _Unfit
+            raise _BadArguments
         if verb[0] not in {"%s", "%v", "%d"}:
-            raise _Unfit
+            raise _BadArguments
         return _show(remaining.pop(0))
 
     output = re.sub(r"%.?", substitute, form, flags=re.DOTALL)
     if remaining:
-        raise _Unfit
+        raise _BadArguments
     return output
 
 
-_FUNCTIONS: Final[dict[str, Callable[..., Value]]] = {
+_FUNCTIONS: Final[dict[str, Callable[..., TemplateValue]]] = {
     "and": _and,
     "or": _or,
     "not": _not,

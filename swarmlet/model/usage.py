@@ -5,7 +5,7 @@ from typing import Final
 import msgspec
 
 from swarmlet.clock import SECOND, Nanos
-from swarmlet.model.board import Sample
+from swarmlet.model.board import UsageSample
 
 #: Where a node's door has it.
 USAGE_PATH: Final = "/swarmlet/usage"
@@ -27,5 +27,5 @@ LIVE_STEP: Final = Nanos(2 * SECOND)
 class NodeUsage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What is new: samples of the past, all of them at first, and what is used now."""
 
-    past: tuple[Sample, ...] = ()
-    now: Sample
+    past: tuple[UsageSample, ...] = ()
+    now: UsageSample

@@ -16,8 +16,8 @@ from swarmlet.model import defaults, host_access
 from swarmlet.model.problems import (
     INT64_MAX,
     NOT_YET,
-    Problem,
-    Problems,
+    FieldProblem,
+    FieldProblems,
     label_problems,
     name_problems,
     only_if,
@@ -43,7 +43,7 @@ from swarmlet.model.validate_endpoint import (
 )
 
 __all__ = [
-    "Problem",
+    "FieldProblem",
     "cluster_problems",
     "node_problems",
     "refuse",
@@ -57,7 +57,7 @@ __all__ = [
 _REPLICAS_MAX: Final = 100_000
 
 
-def service_problems(spec: ServiceSpec) -> list[Problem]:
+def service_problems(spec: ServiceSpec) -> list[FieldProblem]:
     """Everything that is wrong with a service's spec."""
     return list(
         chain(
@@ -75,12 +75,12 @@ def service_problems(spec: ServiceSpec) -> list[Problem]:
     )
 
 
-def _host_access(path: str, labels: Labels) -> Problems:
+def _host_access(path: str, labels: Labels) -> FieldProblems:
     for label, reason in host_access.problems(labels):
-        yield Problem(f"{path}.{label}", reason)
+        yield FieldProblem(f"{path}.{label}", reason)
 
 
-def service_change_problems(old: ServiceSpec, new: ServiceSpec) -> list[Problem]:
+def service_change_problems(old: ServiceSpec, new: ServiceSpec) -> list[FieldProblem]:
     """What an update may not change."""
     return list(
         chain(
@@ -90,9 +90,9 @@ def service_change_problems(old: ServiceSpec, new: ServiceSpec) -> list[Problem]
     )
 
 
-def _mode(mode: ServiceMode) -> Problems:
+def _mode(mode: ServiceMode) -> FieldProblems:
     if len(_modes(mode)) > 1:
-        yield Problem("Mode", "must specify only one service mode")
+        yield FieldProblem("Mode", "must specify only one service mode")
     counts: dict[str, int | None] = {}
     if mode.replicated is not None:
         counts["Replicated.Replicas"] = mode.replicated.replicas
@@ -101,7 +101,7 @@ def _mode(mode: ServiceMode) -> Problems:
         counts["ReplicatedJob.TotalCompletions"] = mode.replicated_job.total_completions
     for path, count in counts.items():
         if count is not None and not 0 <= count <= _REPLICAS_MAX:
-            yield Problem(f"Mode.{path}", f"must be between 0 and {_REPLICAS_MAX}")
+            yield FieldProblem(f"Mode.{path}", f"must be between 0 and {_REPLICAS_MAX}")
 
 
 def _modes(mode: ServiceMode) -> set[str]:
@@ -110,7 +110,7 @@ def _modes(mode: ServiceMode) -> set[str]:
     return modes or {"replicated"}
 
 
-def _job(spec: ServiceSpec) -> Problems:
+def _job(spec: ServiceSpec) -> FieldProblems:
     """A job is not updated task by task, but carried out anew."""
     if spec.is_job:
         prefix = "Jobs may not have"
@@ -132,7 +132,7 @@ def _job(spec: ServiceSpec) -> Problems:
 # --- task template ------------------------------------------------------------------------------
 
 
-def _template(task: TaskSpec) -> Problems:
+def _template(task: TaskSpec) -> FieldProblems:
     path = "TaskTemplate"
     yield from only_if(
         task.plugin_spec is not None or task.runtime == "plugin",
@@ -150,7 +150,7 @@ def _template(task: TaskSpec) -> Problems:
         f'unknown runtime "{task.runtime}"',
     )
     if task.container_spec is None:
-        yield Problem(f"{path}.ContainerSpec", "is required")
+        yield FieldProblem(f"{path}.ContainerSpec", "is required")
     else:
         yield from container_problems(f"{path}.ContainerSpec", task.container_spec)
     yield from resource_problems(f"{path}.Resources", task.resources)
@@ -159,18 +159,18 @@ def _template(task: TaskSpec) -> Problems:
     yield from whole(path, task, "force_update")
 
 
-def _restart(path: str, policy: RestartPolicy | None) -> Problems:
+def _restart(path: str, policy: RestartPolicy | None) -> FieldProblems:
     yield from whole(path, policy, "delay", "max_attempts", "window", option="restart")
 
 
 # --- update, warnings ---------------------------------------------------------------------------
 
 
-def _update(path: str, config: UpdateConfig | None, option: str) -> Problems:
+def _update(path: str, config: UpdateConfig | None, option: str) -> FieldProblems:
     yield from whole(path, config, "parallelism", "delay", "monitor", option=option)
     if config is not None and not 0 <= config.max_failure_ratio <= 1:
         message = f"{option}-maxfailureratio cannot be less than 0 or bigger than 1"
-        yield Problem(f"{path}.MaxFailureRatio", message)
+        yield FieldProblem(f"{path}.MaxFailureRatio", message)
 
 
 def service_warnings(spec: ServiceSpec) -> list[str]:
@@ -250,7 +250,7 @@ def _order_warnings(path: str, config: UpdateConfig | None, spec: ServiceSpec) -
 # --- node and cluster ---------------------------------------------------------------------------
 
 
-def node_problems(spec: NodeSpec) -> list[Problem]:
+def node_problems(spec: NodeSpec) -> list[FieldProblem]:
     """Everything that is wrong with a node's spec."""
     return list(label_problems("Labels", spec.labels))
 
@@ -262,13 +262,13 @@ _CERT_MIN: Final = 3600 * SECOND
 _HEARTBEAT_MIN: Final = SECOND // 10
 
 
-def cluster_problems(spec: ClusterSpec) -> list[Problem]:
+def cluster_problems(spec: ClusterSpec) -> list[FieldProblem]:
     """Everything that is wrong with the cluster's spec."""
     labels = label_problems("Labels", spec.labels)
     return list(chain(labels, _allowance(spec), _times(spec), _authority(spec)))
 
 
-def _allowance(spec: ClusterSpec) -> Problems:
+def _allowance(spec: ClusterSpec) -> FieldProblems:
     yield from only_if(
         spec.labels.get(host_access.ALLOWED, "true") not in {"true", "false"},
         f"Labels.{host_access.ALLOWED}",
@@ -276,7 +276,7 @@ def _allowance(spec: ClusterSpec) -> Problems:
     )
 
 
-def _times(spec: ClusterSpec) -> Problems:
+def _times(spec: ClusterSpec) -> FieldProblems:
     period = spec.dispatcher.heartbeat_period if spec.dispatcher else 0
     yield from only_if(
         period != 0 and not _HEARTBEAT_MIN <= period <= INT64_MAX,
@@ -299,7 +299,7 @@ def _times(spec: ClusterSpec) -> Problems:
     )
 
 
-def _authority(spec: ClusterSpec) -> Problems:
+def _authority(spec: ClusterSpec) -> FieldProblems:
     ca = spec.ca_config
     yield from whole("CAConfig", ca, "force_rotate")
     if ca is not None:

@@ -11,8 +11,8 @@ from swarmlet.model.expansion import template_problems
 from swarmlet.model.problems import (
     INT64_MAX,
     NOT_YET,
-    Problem,
-    Problems,
+    FieldProblem,
+    FieldProblems,
     api_name,
     label_problems,
     only_if,
@@ -53,7 +53,7 @@ _SIGNAL: Final = re.compile(r"[0-9]{1,2}|(SIG)?[A-Z][A-Z0-9]*([+-][0-9]{1,2})?",
 _IMAGE_ID: Final = re.compile(r"sha256:[0-9a-f]{64}|[0-9a-f]{64}")
 
 
-def container_problems(path: str, container: ContainerSpec) -> Problems:
+def container_problems(path: str, container: ContainerSpec) -> FieldProblems:
     """Everything that is wrong with a container's spec."""
     yield from _image(path, container.image)
     yield from label_problems(f"{path}.Labels", container.labels)
@@ -67,14 +67,14 @@ def container_problems(path: str, container: ContainerSpec) -> Problems:
     yield from _security(f"{path}.Privileges", container.privileges)
 
 
-def _image(path: str, image: str) -> Problems:
+def _image(path: str, image: str) -> FieldProblems:
     if not image:
-        yield Problem(f"{path}.Image", "image reference must be provided")
+        yield FieldProblem(f"{path}.Image", "image reference must be provided")
     elif not (_IMAGE.fullmatch(image) or _IMAGE_ID.fullmatch(image)) or len(image) > 4096:
-        yield Problem(f"{path}.Image", f'"{image[:200]}" is not a valid repository/tag')
+        yield FieldProblem(f"{path}.Image", f'"{image[:200]}" is not a valid repository/tag')
 
 
-def _unsupported_fields(path: str, container: ContainerSpec) -> Problems:
+def _unsupported_fields(path: str, container: ContainerSpec) -> FieldProblems:
     yield from only_if(
         container.isolation not in {"", "default"},
         f"{path}.Isolation",
@@ -98,7 +98,7 @@ def is_name_server(text: str) -> bool:
     return True
 
 
-def _name_servers(path: str, config: DnsConfig | None) -> Problems:
+def _name_servers(path: str, config: DnsConfig | None) -> FieldProblems:
     for i, server in enumerate(config.nameservers if config else ()):
         yield from only_if(
             not is_name_server(server),
@@ -107,7 +107,7 @@ def _name_servers(path: str, config: DnsConfig | None) -> Problems:
         )
 
 
-def _settings(path: str, container: ContainerSpec) -> Problems:
+def _settings(path: str, container: ContainerSpec) -> FieldProblems:
     for i, entry in enumerate(container.env):
         name = entry.partition("=")[0]
         yield from only_if(not name or "\0" in entry, f"{path}.Env[{i}]", "a variable needs a name")
@@ -138,7 +138,7 @@ def _settings(path: str, container: ContainerSpec) -> Problems:
     )
 
 
-def _security(path: str, privileges: Privileges | None) -> Problems:
+def _security(path: str, privileges: Privileges | None) -> FieldProblems:
     seccomp = (privileges and privileges.seccomp) or Seccomp()
     yield from only_if(
         seccomp.mode not in {"", "default", "unconfined", "custom"},
@@ -170,7 +170,7 @@ def _is_profile(text: str) -> bool:
         return False
 
 
-def _mounts(path: str, mounts: Sequence[Mount]) -> Problems:
+def _mounts(path: str, mounts: Sequence[Mount]) -> FieldProblems:
     targets: set[str] = set()
     for i, mount in enumerate(mounts):
         yield from _mount(f"{path}[{i}]", mount)
@@ -181,7 +181,7 @@ def _mounts(path: str, mounts: Sequence[Mount]) -> Problems:
         targets.add(target)
 
 
-def _mount(path: str, mount: Mount) -> Problems:
+def _mount(path: str, mount: Mount) -> FieldProblems:
     yield from only_if(  # a named pipe is of Windows: its service waits for such a node
         mount.type != "npipe" and not mount.target.startswith("/"),
         f"{path}.Target",
@@ -234,7 +234,7 @@ def _mount_options(mount: Mount) -> Iterable[tuple[str, object]]:
     )
 
 
-def _health(path: str, health: HealthConfig | None) -> Problems:
+def _health(path: str, health: HealthConfig | None) -> FieldProblems:
     if health is None:
         return
     for field in ("interval", "timeout", "start_period", "start_interval"):
@@ -258,7 +258,7 @@ def _health(path: str, health: HealthConfig | None) -> Problems:
     )
 
 
-def resource_problems(path: str, needs: ResourceRequirements | None) -> Problems:
+def resource_problems(path: str, needs: ResourceRequirements | None) -> FieldProblems:
     """Everything that is wrong with limits and reservations."""
     if needs is None:
         return
@@ -288,7 +288,7 @@ def resource_problems(path: str, needs: ResourceRequirements | None) -> Problems
     )
 
 
-def _amounts(path: str, amounts: Resources) -> Problems:
+def _amounts(path: str, amounts: Resources) -> FieldProblems:
     cpus, memory = amounts.nano_cpus, amounts.memory_bytes
     yield from only_if(
         cpus != 0 and not _CPU_MIN <= cpus <= INT64_MAX,
@@ -305,10 +305,10 @@ def _amounts(path: str, amounts: Resources) -> Problems:
         yield from _generic(f"{path}.GenericResources[{i}]", resource)
 
 
-def _generic(path: str, resource: GenericResource) -> Problems:
+def _generic(path: str, resource: GenericResource) -> FieldProblems:
     spec = resource.discrete_resource_spec or resource.named_resource_spec
     if spec is None:
-        yield Problem(path, "a DiscreteResourceSpec or a NamedResourceSpec is needed")
+        yield FieldProblem(path, "a DiscreteResourceSpec or a NamedResourceSpec is needed")
         return
     yield from only_if(
         not spec.kind or any(c in spec.kind for c in "=\n\0"), f"{path}.Kind", "needs a name"

@@ -14,7 +14,7 @@ from swarmlet.model.forwarding import (
 )
 from swarmlet.model.listeners import OVERRIDE_LABEL
 from swarmlet.model.networks import NODE_LOCAL
-from swarmlet.model.problems import Problem, Problems, only_if
+from swarmlet.model.problems import FieldProblem, FieldProblems, only_if
 from swarmlet.model.specs import EndpointSpec, NetworkAttachment, PortConfig, ServiceSpec
 
 #: Where a label has an effect that was found on the container.
@@ -24,7 +24,7 @@ ON_THE_SERVICE: Final = "belongs on the service (--label, deploy.labels in a sta
 _STICKY: Final = ("client-ip",)
 
 
-def endpoint_problems(spec: ServiceSpec) -> Problems:
+def endpoint_problems(spec: ServiceSpec) -> FieldProblems:
     """Everything that is wrong with a service's networks, ports and labels about them."""
     yield from _networks("Networks", spec.networks)
     yield from _networks("TaskTemplate.Networks", spec.task_template.networks)
@@ -33,7 +33,7 @@ def endpoint_problems(spec: ServiceSpec) -> Problems:
     yield from _labels(spec)
 
 
-def node_local_problems(spec: ServiceSpec) -> Problems:
+def node_local_problems(spec: ServiceSpec) -> FieldProblems:
     """What a service cannot have that is in a network of its nodes' own (:data:`NODE_LOCAL`)."""
     targets = [network.target for network in spec.joined]
     local = [target for target in targets if target in NODE_LOCAL]
@@ -67,7 +67,7 @@ def endpoint_warnings(spec: ServiceSpec) -> list[str]:
     ]
 
 
-def _networks(path: str, networks: tuple[NetworkAttachment, ...]) -> Problems:
+def _networks(path: str, networks: tuple[NetworkAttachment, ...]) -> FieldProblems:
     for i, network in enumerate(networks):
         yield from only_if(not network.target, f"{path}[{i}].Target", "a network must be named")
         for alias in network.aliases:
@@ -78,7 +78,7 @@ def _networks(path: str, networks: tuple[NetworkAttachment, ...]) -> Problems:
             )
 
 
-def _ports(endpoint: EndpointSpec) -> Problems:
+def _ports(endpoint: EndpointSpec) -> FieldProblems:
     used_ports: set[tuple[str, int]] = set()
     for i, port in enumerate(endpoint.ports):
         path = f"EndpointSpec.Ports[{i}]"
@@ -98,7 +98,7 @@ def _ports(endpoint: EndpointSpec) -> Problems:
     )
 
 
-def _port(path: str, port: PortConfig) -> Problems:
+def _port(path: str, port: PortConfig) -> FieldProblems:
     yield from only_if(
         not 1 <= port.target_port <= 65_535,
         f"{path}.TargetPort",
@@ -111,7 +111,7 @@ def _port(path: str, port: PortConfig) -> Problems:
     )
 
 
-def _labels(spec: ServiceSpec) -> Problems:
+def _labels(spec: ServiceSpec) -> FieldProblems:
     return chain(
         _sticky(spec.labels.get(STICKY_LABEL)),
         _publish_address(spec.labels.get(PUBLISH_ADDRESS_LABEL), spec.ports),
@@ -126,7 +126,7 @@ def _labels(spec: ServiceSpec) -> Problems:
     )
 
 
-def _misplaced_labels(spec: ServiceSpec) -> Problems:
+def _misplaced_labels(spec: ServiceSpec) -> FieldProblems:
     """Where they stand they would have no effect."""
     for name in (WEIGHT_LABEL, DRAIN_LABEL):
         yield from only_if(
@@ -142,12 +142,12 @@ def _misplaced_labels(spec: ServiceSpec) -> Problems:
         )
 
 
-def _sticky(text: str | None) -> Problems:
+def _sticky(text: str | None) -> FieldProblems:
     if text is not None and text not in _STICKY:
-        yield Problem(f"Labels.{STICKY_LABEL}", f'"{text}": {" or ".join(_STICKY)} is needed')
+        yield FieldProblem(f"Labels.{STICKY_LABEL}", f'"{text}": {" or ".join(_STICKY)} is needed')
 
 
-def _publish_address(text: str | None, ports: tuple[PortConfig, ...]) -> Problems:
+def _publish_address(text: str | None, ports: tuple[PortConfig, ...]) -> FieldProblems:
     if text is None:
         return
     yield from only_if(
@@ -159,12 +159,12 @@ def _publish_address(text: str | None, ports: tuple[PortConfig, ...]) -> Problem
     try:
         ipaddress.IPv4Address(text)
     except ValueError:
-        yield Problem(
+        yield FieldProblem(
             f"Labels.{PUBLISH_ADDRESS_LABEL}", f'"{text}": an IPv4 address of a node is needed'
         )
 
 
-def _integer_label(spec: ServiceSpec, name: str, maximum: int) -> Problems:
+def _integer_label(spec: ServiceSpec, name: str, maximum: int) -> FieldProblems:
     """A label of the container that is a number."""
     text = spec.task_template.container.labels.get(name)
     if text is None:

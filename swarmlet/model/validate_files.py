@@ -4,7 +4,7 @@ import re
 from itertools import chain
 from typing import Final
 
-from swarmlet.model.problems import NOT_YET, Problem, Problems, label_problems, only_if
+from swarmlet.model.problems import NOT_YET, FieldProblem, FieldProblems, label_problems, only_if
 from swarmlet.model.specs import ConfigSpec, Driver, SecretSpec
 from swarmlet.model.templates import LOOKUPS, BadTemplate, Template
 
@@ -18,7 +18,7 @@ TEMPLATES: Final = "golang"
 _NAME: Final = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9_.-]{0,62}[a-zA-Z0-9])?")
 
 
-def secret_problems(spec: SecretSpec, data: bytes) -> list[Problem]:
+def secret_problems(spec: SecretSpec, data: bytes) -> list[FieldProblem]:
     """Everything that is wrong with a secret."""
     return list(
         chain(
@@ -31,7 +31,7 @@ def secret_problems(spec: SecretSpec, data: bytes) -> list[Problem]:
     )
 
 
-def config_problems(spec: ConfigSpec, data: bytes) -> list[Problem]:
+def config_problems(spec: ConfigSpec, data: bytes) -> list[FieldProblem]:
     """Everything that is wrong with a config."""
     return list(
         chain(
@@ -43,33 +43,33 @@ def config_problems(spec: ConfigSpec, data: bytes) -> list[Problem]:
     )
 
 
-def _name(name: str) -> Problems:
+def _name(name: str) -> FieldProblems:
     if not name:
-        yield Problem("", "name must be provided")
+        yield FieldProblem("", "name must be provided")
     elif not _NAME.fullmatch(name):
-        yield Problem(
+        yield FieldProblem(
             "",
             "invalid name, only 64 [a-zA-Z0-9-_.] characters allowed, and the start and end "
             "character must be [a-zA-Z0-9]",
         )
 
 
-def _template_problems(driver: Driver | None, data: bytes) -> Problems:
+def _template_problems(driver: Driver | None, data: bytes) -> FieldProblems:
     if driver is None:
         return
     if driver.name != TEMPLATES:
         text = f'"{driver.name[:40]}": {TEMPLATES} is needed'
-        yield Problem("Templating.Name", text)
+        yield FieldProblem("Templating.Name", text)
         return
     try:
         Template(data.decode(), LOOKUPS)
     except UnicodeDecodeError:
-        yield Problem("Data", "a template must be UTF-8")
+        yield FieldProblem("Data", "a template must be UTF-8")
     except BadTemplate as exc:
-        yield Problem("Data", str(exc))
+        yield FieldProblem("Data", str(exc))
 
 
-def _size(kind: str, data: bytes, limit: int) -> Problems:
+def _size(kind: str, data: bytes, limit: int) -> FieldProblems:
     yield from only_if(
         not 0 < len(data) < limit,
         "",

@@ -22,8 +22,8 @@ from swarmlet.model.networks import (
 )
 from swarmlet.model.problems import (
     NOT_YET,
-    Problem,
-    Problems,
+    FieldProblem,
+    FieldProblems,
     label_problems,
     name_problems,
     only_if,
@@ -51,7 +51,7 @@ _SPECIAL_RANGES: Final = tuple(
 _DATA_PORTS: Final = range(1024, 49_152)
 
 
-def network_problems(spec: NetworkSpec) -> list[Problem]:
+def network_problems(spec: NetworkSpec) -> list[FieldProblem]:
     """Everything that is wrong with a network's spec."""
     return list(
         chain(
@@ -87,19 +87,19 @@ def network_warnings(spec: NetworkSpec) -> list[str]:
     return [f"{option} has no effect in swarmlet" for option in options]
 
 
-def _mtu(spec: NetworkSpec) -> Problems:
+def _mtu(spec: NetworkSpec) -> FieldProblems:
     text = spec.options.get(MTU, "0")
     try:
         read_mtu(text)
     except ValueError:
         reason = f'invalid MTU "{text}": it must be from {LEAST_MTU} to {MOST_MTU} bytes'
-        yield Problem(f"Options.{MTU}", reason)
+        yield FieldProblem(f"Options.{MTU}", reason)
 
 
 # --- addresses ----------------------------------------------------------------------------------
 
 
-def _ipam(spec: NetworkSpec) -> Problems:
+def _ipam(spec: NetworkSpec) -> FieldProblems:
     ipam = spec.ipam
     if ipam is None:
         return
@@ -115,7 +115,7 @@ def _ipam(spec: NetworkSpec) -> Problems:
         yield from _range(f"IPAM.Config[{i}]", config)
 
 
-def _range(prefix: str, config: IpamConfig) -> Problems:
+def _range(prefix: str, config: IpamConfig) -> FieldProblems:
     if not config.subnet:
         needs_subnet = config.gateway or config.ip_range or config.auxiliary_addresses
         yield from only_if(bool(needs_subnet), f"{prefix}.Subnet", "Invalid subnet: one is needed")
@@ -124,11 +124,11 @@ def _range(prefix: str, config: IpamConfig) -> Problems:
         subnet = _network(config.subnet)
     except ValueError as exc:
         reason = str(exc) or f" : invalid CIDR address: {config.subnet}"
-        yield Problem(f"{prefix}.Subnet", f"Invalid subnet {config.subnet}{reason}")
+        yield FieldProblem(f"{prefix}.Subnet", f"Invalid subnet {config.subnet}{reason}")
         return
     if not WIDEST <= subnet.prefixlen <= NARROWEST:
         text = f"subnet {subnet} must be between a /{WIDEST} and a /{NARROWEST}"
-        yield Problem(f"{prefix}.Subnet", text)
+        yield FieldProblem(f"{prefix}.Subnet", text)
         return  # there may not even be room for a gateway
     yield from _special_range_problems(f"{prefix}.Subnet", subnet)
     yield from _part(f"{prefix}.IPRange", subnet, config.ip_range)
@@ -142,7 +142,7 @@ def _range(prefix: str, config: IpamConfig) -> Problems:
         )
 
 
-def _special_range_problems(path: str, subnet: ipaddress.IPv4Network) -> Problems:
+def _special_range_problems(path: str, subnet: ipaddress.IPv4Network) -> FieldProblems:
     for special_range in _SPECIAL_RANGES:
         yield from only_if(
             special_range.overlaps(subnet),
@@ -168,13 +168,13 @@ def _network(text: str) -> ipaddress.IPv4Network:
     return interface.network
 
 
-def _part(path: str, subnet: ipaddress.IPv4Network, text: str) -> Problems:
+def _part(path: str, subnet: ipaddress.IPv4Network, text: str) -> FieldProblems:
     if not text:
         return
     try:
         part = _network(text)
     except ValueError as exc:
-        yield Problem(path, f"ipam configuration: invalid range {text}{exc}")
+        yield FieldProblem(path, f"ipam configuration: invalid range {text}{exc}")
         return
     yield from only_if(
         not part.subnet_of(subnet),
@@ -183,11 +183,11 @@ def _part(path: str, subnet: ipaddress.IPv4Network, text: str) -> Problems:
     )
 
 
-def _address(path: str, subnet: ipaddress.IPv4Network, kind: str, text: str) -> Problems:
+def _address(path: str, subnet: ipaddress.IPv4Network, kind: str, text: str) -> FieldProblems:
     try:
         address = ipaddress.IPv4Address(text)
     except ValueError:
-        yield Problem(path, f"ipam configuration: invalid {kind} {text}")
+        yield FieldProblem(path, f"ipam configuration: invalid {kind} {text}")
         return
     usable = subnet.network_address < address < subnet.broadcast_address
     yield from only_if(
@@ -198,12 +198,12 @@ def _address(path: str, subnet: ipaddress.IPv4Network, kind: str, text: str) -> 
 # --- the cluster's pools ------------------------------------------------------------------------
 
 
-def pool_problems(pools: tuple[str, ...], size: int, port: int) -> list[Problem]:
+def pool_problems(pools: tuple[str, ...], size: int, port: int) -> list[FieldProblem]:
     """What is wrong with the settings of ``swarm init`` for networks; 0 means the default."""
     return list(chain(_pools(pools, size), _data_port(port)))
 
 
-def _pools(pools: tuple[str, ...], size: int) -> Problems:
+def _pools(pools: tuple[str, ...], size: int) -> FieldProblems:
     yield from only_if(
         not 0 <= size <= NARROWEST, "SubnetSize", f"subnet size is out of range: {size}"
     )
@@ -213,7 +213,7 @@ def _pools(pools: tuple[str, ...], size: int) -> Problems:
         try:
             network = _network(pool)
         except ValueError as exc:
-            yield Problem("DefaultAddrPool", f"invalid CIDR address: {pool}{exc}")
+            yield FieldProblem("DefaultAddrPool", f"invalid CIDR address: {pool}{exc}")
             continue
         yield from only_if(
             network.prefixlen > length,
@@ -223,7 +223,7 @@ def _pools(pools: tuple[str, ...], size: int) -> Problems:
         yield from _special_range_problems("DefaultAddrPool", network)
         networks.append(network)
     for first, other in _overlaps(networks):
-        yield Problem("DefaultAddrPool", f"address pools {first} and {other} overlap")
+        yield FieldProblem("DefaultAddrPool", f"address pools {first} and {other} overlap")
 
 
 def _overlaps(
@@ -234,7 +234,7 @@ def _overlaps(
     )
 
 
-def _data_port(port: int) -> Problems:
+def _data_port(port: int) -> FieldProblems:
     yield from only_if(
         port != 0 and port not in _DATA_PORTS,
         "DataPathPort",

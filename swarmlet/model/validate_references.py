@@ -3,7 +3,7 @@
 from typing import Final
 
 from swarmlet.model.files import path_of
-from swarmlet.model.problems import NOT_YET, Problem, Problems, only_if
+from swarmlet.model.problems import NOT_YET, FieldProblem, FieldProblems, only_if
 from swarmlet.model.specs import ConfigReference, ContainerSpec, FileTarget, SecretReference
 
 #: The last identifier of a user or a group; the next one means nobody (chown(2)).
@@ -13,7 +13,7 @@ _ID_MAX: Final = 2**32 - 2
 MODE_MAX: Final = 2**32 - 1
 
 
-def file_problems(path: str, container: ContainerSpec) -> Problems:
+def file_problems(path: str, container: ContainerSpec) -> FieldProblems:
     """Everything that is wrong with a container's secrets and configs."""
     for i, secret in enumerate(container.secrets):
         yield from _secret(f"{path}.Secrets[{i}]", secret)
@@ -27,27 +27,27 @@ def file_problems(path: str, container: ContainerSpec) -> Problems:
         yield from _collisions(path, container)
 
 
-def _secret(path: str, reference: SecretReference) -> Problems:
+def _secret(path: str, reference: SecretReference) -> FieldProblems:
     if not (reference.secret_id and reference.secret_name):
-        yield Problem("", "malformed secret reference")
+        yield FieldProblem("", "malformed secret reference")
     elif reference.file is None:
-        yield Problem("", "malformed secret reference, no target provided")
+        yield FieldProblem("", "malformed secret reference, no target provided")
     else:
         yield from _target("secret", f"{path}.File", reference.file)
 
 
-def _config(path: str, reference: ConfigReference) -> Problems:
+def _config(path: str, reference: ConfigReference) -> FieldProblems:
     if not (reference.config_id and reference.config_name):
-        yield Problem("", "malformed config reference")
+        yield FieldProblem("", "malformed config reference")
     elif reference.runtime is not None:
-        yield Problem(f"{path}.Runtime", f"configs as credential specs are {NOT_YET}")
+        yield FieldProblem(f"{path}.Runtime", f"configs as credential specs are {NOT_YET}")
     elif reference.file is None:
-        yield Problem("", "malformed config reference, no target provided")
+        yield FieldProblem("", "malformed config reference, no target provided")
     else:
         yield from _target("config", f"{path}.File", reference.file)
 
 
-def _target(kind: str, path: str, file: FileTarget) -> Problems:
+def _target(kind: str, path: str, file: FileTarget) -> FieldProblems:
     yield from only_if(
         not file.name, "", f"malformed file {kind} reference, invalid target file name provided"
     )
@@ -62,12 +62,12 @@ def _target(kind: str, path: str, file: FileTarget) -> Problems:
     yield from only_if(not 0 <= file.mode <= MODE_MAX, f"{path}.Mode", f"cannot be {file.mode}")
 
 
-def _conflicts(kind: str, references: list[tuple[str, FileTarget | None]]) -> Problems:
+def _conflicts(kind: str, references: list[tuple[str, FileTarget | None]]) -> FieldProblems:
     owners: dict[str, str] = {}
     for name, file in references:
         target = file.name if file else ""
         if target and target in owners:
-            yield Problem(
+            yield FieldProblem(
                 "",
                 f"{kind} references '{owners[target]}' and '{name}' have a conflicting target: "
                 f"'{target}'",
@@ -75,7 +75,7 @@ def _conflicts(kind: str, references: list[tuple[str, FileTarget | None]]) -> Pr
         owners[target] = name
 
 
-def _collisions(prefix: str, container: ContainerSpec) -> Problems:
+def _collisions(prefix: str, container: ContainerSpec) -> FieldProblems:
     """Two things in one place: the engine would refuse them, or hide one."""
     targets = {mount.target.rstrip("/") for mount in container.mounts}
     references: list[SecretReference | ConfigReference] = [*container.secrets, *container.configs]

@@ -16,7 +16,7 @@ FEW_BACKENDS: Final = 50
 SEED: Final = 0x5A5A
 
 
-class Backend(NamedTuple):
+class WeightedBackend(NamedTuple):
     """A task's address and its share of new connections."""
 
     address: str
@@ -24,7 +24,7 @@ class Backend(NamedTuple):
 
 
 @functools.lru_cache(maxsize=4096)
-def redirect(backends: tuple[Backend, ...], *, sticky: bool, port: int = 0) -> str:
+def redirect(backends: tuple[WeightedBackend, ...], *, sticky: bool, port: int = 0) -> str:
     """The nft statement that sends a connection to one of ``backends``; ``port`` 0 keeps its port.
 
     Cached: of many services only few change at a time.
@@ -48,15 +48,15 @@ def redirect(backends: tuple[Backend, ...], *, sticky: bool, port: int = 0) -> s
     return f"dnat {family}to {choice} map {{ {elements} }}"
 
 
-def reduced(backends: Sequence[Backend]) -> tuple[Backend, ...]:
+def reduced(backends: Sequence[WeightedBackend]) -> tuple[WeightedBackend, ...]:
     """The same shares in the smallest whole numbers."""
     divisor = math.gcd(*(b.weight for b in backends))
     if divisor == 1:
         return tuple(backends)
-    return tuple(Backend(b.address, b.weight // divisor) for b in backends)
+    return tuple(WeightedBackend(b.address, b.weight // divisor) for b in backends)
 
 
-def shares(backends: Sequence[Backend]) -> Iterator[tuple[int, int, str]]:
+def shares(backends: Sequence[WeightedBackend]) -> Iterator[tuple[int, int, str]]:
     """Ranges of numbers, as long as each backend's weight: first, last, address."""
     start = 0
     for backend in backends:
@@ -64,7 +64,7 @@ def shares(backends: Sequence[Backend]) -> Iterator[tuple[int, int, str]]:
         start += backend.weight
 
 
-def rendezvous(backends: Sequence[Backend]) -> list[str]:
+def rendezvous(backends: Sequence[WeightedBackend]) -> list[str]:
     """Which address each slot has, by weighted rendezvous hashing.
 
     When one of ten leaves, only its slots move.

@@ -21,7 +21,7 @@ REMEMBERED: Final = 256
 _NO_PROCESS: Final = 1 << 30
 
 
-class Output(NamedTuple):
+class CommandOutput(NamedTuple):
     """What a program left."""
 
     status: int
@@ -29,7 +29,7 @@ class Output(NamedTuple):
     stderr: bytes
 
 
-class Commands:
+class CommandRunner:
     """Runs programs, one at a time."""
 
     def __init__(self) -> None:
@@ -51,7 +51,9 @@ class Commands:
         if ident not in self._child_pids:
             self._child_pids.append(ident)
 
-    async def run(self, *words: str, stdin: str = "", time_limit: float = PATIENCE) -> Output:
+    async def run(
+        self, *words: str, stdin: str = "", time_limit: float = PATIENCE
+    ) -> CommandOutput:
         """Run a program to its end; a failure of it is for the caller to judge."""
         return await trio.to_thread.run_sync(
             self._run, words, stdin, time_limit, limiter=self.limiter
@@ -64,7 +66,7 @@ class Commands:
             raise ForwardingFailed(" ".join(words), output.stderr.decode(errors="replace"))
         return output.stdout
 
-    def _run(self, words: tuple[str, ...], stdin: str, time_limit: float) -> Output:
+    def _run(self, words: tuple[str, ...], stdin: str, time_limit: float) -> CommandOutput:
         # In a thread, not with trio's own: those cost several times as much CPU for each program.
         try:
             with subprocess.Popen(  # noqa: S603  # no shell, and the words are ours
@@ -81,6 +83,6 @@ class Commands:
                     raise ForwardingFailed(
                         " ".join(words), "the command did not end in time"
                     ) from exc
-                return Output(process.returncode, out, err)
+                return CommandOutput(process.returncode, out, err)
         except OSError as exc:
             raise ForwardingFailed(" ".join(words), str(exc)) from exc

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 import trio
 
-from swarmlet.net.commands import Commands
+from swarmlet.net.commands import CommandRunner
 from swarmlet.net.flows import dump, tracking, who_answers
 from swarmlet.net.netlink import attributes
 
@@ -34,21 +34,21 @@ _REMEMBERED: Final = tuple(
 )
 
 
-class Connections(NamedTuple):
+class ConnectionCounts(NamedTuple):
     """Established connections to a task, and how many of them are not idle."""
 
     open: int = 0
     busy: int = 0
 
 
-async def count(commands: Commands, addresses: Collection[str]) -> dict[str, Connections]:
+async def count(commands: CommandRunner, addresses: Collection[str]) -> dict[str, ConnectionCounts]:
     """Those to each of ``addresses``. Raises ForwardingFailed."""
     return await trio.to_thread.run_sync(_count, addresses, limiter=commands.reading)
 
 
-def _count(addresses: Collection[str]) -> dict[str, Connections]:
+def _count(addresses: Collection[str]) -> dict[str, ConnectionCounts]:
     by_packed = {socket.inet_aton(address): address for address in addresses}
-    counts = dict.fromkeys(addresses, Connections())
+    counts = dict.fromkeys(addresses, ConnectionCounts())
     with tracking() as sock:
         # In whole seconds, rounded down: within the first of them it is one less.
         fresh = {int(path.read_bytes()) - 1 - n for path in _REMEMBERED for n in range(QUIET)}
@@ -57,7 +57,7 @@ def _count(addresses: Collection[str]) -> dict[str, Connections]:
             if address is not None and is_established(entry):
                 is_active = int.from_bytes(entry.get(_TIMEOUT, b""), "big") in fresh
                 number, busy = counts[address]
-                counts[address] = Connections(number + 1, busy + is_active)
+                counts[address] = ConnectionCounts(number + 1, busy + is_active)
     return counts
 
 

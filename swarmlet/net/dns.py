@@ -16,10 +16,10 @@ import dns.rcode
 import trio
 
 from swarmlet.clock import Rng
-from swarmlet.model.forwarding import Tables
+from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net import dns_messages, upstreams
-from swarmlet.net.dns_messages import Frame, Question
-from swarmlet.net.names import Asker, Kind, Names
+from swarmlet.net.dns_messages import DnsQuery, ResponseTemplate
+from swarmlet.net.names import DnsAnswerKind, DnsClient, DnsIndex
 from swarmlet.net.resolver_files import NameTable
 
 #: Questions for others that are under way at once. Each has a socket or two, and lives 3.5 s at
@@ -59,23 +59,23 @@ _BACKLOG: Final = 128
 log = logging.getLogger(__name__)
 
 
-class Server:
+class DnsServer:
     """Answers from the table that it was given last; ``run`` serves, ``use`` changes the table."""
 
     def __init__(self, ask: upstreams.Upstreams, rng: Rng) -> None:
         self._upstreams = ask
         self._rng = rng
-        self._table = NameTable(tables=Tables())
-        self._names = Names(self._table.tables)
-        self._frames: dict[tuple[str, bool, bytes], Frame] = {}
+        self._table = NameTable(tables=ForwardingTables())
+        self._names = DnsIndex(self._table.tables)
+        self._frames: dict[tuple[str, bool, bytes], ResponseTemplate] = {}
         self._changed = trio.Event()
         self._listeners: dict[tuple[str, int], trio.CancelScope] = {}
-        self._forwards = _Bound(MOST_FORWARDED, MOST_FORWARDED_FOR_ONE)
-        self._connections = _Bound(MOST_CONNECTIONS, MOST_CONNECTIONS_OF_ONE)
+        self._forwards = _QueryLimiter(MOST_FORWARDED, MOST_FORWARDED_FOR_ONE)
+        self._connections = _QueryLimiter(MOST_CONNECTIONS, MOST_CONNECTIONS_OF_ONE)
 
     def use(self, table: NameTable) -> None:
         """Answer from this table from the next question on."""
-        self._names = Names(table.tables, table.nameservers)
+        self._names = DnsIndex(table.tables, table.nameservers)
         self._table = table
         self._frames.clear()
         self._changed.set()
@@ -147,7 +147,7 @@ class Server:
                 return
             with _log_errors():
                 answer = self._decide(wire, peer[0], tcp=False)
-                if isinstance(answer, _Forward):
+                if isinstance(answer, _ForwardedQuery):
                     if forwards is not None and self._forwards.take(peer[0]):
                         forwards.start_soon(self._forward_udp, sock, peer, answer)
                         continue
@@ -155,7 +155,7 @@ class Server:
                 _send(sock, answer, peer)
 
     async def _forward_udp(
-        self, sock: socket.socket, peer: tuple[str, int], forward: "_Forward"
+        self, sock: socket.socket, peer: tuple[str, int], forward: "_ForwardedQuery"
     ) -> None:
         try:
             with _log_errors():
@@ -186,7 +186,7 @@ class Server:
             with trio.move_on_after(IDLE_FOR):
                 wire = await upstreams.read_framed(stream, largest=dns_messages.LARGEST_QUESTION)
             answer = self._decide(wire, host, tcp=True) if wire else b""
-            if isinstance(answer, _Forward):
+            if isinstance(answer, _ForwardedQuery):
                 answer = await self._forward_for(answer, host)
             if not answer:
                 return
@@ -195,7 +195,7 @@ class Server:
             if sending.cancelled_caught:
                 return
 
-    async def _forward_for(self, forward: "_Forward", host: str) -> bytes:
+    async def _forward_for(self, forward: "_ForwardedQuery", host: str) -> bytes:
         if not self._forwards.take(host):
             return dns_messages.failure(forward.question, dns.rcode.SERVFAIL)
         try:
@@ -205,7 +205,7 @@ class Server:
 
     # --- answers --------------------------------------------------------------------------------
 
-    def _decide(self, wire: bytes, host: str, *, tcp: bool) -> "bytes | _Forward":
+    def _decide(self, wire: bytes, host: str, *, tcp: bool) -> "bytes | _ForwardedQuery":
         """An answer, or what must be asked of others; b"" for what deserves none."""
         key = (host, tcp, wire[2:])
         frame = self._frames.get(key)
@@ -223,8 +223,8 @@ class Server:
         if refusal:
             return dns_messages.failure(question, refusal)
         answer = self._names.answer(client, question.name, question.rtype)
-        if answer.kind is Kind.FOREIGN or not question.ours:
-            return _Forward(wire, question, client)
+        if answer.kind is DnsAnswerKind.FOREIGN or not question.ours:
+            return _ForwardedQuery(wire, question, client)
         limit = dns_messages.TCP_LARGEST if tcp else question.udp_size
         frame = dns_messages.frame(question, answer, limit)
         if len(wire) <= LONGEST_KEPT:
@@ -233,23 +233,23 @@ class Server:
             self._frames[key] = frame
         return frame.fill(wire[:2], self._rng)
 
-    async def _forward(self, forward: "_Forward", *, tcp: bool) -> bytes:
+    async def _forward(self, forward: "_ForwardedQuery", *, tcp: bool) -> bytes:
         servers = self._upstreams.choose(forward.asker.nameservers, self._table.listen)
         question = forward.question
         answer = await self._upstreams.ask(forward.wire, question.end, servers, tcp=tcp)
         return answer or dns_messages.failure(question, dns.rcode.SERVFAIL)
 
 
-class _Forward:
+class _ForwardedQuery:
     """A question that others must answer."""
 
     __slots__ = ("asker", "question", "wire")
 
-    def __init__(self, wire: bytes, question: Question, client: Asker) -> None:
+    def __init__(self, wire: bytes, question: DnsQuery, client: DnsClient) -> None:
         self.wire, self.question, self.asker = wire, question, client
 
 
-class _Bound:
+class _QueryLimiter:
     """Counts what is under way, in all and for each asker."""
 
     def __init__(self, limit: int, per_host: int) -> None:

@@ -20,7 +20,7 @@ import dns.rdatatype
 import msgspec
 
 from swarmlet.clock import Rng
-from swarmlet.net.names import Answer, Kind, pick
+from swarmlet.net.names import DnsAnswer, DnsAnswerKind, pick
 
 HEADER: Final = 12
 
@@ -47,7 +47,7 @@ _TRANSFERS: Final = frozenset({dns.rdatatype.AXFR, dns.rdatatype.IXFR})
 _NO_ANSWER: Final = frozenset({1, 2, 4, 5})  # FORMERR, SERVFAIL, NOTIMP, REFUSED
 
 
-class Question:
+class DnsQuery:
     """One question, read. ``refusal`` is an error code if it is one that is not even looked up."""
 
     __slots__ = ("end", "message", "name", "refusal", "rtype")
@@ -75,7 +75,7 @@ class Question:
         return min(max(self.message.payload, UDP_SMALL), UDP_LARGE)
 
 
-def read(wire: bytes) -> Question | None:
+def read(wire: bytes) -> DnsQuery | None:
     """Read a question; None if it is none, which is dropped: an answer might start a loop."""
     if len(wire) > LARGEST_QUESTION:
         return None
@@ -83,10 +83,10 @@ def read(wire: bytes) -> Question | None:
         message = dns.message.from_wire(wire)
     except (dns.exception.DNSException, ValueError):
         return None
-    return None if message.flags & dns.flags.QR else Question(message)
+    return None if message.flags & dns.flags.QR else DnsQuery(message)
 
 
-class Frame(msgspec.Struct, frozen=True, gc=False):
+class ResponseTemplate(msgspec.Struct, frozen=True, gc=False):
     """An answer without its identifier and the order of its records, all of one length."""
 
     flags: int
@@ -112,23 +112,25 @@ class Frame(msgspec.Struct, frozen=True, gc=False):
         return b"".join((ident, counts, self.question, *records, self.tail))
 
 
-def frame(question: Question, answer: Answer, limit: int) -> Frame:
+def frame(question: DnsQuery, answer: DnsAnswer, limit: int) -> ResponseTemplate:
     """What answers ``question``; not for answers that others have (FOREIGN)."""
     reply = _reply(question)
     reply.flags |= dns.flags.AA
     rcode = dns.rcode.NOERROR
-    if answer.kind is Kind.ABSENT:
+    if answer.kind is DnsAnswerKind.ABSENT:
         rcode = dns.rcode.NXDOMAIN
-    elif answer.kind is Kind.CLOSED:  # what Docker says there
+    elif answer.kind is DnsAnswerKind.CLOSED:  # what Docker says there
         reply.flags &= ~dns.flags.AA
         rcode = dns.rcode.SERVFAIL
     reply.set_rcode(rcode)
     wire = reply.to_wire()
     flags = int.from_bytes(wire[2:4], "big")
-    return Frame(flags, wire[HEADER : question.end], _records(answer), wire[question.end :], limit)
+    return ResponseTemplate(
+        flags, wire[HEADER : question.end], _records(answer), wire[question.end :], limit
+    )
 
 
-def failure(question: Question, rcode: int) -> bytes:
+def failure(question: DnsQuery, rcode: int) -> bytes:
     """An answer that says that there is none."""
     reply = _reply(question)
     reply.set_rcode(dns.rcode.Rcode(rcode))
@@ -152,17 +154,17 @@ def failed(wire: bytes) -> bool:
     return wire[3] & 0x0F in _NO_ANSWER
 
 
-def _reply(question: Question) -> dns.message.Message:
+def _reply(question: DnsQuery) -> dns.message.Message:
     return dns.message.make_response(
         question.message, recursion_available=True, our_payload=UDP_LARGE
     )
 
 
-def _records(answer: Answer) -> tuple[bytes, ...]:
-    if answer.kind is Kind.ADDRESSES:
+def _records(answer: DnsAnswer) -> tuple[bytes, ...]:
+    if answer.kind is DnsAnswerKind.ADDRESSES:
         head = _NAME_POINTER + struct.pack("!HHIH", 1, 1, answer.ttl, 4)
         return tuple(head + socket.inet_aton(address) for address in answer.addresses)
-    if answer.kind is Kind.POINTER:
+    if answer.kind is DnsAnswerKind.POINTER:
         try:
             name = dns.name.from_text(answer.name, origin=dns.name.root).to_wire() or b""
         except (dns.exception.DNSException, ValueError):

@@ -3,7 +3,7 @@
 import math
 from typing import Final
 
-from swarmlet.net.watch import News
+from swarmlet.net.watch import KernelChange
 
 #: Seconds between two looks at the whole host, if nothing happens.
 RECONCILE: Final = 60.0
@@ -16,10 +16,10 @@ SETTLE: Final = 0.1
 #: and go costs no more than a few per cent of a processor.
 BREATH: Final = 1.0
 
-_ALL: Final = News.RULES | News.LINKS
+_ALL: Final = KernelChange.RULES | KernelChange.LINKS
 
 
-class Doubts:
+class ResyncSchedule:
     """What is in doubt, and when it may be looked at. Everything is, in the beginning."""
 
     def __init__(self) -> None:
@@ -37,7 +37,7 @@ class Doubts:
         """Whatever is known may be wrong: look at once."""
         self._pending, self._check_at = _ALL, -math.inf
 
-    def heard(self, changes: News, now: float) -> bool:
+    def heard(self, changes: KernelChange, now: float) -> bool:
         """Somebody changed something; says whether a look became due that was not before."""
         if not changes:
             return False
@@ -47,14 +47,14 @@ class Doubts:
         self._check_at = max(now + SETTLE, self._looked_at + BREATH)
         return True
 
-    def due(self, now: float, *, full: bool) -> News:
+    def due(self, now: float, *, full: bool) -> KernelChange:
         """What to look at now; with ``full`` everything, whether or not it is time."""
         if full or now >= self._looked_at + RECONCILE:
             return _ALL
-        return self._pending if now >= self._check_at else News.NONE
+        return self._pending if now >= self._check_at else KernelChange.NONE
 
     def looking(self, now: float) -> None:
         """A look at what was due begins."""
-        self._pending = News.NONE
+        self._pending = KernelChange.NONE
         self._looked_at, self._check_at = now, math.inf
         self.looks += 1

@@ -12,20 +12,20 @@ from msgspec.structs import replace
 
 from swarmlet.errors import TunnelFailed
 from swarmlet.model.forwarding import PeerRecord
-from swarmlet.net.facts import HostFacts, OwnTunnel
+from swarmlet.net.facts import HostNetworkFacts, LocalTunnel
 from swarmlet.net.kernel import Kernel
-from swarmlet.net.links import Changes
+from swarmlet.net.links import LinkChanges
 from swarmlet.net.numbers import LANE_DEVICES
 
 #: Seconds before tunnels that could not be made are tried again: other networks wait for the try.
 TUNNEL_RETRY: Final = 15.0
 
 
-class Encryption:
+class OverlayEncryption:
     """The keys that were given, and what came of them."""
 
     def __init__(self) -> None:
-        self._tunnel: OwnTunnel | None = None
+        self._tunnel: LocalTunnel | None = None
         #: Private keys by public ones.
         self._private: dict[str, str] = {}
         #: Why there are no keys.
@@ -34,12 +34,12 @@ class Encryption:
         self._last_error = ""
         self.mend_at = math.inf
 
-    def use(self, tunnel: OwnTunnel | None, private: Mapping[str, str], reason: str) -> None:
+    def use(self, tunnel: LocalTunnel | None, private: Mapping[str, str], reason: str) -> None:
         """Encrypt with these keys from now on, ``private`` ones by public ones; or say why not."""
         self._tunnel, self._private, self._unavailable_reason = tunnel, dict(private), reason
         self._last_error, self.mend_at = "", math.inf
 
-    def added(self, facts: HostFacts) -> HostFacts:
+    def added(self, facts: HostNetworkFacts) -> HostNetworkFacts:
         """The host's facts, with this node's part in encrypted networks."""
         if self._last_error and trio.current_time() < self.mend_at:
             return replace(facts, tunnel=None, no_tunnel=self._last_error)
@@ -51,10 +51,10 @@ class Encryption:
 
     def trouble(self) -> str:
         """Why this node exchanges no packets of encrypted networks now, or nothing."""
-        facts = self.added(HostFacts())
+        facts = self.added(HostNetworkFacts())
         return "" if facts.tunnel else facts.no_tunnel
 
-    async def make(self, kernel: Kernel, todo: Changes, *, planned: HostFacts) -> None:
+    async def make(self, kernel: Kernel, todo: LinkChanges, *, planned: HostNetworkFacts) -> None:
         """Make tunnels, as they were planned by these facts.
 
         What cannot be made is planned without: then the rules refuse what would need it. Raises

@@ -19,7 +19,7 @@ class PortMapping(msgspec.Struct, frozen=True):
     container_port: int
 
 
-class Owner(msgspec.Struct, frozen=True):
+class PortOwner(msgspec.Struct, frozen=True):
     """What an engine gave a container at one of its networks: an IPv4 and a hardware address.
 
     ``mappings`` are its published ports, if the engine does not forward them.
@@ -30,7 +30,7 @@ class Owner(msgspec.Struct, frozen=True):
     mappings: tuple[PortMapping, ...] = ()
 
 
-class Port(msgspec.Struct, frozen=True):
+class BridgePort(msgspec.Struct, frozen=True):
     """A port of one of our bridges: its interface's number, and the namespace of the other end.
 
     ``namespace`` is -1 where it has no other end, or one that is here. ``owner`` is what is plugged
@@ -40,17 +40,17 @@ class Port(msgspec.Struct, frozen=True):
     bridge: str
     number: int = 0
     namespace: int = -1
-    owner: Owner | None = None
+    owner: PortOwner | None = None
 
 
-class OwnTunnel(msgspec.Struct, frozen=True):
+class LocalTunnel(msgspec.Struct, frozen=True):
     """This node's lanes. ``warming``: the one that it does not send by yet is about to be."""
 
     keys: TunnelKeys
     warming: bool = False
 
 
-class HostFacts(msgspec.Struct, frozen=True, kw_only=True):
+class HostNetworkFacts(msgspec.Struct, frozen=True, kw_only=True):
     """What is read from the machine.
 
     ``has_address``: whether an interface bears the address that peers know this node by (not so
@@ -67,7 +67,7 @@ class HostFacts(msgspec.Struct, frozen=True, kw_only=True):
     bridge_nf: bool = False
     accept_chain: str = ""
     guarded: frozenset[str] = frozenset()
-    ports: dict[str, Port] = msgspec.field(default_factory=dict[str, Port])
+    ports: dict[str, BridgePort] = msgspec.field(default_factory=dict[str, BridgePort])
     gateways: frozenset[str] = frozenset()
-    tunnel: OwnTunnel | None = None
+    tunnel: LocalTunnel | None = None
     no_tunnel: str = ""

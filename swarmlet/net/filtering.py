@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from swarmlet.model.tunnels import lane_ports
-from swarmlet.net.facts import Port
+from swarmlet.net.facts import BridgePort
 from swarmlet.net.numbers import (
     ACCEPTED,
     DEVICE,
@@ -23,7 +23,7 @@ from swarmlet.net.numbers import (
     REDIRECTED,
     VNI,
 )
-from swarmlet.net.ruleset import Chain
+from swarmlet.net.ruleset import NftChain
 
 _PROTOCOLS: Final = "meta l4proto { tcp, udp, sctp }"
 
@@ -51,11 +51,11 @@ _DEAD: Final = "ip daddr @overlay ip daddr != @live"
 _NO_BACKEND: Final = f"ct direction original ct mark and {EMPTY:#x} != 0 goto refuse"
 
 #: A refusal that the asker notices at once.
-REFUSE: Final = Chain(("meta l4proto tcp reject with tcp reset", "reject"))
+REFUSE: Final = NftChain(("meta l4proto tcp reject with tcp reset", "reject"))
 
 #: What we let through is let through by the engine's rules too: they accept connections so marked.
 #: Not the packets: the device for peers looks up the way for every marked one anew.
-LET: Final = Chain((f"ct mark set ct mark or {ACCEPTED:#x}", "accept"))
+LET: Final = NftChain((f"ct mark set ct mark or {ACCEPTED:#x}", "accept"))
 
 #: Chains for packets by the link they come in by.
 FROM_PEER: Final = "from_peer"
@@ -64,7 +64,7 @@ FROM_TUNNEL: Final = "from_tunnel"
 FROM_TASK: Final = "from_task"
 
 
-def published(ports: Iterable[Port]) -> Chain:
+def published(ports: Iterable[BridgePort]) -> NftChain:
     """Connections to an address of this host: to services, then to the containers at these ports.
 
     The newest container comes first, because the port of its predecessor may still be listed.
@@ -77,7 +77,7 @@ def published(ports: Iterable[Port]) -> Chain:
         if port.owner
         for mapping in port.owner.mappings
     )
-    return Chain(
+    return NftChain(
         (
             f"{_PROTOCOLS} ip daddr . meta l4proto . th dport vmap @pub_at",
             f"{_PROTOCOLS} meta l4proto . th dport vmap @pub",
@@ -94,7 +94,7 @@ def ip_chains(
     underlay: str,
     bridge_nf: bool,
     encrypted_vtep: str = "",
-) -> dict[str, Chain]:
+) -> dict[str, NftChain]:
     """The chains of table ``ip swarmlet`` that are the same whatever runs.
 
     ``vtep`` is this node's address inside the overlay, ``encrypted_vtep`` that in the overlay of
@@ -137,7 +137,7 @@ def ip_chains(
 _TAGGED: Final = "ether type { 8021q, 8021ad }"
 
 #: From a container that is known: with what its engine gave it, and nothing else.
-_OWNED: Final = Chain(
+_OWNED: Final = NftChain(
     (
         f"{_TAGGED} drop",
         "iifname . ether saddr != @macs drop",
@@ -148,7 +148,7 @@ _OWNED: Final = Chain(
 )
 
 #: From one that is not known yet (or from a bridge of others): nothing that is a known one's.
-_UNKNOWN_PORT: Final = Chain(
+_UNKNOWN_PORT: Final = NftChain(
     (
         f"ether daddr @gateways {_TAGGED} drop",
         "ether saddr @taken drop",
@@ -159,7 +159,7 @@ _UNKNOWN_PORT: Final = Chain(
 )
 
 
-def bridge_chains() -> dict[str, Chain]:
+def bridge_chains() -> dict[str, NftChain]:
     """The chains of table ``bridge swarmlet``: nothing passes from port to port of a bridge.
 
     All goes up to the IP layer, where rules are: the bridge answers ARP for every neighbour.
@@ -167,13 +167,13 @@ def bridge_chains() -> dict[str, Chain]:
     return {
         # Before connection tracking of bridge-nf (-200 in its own way), and before the bridge
         # learns who is where: a forged packet is no flow, and draws nobody else's packets.
-        "ports": Chain(
+        "ports": NftChain(
             ("iifname @owned goto owned", "goto strange"),
             "type filter hook prerouting priority -300",
         ),
         "owned": _OWNED,
         "strange": _UNKNOWN_PORT,
-        "across": Chain(
+        "across": NftChain(
             (
                 f"meta mark and {REDIRECTED:#x} != 0 accept",
                 "arp saddr ip @overlay drop",
@@ -190,10 +190,10 @@ def _devices(*, encrypted: bool) -> str:
     return _BOTH_DEVICES if encrypted else _PLAIN
 
 
-def _raw(data_port: int, *, encrypted: bool) -> Chain:
+def _raw(data_port: int, *, encrypted: bool) -> NftChain:
     """Before connection tracking: what cannot be true is dropped."""
     outer = f"udp dport {data_port} {_ENCRYPTED_VNI_MATCH} fib daddr type local"
-    return Chain(
+    return NftChain(
         (
             *((f"{outer} iifname != {_LANES} drop",) if encrypted else ()),
             f"udp dport {data_port} {_VNI_MATCH} fib daddr type local goto tunnel",
@@ -204,13 +204,13 @@ def _raw(data_port: int, *, encrypted: bool) -> Chain:
     )
 
 
-def _raw_out(data_port: int, *, encrypted: bool) -> Chain:
+def _raw_out(data_port: int, *, encrypted: bool) -> NftChain:
     """What goes out to peers has no connection: each direction's source ports are its own.
 
     What makes clients speak must not be taken for a connection either.
     """
     vni_matches = (_VNI_MATCH, _ENCRYPTED_VNI_MATCH) if encrypted else (_VNI_MATCH,)
-    return Chain(
+    return NftChain(
         (
             *(f"udp dport {data_port} {vni_match} notrack" for vni_match in vni_matches),
             f"meta mark {PROMPT:#x} notrack",
@@ -219,10 +219,10 @@ def _raw_out(data_port: int, *, encrypted: bool) -> Chain:
     )
 
 
-def _tunnel(underlay: str) -> Chain:
+def _tunnel(underlay: str) -> NftChain:
     """VXLAN to this host: not from strangers, nor from a task or a container of this host."""
     not_underlay = f'iifname != "{underlay}" ' if underlay else ""
-    return Chain(
+    return NftChain(
         (
             "ip saddr != @peers drop",
             "iifname @bridges drop",
@@ -236,7 +236,7 @@ def _tunnel(underlay: str) -> Chain:
 #: route_localnet opens the host's own 127.0.0.0/8 to these links.
 _NO_LOOPBACK: Final = "ip daddr 127.0.0.0/8 drop"
 
-_FROM_PEERS: Final = Chain(
+_FROM_PEERS: Final = NftChain(
     (
         _NO_LOOPBACK,
         # One client may come in by two nodes with the same port, to the same backend: their
@@ -247,26 +247,26 @@ _FROM_PEERS: Final = Chain(
 )
 
 #: An encrypted network's packet that comes in plainly is nobody's.
-_FROM_PLAIN: Final = Chain(
+_FROM_PLAIN: Final = NftChain(
     ("ip saddr @encrypted drop", "ip daddr @encrypted drop", f"goto {FROM_PEER}")
 )
 
 
-def _tunnel_input_chain(data_port: int) -> Chain:
+def _tunnel_input_chain(data_port: int) -> NftChain:
     """VXLAN, and nothing else: tunnels are no way past a firewall of the underlay."""
     vxlan_match = f"udp dport {data_port} {_ENCRYPTED_VNI_MATCH} fib daddr type local"
-    return Chain((f"{vxlan_match} notrack accept", "drop"))
+    return NftChain((f"{vxlan_match} notrack accept", "drop"))
 
 
 #: A task sends from its own addresses only, whichever of its links the packet takes.
-_FROM_TASKS: Final = Chain((_NO_LOOPBACK, "iifname . ip saddr != @sources drop"))
+_FROM_TASKS: Final = NftChain((_NO_LOOPBACK, "iifname . ip saddr != @sources drop"))
 
 
-def _entry(*, encrypted: bool) -> Chain:
+def _entry(*, encrypted: bool) -> NftChain:
     """Which node a client came in by, and back to that node with the replies."""
     devices = _devices(encrypted=encrypted)
     reply = f"{_ENTRY_MATCH} ct direction reply iifname != {devices}"
-    return Chain(
+    return NftChain(
         (
             # Tasks too: this node may take no part in their network, and know no way back to them.
             f"ct state new iifname {devices} ct mark set ether saddr map @entries",
@@ -277,14 +277,14 @@ def _entry(*, encrypted: bool) -> Chain:
     )
 
 
-def _entry_local(encrypted_vtep: str) -> Chain:
+def _entry_local(encrypted_vtep: str) -> NftChain:
     """This node's own answers, too: a refusal in the name of a task that is dead."""
     reply = f"{_ENTRY_MATCH} ct direction reply"
     sealed = (
         f"{reply} ip saddr @encrypted {_TO_ENCRYPTED}",
         f"{reply} ip saddr {encrypted_vtep} {_TO_ENCRYPTED}",
     )
-    return Chain(
+    return NftChain(
         (
             f"{reply} {_TO_ENTRY}",
             *(sealed if encrypted_vtep else ()),
@@ -293,10 +293,10 @@ def _entry_local(encrypted_vtep: str) -> Chain:
     )
 
 
-def _leave(*, encrypted: bool) -> Chain:
+def _leave(*, encrypted: bool) -> NftChain:
     """The way is chosen. The outer packet inherits the mark, and would be sent round with it."""
     devices = _devices(encrypted=encrypted)
-    return Chain(
+    return NftChain(
         (f"meta mark and {ENTRY:#x} != 0 oifname {devices} {_NO_ENTRY}",),
         "type filter hook postrouting priority mangle - 5",
     )
@@ -306,27 +306,27 @@ def _leave(*, encrypted: bool) -> Chain:
 _NAMES: Final = f"ip daddr @overlay {_QUESTIONS} return"
 
 
-def _nat(hook: str, priority: str, cluster_rules: tuple[str, ...]) -> Chain:
+def _nat(hook: str, priority: str, cluster_rules: tuple[str, ...]) -> NftChain:
     """Virtual addresses and published ports, before the engine's own rules (priority -100).
 
     Not what the cluster itself lives by (``cluster_rules``): whoever published that would cut it
     off, and with it every way to take that back.
     """
-    return Chain(
+    return NftChain(
         ("ip daddr vmap @vips", *cluster_rules, "fib daddr type local jump published"),
         f"type nat hook {hook} priority {priority}",
     )
 
 
 #: With bridge-nf-call-iptables a redirected packet may go on inside the bridge: let it.
-_REDIRECTED: Final = Chain(
+_REDIRECTED: Final = NftChain(
     (f"ct status dnat iifname @bridges meta mark set meta mark or {REDIRECTED:#x}",),
     "type filter hook prerouting priority dstnat + 5",
 )
 
 
 #: Most packets: of connections that were let through. The cheapest questions come first.
-_ESTABLISHED: Final = Chain(
+_ESTABLISHED: Final = NftChain(
     (
         # Back to the node that a client came in by, which knows that client; this one may not.
         f"{_ENTRY_MATCH} ct direction reply accept",
@@ -340,9 +340,9 @@ _ESTABLISHED: Final = Chain(
 )
 
 
-def _forward(data_port: int, *, encrypted: bool) -> Chain:
+def _forward(data_port: int, *, encrypted: bool) -> NftChain:
     """Who may talk to whom."""
-    return Chain(
+    return NftChain(
         (
             # Only the host itself sends into tunnels: what others put there would seem to be its.
             *((f"oifname {_LANES} drop",) if encrypted else ()),
@@ -368,7 +368,7 @@ def _forward(data_port: int, *, encrypted: bool) -> Chain:
 
 #: To this host: ports without a backend; names, past a firewall too; of internal networks nothing
 #: else.
-_INPUT: Final = Chain(
+_INPUT: Final = NftChain(
     (
         _NO_BACKEND,
         # Gateways answer names. The rest of this host is outside, its own resolvers too.
@@ -379,7 +379,7 @@ _INPUT: Final = Chain(
 )
 
 #: From this host's own processes.
-_OUTPUT: Final = Chain(
+_OUTPUT: Final = NftChain(
     (
         _NO_BACKEND,
         # What was redirected to a virtual address still seems to leave by "lo".
@@ -389,10 +389,10 @@ _OUTPUT: Final = Chain(
 )
 
 
-def _nat_out(vtep: str, encrypted_vtep: str) -> Chain:
+def _nat_out(vtep: str, encrypted_vtep: str) -> NftChain:
     """Sources: a client's own address stays, but where its replies would not come back this way."""
     devices = _devices(encrypted=bool(encrypted_vtep))
-    return Chain(
+    return NftChain(
         (
             # Redirected: where to, so that it is known whose flows must end when it leaves.
             "meta l4proto udp ip daddr @overlay ct status dnat add @datagrams { ip daddr }",
@@ -418,14 +418,14 @@ def _nat_out_encrypted(vtep: str, encrypted_vtep: str) -> tuple[str, ...]:
     )
 
 
-def _plaintext_guard_chain(data_port: int) -> Chain:
+def _plaintext_guard_chain(data_port: int) -> NftChain:
     """Behind all that changes addresses: what of encrypted networks would leave plainly is dropped.
 
     Whatever happens to devices and routes: a tunnel's address may be routed to the underlay when
     the tunnel goes.
     """
     outer = f"udp dport {data_port} {_ENCRYPTED_VNI_MATCH}"
-    return Chain(
+    return NftChain(
         (
             f"{outer} fib saddr type local oifname != {_LANES} drop",
             "ip saddr @encrypted oifname != @inside drop",

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from swarmlet.model.checks import Refusal, Traffic
+from swarmlet.model.checks import FirewallBlock, TrafficKind
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.net.numbers import (
     ACCEPTED,
@@ -40,7 +40,7 @@ _UFW: Final = "ufw-"
 class Packet(msgspec.Struct, frozen=True):
     """A packet at a hook. ``fields`` are what is known of it; what is not there is not known."""
 
-    traffic: Traffic
+    traffic: TrafficKind
     hook: str
     fields: Mapping[str, str | int]
 
@@ -61,21 +61,25 @@ def packets(
         "udp dport": data_port,
     }
     samples = [
-        Packet(Traffic.VXLAN, "input", tunnel),
-        Packet(Traffic.CONTROL, "input", wire | {"meta l4proto": "tcp", "tcp dport": control_port}),
-        *_task_packets(Traffic.TASKS, DEVICE, fresh),
-        Packet(Traffic.NAMES, "input", fresh | _QUESTION),
+        Packet(TrafficKind.VXLAN, "input", tunnel),
+        Packet(
+            TrafficKind.CONTROL, "input", wire | {"meta l4proto": "tcp", "tcp dport": control_port}
+        ),
+        *_task_packets(TrafficKind.TASKS, DEVICE, fresh),
+        Packet(TrafficKind.NAMES, "input", fresh | _QUESTION),
     ]
     if encrypted:
         samples += [
-            Packet(Traffic.WIREGUARD, "input", wire | {"meta l4proto": "udp", "udp dport": port})
+            Packet(
+                TrafficKind.WIREGUARD, "input", wire | {"meta l4proto": "udp", "udp dport": port}
+            )
             for port in lane_ports(data_port)
         ]
         samples += [
-            Packet(Traffic.ENCRYPTED, "input", tunnel | {"meta iifname": device})
+            Packet(TrafficKind.ENCRYPTED, "input", tunnel | {"meta iifname": device})
             for device in LANE_DEVICES
         ]
-        samples += _task_packets(Traffic.ENCRYPTED, ENCRYPTED_DEVICE, fresh)
+        samples += _task_packets(TrafficKind.ENCRYPTED, ENCRYPTED_DEVICE, fresh)
     return samples
 
 
@@ -89,7 +93,7 @@ _QUESTION: Final[dict[str, str | int]] = {
 
 
 def _task_packets(
-    traffic: Traffic, device: str, fresh: Mapping[str, str | int]
+    traffic: TrafficKind, device: str, fresh: Mapping[str, str | int]
 ) -> Iterator[Packet]:
     """To and from bridges, by the device of an overlay."""
     bridge = f"{BRIDGE_PREFIX}any"
@@ -98,7 +102,7 @@ def _task_packets(
         yield Packet(traffic, "forward", {**fresh, "ct mark": ACCEPTED, **interfaces})
 
 
-class Ruleset:
+class FirewallRuleset:
     """``nft -j list ruleset``. Raises ValueError if it is none."""
 
     def __init__(self, document: bytes) -> None:
@@ -114,10 +118,10 @@ class Ruleset:
                 key = (rule["family"], rule["table"], rule["chain"])
                 self._rules.setdefault(key, []).append(rule["expr"])
 
-    def refusals(self, samples: Collection[Packet]) -> tuple[Refusal, ...]:
+    def refusals(self, samples: Collection[Packet]) -> tuple[FirewallBlock, ...]:
         """The chains that refuse these for certain."""
         blocked = {
-            Refusal(chain=f"nft table {family} {table}, chain {name}", traffic=packet.traffic)
+            FirewallBlock(chain=f"nft table {family} {table}, chain {name}", traffic=packet.traffic)
             for packet in samples
             for (family, table, name), policy in self._base_chains_for(packet)
             if self._verdicts((family, table, name), policy, packet) == {_DROP}

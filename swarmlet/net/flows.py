@@ -15,8 +15,8 @@ from typing import Final, NamedTuple
 import trio
 
 from swarmlet.errors import ForwardingFailed
-from swarmlet.net.commands import Commands
-from swarmlet.net.netlink import HEADER, Message, attribute, attributes, messages
+from swarmlet.net.commands import CommandRunner
+from swarmlet.net.netlink import HEADER, NetlinkMessage, attribute, attributes, messages
 from swarmlet.net.numbers import TABLE
 
 # linux/netfilter/nfnetlink_conntrack.h, linux/netlink.h
@@ -75,7 +75,7 @@ class Flow(NamedTuple):
         return self.answers != self.server
 
 
-async def forget(commands: Commands, stale: Callable[[Flow], bool]) -> int:
+async def forget(commands: CommandRunner, stale: Callable[[Flow], bool]) -> int:
     """Delete the flows that are ``stale``, of those that a :class:`Flow` can be; return how many.
 
     The kernel chooses a backend when a flow begins, and a busy UDP client's flow never ends. The
@@ -95,7 +95,7 @@ def tracking() -> Iterator[socket.socket]:
         raise ForwardingFailed("connection tracking", str(exc)) from exc
 
 
-async def datagrams(commands: Commands, addresses: Collection[str]) -> set[str]:
+async def datagrams(commands: CommandRunner, addresses: Collection[str]) -> set[str]:
     """To which of these UDP flows were redirected, as rules noted it. Raises ForwardingFailed."""
     return await trio.to_thread.run_sync(_datagrams, addresses, limiter=commands.limiter)
 
@@ -169,7 +169,7 @@ def _read_ack(sock: socket.socket) -> None:
             _raise_unless_missing(message)
 
 
-def _raise_unless_missing(refusal: Message) -> None:
+def _raise_unless_missing(refusal: NetlinkMessage) -> None:
     """Raise what the kernel says, but for that something is not there."""
     code = -int.from_bytes(refusal.body[:4], "little", signed=True)
     if code not in {0, errno.ENOENT}:

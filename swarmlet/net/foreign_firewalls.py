@@ -3,22 +3,22 @@
 from collections.abc import Collection
 
 from swarmlet.errors import ForwardingFailed
-from swarmlet.model.checks import Refusal, Traffic
-from swarmlet.net.firewall import Packet, Ruleset
+from swarmlet.model.checks import FirewallBlock, TrafficKind
+from swarmlet.net.firewall import FirewallRuleset, Packet
 from swarmlet.net.nft import Nft
 
 
 async def refusals(
     nft: Nft, samples: Collection[Packet]
-) -> tuple[tuple[Refusal, ...], tuple[str, ...]]:
+) -> tuple[tuple[FirewallBlock, ...], tuple[str, ...]]:
     """Chains of other programs that refuse ``samples``; who may refuse other nodes' packets.
 
     Raises ForwardingFailed.
     """
     listing = await nft.listing("ruleset")
     try:
-        ruleset = Ruleset(listing or b'{"nftables": []}')
+        ruleset = FirewallRuleset(listing or b'{"nftables": []}')
     except (ValueError, KeyError, TypeError) as exc:
         raise ForwardingFailed("nft", f"unexpected output: {exc!r}") from exc
-    from_nodes = [p for p in samples if p.hook == "input" and p.traffic is not Traffic.NAMES]
+    from_nodes = [p for p in samples if p.hook == "input" and p.traffic is not TrafficKind.NAMES]
     return ruleset.refusals(samples), ruleset.suspects(from_nodes)

@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from swarmlet.clock import next_tick
 from swarmlet.errors import FailedPrecondition, ForwardingFailed
-from swarmlet.model.checks import Refusal
-from swarmlet.model.forwarding import NetworkRecord, Tables
+from swarmlet.model.checks import FirewallBlock
+from swarmlet.model.forwarding import ForwardingTables, NetworkRecord
 from swarmlet.net import (
     connections,
     encryption,
@@ -29,26 +29,26 @@ from swarmlet.net import (
     prompting,
     stale_flows,
 )
-from swarmlet.net.commands import Commands
-from swarmlet.net.connections import Connections
-from swarmlet.net.doubts import Doubts
-from swarmlet.net.encryption import Encryption
-from swarmlet.net.facts import HostFacts, OwnTunnel, Port
+from swarmlet.net.commands import CommandRunner
+from swarmlet.net.connections import ConnectionCounts
+from swarmlet.net.doubts import ResyncSchedule
+from swarmlet.net.encryption import OverlayEncryption
+from swarmlet.net.facts import BridgePort, HostNetworkFacts, LocalTunnel
 from swarmlet.net.firewall import packets
 from swarmlet.net.flows import forget
-from swarmlet.net.journal import Journal
-from swarmlet.net.kernel import Kernel, Look
-from swarmlet.net.links import Changes, Links, changes
-from swarmlet.net.listing import Seen, expected, seen
+from swarmlet.net.journal import ForwardingLogger
+from swarmlet.net.kernel import Kernel, KernelState
+from swarmlet.net.links import LinkChanges, LinkState, changes
+from swarmlet.net.listing import ObservedTable, expected, seen
 from swarmlet.net.nft import open_nft
 from swarmlet.net.numbers import ENGINE_CHAIN, bridge_name
-from swarmlet.net.owners import Guest, Owners, strangers
-from swarmlet.net.plan import Plan, nothing, plan
-from swarmlet.net.report import Observed, differences, standing
+from swarmlet.net.owners import PortOwners, Sandbox, strangers
+from swarmlet.net.plan import ForwardingPlan, nothing, plan
+from swarmlet.net.report import ObservedHost, differences, standing
 from swarmlet.net.routing import bridge_sysctls
 from swarmlet.net.ruleset import removal, replacement, update
 from swarmlet.net.topology import Bridge, bridge_of, new_bridge, within
-from swarmlet.net.watch import Indexes, News, watch_links, watch_rules
+from swarmlet.net.watch import InterfaceIndexes, KernelChange, watch_links, watch_rules
 
 log = structlog.get_logger()
 
@@ -64,7 +64,7 @@ FIRST_RETRY: Final = 0.2
 LAST_RETRY: Final = 10.0
 
 
-class Statistics(msgspec.Struct, frozen=True):
+class ForwarderStatistics(msgspec.Struct, frozen=True):
     """What the forwarder did so far. ``failure`` is why the kernel lags behind now, or ""."""
 
     given: int
@@ -79,41 +79,41 @@ class Forwarder:
     """The node's forwarding. ``directory`` keeps what must be put back when the node leaves."""
 
     def __init__(self, directory: Path) -> None:
-        self._commands = Commands()
+        self._commands = CommandRunner()
         self._nft = open_nft(self._commands)
         self._kernel = Kernel(self._commands, directory)
-        self._tables = Tables()
+        self._tables = ForwardingTables()
         self._generation = 0
         self._applied = 0
         self._wake = trio.Event()
         self._progress = trio.Event()
         # One thing at a time: the loop, and who clears.
         self._lock = trio.Lock()
-        self._plan = Plan()
-        self._facts = HostFacts()
+        self._plan = ForwardingPlan()
+        self._facts = HostNetworkFacts()
         #: By which ``_plan`` was made.
         self._planned_by = self._facts
-        self._indexes = Indexes()
-        self._resync = Doubts()
+        self._indexes = InterfaceIndexes()
+        self._resync = ResyncSchedule()
         #: Bridges and ports that were there when the kernel was last put in order.
         self._bridges: frozenset[str] = frozenset()
         self._ports: frozenset[str] = frozenset()
         #: Whether what the kernel holds is known to be ``_plan``.
         self._in_sync = False
-        self._encryption = Encryption()
-        self._owners = Owners()
+        self._encryption = OverlayEncryption()
+        self._owners = PortOwners()
         #: Interfaces of ports whose owner gets what is its.
         self._repaired_ports: frozenset[int] = frozenset()
         #: Other ports, or other owners, than before.
         self._ports_changed = trio.Event()
-        self._journal = Journal()
+        self._journal = ForwardingLogger()
 
     @property
-    def plan(self) -> Plan:
+    def plan(self) -> ForwardingPlan:
         """What was applied last."""
         return self._plan
 
-    def planned(self) -> Plan:
+    def planned(self) -> ForwardingPlan:
         """What the records of now want, by what the host was when it was last looked at."""
         return plan(self._tables, self._facts, self._plan)
 
@@ -132,9 +132,9 @@ class Forwarder:
         """Whether the engine's own firewall rules were there and are no more."""
         return self._journal.engine_rules_gone
 
-    def statistics(self) -> Statistics:
+    def statistics(self) -> ForwarderStatistics:
         """Counters, and whether the kernel has what was given."""
-        return Statistics(
+        return ForwarderStatistics(
             self._generation,
             self._applied,
             self._resync.looks,
@@ -143,7 +143,7 @@ class Forwarder:
             self._journal.failure,
         )
 
-    def set_tables(self, tables: Tables) -> None:
+    def set_tables(self, tables: ForwardingTables) -> None:
         """Forward by these from now on.
 
         Records that do not say who this node is change nothing: they come when it is known.
@@ -156,7 +156,7 @@ class Forwarder:
         self._wake.set()
 
     def set_tunnel(
-        self, tunnel: OwnTunnel | None, private: Mapping[str, str], reason: str = ""
+        self, tunnel: LocalTunnel | None, private: Mapping[str, str], reason: str = ""
     ) -> None:
         """Encrypt with these keys from now on, ``private`` ones by public ones; or say why not."""
         self._encryption.use(tunnel, private, reason)
@@ -181,12 +181,12 @@ class Forwarder:
         """Why this node exchanges no packets of encrypted networks now, or nothing."""
         return self._encryption.trouble()
 
-    def _merge_facts(self, facts: HostFacts) -> HostFacts:
+    def _merge_facts(self, facts: HostNetworkFacts) -> HostNetworkFacts:
         """What was read from the machine, with what was told."""
         return self._owners.added(self._encryption.added(facts))
 
     @property
-    def ports(self) -> Mapping[str, Port]:
+    def ports(self) -> Mapping[str, BridgePort]:
         """The ports of our bridges, by name, when they were last looked at."""
         return self._facts.ports
 
@@ -194,7 +194,7 @@ class Forwarder:
         """Return when other ports are found than before, or owners of some become known."""
         await self._ports_changed.wait()
 
-    async def identify(self, containers: Sequence[Guest]) -> None:
+    async def identify(self, containers: Sequence[Sandbox]) -> None:
         """Take in who is plugged in now. Raises ForwardingFailed."""
         async with self._lock:
             ports = await self._kernel.ports()
@@ -207,7 +207,7 @@ class Forwarder:
             self._set_facts(self._owners.added(replace(self._facts, ports=ports)))
         self.set_tables(self._tables)
 
-    def _set_facts(self, facts: HostFacts) -> None:
+    def _set_facts(self, facts: HostNetworkFacts) -> None:
         changed = facts.ports != self._facts.ports
         self._facts = facts
         if changed:
@@ -246,7 +246,7 @@ class Forwarder:
         async with self._lock:
             if self._kernel.has_device(bridge.name):
                 return False
-            await self._kernel.apply(Changes(ip=new_bridge(bridge)))
+            await self._kernel.apply(LinkChanges(ip=new_bridge(bridge)))
             return True
 
     async def discard(self, network_id: str) -> None:
@@ -254,7 +254,7 @@ class Forwarder:
         name = bridge_name(network_id)
         async with self._lock:
             if all(port.bridge != name for port in (await self._kernel.ports()).values()):
-                await self._kernel.finish(Changes(removals=[f"link del {name}"]))
+                await self._kernel.finish(LinkChanges(removals=[f"link del {name}"]))
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep the kernel as the records want it, until cancelled; then it still is."""
@@ -295,13 +295,13 @@ class Forwarder:
             while strangers(self.ports):
                 await self.ports_changed()
 
-    async def observe(self) -> tuple[Plan, Observed]:
+    async def observe(self) -> tuple[ForwardingPlan, ObservedHost]:
         """The plan as the records are now, and what the host holds instead."""
         async with self._lock:
             observed = await self._kernel.look(self._tables)
             desired = plan(self._tables, self._merge_facts(observed.facts), self._plan)
             observed = await self._kernel.look(self._tables, desired.links.sysctls)
-            return desired, Observed(
+            return desired, ObservedHost(
                 observed.links, await self._listings(desired), observed.bridges
             )
 
@@ -309,7 +309,7 @@ class Forwarder:
         """Each thing in which the host is not as the records want it; it is only looked at."""
         return differences(*await self.observe())
 
-    async def firewalls(self) -> tuple[tuple[Refusal, ...], tuple[str, ...]]:
+    async def firewalls(self) -> tuple[tuple[FirewallBlock, ...], tuple[str, ...]]:
         """Chains of other programs that refuse what this node needs, and who may do so."""
         samples = packets(
             data_port=self._tables.data_port,
@@ -325,7 +325,7 @@ class Forwarder:
         self.set_tables(self._tables)
         await self.applied()
 
-    async def connections(self, addresses: Collection[str]) -> dict[str, Connections]:
+    async def connections(self, addresses: Collection[str]) -> dict[str, ConnectionCounts]:
         """The TCP connections to tasks of this node, by address. Raises ForwardingFailed."""
         return await connections.count(self._commands, addresses)
 
@@ -337,9 +337,9 @@ class Forwarder:
         """
         async with self._lock:
             subnets = [network.subnet for network in self._tables.networks.values()]
-            self._tables = Tables()
-            self._plan, self._in_sync = Plan(), False
-            self._indexes = Indexes()
+            self._tables = ForwardingTables()
+            self._plan, self._in_sync = ForwardingPlan(), False
+            self._indexes = InterfaceIndexes()
             failures: list[str] = []
             for step in (
                 functools.partial(self._nft.run, removal(nothing().rules.values())),
@@ -361,8 +361,8 @@ class Forwarder:
 
     async def _unlink(self) -> None:
         """Remove all that is ours beside the tables."""
-        observed = await self._kernel.look(Tables())
-        await self._kernel.finish(changes(observed.links, Links()))
+        observed = await self._kernel.look(ForwardingTables())
+        await self._kernel.finish(changes(observed.links, LinkState()))
 
     async def _run_watch(self, watch: Callable[[], Awaitable[None]]) -> None:
         """Listen for ever; without it, foreign changes wait for the next minute's look."""
@@ -381,7 +381,7 @@ class Forwarder:
                 actual = self._kernel.settings(desired)
                 other = self._in_sync and self._kernel.bridge_nf() != self._facts.bridge_nf
             if other or any(desired[key] != value for key, value in actual.items()):
-                self._on_foreign_change(News.LINKS)
+                self._on_foreign_change(KernelChange.LINKS)
 
     async def _loop(self) -> None:
         pause = FIRST_RETRY
@@ -414,7 +414,7 @@ class Forwarder:
             await self._wake.wait()
         self._wake = trio.Event()
 
-    async def _step(self, tables: Tables) -> None:
+    async def _step(self, tables: ForwardingTables) -> None:
         """Make the kernel what these records want."""
         was_in_sync, self._in_sync = self._in_sync, False
         now = trio.current_time()
@@ -430,7 +430,7 @@ class Forwarder:
         self._resync.looking(now)
         await self._check(tables, to_check, in_sync=was_in_sync)
 
-    async def _advance(self, new: Plan) -> None:
+    async def _advance(self, new: ForwardingPlan) -> None:
         """From the plan that the kernel holds to a new one."""
         todo = changes(self._plan.links, new.links)
         script = update(self._plan.rules, new.rules)
@@ -452,7 +452,9 @@ class Forwarder:
         self._plan, self._in_sync = new, True
         self._journal.left_out(new.problems)
 
-    async def _check(self, tables: Tables, to_check: News, *, in_sync: bool) -> None:
+    async def _check(
+        self, tables: ForwardingTables, to_check: KernelChange, *, in_sync: bool
+    ) -> None:
         """Look at the host, and make it as planned, whatever it is now."""
         old = self._plan
         desired = plan(tables, self._facts, old)
@@ -462,7 +464,7 @@ class Forwarder:
         self._set_facts(facts := self._merge_facts(observed.facts))
         self._indexes = observed.indexes
         new = plan(tables, facts, desired)
-        listings = await self._listings(new) if News.RULES in to_check else None
+        listings = await self._listings(new) if KernelChange.RULES in to_check else None
         if in_sync:
             self._report(old, observed, listings)
         todo = changes(observed.links, new.links)
@@ -484,7 +486,7 @@ class Forwarder:
         self._bridges, self._ports = observed.bridges, frozenset(observed.facts.ports)
         self._journal.left_out(new.problems)
 
-    async def _end_flows(self, new: Plan, *, full_reload: bool) -> None:
+    async def _end_flows(self, new: ForwardingPlan, *, full_reload: bool) -> None:
         """End the flows to what left.
 
         ``full_reload``: the tables may not know where flows went so far.
@@ -510,20 +512,22 @@ class Forwarder:
         )
         self._repaired_ports = frozenset(port.number for port in ports.values())
 
-    async def _listings(self, desired: Plan) -> dict[str, Seen]:
-        listings: dict[str, Seen] = {}
+    async def _listings(self, desired: ForwardingPlan) -> dict[str, ObservedTable]:
+        listings: dict[str, ObservedTable] = {}
         for key, table in desired.rules.items():
             listing = await self._nft.listing(f"table {table.ref}")
             if listing is not None:
                 listings[key] = seen(listing, table)
         return listings
 
-    def _report(self, old: Plan, observed: Look, listings: dict[str, Seen] | None) -> None:
+    def _report(
+        self, old: ForwardingPlan, observed: KernelState, listings: dict[str, ObservedTable] | None
+    ) -> None:
         """Name what others changed; what is only newly wanted, or gone, is no difference."""
         rules = _expected_rules(old) if listings is None else listings
         baseline = standing(old, self._bridges, self._ports & observed.facts.ports.keys())
         self._journal.repaired(
-            differences(baseline, Observed(observed.links, rules, observed.bridges))
+            differences(baseline, ObservedHost(observed.links, rules, observed.bridges))
         )
 
     def _mark_applied(self, number: int) -> None:
@@ -531,16 +535,16 @@ class Forwarder:
         self._progress.set()
         self._progress = trio.Event()
 
-    def _on_foreign_change(self, changed: News) -> None:
+    def _on_foreign_change(self, changed: KernelChange) -> None:
         """Somebody changed something: look at it soon."""
         if self._resync.heard(changed, trio.current_time()):
             self._wake.set()
 
 
-def _own_identity(tables: Tables) -> tuple[int, str]:
+def _own_identity(tables: ForwardingTables) -> tuple[int, str]:
     """Who this node is."""
     return tables.me, next((p.addr for p in tables.peers.values() if p.number == tables.me), "")
 
 
-def _expected_rules(desired: Plan) -> dict[str, Seen]:
+def _expected_rules(desired: ForwardingPlan) -> dict[str, ObservedTable]:
     return {key: expected(table) for key, table in desired.rules.items()}

@@ -8,18 +8,18 @@ import msgspec
 
 from swarmlet.model.forwarding import PublishedPort, ServiceRecord, TaskRecord
 from swarmlet.model.networks import is_address
-from swarmlet.net.balancing import Backend, redirect
+from swarmlet.net.balancing import WeightedBackend, redirect
 from swarmlet.net.numbers import EMPTY, PUBLISHED
-from swarmlet.net.ruleset import Chain
+from swarmlet.net.ruleset import NftChain
 from swarmlet.net.topology import Topology
 
-Backends = tuple[Backend, ...]
+Backends = tuple[WeightedBackend, ...]
 
 PROTOCOLS: Final = frozenset({"tcp", "udp", "sctp"})
 
 
 #: A task, and its addresses by network: one at least.
-Placed = tuple[TaskRecord, dict[str, str]]
+TaskAddresses = tuple[TaskRecord, dict[str, str]]
 
 
 class Frontends(msgspec.Struct, frozen=True, kw_only=True):
@@ -31,7 +31,7 @@ class Frontends(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     balanced: dict[str, Backends] = msgspec.field(default_factory=dict[str, Backends])
-    chains: dict[str, Chain] = msgspec.field(default_factory=dict[str, Chain])
+    chains: dict[str, NftChain] = msgspec.field(default_factory=dict[str, NftChain])
     vips: dict[str, str] = msgspec.field(default_factory=dict[str, str])
     ports: dict[str, str] = msgspec.field(default_factory=dict[str, str])
     ports_at: dict[str, str] = msgspec.field(default_factory=dict[str, str])
@@ -40,7 +40,7 @@ class Frontends(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def frontends(
-    topology: Topology, service: ServiceRecord | None, tasks: Iterable[Placed]
+    topology: Topology, service: ServiceRecord | None, tasks: Iterable[TaskAddresses]
 ) -> Frontends:
     """Those of a service, for which these of its tasks may answer."""
     service_frontends = Frontends()
@@ -90,16 +90,16 @@ def _publish(
         service_frontends.udp_targets[frontend] = port.target
 
 
-def _backends(topology: Topology, serving: Iterable[Placed], network: str) -> Backends:
+def _backends(topology: Topology, serving: Iterable[TaskAddresses], network: str) -> Backends:
     return tuple(
-        Backend(address, task.weight)
+        WeightedBackend(address, task.weight)
         for task, addresses in serving
         if (address := addresses.get(network)) and topology.passes(task.node, network)
     )
 
 
 def _published_backends(
-    topology: Topology, service: ServiceRecord, serving: Iterable[Placed]
+    topology: Topology, service: ServiceRecord, serving: Iterable[TaskAddresses]
 ) -> Backends:
     """Where published ports lead: to each task in the first of its networks that is not internal.
 
@@ -118,7 +118,7 @@ def _published_backends(
 
     preferred = min(order, key=rank, default="")
     return tuple(
-        Backend(addresses[network], task.weight)
+        WeightedBackend(addresses[network], task.weight)
         for task, addresses in serving
         for network in (preferred if preferred in addresses else min(addresses, key=rank),)
         if topology.passes(task.node, network)
@@ -126,14 +126,16 @@ def _published_backends(
 
 
 @functools.lru_cache(maxsize=4096)
-def _vip_chain(backends: Backends, *, sticky: bool) -> Chain:
+def _vip_chain(backends: Backends, *, sticky: bool) -> NftChain:
     """Without backends a virtual address stays what it was sent to, and is refused as not live."""
-    return Chain((redirect(backends, sticky=sticky),) if backends else ())
+    return NftChain((redirect(backends, sticky=sticky),) if backends else ())
 
 
 @functools.lru_cache(maxsize=4096)
-def _port_chain(port: PublishedPort, backends: Backends, *, sticky: bool) -> Chain:
+def _port_chain(port: PublishedPort, backends: Backends, *, sticky: bool) -> NftChain:
     if not backends:
-        return Chain((f"ct mark set ct mark or {EMPTY:#x}",))
+        return NftChain((f"ct mark set ct mark or {EMPTY:#x}",))
     dnat = redirect(backends, sticky=sticky, port=port.target)
-    return Chain((f"ct mark set ct mark or {PUBLISHED:#x}", f"meta l4proto {port.protocol} {dnat}"))
+    return NftChain(
+        (f"ct mark set ct mark or {PUBLISHED:#x}", f"meta l4proto {port.protocol} {dnat}")
+    )

@@ -6,7 +6,7 @@ from typing import Final
 import msgspec
 
 from swarmlet.errors import ForwardingFailed
-from swarmlet.net.commands import Commands
+from swarmlet.net.commands import CommandRunner
 from swarmlet.net.numbers import (
     ACCEPT_CHAINS,
     ACCEPTED,
@@ -25,35 +25,38 @@ _ACCEPT_RAW: Final = "-i swl+ -j ACCEPT"
 _CLOSED_BRIDGE: Final = re.compile(rf"! -i {BRIDGE_PREFIX}\S+ -j DROP$")
 
 
-class Chains(msgspec.Struct, frozen=True):
-    """The chains that hold our rule, and what there is to know of them (:class:`HostFacts`)."""
+class IptablesChains(msgspec.Struct, frozen=True):
+    """The chains that hold our rule, and what there is to know of them.
+
+    See :class:`HostNetworkFacts`.
+    """
 
     accept: frozenset[str] = frozenset()
     accept_chain: str = ""
     guarded: frozenset[str] = frozenset()
 
 
-async def look(commands: Commands) -> Chains:
+async def look(commands: CommandRunner) -> IptablesChains:
     """Read the chains; none where there is no iptables."""
     rules_by_chain = {}
     for chain in (RAW_CHAIN, INPUT_CHAIN, *ACCEPT_CHAINS):
         try:
             output = await commands.run("iptables", "-w", *_arguments("-S", chain))
         except ForwardingFailed:
-            return Chains()
+            return IptablesChains()
         if output.status == 0:
             rules_by_chain[chain] = output.stdout.decode(errors="replace").splitlines()
     return judge(rules_by_chain)
 
 
-def judge(rules_by_chain: dict[str, list[str]]) -> Chains:
+def judge(rules_by_chain: dict[str, list[str]]) -> IptablesChains:
     """What the rules of these chains mean for us."""
     installed = {
         chain
         for chain, rules in rules_by_chain.items()
         if f"-A {_name(chain)} {_rule(chain)}" in rules
     }
-    return Chains(
+    return IptablesChains(
         accept=frozenset(installed),
         accept_chain=next(
             (c for c in ACCEPT_CHAINS if c in rules_by_chain and _can_drop(c, rules_by_chain[c])),
@@ -76,7 +79,7 @@ def _refuses(chain: str, rules: list[str]) -> bool:
     return bool(set(rules) - {f"-A {chain} {_rule(chain)}", f"-P {chain} ACCEPT"})
 
 
-async def accept(commands: Commands, action: str, chain: str) -> list[str]:
+async def accept(commands: CommandRunner, action: str, chain: str) -> list[str]:
     """Insert our rule (``-I``) or delete it (``-D``); returns what failed."""
     words = [*_arguments(action, chain), *_rule(chain).split()]
     output = await commands.run("iptables", "-w", *words)

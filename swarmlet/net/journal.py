@@ -14,7 +14,7 @@ log = structlog.get_logger()
 NAMED: Final = 20
 
 
-class Journal:
+class ForwardingLogger:
     """Counts repairs and failures; ``failure`` is why the kernel lags behind now, or ""."""
 
     def __init__(self) -> None:

@@ -14,12 +14,12 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.errors import ForwardingFailed
-from swarmlet.model.forwarding import Tables
+from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net import iptables, route_socket
-from swarmlet.net.commands import Commands
-from swarmlet.net.facts import DEFAULT_MTU, HostFacts, Port
-from swarmlet.net.iptables import Chains
-from swarmlet.net.links import Changes, Links, Vxlan
+from swarmlet.net.commands import CommandRunner
+from swarmlet.net.facts import DEFAULT_MTU, BridgePort, HostNetworkFacts
+from swarmlet.net.iptables import IptablesChains
+from swarmlet.net.links import LinkChanges, LinkState, Vxlan
 from swarmlet.net.namespaces import UNKNOWN
 from swarmlet.net.numbers import (
     BRIDGE_PREFIX,
@@ -28,7 +28,7 @@ from swarmlet.net.numbers import (
     PROTOCOL,
 )
 from swarmlet.net.routing import host_sysctls
-from swarmlet.net.watch import Indexes
+from swarmlet.net.watch import InterfaceIndexes
 from swarmlet.net.wireguard import WireGuard
 
 _SYSCTLS: Final = Path("/proc/sys")
@@ -44,14 +44,14 @@ _QUESTIONS: Final = (
 )
 
 
-class Look(msgspec.Struct, frozen=True):
+class KernelState(msgspec.Struct, frozen=True):
     """The host as it is: what a plan depends on, and what a plan asks for."""
 
-    facts: HostFacts
-    links: Links
+    facts: HostNetworkFacts
+    links: LinkState
     #: Our bridges that exist.
     bridges: frozenset[str]
-    indexes: Indexes
+    indexes: InterfaceIndexes
 
 
 #: How ip says that what it shall change is not there (ESRCH, ENOENT, ENODEV, and its own words).
@@ -68,12 +68,14 @@ _ABSENCE: Final = (
 class Kernel:
     """The links of this host. ``directory`` keeps what must be put back one day."""
 
-    def __init__(self, commands: Commands, directory: Path) -> None:
+    def __init__(self, commands: CommandRunner, directory: Path) -> None:
         self._commands = commands
         self.wireguard = WireGuard(commands)
         self._saved_sysctls_path = directory / REMEMBERED
 
-    async def look(self, tables: Tables, sysctls: "dict[str, str] | None" = None) -> Look:
+    async def look(
+        self, tables: ForwardingTables, sysctls: "dict[str, str] | None" = None
+    ) -> KernelState:
         """Read everything that plans are about; of the settings those in ``sysctls``."""
         answers = await self._commands.must("ip", "-j", "-d", "-batch", "-", stdin=_QUESTIONS)
         fdb = await self._commands.must("bridge", "-j", "fdb", "show")
@@ -89,7 +91,7 @@ class Kernel:
         except (ValueError, KeyError, TypeError) as exc:
             raise ForwardingFailed("ip", f"unexpected output: {exc!r}") from exc
 
-    async def ports(self) -> dict[str, Port]:
+    async def ports(self) -> dict[str, BridgePort]:
         """The ports of our bridges as they are now."""
         answer = await self._commands.must("ip", "-j", "-d", "link", "show")
         try:
@@ -97,7 +99,7 @@ class Kernel:
         except (ValueError, KeyError, TypeError) as exc:
             raise ForwardingFailed("ip", f"unexpected output: {exc!r}") from exc
 
-    async def seat(self, ports: Mapping[str, Port]) -> None:
+    async def seat(self, ports: Mapping[str, BridgePort]) -> None:
         """Send to the owners of these ports what is theirs, whatever was believed before.
 
         It stays so as long as nobody else may speak in their names.
@@ -119,13 +121,13 @@ class Kernel:
         ]
         _raise(_without_not_found(failures))
 
-    async def make_tunnels(self, changes: Changes, private: Mapping[str, str]) -> None:
+    async def make_tunnels(self, changes: LinkChanges, private: Mapping[str, str]) -> None:
         """Do what comes first of all. ``private`` keys are by public ones. Raises TunnelFailed."""
         for change in changes.tunnels:
             key = change.wanted.key if change.wanted else ""
             await self.wireguard.change(change, private.get(key, ""))
 
-    async def apply(self, changes: Changes) -> None:
+    async def apply(self, changes: LinkChanges) -> None:
         """Do what comes before the rules. All of it is tried, whatever of it fails."""
         failures = [
             *await self._ip(changes.ip),
@@ -136,7 +138,7 @@ class Kernel:
             failures += await iptables.accept(self._commands, "-I", chain)
         _raise(failures)
 
-    async def finish(self, changes: Changes) -> None:
+    async def finish(self, changes: LinkChanges) -> None:
         """Do what comes after the rules: nothing leads to it any more."""
         failures = _without_not_found(await self._ip(changes.removals))
         for change in changes.gone_tunnels:
@@ -256,16 +258,16 @@ def _raise(failures: list[str]) -> None:
 
 
 def _parse_state(
-    tables: Tables,
+    tables: ForwardingTables,
     documents: list[list[dict[str, Any]]],
-    chains: Chains,
+    chains: IptablesChains,
     sysctls: dict[str, str],
-) -> Look:
+) -> KernelState:
     devices, routes, rules, neighbours, fdb = documents
     own_devices = {d["ifname"]: d for d in devices if d.get("ifname") in OUR_DEVICES}
-    return Look(
+    return KernelState(
         _facts(tables, devices, chains),
-        Links(
+        LinkState(
             devices={
                 name: _vxlan(device)
                 for name, device in own_devices.items()
@@ -298,7 +300,7 @@ def _parse_state(
             ),
         ),
         _bridges(devices),
-        Indexes(
+        InterfaceIndexes(
             frozenset(d["ifindex"] for d in own_devices.values()),
             frozenset(d["ifindex"] for d in devices if d["ifname"] in _bridges(devices)),
             bearer["ifindex"] if (bearer := _bearer(tables, devices)) else 0,
@@ -317,11 +319,13 @@ def _documents(answers: bytes) -> list[list[dict[str, Any]]]:
     return documents
 
 
-def _facts(tables: Tables, devices: list[dict[str, Any]], chains: Chains) -> HostFacts:
+def _facts(
+    tables: ForwardingTables, devices: list[dict[str, Any]], chains: IptablesChains
+) -> HostNetworkFacts:
     bearer, bridges = _bearer(tables, devices), _bridges(devices)
     # Loopback may hold a node's address; that says nothing of where packets go.
     underlay = bearer if bearer and bearer["ifname"] != "lo" else None
-    return HostFacts(
+    return HostNetworkFacts(
         has_address=bearer is not None,
         underlay=underlay["ifname"] if underlay and '"' not in underlay["ifname"] else "",
         underlay_mtu=min(underlay["mtu"], 9000) if underlay else DEFAULT_MTU,
@@ -337,16 +341,16 @@ def _bridge_nf() -> bool:
     return _settings({_BRIDGE_NF: ""}).get(_BRIDGE_NF) == "1"
 
 
-def _bearer(tables: Tables, devices: list[dict[str, Any]]) -> dict[str, Any] | None:
+def _bearer(tables: ForwardingTables, devices: list[dict[str, Any]]) -> dict[str, Any] | None:
     """The device that bears the address by which peers know this node."""
     own_addr = next((p.addr for p in tables.peers.values() if p.number == tables.me), "")
     return next((d for d in devices if any(a["local"] == own_addr for a in _addresses(d))), None)
 
 
-def _ports(devices: list[dict[str, Any]]) -> dict[str, Port]:
+def _ports(devices: list[dict[str, Any]]) -> dict[str, BridgePort]:
     bridges = _bridges(devices)
     return {
-        d["ifname"]: Port(d["master"], d["ifindex"], d.get("link_netnsid", UNKNOWN))
+        d["ifname"]: BridgePort(d["master"], d["ifindex"], d.get("link_netnsid", UNKNOWN))
         for d in devices
         if d.get("master") in bridges
     }

@@ -47,7 +47,7 @@ class Tunnel(msgspec.Struct, frozen=True):
     peers: dict[str, TunnelPeer] = msgspec.field(default_factory=dict[str, TunnelPeer])
 
 
-class Links(msgspec.Struct, frozen=True, kw_only=True):
+class LinkState(msgspec.Struct, frozen=True, kw_only=True):
     """Links, addresses, routes and settings.
 
     ``devices`` are VXLAN, ``tunnels`` WireGuard, by name. Keys of the others are as ``ip`` takes
@@ -85,7 +85,7 @@ class TunnelChange(msgspec.Struct, frozen=True, kw_only=True):
     gone: tuple[str, ...] = ()
 
 
-class Changes(msgspec.Struct, frozen=True, kw_only=True):
+class LinkChanges(msgspec.Struct, frozen=True, kw_only=True):
     """Commands, in the order of their fields; ``removals`` come when the nft tables are changed.
 
     A route must be there before connections are sent to it, and go after them.
@@ -101,10 +101,10 @@ class Changes(msgspec.Struct, frozen=True, kw_only=True):
     no_accept: list[str] = msgspec.field(default_factory=list[str])
 
 
-def changes(actual: Links, desired: Links) -> Changes:
+def changes(actual: LinkState, desired: LinkState) -> LinkChanges:
     """Everything that must be done to get from ``actual`` to ``desired``."""
     if actual is desired or actual == desired:
-        return Changes()
+        return LinkChanges()
     tunnels, actual = _tunnels(actual, desired)
     ip: list[str] = []
     for name, device in desired.devices.items():
@@ -128,7 +128,7 @@ def changes(actual: Links, desired: Links) -> Changes:
         f"link set {port} type bridge_slave hairpin on" for port in desired.hairpin - actual.hairpin
     ]
     retained = [key for key in actual.fdb if _device_of(key) in desired.devices]
-    return Changes(
+    return LinkChanges(
         tunnels=tunnels,
         ip=ip,
         bridge=[
@@ -157,7 +157,7 @@ def _delete_rule(rule: str, action: str) -> str:
     return f"rule del pref {rule} {action} protocol {PROTOCOL}"
 
 
-def _removals(actual: Links, desired: Links) -> list[str]:
+def _removals(actual: LinkState, desired: LinkState) -> list[str]:
     lines = [
         f"route del {dst} proto {PROTOCOL}" for dst in actual.routes if dst not in desired.routes
     ]
@@ -183,7 +183,7 @@ def _removals(actual: Links, desired: Links) -> list[str]:
     return lines
 
 
-def _device(name: str, actual: Links, desired: Vxlan) -> tuple[list[str], Links]:
+def _device(name: str, actual: LinkState, desired: Vxlan) -> tuple[list[str], LinkState]:
     """Commands for a VXLAN device, and what is left of ``actual`` after them."""
     existing = actual.devices.get(name)
     if existing == desired:
@@ -201,7 +201,7 @@ def _device(name: str, actual: Links, desired: Vxlan) -> tuple[list[str], Links]
     ], without(actual, name)
 
 
-def _tunnels(actual: Links, desired: Links) -> tuple[list[TunnelChange], Links]:
+def _tunnels(actual: LinkState, desired: LinkState) -> tuple[list[TunnelChange], LinkState]:
     """Changes of tunnels that shall be, and what is left of ``actual`` after them."""
     changed: list[TunnelChange] = []
     for name, tunnel in desired.tunnels.items():
@@ -228,7 +228,7 @@ def _tunnels(actual: Links, desired: Links) -> tuple[list[TunnelChange], Links]:
     return changed, actual
 
 
-def without(links: Links, device: str) -> Links:
+def without(links: LinkState, device: str) -> LinkState:
     """What is left when a device goes: a new one in its place starts with nothing."""
     return replace(
         links,

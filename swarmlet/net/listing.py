@@ -2,10 +2,10 @@
 
 import msgspec
 
-from swarmlet.net.ruleset import Elements, Table, digest
+from swarmlet.net.ruleset import NftSet, NftTable, digest
 
 
-class Seen(msgspec.Struct, frozen=True):
+class ObservedTable(msgspec.Struct, frozen=True):
     """A table of the kernel: the items of its sets, the digests of its chains' rules, its hooks."""
 
     sets: dict[str, dict[str, str]] = msgspec.field(default_factory=dict[str, dict[str, str]])
@@ -13,7 +13,7 @@ class Seen(msgspec.Struct, frozen=True):
     hooks: frozenset[str] = frozenset()
 
 
-def seen(document: bytes, planned: Table) -> Seen:
+def seen(document: bytes, planned: NftTable) -> ObservedTable:
     """Read the listing of a table; what packets filled is none of the plan's business."""
     dynamic_sets = {name for name, elements in planned.sets.items() if elements.filled_by_packets}
     sets: dict[str, dict[str, str]] = {}
@@ -30,19 +30,21 @@ def seen(document: bytes, planned: Table) -> Seen:
                 hooks.add(body["name"])
         elif kind == "rule":
             chains.setdefault(body["chain"], []).append(body.get("comment", ""))
-    return Seen(sets, {name: tuple(rules) for name, rules in chains.items()}, frozenset(hooks))
+    return ObservedTable(
+        sets, {name: tuple(rules) for name, rules in chains.items()}, frozenset(hooks)
+    )
 
 
-def expected(table: Table) -> Seen:
+def expected(table: NftTable) -> ObservedTable:
     """What the listing of a planned table says once it is in the kernel."""
-    return Seen(
+    return ObservedTable(
         {name: _planned_elements(elements) for name, elements in table.sets.items()},
         {name: tuple(map(digest, chain.rules)) for name, chain in table.chains.items()},
         frozenset(name for name, chain in table.chains.items() if chain.hook),
     )
 
 
-def _planned_elements(elements: Elements) -> dict[str, str]:
+def _planned_elements(elements: NftSet) -> dict[str, str]:
     return {_normalize(key): _normalize(value) for key, value in elements.items.items()}
 
 

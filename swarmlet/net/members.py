@@ -3,7 +3,7 @@
 import functools
 from collections.abc import Iterable, Iterator, Mapping
 
-from swarmlet.net.facts import HostFacts
+from swarmlet.net.facts import HostNetworkFacts
 from swarmlet.net.filtering import FROM_PEER, FROM_PLAIN, FROM_TASK, FROM_TUNNEL
 from swarmlet.net.frontends import Frontends
 from swarmlet.net.numbers import (
@@ -14,22 +14,22 @@ from swarmlet.net.numbers import (
     bridge_name,
     mac,
 )
-from swarmlet.net.ruleset import Elements
+from swarmlet.net.ruleset import NftSet
 from swarmlet.net.topology import Bridge, Topology
 
 #: Addresses of this node's tasks, by task and network.
-Local = Mapping[str, Mapping[str, str]]
+LocalAddresses = Mapping[str, Mapping[str, str]]
 
 
-def _set(kind: str, items: Iterable[str]) -> Elements:
-    return Elements(f"type {kind}", dict.fromkeys(items, ""))
+def _set(kind: str, items: Iterable[str]) -> NftSet:
+    return NftSet(f"type {kind}", dict.fromkeys(items, ""))
 
 
-def _ranges(kind: str, items: Iterable[str]) -> Elements:
-    return Elements(f"type {kind}; flags interval", dict.fromkeys(items, ""))
+def _ranges(kind: str, items: Iterable[str]) -> NftSet:
+    return NftSet(f"type {kind}; flags interval", dict.fromkeys(items, ""))
 
 
-def sources(local: Local) -> dict[str, frozenset[str]]:
+def sources(local: LocalAddresses) -> dict[str, frozenset[str]]:
     """For each address of a task of this node, all addresses of that task.
 
     A task in several networks answers by its default route, with the address it was asked by.
@@ -42,17 +42,19 @@ def sources(local: Local) -> dict[str, frozenset[str]]:
     }
 
 
-def ip_sets(topology: Topology, bridges: Iterable[Bridge], local: Local) -> dict[str, Elements]:
+def ip_sets(
+    topology: Topology, bridges: Iterable[Bridge], local: LocalAddresses
+) -> dict[str, NftSet]:
     """Those of table ``ip swarmlet`` that are the same whatever runs on other nodes."""
     names = [f'"{bridge.name}"' for bridge in bridges]
     input_verdicts = _overlay_inputs(topology) | dict.fromkeys(names, f"goto {FROM_TASK}")
     hairpins = (f"{a} . {b}" for a, all_ in sources(local).items() for b in all_)
     sets = _topology_sets(topology) | {
         "bridges": _set("ifname", names),
-        "doors": Elements("type ifname : verdict", input_verdicts),
+        "doors": NftSet("type ifname : verdict", input_verdicts),
         "selves": _set("ipv4_addr . ipv4_addr", hairpins),
         # Filled by the rules: where UDP flows go. Most backends have none.
-        "datagrams": Elements("type ipv4_addr; size 65535; flags dynamic", {}),
+        "datagrams": NftSet("type ipv4_addr; size 65535; flags dynamic", {}),
         "sources": _set("ifname . ipv4_addr", _sources(local)),
         "egress": _set("ipv4_addr", _egress(topology, local)),
     }
@@ -63,7 +65,7 @@ def ip_sets(topology: Topology, bridges: Iterable[Bridge], local: Local) -> dict
 
 
 @functools.lru_cache(maxsize=8)
-def _topology_sets(topology: Topology) -> dict[str, Elements]:
+def _topology_sets(topology: Topology) -> dict[str, NftSet]:
     """Networks and nodes."""
     networks = topology.networks.values()
     subnets = [network.subnet for network in networks]
@@ -73,8 +75,8 @@ def _topology_sets(topology: Topology) -> dict[str, Elements]:
         "pairs": _ranges("ipv4_addr . ipv4_addr", (f"{s} . {s}" for s in subnets)),
         "internal": _ranges("ipv4_addr", (n.subnet for n in networks if n.internal)),
         "peers": _set("ipv4_addr", (peer.addr for peer in topology.peers.values())),
-        "zones": Elements("typeof ether saddr : ct original zone", {mac(n): str(n) for n in macs}),
-        "entries": Elements(
+        "zones": NftSet("typeof ether saddr : ct original zone", {mac(n): str(n) for n in macs}),
+        "entries": NftSet(
             "type ether_addr : mark", {mac(n): f"{n << ENTRY_SHIFT:#x}" for n in macs}
         ),
     }
@@ -83,17 +85,17 @@ def _topology_sets(topology: Topology) -> dict[str, Elements]:
     return sets
 
 
-def live(addresses: Mapping[str, str]) -> dict[str, Elements]:
+def live(addresses: Mapping[str, str]) -> dict[str, NftSet]:
     """Who is not dead."""
-    return {"live": Elements("type ipv4_addr", addresses)}
+    return {"live": NftSet("type ipv4_addr", addresses)}
 
 
-def frontend_maps(frontends: Frontends) -> dict[str, Elements]:
+def frontend_maps(frontends: Frontends) -> dict[str, NftSet]:
     """Which chain each virtual address and port goes to."""
     return {
-        "vips": Elements("type ipv4_addr : verdict", frontends.vips),
-        "pub": Elements("type inet_proto . inet_service : verdict", frontends.ports),
-        "pub_at": Elements(
+        "vips": NftSet("type ipv4_addr : verdict", frontends.vips),
+        "pub": NftSet("type inet_proto . inet_service : verdict", frontends.ports),
+        "pub_at": NftSet(
             "type ipv4_addr . inet_proto . inet_service : verdict", frontends.ports_at
         ),
     }
@@ -110,7 +112,7 @@ def _overlay_inputs(topology: Topology) -> dict[str, str]:
     }
 
 
-def _egress(topology: Topology, local: Local) -> Iterator[str]:
+def _egress(topology: Topology, local: LocalAddresses) -> Iterator[str]:
     """Addresses in internal networks whose tasks have a way out, by another network.
 
     The engine may lead the default route of such a task through the internal one.
@@ -123,7 +125,7 @@ def _egress(topology: Topology, local: Local) -> Iterator[str]:
             yield from internal
 
 
-def _sources(local: Local) -> Iterator[str]:
+def _sources(local: LocalAddresses) -> Iterator[str]:
     """Which source addresses a bridge may bring: all of every task that is plugged into it."""
     for addresses in local.values():
         for network in addresses:
@@ -131,7 +133,9 @@ def _sources(local: Local) -> Iterator[str]:
                 yield f'"{bridge_name(network)}" . {address}'
 
 
-def bridge_sets(topology: Topology, host: HostFacts, local: Local) -> dict[str, Elements]:
+def bridge_sets(
+    topology: Topology, host: HostNetworkFacts, local: LocalAddresses
+) -> dict[str, NftSet]:
     """Whose a port is, and what it may bring; and what the others may not, or may."""
     task_sources = sources(local)
     owners = {name: port.owner for name, port in sorted(host.ports.items()) if port.owner}

@@ -30,7 +30,13 @@ from typing import Final, TypeVar
 import msgspec
 
 from swarmlet.clock import Rng
-from swarmlet.model.forwarding import NetworkRecord, Reach, ServiceRecord, Tables, TaskRecord
+from swarmlet.model.forwarding import (
+    ForwardingTables,
+    NetworkRecord,
+    Reachability,
+    ServiceRecord,
+    TaskRecord,
+)
 from swarmlet.model.networks import INGRESS, NODE_POOL
 
 #: Record types (RFC 1035; RFC 3596).
@@ -54,7 +60,7 @@ _REVERSE: Final = ".in-addr.arpa"
 Item = TypeVar("Item")
 
 
-class Kind(enum.Enum):
+class DnsAnswerKind(enum.Enum):
     """What an answer is."""
 
     ADDRESSES = "addresses"
@@ -65,22 +71,22 @@ class Kind(enum.Enum):
     CLOSED = "closed"  # not ours, and the asker is in internal networks only: nobody is asked
 
 
-class Answer(msgspec.Struct, frozen=True, gc=False):
+class DnsAnswer(msgspec.Struct, frozen=True, gc=False):
     """What a look-up found. ``name`` is for POINTER, absolute but for the final dot."""
 
-    kind: Kind
+    kind: DnsAnswerKind
     addresses: tuple[str, ...] = ()
     name: str = ""
     ttl: int = 0
 
 
-_EMPTY: Final = Answer(Kind.EMPTY)
-_ABSENT: Final = Answer(Kind.ABSENT)
-_FOREIGN: Final = Answer(Kind.FOREIGN)
-_CLOSED: Final = Answer(Kind.CLOSED)
+_EMPTY: Final = DnsAnswer(DnsAnswerKind.EMPTY)
+_ABSENT: Final = DnsAnswer(DnsAnswerKind.ABSENT)
+_FOREIGN: Final = DnsAnswer(DnsAnswerKind.FOREIGN)
+_CLOSED: Final = DnsAnswer(DnsAnswerKind.CLOSED)
 
 
-class Asker(msgspec.Struct, frozen=True):
+class DnsClient(msgspec.Struct, frozen=True):
     """Who asks: its networks in its order, and the name servers that its service names.
 
     ``closed``: it has no way out of its networks, so its questions have none either: names would
@@ -92,11 +98,11 @@ class Asker(msgspec.Struct, frozen=True):
     closed: bool = False
 
 
-class Names:
+class DnsIndex:
     """The index. Immutable: new records make a new one."""
 
     def __init__(
-        self, tables: Tables, nameservers: Mapping[str, tuple[str, ...]] | None = None
+        self, tables: ForwardingTables, nameservers: Mapping[str, tuple[str, ...]] | None = None
     ) -> None:
         """Index ``tables``; ``nameservers`` are those of tasks, by identifier."""
         self._nameservers = nameservers or {}
@@ -113,7 +119,7 @@ class Names:
         self._zones = {network_id: zone.names() for network_id, zone in zones.items()}
         self._pointers = {network_id: zone.pointers for network_id, zone in zones.items()}
 
-    def asker(self, address: str) -> Asker | None:
+    def asker(self, address: str) -> DnsClient | None:
         """Who has this address; nobody outside of our networks has.
 
         An address that is of no known task is in its network and no other: a task whose record is
@@ -127,13 +133,13 @@ class Names:
         networks = [n for n, subnet in self._subnets.items() if number in subnet]
         return self._build_client(networks, ()) if networks else None
 
-    def answer(self, client: Asker, name: str, rtype: int) -> Answer:
+    def answer(self, client: DnsClient, name: str, rtype: int) -> DnsAnswer:
         """Look ``name`` up, in any case of letters and without its final dot."""
         name = name.lower()
         entry = self._find(client, name)
         if entry is not None:
             if rtype in (A, ANY) and entry.addresses:
-                return Answer(Kind.ADDRESSES, entry.addresses, ttl=entry.ttl)
+                return DnsAnswer(DnsAnswerKind.ADDRESSES, entry.addresses, ttl=entry.ttl)
             return _EMPTY
         if rtype in (PTR, ANY) and (address := _parse_reverse_name(name)):
             pointer = self._pointer(client, address)
@@ -141,16 +147,16 @@ class Names:
                 return pointer
         return _CLOSED if client.closed else _FOREIGN
 
-    def _build_client(self, networks: Iterable[str], nameservers: tuple[str, ...]) -> Asker:
+    def _build_client(self, networks: Iterable[str], nameservers: tuple[str, ...]) -> DnsClient:
         zone_ids = tuple(n for n in networks if n in self._zones)
-        return Asker(
+        return DnsClient(
             zone_ids,
             nameservers,
             # Published ports are a way in, so the ingress network does not count.
             closed=bool(zone_ids) and all(self._networks[n].internal for n in zone_ids),
         )
 
-    def _find(self, client: Asker, name: str) -> "_Entry | None":
+    def _find(self, client: DnsClient, name: str) -> "_Entry | None":
         """The first network whose entry has addresses, else any entry."""
         fallback = None
         for label, networks in self._readings(client, name):
@@ -162,7 +168,7 @@ class Names:
                     fallback = entry
         return fallback
 
-    def _readings(self, client: Asker, name: str) -> Iterator[tuple[str, Sequence[str]]]:
+    def _readings(self, client: DnsClient, name: str) -> Iterator[tuple[str, Sequence[str]]]:
         """``a.b.c`` may be a name, ``a.b`` in network ``c``, or ``a`` in network ``b.c``."""
         yield name, client.networks
         dot = name.rfind(".")
@@ -173,12 +179,12 @@ class Names:
                 yield name[:dot], networks
             dot = name.rfind(".", 0, dot)
 
-    def _pointer(self, client: Asker, address: str) -> Answer | None:
+    def _pointer(self, client: DnsClient, address: str) -> DnsAnswer | None:
         for network_id in client.networks:
             name = self._pointers[network_id].get(address)
             if name is not None:
                 full = f"{name}.{self._networks[network_id].name}"
-                return Answer(Kind.POINTER, name=full, ttl=VIP_TTL)
+                return DnsAnswer(DnsAnswerKind.POINTER, name=full, ttl=VIP_TTL)
         number = _number(address)
         is_cluster_address = number in _NODES or any(
             number in subnet for subnet in self._subnets.values()
@@ -245,14 +251,16 @@ class _Zone:
         return merged
 
 
-def _fill(zones: Mapping[str, _Zone], tables: Tables) -> None:
+def _fill(zones: Mapping[str, _Zone], tables: ForwardingTables) -> None:
     reach = {peer.number: peer.reach for peer in tables.peers.values()}
-    reach[tables.me] = Reach.READY  # whatever others think of this node, its own tasks are near
+    reach[tables.me] = (
+        Reachability.READY
+    )  # whatever others think of this node, its own tasks are near
     serving: dict[tuple[str, str], list[tuple[str, TaskRecord]]] = {}
     for task in tables.tasks.values():
         # there is no way to a node that we do not know
-        node_reach = reach.get(task.node, Reach.LOST)
-        serves = task.serving and node_reach is Reach.READY
+        node_reach = reach.get(task.node, Reachability.LOST)
+        serves = task.serving and node_reach is Reachability.READY
         if task.is_plain and not task.serving:
             continue
         for attachment in task.attachments:
@@ -264,7 +272,7 @@ def _fill(zones: Mapping[str, _Zone], tables: Tables) -> None:
                 serving.setdefault((task.service_id, zone.network.id), []).append(
                     (attachment.address, task)
                 )
-            if node_reach is not Reach.LOST:
+            if node_reach is not Reachability.LOST:
                 short_id = task.container_id[:SHORT]
                 names = _lower(task.name, task.hostname, short_id, *attachment.aliases)
                 zone.add_task(names, attachment.address, serving=serves)

@@ -11,7 +11,7 @@ from typing import Final
 import trio
 
 from swarmlet.errors import ForwardingFailed
-from swarmlet.net.commands import Commands
+from swarmlet.net.commands import CommandRunner
 from swarmlet.net.netlink import HEADER, attribute, attributes, messages
 
 # linux/rtnetlink.h, linux/net_namespace.h
@@ -31,7 +31,7 @@ _SOCKET_TIMEOUT: Final = 10.0
 UNKNOWN: Final = -1
 
 
-async def numbers(commands: Commands, descriptors: Sequence[int]) -> list[int]:
+async def numbers(commands: CommandRunner, descriptors: Sequence[int]) -> list[int]:
     """The number of each namespace, of which an open file is given, or :data:`UNKNOWN`.
 
     It means that namespace for as long as the file is open. Raises ForwardingFailed.

@@ -14,7 +14,7 @@ _NESTED: Final = 0x8000
 _PADDING: Final = (b"", bytes(3), bytes(2), bytes(1))
 
 
-class Message(NamedTuple):
+class NetlinkMessage(NamedTuple):
     """A message: its kind, who asked for what it tells (a process, 0 is the kernel), its body."""
 
     kind: int
@@ -22,14 +22,14 @@ class Message(NamedTuple):
     body: bytes
 
 
-def messages(datagram: bytes) -> Iterator[Message]:
+def messages(datagram: bytes) -> Iterator[NetlinkMessage]:
     """The messages of a datagram; what is cut off is left out."""
     offset = 0
     while offset + HEADER.size <= len(datagram):
         length, kind, _, _, port_id = HEADER.unpack_from(datagram, offset)
         if length < HEADER.size:
             return
-        yield Message(kind, port_id, datagram[offset + HEADER.size : offset + length])
+        yield NetlinkMessage(kind, port_id, datagram[offset + HEADER.size : offset + length])
         offset += _align(length)
 
 

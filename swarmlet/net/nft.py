@@ -17,7 +17,7 @@ from typing import Final, Protocol
 import trio
 
 from swarmlet.errors import ForwardingFailed
-from swarmlet.net.commands import Commands
+from swarmlet.net.commands import CommandRunner
 from swarmlet.net.netlink import messages
 from swarmlet.net.nft_messages import transaction
 
@@ -47,18 +47,18 @@ class Nft(Protocol):
         ...
 
 
-def open_nft(commands: Commands) -> Nft:
+def open_nft(commands: CommandRunner) -> Nft:
     """Whichever is here."""
     try:
-        return Direct(commands, LibNft(commands))
+        return NetlinkNft(commands, LibNft(commands))
     except OSError:
-        return Direct(commands, NftProgram(commands))
+        return NetlinkNft(commands, NftProgram(commands))
 
 
-class Direct:
+class NetlinkNft:
     """Says itself what is usual, and leaves the rest to ``other``."""
 
-    def __init__(self, commands: Commands, other: Nft) -> None:
+    def __init__(self, commands: CommandRunner, other: Nft) -> None:
         self._commands = commands
         self._other = other
         self._socket: socket.socket | None = None
@@ -113,7 +113,7 @@ def _refusals(sock: socket.socket) -> list[str]:
 class LibNft:
     """libnftables. Raises OSError where there is none."""
 
-    def __init__(self, commands: Commands) -> None:
+    def __init__(self, commands: CommandRunner) -> None:
         self._commands = commands
         self._lib = _library()
         self._context: ctypes.c_void_p | None = None
@@ -166,7 +166,7 @@ def _library() -> ctypes.CDLL:
 class NftProgram:
     """The program ``nft``."""
 
-    def __init__(self, commands: Commands) -> None:
+    def __init__(self, commands: CommandRunner) -> None:
         self._commands = commands
 
     async def run(self, script: str) -> None:

@@ -60,7 +60,7 @@ _RULE: Final = re.compile(
 _RANGE: Final = re.compile(r"([0-9]+)(?:-([0-9]+))? : ([0-9.]+)(?: \. ([0-9]+))?(?:, |$)")
 
 
-class _Unusual(ValueError):
+class _UnsupportedStatement(ValueError):
     """Something that only libnftables understands."""
 
 
@@ -121,7 +121,7 @@ def _command(number: int, line: str) -> Iterator[bytes]:
             elements = (_element(element.partition(" : ")[0]) for element in _split_elements(rest))
             yield from target.elements(_DELETE_ELEMENTS, 0, _text(2, name), elements)
         case _:
-            raise _Unusual(verb, noun)
+            raise _UnsupportedStatement(verb, noun)
 
 
 # --- elements of sets ---------------------------------------------------------------------------
@@ -138,7 +138,7 @@ def _element(key: str, target: str = "") -> bytes:
         return _heads(len(value)) + value
     word, _, chain = target.partition(" ")
     if word != "goto":
-        raise _Unusual(target)
+        raise _UnsupportedStatement(target)
     verdict = attribute(2, _GOTO + _text(2, chain), nested=True)
     payload = attribute(1, attribute(1, value), nested=True) + attribute(2, verdict, nested=True)
     return attribute(1, payload, nested=True)
@@ -148,7 +148,7 @@ def _element(key: str, target: str = "") -> bytes:
 def _heads(length: int) -> bytes:
     """What comes before the key in an element that is only a key: it ends where the key does."""
     if length % 4:
-        raise _Unusual(length)
+        raise _UnsupportedStatement(length)
     value = attribute(1, bytes(length))
     return attribute(1, attribute(1, value, nested=True), nested=True)[:-length]
 
@@ -184,7 +184,7 @@ def _rule(table: _Table, chain: str, text: str, number: int) -> Iterator[bytes]:
     """
     match = _RULE.fullmatch(text)
     if match is None:
-        raise _Unusual(text)
+        raise _UnsupportedStatement(text)
     steps: tuple[bytes, ...]
     if mark := match["mark"]:
         steps = _set_ct_mark(int(mark, 16))

@@ -9,27 +9,27 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.net.facts import HostFacts, Owner, Port
+from swarmlet.net.facts import BridgePort, HostNetworkFacts, PortOwner
 from swarmlet.net.namespaces import UNKNOWN
 
 
-class Guest(NamedTuple):
+class Sandbox(NamedTuple):
     """A container: its network namespace, and what it was given at the bridges it is plugged into.
 
     The namespace is an open file of it; ``places`` are by the names of bridges.
     """
 
     namespace: int
-    places: Mapping[str, Owner]
+    places: Mapping[str, PortOwner]
 
 
-class Owners:
+class PortOwners:
     """Remembers each port's owner, by the interface's number: the kernel uses none twice."""
 
     def __init__(self) -> None:
-        self._by_port: dict[int, Owner] = {}
+        self._by_port: dict[int, PortOwner] = {}
 
-    def added(self, facts: HostFacts) -> HostFacts:
+    def added(self, facts: HostNetworkFacts) -> HostNetworkFacts:
         """The host's facts, with the owners that are known."""
         ports = {
             name: replace(port, owner=self._by_port.get(port.number))
@@ -38,7 +38,9 @@ class Owners:
         return replace(facts, ports=ports)
 
     def meet(
-        self, ports: Mapping[str, Port], namespaces: Iterable[tuple[int, Mapping[str, Owner]]]
+        self,
+        ports: Mapping[str, BridgePort],
+        namespaces: Iterable[tuple[int, Mapping[str, PortOwner]]],
     ) -> bool:
         """Take in guests, by the numbers of their namespaces; says whether a port's was missing."""
         owner_by_link = {
@@ -56,7 +58,7 @@ class Owners:
         self._by_port |= identified
         return bool(identified)
 
-    def forget(self, ports: Mapping[str, Port]) -> None:
+    def forget(self, ports: Mapping[str, BridgePort]) -> None:
         """Know nothing any more of ports that are not among these."""
         present = {port.number for port in ports.values()}
         self._by_port = {
@@ -64,6 +66,6 @@ class Owners:
         }
 
 
-def strangers(ports: Mapping[str, Port]) -> dict[str, Port]:
+def strangers(ports: Mapping[str, BridgePort]) -> dict[str, BridgePort]:
     """Those whose owner is not known."""
     return {name: port for name, port in ports.items() if port.owner is None}

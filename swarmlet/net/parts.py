@@ -10,16 +10,16 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.model.forwarding import Record, ServiceRecord, Tables, TaskRecord
+from swarmlet.model.forwarding import ForwardingRecord, ForwardingTables, ServiceRecord, TaskRecord
 from swarmlet.net.frontends import Frontends, frontends
 from swarmlet.net.routing import ways
 from swarmlet.net.topology import Topology
 
 V = TypeVar("V")
-R = TypeVar("R", bound=Record)
+R = TypeVar("R", bound=ForwardingRecord)
 
 
-class Part(msgspec.Struct, frozen=True, kw_only=True):
+class ServicePlan(msgspec.Struct, frozen=True, kw_only=True):
     """What a service and its tasks add to a plan; or what several do, which have no ``tasks``.
 
     ``addresses`` are those of all its tasks, as keys; ``local`` has those of this node's, by task
@@ -43,7 +43,7 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
         return self.claims == len(self.addresses) + len(self.frontends.balanced)
 
 
-class Parts(msgspec.Struct, frozen=True, kw_only=True):
+class ServicePlans(msgspec.Struct, frozen=True, kw_only=True):
     """The part of ``each`` service and plain container, and what all of them add: the ``whole``.
 
     ``topology`` and ``tables`` are what they were made of; ``disputes`` say which records of those
@@ -51,21 +51,21 @@ class Parts(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     topology: Topology | None = None
-    tables: Tables = Tables()
-    each: dict[str, Part] = msgspec.field(default_factory=dict[str, Part])
-    whole: Part = Part()
+    tables: ForwardingTables = ForwardingTables()
+    each: dict[str, ServicePlan] = msgspec.field(default_factory=dict[str, ServicePlan])
+    whole: ServicePlan = ServicePlan()
     disputes: tuple[str, ...] = ()
 
 
-def parts(topology: Topology, tables: Tables, before: Parts) -> Parts:
+def parts(topology: Topology, tables: ForwardingTables, before: ServicePlans) -> ServicePlans:
     """The parts of a plan. Only those whose records changed are not taken from ``before``."""
     reusable = before.topology is topology and before.whole.undisputed and not before.disputes
-    new_parts = _build_parts(topology, tables, before if reusable else Parts())
+    new_parts = _build_parts(topology, tables, before if reusable else ServicePlans())
     if new_parts.whole.undisputed:
         return new_parts
     # Whose it is that two claim depends on all others.
     tasks, disputes = _resolve_address_conflicts(topology, tables.tasks)
-    new_parts = _build_parts(topology, replace(tables, tasks=tasks), Parts())
+    new_parts = _build_parts(topology, replace(tables, tasks=tasks), ServicePlans())
     claimed = Counter(
         frontend for part in new_parts.each.values() for frontend in part.frontends.balanced
     )
@@ -75,14 +75,16 @@ def parts(topology: Topology, tables: Tables, before: Parts) -> Parts:
     return replace(new_parts, tables=tables, disputes=tuple(disputes))
 
 
-def _build_parts(topology: Topology, tables: Tables, cached: Parts) -> Parts:
+def _build_parts(
+    topology: Topology, tables: ForwardingTables, cached: ServicePlans
+) -> ServicePlans:
     """The parts, of which some are ``cached``.
 
     Of those that claim the same, the last one has it.
     """
     by_service, touched = dict(cached.each), _affected_services(cached.tables, tables)
-    removed: list[Part] = []
-    added: list[Part] = []
+    removed: list[ServicePlan] = []
+    added: list[ServicePlan] = []
     # The first one by its identifier comes last.
     for key in sorted(touched, reverse=True):
         changed, old = touched[key], by_service.pop(key, None)
@@ -99,10 +101,10 @@ def _build_parts(topology: Topology, tables: Tables, cached: Parts) -> Parts:
         if touched
         else cached.whole
     )
-    return Parts(topology=topology, tables=tables, each=by_service, whole=merged)
+    return ServicePlans(topology=topology, tables=tables, each=by_service, whole=merged)
 
 
-def _affected_services(old: Tables, new: Tables) -> dict[str, set[str]]:
+def _affected_services(old: ForwardingTables, new: ForwardingTables) -> dict[str, set[str]]:
     """Whose part is another one than before, and those of its tasks whose records are."""
     affected = {key: set[str]() for key in _changed_ids(old.services, new.services)}
     for ident in _changed_ids(old.tasks, new.tasks) | (old.halted ^ new.halted):
@@ -128,11 +130,14 @@ def _key(task: TaskRecord) -> str:
 
 
 def _replace_parts(
-    merged: Part, removed: Sequence[Part], added: Sequence[Part], all_parts: Collection[Part]
-) -> Part:
+    merged: ServicePlan,
+    removed: Sequence[ServicePlan],
+    added: Sequence[ServicePlan],
+    all_parts: Collection[ServicePlan],
+) -> ServicePlan:
     """The whole of ``all_parts``: it was ``merged`` when some of them were others."""
 
-    def maps(field_of: Callable[[Part], dict[str, V]]) -> dict[str, V]:
+    def maps(field_of: Callable[[ServicePlan], dict[str, V]]) -> dict[str, V]:
         previous, current = _merge(map(field_of, removed)), _merge(map(field_of, added))
         if previous == current:
             return field_of(merged)
@@ -142,7 +147,7 @@ def _replace_parts(
         entries.update(current)
         return entries
 
-    return Part(
+    return ServicePlan(
         addresses=maps(lambda part: part.addresses),
         local=maps(lambda part: part.local),
         live=maps(lambda part: part.live),
@@ -173,14 +178,14 @@ def _part(
     service: ServiceRecord | None,
     tasks: Sequence[TaskRecord],
     halted: frozenset[str],
-) -> Part:
+) -> ServicePlan:
     own_number, encrypted = topology.me, topology.encrypted
     attached = [(task, addresses) for task in tasks if (addresses := topology.places(task))]
     running = [pair for pair in attached if pair[0].id not in halted] if halted else attached
     is_published = service is not None and bool(service.ports)
     nexthops = ways(topology)
     answering = frontends(topology, service, running)
-    return Part(
+    return ServicePlan(
         tasks=tuple(task.id for task in tasks),
         addresses={address: "" for _, addresses in attached for address in addresses.values()},
         local={task.id: addresses for task, addresses in attached if task.node == own_number},

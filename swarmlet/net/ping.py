@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import trio
 
 from swarmlet.clock import Rng
-from swarmlet.model.checks import Passage
+from swarmlet.model.checks import Connectivity
 from swarmlet.net import icmp
 from swarmlet.net.numbers import DEVICE
 
@@ -29,28 +29,28 @@ _IP_PMTUDISC_PROBE: Final = 3
 _LARGEST: Final = 65_535
 
 
-class Passages(NamedTuple):
+class PingResults(NamedTuple):
     """For each address: how packets pass there and back, and which came in from there meanwhile."""
 
-    both_ways: dict[str, Passage]
-    heard: dict[str, Passage]
+    both_ways: dict[str, Connectivity]
+    heard: dict[str, Connectivity]
 
 
 async def passages(
     addresses: Sequence[str], *, mtu: int, rng: Rng, device: str = DEVICE
-) -> Passages:
+) -> PingResults:
     """How packets of ``mtu`` bytes, unfragmented, and small ones pass to each address and back."""
     try:
         sock = trio.socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP)
     except OSError:  # not allowed, or no descriptor is left: that says nothing of other nodes
-        untried = dict.fromkeys(addresses, Passage.UNTRIED)
-        return Passages(untried, untried)
+        untried = dict.fromkeys(addresses, Connectivity.UNTRIED)
+        return PingResults(untried, untried)
     with sock:
         try:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device.encode())
         except OSError:
-            unreachable = dict.fromkeys(addresses, Passage.NONE)
-            return Passages(unreachable, unreachable)
+            unreachable = dict.fromkeys(addresses, Connectivity.NONE)
+            return PingResults(unreachable, unreachable)
         sock.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE)
         pinger = _Pinger(sock, mtu=mtu, ident=rng.getrandbits(16))
         return await pinger.ask_all(addresses)
@@ -63,14 +63,14 @@ class _Pinger:
         self._socket = sock
         self._mtu = mtu
         self._ident = ident
-        self._replies: dict[str, Passage] = {}
-        self._requests_seen: dict[str, Passage] = {}
+        self._replies: dict[str, Connectivity] = {}
+        self._requests_seen: dict[str, Connectivity] = {}
         self._full: dict[str, trio.Event] = {}
         self._limit = trio.CapacityLimiter(AT_ONCE)
 
-    async def ask_all(self, addresses: Sequence[str]) -> Passages:
-        self._replies = dict.fromkeys(addresses, Passage.NONE)
-        self._requests_seen = dict.fromkeys(addresses, Passage.NONE)
+    async def ask_all(self, addresses: Sequence[str]) -> PingResults:
+        self._replies = dict.fromkeys(addresses, Connectivity.NONE)
+        self._requests_seen = dict.fromkeys(addresses, Connectivity.NONE)
         self._full = {address: trio.Event() for address in addresses}
         async with trio.open_nursery() as listening:
             listening.start_soon(self._listen)
@@ -78,7 +78,7 @@ class _Pinger:
                 for number, address in enumerate(addresses):
                     senders.start_soon(self._ping, address, number & 0xFFFF)
             listening.cancel_scope.cancel()
-        return Passages(self._replies, self._requests_seen)
+        return PingResults(self._replies, self._requests_seen)
 
     async def _ping(self, address: str, number: int) -> None:
         async with self._limit:
@@ -114,8 +114,8 @@ class _Pinger:
                     self._full[address].set()
 
 
-def _record(results: dict[str, Passage], address: str, *, full: bool) -> None:
+def _record(results: dict[str, Connectivity], address: str, *, full: bool) -> None:
     if full:
-        results[address] = Passage.WELL
-    elif results[address] is Passage.NONE:
-        results[address] = Passage.SMALL
+        results[address] = Connectivity.WELL
+    elif results[address] is Connectivity.NONE:
+        results[address] = Connectivity.SMALL

@@ -11,56 +11,56 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.model.forwarding import Tables
-from swarmlet.model.networks import Place, node_address
+from swarmlet.model.forwarding import ForwardingTables
+from swarmlet.model.networks import NodeAddressKind, node_address
 from swarmlet.net import filtering, members, tunnels
-from swarmlet.net.balancing import Backend
-from swarmlet.net.facts import HostFacts
-from swarmlet.net.links import Links
+from swarmlet.net.balancing import WeightedBackend
+from swarmlet.net.facts import HostNetworkFacts
+from swarmlet.net.links import LinkState
 from swarmlet.net.numbers import TABLE
-from swarmlet.net.parts import Parts, parts
+from swarmlet.net.parts import ServicePlans, parts
 from swarmlet.net.routing import links
-from swarmlet.net.ruleset import Table
+from swarmlet.net.ruleset import NftTable
 from swarmlet.net.topology import Bridge, Topology, bridge_of, checked
 
 
-class Basis(NamedTuple):
+class BasePlanInputs(NamedTuple):
     """All that a frame depends on. ``sealed``: other nodes may have to get encrypted packets."""
 
     topology: Topology
     control_port: int
-    host: HostFacts
-    local: members.Local
+    host: HostNetworkFacts
+    local: members.LocalAddresses
     sealed: bool
 
 
-class Frame(msgspec.Struct, frozen=True, kw_only=True):
+class BasePlan(msgspec.Struct, frozen=True, kw_only=True):
     """What a plan holds whatever runs on other nodes."""
 
-    basis: Basis | None = None
-    links: Links = Links()
-    ip: Table = Table(family="ip", name=TABLE)
-    bridge: Table = Table(family="bridge", name=TABLE)
+    basis: BasePlanInputs | None = None
+    links: LinkState = LinkState()
+    ip: NftTable = NftTable(family="ip", name=TABLE)
+    bridge: NftTable = NftTable(family="bridge", name=TABLE)
     bridges: dict[str, Bridge] = msgspec.field(default_factory=dict[str, Bridge])
 
 
-class Plan(msgspec.Struct, frozen=True, kw_only=True):
+class ForwardingPlan(msgspec.Struct, frozen=True, kw_only=True):
     """What the kernel must hold. ``balanced`` are the backends of each virtual address and port.
 
     ``problems`` say what was left out: records that contradict each other, or that need what is not
     here. ``tables``, ``frame`` and ``parts`` are what it was made of.
     """
 
-    links: Links = Links()
-    rules: dict[str, Table] = msgspec.field(default_factory=dict[str, Table])
+    links: LinkState = LinkState()
+    rules: dict[str, NftTable] = msgspec.field(default_factory=dict[str, NftTable])
     bridges: dict[str, Bridge] = msgspec.field(default_factory=dict[str, Bridge])
-    balanced: dict[str, tuple[Backend, ...]] = msgspec.field(
-        default_factory=dict[str, tuple[Backend, ...]]
+    balanced: dict[str, tuple[WeightedBackend, ...]] = msgspec.field(
+        default_factory=dict[str, tuple[WeightedBackend, ...]]
     )
     problems: tuple[str, ...] = ()
-    tables: Tables = Tables()
-    frame: Frame = Frame()
-    parts: Parts = Parts()
+    tables: ForwardingTables = ForwardingTables()
+    frame: BasePlan = BasePlan()
+    parts: ServicePlans = ServicePlans()
 
     @property
     def live(self) -> Mapping[str, str]:
@@ -69,26 +69,28 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         return table.sets["live"].items if table and "live" in table.sets else {}
 
 
-_NO_PLAN: Final = Plan()
+_NO_PLAN: Final = ForwardingPlan()
 
 
-def plan(tables: Tables, host: HostFacts, before: Plan = _NO_PLAN) -> Plan:
+def plan(
+    tables: ForwardingTables, host: HostNetworkFacts, before: ForwardingPlan = _NO_PLAN
+) -> ForwardingPlan:
     """The plan of node ``tables.me``; an empty one while that is not known.
 
     The plan ``before`` only saves work: what did not change is taken from it, so that the cost is
     that of the change.
     """
     if not tables.me:
-        return Plan(tables=tables)
+        return ForwardingPlan(tables=tables)
     peers, networks = tuple(tables.peers.values()), tuple(tables.networks.values())
     topology = checked(tables.me, tables.data_port, peers, networks, host.tunnel, host.underlay_mtu)
     new_parts = parts(topology, tables, before.parts)
     tasks = new_parts.whole
-    basis = Basis(topology, tables.control_port, host, tasks.local, bool(tasks.sealed))
+    basis = BasePlanInputs(topology, tables.control_port, host, tasks.local, bool(tasks.sealed))
     frame = before.frame if before.frame.basis == basis else _frame(basis)
     clients = tasks.frontends
     same_routes = frame is before.frame and tasks.routes is before.parts.whole.routes
-    return Plan(
+    return ForwardingPlan(
         links=(
             before.links
             if same_routes
@@ -116,16 +118,16 @@ def plan(tables: Tables, host: HostFacts, before: Plan = _NO_PLAN) -> Plan:
     )
 
 
-def _frame(basis: Basis) -> Frame:
+def _frame(basis: BasePlanInputs) -> BasePlan:
     topology, control_port, host, local, sealed = basis
     bridges = {
         n: bridge_of(topology.networks[n], host.underlay_mtu) for n in _local_networks(local)
     }
     encrypted = tunnels.links(topology, host.underlay_mtu, required=sealed)
-    return Frame(
+    return BasePlan(
         basis=basis,
         links=links(topology, host, bridges.values(), encrypted),
-        ip=Table(
+        ip=NftTable(
             family="ip",
             name=TABLE,
             sets=members.ip_sets(topology, bridges.values(), local),
@@ -135,13 +137,15 @@ def _frame(basis: Basis) -> Frame:
                 vtep=node_address(topology.me),
                 underlay=host.underlay,
                 encrypted_vtep=(
-                    node_address(topology.me, Place.ENCRYPTED) if topology.encrypted else ""
+                    node_address(topology.me, NodeAddressKind.ENCRYPTED)
+                    if topology.encrypted
+                    else ""
                 ),
                 bridge_nf=host.bridge_nf,
             )
             | {"published": filtering.published(host.ports.values())},
         ),
-        bridge=Table(
+        bridge=NftTable(
             family="bridge",
             name=TABLE,
             sets=members.bridge_sets(topology, host, local),
@@ -151,22 +155,24 @@ def _frame(basis: Basis) -> Frame:
     )
 
 
-def _local_networks(local: members.Local) -> list[str]:
+def _local_networks(local: members.LocalAddresses) -> list[str]:
     """The networks that tasks of this node are in."""
     return sorted({network for addresses in local.values() for network in addresses})
 
 
-def nothing() -> Plan:
+def nothing() -> ForwardingPlan:
     """The plan of a host that is no node: it names the tables, so that they can be taken away."""
-    return Plan(rules={family: Table(family=family, name=TABLE) for family in ("ip", "bridge")})
+    return ForwardingPlan(
+        rules={family: NftTable(family=family, name=TABLE) for family in ("ip", "bridge")}
+    )
 
 
-def died(old: Plan, new: Plan) -> AbstractSet[str]:
+def died(old: ForwardingPlan, new: ForwardingPlan) -> AbstractSet[str]:
     """Addresses of tasks that were not known to be dead before."""
     return frozenset() if old.live is new.live else old.live.keys() - new.live.keys()
 
 
-def forgotten(old: Plan, new: Plan) -> set[str]:
+def forgotten(old: ForwardingPlan, new: ForwardingPlan) -> set[str]:
     """Addresses that UDP flows may have to leave: dead, or no more a backend of what they were.
 
     The kernel chooses a backend when a flow begins, and a busy UDP client's flow never ends.
@@ -179,7 +185,7 @@ def forgotten(old: Plan, new: Plan) -> set[str]:
     return removed
 
 
-def udp_mappings(plan: Plan) -> set[tuple[str, int]]:
+def udp_mappings(plan: ForwardingPlan) -> set[tuple[str, int]]:
     """UDP ports that lead to a container of this host: each with its address, or "" for all."""
     ports = plan.frame.basis.host.ports.values() if plan.frame.basis else ()
     return {
@@ -191,7 +197,7 @@ def udp_mappings(plan: Plan) -> set[tuple[str, int]]:
     }
 
 
-def opened(old: Plan, new: Plan) -> bool:
+def opened(old: ForwardingPlan, new: ForwardingPlan) -> bool:
     """Whether there may be UDP flows to this host that now belong to a service.
 
     A port was published, leads to another port of the backends, or has its first backend.

@@ -13,13 +13,13 @@ from typing import Final, NamedTuple
 
 import trio
 
-from swarmlet.model.forwarding import Reach
-from swarmlet.net.commands import Commands
+from swarmlet.model.forwarding import Reachability
+from swarmlet.net.commands import CommandRunner
 from swarmlet.net.connections import is_established
 from swarmlet.net.flows import asked, dump, tracking, who_answers
 from swarmlet.net.icmp import checksum
 from swarmlet.net.numbers import PROMPT
-from swarmlet.net.plan import Plan, died
+from swarmlet.net.plan import ForwardingPlan, died
 
 #: IPv4 without options (the kernel fills in length, number and checksum), and TCP.
 _IP: Final = struct.Struct("!BBHHHBBH4s4s")
@@ -27,7 +27,7 @@ _TCP: Final = struct.Struct("!HHIIBBHHH")
 _ACK: Final = 0x10
 
 
-class Ends(NamedTuple):
+class ConnectionTuple(NamedTuple):
     """Who asked whom: IPv4 addresses of 4 bytes, and ports."""
 
     client: bytes
@@ -36,7 +36,9 @@ class Ends(NamedTuple):
     server_port: int
 
 
-async def waiting(commands: Commands, old: Plan, new: Plan) -> list[Ends]:
+async def waiting(
+    commands: CommandRunner, old: ForwardingPlan, new: ForwardingPlan
+) -> list[ConnectionTuple]:
     """The open TCP connections to tasks whose node was lost from one plan to the next.
 
     As their clients know them. Tasks that end close their own. Raises ForwardingFailed.
@@ -47,27 +49,27 @@ async def waiting(commands: Commands, old: Plan, new: Plan) -> list[Ends]:
     return await trio.to_thread.run_sync(_clients, dead_addresses, limiter=commands.reading)
 
 
-async def prompt(commands: Commands, ends: Collection[Ends]) -> None:
+async def prompt(commands: CommandRunner, ends: Collection[ConnectionTuple]) -> None:
     """Make these clients speak, as far as there is a way to them."""
     if ends:
         await trio.to_thread.run_sync(_prompt, ends, limiter=commands.reading)
 
 
-def _lost_nodes(plan: Plan) -> set[int]:
-    return {peer.number for peer in plan.tables.peers.values() if peer.reach is Reach.LOST}
+def _lost_nodes(plan: ForwardingPlan) -> set[int]:
+    return {peer.number for peer in plan.tables.peers.values() if peer.reach is Reachability.LOST}
 
 
-def _clients(tasks: Collection[str]) -> list[Ends]:
+def _clients(tasks: Collection[str]) -> list[ConnectionTuple]:
     packed_addresses = set(map(socket.inet_aton, tasks))
     with tracking() as sock:
         return [
-            Ends(*asked(entry))
+            ConnectionTuple(*asked(entry))
             for entry in dump(sock)
             if who_answers(entry) in packed_addresses and is_established(entry)
         ]
 
 
-def _prompt(ends: Iterable[Ends]) -> None:
+def _prompt(ends: Iterable[ConnectionTuple]) -> None:
     with (
         suppress(OSError),  # they wait on: no reason to forward for nobody else
         socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as sock,
@@ -78,7 +80,7 @@ def _prompt(ends: Iterable[Ends]) -> None:
                 sock.sendto(segment(connection), (socket.inet_ntoa(connection.client), 0))
 
 
-def segment(ends: Ends) -> bytes:
+def segment(ends: ConnectionTuple) -> bytes:
     """An IP packet from the server to the client that is no part of their conversation."""
     ip = _IP.pack(0x45, 0, 0, 0, 0, 64, socket.IPPROTO_TCP, 0, ends.server, ends.client)
     pseudo = ends.server + ends.client + struct.pack("!HH", socket.IPPROTO_TCP, _TCP.size)

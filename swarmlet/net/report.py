@@ -7,41 +7,41 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.model.forwarding import Tables
+from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import node_address
-from swarmlet.net.links import Links, Tunnel
-from swarmlet.net.listing import Seen, expected
+from swarmlet.net.links import LinkState, Tunnel
+from swarmlet.net.listing import ObservedTable, expected
 from swarmlet.net.numbers import FIRST_TABLE, mac
-from swarmlet.net.parts import Parts
-from swarmlet.net.plan import Frame, Plan
+from swarmlet.net.parts import ServicePlans
+from swarmlet.net.plan import BasePlan, ForwardingPlan
 from swarmlet.net.routing import way_back
 
 Json = dict[str, Any]
 
 
-class Observed(msgspec.Struct, frozen=True):
+class ObservedHost(msgspec.Struct, frozen=True):
     """What was found on the host. A table that is not there is not in ``rules``."""
 
-    links: Links
-    rules: dict[str, Seen]
+    links: LinkState
+    rules: dict[str, ObservedTable]
     bridges: frozenset[str]
 
 
-def dump(plan: Plan) -> str:
+def dump(plan: ForwardingPlan) -> str:
     """The whole plan as text: the same plan gives the same text."""
     return "\n".join(_dump(plan)) + "\n"
 
 
-def as_json(plan: Plan) -> Json:
+def as_json(plan: ForwardingPlan) -> Json:
     """The whole plan for programs; the records that it was made from are left out."""
-    tables = Tables(me=plan.tables.me, data_port=plan.tables.data_port)
-    stripped = replace(plan, tables=tables, frame=Frame(), parts=Parts())
+    tables = ForwardingTables(me=plan.tables.me, data_port=plan.tables.data_port)
+    stripped = replace(plan, tables=tables, frame=BasePlan(), parts=ServicePlans())
     document: Json = msgspec.to_builtins(stripped, str_keys=True, order="deterministic")
     del document["frame"], document["parts"]
     return document
 
 
-def differences(plan: Plan, observed: Observed) -> list[str]:
+def differences(plan: ForwardingPlan, observed: ObservedHost) -> list[str]:
     """Each thing in which the host is not as planned, by name."""
     names = _names(plan.tables)
     return [
@@ -51,7 +51,9 @@ def differences(plan: Plan, observed: Observed) -> list[str]:
     ]
 
 
-def standing(plan: Plan, bridges: AbstractSet[str], ports: AbstractSet[str]) -> Plan:
+def standing(
+    plan: ForwardingPlan, bridges: AbstractSet[str], ports: AbstractSet[str]
+) -> ForwardingPlan:
     """A plan without what it only awaits: bridges and ports come and go with their tasks."""
     pending = {bridge.name for bridge in plan.bridges.values()} - bridges
     sysctls = {
@@ -66,7 +68,7 @@ def standing(plan: Plan, bridges: AbstractSet[str], ports: AbstractSet[str]) -> 
     )
 
 
-def _dump(plan: Plan) -> Iterator[str]:
+def _dump(plan: ForwardingPlan) -> Iterator[str]:
     names = _names(plan.tables)
     links = plan.links
     yield f"node {plan.tables.me}"
@@ -127,7 +129,7 @@ def _dump(plan: Plan) -> Iterator[str]:
             yield from (f"    {rule}" for rule in chain.rules)
 
 
-def _missing_bridges(plan: Plan, observed: Observed) -> Iterator[str]:
+def _missing_bridges(plan: ForwardingPlan, observed: ObservedHost) -> Iterator[str]:
     for bridge in plan.bridges.values():
         if bridge.name not in observed.bridges:
             network = plan.tables.networks[bridge.network_id].name
@@ -135,7 +137,7 @@ def _missing_bridges(plan: Plan, observed: Observed) -> Iterator[str]:
 
 
 def _link_differences(
-    desired: Links, observed: Observed, names: Mapping[str, str]
+    desired: LinkState, observed: ObservedHost, names: Mapping[str, str]
 ) -> Iterator[str]:
     actual = observed.links
     yield from _devices(actual.devices, desired.devices)
@@ -179,7 +181,7 @@ def _peers(tunnel: Tunnel) -> dict[str, str]:
 
 
 def _rule_differences(
-    plan: Plan, listings: Mapping[str, Seen], names: Mapping[str, str]
+    plan: ForwardingPlan, listings: Mapping[str, ObservedTable], names: Mapping[str, str]
 ) -> Iterator[str]:
     for key, table in plan.rules.items():
         if key not in listings:
@@ -241,7 +243,7 @@ def _name_suffix(names: Mapping[str, str], key: str) -> str:
     return f" ({name})" if name else ""
 
 
-def _names(tables: Tables) -> dict[str, str]:
+def _names(tables: ForwardingTables) -> dict[str, str]:
     """Whose an address, a port or a way back is."""
     names: dict[str, str] = {}
     for peer in tables.peers.values():

@@ -26,8 +26,8 @@ import trio
 from swarmlet import __version__
 from swarmlet.clock import system_rng
 from swarmlet.net import resolver_files
-from swarmlet.net.dns import Server
-from swarmlet.net.resolver_files import Damaged, NameTable, Watched
+from swarmlet.net.dns import DnsServer
+from swarmlet.net.resolver_files import BadNameTable, NameTable, WatchedFile
 from swarmlet.net.upstreams import RESOLV_CONF, Upstreams
 
 #: Seconds between looks at the files. A name is as late as this, which adds to the time to live of
@@ -43,7 +43,7 @@ READY: Final = b"ready\n"
 log = logging.getLogger(__name__)
 
 
-class Options(argparse.Namespace):
+class ResolverOptions(argparse.Namespace):
     """The command line."""
 
     table: Path
@@ -54,7 +54,7 @@ class Options(argparse.Namespace):
     upstream_port: int
 
 
-def parse(argv: Sequence[str]) -> Options:
+def parse(argv: Sequence[str]) -> ResolverOptions:
     """Read the command line."""
     parser = argparse.ArgumentParser(prog="python -m swarmlet.net.resolver")
     parser.add_argument("--table", type=Path, required=True, help="what to answer, and where")
@@ -67,7 +67,7 @@ def parse(argv: Sequence[str]) -> Options:
     parser.add_argument(
         "--upstream-port", type=int, default=resolver_files.PORT, help="of all other resolvers"
     )
-    return parser.parse_args(argv, namespace=Options())
+    return parser.parse_args(argv, namespace=ResolverOptions())
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -83,11 +83,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     return trio.run(_run, options)
 
 
-async def _run(options: Options) -> int:
+async def _run(options: ResolverOptions) -> int:
     rng = system_rng()
     upstreams = Upstreams(rng, port=options.upstream_port, resolv_conf=options.resolv_conf)
-    server = Server(upstreams, rng)
-    follower = Follower(options.table)
+    server = DnsServer(upstreams, rng)
+    follower = NameTableWatcher(options.table)
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         with trio.move_on_after(TABLE_WITHIN) as waiting:
             server.use(await follower.wait_table())
@@ -96,7 +96,7 @@ async def _run(options: Options) -> int:
             return 1
         async with trio.open_nursery() as nursery:
             await nursery.start(server.run)
-            own_record = _Own(options.record, options.version) if options.record else None
+            own_record = _PidFile(options.record, options.version) if options.record else None
             _notify_ready(options.ready_fd)
             log.info("resolver-ready version=%s", __version__)
             async with trio.open_nursery() as ends:
@@ -111,11 +111,11 @@ async def _run(options: Options) -> int:
     return 0
 
 
-class Follower:
+class NameTableWatcher:
     """The table's file: each good new table once; of a bad one the reason, once."""
 
     def __init__(self, path: Path) -> None:
-        self._file = Watched(path)
+        self._file = WatchedFile(path)
 
     def look(self) -> NameTable | None:
         """A new table, if there is one that can be read."""
@@ -123,7 +123,7 @@ class Follower:
             return None
         try:
             return resolver_files.decode(self._file.path.read_bytes())
-        except (OSError, Damaged) as exc:
+        except (OSError, BadNameTable) as exc:
             log.warning(
                 "table-not-read file=%s reason=%s consequence=%s",
                 self._file.path,
@@ -141,7 +141,9 @@ class Follower:
             await trio.sleep(LOOK_EVERY)
 
 
-async def _follow(follower: Follower, server: Server, own_record: "_Own | None") -> None:
+async def _follow(
+    follower: NameTableWatcher, server: DnsServer, own_record: "_PidFile | None"
+) -> None:
     """Use each new table, until another process is the resolver."""
     while own_record is None or own_record.holds():
         table = follower.look()
@@ -157,7 +159,7 @@ async def _wait_signal(signals: AsyncIterator[int], scope: trio.CancelScope) -> 
         scope.cancel()
 
 
-class _Own:
+class _PidFile:
     """The record, while it names this process."""
 
     def __init__(self, path: Path, version: str) -> None:

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.model.forwarding import Tables
+from swarmlet.model.forwarding import ForwardingTables
 
 TABLE: Final = "names.table"
 RECORD: Final = "resolver.json"
@@ -34,7 +34,7 @@ class NameTable(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     those that a service names (``DNSConfig``); other tasks get the host's.
     """
 
-    tables: Tables
+    tables: ForwardingTables
     listen: tuple[str, ...] = ()
     nameservers: dict[str, tuple[str, ...]] = msgspec.field(
         default_factory=dict[str, tuple[str, ...]]
@@ -42,7 +42,7 @@ class NameTable(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     port: int = PORT
 
 
-class Record(msgspec.Struct, frozen=True):
+class ProcessRecord(msgspec.Struct, frozen=True):
     """A process: its number, started at this tick of this boot, which tells it from later ones.
 
     ``version`` is that of the daemon that started it. Not of its code: code that was upgraded under
@@ -55,13 +55,13 @@ class Record(msgspec.Struct, frozen=True):
     version: str
 
 
-class Damaged(ValueError):
+class BadNameTable(ValueError):
     """The table cannot be used. The message says why."""
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
 _DECODER: Final = msgspec.msgpack.Decoder(NameTable)
-_RECORD_DECODER: Final = msgspec.json.Decoder(Record)
+_RECORD_DECODER: Final = msgspec.json.Decoder(ProcessRecord)
 
 
 def encode(table: NameTable) -> bytes:
@@ -71,22 +71,22 @@ def encode(table: NameTable) -> bytes:
 
 
 def decode(raw: bytes) -> NameTable:
-    """Read back; raises Damaged."""
+    """Read back; raises BadNameTable."""
     if not raw or raw[0] != FORMAT:
         message = (
             f"it has format {raw[0]}, but this resolver reads format {FORMAT}"
             if raw
             else "it is empty"
         )
-        raise Damaged(message)
+        raise BadNameTable(message)
     body = raw[1 + _CHECKSUM :]
     if zlib.crc32(body).to_bytes(_CHECKSUM, "big") != raw[1 : 1 + _CHECKSUM]:
         message = "its checksum is wrong"
-        raise Damaged(message)
+        raise BadNameTable(message)
     try:
         return _DECODER.decode(body)
     except (msgspec.MsgspecError, ValueError) as exc:
-        raise Damaged(str(exc)) from exc
+        raise BadNameTable(str(exc)) from exc
 
 
 def replace(path: Path, data: bytes) -> None:
@@ -107,7 +107,7 @@ def replace(path: Path, data: bytes) -> None:
         raise
 
 
-class Watched:
+class WatchedFile:
     """A file that is looked at for changes.
 
     By stat, not inotify: two calls each look cost microseconds, work on every file system, and need
@@ -129,18 +129,18 @@ class Watched:
         return changed
 
 
-def encode_record(record: Record) -> bytes:
+def encode_record(record: ProcessRecord) -> bytes:
     """JSON, as people read it too."""
     return msgspec.json.encode(record) + b"\n"
 
 
-def this_process(version: str) -> Record:
+def this_process(version: str) -> ProcessRecord:
     """The record of the process that asks."""
     pid = os.getpid()
-    return Record(pid, _start_ticks(pid), _boot(), version)
+    return ProcessRecord(pid, _start_ticks(pid), _boot(), version)
 
 
-def read_record(path: Path) -> Record | None:
+def read_record(path: Path) -> ProcessRecord | None:
     """The record in a file, of a process that runs; None if there is no such process."""
     try:
         record = _RECORD_DECODER.decode(path.read_bytes())

@@ -22,9 +22,9 @@ import trio
 
 import swarmlet
 from swarmlet.errors import DiskFailed
-from swarmlet.model.forwarding import Tables
+from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net import resolver_files
-from swarmlet.net.resolver_files import PORT, RECORD, TABLE, NameTable, Record
+from swarmlet.net.resolver_files import PORT, RECORD, TABLE, NameTable, ProcessRecord
 
 #: For a resolver to listen. It takes half a second; a busy machine is no reason to start another.
 READY_WITHIN: Final = 30.0
@@ -57,7 +57,7 @@ _NOT_INHERITED: Final = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LIST
 log = structlog.get_logger(__name__)
 
 
-class ResolverKeeper:
+class ResolverSupervisor:
     """Keeps one resolver running for ``directory``, which is wiped at boot or need not survive one.
 
     ``port`` is 53 but in tests; ``extra`` are further arguments for the resolver.
@@ -88,7 +88,7 @@ class ResolverKeeper:
 
     async def publish(
         self,
-        tables: Tables,
+        tables: ForwardingTables,
         listen: Sequence[str],
         nameservers: Mapping[str, Sequence[str]],
     ) -> None:
@@ -255,7 +255,7 @@ async def answers(address: str, port: int) -> bool:
 class _Process:
     """A process that is not our child."""
 
-    def __init__(self, record: Record, pidfd: int) -> None:
+    def __init__(self, record: ProcessRecord, pidfd: int) -> None:
         self.pid = record.pid
         self.version = record.version
         self._pidfd = pidfd

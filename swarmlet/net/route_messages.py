@@ -43,7 +43,7 @@ _LINE: Final = re.compile(
 _NEXTHOP: Final = re.compile(r"via ([0-9.]+) dev (\S+) onlink src ([0-9.]+)(?: mtu (\d+))?")
 
 
-class Destination(enum.Enum):
+class RouteType(enum.Enum):
     """What an address is to a host: its own, that of another one, or neither (a broadcast)."""
 
     LOCAL = enum.auto()
@@ -87,10 +87,10 @@ def question(address: str) -> bytes:
     return _message(_GET_ROUTE, 0, 0, _ANY + _address(_DESTINATION, address))
 
 
-def destination(answer: bytes) -> Destination:
+def destination(answer: bytes) -> RouteType:
     """What that address is."""
     kinds = (message.body[_TYPE] for message in messages(answer) if message.kind == _NEW_ROUTE)
-    return {1: Destination.ELSEWHERE, 2: Destination.LOCAL}.get(next(kinds, 0), Destination.OTHER)
+    return {1: RouteType.ELSEWHERE, 2: RouteType.LOCAL}.get(next(kinds, 0), RouteType.OTHER)
 
 
 def _largest(mtu: int) -> bytes:

@@ -8,9 +8,9 @@ from typing import Final
 
 import trio
 
-from swarmlet.net.commands import Commands
+from swarmlet.net.commands import CommandRunner
 from swarmlet.net.netlink import HEADER, messages
-from swarmlet.net.route_messages import Destination, destination, question, routes
+from swarmlet.net.route_messages import RouteType, destination, question, routes
 
 # linux/netlink.h, asm-generic/socket.h
 _SO_SNDBUFFORCE: Final = 32
@@ -22,7 +22,7 @@ _DATAGRAM: Final = 65_536
 _REFUSAL: Final = 1024
 
 
-async def change(commands: Commands, lines: Sequence[str]) -> list[str] | None:
+async def change(commands: CommandRunner, lines: Sequence[str]) -> list[str] | None:
     """Do what lines for ``ip -batch`` say, each whatever becomes of the others.
 
     Returns those that failed, and why; None, and nothing is done, if some are for ``ip`` itself.
@@ -46,7 +46,7 @@ def _change(port: int, lines: Sequence[str]) -> list[str] | None:
         return None
 
 
-def destination_of(address: str) -> Destination:
+def destination_of(address: str) -> RouteType:
     """What an address is to this host, as its routes say. Raises OSError."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW) as sock:
         sock.send(question(address))

@@ -3,10 +3,10 @@
 import functools
 from collections.abc import Iterable
 
-from swarmlet.model.forwarding import Reach
-from swarmlet.model.networks import Place, node_address
-from swarmlet.net.facts import HostFacts
-from swarmlet.net.links import Links, Vxlan
+from swarmlet.model.forwarding import Reachability
+from swarmlet.model.networks import NodeAddressKind, node_address
+from swarmlet.net.facts import HostNetworkFacts
+from swarmlet.net.links import LinkState, Vxlan
 from swarmlet.net.numbers import (
     DEVICE,
     ENCRYPTED_DEVICE,
@@ -25,10 +25,10 @@ from swarmlet.net.topology import Bridge, Topology, limit_of_replies, way_mtu
 
 def links(
     topology: Topology,
-    host: HostFacts,
+    host: HostNetworkFacts,
     bridges: Iterable[Bridge],
-    encrypted: Links,
-) -> Links:
+    encrypted: LinkState,
+) -> LinkState:
     """Everything beside the nft tables but the routes to tasks; ``encrypted`` is part of it."""
     own_peer = topology.peers.get(topology.me)
     device = Vxlan(
@@ -42,7 +42,7 @@ def links(
     for name in (DEVICE, *encrypted.devices, *encrypted.tunnels):
         sysctls |= _device_sysctls(name)
     peers = _peer_links(topology)
-    return Links(
+    return LinkState(
         devices={DEVICE: device} | encrypted.devices,
         tunnels=encrypted.tunnels,
         addresses=peers.addresses | encrypted.addresses,
@@ -56,7 +56,7 @@ def links(
     )
 
 
-def _accept(host: HostFacts) -> frozenset[str]:
+def _accept(host: HostNetworkFacts) -> frozenset[str]:
     """The iptables chains that would refuse what we let through: to tasks, and names to this host.
 
     Each holds one rule of ours.
@@ -65,7 +65,7 @@ def _accept(host: HostFacts) -> frozenset[str]:
 
 
 @functools.lru_cache(maxsize=8)
-def _peer_links(topology: Topology) -> Links:
+def _peer_links(topology: Topology) -> LinkState:
     """The ways to the other nodes, and back to clients that came in by them."""
     vtep = node_address(topology.me)
     peers = {n: peer for n, peer in topology.peers.items() if n != topology.me}
@@ -76,7 +76,7 @@ def _peer_links(topology: Topology) -> Links:
         f"default table {FIRST_TABLE + n}": f"via {a} dev {DEVICE} onlink{limit}"
         for n, a in vteps.items()
     }
-    return Links(
+    return LinkState(
         addresses=frozenset([f"{vtep}/32 dev {DEVICE}"]),
         fdb={f"{mac(n)} dev {DEVICE}": peer.addr for n, peer in peers.items()},
         neighbours={f"{a} dev {DEVICE}": mac(n) for n, a in vteps.items()},
@@ -91,10 +91,10 @@ def ways(topology: Topology) -> dict[str, dict[int, str]]:
 
     There is none to a node that is lost: its tasks are refused at once.
     """
-    reachable = [n for n in topology.peers if topology.reach(n) is not Reach.LOST]
-    unencrypted = _nexthops(topology.me, reachable, Place.OVERLAY, DEVICE)
+    reachable = [n for n in topology.peers if topology.reach(n) is not Reachability.LOST]
+    unencrypted = _nexthops(topology.me, reachable, NodeAddressKind.OVERLAY, DEVICE)
     keyed = topology.keyed.keys() & reachable
-    sealed = _nexthops(topology.me, keyed, Place.ENCRYPTED, ENCRYPTED_DEVICE)
+    sealed = _nexthops(topology.me, keyed, NodeAddressKind.ENCRYPTED, ENCRYPTED_DEVICE)
     by_network = {n: sealed if n in topology.encrypted else unencrypted for n in topology.networks}
     for n, network in topology.networks.items():
         if network.mtu:
@@ -106,7 +106,7 @@ def ways(topology: Topology) -> dict[str, dict[int, str]]:
 
 
 def _nexthops(
-    own_number: int, nodes: Iterable[int], location: Place, device: str
+    own_number: int, nodes: Iterable[int], location: NodeAddressKind, device: str
 ) -> dict[int, str]:
     source = node_address(own_number, location)
     by_node = {

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 import msgspec
 
 
-class Elements(msgspec.Struct, frozen=True):
+class NftSet(msgspec.Struct, frozen=True):
     """A set, or a map from text to text (a set's values are ""). ``kind`` is its declaration."""
 
     kind: str
@@ -33,20 +33,20 @@ class Elements(msgspec.Struct, frozen=True):
         return "interval" in self.kind
 
 
-class Chain(msgspec.Struct, frozen=True):
+class NftChain(msgspec.Struct, frozen=True):
     """Rules; with a ``hook`` if packets come here by themselves."""
 
     rules: tuple[str, ...]
     hook: str = ""
 
 
-class Table(msgspec.Struct, frozen=True):
+class NftTable(msgspec.Struct, frozen=True):
     """A table of one family."""
 
     family: str
     name: str
-    sets: dict[str, Elements] = msgspec.field(default_factory=dict[str, Elements])
-    chains: dict[str, Chain] = msgspec.field(default_factory=dict[str, Chain])
+    sets: dict[str, NftSet] = msgspec.field(default_factory=dict[str, NftSet])
+    chains: dict[str, NftChain] = msgspec.field(default_factory=dict[str, NftChain])
 
     @property
     def ref(self) -> str:
@@ -60,7 +60,7 @@ def digest(rule: str) -> str:
     return hashlib.blake2b(rule.encode(), digest_size=6).hexdigest()
 
 
-def replacement(tables: Mapping[str, Table]) -> str:
+def replacement(tables: Mapping[str, NftTable]) -> str:
     """One transaction that puts these tables in place of any of the same name."""
     lines = list(removal(tables.values()).splitlines())
     for table in tables.values():
@@ -73,14 +73,14 @@ def replacement(tables: Mapping[str, Table]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def removal(tables: Iterable[Table]) -> str:
+def removal(tables: Iterable[NftTable]) -> str:
     """One transaction that removes these tables, whether they are there or not."""
     # Adding first: deleting what is not there is an error.
     lines = [f"add table {table.ref}\ndelete table {table.ref}" for table in tables]
     return "\n".join(lines) + "\n"
 
 
-def update(old: Mapping[str, Table], new: Mapping[str, Table]) -> str | None:
+def update(old: Mapping[str, NftTable], new: Mapping[str, NftTable]) -> str | None:
     """One transaction that makes ``new`` of ``old``, "" if they are equal.
 
     None if that is not safe or not worth it: then :func:`replacement` is.
@@ -102,7 +102,7 @@ def update(old: Mapping[str, Table], new: Mapping[str, Table]) -> str | None:
     return "\n".join(lines) + "\n" if lines else ""
 
 
-def _has_same_structure(old: Table, new: Table) -> bool:
+def _has_same_structure(old: NftTable, new: NftTable) -> bool:
     """Whether sets and base chains are the same ones, and no ranges changed."""
     if {n: s.kind for n, s in old.sets.items()} != {n: s.kind for n, s in new.sets.items()}:
         return False
@@ -111,11 +111,11 @@ def _has_same_structure(old: Table, new: Table) -> bool:
     return _hooks(old) == _hooks(new)
 
 
-def _hooks(table: Table) -> dict[str, str]:
+def _hooks(table: NftTable) -> dict[str, str]:
     return {name: chain.hook for name, chain in table.chains.items() if chain.hook}
 
 
-def _chains(old: Table, new: Table) -> tuple[list[str], list[str]]:
+def _chains(old: NftTable, new: NftTable) -> tuple[list[str], list[str]]:
     """Commands for new and changed chains, and those that remove dead ones."""
     fresh: list[str] = []
     rules: list[str] = []
@@ -132,7 +132,7 @@ def _chains(old: Table, new: Table) -> tuple[list[str], list[str]]:
     return fresh + rules, removals
 
 
-def _elements(old: Table, new: Table) -> Iterator[str]:
+def _elements(old: NftTable, new: NftTable) -> Iterator[str]:
     for name, elements in new.sets.items():
         previous, current = old.sets[name].items, elements.items
         if previous is current or previous == current:
@@ -149,18 +149,18 @@ def _element(key: str, value: str) -> str:
     return f"{key} : {value}" if value else key
 
 
-def _declaration(name: str, elements: Elements) -> str:
+def _declaration(name: str, elements: NftSet) -> str:
     word = "map" if elements.mapping else "set"
     items = ", ".join(_element(k, v) for k, v in elements.items.items())
     return f"{word} {name} {{ {elements.kind}; {f'elements = {{ {items} }}; ' if items else ''}}}"
 
 
-def _body(chain: Chain) -> Iterator[str]:
+def _body(chain: NftChain) -> Iterator[str]:
     if chain.hook:
         yield f"{chain.hook}; policy accept;"
     yield from _rules(chain)
 
 
-def _rules(chain: Chain) -> Iterator[str]:
+def _rules(chain: NftChain) -> Iterator[str]:
     for rule in chain.rules:
         yield f'{rule} comment "{digest(rule)}"'

@@ -11,20 +11,20 @@ from collections.abc import Callable, Iterable
 from socket import IPPROTO_UDP
 
 from swarmlet.model.tunnels import lane_ports
-from swarmlet.net.commands import Commands
+from swarmlet.net.commands import CommandRunner
 from swarmlet.net.flows import Flow, datagrams, forget
 from swarmlet.net.nft import Nft
 from swarmlet.net.numbers import PUBLISHED, TABLE
-from swarmlet.net.plan import Plan, died, forgotten, opened, udp_mappings
-from swarmlet.net.route_messages import Destination
+from swarmlet.net.plan import ForwardingPlan, died, forgotten, opened, udp_mappings
+from swarmlet.net.route_messages import RouteType
 from swarmlet.net.route_socket import destination_of
 
 _DNS = 53
 
 
-async def end_all(commands: Commands, new: Plan) -> None:
+async def end_all(commands: CommandRunner, new: ForwardingPlan) -> None:
     """End the flows to what is no backend or not alive, whoever redirected them and when."""
-    paths, live = Ways(new, destination_of), new.live
+    paths, live = UdpRoutes(new, destination_of), new.live
 
     def stale(flow: Flow) -> bool:
         if flow.protocol == IPPROTO_UDP:
@@ -35,7 +35,7 @@ async def end_all(commands: Commands, new: Plan) -> None:
 
 
 async def end_changed(
-    commands: Commands, nft: Nft, *, old: Plan, new: Plan, bridge_nf: bool
+    commands: CommandRunner, nft: Nft, *, old: ForwardingPlan, new: ForwardingPlan, bridge_nf: bool
 ) -> None:
     """End the flows that a change gives another way, if there are any: to walk all is not cheap."""
     removed = forgotten(old, new)
@@ -45,7 +45,7 @@ async def end_changed(
     dead = died(old, new) if bridge_nf else frozenset[str]()
     if not active and not dead and not opened(old, new):
         return
-    paths, retained = Ways(new, destination_of), set[str]()
+    paths, retained = UdpRoutes(new, destination_of), set[str]()
 
     def stale(flow: Flow) -> bool:
         if flow.protocol != IPPROTO_UDP:
@@ -61,13 +61,13 @@ async def end_changed(
         await nft.run(f"delete element ip {TABLE} datagrams {{ {', '.join(unused)} }}")
 
 
-class Ways:
+class UdpRoutes:
     """Where a plan's rules send the first packet of a UDP flow.
 
     ``destination_of`` says what an address is to this host.
     """
 
-    def __init__(self, plan: Plan, destination_of: Callable[[str], Destination]) -> None:
+    def __init__(self, plan: ForwardingPlan, destination_of: Callable[[str], RouteType]) -> None:
         self._frontends = plan.parts.whole.frontends
         self._backends = {
             frontend: {backend.address for backend in backends}
@@ -88,7 +88,7 @@ class Ways:
         if frontend:
             target = self._frontends.udp_targets.get(frontend, flow.port)
             return flow.answers not in self._backends[frontend] or flow.answers_from != target
-        is_remote_task = self.overlay(flow.server) and self._is(flow.server, Destination.ELSEWHERE)
+        is_remote_task = self.overlay(flow.server) and self._is(flow.server, RouteType.ELSEWHERE)
         if flow.redirected and self.overlay(flow.answers):
             # By us; or by the engine, from a port that it publishes for a container.
             return is_remote_task or bool(flow.mark & PUBLISHED) or flow.answers not in self._live
@@ -98,11 +98,11 @@ class Ways:
             flow.server,
             flow.port,
         ) in self._udp_mappings
-        if mapped and self._is(flow.server, Destination.LOCAL):
+        if mapped and self._is(flow.server, RouteType.LOCAL):
             return True  # it began before the container had its rule
         # A container's way out, from before there were rules that gave it this node's address.
         is_direct = flow.client == flow.seen_client and self.overlay(flow.client)
-        return is_direct and self._is(flow.server, Destination.ELSEWHERE)
+        return is_direct and self._is(flow.server, RouteType.ELSEWHERE)
 
     def _frontend(self, flow: Flow) -> str:
         """The virtual address or published port that was asked for, or nothing."""
@@ -112,11 +112,11 @@ class Ways:
             return ""
         port = f"udp . {flow.port}"
         for key in (f"{flow.server} . {port}", port):
-            if key in self._frontends.udp_targets and self._is(flow.server, Destination.LOCAL):
+            if key in self._frontends.udp_targets and self._is(flow.server, RouteType.LOCAL):
                 return key
         return ""
 
-    def _is(self, address: str, expected: Destination) -> bool:
+    def _is(self, address: str, expected: RouteType) -> bool:
         return self._destination(address) is expected
 
 

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Iterator
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.model.forwarding import NetworkRecord, PeerRecord, Reach, TaskRecord
+from swarmlet.model.forwarding import NetworkRecord, PeerRecord, Reachability, TaskRecord
 from swarmlet.model.networks import is_address
 from swarmlet.model.tunnels import is_key
-from swarmlet.net.facts import DEFAULT_MTU, OwnTunnel
+from swarmlet.net.facts import DEFAULT_MTU, LocalTunnel
 from swarmlet.net.numbers import ENCRYPTION_OVERHEAD, VXLAN_OVERHEAD, bridge_name
 
 
@@ -101,7 +101,7 @@ class Topology:
         data_port: int,
         peers: Iterable[PeerRecord],
         networks: Iterable[NetworkRecord],
-        own_tunnel: OwnTunnel | None,
+        own_tunnel: LocalTunnel | None,
         underlay_mtu: int = DEFAULT_MTU,
     ) -> None:
         self.me = own_number
@@ -115,7 +115,9 @@ class Topology:
             if 0 < peer.number < 4096 and is_address(peer.addr)
         }
         #: Nodes that get new connections.
-        self.ready = frozenset(n for n in (own_number, *self.peers) if self.reach(n) is Reach.READY)
+        self.ready = frozenset(
+            n for n in (own_number, *self.peers) if self.reach(n) is Reachability.READY
+        )
         self.networks = dict(self._usable(networks))
         #: Networks whose packets between nodes are encrypted, and nodes they can be exchanged with.
         self.encrypted = frozenset(n for n, network in self.networks.items() if network.encrypted)
@@ -145,7 +147,7 @@ class Topology:
             accepted.append((subnet, network))
             yield network.id, network
 
-    def _peers_with_keys(self, own_tunnel: OwnTunnel) -> Iterator[tuple[int, PeerRecord]]:
+    def _peers_with_keys(self, own_tunnel: LocalTunnel) -> Iterator[tuple[int, PeerRecord]]:
         key_owners = {key: "this node" for key in own_tunnel.keys.lanes if key}
         for number, peer in sorted(self.peers.items()):
             tunnel = peer.tunnel
@@ -162,12 +164,12 @@ class Topology:
             else:
                 yield number, peer
 
-    def reach(self, number: int) -> Reach:
+    def reach(self, number: int) -> Reachability:
         """What is thought of a node; this one knows better of itself."""
         if number == self.me:
-            return Reach.READY
+            return Reachability.READY
         peer = self.peers.get(number)
-        return Reach.LOST if peer is None else peer.reach
+        return Reachability.LOST if peer is None else peer.reach
 
     def passes(self, node: int, network: str) -> bool:
         """Whether packets of a network can be exchanged with a node."""

@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from collections.abc import Set as AbstractSet
 from typing import Final
 
-from swarmlet.model.networks import LANE_POOL, Place, node_address
+from swarmlet.model.networks import LANE_POOL, NodeAddressKind, node_address
 from swarmlet.model.tunnels import LANES, is_key, lane_ports
-from swarmlet.net.facts import OwnTunnel
-from swarmlet.net.links import Links, Tunnel, TunnelPeer, Vxlan
+from swarmlet.net.facts import LocalTunnel
+from swarmlet.net.links import LinkState, Tunnel, TunnelPeer, Vxlan
 from swarmlet.net.numbers import (
     ENCRYPTED,
     ENCRYPTED_DEVICE,
@@ -33,7 +33,7 @@ from swarmlet.net.numbers import (
 )
 from swarmlet.net.topology import Topology, limit_of_replies
 
-_LANE_PLACES: Final = (Place.FIRST_LANE, Place.SECOND_LANE)
+_LANE_PLACES: Final = (NodeAddressKind.FIRST_LANE, NodeAddressKind.SECOND_LANE)
 
 #: Seconds: tunnels in use, and of a lane that is about to be used, are kept ready, so that the
 #: first packet waits for no handshake (WireGuard forgets one after 180). And an interface that is
@@ -65,18 +65,18 @@ def troubles(topology: Topology, no_tunnel: str, hosting_nodes: AbstractSet[int]
 
 
 @functools.lru_cache(maxsize=8)
-def links(topology: Topology, underlay_mtu: int, *, required: bool) -> Links:
+def links(topology: Topology, underlay_mtu: int, *, required: bool) -> LinkState:
     """What is there for encrypted networks, beside their bridges.
 
     ``required``: packets of them may have to go to other nodes, or come from there.
     """
     if not topology.encrypted:
-        return Links()
+        return LinkState()
     own_tunnel = topology.own
     if own_tunnel is None or not required:
-        return Links(routes={_UNREACHABLE_ROUTE: ""})
-    vtep = node_address(topology.me, Place.ENCRYPTED)
-    vteps = {n: node_address(n, Place.ENCRYPTED) for n in topology.keyed}
+        return LinkState(routes={_UNREACHABLE_ROUTE: ""})
+    vtep = node_address(topology.me, NodeAddressKind.ENCRYPTED)
+    vteps = {n: node_address(n, NodeAddressKind.ENCRYPTED) for n in topology.keyed}
     device = ENCRYPTED_DEVICE
     routes = {_UNREACHABLE_ROUTE: ""}
     routes |= {f"{a}/32": f"dev {device} src {vtep}" for a in vteps.values()}
@@ -90,7 +90,7 @@ def links(topology: Topology, underlay_mtu: int, *, required: bool) -> Links:
     lane_device = LANE_DEVICES[own_tunnel.keys.lane]
     for n, lane in _peer_lanes(topology):
         routes[f"{node_address(n, _LANE_PLACES[lane])}/32"] = f"dev {lane_device} src {own_address}"
-    return Links(
+    return LinkState(
         devices={
             device: Vxlan(
                 vni=ENCRYPTED_VNI,
@@ -119,7 +119,7 @@ def links(topology: Topology, underlay_mtu: int, *, required: bool) -> Links:
 
 
 def _tunnels(
-    topology: Topology, underlay_mtu: int, own_tunnel: OwnTunnel
+    topology: Topology, underlay_mtu: int, own_tunnel: LocalTunnel
 ) -> Iterator[tuple[str, Tunnel]]:
     """An interface for each lane of this node, which knows both lanes of the others."""
     ports = lane_ports(topology.data_port)

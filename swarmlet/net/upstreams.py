@@ -17,7 +17,7 @@ import trio
 
 from swarmlet.clock import Rng
 from swarmlet.net import dns_messages
-from swarmlet.net.resolver_files import PORT, Watched
+from swarmlet.net.resolver_files import PORT, WatchedFile
 
 RESOLV_CONF: Final = Path("/etc/resolv.conf")
 
@@ -61,7 +61,7 @@ class Upstreams:
     def __init__(self, rng: Rng, *, port: int = PORT, resolv_conf: Path = RESOLV_CONF) -> None:
         self._rng = rng
         self._port = port
-        self._file = Watched(resolv_conf)
+        self._file = WatchedFile(resolv_conf)
         self._host = _WITHOUT_FILE
         self._read_at = -math.inf
         self._slow: dict[str, float] = {}
@@ -89,7 +89,7 @@ class Upstreams:
         """
         # The asker's identifier may be guessable, and whoever guesses it could answer for them.
         query = self._rng.getrandbits(16).to_bytes(2, "big") + question[2:]
-        race = _Race(query, end, tcp=tcp, port=self._port)
+        race = _HedgedQuery(query, end, tcp=tcp, port=self._port)
         rounds = max(TRIES, 2 * len(servers)) if servers else 0
         with trio.move_on_after(ANSWER_WITHIN):
             async with trio.open_nursery() as nursery:
@@ -104,7 +104,7 @@ class Upstreams:
             self._remember(race)
         return question[:2] + race.answer[2:] if race.answer else b""
 
-    def _remember(self, race: "_Race") -> None:
+    def _remember(self, race: "_HedgedQuery") -> None:
         self._slow.pop(race.winner, None)
         if len(self._slow) > 1000:  # services may name ever new ones
             self._slow.clear()
@@ -125,7 +125,7 @@ class Upstreams:
         return self._host
 
 
-class _Race:
+class _HedgedQuery:
     """One question to several resolvers. ``done`` are those that answered, or cannot."""
 
     def __init__(self, question: bytes, end: int, *, tcp: bool, port: int) -> None:

@@ -78,7 +78,7 @@ _IPTABLES: Final = (
 )
 
 
-class News(enum.Flag):
+class KernelChange(enum.Flag):
     """Where somebody changed something."""
 
     NONE = 0
@@ -86,21 +86,25 @@ class News(enum.Flag):
     LINKS = enum.auto()
 
 
-async def watch_rules(notify: Callable[[News], None], *, is_own_pid: Callable[[int], bool]) -> None:
+async def watch_rules(
+    notify: Callable[[KernelChange], None], *, is_own_pid: Callable[[int], bool]
+) -> None:
     """Tell of changes to our nft tables, and to the iptables chain that lets our packets pass."""
-    reader = RuleNews(is_own_pid)
+    reader = RuleChangeDecoder(is_own_pid)
     with _subscribe(_NETLINK_NETFILTER, _GROUP_NFTABLES) as sock:
         while True:
             for datagram in await _datagrams(sock):
-                notify(reader.read(datagram) if datagram else News.RULES | News.LINKS)
+                notify(
+                    reader.read(datagram) if datagram else KernelChange.RULES | KernelChange.LINKS
+                )
 
 
 async def watch_links(
-    notify: Callable[[News], None],
+    notify: Callable[[KernelChange], None],
     *,
     is_own_pid: Callable[[int], bool],
     port: int,
-    indexes: "Callable[[], Indexes]",
+    indexes: "Callable[[], InterfaceIndexes]",
 ) -> None:
     """Tell of changes to our links, addresses, routes and neighbours, and ports of our bridges.
 
@@ -108,13 +112,13 @@ async def watch_links(
     (``forwarding``, ``rp_filter``, ``proxy_arp``), and not who changed them. What is asked for at
     the netlink ``port`` is not even heard: it may be a thousand routes.
     """
-    reader = LinkNews(is_own_pid, indexes)
+    reader = LinkChangeDecoder(is_own_pid, indexes)
     with _subscribe(_NETLINK_ROUTE, *_ROUTE_GROUPS) as sock:
         _ignore(sock, port)
         while True:
             for datagram in await _datagrams(sock):
                 if not datagram or reader.read(datagram):
-                    notify(News.LINKS)
+                    notify(KernelChange.LINKS)
 
 
 def _subscribe(protocol: int, *groups: int) -> socket.socket:
@@ -161,34 +165,34 @@ async def _datagrams(sock: socket.socket) -> list[bytes]:
     return datagrams
 
 
-class RuleNews:
+class RuleChangeDecoder:
     """Reads nftables messages. A transaction's last datagram says who made it."""
 
     def __init__(self, is_own_pid: Callable[[int], bool]) -> None:
         self._is_own_pid = is_own_pid
         self._pending: list[bytes] = []
 
-    def read(self, datagram: bytes) -> News:
+    def read(self, datagram: bytes) -> KernelChange:
         """What others changed by the transaction that ends with this datagram."""
         first = next(messages(datagram), None)
         if first is None or first.kind != _NEW_GENERATION:
             self._pending.append(datagram)
-            return News.NONE
+            return KernelChange.NONE
         pid = dict(attributes(first.body[4:])).get(_NFTA_GEN_PROC_PID, b"")
         pending, self._pending = self._pending, []
         if self._is_own_pid(int.from_bytes(pid, "big")):
-            return News.NONE
-        return functools.reduce(operator.or_, map(_classify, pending), News.NONE)
+            return KernelChange.NONE
+        return functools.reduce(operator.or_, map(_classify, pending), KernelChange.NONE)
 
 
-def _classify(datagram: bytes) -> News:
+def _classify(datagram: bytes) -> KernelChange:
     """By names only: there may be thousands of messages."""
-    changes = News.RULES if _OUR_TABLE in datagram else News.NONE
+    changes = KernelChange.RULES if _OUR_TABLE in datagram else KernelChange.NONE
     iptables = any(table in datagram and change in datagram for table, change in _IPTABLES)
-    return changes | News.LINKS if iptables else changes
+    return changes | KernelChange.LINKS if iptables else changes
 
 
-class Indexes(NamedTuple):
+class InterfaceIndexes(NamedTuple):
     """Interface numbers: of our devices, of our bridges, of what carries VXLAN (0 if not there)."""
 
     devices: frozenset[int] = frozenset()
@@ -196,10 +200,12 @@ class Indexes(NamedTuple):
     underlay: int = 0
 
 
-class LinkNews:
+class LinkChangeDecoder:
     """Reads rtnetlink messages."""
 
-    def __init__(self, is_own_pid: Callable[[int], bool], indexes: Callable[[], Indexes]) -> None:
+    def __init__(
+        self, is_own_pid: Callable[[int], bool], indexes: Callable[[], InterfaceIndexes]
+    ) -> None:
         self._is_own_pid = is_own_pid
         self._indexes = indexes
 
@@ -236,7 +242,7 @@ class LinkNews:
         return relevant
 
 
-def _is_own_link(attrs: dict[int, bytes], indexes: Indexes) -> bool:
+def _is_own_link(attrs: dict[int, bytes], indexes: InterfaceIndexes) -> bool:
     """Whether a link is a device of ours, a bridge of ours, or a port of one."""
     name = _text(attrs.get(_IFLA_IFNAME, b""))
     master = int.from_bytes(attrs.get(_IFLA_MASTER, b""), sys.byteorder)

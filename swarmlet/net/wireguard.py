@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from swarmlet import packages
 from swarmlet.errors import ForwardingFailed, TunnelFailed
-from swarmlet.net.commands import Commands
+from swarmlet.net.commands import CommandRunner
 from swarmlet.net.links import Tunnel, TunnelChange, TunnelPeer
 
 log = structlog.get_logger()
@@ -47,7 +47,7 @@ _PEERS_PER_COMMAND: Final = 500
 class WireGuard:
     """Looks at tunnels, makes and changes them."""
 
-    def __init__(self, commands: Commands) -> None:
+    def __init__(self, commands: CommandRunner) -> None:
         self._commands = commands
         self._kernel_support: bool | None = None
         #: The endpoints that were set, by interface and peer. WireGuard follows a peer that speaks

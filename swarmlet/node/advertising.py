@@ -15,9 +15,9 @@ from swarmlet import unit
 from swarmlet.clock import next_tick
 from swarmlet.errors import DiskFailed, ForwardingFailed, InvalidInput
 from swarmlet.host.checks import say_address
-from swarmlet.net.commands import Commands
+from swarmlet.net.commands import CommandRunner
 from swarmlet.node import addresses, interfaces
-from swarmlet.node.files import Notes
+from swarmlet.node.files import NodeFileStore
 from swarmlet.rpc.messages import Peer
 
 log = structlog.get_logger()
@@ -36,16 +36,16 @@ ASK_EVERY: Final = 10.0
 RESOLVED_WITHIN: Final = 3.0
 
 
-class Advertising:
+class AddressAdvertiser:
     """Keeps ``advertise_addr`` of ``node.json`` true. ``changed`` is called after each change."""
 
-    def __init__(self, notes: Notes, *, setting: str, changed: Callable[[], None]) -> None:
+    def __init__(self, notes: NodeFileStore, *, setting: str, changed: Callable[[], None]) -> None:
         #: What an operator must decide, or "".
         self.trouble = ""
         self._notes = notes
         self._setting = setting
         self._changed = changed
-        self._commands = Commands()
+        self._commands = CommandRunner()
         self._next_resolve_at = -math.inf
         self._candidates: list[tuple[str, ...]] = []
 

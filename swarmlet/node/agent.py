@@ -8,15 +8,15 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.agent.attachments import Attachments
+from swarmlet.agent.attachments import AttachmentManager
 from swarmlet.agent.describe import describe
-from swarmlet.agent.files import Files
-from swarmlet.agent.keys import KeyKeeper
-from swarmlet.agent.lookout import Lookout
-from swarmlet.agent.meter import Meter
-from swarmlet.agent.networking import Networking
+from swarmlet.agent.files import PayloadStore
+from swarmlet.agent.keys import TunnelKeyManager
+from swarmlet.agent.lookout import PeerMonitor
+from swarmlet.agent.meter import UsageCollector
+from swarmlet.agent.networking import NetworkManager
 from swarmlet.agent.session import AgentSession
-from swarmlet.agent.storage import Storage
+from swarmlet.agent.storage import TaskStorage
 from swarmlet.agent.worker import Worker
 from swarmlet.clock import Rng, WallClock
 from swarmlet.engine.client import Engine
@@ -24,13 +24,13 @@ from swarmlet.errors import REFUSALS, EngineError, EngineUnavailable, Unavailabl
 from swarmlet.model.objects import NodeDescription, TaskStatus
 from swarmlet.model.specs import Role
 from swarmlet.net.forwarder import Forwarder
-from swarmlet.net.resolver_keeper import ResolverKeeper
+from swarmlet.net.resolver_keeper import ResolverSupervisor
 from swarmlet.node import addresses, interfaces
-from swarmlet.node.files import Notes, StateDir
-from swarmlet.node.port import NodePort
-from swarmlet.node.renewal import IdentityKeeper
-from swarmlet.rpc.calls import Answer, CallRefused, OfContainers
-from swarmlet.rpc.messages import Assignments, Forwarding, Payloads, Settings
+from swarmlet.node.files import NodeFileStore, StateDir
+from swarmlet.node.port import NodeTransport
+from swarmlet.node.renewal import CertificateRenewer
+from swarmlet.rpc.calls import AttachmentRpcRequest, CallRefused, RpcResponse
+from swarmlet.rpc.messages import Assignments, ForwardingUpdate, Payloads, SessionSettings
 
 log = structlog.get_logger()
 
@@ -52,7 +52,9 @@ STOP_TIMEOUT: Final = 20.0
 
 
 class Agent:
-    """This node's agent, and its side of the session (:class:`swarmlet.agent.session.NodeSide`).
+    """This node's agent, and its side of the session.
+
+    See :class:`swarmlet.agent.session.SessionHandler`.
 
     ``apply_settings`` is given the leader's settings.
     """
@@ -60,13 +62,13 @@ class Agent:
     def __init__(  # noqa: PLR0913 - the membership wires it once
         self,
         state: StateDir,
-        notes: Notes,
-        identities: IdentityKeeper,
-        port: NodePort,
+        notes: NodeFileStore,
+        identities: CertificateRenewer,
+        port: NodeTransport,
         *,
         engine: Engine,
-        files: Files,
-        apply_settings: Callable[[Settings], None],
+        files: PayloadStore,
+        apply_settings: Callable[[SessionSettings], None],
         now: WallClock,
         rng: Rng,
     ) -> None:
@@ -83,19 +85,21 @@ class Agent:
             self, managers=notes.file.managers, saved_addrs=notes.manager_addrs, rng=rng
         )
         self.forwarder = forwarder = Forwarder(state.forwarding)
-        self.networking = Networking(
+        self.networking = NetworkManager(
             engine,
             forwarder,
-            ResolverKeeper(state.forwarding),
+            ResolverSupervisor(state.forwarding),
             control_port=self.listen_port,
             directory=state.tasks,
             rng=rng,
         )
-        self.attachments = Attachments(engine, self.networking, self._call_managers, rng=rng)
-        self._keys = KeyKeeper(state.forwarding, forwarder, self.session.describe_again, clock=now)
+        self.attachments = AttachmentManager(engine, self.networking, self._call_managers, rng=rng)
+        self._keys = TunnelKeyManager(
+            state.forwarding, forwarder, self.session.describe_again, clock=now
+        )
         self._worker = Worker(
             engine,
-            Storage(state.tasks),
+            TaskStorage(state.tasks),
             self.session.report,
             self.networking,
             files,
@@ -105,8 +109,8 @@ class Agent:
             engine_back=self.session.describe_again,  # it may be another version
         )
         port.is_fit = lambda: self._worker.engine_away() < ENGINE_GRACE
-        self.meter = Meter(notes.node_id, self._worker.running, engine, clock=now)
-        self._peer_monitor = Lookout(
+        self.meter = UsageCollector(notes.node_id, self._worker.running, engine, clock=now)
+        self._peer_monitor = PeerMonitor(
             self.session.alone, self.networking.ask_peers, self.networking.set_silent
         )
 
@@ -149,7 +153,7 @@ class Agent:
             await self.let_go(notify_managers=False)
             nursery.cancel_scope.cancel()
 
-    async def _call_managers(self, request: OfContainers) -> Answer:
+    async def _call_managers(self, request: AttachmentRpcRequest) -> RpcResponse:
         """Make a call to a manager, the leader first. Raises what it refused with, Unavailable."""
         leader = self.session.manager
         others = [addr for addr in self._notes.manager_addrs() if addr != leader]
@@ -251,7 +255,7 @@ class Agent:
         else:
             self._worker.assign(work)
 
-    def on_forwarding(self, forwarding: Forwarding) -> None:
+    def on_forwarding(self, forwarding: ForwardingUpdate) -> None:
         """The leader said what to forward by."""
         self.networking.take(forwarding)
         if forwarding.last:
@@ -261,7 +265,7 @@ class Agent:
         """Return once the kernel forwards by all that was said so far."""
         await self.networking.applied()
 
-    def on_settings(self, settings: Settings) -> None:
+    def on_settings(self, settings: SessionSettings) -> None:
         """The leader said where managers are, and which role and certificate shall be here."""
         self.welcomed.set()
         self._apply_settings(settings)

@@ -13,9 +13,9 @@ import trio
 
 from swarmlet.clock import Seconds
 from swarmlet.engine.client import Engine
-from swarmlet.engine.door import Door
-from swarmlet.engine.gate import EngineGate
-from swarmlet.engine.lines import Lines
+from swarmlet.engine.door import RemoteEngineProxy
+from swarmlet.engine.gate import EngineHttpClient
+from swarmlet.engine.lines import LineSplitter
 from swarmlet.engine.tunnel import at_socket
 from swarmlet.errors import NotAllowed, SwarmletError, Unavailable
 from swarmlet.host import listeners
@@ -23,14 +23,14 @@ from swarmlet.model.checks import NodeCheck
 from swarmlet.model.listeners import LISTENERS_PATH, Listener
 from swarmlet.model.usage import USAGE_BYTES, USAGE_PATH, NodeUsage
 from swarmlet.node.agent import Agent
-from swarmlet.node.checking import Examiner, known_peers
-from swarmlet.node.files import Notes
-from swarmlet.node.managing import Managing
-from swarmlet.node.metering import Metering
-from swarmlet.node.port import NodePort
+from swarmlet.node.checking import NetworkChecker, known_peers
+from swarmlet.node.files import NodeFileStore
+from swarmlet.node.managing import RoleManager
+from swarmlet.node.metering import UsageMonitor
+from swarmlet.node.port import NodeTransport
 from swarmlet.pacing import Pacer, RateLimiter
-from swarmlet.rpc.calls import Answer, ManagersAt, Request, TellAddress
-from swarmlet.rpc.guests import Guests
+from swarmlet.rpc.calls import ManagersAt, RpcRequest, RpcResponse, TellAddress
+from swarmlet.rpc.guests import ConnectionRegistry
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.rpc.messages import Peer
 
@@ -43,18 +43,18 @@ DIAL_RATE: Final = 200
 DIAL_BURST: Final = 8
 
 
-class Asking:
+class NodeCalls:
     """Asks other nodes, and answers those that ask at this node's port."""
 
     def __init__(
         self,
-        notes: Notes,
-        port: NodePort,
-        manager_role: Managing,
+        notes: NodeFileStore,
+        port: NodeTransport,
+        manager_role: RoleManager,
         *,
         engine: Engine,
         agent: Agent,
-        checker: Examiner,
+        checker: NetworkChecker,
     ) -> None:
         self._notes = notes
         self._port = port
@@ -64,9 +64,9 @@ class Asking:
         self._meter = agent.meter
         self._session = agent.session
         #: What nodes use.
-        self.metering = Metering(self._nodes, self._follow_usage)
+        self.metering = UsageMonitor(self._nodes, self._follow_usage)
         self._checker = checker
-        self._proxy = Door(
+        self._proxy = RemoteEngineProxy(
             engine,
             engine.gate,
             {USAGE_PATH: agent.meter.tell, LISTENERS_PATH: listeners.tell},
@@ -74,7 +74,7 @@ class Asking:
         )
         self._dials = RateLimiter(rate=DIAL_RATE, burst=DIAL_BURST)
         self._pacer = Pacer()
-        self._callers = Guests()
+        self._callers = ConnectionRegistry()
         port.examiner = self._answer_check
         port.door = self._serve_engine
 
@@ -104,7 +104,7 @@ class Asking:
                 if node.id == self._notes.node_id:
                     by_node[node.id] = await trio.to_thread.run_sync(listeners.listeners)
                     return
-                gate = EngineGate(partial(self._port.dial_engine, node.id, node.addr))
+                gate = EngineHttpClient(partial(self._port.dial_engine, node.id, node.addr))
                 answer = await gate.ask("GET", LISTENERS_PATH, seconds=LISTENERS_WITHIN)
                 by_node[node.id] = msgspec.json.decode(answer.body, type=tuple[Listener, ...])
 
@@ -116,12 +116,12 @@ class Asking:
                     nursery.start_soon(ask, node)
         return by_node
 
-    async def engine_of(self, node_id: str) -> EngineGate:
+    async def engine_of(self, node_id: str) -> EngineHttpClient:
         """The way to a node's engine. Raises Unavailable when the node is down."""
         if node_id == self._notes.node_id:
             return self._engine.gate
         node = await self._other(node_id)
-        return EngineGate(partial(self._port.dial_engine, node.id, node.addr))
+        return EngineHttpClient(partial(self._port.dial_engine, node.id, node.addr))
 
     async def _nodes(self) -> Sequence[Peer]:
         """Those that are not down, this one too; a worker knows none."""
@@ -133,13 +133,13 @@ class Asking:
         return _require_live_node(await self._nodes(), node_id)
 
     async def _follow_usage(self, peer: Peer, on_usage: Callable[[NodeUsage], None]) -> None:
-        """See :data:`.metering.Follow`."""
+        """See :data:`.metering.UsageStreamer`."""
         if peer.id == self._notes.node_id:
             with self._meter.watching() as next_usage:
                 while True:
                     on_usage(await next_usage())
-        gate = EngineGate(partial(self._port.dial_engine, peer.id, peer.addr))
-        lines = Lines(USAGE_BYTES)
+        gate = EngineHttpClient(partial(self._port.dial_engine, peer.id, peer.addr))
+        lines = LineSplitter(USAGE_BYTES)
         async with gate.stream(USAGE_PATH) as pieces:
             async for piece in pieces:
                 reports = (msgspec.json.decode(line, type=NodeUsage) for line in lines.feed(piece))
@@ -156,7 +156,7 @@ class Asking:
         with self._callers.admitted(caller.node_id):
             await self._proxy.serve(stream)
 
-    async def _answer_check(self, request: Request, caller: RemoteNode) -> Answer:
+    async def _answer_check(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
         managers = {peer.id for peer in self._notes.file.managers}
         if isinstance(request, TellAddress) and caller.node_id in managers:
             return ManagersAt(managers=self._session.told(Peer(caller.node_id, request.addr)))

@@ -9,18 +9,18 @@ from msgspec.structs import replace
 
 from swarmlet.clock import Rng, WallClock
 from swarmlet.errors import NotAllowed
-from swarmlet.model.checks import NodeCheck, Passage, PeerCheck, clock_offset
-from swarmlet.model.forwarding import Reach, Tables
-from swarmlet.model.networks import Place, node_address
+from swarmlet.model.checks import Connectivity, NodeCheck, PeerCheck, clock_offset
+from swarmlet.model.forwarding import ForwardingTables, Reachability
+from swarmlet.model.networks import NodeAddressKind, node_address
 from swarmlet.net.numbers import DEVICE, ENCRYPTED_DEVICE
-from swarmlet.net.ping import Passages, passages
+from swarmlet.net.ping import PingResults, passages
 from swarmlet.rpc.calls import (
-    Answer,
     AskCheck,
     AskConnections,
     Checked,
     ConnectionsAre,
-    Request,
+    RpcRequest,
+    RpcResponse,
 )
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.rpc.messages import Peer
@@ -29,11 +29,11 @@ from swarmlet.rpc.messages import Peer
 AT_ONCE: Final = 32
 
 
-class Examined(Protocol):
-    """This node's networks (:class:`swarmlet.agent.networking.Networking`)."""
+class CheckableNetworks(Protocol):
+    """This node's networks (:class:`swarmlet.agent.networking.NetworkManager`)."""
 
     @property
-    def tables(self) -> Tables:
+    def tables(self) -> ForwardingTables:
         """What this node forwards by."""
         ...
 
@@ -46,8 +46,8 @@ class Examined(Protocol):
         ...
 
 
-class Port(Protocol):
-    """The way to other nodes' daemons (:class:`swarmlet.node.port.NodePort`)."""
+class CheckTransport(Protocol):
+    """The way to other nodes' daemons (:class:`swarmlet.node.port.NodeTransport`)."""
 
     async def probe(self, node_id: str, addr: str) -> bool:
         """Whether the daemon of a node answers at an address."""
@@ -64,18 +64,20 @@ class Port(Protocol):
         ...
 
 
-class Examiner:
+class NetworkChecker:
     """Looks at this node, and has others look at themselves."""
 
-    def __init__(self, networking: Examined, port: Port, *, now: WallClock, rng: Rng) -> None:
+    def __init__(
+        self, networking: CheckableNetworks, port: CheckTransport, *, now: WallClock, rng: Rng
+    ) -> None:
         self._networking = networking
         self._port = port
         self._now = now
         self._rng = rng
 
     async def answer(
-        self, request: Request, caller: RemoteNode, *, managers: Container[str]
-    ) -> Answer:
+        self, request: RpcRequest, caller: RemoteNode, *, managers: Container[str]
+    ) -> RpcResponse:
         """Answer another node: only managers may ask. A certificate outlives a demotion."""
         if caller.node_id not in managers:
             raise NotAllowed(f"node {caller.node_id} is not a manager")
@@ -100,9 +102,9 @@ class Examiner:
         started_at = self._now()
         check = await self._networking.examine(fix=fix)
         tables = self._networking.tables
-        overlay = Passages({}, {})
-        encrypted = Passages({}, {})
-        control: dict[str, Passage] = {}
+        overlay = PingResults({}, {})
+        encrypted = PingResults({}, {})
+        control: dict[str, Connectivity] = {}
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._ping, _overlay(tables, peers), check.mtu, overlay)
             if check.encrypted_mtu:
@@ -121,10 +123,10 @@ class Examiner:
                     id=peer.id,
                     hostname=tables.peers[peer.id].hostname if peer.id in tables.peers else "",
                     addr=peer.addr,
-                    control=control.get(peer.id, Passage.UNTRIED),
-                    overlay=overlay.both_ways.get(peer.id, Passage.UNKNOWN),
-                    heard=overlay.heard.get(peer.id, Passage.UNKNOWN),
-                    encrypted=encrypted.both_ways.get(peer.id, Passage.UNTRIED),
+                    control=control.get(peer.id, Connectivity.UNTRIED),
+                    overlay=overlay.both_ways.get(peer.id, Connectivity.UNKNOWN),
+                    heard=overlay.heard.get(peer.id, Connectivity.UNKNOWN),
+                    encrypted=encrypted.both_ways.get(peer.id, Connectivity.UNTRIED),
                 )
                 for peer in peers
             ),
@@ -140,7 +142,7 @@ class Examiner:
         return replace(check, offset=offset)
 
     async def _ping(
-        self, addresses: Mapping[str, str], mtu: int, results: Passages, device: str = DEVICE
+        self, addresses: Mapping[str, str], mtu: int, results: PingResults, device: str = DEVICE
     ) -> None:
         replies = await passages(list(addresses.values()), mtu=mtu, rng=self._rng, device=device)
         for ident, address in addresses.items():
@@ -148,14 +150,14 @@ class Examiner:
             results.heard[ident] = replies.heard[address]
 
     async def _probe(
-        self, peer: Peer, limit: trio.CapacityLimiter, results: dict[str, Passage]
+        self, peer: Peer, limit: trio.CapacityLimiter, results: dict[str, Connectivity]
     ) -> None:
         async with limit:
             reachable = await self._port.probe(peer.id, peer.addr)
-            results[peer.id] = Passage.WELL if reachable else Passage.NONE
+            results[peer.id] = Connectivity.WELL if reachable else Connectivity.NONE
 
 
-def _overlay(tables: Tables, peers: Sequence[Peer]) -> dict[str, str]:
+def _overlay(tables: ForwardingTables, peers: Sequence[Peer]) -> dict[str, str]:
     """The addresses inside the overlay of the nodes that this one was told of."""
     return {
         peer.id: node_address(tables.peers[peer.id].number)
@@ -164,7 +166,7 @@ def _overlay(tables: Tables, peers: Sequence[Peer]) -> dict[str, str]:
     }
 
 
-def _encrypted_addresses(tables: Tables, peers: Sequence[Peer]) -> dict[str, str]:
+def _encrypted_addresses(tables: ForwardingTables, peers: Sequence[Peer]) -> dict[str, str]:
     """The same in the overlay of encrypted networks: of nodes that must have tunnels as well."""
     hosting_nodes = {
         task.node
@@ -174,17 +176,17 @@ def _encrypted_addresses(tables: Tables, peers: Sequence[Peer]) -> dict[str, str
     }
     records = (tables.peers[peer.id] for peer in peers if peer.id in tables.peers)
     return {
-        peer.id: node_address(peer.number, Place.ENCRYPTED)
+        peer.id: node_address(peer.number, NodeAddressKind.ENCRYPTED)
         for peer in records
         if peer.number in hosting_nodes and peer.tunnel is not None
     }
 
 
-def known_peers(tables: Tables, managers: Sequence[Peer]) -> list[Peer]:
+def known_peers(tables: ForwardingTables, managers: Sequence[Peer]) -> list[Peer]:
     """The nodes that a worker knows and that managers do not call lost; ports of managers only."""
     addrs = {peer.id: peer.addr for peer in managers}
     return [
         Peer(peer.id, addrs.get(peer.id, ""))
         for peer in sorted(tables.peers.values(), key=lambda p: p.number)
-        if peer.number != tables.me and peer.reach is not Reach.LOST
+        if peer.number != tables.me and peer.reach is not Reachability.LOST
     ]

@@ -9,18 +9,18 @@ from swarmlet.api.backend import LocalState
 from swarmlet.config import DaemonConfig
 from swarmlet.engine.client import Engine
 from swarmlet.host import looking
-from swarmlet.host.facts import Facts, Membership
+from swarmlet.host.facts import HostFacts, MembershipFacts
 from swarmlet.manager.manager import Manager
 from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.node import addresses
 from swarmlet.node.managing import health
-from swarmlet.node.standing import Standing
+from swarmlet.node.standing import MembershipState
 from swarmlet.security import ca
 
 
 async def look(
-    config: DaemonConfig, membership_state: Standing, local: LocalState, engine: Engine
-) -> Facts:
+    config: DaemonConfig, membership_state: MembershipState, local: LocalState, engine: Engine
+) -> HostFacts:
     """Everything that a doctor asks a machine."""
     membership = membership_state.membership
     data_port = membership.agent.networking.tables.data_port if membership else DEFAULT_DATA_PORT
@@ -39,13 +39,13 @@ async def look(
     )
 
 
-def _membership(membership_state: Standing, local: LocalState) -> Membership:
+def _membership(membership_state: MembershipState, local: LocalState) -> MembershipFacts:
     membership = membership_state.membership
     identity = membership.identity if membership else membership_state.locked
     if identity is None:
-        return Membership(state=local.state)
+        return MembershipFacts(state=local.state)
     issued, expires = ca.validity(identity.cert)
-    facts = Membership(
+    facts = MembershipFacts(
         state=local.state,
         error=local.error,
         issued=issued,
@@ -59,7 +59,7 @@ def _membership(membership_state: Standing, local: LocalState) -> Membership:
     return facts if manager is None else _with_manager_facts(facts, manager)
 
 
-def _with_manager_facts(facts: Membership, manager: Manager) -> Membership:
+def _with_manager_facts(facts: MembershipFacts, manager: Manager) -> MembershipFacts:
     """What only managers know."""
     managers, view = health(manager).values(), manager.replica.view
     return replace(

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from swarmlet.agent.subnets import own_subnets
 from swarmlet.api import wording
-from swarmlet.api.backend import InitRequest, JoinRequest, Restored, RestoreRequest
+from swarmlet.api.backend import InitRequest, JoinRequest, RestoreRequest, RestoreResult
 from swarmlet.clock import Rng, WallClock
 from swarmlet.config import DaemonConfig
 from swarmlet.consensus.beginning import begin_with
@@ -35,10 +35,10 @@ from swarmlet.node import (
     restoring,
 )
 from swarmlet.node.files import NodeFile, StateDir
-from swarmlet.node.founding import Founded
+from swarmlet.node.founding import ClusterBootstrap
 from swarmlet.node.managing import health
 from swarmlet.node.membership import Membership
-from swarmlet.node.standing import Standing
+from swarmlet.node.standing import MembershipState
 from swarmlet.rpc.messages import Peer
 from swarmlet.security.identity import Identity
 from swarmlet.security.keyring import WrongUnlockKey
@@ -55,14 +55,14 @@ WRONG_KEY_PAUSE: Final = 1.0
 INIT_TIMEOUT: Final = 10.0
 
 
-class Enrolment:
+class MembershipOperations:
     """Carries these out, one at a time."""
 
     def __init__(
         self,
         config: DaemonConfig,
         state: StateDir,
-        membership_state: Standing,
+        membership_state: MembershipState,
         *,
         engine: Engine,
         now: WallClock,
@@ -101,7 +101,7 @@ class Enrolment:
             )
             return await self._form(founded, file)
 
-    async def restore(self, request: RestoreRequest) -> Restored:
+    async def restore(self, request: RestoreRequest) -> RestoreResult:
         """Form a cluster of this node from a backup.
 
         Raises InvalidInput, or FailedPrecondition while the cluster of before is there.
@@ -122,9 +122,9 @@ class Enrolment:
                 now=self._clock,
                 rng=self._rng,
             )
-            return Restored(await self._form(founded, file), former_nodes)
+            return RestoreResult(await self._form(founded, file), former_nodes)
 
-    async def _form(self, founded: Founded, file: NodeFile) -> str:
+    async def _form(self, founded: ClusterBootstrap, file: NodeFile) -> str:
         """Be the first manager of a cluster; what fails leaves nothing."""
         await port.try_listening(*addresses.split(file.listen_addr))
         identity = founded.identity

@@ -184,7 +184,7 @@ class StateDir:
             self._unfinished_marker.unlink(missing_ok=True)
 
 
-class Notes:
+class NodeFileStore:
     """``node.json`` of a member as it stands, for all of its parts. Raises Damaged.
 
     ``given`` are addresses of managers that the settings name, as ``host:port``.

@@ -15,7 +15,7 @@ from swarmlet.state.addresses import first_free_subnet, kept_clear
 from swarmlet.state.commands import AnyCommand, PutCluster, PutNetwork, PutNode
 
 
-class Founded(msgspec.Struct, frozen=True):
+class ClusterBootstrap(msgspec.Struct, frozen=True):
     """A cluster that exists on paper: the first manager's identity, and what it begins with.
 
     That is the first commands, or the whole state at an index, if there was one before.
@@ -34,7 +34,7 @@ def found(
     subnets: tuple[str, ...] = (),
     now: WallClock,
     rng: Rng,
-) -> Founded:
+) -> ClusterBootstrap:
     """Make a cluster's CA and tokens, and its first manager's identity.
 
     ``subnets`` are those of this machine: the ingress network keeps clear of them if it can.
@@ -66,7 +66,7 @@ def found(
         status=NodeStatus(addr=addresses.split(advertise_addr)[0], since=now()),
         manager_addr=advertise_addr,
     )
-    return Founded(
+    return ClusterBootstrap(
         Identity(node_id, Role.MANAGER, cluster_id, key.decode(), cert, root.cert),
         (
             PutCluster(cluster=cluster, expect=0),

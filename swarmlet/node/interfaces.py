@@ -6,7 +6,7 @@ import socket
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from swarmlet.net.commands import Commands
+from swarmlet.net.commands import CommandRunner
 from swarmlet.net.numbers import BRIDGE_PREFIX, OUR_DEVICES
 
 #: Interfaces of ours, and those that a Docker Engine makes for its containers.
@@ -26,7 +26,7 @@ class Interface(NamedTuple):
     addresses: tuple[str, ...]
 
 
-async def interfaces(commands: Commands, *, version: int) -> list[Interface]:
+async def interfaces(commands: CommandRunner, *, version: int) -> list[Interface]:
     """Those of this machine, with their addresses of IPv4 or IPv6. Raises ForwardingFailed."""
     return read(await commands.must("ip", "-json", "address", "show", "up"), version=version)
 

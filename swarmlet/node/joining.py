@@ -111,7 +111,7 @@ def refuse_wrong_clock(cert: str, now: Instant) -> None:
         )
 
 
-class Admission(msgspec.Struct, frozen=True):
+class JoinResult(msgspec.Struct, frozen=True):
     """What a machine got: its identity, and where the managers are."""
 
     identity: Identity
@@ -120,7 +120,7 @@ class Admission(msgspec.Struct, frozen=True):
 
 async def join(
     remotes: Sequence[str], token: str, *, addr: str, availability: Availability, now: WallClock
-) -> Admission:
+) -> JoinResult:
     """Join through the first manager that answers.
 
     Raises TokenMalformed, TokenForeign, JoinRefused or JoinUnreachable.
@@ -165,8 +165,8 @@ _RETRYABLE = frozenset(
 
 
 async def _join_via(
-    target: str, token: tokens.Token, *, addr: str, availability: Availability
-) -> Admission:
+    target: str, token: tokens.JoinToken, *, addr: str, availability: Availability
+) -> JoinResult:
     authority = await _trusted_ca(target, token)
     key = ca.new_key()
     stream = await dial(target, joining_context(authority), name=ca.MANAGER_NAME)
@@ -188,10 +188,10 @@ async def _join_via(
         cert=answer.cert,
         ca=answer.ca or authority,
     )
-    return Admission(identity, answer.managers)
+    return JoinResult(identity, answer.managers)
 
 
-async def _trusted_ca(target: str, token: tokens.Token) -> str:
+async def _trusted_ca(target: str, token: tokens.JoinToken) -> str:
     """The cluster's CA, if it is the one that the token pins. Nothing secret was said so far."""
     stream = await dial(target, joining_context(None), name=ca.MANAGER_NAME)
     answer = await call_once(stream, AskCa(), peer=target)

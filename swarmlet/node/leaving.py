@@ -9,7 +9,7 @@ import trio
 from swarmlet.api import wording
 from swarmlet.api.backend import ManagerHealth
 from swarmlet.errors import SwarmletError, Unavailable
-from swarmlet.node.managing import Managing
+from swarmlet.node.managing import RoleManager
 from swarmlet.node.membership import Membership
 from swarmlet.rpc.messages import GoodbyeReason
 
@@ -19,7 +19,7 @@ log = structlog.get_logger()
 MEMBER_TIMEOUT: Final = 5.0
 
 
-async def settle_demotion(manager_role: Managing) -> None:
+async def settle_demotion(manager_role: RoleManager) -> None:
     """Wait for a demotion that is under way: as a worker the node may go."""
     if manager_role.is_demoted():
         with trio.move_on_after(MEMBER_TIMEOUT):

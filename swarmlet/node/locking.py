@@ -21,7 +21,7 @@ log = structlog.get_logger()
 RETRY: Final = 1.0
 
 
-class LockKeeper:
+class AutolockManager:
     """Keeps one manager's keyring in line.
 
     ``seal`` seals the node's private key anew, ``reseal`` Raft's files; ``renew`` gets the node a

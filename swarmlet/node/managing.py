@@ -16,15 +16,15 @@ from swarmlet.consensus.driver import SyncObjConsensus
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.manager.manager import Manager
 from swarmlet.manager.replica import Replica
-from swarmlet.model.board import Raft
-from swarmlet.model.checks import Passage
+from swarmlet.model.board import RaftStatus
+from swarmlet.model.checks import Connectivity
 from swarmlet.model.objects import STATE_DIFFERS
 from swarmlet.model.specs import Role
 from swarmlet.node import addresses
-from swarmlet.node.files import Notes, StateDir
-from swarmlet.node.locking import LockKeeper
-from swarmlet.node.port import NodePort
-from swarmlet.node.renewal import CHECK, IdentityKeeper
+from swarmlet.node.files import NodeFileStore, StateDir
+from swarmlet.node.locking import AutolockManager
+from swarmlet.node.port import NodeTransport
+from swarmlet.node.renewal import CHECK, CertificateRenewer
 from swarmlet.rpc.calls import AskCheck, BecomeMember, LeaveRaft, RemoveMember
 from swarmlet.rpc.messages import Peer
 from swarmlet.state.commands import FORMAT, AnyCommand, PutNode
@@ -59,15 +59,15 @@ SETTLE_CHECK: Final = 0.02
 VERDICT: Final = 3.0
 
 
-class Managing:
+class RoleManager:
     """Starts and ends the manager part; ``manager`` is the present one."""
 
     def __init__(
         self,
         state: StateDir,
-        notes: Notes,
-        identities: IdentityKeeper,
-        port: NodePort,
+        notes: NodeFileStore,
+        identities: CertificateRenewer,
+        port: NodeTransport,
         *,
         now: WallClock,
         rng: Rng,
@@ -85,7 +85,7 @@ class Managing:
         self._scope: trio.CancelScope | None = None
         self._switch_lock = trio.Lock()  # one start or end of the manager part at a time
         self._nursery: trio.Nursery | None = None
-        self._lock: LockKeeper | None = None
+        self._lock: AutolockManager | None = None
         #: Why the cluster knows another address of this manager, or "".
         self.address_trouble = ""
         #: Where managers are, as nodes said that know no leader either.
@@ -222,7 +222,7 @@ class Managing:
             rng=self._rng,
         )
         self._port.manager = manager
-        self._lock = LockKeeper(
+        self._lock = AutolockManager(
             keyring,
             manager,
             seal=self._identities.save,
@@ -394,7 +394,7 @@ class Managing:
         async def ask(other: Peer) -> None:
             with suppress(SwarmletError):
                 check = await self._port.ask_check(other.id, other.addr, request)
-                results.extend(probe.control is Passage.WELL for probe in check.peers)
+                results.extend(probe.control is Connectivity.WELL for probe in check.peers)
             if any(results):
                 nursery.cancel_scope.cancel()
 
@@ -486,12 +486,12 @@ def health(manager: Manager) -> dict[str, ManagerHealth]:
     }
 
 
-def raft(manager: Manager) -> Raft:
+def raft(manager: Manager) -> RaftStatus:
     """Consensus as one manager sees it."""
     member = manager.member
     stats, leadership = member.statistics(), member.leadership
     leads = leadership.is_leader
-    return Raft(
+    return RaftStatus(
         leader=leadership.leader or "",
         term=stats.term,
         commit=stats.commit,

@@ -9,7 +9,7 @@ from typing import Final
 import structlog
 import trio
 
-from swarmlet.agent.files import Files
+from swarmlet.agent.files import PayloadStore
 from swarmlet.agent.session import NodeRemoved
 from swarmlet.agent.subnets import own_addresses
 from swarmlet.clock import Rng, WallClock
@@ -17,16 +17,16 @@ from swarmlet.config import DaemonConfig
 from swarmlet.engine.client import Engine
 from swarmlet.errors import DiskFailed, IdentityInUse
 from swarmlet.node import addresses, joining
-from swarmlet.node.advertising import Advertising
+from swarmlet.node.advertising import AddressAdvertiser
 from swarmlet.node.agent import Agent
-from swarmlet.node.asking import Asking
-from swarmlet.node.checking import Examiner
-from swarmlet.node.files import NodeFile, Notes, StateDir
-from swarmlet.node.managing import Managing
-from swarmlet.node.port import NodePort
-from swarmlet.node.renewal import IdentityKeeper
+from swarmlet.node.asking import NodeCalls
+from swarmlet.node.checking import NetworkChecker
+from swarmlet.node.files import NodeFile, NodeFileStore, StateDir
+from swarmlet.node.managing import RoleManager
+from swarmlet.node.port import NodeTransport
+from swarmlet.node.renewal import CertificateRenewer
 from swarmlet.rpc.channel import PeerUntrusted
-from swarmlet.rpc.messages import GoodbyeReason, Peer, Settings
+from swarmlet.rpc.messages import GoodbyeReason, Peer, SessionSettings
 from swarmlet.security.identity import Identity
 from swarmlet.state.commands import AnyCommand
 
@@ -58,7 +58,7 @@ class Membership:
         state: StateDir,
         identity: Identity,
         *,
-        files: Files,
+        files: PayloadStore,
         engine: Engine,
         now: WallClock,
         rng: Rng,
@@ -66,13 +66,15 @@ class Membership:
         #: Why this node cannot come back to its cluster, though its tasks run on; or "".
         self.trouble = ""
         self._rebind_requested = trio.Event()
-        self._notes = notes = Notes(state, identity.node_id, addresses.managers(config.managers))
+        self._notes = notes = NodeFileStore(
+            state, identity.node_id, addresses.managers(config.managers)
+        )
         saved_addrs = (peer.addr for peer in notes.file.managers if peer.id == identity.node_id)
         #: Where others find this node, whatever address it gets from now on.
         self._former_addrs = {notes.file.advertise_addr, *saved_addrs}
-        self._port = port = NodePort(state.identity, identity.cluster_id)
+        self._port = port = NodeTransport(state.identity, identity.cluster_id)
         self._update_self_route()
-        self._identities = IdentityKeeper(
+        self._identities = CertificateRenewer(
             identity,
             state.identity,
             notes=notes,
@@ -91,17 +93,17 @@ class Membership:
             now=now,
             rng=rng,
         )
-        self.advertising = Advertising(
+        self.advertising = AddressAdvertiser(
             notes, setting=config.advertise_addr, changed=self._address_changed
         )
-        self.managing = Managing(state, notes, self._identities, port, now=now, rng=rng)
-        self.asking = Asking(
+        self.managing = RoleManager(state, notes, self._identities, port, now=now, rng=rng)
+        self.asking = NodeCalls(
             notes,
             port,
             self.managing,
             engine=engine,
             agent=self.agent,
-            checker=Examiner(self.agent.networking, port, now=now, rng=rng),
+            checker=NetworkChecker(self.agent.networking, port, now=now, rng=rng),
         )
 
     @property
@@ -241,7 +243,7 @@ class Membership:
     def _refresh_description(self) -> None:
         self.agent.session.describe_again()
 
-    def _apply_settings(self, settings: Settings) -> None:
+    def _apply_settings(self, settings: SessionSettings) -> None:
         """The leader said where managers are, and which role and certificate shall be here."""
         self._remember(settings.managers)
         self._identities.want(settings.role, settings.credentials)

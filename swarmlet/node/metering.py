@@ -15,7 +15,7 @@ import trio
 
 from swarmlet.clock import Instant
 from swarmlet.errors import SwarmletError
-from swarmlet.model.board import Sample
+from swarmlet.model.board import UsageSample
 from swarmlet.model.usage import PAST_SAMPLES, NodeUsage
 from swarmlet.pacing import RateLimiter
 from swarmlet.rpc.messages import Peer
@@ -38,18 +38,18 @@ FOLLOW_BURST: Final = 8
 
 #: Follows a node until the connection breaks, and hands on what it says. Raises SwarmletError, and
 #: MsgspecError for what is not understood.
-Follow = Callable[[Peer, Callable[[NodeUsage], None]], Awaitable[None]]
+UsageStreamer = Callable[[Peer, Callable[[NodeUsage], None]], Awaitable[None]]
 
 
-class Sums:
+class UsageAggregator:
     """What nodes have said, added up."""
 
     def __init__(self) -> None:
-        self._now: dict[str, Sample] = {}
+        self._now: dict[str, UsageSample] = {}
         #: The sum of those, and how many nodes add to each of its services.
         self._total = _empty_sample(Instant(0))
         self._reporters = Counter[str]()
-        self._history: dict[Instant, Sample] = {}
+        self._history: dict[Instant, UsageSample] = {}
         self._until: dict[str, Instant] = {}
 
     def take(self, node_id: str, usage: NodeUsage) -> None:
@@ -82,22 +82,22 @@ class Sums:
             if not self._reporters[ident]:
                 del self._reporters[ident], self._total.services[ident]
 
-    def past(self) -> list[Sample]:
+    def past(self) -> list[UsageSample]:
         """The last minutes, by time."""
         return [self._history[timestamp] for timestamp in sorted(self._history)]
 
-    def now(self, timestamp: Instant) -> Sample:
+    def now(self, timestamp: Instant) -> UsageSample:
         """What all nodes use that answer."""
         total = _empty_sample(timestamp)
         _add(total, self._total)
         return total
 
 
-def _empty_sample(timestamp: Instant) -> Sample:
-    return Sample(at=timestamp, nodes={}, services={}, tasks={})
+def _empty_sample(timestamp: Instant) -> UsageSample:
+    return UsageSample(at=timestamp, nodes={}, services={}, tasks={})
 
 
-def _add(total: Sample, sample: Sample) -> None:
+def _add(total: UsageSample, sample: UsageSample) -> None:
     """A service may have tasks on several nodes; a node and a task are there once."""
     total.nodes.update(sample.nodes)
     total.tasks.update(sample.tasks)
@@ -106,17 +106,19 @@ def _add(total: Sample, sample: Sample) -> None:
         total.services[ident] = before + usage if before else usage
 
 
-class Following:
+class UsageSubscription:
     """All nodes, followed from the first who watches to the last.
 
     See :class:`swarmlet.api.backend.ClusterUsage`.
     """
 
-    def __init__(self, nodes: Callable[[], Awaitable[Sequence[Peer]]], follow: Follow) -> None:
+    def __init__(
+        self, nodes: Callable[[], Awaitable[Sequence[Peer]]], follow: UsageStreamer
+    ) -> None:
         self.scope = trio.CancelScope()
         self._nodes = nodes
         self._follow = follow
-        self._sums = Sums()
+        self._sums = UsageAggregator()
         self._dials = RateLimiter(rate=FOLLOW_RATE, burst=FOLLOW_BURST)
         self._followed_ids: set[str] = set()
         #: Of the first nodes, those of which nothing was heard yet; None: they are not known.
@@ -169,24 +171,26 @@ class Following:
         with trio.move_on_after(FIRST_WORD):
             await self._complete.wait()
 
-    def past(self) -> list[Sample]:
+    def past(self) -> list[UsageSample]:
         """What was used in the last minutes, by time."""
         return self._sums.past()
 
-    def now(self, timestamp: Instant) -> Sample:
+    def now(self, timestamp: Instant) -> UsageSample:
         """What is used, by all nodes that answer."""
         return self._sums.now(timestamp)
 
 
-class Metering:
+class UsageMonitor:
     """Has nodes followed while somebody watches. ``nodes`` are those that are not down."""
 
-    def __init__(self, nodes: Callable[[], Awaitable[Sequence[Peer]]], follow: Follow) -> None:
+    def __init__(
+        self, nodes: Callable[[], Awaitable[Sequence[Peer]]], follow: UsageStreamer
+    ) -> None:
         self._nodes = nodes
         self._follow = follow
         self._watchers = 0
         self._requested = trio.Event()
-        self._subscriptions = Following(nodes, follow)
+        self._subscriptions = UsageSubscription(nodes, follow)
 
     async def run(self) -> None:
         """Follow whenever somebody watches, until cancelled."""
@@ -195,10 +199,10 @@ class Metering:
             await self._subscriptions.run()
 
     @contextmanager
-    def watching(self) -> Iterator[Following]:
+    def watching(self) -> Iterator[UsageSubscription]:
         """Watch inside. Who comes first begins anew."""
         if not self._watchers:
-            self._subscriptions = Following(self._nodes, self._follow)
+            self._subscriptions = UsageSubscription(self._nodes, self._follow)
             self._requested.set()
         self._watchers += 1
         try:

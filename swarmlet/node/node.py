@@ -6,7 +6,7 @@ from pathlib import Path
 
 import trio
 
-from swarmlet.agent.files import Files
+from swarmlet.agent.files import PayloadStore
 from swarmlet.agent.subnets import own_addresses
 from swarmlet.api import wording
 from swarmlet.api.backend import (
@@ -16,22 +16,22 @@ from swarmlet.api.backend import (
     LocalState,
     ManagerHealth,
     NetworkPlan,
-    Restored,
     RestoreRequest,
+    RestoreResult,
 )
 from swarmlet.clock import Instant, Rng, WallClock
 from swarmlet.config import DaemonConfig
 from swarmlet.consensus.port import OutcomeUnknown
 from swarmlet.engine.client import Engine
-from swarmlet.engine.doings import Doings
-from swarmlet.engine.gate import EngineGate
+from swarmlet.engine.doings import OwnEventFilter
+from swarmlet.engine.gate import EngineHttpClient
 from swarmlet.engine.networks import Endpoint
 from swarmlet.errors import NoQuorum, NotASwarmManager, Unavailable
-from swarmlet.host.facts import Facts
-from swarmlet.manager.chronicle import Chronicle
+from swarmlet.host.facts import HostFacts
+from swarmlet.manager.chronicle import EventLog
 from swarmlet.manager.manager import Manager
 from swarmlet.model import ids
-from swarmlet.model.board import Raft
+from swarmlet.model.board import RaftStatus
 from swarmlet.model.checks import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord, ServiceRecord
 from swarmlet.model.listeners import Listener
@@ -40,17 +40,17 @@ from swarmlet.model.specs import NodeSpec, Role
 from swarmlet.net import report
 from swarmlet.node import addresses, condition, measuring
 from swarmlet.node.agent import Agent
-from swarmlet.node.enrolment import Enrolment
+from swarmlet.node.enrolment import MembershipOperations
 from swarmlet.node.files import StateDir
 from swarmlet.node.managing import health, raft
-from swarmlet.node.standing import Standing
-from swarmlet.obs.metrics import Reading
+from swarmlet.node.standing import MembershipState
+from swarmlet.obs.metrics import MetricSample
 from swarmlet.rpc.messages import GoodbyeReason
 from swarmlet.state.commands import AnyCommand
-from swarmlet.state.store import Change, View
+from swarmlet.state.store import ChangeSet, StoreView
 
 
-class Node:
+class LocalNode:
     """This machine. Implements :class:`swarmlet.api.backend.Backend`."""
 
     def __init__(self, config: DaemonConfig, *, engine: Engine, now: WallClock, rng: Rng) -> None:
@@ -60,9 +60,11 @@ class Node:
         self._config = config
         addresses.managers(config.managers)  # a slip is told now, not when this node is a member
         state = StateDir(Path(config.state_dir))
-        files = Files(Path(config.socket).with_suffix(".files"))
-        self._membership_state = Standing(config, state, files, engine=engine, now=now, rng=rng)
-        self._enrolment = Enrolment(
+        files = PayloadStore(Path(config.socket).with_suffix(".files"))
+        self._membership_state = MembershipState(
+            config, state, files, engine=engine, now=now, rng=rng
+        )
+        self._enrolment = MembershipOperations(
             config, state, self._membership_state, engine=engine, now=now, rng=rng
         )
 
@@ -122,7 +124,7 @@ class Node:
                 raise NotASwarmManager(wording.WORKER_ONLY) from exc
             raise
 
-    def view(self) -> View:
+    def view(self) -> StoreView:
         """This manager's replica. Raises NotASwarmManager."""
         manager = self._membership_state.manager()
         if manager.replica.view.cluster is None:
@@ -146,17 +148,17 @@ class Node:
         return health(self._membership_state.manager())
 
     async def barrier(self, *, within: float | None = None) -> None:
-        """Bring the replica up to now. Raises NoQuorum, LeaderSilent, or ReplicaBehind."""
+        """Bring the replica up to now. Raises NoQuorum, LeaderTimeout, or ReplicaBehind."""
         with self._use_manager() as manager:
             await manager.proposer.barrier(within=within)
 
     @contextmanager
-    def changes(self) -> Iterator[Callable[[], Awaitable[tuple[Change, bool]]]]:
+    def changes(self) -> Iterator[Callable[[], Awaitable[tuple[ChangeSet, bool]]]]:
         """Wait for changes of the view. Raises NotASwarmManager."""
         manager = self._membership_state.manager()
         with manager.replica.watch() as watch:
 
-            async def changed() -> tuple[Change, bool]:
+            async def changed() -> tuple[ChangeSet, bool]:
                 await watch.wait()
                 change, reset = watch.take()
                 if self._membership_state.manager() is not manager:
@@ -165,7 +167,7 @@ class Node:
 
             yield changed
 
-    def chronicle(self) -> Chronicle | None:
+    def chronicle(self) -> EventLog | None:
         """The latest events of the cluster; None on a node that is no manager."""
         manager = (
             self._membership_state.membership.managing.manager
@@ -178,21 +180,21 @@ class Node:
         """What nodes and their tasks use. Raises Unavailable."""
         return self._membership_state.member().asking.metering.watching()
 
-    def raft(self) -> Raft:
+    def raft(self) -> RaftStatus:
         """Consensus as this manager sees it. Raises NotASwarmManager."""
         return raft(self._membership_state.manager())
 
-    async def measurements(self) -> Sequence[Reading]:
+    async def measurements(self) -> Sequence[MetricSample]:
         """What this node counts."""
         return await measuring.readings(self._membership_state.membership)
 
-    async def condition(self) -> Facts:
+    async def condition(self) -> HostFacts:
         """How this machine is, and its part in its cluster."""
         return await condition.look(
             self._config, self._membership_state, self.local(), self._engine
         )
 
-    def doings(self) -> Doings:
+    def doings(self) -> OwnEventFilter:
         """What swarmlet does at this node's engine for itself."""
         return self._engine.doings
 
@@ -205,7 +207,7 @@ class Node:
         )
         return {ident for ident, status in statuses.items() if not status.state.ended}
 
-    async def engine_of(self, node_id: str) -> EngineGate:
+    async def engine_of(self, node_id: str) -> EngineHttpClient:
         """The way to a node's engine. Raises Unavailable when the node is down."""
         return await self._membership_state.member().asking.engine_of(node_id)
 
@@ -295,7 +297,7 @@ class Node:
         """Form a new cluster of this node; returns its node identifier."""
         return await self._enrolment.init(request)
 
-    async def restore(self, request: RestoreRequest) -> Restored:
+    async def restore(self, request: RestoreRequest) -> RestoreResult:
         """Form a cluster of this node from a backup."""
         return await self._enrolment.restore(request)
 

@@ -14,27 +14,27 @@ from swarmlet.manager.manager import Manager
 from swarmlet.model.checks import NodeCheck
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import (
-    Answer,
     AskCheck,
     AskConnections,
     CallRefused,
     Checked,
     ConnectionsAre,
     ManagersAt,
-    Request,
+    RpcRequest,
+    RpcResponse,
     TellAddress,
     call_once,
     serve_calls,
 )
 from swarmlet.rpc.channel import ConnectionLost, stream_errors
 from swarmlet.rpc.frames import RemoteProtocolError
-from swarmlet.rpc.halves import Halves
-from swarmlet.rpc.listener import Handler, RemoteNode, dial, serve
+from swarmlet.rpc.halves import FramedDuplexStream
+from swarmlet.rpc.listener import ConnectionHandler, RemoteNode, dial, serve
 from swarmlet.rpc.messages import Peer
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.security.ca import MANAGER_NAME
 from swarmlet.security.identity import IdentityFiles
-from swarmlet.security.tls import Protocol, client_context, server_context
+from swarmlet.security.tls import AlpnProtocol, client_context, server_context
 
 #: What a daemon says to a probe: that it could run tasks, or that its engine does not answer.
 FIT: Final = b"!"
@@ -66,14 +66,14 @@ async def bind(host: str, port: int, *, option: str = "--listen-addr") -> list[t
         raise InvalidInput(message, advice=advice) from exc
 
 
-class NodePort:
+class NodeTransport:
     """TLS contexts, inbound handlers and outbound dials of one node."""
 
     def __init__(self, files: IdentityFiles, cluster_id: str) -> None:
         self._files = files
         self._cluster_id = cluster_id
         self._server: ssl.SSLContext | None = None
-        self._clients: dict[Protocol, ssl.SSLContext] = {}
+        self._clients: dict[AlpnProtocol, ssl.SSLContext] = {}
         self._manager: Manager | None = None
         self._manager_scopes: set[trio.CancelScope] = set()
         #: Nodes whose probes arrived here.
@@ -82,7 +82,7 @@ class NodePort:
         #: translation, or before the address is set up, a machine does not reach itself by that.
         self.own: dict[str, str] = {}
         #: Who answers managers that ask how this node is.
-        self.examiner: Callable[[Request, RemoteNode], Awaitable[Answer]] | None = None
+        self.examiner: Callable[[RpcRequest, RemoteNode], Awaitable[RpcResponse]] | None = None
         #: Whether this node could run tasks.
         self.is_fit: Callable[[], bool] = lambda: True
         #: Who lets managers ask this node's engine.
@@ -115,20 +115,22 @@ class NodePort:
 
     async def serve(self, listener: trio.SocketListener) -> None:
         """Serve connections until cancelled."""
-        handlers: dict[Protocol, Handler] = {
-            Protocol.JOIN: self._on_join,
-            Protocol.AGENT: self._on_agent,
-            Protocol.MANAGER: self._on_manager,
-            Protocol.RAFT: self._on_raft,
-            Protocol.PROBE: self._on_probe,
-            Protocol.ENGINE: self._on_engine,
+        handlers: dict[AlpnProtocol, ConnectionHandler] = {
+            AlpnProtocol.JOIN: self._on_join,
+            AlpnProtocol.AGENT: self._on_agent,
+            AlpnProtocol.MANAGER: self._on_manager,
+            AlpnProtocol.RAFT: self._on_raft,
+            AlpnProtocol.PROBE: self._on_probe,
+            AlpnProtocol.ENGINE: self._on_engine,
         }
         guarded_handlers = {
             protocol: partial(self._admit, handler) for protocol, handler in handlers.items()
         }
         await serve(listener, self._server_context, guarded_handlers)
 
-    async def _admit(self, handler: Handler, stream: trio.abc.Stream, caller: RemoteNode) -> None:
+    async def _admit(
+        self, handler: ConnectionHandler, stream: trio.abc.Stream, caller: RemoteNode
+    ) -> None:
         """Refuse nodes of another cluster with this CA: either may be made of the other's backup.
 
         Each would give the other's nodes orders, and tell them that they were removed.
@@ -164,7 +166,7 @@ class NodePort:
         await self._serve_while_manager(self._require_manager().serve_raft, stream, caller)
 
     async def _serve_while_manager(
-        self, serve: Handler, stream: trio.abc.Stream, caller: RemoteNode
+        self, serve: ConnectionHandler, stream: trio.abc.Stream, caller: RemoteNode
     ) -> None:
         with trio.CancelScope() as scope:
             self._manager_scopes.add(scope)
@@ -195,16 +197,16 @@ class NodePort:
         if caller.role is not Role.MANAGER or self.door is None:
             raise NotAllowed("only managers may ask a node's engine")
         with stream_errors(caller.host):
-            await self.door(Halves(stream), caller)
+            await self.door(FramedDuplexStream(stream), caller)
 
     # Outbound.
 
-    def _client_context(self, protocol: Protocol) -> ssl.SSLContext:
+    def _client_context(self, protocol: AlpnProtocol) -> ssl.SSLContext:
         if protocol not in self._clients:
             self._clients[protocol] = client_context(self._files, protocol)
         return self._clients[protocol]
 
-    async def _dial(self, addr: str, protocol: Protocol, name: str) -> TlsStream:
+    async def _dial(self, addr: str, protocol: AlpnProtocol, name: str) -> TlsStream:
         """Connect to a node of this cluster. Raises ConnectionLost."""
         context = self._client_context(protocol)
         return await dial(addr, context, name=name, cluster_id=self._cluster_id)
@@ -212,27 +214,27 @@ class NodePort:
     async def dial_agent(self, addr: str) -> trio.abc.Stream:
         """Connect to the dispatcher of whichever manager is at ``addr``. Raises ConnectionLost."""
         dial_addr = self.own.get(addr, addr)
-        return await self._dial(dial_addr, Protocol.AGENT, MANAGER_NAME)
+        return await self._dial(dial_addr, AlpnProtocol.AGENT, MANAGER_NAME)
 
     async def dial_manager(self, node_id: str, addr: str) -> trio.abc.Stream:
         """Connect to one manager's calls. Raises ConnectionLost."""
         if not addr:
             raise ConnectionLost(f"the address of manager {node_id} is not known")
-        return await self._dial(addr, Protocol.MANAGER, node_id)
+        return await self._dial(addr, AlpnProtocol.MANAGER, node_id)
 
     async def dial_raft(self, node_id: str, addr: str) -> trio.abc.Stream:
         """Connect to one manager's Raft member. Raises OSError (the port's contract)."""
         if not addr:
             raise OSError(f"the address of manager {node_id} is not known")
         try:
-            return await self._dial(addr, Protocol.RAFT, node_id)
+            return await self._dial(addr, AlpnProtocol.RAFT, node_id)
         except ConnectionLost as exc:
             raise OSError(exc.message) from exc
 
     async def dial_engine(self, node_id: str, addr: str) -> trio.abc.HalfCloseableStream:
         """Connect to another node's engine. Raises EngineUnavailable."""
         try:
-            return Halves(await self._dial(addr, Protocol.ENGINE, node_id))
+            return FramedDuplexStream(await self._dial(addr, AlpnProtocol.ENGINE, node_id))
         except ConnectionLost as exc:
             raise EngineUnavailable(
                 f"node {node_id} does not answer: {exc.message}", advice=exc.advice
@@ -249,7 +251,7 @@ class NodePort:
 
     async def _send_probe(self, node_id: str, addr: str) -> bytes:
         with trio.move_on_after(PROBE_TIMEOUT), suppress(ConnectionLost):
-            stream = await self._dial(addr, Protocol.PROBE, node_id)
+            stream = await self._dial(addr, AlpnProtocol.PROBE, node_id)
             try:
                 with stream_errors(addr):
                     return bytes(await stream.receive_some(1))
@@ -285,9 +287,9 @@ class NodePort:
         assert isinstance(answer, ManagersAt)
         return answer.managers
 
-    async def _call_node(self, node_id: str, addr: str, request: Request) -> Answer:
+    async def _call_node(self, node_id: str, addr: str, request: RpcRequest) -> RpcResponse:
         with trio.move_on_after(CHECK_TIMEOUT):
-            stream = await self._dial(addr, Protocol.PROBE, node_id)
+            stream = await self._dial(addr, AlpnProtocol.PROBE, node_id)
             try:
                 with stream_errors(addr):
                     alive = bool(await stream.receive_some(1))
@@ -306,11 +308,11 @@ class NodePort:
     async def call_any(
         self,
         addrs: Sequence[str],
-        request: Request,
+        request: RpcRequest,
         *,
         seconds: float = CALL_TIMEOUT,
         final: Collection[str] = (),
-    ) -> Answer:
+    ) -> RpcResponse:
         """Make a call to the first manager that carries it out, each within ``seconds``.
 
         Raises the last refusal, or the first whose code is ``final``.
@@ -320,7 +322,7 @@ class NodePort:
             try:
                 with trio.fail_after(seconds):
                     dial_addr = self.own.get(addr, addr)
-                    stream = await self._dial(dial_addr, Protocol.MANAGER, MANAGER_NAME)
+                    stream = await self._dial(dial_addr, AlpnProtocol.MANAGER, MANAGER_NAME)
                     return await call_once(stream, request, peer=addr)
             except (ConnectionLost, CallRefused, RemoteProtocolError) as exc:
                 refusal = exc

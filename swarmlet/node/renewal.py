@@ -18,8 +18,8 @@ from swarmlet.errors import IdentityInUse, SwarmletError, Unavailable
 from swarmlet.model import defaults
 from swarmlet.model.objects import Cluster, Credentials
 from swarmlet.model.specs import Role
-from swarmlet.node.files import Notes
-from swarmlet.node.port import NodePort
+from swarmlet.node.files import NodeFileStore
+from swarmlet.node.port import NodeTransport
 from swarmlet.rpc.calls import AskRenew, CallRefused, Renewed
 from swarmlet.security import ca
 from swarmlet.security.identity import Identity, IdentityFiles
@@ -70,7 +70,7 @@ async def renew_in_time(
             await trio.sleep(CHECK)
 
 
-class IdentityKeeper:
+class CertificateRenewer:
     """Keeps this node's identity as the cluster wants it.
 
     ``renewed`` is called after each renewal.
@@ -81,8 +81,8 @@ class IdentityKeeper:
         identity: Identity,
         files: IdentityFiles,
         *,
-        notes: Notes,
-        port: NodePort,
+        notes: NodeFileStore,
+        port: NodeTransport,
         renewed: Callable[[], None],
         now: WallClock,
     ) -> None:

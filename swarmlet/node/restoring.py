@@ -15,7 +15,7 @@ from swarmlet.model import defaults, ids
 from swarmlet.model.objects import Cluster, Node, NodeStatus
 from swarmlet.model.specs import Availability, NodeSpec, Role
 from swarmlet.node import addresses, joining
-from swarmlet.node.founding import Founded
+from swarmlet.node.founding import ClusterBootstrap
 from swarmlet.security import ca
 from swarmlet.security.identity import Identity
 from swarmlet.state import fsm, snapshot
@@ -62,7 +62,7 @@ def former_nodes(store: Store) -> tuple[FormerNode, ...]:
 
 def restore(
     store: Store, advertise_addr: str, *, hostname: str, now: WallClock, rng: Rng
-) -> Founded:
+) -> ClusterBootstrap:
     """Make a cluster of one manager out of the state of another; changes ``store``.
 
     A machine that had a part in the old one keeps its labels.
@@ -87,7 +87,7 @@ def restore(
     outcomes = fsm.apply(store, Batch(store.format, timestamp, commands), store.index + 1)
     assert not any(outcomes), outcomes
     identity = _identity(cluster, node_id, now=now)
-    return Founded(identity, state=snapshot.freeze(store)(), index=store.index)
+    return ClusterBootstrap(identity, state=snapshot.freeze(store)(), index=store.index)
 
 
 def _identity(cluster: Cluster, node_id: str, *, now: WallClock) -> Identity:

@@ -6,7 +6,7 @@ from typing import Final
 import structlog
 import trio
 
-from swarmlet.agent.files import Files
+from swarmlet.agent.files import PayloadStore
 from swarmlet.agent.session import NodeRemoved
 from swarmlet.api import wording
 from swarmlet.clock import Rng, WallClock
@@ -26,14 +26,14 @@ log = structlog.get_logger()
 LEARN_TIMEOUT: Final = 2.0
 
 
-class Standing:
+class MembershipState:
     """Holds at most one membership, and runs it from its start to its end."""
 
     def __init__(
         self,
         config: DaemonConfig,
         state: StateDir,
-        files: Files,
+        files: PayloadStore,
         *,
         engine: Engine,
         now: WallClock,

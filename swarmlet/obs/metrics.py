@@ -23,7 +23,7 @@ class Metric(NamedTuple):
     labels: tuple[str, ...] = ()
 
 
-class Reading(NamedTuple):
+class MetricSample(NamedTuple):
     """The value of a metric now, with those of its labels."""
 
     metric: Metric
@@ -116,10 +116,10 @@ _BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0,
 _PART: Final = 200
 
 
-class _Readings(Collector):
+class _SampleCollector(Collector):
     """Hands readings of one metric to the library."""
 
-    def __init__(self, metric: Metric, readings: Iterable[Reading]) -> None:
+    def __init__(self, metric: Metric, readings: Iterable[MetricSample]) -> None:
         kind = CounterMetricFamily if metric.name.endswith("_total") else GaugeMetricFamily
         self._family = kind(metric.name, metric.help, labels=metric.labels)
         for _, value, labels in readings:
@@ -130,7 +130,7 @@ class _Readings(Collector):
         yield self._family
 
 
-class Metrics:
+class MetricsRegistry:
     """What one daemon shows."""
 
     def __init__(self) -> None:
@@ -144,13 +144,13 @@ class Metrics:
         """Note how long an answer took. ``resource`` is what it was about, of a few words."""
         self._answers.labels(resource).observe(seconds)
 
-    def text(self, readings: Iterable[Reading]) -> Iterator[bytes]:
+    def text(self, readings: Iterable[MetricSample]) -> Iterator[bytes]:
         """Everything, as Prometheus reads it, in parts that are quick to make."""
-        families: dict[Metric, list[Reading]] = {}
+        families: dict[Metric, list[MetricSample]] = {}
         for reading in readings:
             families.setdefault(reading.metric, []).append(reading)
         for metric, family in families.items():
             for start in range(0, len(family), _PART):
-                part = generate_latest(_Readings(metric, family[start : start + _PART]))
+                part = generate_latest(_SampleCollector(metric, family[start : start + _PART]))
                 yield part.split(b"\n", 2)[2] if start else part  # HELP and TYPE come only once
         yield generate_latest(self._registry)

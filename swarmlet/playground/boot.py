@@ -12,8 +12,8 @@ from typing import Final
 import swarmlet
 from swarmlet.errors import FailedPrecondition
 from swarmlet.playground import cgroups, commands, engines, machine
-from swarmlet.playground.layout import Site, Spot
-from swarmlet.playground.records import HostRecord, Record
+from swarmlet.playground.layout import HostLayout, PlaygroundLayout
+from swarmlet.playground.records import HostRecord, PlaygroundRecord
 
 #: Seconds for an engine to answer. Under a second on a quiet machine; with five starting at once
 #: on two busy cores a hundred times that is still no reason to give up.
@@ -42,7 +42,7 @@ _NOT_INHERITED: Final = frozenset(
 )
 
 
-class DoesNotAnswer(FailedPrecondition):
+class StartupFailed(FailedPrecondition):
     """A program of a host was started, and ended or hangs. The end of its log is a note."""
 
     code = "playground-no-answer"
@@ -58,13 +58,13 @@ class DoesNotAnswer(FailedPrecondition):
         self.add_note("\n".join(f"      | {line}" for line in last))
 
 
-def plug_in(site: Site, record: Record, host: HostRecord) -> None:
+def plug_in(site: PlaygroundLayout, record: PlaygroundRecord, host: HostRecord) -> None:
     """Make a host's network namespace, and its cable to the bridge."""
     for command in commands.plug_in(site, site.spot(host.name), host.address, record.gateway):
         machine.run(command)
 
 
-def wipe_volatile(paths: Spot) -> None:
+def wipe_volatile(paths: HostLayout) -> None:
     """Remove what no boot finds again: the network stack with all its settings, and /run."""
     machine.run_quietly(["ip", "link", "del", paths.cable])
     machine.run_quietly(["ip", "netns", "del", paths.netns])
@@ -73,14 +73,14 @@ def wipe_volatile(paths: Spot) -> None:
     shutil.rmtree(paths.run_dir, ignore_errors=True)
 
 
-def _make_run_dir(paths: Spot) -> None:
+def _make_run_dir(paths: HostLayout) -> None:
     """Make a host's /run, which is in memory, and the same for its engine and its daemon."""
     if not paths.run_dir.exists():
         paths.run_dir.mkdir(parents=True)
         machine.run(["mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", str(paths.run_dir)])
 
 
-def start_engine(site: Site, record: Record, paths: Spot) -> None:
+def start_engine(site: PlaygroundLayout, record: PlaygroundRecord, paths: HostLayout) -> None:
     """Start a host's Docker Engine and wait until it answers."""
     _make_run_dir(paths)
     paths.data_dir.mkdir(parents=True, exist_ok=True)
@@ -108,7 +108,7 @@ def _path(engine: str) -> str:
 
 
 @contextmanager
-def _surviving_namespaces(paths: Spot) -> Iterator[dict[str, int] | None]:
+def _surviving_namespaces(paths: HostLayout) -> Iterator[dict[str, int] | None]:
     """Hold the namespaces of what an earlier engine left: its containerd, or who minds a container.
 
     Containers' namespaces are mounted where only these see them. The next engine must, too: it
@@ -131,7 +131,7 @@ def _surviving_namespaces(paths: Spot) -> Iterator[dict[str, int] | None]:
     yield None
 
 
-def start_daemon(site: Site, record: Record, host: HostRecord) -> None:
+def start_daemon(site: PlaygroundLayout, record: PlaygroundRecord, host: HostRecord) -> None:
     """Start a host's swarmletd and wait until it answers."""
     paths = site.spot(host.name)
     paths.state_dir.mkdir(parents=True, exist_ok=True)
@@ -168,8 +168,8 @@ class _Program:
 
     def launch(
         self,
-        site: Site,
-        paths: Spot,
+        site: PlaygroundLayout,
+        paths: HostLayout,
         command: Sequence[str],
         environ: dict[str, str],
         *,
@@ -189,7 +189,7 @@ class _Program:
             pass_fds=(namespaces or {}).values(),
         )
 
-    def wait_answer(self, paths: Spot, within: float) -> None:
+    def wait_answer(self, paths: HostLayout, within: float) -> None:
         """Wait until the program answers; one that ended is not waited for."""
         started = time.monotonic()
 
@@ -203,12 +203,12 @@ class _Program:
 
         wait(within, settled)
         if not engines.answers(self.socket):
-            raise DoesNotAnswer(self.what, paths.name, self.socket, self.log)
+            raise StartupFailed(self.what, paths.name, self.socket, self.log)
 
 
 __all__ = [
     "DAEMON",
-    "DoesNotAnswer",
+    "StartupFailed",
     "daemon_environ",
     "plug_in",
     "start_daemon",

@@ -8,19 +8,19 @@ from typing import Final
 
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.playground import cgroups, commands, machine, records
-from swarmlet.playground.layout import CGROUP_ROOT, Site
+from swarmlet.playground.layout import CGROUP_ROOT, PlaygroundLayout
 
 #: A host hides the machine's folder of this name behind its own, and may have had to make it.
 _CONTAINERD: Final = Path("/run/containerd")
 
 
-def destroy(site: Site) -> None:
+def destroy(site: PlaygroundLayout) -> None:
     """Take a playground down; waits for others that are being made or taken down."""
     with machine.locked(site.roots):
         remove(site)
 
 
-def remove(site: Site) -> None:
+def remove(site: PlaygroundLayout) -> None:
     """Remove everything that has this playground's name.
 
     The order matters: processes hold namespaces and mounts, mounts hold folders; the state file
@@ -53,7 +53,7 @@ def remove(site: Site) -> None:
             folder.rmdir()
 
 
-def exists(site: Site) -> bool:
+def exists(site: PlaygroundLayout) -> bool:
     """Say whether anything with this playground's name is left on the machine."""
     return bool(
         site.state_file.exists()
@@ -65,7 +65,7 @@ def exists(site: Site) -> bool:
     )
 
 
-def _remove_network(site: Site) -> None:
+def _remove_network(site: PlaygroundLayout) -> None:
     machine.run_quietly(["nft", "delete", "table", "bridge", site.filter_table])
     while machine.run_quietly(["iptables", "-w", "-D", *commands.forward_rule(site)]):
         pass  # a run that crashed may have left more than one
@@ -78,7 +78,7 @@ def _remove_network(site: Site) -> None:
         raise FailedPrecondition(f"these links still exist: {', '.join(remaining)}")
 
 
-def _remove_cgroups(site: Site) -> None:
+def _remove_cgroups(site: PlaygroundLayout) -> None:
     remaining = cgroups.remove(site.cgroup)
     # somebody moved in after all were killed: what `up` was starting when it was stopped
     if remaining:

@@ -10,9 +10,9 @@ import click
 import msgspec
 
 from swarmlet.playground import cleanup, preflight
-from swarmlet.playground.layout import DEFAULT_NAME, Site, check_name
-from swarmlet.playground.playground import Playground, Wish, default_roots
-from swarmlet.playground.progress import Lines
+from swarmlet.playground.layout import DEFAULT_NAME, PlaygroundLayout, check_name
+from swarmlet.playground.playground import Playground, PlaygroundOptions, default_roots
+from swarmlet.playground.progress import ConsoleStepReporter
 from swarmlet.playground.status import HostStatus
 
 NAME: Final = click.option(
@@ -83,13 +83,13 @@ def up(  # noqa: PLR0913 - one parameter an option
     name: str,
 ) -> None:
     """Create a playground with a cluster."""
-    options = Wish(
+    options = PlaygroundOptions(
         init=init, engine=engine, engines=engines, engine_args=engine_args, retain=retain
     )
     if not daemon:
         options = msgspec.structs.replace(options, daemon=None)
     cluster = Playground.create(
-        name, managers=managers, workers=workers, options=options, progress=Lines()
+        name, managers=managers, workers=workers, options=options, progress=ConsoleStepReporter()
     )
     first = cluster.status()[0]
     option = "" if name == DEFAULT_NAME else f" --name {name}"
@@ -136,7 +136,7 @@ def kill(hosts: tuple[str, ...], name: str) -> None:
 def start(hosts: tuple[str, ...], name: str) -> None:
     """Boot hosts again after a power cut."""
     cluster = _open(name)
-    with Lines().step(f"started {', '.join(hosts)}"):
+    with ConsoleStepReporter().step(f"started {', '.join(hosts)}"):
         cluster.start(*hosts)
 
 
@@ -147,7 +147,7 @@ def start(hosts: tuple[str, ...], name: str) -> None:
 def stop_daemon(*, hosts: tuple[str, ...], sigkill: bool, name: str) -> None:
     """Stop swarmletd on hosts. Their engines and containers continue."""
     cluster = _open(name)
-    with Lines().step(f"stopped swarmletd on {', '.join(hosts)}"):
+    with ConsoleStepReporter().step(f"stopped swarmletd on {', '.join(hosts)}"):
         cluster.stop_daemon(*hosts, kill=sigkill)
 
 
@@ -157,7 +157,7 @@ def stop_daemon(*, hosts: tuple[str, ...], sigkill: bool, name: str) -> None:
 def start_daemon(hosts: tuple[str, ...], name: str) -> None:
     """Start swarmletd on hosts again."""
     cluster = _open(name)
-    with Lines().step(f"started swarmletd on {', '.join(hosts)}"):
+    with ConsoleStepReporter().step(f"started swarmletd on {', '.join(hosts)}"):
         cluster.start_daemon(*hosts)
 
 
@@ -245,7 +245,7 @@ def load_image(*, tar: Path, hosts: tuple[str, ...], tag: str | None, name: str)
     TAR is a file from docker save, or a root file system.
     """
     cluster = _open(name)
-    with Lines().step(f"loaded {tar.name} on {', '.join(hosts) or 'all hosts'}"):
+    with ConsoleStepReporter().step(f"loaded {tar.name} on {', '.join(hosts) or 'all hosts'}"):
         names = cluster.load_image(tar, hosts, tag=tag)
     for loaded in names:
         click.echo(loaded)
@@ -256,11 +256,11 @@ def load_image(*, tar: Path, hosts: tuple[str, ...], tag: str | None, name: str)
 def down(name: str) -> None:
     """Remove a playground with all its data."""
     preflight.check_root()
-    site = Site(check_name(name), default_roots())
+    site = PlaygroundLayout(check_name(name), default_roots())
     if not cleanup.exists(site):
         click.echo(f"there is no playground {name}; nothing was done", err=True)
         return
-    with Lines().step(f"removed playground {name}"):
+    with ConsoleStepReporter().step(f"removed playground {name}"):
         cleanup.destroy(site)
 
 

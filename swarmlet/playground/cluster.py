@@ -6,7 +6,7 @@ from typing import Final
 
 from swarmlet.client import Client, DaemonUnreachable, Json, RemoteError
 from swarmlet.errors import FailedPrecondition
-from swarmlet.playground.layout import Site
+from swarmlet.playground.layout import PlaygroundLayout
 from swarmlet.playground.records import HostRecord
 
 LISTEN: Final = "0.0.0.0:2377"
@@ -15,7 +15,7 @@ LISTEN: Final = "0.0.0.0:2377"
 READY_WITHIN: Final = 60.0
 
 
-def form(site: Site, hosts: Sequence[HostRecord]) -> None:
+def form(site: PlaygroundLayout, hosts: Sequence[HostRecord]) -> None:
     """Make the first host a cluster of one and join the others, managers first.
 
     Managers join one at a time, as Raft changes its membership one member at a time.

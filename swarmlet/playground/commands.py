@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from swarmlet.playground.layout import Site, Spot
-from swarmlet.playground.records import Record
+from swarmlet.playground.layout import HostLayout, PlaygroundLayout
+from swarmlet.playground.records import PlaygroundRecord
 
 #: Runs first, in the machine's namespaces: it joins the host's cgroup, so that whatever it starts
 #: dies with the host. Arguments: cgroup.procs, then the command.
@@ -34,8 +34,8 @@ _FOLLOW: Final = 'if [ -n "$1" ]; then echo $$ > "$1"; fi; shift; exec "$@"'
 
 
 def inside(
-    site: Site,
-    paths: Spot,
+    site: PlaygroundLayout,
+    paths: HostLayout,
     command: Sequence[str],
     *,
     procs: Path,
@@ -73,7 +73,7 @@ def inside(
     return [*join_script, *namespaces, *enter_script, *command]
 
 
-def engine(record: Record, paths: Spot) -> list[str]:
+def engine(record: PlaygroundRecord, paths: HostLayout) -> list[str]:
     """Return the Docker Engine's command.
 
     The empty configuration file keeps the machine's own /etc/docker/daemon.json out: an option
@@ -94,7 +94,7 @@ def engine(record: Record, paths: Spot) -> list[str]:
     ]
 
 
-def daemon(program: Sequence[str], paths: Spot, address: str) -> list[str]:
+def daemon(program: Sequence[str], paths: HostLayout, address: str) -> list[str]:
     """Return swarmletd's command.
 
     The configuration file is the host's own and need not exist: the machine's is not for it.
@@ -110,7 +110,9 @@ def daemon(program: Sequence[str], paths: Spot, address: str) -> list[str]:
     ]
 
 
-def plug_in(site: Site, paths: Spot, address: str, gateway: str) -> list[list[str]]:
+def plug_in(
+    site: PlaygroundLayout, paths: HostLayout, address: str, gateway: str
+) -> list[list[str]]:
     """Return the commands that make a host's namespace and its cable."""
     inner = ["ip", "-n", paths.netns]
     cable = ["ip", "link", "add", paths.cable, "type", "veth"]
@@ -125,7 +127,7 @@ def plug_in(site: Site, paths: Spot, address: str, gateway: str) -> list[list[st
     ]
 
 
-def renumber(paths: Spot, before: str, address: str, gateway: str) -> list[list[str]]:
+def renumber(paths: HostLayout, before: str, address: str, gateway: str) -> list[list[str]]:
     """Return the commands that give a host that is on another address, as a new lease does."""
     inner = ["ip", "-n", paths.netns]
     return [
@@ -135,7 +137,7 @@ def renumber(paths: Spot, before: str, address: str, gateway: str) -> list[list[
     ]
 
 
-def make_bridge(site: Site, gateway: str) -> list[list[str]]:
+def make_bridge(site: PlaygroundLayout, gateway: str) -> list[list[str]]:
     """Return the commands that make the bridge between the hosts."""
     return [
         ["ip", "link", "add", site.bridge, "type", "bridge"],
@@ -145,7 +147,7 @@ def make_bridge(site: Site, gateway: str) -> list[list[str]]:
     ]
 
 
-def forward_rule(site: Site) -> list[str]:
+def forward_rule(site: PlaygroundLayout) -> list[str]:
     """Return the rule that lets hosts talk to each other, for ``iptables -I`` and ``-D``.
 
     Where br_netfilter is loaded, bridged frames pass through FORWARD, and a Docker on the machine
@@ -154,7 +156,7 @@ def forward_rule(site: Site) -> list[str]:
     return ["FORWARD", "-i", site.bridge, "-o", site.bridge, "-j", "ACCEPT"]
 
 
-def partition(site: Site, groups: Sequence[Sequence[str]]) -> str:
+def partition(site: PlaygroundLayout, groups: Sequence[Sequence[str]]) -> str:
     """Return the nftables script that drops every frame between hosts of different groups."""
     rules: list[str] = []
     for group in groups:
@@ -166,7 +168,7 @@ def partition(site: Site, groups: Sequence[Sequence[str]]) -> str:
     return f"{table} {{}}\ndelete {table}\n{table} {{\n {chain}\n}}\n"
 
 
-def _cables(site: Site, hosts: Sequence[str]) -> str:
+def _cables(site: PlaygroundLayout, hosts: Sequence[str]) -> str:
     return "{ " + ", ".join(f'"{site.spot(host).cable}"' for host in hosts) + " }"
 
 

@@ -13,7 +13,7 @@ import msgspec
 
 from swarmlet.errors import InvalidInput
 
-Role = Literal["manager", "worker"]
+HostRole = Literal["manager", "worker"]
 
 DEFAULT_NAME: Final = "playground"
 
@@ -27,7 +27,7 @@ MAX_HOSTS: Final = 64
 CGROUP_ROOT: Final = "swarmlet-playground"
 
 
-class Roots(msgspec.Struct, frozen=True):
+class PlaygroundRoots(msgspec.Struct, frozen=True):
     """The folders under which all playgrounds of a machine live."""
 
     run: Path = Path("/run/swarmlet-playground")  # sockets and pid files: short paths, gone at boot
@@ -35,7 +35,7 @@ class Roots(msgspec.Struct, frozen=True):
     data: Path = Path("/var/lib/swarmlet-playground")  # engines' and daemons' data: large
 
 
-class Spot(msgspec.Struct, frozen=True):
+class HostLayout(msgspec.Struct, frozen=True):
     """The names and paths of one host."""
 
     name: str
@@ -91,11 +91,11 @@ class Spot(msgspec.Struct, frozen=True):
         return f"{self.cgroup}/containers"
 
 
-class Site(msgspec.Struct, frozen=True):
+class PlaygroundLayout(msgspec.Struct, frozen=True):
     """The names and paths of one playground."""
 
     name: str
-    roots: Roots = Roots()
+    roots: PlaygroundRoots = PlaygroundRoots()
 
     @property
     def tag(self) -> str:
@@ -147,9 +147,9 @@ class Site(msgspec.Struct, frozen=True):
         """What the hosts see as /etc/resolv.conf."""
         return self.run_dir / "resolv.conf"
 
-    def spot(self, host: str) -> Spot:
+    def spot(self, host: str) -> HostLayout:
         """Return the names and paths of a host."""
-        return Spot(
+        return HostLayout(
             name=host,
             netns=f"sl-{self.name}-{host}",
             cable=f"{self.link_prefix}{host}",
@@ -169,14 +169,14 @@ def check_name(name: str) -> str:
     )
 
 
-def host_names(managers: int, workers: int) -> list[tuple[str, Role]]:
+def host_names(managers: int, workers: int) -> list[tuple[str, HostRole]]:
     """Return names and roles: m1, m2, ... and w1, w2, ..."""
     if managers < 1 or workers < 0 or managers + workers > MAX_HOSTS:
         raise InvalidInput(
             f"a playground cannot have {managers} managers and {workers} workers",
             advice=f"use at least 1 manager, and at most {MAX_HOSTS} hosts in total",
         )
-    hosts: list[tuple[str, Role]] = [(f"m{i}", "manager") for i in range(1, managers + 1)]
+    hosts: list[tuple[str, HostRole]] = [(f"m{i}", "manager") for i in range(1, managers + 1)]
     return [*hosts, *[(f"w{i}", "worker") for i in range(1, workers + 1)]]
 
 
@@ -184,10 +184,10 @@ __all__ = [
     "CGROUP_ROOT",
     "DEFAULT_NAME",
     "MAX_HOSTS",
-    "Role",
-    "Roots",
-    "Site",
-    "Spot",
+    "HostLayout",
+    "HostRole",
+    "PlaygroundLayout",
+    "PlaygroundRoots",
     "check_name",
     "host_names",
 ]

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmlet.errors import SwarmletError
-from swarmlet.playground.layout import Roots, Site
+from swarmlet.playground.layout import PlaygroundLayout, PlaygroundRoots
 
 #: No command that a playground runs for itself takes longer on a machine that works.
 COMMAND_TIMEOUT: Final = 30.0
@@ -74,7 +74,7 @@ def launch(
         )
 
 
-def links(site: Site) -> list[str]:
+def links(site: PlaygroundLayout) -> list[str]:
     """Return this playground's links in the root namespace."""
     names = sorted(p.name for p in Path("/sys/class/net").iterdir())
     return [name for name in names if name.startswith(site.link_prefix)]
@@ -88,7 +88,7 @@ def link_is_up(link: str) -> bool:
         return False
 
 
-def namespaces(site: Site) -> list[str]:
+def namespaces(site: PlaygroundLayout) -> list[str]:
     """Return the names of this playground's network namespaces."""
     folder = Path("/run/netns")
     names = sorted(p.name for p in folder.iterdir()) if folder.is_dir() else []
@@ -142,7 +142,7 @@ def tail(log: Path, *, lines: int = 12) -> list[str]:
 
 
 @contextmanager
-def locked(roots: Roots) -> Iterator[None]:
+def locked(roots: PlaygroundRoots) -> Iterator[None]:
     """Hold the lock of all playgrounds: names and networks are taken one at a time."""
     descriptor = _lock_folder(roots.run)
     try:

@@ -34,9 +34,17 @@ from swarmlet.playground import (
     preflight,
     records,
 )
-from swarmlet.playground.layout import DEFAULT_NAME, Role, Roots, Site, Spot, check_name, host_names
-from swarmlet.playground.progress import Progress, Silent, count
-from swarmlet.playground.records import HostRecord, Record
+from swarmlet.playground.layout import (
+    DEFAULT_NAME,
+    HostLayout,
+    HostRole,
+    PlaygroundLayout,
+    PlaygroundRoots,
+    check_name,
+    host_names,
+)
+from swarmlet.playground.progress import NullStepReporter, StepReporter, count
+from swarmlet.playground.records import HostRecord, PlaygroundRecord
 from swarmlet.playground.status import HostStatus, look
 
 #: Where data goes when not to /var/lib: a larger or faster disk.
@@ -59,7 +67,7 @@ class HostIsOff(FailedPrecondition):
         )
 
 
-class Wish(msgspec.Struct, frozen=True):
+class PlaygroundOptions(msgspec.Struct, frozen=True):
     """What ``up`` is asked for beside the number of hosts."""
 
     #: Form a cluster out of the hosts.
@@ -74,27 +82,31 @@ class Wish(msgspec.Struct, frozen=True):
     retain: bool = False
 
 
-def default_roots(environ: Mapping[str, str] = os.environ) -> Roots:
+def default_roots(environ: Mapping[str, str] = os.environ) -> PlaygroundRoots:
     """Return the folders of playgrounds, as the environment asks for."""
     data = environ.get(DATA_VARIABLE)
-    return Roots(data=Path(data).absolute()) if data else Roots()
+    return PlaygroundRoots(data=Path(data).absolute()) if data else PlaygroundRoots()
 
 
 class Playground:
     """A playground that exists. Make one with :meth:`create` or :meth:`up`, find it with `open`."""
 
-    def __init__(self, site: Site, record: Record, progress: Progress | None = None) -> None:
+    def __init__(
+        self, site: PlaygroundLayout, record: PlaygroundRecord, progress: StepReporter | None = None
+    ) -> None:
         self.site = site
         self.record = record
-        self.progress: Progress = progress or Silent()
+        self.progress: StepReporter = progress or NullStepReporter()
 
     @classmethod
-    def open(cls, name: str = DEFAULT_NAME, *, progress: Progress | None = None) -> "Playground":
+    def open(
+        cls, name: str = DEFAULT_NAME, *, progress: StepReporter | None = None
+    ) -> "Playground":
         """Return a playground that was made before; NotFound if there is none."""
-        site = Site(check_name(name), default_roots())
+        site = PlaygroundLayout(check_name(name), default_roots())
         record = records.load(site)
         roots = msgspec.structs.replace(site.roots, data=Path(record.data_root))
-        return cls(Site(site.name, roots), record, progress)
+        return cls(PlaygroundLayout(site.name, roots), record, progress)
 
     @classmethod
     def create(
@@ -103,13 +115,13 @@ class Playground:
         *,
         managers: int = 3,
         workers: int = 2,
-        options: Wish | None = None,
-        progress: Progress | None = None,
+        options: PlaygroundOptions | None = None,
+        progress: StepReporter | None = None,
     ) -> "Playground":
         """Make a playground and start its hosts. What fails half-way is taken down again."""
         preflight.check()
-        options = options or Wish()
-        site = Site(check_name(name), default_roots())
+        options = options or PlaygroundOptions()
+        site = PlaygroundLayout(check_name(name), default_roots())
         hosts = host_names(managers, workers)
         if unknown := options.engines.keys() - {host for host, _ in hosts}:
             raise InvalidInput(
@@ -135,7 +147,7 @@ class Playground:
         *,
         managers: int = 3,
         workers: int = 2,
-        options: Wish | None = None,
+        options: PlaygroundOptions | None = None,
     ) -> Iterator["Playground"]:
         """Make a playground for the length of a ``with`` block."""
         playground = cls.create(name, managers=managers, workers=workers, options=options)
@@ -196,7 +208,7 @@ class Playground:
     def _start_daemon(self, name: str) -> None:
         boot.start_daemon(self.site, self.record, self._find(name)[0])
 
-    def _find(self, name: str) -> tuple[HostRecord, Spot]:
+    def _find(self, name: str) -> tuple[HostRecord, HostLayout]:
         for host in self.record.hosts:
             if host.name == name:
                 return host, self.site.spot(name)
@@ -412,7 +424,9 @@ class Playground:
             return list(pool.map(action, names))
 
 
-def _reserve(site: Site, hosts: Sequence[tuple[str, Role]], options: Wish) -> Record:
+def _reserve(
+    site: PlaygroundLayout, hosts: Sequence[tuple[str, HostRole]], options: PlaygroundOptions
+) -> PlaygroundRecord:
     """Take a name and a network: state file first, then the bridge that others will see."""
     with machine.locked(site.roots):
         if cleanup.exists(site):
@@ -422,7 +436,7 @@ def _reserve(site: Site, hosts: Sequence[tuple[str, Role]], options: Wish) -> Re
                 "or choose another --name",
             )
         network = addresses.choose(machine.networks_in_use())
-        record = Record(
+        record = PlaygroundRecord(
             name=site.name,
             network=str(network),
             gateway=str(addresses.gateway(network)),
@@ -446,4 +460,4 @@ def _reserve(site: Site, hosts: Sequence[tuple[str, Role]], options: Wish) -> Re
     return record
 
 
-__all__ = ["HostIsOff", "HostStatus", "Playground", "Wish", "default_roots"]
+__all__ = ["HostIsOff", "HostStatus", "Playground", "PlaygroundOptions", "default_roots"]

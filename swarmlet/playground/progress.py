@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Protocol, TextIO
 
 
-class Progress(Protocol):
+class StepReporter(Protocol):
     """Told about each step of a long operation."""
 
     @contextmanager
@@ -16,7 +16,7 @@ class Progress(Protocol):
         yield
 
 
-class Silent:
+class NullStepReporter:
     """Says nothing: for programs that use playgrounds."""
 
     @contextmanager
@@ -25,7 +25,7 @@ class Silent:
         yield
 
 
-class Lines:
+class ConsoleStepReporter:
     """One line a step. A terminal sees it appear when the step starts, a pipe when it ends."""
 
     def __init__(self, stream: TextIO | None = None) -> None:
@@ -59,4 +59,4 @@ def count(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
-__all__ = ["Lines", "Progress", "Silent", "count"]
+__all__ = ["ConsoleStepReporter", "NullStepReporter", "StepReporter", "count"]

@@ -6,7 +6,7 @@ import msgspec
 
 from swarmlet import durable
 from swarmlet.errors import Damaged, NotFound
-from swarmlet.playground.layout import DEFAULT_NAME, Role, Site
+from swarmlet.playground.layout import DEFAULT_NAME, HostRole, PlaygroundLayout
 
 FORMAT: Final = 1
 
@@ -15,11 +15,11 @@ class HostRecord(msgspec.Struct, frozen=True):
     """One host as it was asked for."""
 
     name: str
-    role: Role
+    role: HostRole
     address: str
 
 
-class Record(msgspec.Struct, frozen=True):
+class PlaygroundRecord(msgspec.Struct, frozen=True):
     """A playground as it was asked for; what runs is read from the machine itself."""
 
     name: str
@@ -41,14 +41,14 @@ class Record(msgspec.Struct, frozen=True):
         return self.engines.get(host, self.engine)
 
 
-def save(site: Site, record: Record) -> None:
+def save(site: PlaygroundLayout, record: PlaygroundRecord) -> None:
     """Write the state file so that a crash leaves the old or the new one, never a half."""
     site.state_file.parent.mkdir(parents=True, exist_ok=True)
     text = msgspec.json.format(msgspec.json.encode(record), indent=1) + b"\n"
     durable.replace_file(site.state_file, text, mode=0o644)
 
 
-def load(site: Site) -> Record:
+def load(site: PlaygroundLayout) -> PlaygroundRecord:
     """Read the state file; NotFound when there is no such playground."""
     try:
         raw = site.state_file.read_bytes()
@@ -59,7 +59,7 @@ def load(site: Site) -> Record:
             + ("" if site.name == DEFAULT_NAME else f" --name {site.name}"),
         ) from None
     try:
-        record = msgspec.json.decode(raw, type=Record)
+        record = msgspec.json.decode(raw, type=PlaygroundRecord)
     except msgspec.DecodeError as exc:
         raise _unreadable(site, str(exc)) from exc
     if record.format != FORMAT:
@@ -67,7 +67,7 @@ def load(site: Site) -> Record:
     return record
 
 
-def find(site: Site) -> Record | None:
+def find(site: PlaygroundLayout) -> PlaygroundRecord | None:
     """Read the state file; None when it is missing or cannot be read (cleaning up goes on)."""
     try:
         return load(site)
@@ -75,7 +75,7 @@ def find(site: Site) -> Record | None:
         return None
 
 
-def _unreadable(site: Site, reason: str) -> Damaged:
+def _unreadable(site: PlaygroundLayout, reason: str) -> Damaged:
     return Damaged(
         f"the state file {site.state_file} cannot be read: {reason}",
         advice=f"remove the playground and create it again: "
@@ -83,4 +83,4 @@ def _unreadable(site: Site, reason: str) -> Damaged:
     )
 
 
-__all__ = ["FORMAT", "HostRecord", "Record", "find", "load", "save"]
+__all__ = ["FORMAT", "HostRecord", "PlaygroundRecord", "find", "load", "save"]

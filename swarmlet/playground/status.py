@@ -6,18 +6,18 @@ from typing import Literal
 import msgspec
 
 from swarmlet.playground import cgroups, machine
-from swarmlet.playground.layout import Role, Spot
+from swarmlet.playground.layout import HostLayout, HostRole
 from swarmlet.playground.records import HostRecord
 
-State = Literal["running", "daemon stopped", "engine stopped", "off"]
+HostState = Literal["running", "daemon stopped", "engine stopped", "off"]
 
 
 class HostStatus(msgspec.Struct, frozen=True):
     """One host as it is now; the fields of ``status --format json``."""
 
     name: str
-    role: Role
-    state: State
+    role: HostRole
+    state: HostState
     address: str
     cable: Literal["up", "cut"]
     socket: Path
@@ -30,7 +30,7 @@ class HostStatus(msgspec.Struct, frozen=True):
     engine_log: Path
 
 
-def look(record: HostRecord, paths: Spot, *, expects_daemon: bool) -> HostStatus:
+def look(record: HostRecord, paths: HostLayout, *, expects_daemon: bool) -> HostStatus:
     """Return a host as it is now."""
     alive = cgroups.members(paths.processes_cgroup)
     engine = machine.pid_in(paths.engine_pidfile, alive)
@@ -52,7 +52,7 @@ def look(record: HostRecord, paths: Spot, *, expects_daemon: bool) -> HostStatus
     )
 
 
-def state_of(engine: int | None, daemon: int | None, *, expects_daemon: bool) -> State:
+def state_of(engine: int | None, daemon: int | None, *, expects_daemon: bool) -> HostState:
     """Return the word for what runs."""
     if engine is None and daemon is None:
         return "off"
@@ -61,4 +61,4 @@ def state_of(engine: int | None, daemon: int | None, *, expects_daemon: bool) ->
     return "daemon stopped" if daemon is None and expects_daemon else "running"
 
 
-__all__ = ["HostStatus", "State", "look", "state_of"]
+__all__ = ["HostState", "HostStatus", "look", "state_of"]

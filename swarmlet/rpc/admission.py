@@ -59,7 +59,7 @@ class _Holder:
         self.gone = trio.Event()
 
 
-class Places:
+class EvictingLimiter:
     """So many places. When all are taken, the oldest holder goes if it has had its time."""
 
     def __init__(self, capacity: int) -> None:
@@ -104,18 +104,18 @@ class Places:
                 return
 
 
-class Handshakes:
+class HandshakeLimiter:
     """Places for handshakes: so many in all, and few enough for each host to leave others some."""
 
     def __init__(self, *, capacity: int = MAX_HANDSHAKES, per_host: int = MAX_OF_A_HOST) -> None:
-        self._slots = Places(capacity)
+        self._slots = EvictingLimiter(capacity)
         self._per_host = per_host
-        self._hosts: dict[str, Places] = {}
+        self._hosts: dict[str, EvictingLimiter] = {}
 
     @asynccontextmanager
     async def place(self, host: str, scope: trio.CancelScope) -> AsyncIterator[None]:
         """Hold a place; ``scope`` is cancelled when another has waited for it long enough."""
-        host_slots = self._hosts.setdefault(host, Places(self._per_host))
+        host_slots = self._hosts.setdefault(host, EvictingLimiter(self._per_host))
         try:
             async with host_slots.one(scope), self._slots.one(scope):
                 yield

@@ -22,36 +22,36 @@ from swarmlet.state.formats import FIRST
 MAX_OPEN_CALLS: Final = 1024
 
 
-class Body(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class RpcBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Base of requests and answers."""
 
 
 # On JOIN, without a certificate.
 
 
-class AskCa(Body, frozen=True, kw_only=True, tag="AskCa"):
+class AskCa(RpcBody, frozen=True, kw_only=True, tag="AskCa"):
     """Question for the certificate authority of the cluster."""
 
 
-class CaIs(Body, frozen=True, kw_only=True, tag="CaIs"):
+class CaIs(RpcBody, frozen=True, kw_only=True, tag="CaIs"):
     """The CA's certificate, PEM. The asker compares its digest with the token's."""
 
     cert: str
 
 
-class AskKnown(Body, frozen=True, kw_only=True, tag="AskKnown"):
+class AskKnown(RpcBody, frozen=True, kw_only=True, tag="AskKnown"):
     """Question whether a node is one of the cluster's: who was away may have an old certificate."""
 
     node_id: str
 
 
-class KnownIs(Body, frozen=True, kw_only=True, tag="KnownIs"):
+class KnownIs(RpcBody, frozen=True, kw_only=True, tag="KnownIs"):
     """Whether it is, by what a quorum knows."""
 
     known: bool
 
 
-class AskJoin(Body, frozen=True, kw_only=True, tag="AskJoin"):
+class AskJoin(RpcBody, frozen=True, kw_only=True, tag="AskJoin"):
     """Let me in. ``addr`` is ``host:port`` of the asker's own listener.
 
     The host is unspecified where nobody chose one: it is the address that the question comes from.
@@ -65,7 +65,7 @@ class AskJoin(Body, frozen=True, kw_only=True, tag="AskJoin"):
     reads: int = FIRST
 
 
-class Joined(Body, frozen=True, kw_only=True, tag="Joined"):
+class Joined(RpcBody, frozen=True, kw_only=True, tag="Joined"):
     """Welcome: your name, your certificate, whom to trust, and where managers are."""
 
     node_id: str
@@ -79,7 +79,7 @@ class Joined(Body, frozen=True, kw_only=True, tag="Joined"):
 # On MANAGER.
 
 
-class AskRenew(Body, frozen=True, kw_only=True, tag="AskRenew"):
+class AskRenew(RpcBody, frozen=True, kw_only=True, tag="AskRenew"):
     """A fresh certificate, please, for the role that I shall have (any node).
 
     ``instance`` as in :class:`swarmlet.rpc.messages.Hello`.
@@ -89,7 +89,7 @@ class AskRenew(Body, frozen=True, kw_only=True, tag="AskRenew"):
     instance: str = ""
 
 
-class Renewed(Body, frozen=True, kw_only=True, tag="Renewed"):
+class Renewed(RpcBody, frozen=True, kw_only=True, tag="Renewed"):
     """The fresh certificate."""
 
     cert: str
@@ -97,48 +97,48 @@ class Renewed(Body, frozen=True, kw_only=True, tag="Renewed"):
     ca: str
 
 
-class AskAttach(Body, frozen=True, kw_only=True, tag="AskAttach"):
+class AskAttach(RpcBody, frozen=True, kw_only=True, tag="AskAttach"):
     """Let a plain container of mine into these networks (any node)."""
 
     container: AttachedContainer
 
 
-class AskDetach(Body, frozen=True, kw_only=True, tag="AskDetach"):
+class AskDetach(RpcBody, frozen=True, kw_only=True, tag="AskDetach"):
     """Take containers of mine out of one network, or of all: "" (any node)."""
 
     ids: tuple[str, ...]
     network_id: str = ""
 
 
-class TellContainers(Body, frozen=True, kw_only=True, tag="TellContainers"):
+class TellContainers(RpcBody, frozen=True, kw_only=True, tag="TellContainers"):
     """What my engine shows of my attached containers (any node)."""
 
     reports: tuple[ContainerReport, ...]
 
 
-class AskContainers(Body, frozen=True, kw_only=True, tag="AskContainers"):
+class AskContainers(RpcBody, frozen=True, kw_only=True, tag="AskContainers"):
     """Question which containers of mine are attached, by what a quorum knows (any node)."""
 
 
-class ContainersAre(Body, frozen=True, kw_only=True, tag="ContainersAre"):
+class ContainersAre(RpcBody, frozen=True, kw_only=True, tag="ContainersAre"):
     """These; in answer to an attachment, that one, with its addresses."""
 
     containers: tuple[AttachedContainer, ...]
 
 
-class AskNetwork(Body, frozen=True, kw_only=True, tag="AskNetwork"):
+class AskNetwork(RpcBody, frozen=True, kw_only=True, tag="AskNetwork"):
     """Question which network has this name, or this beginning of an identifier (any node)."""
 
     wanted: str
 
 
-class NetworkIs(Body, frozen=True, kw_only=True, tag="NetworkIs"):
+class NetworkIs(RpcBody, frozen=True, kw_only=True, tag="NetworkIs"):
     """This one, by what a quorum knows; None: there is none."""
 
     network: NetworkRecord | None
 
 
-class Forward(Body, frozen=True, kw_only=True, tag="Forward"):
+class Forward(RpcBody, frozen=True, kw_only=True, tag="Forward"):
     """Propose this for me; repeated with one identity until the outcome is known (managers)."""
 
     client: str
@@ -147,14 +147,14 @@ class Forward(Body, frozen=True, kw_only=True, tag="Forward"):
     command: bytes
 
 
-class Committed(Body, frozen=True, kw_only=True, tag="Committed"):
+class Committed(RpcBody, frozen=True, kw_only=True, tag="Committed"):
     """The proposal was applied at ``index`` with this answer."""
 
     index: int
     value: bytes
 
 
-class AskReadIndex(Body, frozen=True, kw_only=True, tag="AskReadIndex"):
+class AskReadIndex(RpcBody, frozen=True, kw_only=True, tag="AskReadIndex"):
     """Question how far a replica must be to be up to date (managers).
 
     ``term`` is the asker's Raft term, which makes it a witness; -1: it does not say.
@@ -163,43 +163,43 @@ class AskReadIndex(Body, frozen=True, kw_only=True, tag="AskReadIndex"):
     term: int = -1
 
 
-class ReadIndexIs(Body, frozen=True, kw_only=True, tag="ReadIndexIs"):
+class ReadIndexIs(RpcBody, frozen=True, kw_only=True, tag="ReadIndexIs"):
     """So far."""
 
     index: int
 
 
-class AskDigest(Body, frozen=True, kw_only=True, tag="AskDigest"):
+class AskDigest(RpcBody, frozen=True, kw_only=True, tag="AskDigest"):
     """Question for a digest of the state at an entry without commands (managers)."""
 
     index: int
 
 
-class DigestIs(Body, frozen=True, kw_only=True, tag="DigestIs"):
+class DigestIs(RpcBody, frozen=True, kw_only=True, tag="DigestIs"):
     """This; empty: the state there is not known any more."""
 
     digest: bytes = b""
 
 
-class BeginAnew(Body, frozen=True, kw_only=True, tag="BeginAnew"):
+class BeginAnew(RpcBody, frozen=True, kw_only=True, tag="BeginAnew"):
     """Your state is not that of the others: throw it away, and join them again (managers)."""
 
 
-class LeaveRaft(Body, frozen=True, kw_only=True, tag="LeaveRaft"):
+class LeaveRaft(RpcBody, frozen=True, kw_only=True, tag="LeaveRaft"):
     """Take my member out of the Raft configuration; it comes back, empty (managers)."""
 
 
-class AskAddresses(Body, frozen=True, kw_only=True, tag="AskAddresses"):
+class AskAddresses(RpcBody, frozen=True, kw_only=True, tag="AskAddresses"):
     """Question where nodes' daemons listen: only the leader has been told (managers)."""
 
 
-class AddressesAre(Body, frozen=True, kw_only=True, tag="AddressesAre"):
+class AddressesAre(RpcBody, frozen=True, kw_only=True, tag="AddressesAre"):
     """There: all nodes that are not down."""
 
     peers: tuple[Peer, ...] = ()
 
 
-class BecomeMember(Body, frozen=True, kw_only=True, tag="BecomeMember"):
+class BecomeMember(RpcBody, frozen=True, kw_only=True, tag="BecomeMember"):
     """My Raft member listens on ``addr``: make it a voter (managers, for themselves).
 
     ``reads``: see :class:`AskJoin`.
@@ -209,13 +209,13 @@ class BecomeMember(Body, frozen=True, kw_only=True, tag="BecomeMember"):
     reads: int = FIRST
 
 
-class RemoveMember(Body, frozen=True, kw_only=True, tag="RemoveMember"):
+class RemoveMember(RpcBody, frozen=True, kw_only=True, tag="RemoveMember"):
     """Take a member out of the Raft configuration (managers)."""
 
     member: str
 
 
-class HandOver(Body, frozen=True, kw_only=True, tag="HandOver"):
+class HandOver(RpcBody, frozen=True, kw_only=True, tag="HandOver"):
     """Let this member lead in your place (managers)."""
 
     member: str
@@ -224,38 +224,38 @@ class HandOver(Body, frozen=True, kw_only=True, tag="HandOver"):
 # On PROBE, behind the sign of life.
 
 
-class AskCheck(Body, frozen=True, kw_only=True, tag="AskCheck"):
+class AskCheck(RpcBody, frozen=True, kw_only=True, tag="AskCheck"):
     """Look at your networks, and at your way to these nodes; ``fix``: repair them (managers)."""
 
     peers: tuple[Peer, ...] = ()
     fix: bool = False
 
 
-class Checked(Body, frozen=True, kw_only=True, tag="Checked"):
+class Checked(RpcBody, frozen=True, kw_only=True, tag="Checked"):
     """What was found."""
 
     check: NodeCheck = NodeCheck()
 
 
-class AskConnections(Body, frozen=True, kw_only=True, tag="AskConnections"):
+class AskConnections(RpcBody, frozen=True, kw_only=True, tag="AskConnections"):
     """How many connections do these tasks of yours have? (managers)."""
 
     tasks: tuple[str, ...] = ()
 
 
-class TellAddress(Body, frozen=True, kw_only=True, tag="TellAddress"):
+class TellAddress(RpcBody, frozen=True, kw_only=True, tag="TellAddress"):
     """I am at ``addr`` now (managers, to nodes that may know only where managers were)."""
 
     addr: str
 
 
-class ManagersAt(Body, frozen=True, kw_only=True, tag="ManagersAt"):
+class ManagersAt(RpcBody, frozen=True, kw_only=True, tag="ManagersAt"):
     """Where managers are that said so here: two that both moved find each other by it."""
 
     managers: tuple[Peer, ...]
 
 
-class ConnectionsAre(Body, frozen=True, kw_only=True, tag="ConnectionsAre"):
+class ConnectionsAre(RpcBody, frozen=True, kw_only=True, tag="ConnectionsAre"):
     """How many TCP connections, by task."""
 
     tasks: dict[str, int]
@@ -264,11 +264,11 @@ class ConnectionsAre(Body, frozen=True, kw_only=True, tag="ConnectionsAre"):
 # On all.
 
 
-class Done(Body, frozen=True, kw_only=True, tag="Done"):
+class Done(RpcBody, frozen=True, kw_only=True, tag="Done"):
     """It is done."""
 
 
-class Failed(Body, frozen=True, kw_only=True, tag="Failed"):
+class Failed(RpcBody, frozen=True, kw_only=True, tag="Failed"):
     """It was refused. ``leader`` is set when another manager may do it."""
 
     code: str
@@ -278,14 +278,14 @@ class Failed(Body, frozen=True, kw_only=True, tag="Failed"):
 
 
 #: What any node may ask for its plain containers.
-OfContainers = AskAttach | AskDetach | TellContainers | AskContainers | AskNetwork
+AttachmentRpcRequest = AskAttach | AskDetach | TellContainers | AskContainers | AskNetwork
 
-Request = (
+RpcRequest = (
     AskCa
     | AskKnown
     | AskJoin
     | AskRenew
-    | OfContainers
+    | AttachmentRpcRequest
     | Forward
     | AskReadIndex
     | AskDigest
@@ -299,7 +299,7 @@ Request = (
     | AskConnections
     | TellAddress
 )
-Answer = (
+RpcResponse = (
     CaIs
     | KnownIs
     | Joined
@@ -318,7 +318,7 @@ Answer = (
 )
 
 
-class Numbered(msgspec.Struct, frozen=True, array_like=True):
+class RpcEnvelope(msgspec.Struct, frozen=True, array_like=True):
     """A request or an answer, and the number that they share.
 
     It is read by itself: one that only a later release understands fails that call, and no other.
@@ -328,15 +328,15 @@ class Numbered(msgspec.Struct, frozen=True, array_like=True):
     body: msgspec.Raw
 
 
-_requests: Final[msgspec.msgpack.Decoder[Request]] = msgspec.msgpack.Decoder(Request)
-_answers: Final[msgspec.msgpack.Decoder[Answer]] = msgspec.msgpack.Decoder(Answer)
+_requests: Final[msgspec.msgpack.Decoder[RpcRequest]] = msgspec.msgpack.Decoder(RpcRequest)
+_answers: Final[msgspec.msgpack.Decoder[RpcResponse]] = msgspec.msgpack.Decoder(RpcResponse)
 
 
-def _envelope(number: int, body: Body) -> Numbered:
-    return Numbered(number, msgspec.Raw(msgspec.msgpack.encode(body)))
+def _envelope(number: int, body: RpcBody) -> RpcEnvelope:
+    return RpcEnvelope(number, msgspec.Raw(msgspec.msgpack.encode(body)))
 
 
-def _request(numbered: Numbered) -> Request:
+def _request(numbered: RpcEnvelope) -> RpcRequest:
     """The request in a message. Raises NotSupported."""
     try:
         return _requests.decode(numbered.body)
@@ -347,7 +347,7 @@ def _request(numbered: Numbered) -> Request:
         ) from exc
 
 
-def _answer(numbered: Numbered) -> Answer:
+def _answer(numbered: RpcEnvelope) -> RpcResponse:
     """The answer in a message, or that it cannot be read."""
     try:
         return _answers.decode(numbered.body)
@@ -368,13 +368,13 @@ class CallRefused(SwarmletError):
         self.leader = failed.leader or None
 
 
-class Caller:
+class RpcClient:
     """Makes calls on one connection; many at once. ``run`` reads the answers."""
 
     def __init__(self, stream: trio.abc.Stream, *, peer: str) -> None:
-        self._channel: Channel[Numbered] = Channel(stream, Numbered, peer=peer)
+        self._channel: Channel[RpcEnvelope] = Channel(stream, RpcEnvelope, peer=peer)
         self._numbers = itertools.count(1)
-        self._open: dict[int, tuple[trio.Event, list[Answer]]] = {}
+        self._open: dict[int, tuple[trio.Event, list[RpcResponse]]] = {}
         self.lost = False
 
     async def run(self) -> None:
@@ -392,7 +392,7 @@ class Caller:
                 event.set()
             await self._channel.aclose()
 
-    async def call(self, body: Request) -> Answer:
+    async def call(self, body: RpcRequest) -> RpcResponse:
         """Ask and wait for the answer. Raises CallRefused or ConnectionLost."""
         if self.lost:
             raise ConnectionLost(f"connection to {self._channel.peer} is gone")
@@ -410,9 +410,9 @@ class Caller:
         return answers[0]
 
 
-async def call_once(stream: trio.abc.Stream, body: Request, *, peer: str) -> Answer:
+async def call_once(stream: trio.abc.Stream, body: RpcRequest, *, peer: str) -> RpcResponse:
     """Make one call on a stream of its own and close it. Raises CallRefused or ConnectionLost."""
-    channel: Channel[Numbered] = Channel(stream, Numbered, peer=peer)
+    channel: Channel[RpcEnvelope] = Channel(stream, RpcEnvelope, peer=peer)
     try:
         await channel.send(_envelope(0, body))
         answer = _answer(await channel.receive())
@@ -425,7 +425,7 @@ async def call_once(stream: trio.abc.Stream, body: Request, *, peer: str) -> Ans
 
 async def serve_calls(
     stream: trio.abc.Stream,
-    handle: Callable[[Request], Awaitable[Answer]],
+    handle: Callable[[RpcRequest], Awaitable[RpcResponse]],
     *,
     peer: str,
     limit: int = MAX_FRAME,
@@ -437,10 +437,10 @@ async def serve_calls(
 
     A SwarmletError of ``handle`` is the caller's answer, not the connection's end.
     """
-    channel: Channel[Numbered] = Channel(stream, Numbered, peer=peer, limit=limit)
+    channel: Channel[RpcEnvelope] = Channel(stream, RpcEnvelope, peer=peer, limit=limit)
     slots = trio.Semaphore(calls)
 
-    async def answer(request: Numbered) -> None:
+    async def answer(request: RpcEnvelope) -> None:
         try:
             body = await handle(_request(request))
         except SwarmletError as exc:

@@ -69,7 +69,7 @@ _KINDS: Final = 16
 MAX_REASON: Final = 200
 
 
-class Skipped:
+class SkippedMessages:
     """Counts what a peer says that this release does not understand.
 
     A kind is logged the first time, and then at each tenfold.
@@ -136,7 +136,7 @@ class Channel(Generic[_In]):
         self._frames = FrameDecoder(limit=limit)
         self._ready: deque[bytes] = deque()
         self._lock = trio.Lock()
-        self._skipped = Skipped(peer)
+        self._skipped = SkippedMessages(peer)
         self._salvage = salvage
 
     async def send(self, *messages: msgspec.Struct) -> None:

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import trio
 
 
-class Guests:
+class ConnectionRegistry:
     """The connections that are served now, by node."""
 
     def __init__(self) -> None:

@@ -13,7 +13,7 @@ from swarmlet.rpc.frames import FrameDecoder, RemoteProtocolError, frame
 CHUNK: Final = 65_536
 
 
-class Halves(trio.abc.HalfCloseableStream):
+class FramedDuplexStream(trio.abc.HalfCloseableStream):
     """A stream in frames on another one, whose directions end one by one.
 
     What the other side may not say is a ``trio.BrokenResourceError``.

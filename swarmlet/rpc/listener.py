@@ -14,11 +14,11 @@ import trio
 from swarmlet.clock import Instant, wall_clock
 from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.model.specs import Role
-from swarmlet.rpc.admission import Handshakes, client_hello
+from swarmlet.rpc.admission import HandshakeLimiter, client_hello
 from swarmlet.rpc.channel import ConnectionLost, PeerUntrusted, stream_errors
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.security.ca import end_of, subject_of
-from swarmlet.security.tls import Protocol
+from swarmlet.security.tls import AlpnProtocol
 
 #: Seconds for TCP and TLS to stand. A LAN needs milliseconds; more is a stranger who holds a slot.
 HANDSHAKE_TIMEOUT: Final = 5.0
@@ -56,20 +56,20 @@ class RemoteNode(msgspec.Struct, frozen=True):
     expired: Instant | None = None
 
 
-Handler = Callable[[trio.abc.Stream, RemoteNode], Awaitable[None]]
+ConnectionHandler = Callable[[trio.abc.Stream, RemoteNode], Awaitable[None]]
 
 
 async def serve(
     listener: trio.SocketListener,
     context: Callable[[], ssl.SSLContext],
-    handlers: Mapping[Protocol, Handler],
+    handlers: Mapping[AlpnProtocol, ConnectionHandler],
 ) -> None:
     """Serve connections until cancelled. ``context`` gives the present TLS context.
 
     A connection that fails, in the handshake or later, concerns nobody else.
     """
     limit = trio.CapacityLimiter(MAX_CONNECTIONS)
-    handshakes = Handshakes()
+    handshakes = HandshakeLimiter()
 
     def secured(raw: trio.SocketStream) -> TlsStream:
         _bound_silence(raw)
@@ -117,7 +117,7 @@ class _BatchListener(trio.abc.Listener[trio.SocketStream]):
 async def shake_hands(
     raw: trio.SocketStream,
     secured: Callable[[trio.SocketStream], T],
-    handshakes: Handshakes,
+    handshakes: HandshakeLimiter,
 ) -> tuple[T, str]:
     """Find out who calls, and from where. Raises ConnectionLost.
 
@@ -134,8 +134,10 @@ async def shake_hands(
     raise ConnectionLost("the caller did not finish its handshake")
 
 
-async def _dispatch(stream: TlsStream, host: str, handlers: Mapping[Protocol, Handler]) -> None:
-    handler = handlers.get(Protocol(stream.protocol)) if stream.protocol else None
+async def _dispatch(
+    stream: TlsStream, host: str, handlers: Mapping[AlpnProtocol, ConnectionHandler]
+) -> None:
+    handler = handlers.get(AlpnProtocol(stream.protocol)) if stream.protocol else None
     if handler is None:
         raise InvalidInput(f"{host} asked for a protocol that this node does not speak")
     await handler(stream, _subject(stream, host))

@@ -35,14 +35,14 @@ from swarmlet.state.formats import FIRST
 REPORT_WINDOW: Final = 4
 
 
-class Message(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class SessionMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Base of all messages."""
 
 
 # What an agent says.
 
 
-class Hello(Message, frozen=True, kw_only=True, tag="Hello"):
+class Hello(SessionMessage, frozen=True, kw_only=True, tag="Hello"):
     """First message of a session. ``listen_port`` is where the daemon answers probes.
 
     ``reads`` is the newest format of the managers' log that it knows (:mod:`swarmlet.state.formats`
@@ -66,17 +66,17 @@ class Hello(Message, frozen=True, kw_only=True, tag="Hello"):
     running: tuple[str, ...] = ()
 
 
-class Described(Message, frozen=True, kw_only=True, tag="Described"):
+class DescriptionUpdate(SessionMessage, frozen=True, kw_only=True, tag="Described"):
     """What :class:`Hello` said of the node has changed."""
 
     description: NodeDescription
 
 
-class Beat(Message, frozen=True, kw_only=True, tag="Beat"):
+class Heartbeat(SessionMessage, frozen=True, kw_only=True, tag="Beat"):
     """I live. Sent every ``Welcome.heartbeat``."""
 
 
-class Report(Message, frozen=True, kw_only=True, tag="Report"):
+class StatusReport(SessionMessage, frozen=True, kw_only=True, tag="Report"):
     """Statuses of own tasks, oldest first. Repeated after a reconnection until acknowledged."""
 
     seq: int
@@ -91,14 +91,14 @@ class GoodbyeReason(enum.StrEnum):
     LEAVE = "leave"  # the node leaves the cluster
 
 
-class Goodbye(Message, frozen=True, kw_only=True, tag="Goodbye"):
+class Goodbye(SessionMessage, frozen=True, kw_only=True, tag="Goodbye"):
     """Last message of a session that ends on purpose."""
 
     reason: GoodbyeReason
 
 
-class Forwarded(Message, frozen=True, kw_only=True, tag="Forwarded"):
-    """The node's kernel forwards by what :class:`Forwarding` said, up to ``seq``."""
+class ForwardingAck(SessionMessage, frozen=True, kw_only=True, tag="Forwarded"):
+    """The node's kernel forwards by what :class:`ForwardingUpdate` said, up to ``seq``."""
 
     seq: int
 
@@ -113,7 +113,7 @@ class Peer(msgspec.Struct, frozen=True, omit_defaults=True):
     addr: str
 
 
-class Redirect(Message, frozen=True, kw_only=True, tag="Redirect"):
+class Redirect(SessionMessage, frozen=True, kw_only=True, tag="Redirect"):
     """Not the leader: go there. ``leader`` is None while there is none."""
 
     leader: Peer | None
@@ -121,14 +121,14 @@ class Redirect(Message, frozen=True, kw_only=True, tag="Redirect"):
     cluster_size: int = 0
 
 
-class Refused(Message, frozen=True, kw_only=True, tag="Refused"):
+class SessionRefused(SessionMessage, frozen=True, kw_only=True, tag="Refused"):
     """The session cannot be: the node was removed from the cluster, or speaks another protocol."""
 
     code: str
     message: str
 
 
-class Welcome(Message, frozen=True, kw_only=True, tag="Welcome"):
+class Welcome(SessionMessage, frozen=True, kw_only=True, tag="Welcome"):
     """The session stands. A full :class:`Assignments` follows."""
 
     heartbeat: Nanos
@@ -138,7 +138,7 @@ class Welcome(Message, frozen=True, kw_only=True, tag="Welcome"):
     cluster_size: int = 0
 
 
-class Settings(Message, frozen=True, kw_only=True, tag="Settings"):
+class SessionSettings(SessionMessage, frozen=True, kw_only=True, tag="Settings"):
     """Something that :class:`Welcome` said has changed.
 
     ``role`` is what the node shall become, ``credentials`` are what it shall have.
@@ -182,7 +182,7 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return f"{self.service_name}.{number or self.node_id}.{self.task_id}"
 
 
-class Payloads(Message, frozen=True, kw_only=True, tag="Payloads"):
+class Payloads(SessionMessage, frozen=True, kw_only=True, tag="Payloads"):
     """Data of secrets and configs by their identifiers, before the tasks that need it.
 
     It adds to what was said before, in earlier sessions too; ``gone`` is needed no more.
@@ -197,7 +197,7 @@ class Payloads(Message, frozen=True, kw_only=True, tag="Payloads"):
         return f"Payloads({', '.join(self.data)}; gone: {', '.join(self.gone)})"
 
 
-class Assignments(Message, frozen=True, kw_only=True, tag="Assignments"):
+class Assignments(SessionMessage, frozen=True, kw_only=True, tag="Assignments"):
     """Tasks of this node. ``full``: these and no others; else these changed and ``gone`` went.
 
     A task that is gone is stopped and removed. A full set that is large comes in pieces: ``others``
@@ -212,11 +212,11 @@ class Assignments(Message, frozen=True, kw_only=True, tag="Assignments"):
     payloads: tuple[str, ...] = ()
 
 
-class Forwarding(Message, frozen=True, kw_only=True, tag="Forwarding"):
+class ForwardingUpdate(SessionMessage, frozen=True, kw_only=True, tag="Forwarding"):
     """What the node forwards by. ``full``: forget all that was said before; else it is a change.
 
     ``gone`` names records of any kind. What belongs together may come in pieces: only when ``last``
-    is set it counts. Without ``confirm`` the leader needs no :class:`Forwarded` for it.
+    is set it counts. Without ``confirm`` the leader needs no :class:`ForwardingAck` for it.
     """
 
     seq: int
@@ -232,14 +232,14 @@ class Forwarding(Message, frozen=True, kw_only=True, tag="Forwarding"):
     gone: tuple[str, ...] = ()
 
 
-class Acknowledged(Message, frozen=True, kw_only=True, tag="Acknowledged"):
+class StatusAck(SessionMessage, frozen=True, kw_only=True, tag="Acknowledged"):
     """Reports up to ``seq`` are committed."""
 
     seq: int
 
 
-class Pulse(Message, frozen=True, kw_only=True, tag="Pulse"):
-    """Answer to :class:`Beat`, so that an agent notices a manager that is gone.
+class HeartbeatResponse(SessionMessage, frozen=True, kw_only=True, tag="Pulse"):
+    """Answer to :class:`Heartbeat`, so that an agent notices a manager that is gone.
 
     The next beat shall come ``shift`` seconds later than usual, or earlier if that is negative.
     """
@@ -247,7 +247,7 @@ class Pulse(Message, frozen=True, kw_only=True, tag="Pulse"):
     shift: float = 0.0
 
 
-class ProbeRequest(Message, frozen=True, kw_only=True, tag="ProbeRequest"):
+class ProbeRequest(SessionMessage, frozen=True, kw_only=True, tag="ProbeRequest"):
     """Does that node answer you? Asked of others before a silent node is declared down."""
 
     seq: int
@@ -255,23 +255,25 @@ class ProbeRequest(Message, frozen=True, kw_only=True, tag="ProbeRequest"):
     addr: str
 
 
-class ProbeAnswer(Message, frozen=True, kw_only=True, tag="ProbeAnswer"):
+class ProbeResponse(SessionMessage, frozen=True, kw_only=True, tag="ProbeAnswer"):
     """Whether a probed node answered (sent by the agent)."""
 
     seq: int
     heard: bool
 
 
-FromAgent = Hello | Described | Beat | Report | Goodbye | ProbeAnswer | Forwarded
-FromManager = (
+AgentMessage = (
+    Hello | DescriptionUpdate | Heartbeat | StatusReport | Goodbye | ProbeResponse | ForwardingAck
+)
+ManagerMessage = (
     Redirect
-    | Refused
+    | SessionRefused
     | Welcome
-    | Settings
+    | SessionSettings
     | Payloads
     | Assignments
-    | Forwarding
-    | Acknowledged
-    | Pulse
+    | ForwardingUpdate
+    | StatusAck
+    | HeartbeatResponse
     | ProbeRequest
 )

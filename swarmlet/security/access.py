@@ -23,7 +23,7 @@ API_UNIT: Final = "swarm-api"
 _SERVER_LIFETIME: Final = Nanos(7 * 24 * 3600 * SECOND)
 
 
-class Pair(NamedTuple):
+class KeyPair(NamedTuple):
     """A private key and its certificate, as PEM."""
 
     key: bytes
@@ -37,7 +37,7 @@ def issue_client(
 
     Who gets it while the CA is replaced keeps it afterwards, see :func:`roots`.
     """
-    holder = ca.Holder(
+    holder = ca.CertificateProfile(
         cluster.id,
         CLIENT_UNIT,
         name,
@@ -62,10 +62,10 @@ def counts(client: ApiClient, cluster: Cluster, now: Instant) -> bool:
     return client.expires_at > now and not is_void(client, cluster)
 
 
-def server_pair(cluster: Cluster, hosts: Iterable[str], *, now: Instant) -> Pair:
+def server_pair(cluster: Cluster, hosts: Iterable[str], *, now: Instant) -> KeyPair:
     """What a manager shows to clients that reach it by one of these names and addresses."""
     key = ca.new_key()
-    holder = ca.Holder(
+    holder = ca.CertificateProfile(
         cluster.id,
         API_UNIT,
         API_UNIT,
@@ -73,7 +73,9 @@ def server_pair(cluster: Cluster, hosts: Iterable[str], *, now: Instant) -> Pair
         uses=(ExtendedKeyUsageOID.SERVER_AUTH,),
     )
     request = ca.signing_request(key)
-    return Pair(key, ca.sign(cluster.root_ca, request, holder, now=now, lifetime=_SERVER_LIFETIME))
+    return KeyPair(
+        key, ca.sign(cluster.root_ca, request, holder, now=now, lifetime=_SERVER_LIFETIME)
+    )
 
 
 def _general_name(host: str) -> x509.GeneralName:

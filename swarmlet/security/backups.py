@@ -30,7 +30,7 @@ class WrongPassphrase(NotAllowed):
     code = "passphrase-wrong"
 
 
-class Label(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
+class BackupHeader(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     """What a backup says of itself."""
 
     swarmlet_backup: int
@@ -42,7 +42,7 @@ class Label(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
 def seal(state: bytes, passphrase: str, *, taken_at: str) -> bytes:
     """The content of a backup's file; ``taken_at`` says when, for people."""
     salt = new_salt()
-    label = Label(
+    label = BackupHeader(
         swarmlet_backup=FORMAT,
         version=__version__,
         taken=taken_at,
@@ -52,11 +52,11 @@ def seal(state: bytes, passphrase: str, *, taken_at: str) -> bytes:
     return line + seal_blob(_key(passphrase, salt), state, context=line)
 
 
-def read_label(raw: bytes) -> Label:
+def read_label(raw: bytes) -> BackupHeader:
     """What a file says of itself. Raises InvalidInput for one that this version cannot read."""
     line, newline, _ = raw[:_LONGEST_LINE].partition(b"\n")
     try:
-        label = msgspec.json.decode(line, type=Label)
+        label = msgspec.json.decode(line, type=BackupHeader)
     except (msgspec.DecodeError, UnicodeDecodeError):
         label = None
     if label is None or not newline:

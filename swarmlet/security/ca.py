@@ -192,7 +192,7 @@ def load_request(csr_pem: bytes) -> x509.CertificateSigningRequest:
     return csr
 
 
-class Holder(NamedTuple):
+class CertificateProfile(NamedTuple):
     """Whom a certificate is for: its subject, its names as a server, and its uses."""
 
     organization: str
@@ -207,7 +207,7 @@ def issue(
 ) -> str:
     """Sign the request of a node, as :func:`sign` does."""
     unit = _OU[subject.role]
-    holder = Holder(
+    holder = CertificateProfile(
         subject.cluster_id,
         unit,
         subject.node_id,
@@ -217,7 +217,9 @@ def issue(
     return sign(root, csr_pem, holder, now=now, lifetime=lifetime)
 
 
-def sign(root: RootCa, csr_pem: bytes, holder: Holder, *, now: Instant, lifetime: Nanos) -> str:
+def sign(
+    root: RootCa, csr_pem: bytes, holder: CertificateProfile, *, now: Instant, lifetime: Nanos
+) -> str:
     """Sign a request: a PEM certificate for ``holder``, valid for ``lifetime`` from ``now``.
 
     The cross certificate of the CA follows it, if there is one. Raises as ``load_request`` does.

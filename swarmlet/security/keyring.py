@@ -69,16 +69,16 @@ def _parse(unlock_key: str) -> bytes:
     return key
 
 
-class Keys(msgspec.Struct, frozen=True, array_like=True):
+class EncryptionKeys(msgspec.Struct, frozen=True, array_like=True):
     """What seals Raft's files, and the node's private key (a password; "" leaves it in plain)."""
 
     raft: bytes
     identity: str = ""
 
 
-class _Held(msgspec.Struct, frozen=True, array_like=True):
-    keys: Keys
-    former: Keys | None = None
+class _KeyringContents(msgspec.Struct, frozen=True, array_like=True):
+    keys: EncryptionKeys
+    former: EncryptionKeys | None = None
 
 
 class Keyring:
@@ -88,7 +88,7 @@ class Keyring:
         self.path = path
         #: What seals the file; "" while it lies open.
         self.unlock_key = ""
-        self._keys: _Held | None = None
+        self._keys: _KeyringContents | None = None
 
     def is_locked(self) -> bool:
         """Whether only an unlock key opens the file. Raises Damaged."""
@@ -109,21 +109,21 @@ class Keyring:
             return
         raw = self._read()
         if not raw:  # durable before anything is sealed with them
-            self._save(_Held(Keys(os.urandom(KEY_BYTES))), "")
+            self._save(_KeyringContents(EncryptionKeys(os.urandom(KEY_BYTES))), "")
         elif len(raw) == KEY_BYTES:  # of versions before autolock
-            self._keys = _Held(Keys(raw))
+            self._keys = _KeyringContents(EncryptionKeys(raw))
         else:
             self._keys = self._decode(raw.removeprefix(_OPEN))
 
     @property
-    def keys(self) -> Keys:
+    def keys(self) -> EncryptionKeys:
         """The keys in force, made on first use. Raises Damaged, or DiskFailed."""
         self.open()
         assert self._keys is not None
         return self._keys.keys
 
     @property
-    def former(self) -> Keys | None:
+    def former(self) -> EncryptionKeys | None:
         """What some files may be sealed with still: a change is not finished."""
         return self._keys.former if self._keys else None
 
@@ -139,12 +139,12 @@ class Keyring:
         """
         assert self.former is None, "one change at a time"
         password = os.urandom(KEY_BYTES).hex() if unlock_key else ""
-        fresh = Keys(os.urandom(KEY_BYTES), password)
-        self._save(_Held(fresh, self.keys), unlock_key)
+        fresh = EncryptionKeys(os.urandom(KEY_BYTES), password)
+        self._save(_KeyringContents(fresh, self.keys), unlock_key)
 
     def finish(self) -> None:
         """Forget the former keys: no file needs them any more."""
-        self._save(_Held(self.keys), self.unlock_key)
+        self._save(_KeyringContents(self.keys), self.unlock_key)
 
     def remove(self) -> None:
         """Forget all keys."""
@@ -163,9 +163,9 @@ class Keyring:
             raise self._damaged_error()
         return raw
 
-    def _decode(self, plain: bytes) -> _Held:
+    def _decode(self, plain: bytes) -> _KeyringContents:
         try:
-            keys = msgspec.msgpack.decode(plain, type=_Held)
+            keys = msgspec.msgpack.decode(plain, type=_KeyringContents)
         except (ValueError, msgspec.DecodeError) as exc:
             raise self._damaged_error() from exc
         return keys
@@ -176,7 +176,7 @@ class Keyring:
             advice=RESTORE_KEY,
         )
 
-    def _save(self, keys: _Held, unlock_key: str) -> None:
+    def _save(self, keys: _KeyringContents, unlock_key: str) -> None:
         plaintext = msgspec.msgpack.encode(keys)
         if unlock_key:
             raw = _SEALED + seal_blob(_parse(unlock_key), plaintext, context=_SEALED)

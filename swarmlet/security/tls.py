@@ -17,7 +17,7 @@ from swarmlet.security.identity import IdentityFiles
 _AT_ANY_TIME: Final = ssl.VerifyFlags(0x200000)
 
 
-class Protocol(enum.StrEnum):
+class AlpnProtocol(enum.StrEnum):
     """What may be spoken on the port of a node; the number is the protocol's version."""
 
     JOIN = "swarmlet-join/1"  # no certificate needed: the CA, and a certificate for a token
@@ -37,11 +37,11 @@ def server_context(files: IdentityFiles) -> ssl.SSLContext:
     context.verify_mode = ssl.CERT_OPTIONAL
     context.num_tickets = 0  # no node resumes a session, and tickets take a millisecond
     context.verify_flags |= _AT_ANY_TIME
-    context.set_alpn_protocols(list(Protocol))
+    context.set_alpn_protocols(list(AlpnProtocol))
     return context
 
 
-def _dialling_context(protocol: Protocol) -> ssl.SSLContext:
+def _dialling_context(protocol: AlpnProtocol) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.set_alpn_protocols([protocol])
@@ -52,7 +52,7 @@ def _dialling_context(protocol: Protocol) -> ssl.SSLContext:
     return context
 
 
-def client_context(files: IdentityFiles, protocol: Protocol) -> ssl.SSLContext:
+def client_context(files: IdentityFiles, protocol: AlpnProtocol) -> ssl.SSLContext:
     """Context of a node that dials another: shows its certificate, checks name and CA."""
     context = _dialling_context(protocol)
     context.load_cert_chain(files.node, password=files.password)
@@ -67,7 +67,7 @@ def joining_context(ca_pem: str | None) -> ssl.SSLContext:
     With ``ca_pem`` None nothing is verified: good only for asking for the CA, whose digest is then
     compared with the token's.
     """
-    context = _dialling_context(Protocol.JOIN)
+    context = _dialling_context(AlpnProtocol.JOIN)
     if ca_pem is None:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE

@@ -47,7 +47,7 @@ class TokenWrong(NotAllowed):
     code, http_status = "token-wrong", 400
 
 
-class Token(msgspec.Struct, frozen=True):
+class JoinToken(msgspec.Struct, frozen=True):
     """A parsed join token."""
 
     digest: str
@@ -62,7 +62,7 @@ def digest_of(sha256: bytes) -> str:
     return base36(int.from_bytes(sha256, "big"), _DIGEST_LENGTH)
 
 
-def parse(text: str) -> Token:
+def parse(text: str) -> JoinToken:
     """Parse a token. Raises TokenMalformed."""
     match = _FORM.fullmatch(text.strip())
     if match is None:
@@ -71,12 +71,12 @@ def parse(text: str) -> Token:
             "characters>",
             advice="copy the whole token that swarmlet join-token worker shows on a manager",
         )
-    return Token(match[1], match[2])
+    return JoinToken(match[1], match[2])
 
 
 def new_token(digest: str, rng: Rng) -> str:
     """A token with a fresh secret."""
-    return str(Token(digest, new_id(rng)))
+    return str(JoinToken(digest, new_id(rng)))
 
 
 def new_pair(digest: str, rng: Rng) -> JoinTokens:

@@ -17,7 +17,7 @@ from swarmlet.model.objects import RootCa
 from swarmlet.model.specs import Role
 from swarmlet.security import ca
 from swarmlet.security.identity import IdentityFiles
-from swarmlet.security.tls import Protocol, client_context, server_context
+from swarmlet.security.tls import AlpnProtocol, client_context, server_context
 
 #: Turns of each end until both have said and read all of a handshake.
 _TURNS: Final = 3
@@ -75,7 +75,7 @@ def _write_identity(
 
 
 def _try_handshake(caller: IdentityFiles, server: IdentityFiles, name: str) -> None:
-    shake_hands(client_context(caller, Protocol.PROBE), server_context(server), name)
+    shake_hands(client_context(caller, AlpnProtocol.PROBE), server_context(server), name)
 
 
 def shake_hands(caller: ssl.SSLContext, server: ssl.SSLContext, name: str) -> None:

@@ -11,12 +11,12 @@ from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.validate import restart_doubt, service_problems
 from swarmlet.model.validate_network import network_problems
 from swarmlet.stack import schema, values
-from swarmlet.stack.files import StackFile
-from swarmlet.stack.load import Node
+from swarmlet.stack.files import StackFileObject
+from swarmlet.stack.load import YamlNode
 from swarmlet.stack.plan import Stack, planned
-from swarmlet.stack.problems import Findings, Problem, StackError, in_order
+from swarmlet.stack.problems import Diagnostic, Diagnostics, StackError, in_order
 from swarmlet.stack.project import Project
-from swarmlet.stack.reading import Reader
+from swarmlet.stack.reading import FieldReader
 from swarmlet.stack.references import CONFIG, SECRET
 
 Json = Any
@@ -41,7 +41,7 @@ _KEYS: Final = {
 def checked(
     project: Project,
     namespace: str,
-    data_problems: Callable[[Sequence[StackFile]], Iterable[Problem]] = lambda _: (),
+    data_problems: Callable[[Sequence[StackFileObject]], Iterable[Diagnostic]] = lambda _: (),
 ) -> Stack:
     """What a stack stands for. Raises StackError with all its problems.
 
@@ -77,9 +77,9 @@ def _with_placeholder_ids(spec: Json) -> Json:
     return spec | {"TaskTemplate": template | {"ContainerSpec": container | files}}
 
 
-def _validate_services(root: Node, stack: Stack, namespace: str, findings: Findings) -> None:
+def _validate_services(root: YamlNode, stack: Stack, namespace: str, findings: Diagnostics) -> None:
     """What the cluster would say against services in which nothing wrong was found so far."""
-    services = Reader(root, "", findings).sub("services")
+    services = FieldReader(root, "", findings).sub("services")
     specs = {spec["Name"]: spec for spec in stack.services}
     paths = (problem.path.split(".") for problem in findings.problems)
     invalid_paths = {prefix for steps in paths for prefix in accumulate(steps, "{}.{}".format)}
@@ -102,9 +102,9 @@ def _validate_services(root: Node, stack: Stack, namespace: str, findings: Findi
         _publish(name, spec, reader, published)
 
 
-def _validate_networks(root: Node, stack: Stack, namespace: str, findings: Findings) -> None:
+def _validate_networks(root: YamlNode, stack: Stack, namespace: str, findings: Diagnostics) -> None:
     """Note what the cluster would say against networks that are to be made, before any is."""
-    section = Reader(root, "", findings).sub("networks")
+    section = FieldReader(root, "", findings).sub("networks")
     bodies = {network.name: network.body for network in stack.networks}
     for name, node in section.fields.items():
         reader = section.sub(name)
@@ -118,12 +118,12 @@ def _validate_networks(root: Node, stack: Stack, namespace: str, findings: Findi
                 findings.report(section.mark(name), reader.path, str(problem))
 
 
-def _is_valid(node: Node) -> bool:
+def _is_valid(node: YamlNode) -> bool:
     return not node.bad and all(map(_is_valid, (*node.items, *node.fields.values())))
 
 
 def _publish(
-    name: str, spec: Json, reader: Reader, published: dict[tuple[str, int], tuple[str, str]]
+    name: str, spec: Json, reader: FieldReader, published: dict[tuple[str, int], tuple[str, str]]
 ) -> None:
     """Note the ports of a service; two services may share one in mode host only."""
     for port in (spec.get("EndpointSpec") or {}).get("Ports") or ():

@@ -6,13 +6,13 @@ from typing import Any, Final
 
 from swarmlet.model import host_access
 from swarmlet.stack import quantities, values
-from swarmlet.stack.files import Files
+from swarmlet.stack.files import FileObjectConverter
 from swarmlet.stack.host_devices import device, gpus
 from swarmlet.stack.merge import HOSTS
-from swarmlet.stack.mounts import Mounts
+from swarmlet.stack.mounts import MountConverter
 from swarmlet.stack.pieces import split
-from swarmlet.stack.reading import NAMESPACE_LABEL, Reader, dropped, sound
-from swarmlet.stack.references import Kind
+from swarmlet.stack.reading import NAMESPACE_LABEL, FieldReader, dropped, sound
+from swarmlet.stack.references import FileObjectKind
 
 Json = Any
 
@@ -25,14 +25,18 @@ _LABELLED: Final = (
 _FIRST_WORDS: Final = ("NONE", "CMD", "CMD-SHELL")
 
 
-class Container:
+class ContainerConverter:
     """Reads the keys of a service that are about its containers.
 
     What has no order is in that of Docker's client here: the tasks of its stacks are kept.
     """
 
     def __init__(
-        self, service: Reader, namespace: str, files: Mapping[Kind, Files], mounts: Mounts
+        self,
+        service: FieldReader,
+        namespace: str,
+        files: Mapping[FileObjectKind, FileObjectConverter],
+        mounts: MountConverter,
     ) -> None:
         self._reader = service
         self._namespace = namespace
@@ -126,7 +130,7 @@ class Container:
         return dropped(health)
 
     @staticmethod
-    def _test(reader: Reader) -> list[str]:
+    def _test(reader: FieldReader) -> list[str]:
         node = reader.fields.get("test")
         if node is None or node.empty:
             return []

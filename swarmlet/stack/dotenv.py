@@ -15,7 +15,14 @@ from typing import Final, NamedTuple
 
 from swarmlet.model.sizes import quoted
 from swarmlet.stack.interpolation import MAX_FILLED, TOO_LONG, substitute
-from swarmlet.stack.problems import Findings, Mark, Places, Problem, Source, StackError
+from swarmlet.stack.problems import (
+    Diagnostic,
+    Diagnostics,
+    LineIndex,
+    SourceFile,
+    SourceLocation,
+    StackError,
+)
 
 _NOTHING: Final = re.compile(r"(?:\s|#[^\n]*)*")
 _KEY: Final = re.compile(r"(?:export[ \t]+)?(?P<name>[\w.\-\[\]]+)[ \t]*(?P<sign>[=:]?)[ \t]*")
@@ -44,24 +51,24 @@ class Variable(NamedTuple):
 
     name: str
     value: str | None
-    mark: Mark
+    mark: SourceLocation
 
 
-class _Written(NamedTuple):
+class _RawVariable(NamedTuple):
     """A line: a variable with its value as it is written, quotes included."""
 
     name: str
     value: str | None
-    mark: Mark
+    mark: SourceLocation
     #: The value is what it is written as.
     literal: bool = False
 
 
 def variables(
-    source: Source,
+    source: SourceFile,
     text: str,
     environ: Mapping[str, str],
-    findings: Findings,
+    findings: Diagnostics,
     *,
     defaults: Mapping[str, str],
     raw: bool = False,
@@ -77,7 +84,7 @@ def variables(
     length = 0
     if "\n" not in text:
         text = text.replace("\r", "\n")  # as Macs once ended lines
-    for line in _Lines(source, text, findings, raw=raw):
+    for line in _DotenvParser(source, text, findings, raw=raw):
         value = line.value
         if value is None:
             value = environ.get(line.name)
@@ -87,13 +94,13 @@ def variables(
             values[line.name] = value
             length += len(value)
         if length > MAX_FILLED:
-            raise StackError([Problem(line.mark, line.name, TOO_LONG)])
+            raise StackError([Diagnostic(line.mark, line.name, TOO_LONG)])
         parsed.append(Variable(line.name, value, line.mark))
     return parsed
 
 
 def _expand(
-    name: str, written: str, mark: Mark, values: Mapping[str, str], findings: Findings
+    name: str, written: str, mark: SourceLocation, values: Mapping[str, str], findings: Diagnostics
 ) -> str:
     if written.startswith("'"):
         return written[1:-1].replace("\\'", "'")
@@ -115,17 +122,17 @@ def _expand(
     return value
 
 
-class _Lines:
+class _DotenvParser:
     """The variables of a text."""
 
-    def __init__(self, source: Source, text: str, findings: Findings, *, raw: bool) -> None:
-        self._line_index = Places(source, text)
+    def __init__(self, source: SourceFile, text: str, findings: Diagnostics, *, raw: bool) -> None:
+        self._line_index = LineIndex(source, text)
         self._text = text
         self._findings = findings
         self._raw = raw
         self._position = 0
 
-    def __iter__(self) -> Iterator[_Written]:
+    def __iter__(self) -> Iterator[_RawVariable]:
         self._consume(_NOTHING)
         while self._position < len(self._text):
             mark = self._line_index.at(self._position)
@@ -136,27 +143,27 @@ class _Lines:
                 self._line()
             self._consume(_NOTHING)
 
-    def _next(self, mark: Mark) -> _Written:
+    def _next(self, mark: SourceLocation) -> _RawVariable:
         """The variable that begins here. Raises ValueError."""
         key = _KEY.match(self._text, self._position)
         if key is None or not (key["sign"] or _REST.match(self._text, key.end())):
             raise ValueError(f"KEY=VALUE is wanted, not {quoted(self._line().strip())}")
         self._position = key.end()
         if not key["sign"]:
-            return _Written(key["name"], None, mark)
+            return _RawVariable(key["name"], None, mark)
         if self._raw:
-            return _Written(key["name"], self._line(), mark, literal=True)
+            return _RawVariable(key["name"], self._line(), mark, literal=True)
         start, line = self._position, self._line()
         if line[:1] not in ("'", '"'):
-            return _Written(key["name"], line.partition(" #")[0].rstrip(), mark)
+            return _RawVariable(key["name"], line.partition(" #")[0].rstrip(), mark)
         value = _QUOTED.match(self._text, start)
         if value is not None and _REST.match(self._text, value.end()):
             self._position = value.end()
             self._line()
-            return _Written(key["name"], value[0], mark)
+            return _RawVariable(key["name"], value[0], mark)
         message = f"no closing quote ends it; {_AS_WRITTEN}"
         self._findings.warn(mark, key["name"], message)
-        return _Written(key["name"], line, mark, literal=True)
+        return _RawVariable(key["name"], line, mark, literal=True)
 
     def _line(self) -> str:
         """The rest of the line."""

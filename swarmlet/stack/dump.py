@@ -16,9 +16,9 @@ from yaml.events import (
     StreamStartEvent,
 )
 
-from swarmlet.stack.load import Node, resolved
+from swarmlet.stack.load import YamlNode, resolved
 
-Event = Any  # PyYAML has no types for its events
+EmitterEvent = Any  # PyYAML has no types for its events
 
 
 #: YAML 1.1, which many tools read: ``yes`` is true there, and ``22:22`` a number.
@@ -26,7 +26,7 @@ _YAML11: Final = yaml.resolver.Resolver()
 _TEXT: Final = "tag:yaml.org,2002:str"
 
 
-def dumped(root: Node) -> str:
+def dumped(root: YamlNode) -> str:
     """The text of a stack file that stands for the same stack, wherever and by whom it is read."""
     events = [
         StreamStartEvent(),
@@ -38,7 +38,7 @@ def dumped(root: Node) -> str:
     return str(yaml.emit(events, width=4096, allow_unicode=True))
 
 
-def _readable(root: Node) -> Node:
+def _readable(root: YamlNode) -> YamlNode:
     """The tree without what has no effect here, and is refused elsewhere."""
     fields = {key: child for key, child in root.fields.items() if key != "name"}
     for section in ("volumes", "networks", "secrets", "configs"):
@@ -48,14 +48,14 @@ def _readable(root: Node) -> Node:
     return root.with_value(fields)
 
 
-def _external(node: Node) -> Node:
+def _external(node: YamlNode) -> YamlNode:
     """What must exist already has a name and nothing else."""
     if "external" not in node.fields or not node.fields["external"].value:
         return node
     return node.with_value({k: v for k, v in node.fields.items() if k in ("external", "name")})
 
 
-def _events(node: Node) -> Iterator[Event]:
+def _events(node: YamlNode) -> Iterator[EmitterEvent]:
     if isinstance(node.value, dict):
         yield MappingStartEvent(None, None, implicit=True, flow_style=not node.value)
         for key, child in node.value.items():
@@ -73,13 +73,13 @@ def _events(node: Node) -> Iterator[Event]:
         yield _scalar(node.text, plain=True)
 
 
-def _text(text: str) -> Event:
+def _text(text: str) -> EmitterEvent:
     """A text, in quotes where it would be read as something else."""
     is_plain = isinstance(resolved(text), str)
     yaml11_tag = _YAML11.resolve(yaml.ScalarNode, text, (True, False))
     return _scalar(text, plain=is_plain and yaml11_tag == _TEXT)
 
 
-def _scalar(text: str, *, plain: bool) -> Event:
+def _scalar(text: str, *, plain: bool) -> EmitterEvent:
     """``plain`` unless the emitter finds that YAML does not allow it."""
     return ScalarEvent(None, None, (plain, True), text)

@@ -3,29 +3,29 @@
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from swarmlet.stack.load import Node
+from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import merged
-from swarmlet.stack.problems import Findings, StackError, meant
+from swarmlet.stack.problems import Diagnostics, StackError, meant
 
 #: A file and the name of one of its services.
-Name = tuple[str, str]
+ServiceKey = tuple[str, str]
 
 
-class Extender:
+class ExtendsResolver:
     """Knows the services of every file that takes part.
 
     ``services_of`` reads the services of a file, by its path, and raises StackError.
     """
 
-    def __init__(self, findings: Findings, services_of: Callable[[str], Node]) -> None:
+    def __init__(self, findings: Diagnostics, services_of: Callable[[str], YamlNode]) -> None:
         self._findings = findings
         self._services_of = services_of
-        self._files: dict[str, Node] = {}
-        self._resolved: dict[Name, Node] = {}
+        self._files: dict[str, YamlNode] = {}
+        self._resolved: dict[ServiceKey, YamlNode] = {}
         #: Services that are being extended, the first one first.
-        self._open: list[Name] = []
+        self._open: list[ServiceKey] = []
 
-    def extended(self, file: str, services: Node, included: Mapping[str, Node]) -> Node:
+    def extended(self, file: str, services: YamlNode, included: Mapping[str, YamlNode]) -> YamlNode:
         """The services of a file, each whole. They may extend those of files that it includes."""
         if not any("extends" in service.fields for service in services.fields.values()):
             return services
@@ -33,7 +33,7 @@ class Extender:
         resolved = {name: self._service(file, name) for name in services.fields}
         return services.with_value(resolved)
 
-    def _service(self, file: str, name: str) -> Node:
+    def _service(self, file: str, name: str) -> YamlNode:
         key = (file, name)
         if key not in self._resolved:
             self._open.append(key)
@@ -41,13 +41,13 @@ class Extender:
             self._open.pop()
         return self._resolved[key]
 
-    def _resolve(self, file: str, name: str) -> Node:
+    def _resolve(self, file: str, name: str) -> YamlNode:
         node = self._files[file].fields[name]
         extends = node.fields.get("extends")
         if extends is None:
             return node
         fields = {key: child for key, child in node.fields.items() if key != "extends"}
-        overrides = Node(node.mark, fields, keys=node.keys)
+        overrides = YamlNode(node.mark, fields, keys=node.keys)
         path = f"services.{name}.extends"
         try:
             return merged([self._base_service(file, extends), overrides])
@@ -57,7 +57,7 @@ class Extender:
             self._findings.adopt(error, extends.mark, path)
         return node  # with its wish, so that nobody asks for what would have come from there
 
-    def _base_service(self, file: str, extends: Node) -> Node:
+    def _base_service(self, file: str, extends: YamlNode) -> YamlNode:
         """The service that is extended. Raises ValueError, StackError."""
         service_name = extends.fields.get("service") if extends.fields else extends
         if service_name is None or not service_name.text:

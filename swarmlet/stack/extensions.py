@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from swarmlet.model import defaults, forwarding, host_access, listeners
-from swarmlet.stack.load import Node
+from swarmlet.stack.load import YamlNode
 from swarmlet.stack.problems import meant
-from swarmlet.stack.reading import Reader
+from swarmlet.stack.reading import FieldReader
 
 KEY: Final = "x-swarmlet"
 
@@ -32,16 +32,16 @@ _SERVICE_LABELS: Final = frozenset(
 )
 
 
-class Extensions(NamedTuple):
+class ExtensionLabels(NamedTuple):
     """Labels that stand for them, by where they belong."""
 
     service: dict[str, str]
     container: dict[str, str]
 
 
-def extensions(deploy: Reader) -> Extensions:
+def extensions(deploy: FieldReader) -> ExtensionLabels:
     """The labels of a service and of its containers; what is unknown is reported."""
-    labels = Extensions({}, {})
+    labels = ExtensionLabels({}, {})
     node = deploy.fields.get(KEY)
     if node is None or node.empty:
         return labels
@@ -64,7 +64,7 @@ def extensions(deploy: Reader) -> Extensions:
     return labels
 
 
-def _leaves(node: Node, name: str) -> Iterator[tuple[str, Node]]:
+def _leaves(node: YamlNode, name: str) -> Iterator[tuple[str, YamlNode]]:
     for key, child in node.fields.items():
         dotted = f"{name}.{key}" if name else key
         if isinstance(child.value, dict):
@@ -73,7 +73,7 @@ def _leaves(node: Node, name: str) -> Iterator[tuple[str, Node]]:
             yield dotted, child
 
 
-def _text(node: Node) -> str:
+def _text(node: YamlNode) -> str:
     if isinstance(node.value, bool):
         return str(node.value).lower()
     return ",".join(child.text for child in node.items) if node.items else node.text

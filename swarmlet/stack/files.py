@@ -3,11 +3,11 @@
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from swarmlet.stack.load import Node
+from swarmlet.stack.load import YamlNode
 from swarmlet.stack.mounts import external_name
-from swarmlet.stack.problems import Mark, meant
-from swarmlet.stack.reading import NAMESPACE_LABEL, Reader, own
-from swarmlet.stack.references import Kind, reference
+from swarmlet.stack.problems import SourceLocation, meant
+from swarmlet.stack.reading import NAMESPACE_LABEL, FieldReader, own
+from swarmlet.stack.references import FileObjectKind, reference
 
 Json = Any
 
@@ -15,46 +15,46 @@ Json = Any
 SOURCES: Final = ("file", "environment", "content")
 
 
-class Origin(NamedTuple):
+class DataSource(NamedTuple):
     """Where data is: one of SOURCES, and its text (a path, a name, the data), at a place."""
 
     source: str
     text: str
-    mark: Mark
+    mark: SourceLocation
     path: str
 
 
-class StackFile(NamedTuple):
+class StackFileObject(NamedTuple):
     """A secret or a config that services of a stack get. ``origin`` is None if it must exist.
 
     ``fixed``: its name in the cluster is the user's choice. Otherwise each content may have one.
     """
 
-    kind: Kind
+    kind: FileObjectKind
     name: str
     fixed: bool = True
-    origin: Origin | None = None
+    origin: DataSource | None = None
     labels: Mapping[str, str] = {}
     driver: str = ""
 
 
-class Files:
+class FileObjectConverter:
     """Reads the secrets or the configs of one stack. ``used`` holds those that a service gets."""
 
-    def __init__(self, top: Reader, namespace: str, kind: Kind) -> None:
+    def __init__(self, top: FieldReader, namespace: str, kind: FileObjectKind) -> None:
         self._namespace = namespace
         self._kind = kind
         self._declared = top.declared(kind.nouns)
         self._section = top.sub(kind.nouns)
         self._read = {name: self._parse_declaration(name) for name in self._section.fields}
-        self.used: dict[str, StackFile] = {}
+        self.used: dict[str, StackFileObject] = {}
 
-    def references(self, service: Reader) -> list[Json]:
+    def references(self, service: FieldReader) -> list[Json]:
         """What a container's spec says of its files, by name."""
         parsed = service.every(self._kind.nouns, self._reference)
         return sorted(parsed, key=lambda entry: str(entry[self._kind.name]))
 
-    def _reference(self, node: Node) -> Json:
+    def _reference(self, node: YamlNode) -> Json:
         """One reference. Raises ValueError."""
         fields = {key: child.text for key, child in own(node).items()}
         fields = fields or {"source": node.text}
@@ -69,23 +69,23 @@ class Files:
             parsed[self._kind.name] = self._read[key].name
         return parsed
 
-    def _parse_declaration(self, name: str) -> StackFile:
+    def _parse_declaration(self, name: str) -> StackFileObject:
         reader = self._section.sub(name)
         if (external := external_name(reader, name)) is not None:
-            return StackFile(self._kind, external)
+            return StackFileObject(self._kind, external)
         full_name = reader.text("name") or f"{self._namespace}_{name}"
         sources = [source for source in SOURCES if source in reader]
         if len(sources) != 1:
             expected = ", ".join(f"{source}:" for source in SOURCES)
             self._section.refuse(name, f"one of {expected} or external: is wanted")
-            return StackFile(self._kind, full_name)
+            return StackFileObject(self._kind, full_name)
         [source] = sources
         node = reader.fields[source]
-        return StackFile(
+        return StackFileObject(
             self._kind,
             full_name,
             fixed="name" in reader,
-            origin=Origin(source, node.text, node.mark, reader.at(source)),
+            origin=DataSource(source, node.text, node.mark, reader.at(source)),
             labels=reader.pairs("labels") | {NAMESPACE_LABEL: self._namespace},
             driver=reader.text("template_driver") or "",
         )

@@ -3,9 +3,9 @@
 from typing import Final
 
 from swarmlet.model import host_access
-from swarmlet.stack.load import Node
+from swarmlet.stack.load import YamlNode
 from swarmlet.stack.quantities import quoted
-from swarmlet.stack.reading import Reader, own
+from swarmlet.stack.reading import FieldReader, own
 
 #: What GPUs are asked for by, unless only a number is given.
 _GPU: Final = "gpu"
@@ -16,7 +16,7 @@ _CDI_GPU: Final = "nvidia.com/gpu="
 _DEFAULT_CAPABILITIES: Final = frozenset({_GPU, "nvidia", "compute", "utility"})
 
 
-def device(node: Node) -> str | None:
+def device(node: YamlNode) -> str | None:
     """One item of ``devices:``, in either form; None for a GPU. Raises ValueError."""
     if _source(node).text.startswith(_CDI_GPU):
         return None
@@ -25,11 +25,11 @@ def device(node: Node) -> str | None:
     return host_access.checked(host_access.DEVICES, ":".join(parts) if fields else node.text)
 
 
-def _source(node: Node) -> Node:
+def _source(node: YamlNode) -> YamlNode:
     return node.fields.get("source", node)
 
 
-def gpus(service: Reader) -> list[str]:
+def gpus(service: FieldReader) -> list[str]:
     """How many GPUs a container gets, by ``gpus:`` and by what ``deploy`` reserves."""
     reserved = service.sub("deploy").sub("resources").sub("reservations")
     counts = service.every("gpus", lambda node: _number(node, service, gpu_implied=True))
@@ -42,7 +42,7 @@ def gpus(service: Reader) -> list[str]:
     return ["all" if "all" in counts else str(sum(map(int, counts)))]
 
 
-def _number(node: Node, reader: Reader, *, gpu_implied: bool) -> str:
+def _number(node: YamlNode, reader: FieldReader, *, gpu_implied: bool) -> str:
     """The GPUs of one wish.
 
     Raises ValueError. ``gpu_implied``: it is for GPUs without saying so.
@@ -71,7 +71,7 @@ def _number(node: Node, reader: Reader, *, gpu_implied: bool) -> str:
     return "all" if count in _ALL else host_access.checked(host_access.GPUS, count)
 
 
-def _count_named(ids: list[Node], section: Reader) -> str:
+def _count_named(ids: list[YamlNode], section: FieldReader) -> str:
     """How many GPUs these identifiers stand for."""
     if any(item.text.removeprefix(_CDI_GPU) == "all" for item in ids):
         return "all"

@@ -11,8 +11,8 @@ from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from swarmlet.model.sizes import quoted
-from swarmlet.stack.load import Node
-from swarmlet.stack.problems import Findings, Problem, StackError
+from swarmlet.stack.load import YamlNode
+from swarmlet.stack.problems import Diagnostic, Diagnostics, StackError
 
 #: Words within words; people write two.
 MAX_DEPTH: Final = 10
@@ -139,25 +139,25 @@ def _syntax_error(text: str) -> NoVariableError:
     )
 
 
-def interpolated(root: Node, variables: Mapping[str, str], findings: Findings) -> Node:
+def interpolated(root: YamlNode, variables: Mapping[str, str], findings: Diagnostics) -> YamlNode:
     """A tree with its variables filled in; aliases stay shared."""
-    return _Filling(variables, findings).node(root, "")
+    return _Interpolator(variables, findings).node(root, "")
 
 
-class _Filling:
-    def __init__(self, variables: Mapping[str, str], findings: Findings) -> None:
+class _Interpolator:
+    def __init__(self, variables: Mapping[str, str], findings: Diagnostics) -> None:
         self._variables = variables
         self._findings = findings
-        self._cache: dict[int, Node] = {}
+        self._cache: dict[int, YamlNode] = {}
         self._length = 0
 
-    def node(self, old: Node, path: str) -> Node:
+    def node(self, old: YamlNode, path: str) -> YamlNode:
         """The filled node, made once however many aliases lead to it."""
         if id(old) not in self._cache:
             self._cache[id(old)] = self._interpolate(old, path)
         return self._cache[id(old)]
 
-    def _interpolate(self, old: Node, path: str) -> Node:
+    def _interpolate(self, old: YamlNode, path: str) -> YamlNode:
         if isinstance(old.value, list):
             items = [self.node(child, f"{path}[{i}]") for i, child in enumerate(old.value)]
             return old.with_value(items)
@@ -172,7 +172,7 @@ class _Filling:
             return self._text(old, old.value, path)
         return old
 
-    def _text(self, old: Node, text: str, path: str) -> Node:
+    def _text(self, old: YamlNode, text: str, path: str) -> YamlNode:
         def unset(name: str) -> None:
             message = f"the variable {name} is not set and counts as empty"
             self._findings.warn(old.mark, path, message)
@@ -181,8 +181,8 @@ class _Filling:
             new = substitute(text, self._variables, unset)
         except ValueError as exc:
             self._findings.report(old.mark, path, str(exc))
-            return Node(old.mark, text, text, bad=True)
+            return YamlNode(old.mark, text, text, bad=True)
         self._length += len(new)
         if self._length > MAX_FILLED:
-            raise StackError([Problem(old.mark, path, TOO_LONG)])
-        return Node(old.mark, new, new, filled=True)
+            raise StackError([Diagnostic(old.mark, path, TOO_LONG)])
+        return YamlNode(old.mark, new, new, filled=True)

@@ -25,7 +25,15 @@ from yaml.events import (
 )
 
 from swarmlet.stack import syntax
-from swarmlet.stack.problems import Findings, Mark, Places, Problem, Source, StackError, lines_of
+from swarmlet.stack.problems import (
+    Diagnostic,
+    Diagnostics,
+    LineIndex,
+    SourceFile,
+    SourceLocation,
+    StackError,
+    lines_of,
+)
 
 #: A stack of a thousand services has about 400 KB.
 MAX_BYTES: Final = 4 * 1024 * 1024
@@ -55,18 +63,18 @@ OVERRIDE: Final = "!override"
 #: hundred services. Where PyYAML was built without it, its own parser takes 0.4 s.
 _LOADER: Final = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
-Scalar = str | int | float | bool | None
-Event = Any  # PyYAML has no types for its events
+YamlScalar = str | int | float | bool | None
+ParserEvent = Any  # PyYAML has no types for its events
 
 
 @dataclass(slots=True)
-class Node:
+class YamlNode:
     """A scalar, a list or a mapping. ``text`` is a scalar as it was written (``1.10``, ``"a"``)."""
 
-    mark: Mark
-    value: "Scalar | list[Node] | dict[str, Node]"
+    mark: SourceLocation
+    value: "YamlScalar | list[YamlNode] | dict[str, YamlNode]"
     text: str = ""
-    keys: dict[str, Mark] = field(default_factory=dict)
+    keys: dict[str, SourceLocation] = field(default_factory=dict)
     #: RESET, OVERRIDE or nothing.
     tag: str = ""
     #: A variable was filled in: it is a number or a boolean where one is wanted.
@@ -75,12 +83,12 @@ class Node:
     bad: bool = False
 
     @property
-    def items(self) -> "list[Node]":
+    def items(self) -> "list[YamlNode]":
         """The items of a list; nothing for anything else."""
         return self.value if isinstance(self.value, list) else []
 
     @property
-    def fields(self) -> "dict[str, Node]":
+    def fields(self) -> "dict[str, YamlNode]":
         """The fields of a mapping; nothing for anything else."""
         return self.value if isinstance(self.value, dict) else {}
 
@@ -89,9 +97,9 @@ class Node:
         """Whether nothing was written."""
         return self.value is None
 
-    def with_value(self, value: "list[Node] | dict[str, Node]") -> "Node":
+    def with_value(self, value: "list[YamlNode] | dict[str, YamlNode]") -> "YamlNode":
         """The same list or mapping with other contents."""
-        return Node(self.mark, value, keys=self.keys, tag=self.tag, bad=self.bad)
+        return YamlNode(self.mark, value, keys=self.keys, tag=self.tag, bad=self.bad)
 
     def plain(self) -> Any:  # noqa: ANN401 - what json.loads would give
         """The tree without places, for the schema."""
@@ -102,7 +110,7 @@ class Node:
         return self.value
 
 
-def load_file(path: str, folder: str = "", findings: Findings | None = None) -> list[Node]:
+def load_file(path: str, folder: str = "", findings: Diagnostics | None = None) -> list[YamlNode]:
     """Read the documents of one stack file; ``-`` is standard input. Raises StackError.
 
     Paths in it are meant from ``folder``, which is the file's own unless given.
@@ -133,45 +141,45 @@ def read(path: str) -> bytes:
             return file.read(MAX_BYTES + 1)
     except (OSError, ValueError) as exc:
         reason = getattr(exc, "strerror", None) or str(exc)
-        raise _file_error(Source(called(path)), f"cannot be read: {reason}") from exc
+        raise _file_error(SourceFile(called(path)), f"cannot be read: {reason}") from exc
 
 
 def decoded(raw: bytes, name: str) -> str:
     """The text of a file. Raises StackError with the place of what is none."""
     if len(raw) > MAX_BYTES:
         raise _file_error(
-            Source(name), f"larger than {MAX_BYTES // 1024**2} MiB; this is no stack file"
+            SourceFile(name), f"larger than {MAX_BYTES // 1024**2} MiB; this is no stack file"
         )
     coding = "utf-16" if raw.startswith(_UTF_16) else "utf-8-sig"
     try:
         return raw.decode(coding)
     except UnicodeDecodeError as exc:
         before = raw[: exc.start].decode(coding, errors="replace")
-        source = Source(name, lines_of(raw.decode(coding, errors="replace")))
-        mark = Places(source, before).at(len(before))
-        raise StackError([Problem(mark, "", "not UTF-8 text; save the file as UTF-8")]) from exc
+        source = SourceFile(name, lines_of(raw.decode(coding, errors="replace")))
+        mark = LineIndex(source, before).at(len(before))
+        raise StackError([Diagnostic(mark, "", "not UTF-8 text; save the file as UTF-8")]) from exc
 
 
-def load(raw: bytes, name: str, folder: str = "/", findings: Findings | None = None) -> Node:
+def load(raw: bytes, name: str, folder: str = "/", findings: Diagnostics | None = None) -> YamlNode:
     """The first document of a file, which mostly has one; see :func:`load_all`."""
     return load_all(raw, name, folder, findings)[0]
 
 
 def load_all(
-    raw: bytes, name: str, folder: str = "/", findings: Findings | None = None
-) -> list[Node]:
+    raw: bytes, name: str, folder: str = "/", findings: Diagnostics | None = None
+) -> list[YamlNode]:
     """Parse the bytes of one stack file. Raises StackError with the one thing that stops it.
 
     ``findings`` hear of what does not stop it (a key that is here twice, say); without them
     StackError is raised for that too.
     """
     text = decoded(raw, name)
-    source = Source(name, lines_of(text), folder)
+    source = SourceFile(name, lines_of(text), folder)
     too_deep = _TOO_DEEP.search(text)
     if too_deep is not None:
-        mark = Places(source, text).at(too_deep.start())
-        raise StackError([Problem(mark, "", f"nested more than {MAX_DEPTH} levels deep")])
-    collected = findings or Findings()
+        mark = LineIndex(source, text).at(too_deep.start())
+        raise StackError([Diagnostic(mark, "", f"nested more than {MAX_DEPTH} levels deep")])
+    collected = findings or Diagnostics()
     try:
         roots = _Composer(source, text, collected).documents()
     except yaml.YAMLError as exc:
@@ -181,24 +189,24 @@ def load_all(
     return roots
 
 
-def _file_error(source: Source, message: str) -> StackError:
-    return StackError([Problem(Mark(source), "", message)])
+def _file_error(source: SourceFile, message: str) -> StackError:
+    return StackError([Diagnostic(SourceLocation(source), "", message)])
 
 
 class _Composer:
     """Builds the tree from the parser's events."""
 
-    def __init__(self, source: Source, text: str, findings: Findings) -> None:
+    def __init__(self, source: SourceFile, text: str, findings: Diagnostics) -> None:
         self.source = source
         self.findings = findings
         self.events = iter(yaml.parse(text, Loader=_LOADER))
         #: What an alias may stand for, how many values it has, and how many levels.
-        self.anchors: dict[str, tuple[Node, int, int]] = {}
+        self.anchors: dict[str, tuple[YamlNode, int, int]] = {}
         self.count = 0
         #: The deepest level of the node that is being read.
         self.deepest = 0
 
-    def documents(self) -> list[Node]:
+    def documents(self) -> list[YamlNode]:
         """The documents of the file, without those in which nothing is written."""
         roots = []
         for event in self.events:
@@ -208,13 +216,13 @@ class _Composer:
                     continue
                 if not isinstance(root.value, dict):
                     message = "a mapping with services: is wanted at the top"
-                    raise StackError([*self.findings.problems, Problem(root.mark, "", message)])
+                    raise StackError([*self.findings.problems, Diagnostic(root.mark, "", message)])
                 roots.append(root)
         if not roots:
             raise _file_error(self.source, "the file is empty")
         return roots
 
-    def _node(self, event: Event, depth: int) -> Node:
+    def _node(self, event: ParserEvent, depth: int) -> YamlNode:
         self._check_depth(event, depth)
         if isinstance(event, AliasEvent):
             return self._alias(event, depth)
@@ -237,41 +245,41 @@ class _Composer:
         self.deepest = max(self.deepest, deepest)
         return node
 
-    def _alias(self, event: Event, depth: int) -> Node:
+    def _alias(self, event: ParserEvent, depth: int) -> YamlNode:
         if event.anchor not in self.anchors:
             self._report(event, "this alias has no anchor before it")
-            return Node(self._mark(event), None, bad=True)
+            return YamlNode(self._mark(event), None, bad=True)
         node, size, levels = self.anchors[event.anchor]
         self._count_nodes(event, size)
         self._check_depth(event, depth + levels)
         return node
 
-    def _check_depth(self, event: Event, depth: int) -> None:
+    def _check_depth(self, event: ParserEvent, depth: int) -> None:
         """Aliases count as what they stand for: whoever walks the tree goes as deep."""
         self.deepest = max(self.deepest, depth)
         if depth > MAX_DEPTH:
             self._refuse(event, f"nested more than {MAX_DEPTH} levels deep")
 
-    def _count_nodes(self, event: Event, size: int) -> None:
+    def _count_nodes(self, event: ParserEvent, size: int) -> None:
         self.count += size
         if self.count > MAX_NODES:
             self._refuse(event, f"more than {MAX_NODES} values, aliases resolved")
 
-    def _scalar(self, event: Event) -> Node:
+    def _scalar(self, event: ParserEvent) -> YamlNode:
         text = str(event.value)
         value = resolved(text) if event.style is None or event.style == "" else text
-        return Node(self._mark(event), value, text)
+        return YamlNode(self._mark(event), value, text)
 
-    def _list(self, event: Event, depth: int) -> Node:
+    def _list(self, event: ParserEvent, depth: int) -> YamlNode:
         items = []
         while not isinstance(inner := next(self.events), SequenceEndEvent):
             items.append(self._node(inner, depth + 1))
-        return Node(self._mark(event), items)
+        return YamlNode(self._mark(event), items)
 
-    def _mapping(self, event: MappingStartEvent, depth: int) -> Node:
-        fields: dict[str, Node] = {}
-        keys: dict[str, Mark] = {}
-        merged: list[Node] = []
+    def _mapping(self, event: MappingStartEvent, depth: int) -> YamlNode:
+        fields: dict[str, YamlNode] = {}
+        keys: dict[str, SourceLocation] = {}
+        merged: list[YamlNode] = []
         template = False
         while not isinstance(inner := next(self.events), MappingEndEvent):
             key_node = self._node(inner, depth + 1)
@@ -293,33 +301,33 @@ class _Composer:
                 if key not in fields:
                     fields[key], keys[key] = value, base.keys[key]
         if template:  # told already, and no mapping
-            return Node(self._mark(event), "{{", "{{", bad=True)
-        return Node(self._mark(event), fields, keys=keys)
+            return YamlNode(self._mark(event), "{{", "{{", bad=True)
+        return YamlNode(self._mark(event), fields, keys=keys)
 
-    def _merge_sources(self, value: Node) -> list[Node]:
+    def _merge_sources(self, value: YamlNode) -> list[YamlNode]:
         sources = value.items if isinstance(value.value, list) else [value]
         for source in sources:
             if not isinstance(source.value, dict) and not source.bad:
                 self.findings.report(source.mark, "", "<< merges mappings; this is none")
         return sources
 
-    def _mark(self, event: Event) -> Mark:
+    def _mark(self, event: ParserEvent) -> SourceLocation:
         start, end = event.start_mark, event.end_mark
         line = self.source.lines[start.line] if start.line < len(self.source.lines) else ""
         same_line = end.line == start.line and end.column > start.column
         block = not same_line or not isinstance(event, ScalarEvent)
         length = 1 if block else end.column - start.column
-        return Mark(self.source, start.line, min(start.column, len(line)), length)
+        return SourceLocation(self.source, start.line, min(start.column, len(line)), length)
 
-    def _report(self, event: Event, message: str) -> None:
+    def _report(self, event: ParserEvent, message: str) -> None:
         """Note what is wrong; the reading goes on."""
         self.findings.report(self._mark(event), "", message)
 
-    def _refuse(self, event: Event, message: str) -> None:
-        raise StackError([*self.findings.problems, Problem(self._mark(event), "", message)])
+    def _refuse(self, event: ParserEvent, message: str) -> None:
+        raise StackError([*self.findings.problems, Diagnostic(self._mark(event), "", message)])
 
 
-def _template(outer: Event, inner: Event) -> bool:
+def _template(outer: ParserEvent, inner: ParserEvent) -> bool:
     """Whether ``{{`` begins a mapping whose key is a mapping."""
     flows = isinstance(inner, MappingStartEvent) and inner.flow_style and outer.flow_style
     return bool(flows) and inner.start_mark.column == outer.start_mark.column + 1
@@ -329,7 +337,7 @@ def _tag(tag: str) -> str:
     return tag.replace("tag:yaml.org,2002:", "!!")[:40]
 
 
-def resolved(text: str) -> Scalar:
+def resolved(text: str) -> YamlScalar:
     """The value of a plain scalar by YAML 1.2's core schema: ``yes``, ``22:22`` stay text."""
     if text in _WORDS:
         return _WORDS[text]

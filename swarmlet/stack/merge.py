@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial, reduce
 from typing import Final
 
-from swarmlet.stack.load import OVERRIDE, RESET, Node
-from swarmlet.stack.problems import Mark
+from swarmlet.stack.load import OVERRIDE, RESET, YamlNode
+from swarmlet.stack.problems import SourceLocation
 
 #: One thing, not a list of things: what is laid over it takes its place, even if it is empty.
 _REPLACED: Final = frozenset({"command", "entrypoint", "test"})
@@ -32,7 +32,7 @@ _USER_KEYED: Final = frozenset(
 _SCALAR_OR_LIST: Final = frozenset({"env_file", "label_file", "dns", "dns_search", "tmpfs"})
 
 
-def merged(roots: Iterable[Node], key: str = "") -> Node:
+def merged(roots: Iterable[YamlNode], key: str = "") -> YamlNode:
     """The tree of all, each laid over those before it. Every part keeps its place in its file.
 
     ``key`` leads to it, where it is not a whole file.
@@ -44,22 +44,22 @@ def merged(roots: Iterable[Node], key: str = "") -> Node:
     return result
 
 
-def laid(documents: Sequence[Node]) -> Node:
+def laid(documents: Sequence[YamlNode]) -> YamlNode:
     """The documents of one file as one, which may reset what other files say."""
     return reduce(partial(_merge, ""), documents)
 
 
-def _without_resets(node: Node) -> Node:
+def _without_resets(node: YamlNode) -> YamlNode:
     """Without what is reset, where nothing is below it."""
     if not isinstance(node.value, dict):
         return node
     fields = {
         key: _without_resets(child) for key, child in node.value.items() if child.tag != RESET
     }
-    return Node(node.mark, fields, keys={key: node.keys[key] for key in fields})
+    return YamlNode(node.mark, fields, keys={key: node.keys[key] for key in fields})
 
 
-def _merge(key: str, base: Node, override: Node) -> Node:
+def _merge(key: str, base: YamlNode, override: YamlNode) -> YamlNode:
     if override.tag == OVERRIDE:
         return _without_resets(override)
     if key in _REPLACED:
@@ -74,7 +74,7 @@ def _merge(key: str, base: Node, override: Node) -> Node:
     return override
 
 
-def _to_common_form(key: str, base: Node, override: Node) -> tuple[Node, Node]:
+def _to_common_form(key: str, base: YamlNode, override: YamlNode) -> tuple[YamlNode, YamlNode]:
     """Both in one form, where there are several that say the same."""
     if key in _PAIRS:
         return paired(base), paired(override)
@@ -87,10 +87,10 @@ def _to_common_form(key: str, base: Node, override: Node) -> tuple[Node, Node]:
     return base, override
 
 
-def _items(key: str, base: list[Node], override: list[Node]) -> list[Node]:
+def _items(key: str, base: list[YamlNode], override: list[YamlNode]) -> list[YamlNode]:
     """A list that grows; an item takes the place of those that stand for the same thing."""
     identity = _IDENTITY_KEYS.get(key, _text)
-    by_identity: dict[object, list[Node]] = {}
+    by_identity: dict[object, list[YamlNode]] = {}
     for entry in override:
         by_identity.setdefault(identity(entry), []).append(entry)
     combined = []
@@ -105,15 +105,15 @@ def _items(key: str, base: list[Node], override: list[Node]) -> list[Node]:
     return [*combined, *(entry for rest in by_identity.values() for entry in rest)]
 
 
-def _pairs(base: Node, override: Node) -> Node:
+def _pairs(base: YamlNode, override: YamlNode) -> YamlNode:
     """Variables, labels: an empty value is a value, and takes the place of another."""
     fields = base.fields | override.fields
     keys = base.keys | override.keys
     retained = {name: node for name, node in fields.items() if node.tag != RESET}
-    return Node(override.mark, retained, keys={name: keys[name] for name in retained})
+    return YamlNode(override.mark, retained, keys={name: keys[name] for name in retained})
 
 
-def _fields(key: str, base: Node, override: Node) -> Node:
+def _fields(key: str, base: YamlNode, override: YamlNode) -> YamlNode:
     drivers = [node.fields["driver"].text for node in (base, override) if "driver" in node.fields]
     if key == "logging" and len(set(drivers)) > 1:
         return override  # options of one driver mean nothing to another
@@ -127,10 +127,10 @@ def _fields(key: str, base: Node, override: Node) -> Node:
                 _merge(inner, fields[name], node) if name in fields else _without_resets(node)
             )
     keys = base.keys | override.keys
-    return Node(override.mark, fields, keys={name: keys[name] for name in fields})
+    return YamlNode(override.mark, fields, keys={name: keys[name] for name in fields})
 
 
-def _hosts_to_common_form(base: Node, override: Node) -> tuple[Node, Node]:
+def _hosts_to_common_form(base: YamlNode, override: YamlNode) -> tuple[YamlNode, YamlNode]:
     """Both as lists if one is a list, or if a name has several addresses."""
     has_duplicates = any(
         name in base.fields and base.fields[name].text != address.text
@@ -141,7 +141,7 @@ def _hosts_to_common_form(base: Node, override: Node) -> tuple[Node, Node]:
     return host_list(base), host_list(override)
 
 
-def host_list(node: Node) -> Node:
+def host_list(node: YamlNode) -> YamlNode:
     """``extra_hosts`` as a list of ``NAME:ADDRESS``, in Docker's order."""
     if not isinstance(node.value, dict):
         return node
@@ -149,15 +149,15 @@ def host_list(node: Node) -> Node:
     for name, addresses in sorted(node.value.items()):
         for address in addresses.items or [addresses]:
             text = f"{name}:{address.text}"
-            lines.append(Node(address.mark, text, text, bad=address.bad))
+            lines.append(YamlNode(address.mark, text, text, bad=address.bad))
     return node.with_value(lines)
 
 
-def _as_list(node: Node) -> Node:
-    return node if isinstance(node.value, list) else Node(node.mark, [node])
+def _as_list(node: YamlNode) -> YamlNode:
+    return node if isinstance(node.value, list) else YamlNode(node.mark, [node])
 
 
-def paired(node: Node) -> Node:
+def paired(node: YamlNode) -> YamlNode:
     """A mapping, also of a list of ``KEY=VALUE``; a key alone has no value."""
     if not isinstance(node.value, list):
         return node
@@ -166,38 +166,38 @@ def paired(node: Node) -> Node:
         if entry.bad or isinstance(entry.value, list | dict):
             continue
         name, equals, value = entry.text.partition("=")
-        fields[name] = Node(entry.mark, value if equals else None, value)
+        fields[name] = YamlNode(entry.mark, value if equals else None, value)
         keys[name] = entry.mark
-    return Node(node.mark, fields, keys=keys)
+    return YamlNode(node.mark, fields, keys=keys)
 
 
-def named(node: Node, key: str = "") -> Node:
+def named(node: YamlNode, key: str = "") -> YamlNode:
     """A mapping, also of a list of names. ``key`` leads to it, if it is to be printed."""
     if not isinstance(node.value, list):
         return node
     marks = {entry.text: entry.mark for entry in node.value if not entry.bad}
-    return Node(
+    return YamlNode(
         node.mark, {name: _default_entry(mark, key) for name, mark in marks.items()}, keys=marks
     )
 
 
-def _default_entry(mark: Mark, key: str) -> Node:
+def _default_entry(mark: SourceLocation, key: str) -> YamlNode:
     """What the mapping says of a name that was in a list."""
     if key != "depends_on":
-        return Node(mark, None)
-    started = Node(mark, "service_started", "service_started")
-    return Node(mark, {"condition": started}, keys={"condition": mark})
+        return YamlNode(mark, None)
+    started = YamlNode(mark, "service_started", "service_started")
+    return YamlNode(mark, {"condition": started}, keys={"condition": mark})
 
 
 # --- which items of lists stand for the same thing ----------------------------------------------
 
 
-def _text(node: Node) -> object:
+def _text(node: YamlNode) -> object:
     """Only what is written alike; lists and mappings are each their own."""
     return id(node) if isinstance(node.value, list | dict) else node.text
 
 
-def _port(node: Node) -> object:
+def _port(node: YamlNode) -> object:
     """What it is published as, at whatever address: a service has one such port in the cluster.
 
     Those that get any port are told apart by their target.
@@ -212,11 +212,11 @@ def _port(node: Node) -> object:
     return published or f"any:{target}", protocol.lower() or "tcp"
 
 
-def _subnet(node: Node) -> object:
+def _subnet(node: YamlNode) -> object:
     return node.fields["subnet"].text if "subnet" in node.fields else id(node)
 
 
-def _mount(node: Node) -> object:
+def _mount(node: YamlNode) -> object:
     """Where it is mounted."""
     if node.fields:
         return node.fields["target"].text.rstrip("/") if "target" in node.fields else id(node)
@@ -224,14 +224,14 @@ def _mount(node: Node) -> object:
     return (target if target.startswith("/") else source).rstrip("/")
 
 
-def _file(node: Node) -> object:
+def _file(node: YamlNode) -> object:
     """What the container sees: a name alone is in the folder that Docker has for them."""
     fields = {key: child.text for key, child in node.fields.items()}
     name = fields.get("target") or fields.get("source") or node.text
     return name.removeprefix("/run/secrets/").removeprefix("/")
 
 
-_IDENTITY_KEYS: Final[dict[str, Callable[[Node], object]]] = {
+_IDENTITY_KEYS: Final[dict[str, Callable[[YamlNode], object]]] = {
     _RANGES: _subnet,
     "ports": _port,
     "volumes": _mount,

@@ -3,30 +3,30 @@
 from typing import Any
 
 from swarmlet.stack import values
-from swarmlet.stack.load import Node
+from swarmlet.stack.load import YamlNode
 from swarmlet.stack.pieces import mount_fields, odd_options, tmpfs
 from swarmlet.stack.problems import meant
-from swarmlet.stack.reading import NAMESPACE_LABEL, Reader, dropped
+from swarmlet.stack.reading import NAMESPACE_LABEL, FieldReader, dropped
 
 Json = Any
 
 
-class Mounts:
+class MountConverter:
     """Reads the volumes that a stack declares, and what its services mount."""
 
-    def __init__(self, top: Reader, namespace: str) -> None:
+    def __init__(self, top: FieldReader, namespace: str) -> None:
         self._volumes = top.sub("volumes")
         self._declared = top.declared("volumes")
         self._namespace = namespace
 
-    def of(self, service: Reader) -> list[Json]:
+    def of(self, service: FieldReader) -> list[Json]:
         """The mounts of one service."""
         for node, path in service.items("volumes"):
             for option, reason in odd_options(node.text).items():
                 service.findings.warn(node.mark, path, f"{option} has no effect: {reason}")
         return service.every("volumes", self._mount) + service.each("tmpfs", tmpfs)
 
-    def _mount(self, node: Node) -> Json:
+    def _mount(self, node: YamlNode) -> Json:
         """Raises ValueError."""
         mount = values.mount_of_fields(mount_fields(node).items())
         if mount["Type"] == "volume" and mount.get("Source"):
@@ -50,7 +50,7 @@ class Mounts:
             options["DriverConfig"] = driver
 
 
-def external_name(reader: Reader, name: str) -> str | None:
+def external_name(reader: FieldReader, name: str) -> str | None:
     """What something is called in the cluster that must exist already; None if the stack makes it.
 
     ``external`` may be a mapping with the name, as in old files.

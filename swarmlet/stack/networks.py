@@ -8,7 +8,7 @@ from swarmlet.stack import values
 from swarmlet.stack.merge import named
 from swarmlet.stack.mounts import external_name
 from swarmlet.stack.problems import meant
-from swarmlet.stack.reading import NAMESPACE_LABEL, Reader, dropped
+from swarmlet.stack.reading import NAMESPACE_LABEL, FieldReader, dropped
 
 Json = Any
 
@@ -26,10 +26,10 @@ class StackNetwork(NamedTuple):
     body: Json | None
 
 
-class Networks:
+class NetworkConverter:
     """Reads the networks of one stack. ``used`` holds those that a service is in."""
 
-    def __init__(self, top: Reader, namespace: str) -> None:
+    def __init__(self, top: FieldReader, namespace: str) -> None:
         self._namespace = namespace
         self._declared = top.declared("networks")
         self._section = top.sub("networks")
@@ -37,10 +37,12 @@ class Networks:
         self._read = {name: self._parse_network(name) for name in {DEFAULT, *self._section.fields}}
         self.used: dict[str, StackNetwork] = {}
 
-    def attachments(self, name: str, service: Reader) -> list[Json]:
+    def attachments(self, name: str, service: FieldReader) -> list[Json]:
         """What a service's template says of its networks; its short name is an alias in each."""
         node = service.fields.get("networks")
-        section = Reader(named(node) if node else None, service.at("networks"), service.findings)
+        section = FieldReader(
+            named(node) if node else None, service.at("networks"), service.findings
+        )
         if not section.fields and (node is None or not node.items):
             return [self._attachment(DEFAULT, [name])]
         entries = []
@@ -65,7 +67,7 @@ class Networks:
         return {"Target": declared.name, "Aliases": aliases}
 
     @staticmethod
-    def _check_driver(reader: Reader, network: StackNetwork) -> None:
+    def _check_driver(reader: FieldReader, network: StackNetwork) -> None:
         """Only of one that is used: nobody makes others, such as files for one machine have."""
         driver = reader.text("driver")
         if network.body is not None and driver not in ("overlay", "", None):
@@ -92,10 +94,10 @@ class Networks:
         return StackNetwork(full_name, dropped(body))
 
 
-def _ipam(reader: Reader) -> Json:
+def _ipam(reader: FieldReader) -> Json:
     ranges = []
     for node, path in reader.items("config"):
-        part = Reader(node, path, reader.findings)
+        part = FieldReader(node, path, reader.findings)
         texts = {
             "Subnet": part.text("subnet"),
             "IPRange": part.text("ip_range"),

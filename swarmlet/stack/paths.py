@@ -3,14 +3,14 @@
 import posixpath
 from typing import Final
 
-from swarmlet.stack.load import Node
-from swarmlet.stack.problems import Findings
+from swarmlet.stack.load import YamlNode
+from swarmlet.stack.problems import Diagnostics
 
 #: How the source of a mount begins that is a path, and meant from somewhere.
 _RELATIVE: Final = (".", "~")
 
 
-def absolute(root: Node, findings: Findings) -> Node:
+def absolute(root: YamlNode, findings: Diagnostics) -> YamlNode:
     """The tree with whole paths for bind mounts, and for the data of secrets and configs."""
     fields = dict(root.fields)
     for key in ("secrets", "configs"):
@@ -32,28 +32,28 @@ def absolute(root: Node, findings: Findings) -> Node:
     return root.with_value(fields)
 
 
-def _with(node: Node, fields: dict[str, Node]) -> Node:
+def _with(node: YamlNode, fields: dict[str, YamlNode]) -> YamlNode:
     """A mapping with these fields; what is no mapping stays as it is, for who judges it."""
     return node.with_value(fields) if isinstance(node.value, dict) else node
 
 
-def _file(entry: Node) -> Node:
+def _file(entry: YamlNode) -> YamlNode:
     """A secret or config."""
     if "file" not in entry.fields or not entry.fields["file"].text:
         return entry
     return entry.with_value({**entry.fields, "file": _rebase(entry.fields["file"])})
 
 
-def _rebase(node: Node) -> Node:
+def _rebase(node: YamlNode) -> YamlNode:
     path = _absolute_path(node.text, node.mark.source.folder)
-    return Node(node.mark, path, path)
+    return YamlNode(node.mark, path, path)
 
 
 def _absolute_path(path: str, folder: str) -> str:
     return posixpath.normpath(posixpath.join(folder, posixpath.expanduser(path)))
 
 
-def _mounts(service: Node, path: str, findings: Findings) -> Node:
+def _mounts(service: YamlNode, path: str, findings: Diagnostics) -> YamlNode:
     mounts = service.fields.get("volumes")
     if mounts is None or not isinstance(mounts.value, list):
         return service
@@ -61,7 +61,7 @@ def _mounts(service: Node, path: str, findings: Findings) -> Node:
     return service.with_value({**service.fields, "volumes": mounts.with_value(items)})
 
 
-def _mount(mount: Node, path: str, findings: Findings) -> Node:
+def _mount(mount: YamlNode, path: str, findings: Diagnostics) -> YamlNode:
     """An item of ``volumes:``, in either form."""
     source = mount.fields.get("source", mount)
     if mount is not source and _text(mount, "type") == "bind":
@@ -76,16 +76,16 @@ def _mount(mount: Node, path: str, findings: Findings) -> Node:
 
 
 def _resolve_host_path(
-    node: Node, written: str, path: str, findings: Findings, rest: str = ""
-) -> Node:
+    node: YamlNode, written: str, path: str, findings: Diagnostics, rest: str = ""
+) -> YamlNode:
     """The whole path of something that is mounted, with what follows it in the text."""
     full_path = _absolute_path(written, node.mark.source.folder)
     message = f"each node has its own {full_path}: nothing is copied there from here"
     findings.warn(node.mark, path, message)
-    return Node(node.mark, full_path + rest, full_path + rest)
+    return YamlNode(node.mark, full_path + rest, full_path + rest)
 
 
-def _device(volume: Node, path: str, findings: Findings) -> Node:
+def _device(volume: YamlNode, path: str, findings: Diagnostics) -> YamlNode:
     """A volume; the device of one that is a bind mount is a path."""
     options = volume.fields.get("driver_opts", volume)
     device = options.fields.get("device")
@@ -97,5 +97,5 @@ def _device(volume: Node, path: str, findings: Findings) -> Node:
     return volume.with_value({**volume.fields, "driver_opts": new_options})
 
 
-def _text(node: Node, key: str) -> str:
+def _text(node: YamlNode, key: str) -> str:
     return node.fields[key].text if key in node.fields else ""

@@ -6,7 +6,7 @@ from ipaddress import ip_address
 from typing import Any, Final, NamedTuple
 
 from swarmlet.stack import quantities, values
-from swarmlet.stack.load import Node
+from swarmlet.stack.load import YamlNode
 from swarmlet.stack.reading import own, sound
 
 Json = Any
@@ -33,7 +33,7 @@ def _replacement(match: re.Match[str]) -> str:
     return _BACKSLASH.sub(r"\1", part) if part.startswith('"') else part
 
 
-class Port(NamedTuple):
+class PortBinding(NamedTuple):
     """A published port, and the one address of a node that it is published at, "" for all."""
 
     spec: Json
@@ -44,7 +44,7 @@ class Port(NamedTuple):
 _WILDCARDS: Final = frozenset({"0.0.0.0", "[::]", "::"})  # noqa: S104 - nobody listens here
 
 
-def ports_of(node: Node) -> list[Port]:
+def ports_of(node: YamlNode) -> list[PortBinding]:
     """The ports of one item of ``ports:``, in its long or its short form. Raises ValueError."""
     fields = {key: child.text for key, child in own(node).items()}
     if node.fields and "target" not in fields:
@@ -57,10 +57,10 @@ def ports_of(node: Node) -> list[Port]:
     else:
         address, text = values.port_address(node.text)
         specs = values.short_port(text)
-    return [Port(spec, _address(address)) for spec in specs]
+    return [PortBinding(spec, _address(address)) for spec in specs]
 
 
-def odd_mode(node: Node) -> str:
+def odd_mode(node: YamlNode) -> str:
     """A port's mode, if it is none: Swarm takes it for ingress."""
     mode = node.fields.get("mode")
     return mode.text if mode and mode.text not in ("host", "ingress", "") else ""
@@ -122,7 +122,7 @@ _SHORT_OPTIONS: Final = {
 }
 
 
-def mount_fields(node: Node) -> dict[str, str]:
+def mount_fields(node: YamlNode) -> dict[str, str]:
     """One item of ``volumes:``, in either form, as ``--mount`` would say it. Raises ValueError."""
     if not node.fields:
         return short_mount(node.text)

@@ -5,16 +5,16 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from swarmlet.stack import values
-from swarmlet.stack.container import Container
-from swarmlet.stack.files import Files, StackFile
-from swarmlet.stack.load import Node
-from swarmlet.stack.mounts import Mounts
-from swarmlet.stack.networks import Networks, StackNetwork
-from swarmlet.stack.problems import Findings, Problem
-from swarmlet.stack.reading import Reader
+from swarmlet.stack.container import ContainerConverter
+from swarmlet.stack.files import FileObjectConverter, StackFileObject
+from swarmlet.stack.load import YamlNode
+from swarmlet.stack.mounts import MountConverter
+from swarmlet.stack.networks import NetworkConverter, StackNetwork
+from swarmlet.stack.problems import Diagnostic, Diagnostics
+from swarmlet.stack.reading import FieldReader
 from swarmlet.stack.references import CONFIG, SECRET
 from swarmlet.stack.sequence import Dependency, dependencies, to_complete
-from swarmlet.stack.service import Service
+from swarmlet.stack.service import ServiceConverter
 
 Json = Any
 
@@ -30,16 +30,16 @@ class Stack(NamedTuple):
 
     services: list[Json]
     networks: list[StackNetwork]
-    files: list[StackFile]
+    files: list[StackFileObject]
     after: dict[str, tuple[Dependency, ...]]
-    warnings: Sequence[Problem] = ()
+    warnings: Sequence[Diagnostic] = ()
 
 
-def planned(root: Node, namespace: str, findings: Findings) -> Stack:
+def planned(root: YamlNode, namespace: str, findings: Diagnostics) -> Stack:
     """What a tree stands for. What is wrong with it is left out, and reported."""
-    top = Reader(root, "", findings)
-    networks, mounts = Networks(top, namespace), Mounts(top, namespace)
-    files = {kind: Files(top, namespace, kind) for kind in _KINDS}
+    top = FieldReader(root, "", findings)
+    networks, mounts = NetworkConverter(top, namespace), MountConverter(top, namespace)
+    files = {kind: FileObjectConverter(top, namespace, kind) for kind in _KINDS}
     section = top.sub("services")
     after = dependencies(section, namespace)
     completed = to_complete(after)
@@ -48,8 +48,8 @@ def planned(root: Node, namespace: str, findings: Findings) -> Stack:
         full_name = partial(values.name_in_stack, namespace, name)
         section.attempt(section.mark(name), section.at(name), full_name)
         reader = section.sub(name)
-        container = Container(reader, namespace, files, mounts)
-        service = Service(reader, name, namespace, networks, container)
+        container = ContainerConverter(reader, namespace, files, mounts)
+        service = ServiceConverter(reader, name, namespace, networks, container)
         specs.append(service.spec(completes=f"{namespace}_{name}" in completed))
     return Stack(
         services=specs,

@@ -21,7 +21,7 @@ _BREAK: Final = re.compile("\r\n|[\r\n\x85\u2028\u2029]")
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class SourceFile:
     """One file: what the user calls it, its lines, and the folder that its paths are meant from."""
 
     name: str
@@ -30,10 +30,10 @@ class Source:
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class SourceLocation:
     """A place in a file. Line and column count from zero; ``length`` is what the caret covers."""
 
-    source: Source
+    source: SourceFile
     line: int = 0
     col: int = 0
     length: int = 1
@@ -49,24 +49,24 @@ def lines_of(text: str) -> list[str]:
     return _BREAK.split(text)
 
 
-class Places:
+class LineIndex:
     """Finds the lines and columns of a file's characters."""
 
-    def __init__(self, source: Source, text: str) -> None:
+    def __init__(self, source: SourceFile, text: str) -> None:
         self._source = source
         self._starts = [0, *(match.end() for match in _BREAK.finditer(text))]
 
-    def at(self, offset: int) -> Mark:
+    def at(self, offset: int) -> SourceLocation:
         """The place of a character."""
         line = bisect_right(self._starts, offset) - 1
-        return Mark(self._source, line, offset - self._starts[line])
+        return SourceLocation(self._source, line, offset - self._starts[line])
 
 
 @dataclass(frozen=True, slots=True)
-class Problem:
+class Diagnostic:
     """One thing to say. ``path`` is ``services.web.deploy.replicas``, "" for none."""
 
-    mark: Mark
+    mark: SourceLocation
     path: str
     message: str
 
@@ -100,22 +100,22 @@ class Problem:
 
 
 @dataclass(frozen=True, slots=True)
-class Findings:
+class Diagnostics:
     """What was found while a stack was read. With problems nothing is deployed."""
 
-    problems: list[Problem] = field(default_factory=list[Problem])
-    warnings: list[Problem] = field(default_factory=list[Problem])
+    problems: list[Diagnostic] = field(default_factory=list[Diagnostic])
+    warnings: list[Diagnostic] = field(default_factory=list[Diagnostic])
 
-    def report(self, mark: Mark, path: str, message: str) -> None:
+    def report(self, mark: SourceLocation, path: str, message: str) -> None:
         """Note a problem."""
-        self.problems.append(Problem(mark, path, message))
+        self.problems.append(Diagnostic(mark, path, message))
 
-    def warn(self, mark: Mark, path: str, message: str) -> None:
+    def warn(self, mark: SourceLocation, path: str, message: str) -> None:
         """Note what has no effect, or another one than its writer may expect."""
-        self.warnings.append(Problem(mark, path, message))
+        self.warnings.append(Diagnostic(mark, path, message))
 
     @property
-    def explained(self) -> list[Problem]:
+    def explained(self) -> list[Diagnostic]:
         """The problems, each with the warning at its place: of an unset variable, say."""
         causes = {warning.mark.place: warning.message for warning in self.warnings}
         return [
@@ -125,7 +125,7 @@ class Findings:
             for problem in self.problems
         ]
 
-    def adopt(self, error: "StackError", mark: Mark, path: str) -> None:
+    def adopt(self, error: "StackError", mark: SourceLocation, path: str) -> None:
         """Note what is wrong with a file that a place names; there, if it cannot be read at all."""
         for problem in error.problems:
             if problem.mark.source.lines:
@@ -139,7 +139,7 @@ class StackError(SwarmletError):
 
     code, http_status, exit_status = "stack-invalid", 400, 8
 
-    def __init__(self, problems: Iterable[Problem]) -> None:
+    def __init__(self, problems: Iterable[Diagnostic]) -> None:
         self.problems = in_order(problems)
         count = len(self.problems)
         super().__init__(f"{count} problem{'s' if count != 1 else ''}")
@@ -156,9 +156,9 @@ def _fold_case(word: str) -> str:
     return normalize("NFKC", word).casefold()
 
 
-def in_order(problems: Iterable[Problem]) -> list[Problem]:
+def in_order(problems: Iterable[Diagnostic]) -> list[Diagnostic]:
     """Once each, by their places: an aliased piece is used by many and wrong once."""
-    unique: dict[tuple[str, int, int, str], Problem] = {}
+    unique: dict[tuple[str, int, int, str], Diagnostic] = {}
     for problem in problems:
         unique.setdefault((*problem.mark.place, problem.message), problem)
     return [unique[key] for key in sorted(unique, key=lambda key: (*key[:3], unique[key].path))]

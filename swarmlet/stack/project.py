@@ -12,12 +12,19 @@ from typing import Final, NamedTuple
 
 from swarmlet.model.sizes import quoted
 from swarmlet.stack import variables
-from swarmlet.stack.extends import Extender
+from swarmlet.stack.extends import ExtendsResolver
 from swarmlet.stack.interpolation import interpolated
-from swarmlet.stack.load import MAX_NODES, Node, called, folder_of, load_file
+from swarmlet.stack.load import MAX_NODES, YamlNode, called, folder_of, load_file
 from swarmlet.stack.merge import laid, merged
 from swarmlet.stack.paths import absolute
-from swarmlet.stack.problems import Findings, Mark, Problem, Source, StackError, meant
+from swarmlet.stack.problems import (
+    Diagnostic,
+    Diagnostics,
+    SourceFile,
+    SourceLocation,
+    StackError,
+    meant,
+)
 
 #: Files that one stack may be made of; a chain of includes has a few.
 MAX_FILES: Final = 100
@@ -37,8 +44,8 @@ Environment = Mapping[str, str]
 class Project(NamedTuple):
     """One tree, what was found while it was made, and the variables that it was made with."""
 
-    root: Node
-    findings: Findings
+    root: YamlNode
+    findings: Diagnostics
     variables: Environment
 
 
@@ -56,13 +63,13 @@ def load_project(
     unless given. The stack's ``name`` is a variable, too. Raises StackError when a file cannot be
     read at all.
     """
-    findings = Findings()
+    findings = Diagnostics()
     folder = folder_of(files[0])
     env_files = [variables.given(file, folder, findings) for file in env_files]
     environ = variables.environment(folder, env_files, outer, findings)
     if name:
         environ.setdefault(PROJECT_NAME, name)
-    root = _Reader(findings).whole(files, folder, environ)
+    root = _ProjectLoader(findings).whole(files, folder, environ)
     services = root.fields.get("services")
     if services is not None:
         active_profiles = {*profiles, *environ.get("COMPOSE_PROFILES", "").split(",")}
@@ -75,11 +82,11 @@ def load_project(
         root = root.with_value({**root.fields, "services": resolved})
     if _size(root, {}) > MAX_NODES:
         message = f"more than {MAX_NODES} values, with those of all files that it refers to"
-        raise StackError([*findings.problems, Problem(root.mark, "", message)])
+        raise StackError([*findings.problems, Diagnostic(root.mark, "", message)])
     return Project(absolute(root, findings), findings, environ)
 
 
-def _enabled_services(services: Node, profiles: Collection[str]) -> Node:
+def _enabled_services(services: YamlNode, profiles: Collection[str]) -> YamlNode:
     """Services without a profile, and those of these profiles: they are there whoever reads on."""
     if not isinstance(services.value, dict):
         return services
@@ -97,7 +104,9 @@ def _enabled_services(services: Node, profiles: Collection[str]) -> Node:
     return services.with_value(fields)
 
 
-def _warn_of_unknown_profiles(root: Node, profiles: Collection[str], findings: Findings) -> None:
+def _warn_of_unknown_profiles(
+    root: YamlNode, profiles: Collection[str], findings: Diagnostics
+) -> None:
     services = root.fields["services"].fields.values()
     declared = {name for service in services for name in texts(service.fields.get("profiles"))}
     for name in sorted({*profiles} - declared - {EVERY, ""}):
@@ -105,7 +114,7 @@ def _warn_of_unknown_profiles(root: Node, profiles: Collection[str], findings: F
         findings.warn(root.keys["services"], "services", message)
 
 
-def _report_no_services(root: Node, services: Node, findings: Findings) -> None:
+def _report_no_services(root: YamlNode, services: YamlNode, findings: Diagnostics) -> None:
     names = {
         profile.text for s in services.fields.values() for profile in s.fields["profiles"].items
     }
@@ -115,7 +124,7 @@ def _report_no_services(root: Node, services: Node, findings: Findings) -> None:
     findings.report(root.keys.get("services", services.mark), "services", f"{message}; {hint}")
 
 
-def _size(node: Node, cache: dict[int, int]) -> int:
+def _size(node: YamlNode, cache: dict[int, int]) -> int:
     """Values in a tree, aliases resolved."""
     if id(node) not in cache:
         inner = (*node.items, *node.fields.values())
@@ -123,26 +132,26 @@ def _size(node: Node, cache: dict[int, int]) -> int:
     return cache[id(node)]
 
 
-def texts(node: Node | None) -> list[str]:
+def texts(node: YamlNode | None) -> list[str]:
     """A list of texts, or a single one."""
     if node is None:
         return []
     return [child.text for child in (node.items or [node]) if child.text]
 
 
-class _Reader:
+class _ProjectLoader:
     """Reads files, each with what it refers to."""
 
-    def __init__(self, findings: Findings) -> None:
+    def __init__(self, findings: Diagnostics) -> None:
         self._findings = findings
         self._count = 0
         self._values = 0
         #: Files that are being read, the outermost first.
         self._open: list[Path] = []
 
-    def whole(self, files: Sequence[str], folder: str, environ: Environment) -> Node:
+    def whole(self, files: Sequence[str], folder: str, environ: Environment) -> YamlNode:
         """The tree of several files. Raises StackError, if one cannot be read, with all."""
-        problems: list[Problem] = []
+        problems: list[Diagnostic] = []
         roots = []
         for file in files:
             try:
@@ -153,7 +162,7 @@ class _Reader:
             raise StackError([*self._findings.problems, *problems])
         return merged(roots)
 
-    def _file(self, file: str, folder: str, environ: Environment) -> Node:
+    def _file(self, file: str, folder: str, environ: Environment) -> YamlNode:
         """A file with its services whole, laid over the files that it includes."""
         resolved_path = Path(file).resolve()
         root = self._read(file, folder, environ)
@@ -169,30 +178,30 @@ class _Reader:
         }
         if "services" in fields:
             others = merged(included).fields.get("services") if included else None
-            extender = Extender(self._findings, partial(self._services, environ))
+            extender = ExtendsResolver(self._findings, partial(self._services, environ))
             fields["services"] = extender.extended(
                 str(resolved_path), fields["services"], others.fields if others else {}
             )
         own_tree = root.with_value(fields)
         return merged([*included, own_tree]) if included else own_tree
 
-    def _services(self, environ: Environment, file: str) -> Node:
+    def _services(self, environ: Environment, file: str) -> YamlNode:
         """The services of a file that others extend."""
         root = self._read(file, "", environ)
-        return root.fields.get("services", Node(root.mark, {}))
+        return root.fields.get("services", YamlNode(root.mark, {}))
 
-    def _read(self, file: str, folder: str, environ: Environment) -> Node:
+    def _read(self, file: str, folder: str, environ: Environment) -> YamlNode:
         """One file with its variables filled in."""
         self._count += 1
         if self._count > MAX_FILES or self._values > MAX_READ:
             message = f"more than {MAX_FILES} files, or {MAX_READ} values in them, in one stack"
-            raise StackError([Problem(Mark(Source(called(file))), "", message)])
+            raise StackError([Diagnostic(SourceLocation(SourceFile(called(file))), "", message)])
         roots = load_file(file, folder, self._findings)
         if self._count > 1:  # one alone is within its limit
             self._values += sum(_size(root, {}) for root in roots)
         return laid([interpolated(root, environ, self._findings) for root in roots])
 
-    def _load_includes(self, root: Node, environ: Environment) -> list[Node]:
+    def _load_includes(self, root: YamlNode, environ: Environment) -> list[YamlNode]:
         """The trees of the files that a file includes."""
         includes = root.fields.get("include")
         trees = []
@@ -205,7 +214,7 @@ class _Reader:
                 self._findings.adopt(error, entry.mark, f"include[{i}]")
         return trees
 
-    def _include(self, entry: Node, environ: Environment) -> Node:
+    def _include(self, entry: YamlNode, environ: Environment) -> YamlNode:
         """The tree of one entry. Raises ValueError, StackError."""
         folder = Path(entry.mark.source.folder)
         include_paths = texts(entry.fields.get("path", entry))

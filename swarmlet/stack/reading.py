@@ -4,9 +4,9 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.stack.load import Node
+from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import paired
-from swarmlet.stack.problems import Findings, Mark
+from swarmlet.stack.problems import Diagnostics, SourceLocation
 
 Json = Any
 T = TypeVar("T")
@@ -14,12 +14,12 @@ T = TypeVar("T")
 NAMESPACE_LABEL: Final = STACK_LABEL
 
 
-def sound(fields: dict[str, Node]) -> dict[str, Node]:
+def sound(fields: dict[str, YamlNode]) -> dict[str, YamlNode]:
     """Fields in which nothing wrong was found."""
     return {key: node for key, node in fields.items() if not node.bad}
 
 
-def own(node: Node) -> dict[str, Node]:
+def own(node: YamlNode) -> dict[str, YamlNode]:
     """The sound fields of a mapping, without x- keys, which are the user's."""
     return {key: child for key, child in sound(node.fields).items() if not key.startswith("x-")}
 
@@ -31,10 +31,10 @@ def dropped(fields: dict[str, Json]) -> dict[str, Json]:
     }
 
 
-class Reader:
+class FieldReader:
     """The fields of one mapping. Each is read by its key; ``path`` leads to them."""
 
-    def __init__(self, node: Node | None, path: str, findings: Findings) -> None:
+    def __init__(self, node: YamlNode | None, path: str, findings: Diagnostics) -> None:
         self.fields = {} if node is None or node.bad else sound(node.fields)
         self.path = path
         self.findings = findings
@@ -47,22 +47,22 @@ class Reader:
         """The path of a field."""
         return f"{self.path}.{key}" if self.path else key
 
-    def sub(self, key: str) -> "Reader":
+    def sub(self, key: str) -> "FieldReader":
         """The fields of a mapping in here; none if it is not there."""
-        return Reader(self.fields.get(key), self.at(key), self.findings)
+        return FieldReader(self.fields.get(key), self.at(key), self.findings)
 
     def declared(self, key: str) -> frozenset[str]:
         """The names in a mapping in here, also of what is wrong."""
         node = self.fields.get(key)
         return frozenset(node.fields if node is not None else ())
 
-    def mark(self, key: str) -> Mark:
+    def mark(self, key: str) -> SourceLocation:
         """The place of a scalar, or of the key that leads to something larger."""
         node = self.fields[key]
         larger = node.empty or isinstance(node.value, list | dict)
         return self._keys.get(key, node.mark) if larger else node.mark
 
-    def items(self, key: str) -> list[tuple[Node, str]]:
+    def items(self, key: str) -> list[tuple[YamlNode, str]]:
         """The sound items of a list in here, each with its path; a single value is one item."""
         node = self.fields.get(key)
         if node is None or node.empty:
@@ -101,7 +101,7 @@ class Reader:
             return None
         return self.attempt(node.mark, self.at(key), lambda: parse(node.text))
 
-    def attempt(self, mark: Mark, path: str, read: Callable[[], T]) -> T | None:
+    def attempt(self, mark: SourceLocation, path: str, read: Callable[[], T]) -> T | None:
         """Read something at a place; None, and a problem, when it raises ValueError."""
         try:
             return read()
@@ -113,7 +113,7 @@ class Reader:
         """What the texts of a list stand for, or a single text; without those that are wrong."""
         return self.every(key, lambda node: parse(node.text))
 
-    def every(self, key: str, parse: Callable[[Node], T | None]) -> list[T]:
+    def every(self, key: str, parse: Callable[[YamlNode], T | None]) -> list[T]:
         """What the items of a list stand for; without those that are wrong."""
         parsed = [
             self.attempt(node.mark, path, lambda node=node: parse(node))  # type: ignore[misc]

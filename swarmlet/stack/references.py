@@ -9,7 +9,7 @@ from swarmlet.stack.quantities import count, quoted
 Json = Any
 
 
-class Kind(NamedTuple):
+class FileObjectKind(NamedTuple):
     """Secrets or configs: what the API calls them."""
 
     noun: str
@@ -40,14 +40,14 @@ class Kind(NamedTuple):
         return f"{self.noun.capitalize()}Name"
 
 
-SECRET: Final = Kind("secret")
-CONFIG: Final = Kind("config")
+SECRET: Final = FileObjectKind("secret")
+CONFIG: Final = FileObjectKind("config")
 
 _OCTAL: Final = re.compile("0o?([0-7]{1,5})")
 _FIELDS: Final = ("source", "target", "uid", "gid", "mode")
 
 
-def reference(kind: Kind, fields: Mapping[str, str]) -> Json:
+def reference(kind: FileObjectKind, fields: Mapping[str, str]) -> Json:
     """A reference by name: ``source``, and perhaps ``target``, ``uid``, ``gid`` and ``mode``.
 
     Raises ValueError.

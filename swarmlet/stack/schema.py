@@ -11,8 +11,8 @@ from typing import Any, Final
 from jsonschema import Draft202012Validator
 from jsonschema.exceptions import ValidationError
 
-from swarmlet.stack.load import Node, resolved
-from swarmlet.stack.problems import Findings, Mark, meant
+from swarmlet.stack.load import YamlNode, resolved
+from swarmlet.stack.problems import Diagnostics, SourceLocation, meant
 from swarmlet.stack.quantities import quoted
 
 Json = Any
@@ -45,7 +45,7 @@ _BITS: Final = re.compile("[0-7]{1,5}")
 _MISSING_BLANK: Final = re.compile(r"(?:[a-z_]+(?=:)|(?=-))(?P<sign>[:-])(?P<odd>\s?)\S")
 
 
-def judge(root: Node, findings: Findings) -> None:
+def judge(root: YamlNode, findings: Diagnostics) -> None:
     """Report what is wrong, and mark it: whoever reads the tree finds the other problems only.
 
     Texts are numbers and booleans afterwards where those are wanted, and the reverse.
@@ -67,7 +67,7 @@ def judge(root: Node, findings: Findings) -> None:
         _mark_invalid(root, error)
 
 
-def _report_slip(root: Node, path: Sequence[str | int], findings: Findings) -> None:
+def _report_slip(root: YamlNode, path: Sequence[str | int], findings: Diagnostics) -> None:
     """Name the cure for a wrong blank or indentation, in place of the errors that it causes."""
     node = _find(root, path)
     entry = next(iter(node.fields.items())) if len(node.fields) == 1 else None
@@ -123,7 +123,7 @@ def _inline_refs(part: Json, document: Json) -> Json:
 # --- values as what is wanted -------------------------------------------------------------------
 
 
-def _coerce_tree(node: Node, schema: Mapping[str, Json]) -> None:
+def _coerce_tree(node: YamlNode, schema: Mapping[str, Json]) -> None:
     """Give scalars the type that is wanted at their place, if they can be read as one."""
     if isinstance(node.value, dict):
         properties, others = schema.get("properties", {}), schema.get("additionalProperties")
@@ -137,7 +137,7 @@ def _coerce_tree(node: Node, schema: Mapping[str, Json]) -> None:
         node.value[:] = [_coerce_scalar(element, child_schema) for element in node.value]
 
 
-def _coerce_scalar(node: Node, schema: Mapping[str, Json]) -> Node:
+def _coerce_scalar(node: YamlNode, schema: Mapping[str, Json]) -> YamlNode:
     if isinstance(node.value, dict | list):
         _coerce_tree(node, schema)
         return node
@@ -160,7 +160,7 @@ def _coerce_scalar(node: Node, schema: Mapping[str, Json]) -> Node:
     return replace(node, value=coerced, text=text)
 
 
-def _to_octal(node: Node, *, tmpfs: bool) -> Node:
+def _to_octal(node: YamlNode, *, tmpfs: bool) -> YamlNode:
     """Permission bits as ``0440``, which every tool reads alike.
 
     A text is octal with or without a 0 in front, a number with one; others are decimal, as for
@@ -183,7 +183,7 @@ def _is_plausible_mode(bits: int) -> bool:
     return bits <= 0o7777 and owner | group == owner and group | others == group
 
 
-def _mark_invalid(root: Node, error: ValidationError) -> None:
+def _mark_invalid(root: YamlNode, error: ValidationError) -> None:
     path = list(error.absolute_path)
     if error.validator == "additionalProperties" or not path:
         return
@@ -195,14 +195,14 @@ def _mark_invalid(root: Node, error: ValidationError) -> None:
 # --- places -------------------------------------------------------------------------------------
 
 
-def _find(root: Node, path: Sequence[str | int]) -> Node:
+def _find(root: YamlNode, path: Sequence[str | int]) -> YamlNode:
     node = root
     for step in path:
         node = node.fields[str(step)] if isinstance(node.value, dict) else node.items[int(step)]
     return node
 
 
-def _key_mark(root: Node, path: Sequence[str | int]) -> Mark:
+def _key_mark(root: YamlNode, path: Sequence[str | int]) -> SourceLocation:
     """The place of the key that leads to a node, or of the item itself."""
     if path:
         parent = _find(root, path[:-1])
@@ -222,7 +222,7 @@ def _format_path(path: Sequence[str | int]) -> str:
 # --- the schema's findings ----------------------------------------------------------------------
 
 
-def _report_error(root: Node, error: ValidationError, findings: Findings) -> None:
+def _report_error(root: YamlNode, error: ValidationError, findings: Diagnostics) -> None:
     path = list(error.absolute_path)
     node = _find(root, path)
     value: Json = error.validator_value
@@ -248,7 +248,7 @@ def _report_error(root: Node, error: ValidationError, findings: Findings) -> Non
         findings.report(mark, _format_path(path), message)
 
 
-def _stuck(node: Node, types: Json) -> str:
+def _stuck(node: YamlNode, types: Json) -> str:
     """What makes one word of a key and its value, or of a sign and its item."""
     match = (
         _MISSING_BLANK.match(node.text) if isinstance(node.value, str) and not node.filled else None
@@ -259,7 +259,7 @@ def _stuck(node: Node, types: Json) -> str:
     return f"; {hint} after its {match['sign']}"
 
 
-def _scalar(node: Node) -> bool:
+def _scalar(node: YamlNode) -> bool:
     return not isinstance(node.value, list | dict)
 
 
@@ -270,14 +270,14 @@ def _describe_expected(kind: str, types: Json) -> str:
     return "something else"
 
 
-def _enum(node: Node, allowed: Sequence[str]) -> str:
+def _enum(node: YamlNode, allowed: Sequence[str]) -> str:
     choices = [word for word in allowed if word]  # "" is as good as no key: a variable was empty
     choice = " or ".join(filter(None, (", ".join(choices[:-1]), choices[-1])))
     return f"{choice} is wanted, this is {_describe_value(node)}{meant(node.text, choices)}"
 
 
 def _extra(
-    node: Node, path: Sequence[str | int], schema: Mapping[str, Json], findings: Findings
+    node: YamlNode, path: Sequence[str | int], schema: Mapping[str, Json], findings: Diagnostics
 ) -> None:
     """Keys that the schema does not have: of no effect here, of no meaning, or unknown."""
     allowed = list(schema.get("properties", ()))
@@ -340,7 +340,7 @@ def _unknown(allowed: Sequence[str]) -> str:
     return f"unknown key; there are {', '.join(allowed)}"
 
 
-def _describe_value(node: Node) -> str:
+def _describe_value(node: YamlNode) -> str:
     match node.value:
         case None:
             return "empty"

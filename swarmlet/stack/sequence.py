@@ -8,13 +8,13 @@ from typing import Final, NamedTuple
 
 from swarmlet.stack.merge import named
 from swarmlet.stack.problems import meant
-from swarmlet.stack.reading import Reader
+from swarmlet.stack.reading import FieldReader
 
 #: Circles that are told at once; to look for one takes time.
 MAX_CYCLES: Final = 20
 
 
-class Condition(StrEnum):
+class DependencyCondition(StrEnum):
     """What a service must have reached before those that depend on it are deployed."""
 
     STARTED = "service_started"
@@ -29,11 +29,11 @@ class Dependency(NamedTuple):
     """
 
     service: str
-    condition: Condition = Condition.STARTED
+    condition: DependencyCondition = DependencyCondition.STARTED
     required: bool = True
 
 
-def dependencies(services: Reader, namespace: str) -> dict[str, tuple[Dependency, ...]]:
+def dependencies(services: FieldReader, namespace: str) -> dict[str, tuple[Dependency, ...]]:
     """For each service's name in the cluster, what it waits for. Cycles are reported."""
     by_service = {
         name: _parse_depends_on(services.sub(name), services, namespace) for name in services.fields
@@ -63,15 +63,19 @@ def _cycles(graph: Mapping[str, Collection[str]]) -> Iterator[list[str]]:
                 del remaining[name]
 
 
-def _parse_depends_on(service: Reader, services: Reader, namespace: str) -> tuple[Dependency, ...]:
+def _parse_depends_on(
+    service: FieldReader, services: FieldReader, namespace: str
+) -> tuple[Dependency, ...]:
     node = service.fields.get("depends_on")
-    depends_on = Reader(named(node) if node else None, service.at("depends_on"), service.findings)
+    depends_on = FieldReader(
+        named(node) if node else None, service.at("depends_on"), service.findings
+    )
     parsed = []
     for name in depends_on.fields:
         reader = depends_on.sub(name)
         required = reader.flag("required") is not False
         if name in services:
-            condition = Condition(reader.text("condition") or Condition.STARTED)
+            condition = DependencyCondition(reader.text("condition") or DependencyCondition.STARTED)
             parsed.append(Dependency(f"{namespace}_{name}", condition, required))
         elif required:
             hint = meant(name, services.fields)
@@ -88,7 +92,7 @@ def to_complete(after: Mapping[str, Sequence[Dependency]]) -> frozenset[str]:
     return frozenset(
         dependency.service
         for dependency in all_dependencies
-        if dependency.condition is Condition.COMPLETED
+        if dependency.condition is DependencyCondition.COMPLETED
     )
 
 

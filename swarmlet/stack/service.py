@@ -11,11 +11,11 @@ from typing import Any, Final
 from swarmlet.model.forwarding import PUBLISH_ADDRESS_LABEL
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.stack import quantities, values
-from swarmlet.stack.container import Container
+from swarmlet.stack.container import ContainerConverter
 from swarmlet.stack.extensions import extensions
-from swarmlet.stack.networks import Networks
-from swarmlet.stack.pieces import Port, odd_mode, ports_of, restart
-from swarmlet.stack.reading import NAMESPACE_LABEL, Reader, dropped
+from swarmlet.stack.networks import NetworkConverter
+from swarmlet.stack.pieces import PortBinding, odd_mode, ports_of, restart
+from swarmlet.stack.reading import NAMESPACE_LABEL, FieldReader, dropped
 
 Json = Any
 
@@ -25,11 +25,16 @@ _RESERVATIONS: Final = {"memory": "mem_reservation"}
 _CONDITIONS: Final = {"no": "none", "always": "any", "unless-stopped": "any"}
 
 
-class Service:
+class ServiceConverter:
     """Reads one service. ``reader`` has its fields."""
 
     def __init__(
-        self, reader: Reader, name: str, namespace: str, networks: Networks, container: Container
+        self,
+        reader: FieldReader,
+        name: str,
+        namespace: str,
+        networks: NetworkConverter,
+        container: ContainerConverter,
     ) -> None:
         self._reader = reader
         self._deploy = reader.sub("deploy")
@@ -99,7 +104,7 @@ class Service:
         return dropped(resources)
 
     def _setting(
-        self, section: Reader, key: str, legacy_key: str, parse: Callable[[str], int | None]
+        self, section: FieldReader, key: str, legacy_key: str, parse: Callable[[str], int | None]
     ) -> int | None:
         """A number below ``deploy``, or else that of the service's older key for it."""
         value = section.read(key, parse)
@@ -109,7 +114,7 @@ class Service:
             self._reader.ignore(legacy_key, f"{section.at(key)} counts")
         return value
 
-    def _amounts(self, reader: Reader, legacy_keys: dict[str, str]) -> Json:
+    def _amounts(self, reader: FieldReader, legacy_keys: dict[str, str]) -> Json:
         def read(name: str, parse: Callable[[str], int | None]) -> int | None:
             return self._setting(reader, name, legacy_keys.get(name, ""), parse)
 
@@ -165,7 +170,7 @@ class Service:
     def _placement(self) -> Json:
         reader = self._deploy.sub("placement")
         preferences = [
-            Reader(node, path, reader.findings) for node, path in reader.items("preferences")
+            FieldReader(node, path, reader.findings) for node, path in reader.items("preferences")
         ]
         spread = [preference.text("spread") for preference in preferences]
         platform = self._reader.read("platform", values.platform) or []
@@ -202,7 +207,7 @@ class Service:
 
     # -- ports -------------------------------------------------------------------------------------
 
-    def _ports(self) -> list[Port]:
+    def _ports(self) -> list[PortBinding]:
         """In Docker's order: a stack that its client deployed stays as it is."""
         for node, path in self._reader.items("ports"):
             if warning := odd_mode(node):
@@ -220,7 +225,7 @@ class Service:
         }
         return sorted(unique.values(), key=lambda port: port.spec.get("PublishedPort") or 0)
 
-    def _address(self, ports: list[Port]) -> dict[str, str]:
+    def _address(self, ports: list[PortBinding]) -> dict[str, str]:
         """Ports of one address are published there, on the node that has it, and nowhere else.
 
         A service has one for all, of IPv4. With others each port is published everywhere, as in
@@ -263,7 +268,7 @@ def _pids(text: str) -> int | None:
     return None if text == "-1" else quantities.count(text)
 
 
-def _update(reader: Reader) -> Json:
+def _update(reader: FieldReader) -> Json:
     """How tasks are replaced: one at a time unless it says otherwise, as in Docker."""
     config = {
         "Parallelism": reader.read("parallelism", quantities.count),
@@ -276,10 +281,10 @@ def _update(reader: Reader) -> Json:
     return {"Parallelism": 1} | dropped(config)
 
 
-def _generic(reservations: Reader) -> list[Json]:
+def _generic(reservations: FieldReader) -> list[Json]:
     resources = []
     for node, path in reservations.items("generic_resources"):
-        reader = Reader(node, path, reservations.findings).sub("discrete_resource_spec")
+        reader = FieldReader(node, path, reservations.findings).sub("discrete_resource_spec")
         if kind := reader.text("kind"):
             resources.append(reader.read("value", partial(values.generic_resource, kind)))
     return [resource for resource in resources if resource]

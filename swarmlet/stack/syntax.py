@@ -7,7 +7,7 @@ from yaml import YAMLError
 from yaml.error import MarkedYAMLError
 from yaml.reader import ReaderError
 
-from swarmlet.stack.problems import Mark, Places, Problem, Source
+from swarmlet.stack.problems import Diagnostic, LineIndex, SourceFile, SourceLocation
 
 #: Copied from a web page, say: looks like a blank in front of a key or a value.
 _ODD_BLANK: Final = re.compile(r"(?:^ *|[:-] *)[^\S \t]")
@@ -36,32 +36,36 @@ _WORDING: Final = (
 )
 
 
-def problem(exc: YAMLError, source: Source, text: str) -> Problem:
+def problem(exc: YAMLError, source: SourceFile, text: str) -> Diagnostic:
     """The complaint in one line, at the place that has to be corrected."""
     if isinstance(exc, ReaderError):
-        mark = Places(source, text).at(exc.position if isinstance(exc.position, int) else 0)
-        return Problem(mark, "", "a control character that YAML does not allow")
+        mark = LineIndex(source, text).at(exc.position if isinstance(exc.position, int) else 0)
+        return Diagnostic(mark, "", "a control character that YAML does not allow")
     if not isinstance(exc, MarkedYAMLError):
-        return Problem(Mark(source), "", "not YAML")
+        return Diagnostic(SourceLocation(source), "", "not YAML")
     problem_mark = exc.problem_mark or exc.context_mark
-    mark = Mark(source, problem_mark.line, problem_mark.column) if problem_mark else Mark(source)
+    mark = (
+        SourceLocation(source, problem_mark.line, problem_mark.column)
+        if problem_mark
+        else SourceLocation(source)
+    )
     context_mark = exc.context_mark or problem_mark
-    start = Mark(source, context_mark.line, context_mark.column) if context_mark else mark
+    start = SourceLocation(source, context_mark.line, context_mark.column) if context_mark else mark
     parser_message = str(exc.problem or exc.context or "not YAML")
     diagnosis = (
         _diagnose_typo(mark)
         or _diagnose_unclosed(str(exc.context), parser_message, start, mark)
         or _diagnose_at_mark(parser_message, mark)
     )
-    return Problem(diagnosis[0], "", diagnosis[1])
+    return Diagnostic(diagnosis[0], "", diagnosis[1])
 
 
-def _line(mark: Mark) -> str:
+def _line(mark: SourceLocation) -> str:
     lines = mark.source.lines
     return lines[mark.line] if mark.line < len(lines) else ""
 
 
-def _diagnose_typo(mark: Mark) -> tuple[Mark, str] | None:
+def _diagnose_typo(mark: SourceLocation) -> tuple[SourceLocation, str] | None:
     """What looks like a blank and is none, and variables that look like mappings."""
     line, source = _line(mark), mark.source
     if "\t" in line[: mark.col + 1]:
@@ -70,17 +74,17 @@ def _diagnose_typo(mark: Mark) -> tuple[Mark, str] | None:
         # also on the line before, whose end YAML may have missed
         if odd_blank := _ODD_BLANK.search(source.lines[line_number]):
             message = "a no-break space or its like, where YAML wants a blank"
-            return Mark(source, line_number, odd_blank.end() - 1), message
+            return SourceLocation(source, line_number, odd_blank.end() - 1), message
     if template := _OPEN_TEMPLATE.search(line):
-        return Mark(source, mark.line, template.end(), 2), TEMPLATE
+        return SourceLocation(source, mark.line, template.end(), 2), TEMPLATE
     if line[: mark.col].endswith("$"):
         return mark, 'between { } or [ ] a variable needs quotes, as in "${NAME}"'
     return None
 
 
 def _diagnose_unclosed(
-    context: str, parser_message: str, start: Mark, mark: Mark
-) -> tuple[Mark, str] | None:
+    context: str, parser_message: str, start: SourceLocation, mark: SourceLocation
+) -> tuple[SourceLocation, str] | None:
     """What began at one place and was missed at another."""
     sign = _line(start)[start.col : start.col + 1]
     if "while scanning a quoted" in context and "escape" not in parser_message:
@@ -100,7 +104,7 @@ def _diagnose_unclosed(
     return None
 
 
-def _diagnose_at_mark(parser_message: str, mark: Mark) -> tuple[Mark, str]:
+def _diagnose_at_mark(parser_message: str, mark: SourceLocation) -> tuple[SourceLocation, str]:
     """What is wrong where the parser stopped, or with the line before that it took for one."""
     if "cannot start any token" in parser_message:
         sign = _line(mark)[mark.col : mark.col + 1]
@@ -113,7 +117,7 @@ def _diagnose_at_mark(parser_message: str, mark: Mark) -> tuple[Mark, str]:
     )
 
 
-def _close_colon(mark: Mark) -> Mark | None:
+def _close_colon(mark: SourceLocation) -> SourceLocation | None:
     """The colon of ``image:nginx`` on the last line before this one."""
     lines = mark.source.lines
     before = next(
@@ -121,4 +125,8 @@ def _close_colon(mark: Mark) -> Mark | None:
         None,
     )
     match = None if before is None else _CLOSE_COLON.match(lines[before])
-    return Mark(mark.source, before, match.end() - 1) if match and before is not None else None
+    return (
+        SourceLocation(mark.source, before, match.end() - 1)
+        if match and before is not None
+        else None
+    )

@@ -6,9 +6,16 @@ from typing import Final
 
 from swarmlet.stack import dotenv
 from swarmlet.stack.dotenv import Variable
-from swarmlet.stack.load import MAX_NODES, Node, called, decoded, read
+from swarmlet.stack.load import MAX_NODES, YamlNode, called, decoded, read
 from swarmlet.stack.merge import merged, paired
-from swarmlet.stack.problems import Findings, Mark, Problem, Source, StackError, lines_of
+from swarmlet.stack.problems import (
+    Diagnostic,
+    Diagnostics,
+    SourceFile,
+    SourceLocation,
+    StackError,
+    lines_of,
+)
 
 Environment = Mapping[str, str]
 
@@ -22,7 +29,7 @@ _FILES: Final = (("env_file", "environment"), ("label_file", "labels"))
 
 
 def environment(
-    folder: str, files: Sequence[str], outer: Environment, findings: Findings
+    folder: str, files: Sequence[str], outer: Environment, findings: Diagnostics
 ) -> dict[str, str]:
     """The variables for the stack files of a folder; those of ``outer`` win. Raises StackError."""
     default = Path(folder, DOTENV)
@@ -33,46 +40,46 @@ def environment(
     return values | dict(outer)
 
 
-def given(file: str, folder: str, findings: Findings) -> str:
+def given(file: str, folder: str, findings: Diagnostics) -> str:
     """A file of the command line: where the command runs, or else beside the stack file."""
     in_folder = Path(folder, file)
     if Path(file).exists() or not in_folder.exists():
         return file
     message = f"there is no such file here; {called(str(in_folder))} is taken"
-    findings.warn(Mark(Source(called(file))), "", message)
+    findings.warn(SourceLocation(SourceFile(called(file))), "", message)
     return str(in_folder)
 
 
-def _text(file: str) -> tuple[Source, str]:
+def _text(file: str) -> tuple[SourceFile, str]:
     text = decoded(read(file), called(file))
-    return Source(called(file), lines_of(text)), text
+    return SourceFile(called(file), lines_of(text)), text
 
 
-def with_values(services: Node, environ: Environment, findings: Findings) -> Node:
+def with_values(services: YamlNode, environ: Environment, findings: Diagnostics) -> YamlNode:
     """Services that name no such files any more, and have the values instead.
 
     A key alone has the value of the environment. Without one it has none: then the container does
     not get the variable, not even by its image. In a file such a key means nothing.
     """
-    return _Services(environ, findings).of(services)
+    return _EnvFileInliner(environ, findings).of(services)
 
 
-class _Services:
-    def __init__(self, environ: Environment, findings: Findings) -> None:
+class _EnvFileInliner:
+    def __init__(self, environ: Environment, findings: Diagnostics) -> None:
         self._environ = environ
         self._findings = findings
         self._count = 0
         #: Files without a variable in them, which say the same to every service.
         self._file_cache: dict[tuple[str, bool], dict[str, Variable]] = {}
 
-    def of(self, services: Node) -> Node:
+    def of(self, services: YamlNode) -> YamlNode:
         resolved = {
             name: self._service(node, f"services.{name}") if node.fields else node
             for name, node in services.fields.items()
         }
         return services.with_value(resolved) if resolved else services
 
-    def _service(self, service: Node, path: str) -> Node:
+    def _service(self, service: YamlNode, path: str) -> YamlNode:
         fields, keys = dict(service.fields), dict(service.keys)
         for files, values in _FILES:
             file_list, inline = fields.pop(files, None), fields.get(values)
@@ -90,19 +97,19 @@ class _Services:
                 continue
             keys.setdefault(values, keys.get(files, service.mark))
             fields[values] = merged([*from_files, *([inline] if inline else [])], values)
-        return Node(service.mark, fields, keys={key: keys[key] for key in fields})
+        return YamlNode(service.mark, fields, keys={key: keys[key] for key in fields})
 
-    def _inherit_values(self, values: Node) -> Node:
+    def _inherit_values(self, values: YamlNode) -> YamlNode:
         """The variables, where keys without a value have that of the environment."""
         mapping = paired(values)
         inherited = {
-            name: Node(node.mark, self._environ[name], self._environ[name])
+            name: YamlNode(node.mark, self._environ[name], self._environ[name])
             for name, node in mapping.fields.items()
             if node.empty and name in self._environ
         }
         return mapping.with_value(mapping.fields | inherited) if inherited else values
 
-    def _files(self, file_list: Node, path: str, defaults: dict[str, str]) -> list[Node]:
+    def _files(self, file_list: YamlNode, path: str, defaults: dict[str, str]) -> list[YamlNode]:
         """The variables of each file, which may use the ``defaults`` of earlier ones."""
         is_list = isinstance(file_list.value, list)
         loaded = []
@@ -116,17 +123,17 @@ class _Services:
                 self._findings.adopt(error, entry.mark, entry_path)
         return loaded
 
-    def _file(self, entry: Node, defaults: dict[str, str]) -> Node:
+    def _file(self, entry: YamlNode, defaults: dict[str, str]) -> YamlNode:
         """The variables of one file as a mapping. Raises ValueError, StackError."""
         if self._count > MAX_NODES:
-            return Node(entry.mark, {})  # too many, which is told already
+            return YamlNode(entry.mark, {})  # too many, which is told already
         path_node = entry.fields.get("path", entry)
         if not path_node.text:
             raise ValueError("a path, or path: with required: and format:, is wanted")
         file = Path(path_node.mark.source.folder, path_node.text)
         required = entry.fields.get("required")
         if required is not None and required.text.lower() in _NO and not file.exists():
-            return Node(entry.mark, {})
+            return YamlNode(entry.mark, {})
         form = entry.fields.get("format")
         if form is not None and form.text != "raw":
             raise ValueError(f"the only format is raw, not {form.text}")
@@ -135,12 +142,12 @@ class _Services:
         self._count += len(variables)
         if self._count > MAX_NODES:
             raise StackError(
-                [Problem(entry.mark, "", f"more than {MAX_NODES} values in such files")]
+                [Diagnostic(entry.mark, "", f"more than {MAX_NODES} values in such files")]
             )
-        return Node(
+        return YamlNode(
             entry.mark,
             {
-                name: Node(variable.mark, variable.value, variable.value or "")
+                name: YamlNode(variable.mark, variable.value, variable.value or "")
                 for name, variable in variables.items()
             },
             keys={name: variable.mark for name, variable in variables.items()},

@@ -25,7 +25,7 @@ from swarmlet.model.networks import NODE_POOL
 REST: Final = 10 * SECOND
 
 
-class Rested(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class PoolSnapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a snapshot keeps of a pool, besides the owners: where the ring stands, and who rests."""
 
     network_id: str
@@ -33,7 +33,7 @@ class Rested(msgspec.Struct, frozen=True, array_like=True, gc=False):
     resting: tuple[tuple[int, Instant], ...]
 
 
-class Pool:
+class AddressPool:
     """The addresses of one network. Addresses are texts outside, offsets in the subnet inside."""
 
     def __init__(self, subnet: str, pool: str, reserved: tuple[str, ...]) -> None:
@@ -114,11 +114,11 @@ class Pool:
                 self.unowned += 1
                 insort(self._release_times, now)
 
-    def freeze(self, network_id: str) -> Rested:
+    def freeze(self, network_id: str) -> PoolSnapshot:
         """What :meth:`thaw` needs."""
-        return Rested(network_id, self._cursor, tuple(self._quarantined.items()))
+        return PoolSnapshot(network_id, self._cursor, tuple(self._quarantined.items()))
 
-    def thaw(self, quarantine: Rested) -> None:
+    def thaw(self, quarantine: PoolSnapshot) -> None:
         """Undo :meth:`freeze`; the owners come from their own objects."""
         self._cursor = quarantine.cursor
         self._quarantined = OrderedDict(quarantine.resting)

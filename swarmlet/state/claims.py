@@ -6,22 +6,22 @@ until it has ended.
 
 from typing import Final
 
-from swarmlet.model.generic import Inventory
+from swarmlet.model.generic import ResourceInventory
 from swarmlet.model.objects import Node, Task
 from swarmlet.model.specs import GenericResource
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 #: The scheduler's words, for the one node that it chose on older knowledge.
 NONE_LEFT: Final = "no suitable node (insufficient resources on 1 node)"
 
 
-def inventory(node: Node | None) -> Inventory:
+def inventory(node: Node | None) -> ResourceInventory:
     """All that a node has."""
     description = node.description if node else None
-    return Inventory(description.resources.generic_resources if description else ())
+    return ResourceInventory(description.resources.generic_resources if description else ())
 
 
-def claim(store: View, task: Task, node_id: str) -> tuple[GenericResource, ...] | None:
+def claim(store: StoreView, task: Task, node_id: str) -> tuple[GenericResource, ...] | None:
     """What a task gets of a node; None when too little of it is free."""
     requests = task.spec.reservations.generic_resources
     if task.generic_resources or not requests:

@@ -27,7 +27,7 @@ from swarmlet.model.tunnels import lane_ports
 from swarmlet.state import ingress
 from swarmlet.state.addresses import first_free_subnet
 from swarmlet.state.commands import Refusal
-from swarmlet.state.store import PortKey, Store, View
+from swarmlet.state.store import PortKey, Store, StoreView
 
 #: Published ports that the cluster chooses (swarmkit's range).
 FIRST_PORT: Final = 30_000
@@ -85,12 +85,12 @@ def settle_network(store: Store, network: Network, avoid: tuple[str, ...]) -> Ne
     return replace(network, subnet=subnet, gateway=gateway, pool=requested.ip_range or subnet)
 
 
-def _owner_of_subnet(store: View, subnet: str) -> str:
+def _owner_of_subnet(store: StoreView, subnet: str) -> str:
     owners = (n.spec.name for n in store.networks() if n.subnet == subnet)
     return f"network {next(owners, '?')}"
 
 
-def _owner_of_node_pool(_store: View, _subnet: str) -> str:
+def _owner_of_node_pool(_store: StoreView, _subnet: str) -> str:
     return "the nodes' own overlay addresses"
 
 
@@ -121,7 +121,7 @@ def network_in_use(store: Store, network_id: str) -> Refusal | None:
     return None
 
 
-def hostname(store: View, node_id: str) -> str:
+def hostname(store: StoreView, node_id: str) -> str:
     """What a user calls a node."""
     node = store.node(node_id)
     return (node.hostname if node else "") or node_id
@@ -130,13 +130,13 @@ def hostname(store: View, node_id: str) -> str:
 # --- services -----------------------------------------------------------------------------------
 
 #: What a service gets: a virtual address in each network, and its published ports.
-Endpoint = tuple[tuple[Attachment, ...], tuple[PortConfig, ...]]
+ServiceEndpoint = tuple[tuple[Attachment, ...], tuple[PortConfig, ...]]
 
 #: A network that a service joins, and its other names there.
-Joined = tuple[Network, tuple[str, ...]]
+JoinedNetwork = tuple[Network, tuple[str, ...]]
 
 
-def give(store: Store, new: Service, old: Service | None) -> Endpoint | Refusal:
+def give(store: Store, new: Service, old: Service | None) -> ServiceEndpoint | Refusal:
     """Virtual addresses and published ports of a service; it keeps those that it has."""
     requested = _resolve_endpoint(store, new, old, store.at)
     if isinstance(requested, Refusal):
@@ -161,15 +161,15 @@ def _with_address(store: Store, attachment: Attachment, owner: str) -> Attachmen
     return replace(attachment, network_id=network_id, address=address)
 
 
-def obstacle(view: View, new: Service, old: Service, now: Instant) -> Refusal | None:
+def obstacle(view: StoreView, new: Service, old: Service, now: Instant) -> Refusal | None:
     """Why a service could not get now what it asks for; nothing is given."""
     requested = _resolve_endpoint(view, new, old, now)
     return requested if isinstance(requested, Refusal) else None
 
 
 def _resolve_endpoint(
-    view: View, new: Service, old: Service | None, now: Instant
-) -> tuple[list[Joined], tuple[PortConfig, ...]] | Refusal:
+    view: StoreView, new: Service, old: Service | None, now: Instant
+) -> tuple[list[JoinedNetwork], tuple[PortConfig, ...]] | Refusal:
     """The networks and the ports of a service that can have them."""
     ports = _ports(view, new, old)
     if isinstance(ports, Refusal):
@@ -197,15 +197,15 @@ def no_address(network: Network) -> str:
     return f"network {network.spec.name} has no free address in {network.pool}"
 
 
-def full_for_services(view: View, network: Network) -> str:
+def full_for_services(view: StoreView, network: Network) -> str:
     """The same for a service, which has a way out."""
     hint = "move a service to another network (swarmlet service update --network-add)"
     return no_address(network) + (f": {hint}" if view.meaning > 5 else "")
 
 
 def _networks(
-    store: View, spec: ServiceSpec, ports: tuple[PortConfig, ...], published: Network | None
-) -> list[Joined] | Refusal:
+    store: StoreView, spec: ServiceSpec, ports: tuple[PortConfig, ...], published: Network | None
+) -> list[JoinedNetwork] | Refusal:
     """Those that a spec names, or ``published``, if only published ports need one."""
     networks: dict[str, tuple[Network, tuple[str, ...]]] = {}
     for attachment in spec.joined:
@@ -233,7 +233,7 @@ def _networks(
     return list(networks.values())
 
 
-def _ports(store: View, new: Service, old: Service | None) -> tuple[PortConfig, ...] | Refusal:
+def _ports(store: StoreView, new: Service, old: Service | None) -> tuple[PortConfig, ...] | Refusal:
     """The spec's ports, numbers chosen where it leaves them open."""
     old_ports = _dynamic_ports(old) if old is not None else {}
     allocated: list[PortConfig] = []
@@ -274,7 +274,7 @@ def _key(port: PortConfig) -> PortKey:
     return (port.protocol or "tcp", port.published_port)
 
 
-def _reserved_ports(store: View) -> dict[PortKey, str]:
+def _reserved_ports(store: StoreView) -> dict[PortKey, str]:
     """The ports that the nodes themselves live by, and whose they are."""
     listens = {node.manager_addr.rpartition(":")[2] for node in store.nodes()} - {""}
     control = {DEFAULT_CONTROL_PORT, *(int(port) for port in listens if port.isdigit())}
@@ -298,7 +298,7 @@ def _dynamic_ports(old: Service) -> dict[PortKey, int]:
     }
 
 
-def _conflicting_service(store: View, service_id: str, port: PortConfig) -> Service | None:
+def _conflicting_service(store: StoreView, service_id: str, port: PortConfig) -> Service | None:
     """Another service that has this number: on all nodes, or on those of its tasks."""
     key = (port.protocol or "tcp", port.published_port)
     owner = store.publisher(key)
@@ -330,7 +330,7 @@ def _port_conflict(port: PortConfig, other: Service) -> Refusal:
     )
 
 
-def _free_port(store: View, protocol: str, own_ports: set[PortKey]) -> int:
+def _free_port(store: StoreView, protocol: str, own_ports: set[PortKey]) -> int:
     return next(
         (
             number

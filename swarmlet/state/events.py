@@ -11,9 +11,9 @@ import msgspec
 
 from swarmlet.clock import Instant
 from swarmlet.model.objects import Config, Network, Node, NodeState, Secret, Service
-from swarmlet.state.store import Subject, View
+from swarmlet.state.store import EventSubject, StoreView
 
-_KINDS: Final[Mapping[type[Subject], str]] = {
+_KINDS: Final[Mapping[type[EventSubject], str]] = {
     Node: "node",
     Service: "service",
     Network: "network",
@@ -25,7 +25,7 @@ _KINDS: Final[Mapping[type[Subject], str]] = {
 _Pairs: TypeAlias = Iterable[tuple[str, str, str]]
 
 
-class Event(msgspec.Struct, frozen=True, kw_only=True):
+class ClusterEvent(msgspec.Struct, frozen=True, kw_only=True):
     """Something that happened to an object: its ``action`` is create, update or remove."""
 
     kind: str
@@ -35,12 +35,12 @@ class Event(msgspec.Struct, frozen=True, kw_only=True):
     at: Instant
 
 
-def of(before: Subject | None, after: Subject | None, timestamp: Instant) -> Event:
+def of(before: EventSubject | None, after: EventSubject | None, timestamp: Instant) -> ClusterEvent:
     """The event of an object that was written or removed, one of the two not being there."""
     subject = after or before
     assert subject is not None
     action = "update" if before and after else "create" if after else "remove"
-    return Event(
+    return ClusterEvent(
         kind=_KINDS[type(subject)],
         action=action,
         id=subject.id,
@@ -49,13 +49,13 @@ def of(before: Subject | None, after: Subject | None, timestamp: Instant) -> Eve
     )
 
 
-def _name(subject: Subject) -> str:
+def _name(subject: EventSubject) -> str:
     if isinstance(subject, Node):
         return subject.spec.name or subject.hostname
     return subject.spec.name
 
 
-def _differences(before: Subject | None, after: Subject | None) -> _Pairs:
+def _differences(before: EventSubject | None, after: EventSubject | None) -> _Pairs:
     if isinstance(before, Node) and isinstance(after, Node):
         return _node_attributes(before, after)
     if isinstance(before, Service) and isinstance(after, Service):
@@ -95,14 +95,16 @@ def _changed_attributes(pairs: _Pairs) -> dict[str, str]:
     }
 
 
-def of_leader(node: Node, timestamp: Instant, *, leads: bool) -> Event:
+def of_leader(node: Node, timestamp: Instant, *, leads: bool) -> ClusterEvent:
     """The event of a manager that begins or ceases to lead, which no object says."""
     changes = {"leader.old": str(not leads).lower(), "leader.new": str(leads).lower()}
     attributes = {"name": _name(node), **changes}
-    return Event(kind="node", action="update", id=node.id, attributes=attributes, at=timestamp)
+    return ClusterEvent(
+        kind="node", action="update", id=node.id, attributes=attributes, at=timestamp
+    )
 
 
-def between(old: View, new: View) -> list[Event]:
+def between(old: StoreView, new: StoreView) -> list[ClusterEvent]:
     """What happened while a replica was replaced by a newer one: of each object the sum, by time.
 
     When something was removed is not known: last.
@@ -121,8 +123,8 @@ def between(old: View, new: View) -> list[Event]:
     ]
 
 
-def _subjects(view: View) -> dict[str, Subject]:
-    def all_subjects() -> Iterator[Subject]:
+def _subjects(view: StoreView) -> dict[str, EventSubject]:
+    def all_subjects() -> Iterator[EventSubject]:
         yield from view.nodes()
         yield from view.services()
         yield from view.networks()

@@ -7,21 +7,21 @@ from swarmlet.errors import InvalidInput
 from swarmlet.model.objects import Config, Secret, Service
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state.commands import Refusal
-from swarmlet.state.store import View
-from swarmlet.state.tables import Lookup
+from swarmlet.state.store import StoreView
+from swarmlet.state.tables import TableView
 
 #: A reference: an identifier, and the name that it stands for.
-Reference = tuple[str, str]
+FileReference = tuple[str, str]
 
 
-def _secrets(spec: ServiceSpec) -> list[Reference]:
+def _secrets(spec: ServiceSpec) -> list[FileReference]:
     return [
         (reference.secret_id, reference.secret_name)
         for reference in spec.task_template.container.secrets
     ]
 
 
-def _configs(spec: ServiceSpec) -> list[Reference]:
+def _configs(spec: ServiceSpec) -> list[FileReference]:
     return [
         (reference.config_id, reference.config_name)
         for reference in spec.task_template.container.configs
@@ -29,13 +29,13 @@ def _configs(spec: ServiceSpec) -> list[Reference]:
 
 
 #: What a spec refers to, by kind.
-_REFERENCES: Final[dict[str, Callable[[ServiceSpec], list[Reference]]]] = {
+_REFERENCES: Final[dict[str, Callable[[ServiceSpec], list[FileReference]]]] = {
     "secret": _secrets,
     "config": _configs,
 }
 
 
-def users(view: View, kind: str, ident: str) -> list[str]:
+def users(view: StoreView, kind: str, ident: str) -> list[str]:
     """Names of the services that a secret or a config cannot be taken from."""
     references_of = _REFERENCES[kind]
     return sorted(
@@ -45,14 +45,14 @@ def users(view: View, kind: str, ident: str) -> list[str]:
     )
 
 
-def missing(view: View, new: Service, old: Service | None) -> Refusal | None:
+def missing(view: StoreView, new: Service, old: Service | None) -> Refusal | None:
     """Why a service cannot be written: it names what is not there.
 
     What it or its previous spec had before is no news: a rollback must not be refused, for whatever
     it misses its tasks say.
     """
     before = [] if old is None else [old.spec, *filter(None, [old.previous_spec])]
-    tables: dict[str, Lookup[Secret] | Lookup[Config]] = {
+    tables: dict[str, TableView[Secret] | TableView[Config]] = {
         "secret": view.secrets,
         "config": view.configs,
     }
@@ -68,7 +68,7 @@ def missing(view: View, new: Service, old: Service | None) -> Refusal | None:
     return None
 
 
-def _exists(table: Lookup[Secret] | Lookup[Config], ident: str, name: str) -> bool:
+def _exists(table: TableView[Secret] | TableView[Config], ident: str, name: str) -> bool:
     stored = table.get(ident)
     return stored is not None and stored.spec.name == name
 

@@ -20,7 +20,7 @@ from swarmlet.model.objects import (
     JobStatus,
     Secret,
     Service,
-    Stored,
+    StoreObject,
     Task,
     TaskState,
     TaskStatus,
@@ -57,7 +57,7 @@ from swarmlet.state.commands import (
 )
 from swarmlet.state.slots import JobSlots
 from swarmlet.state.store import Store
-from swarmlet.state.tables import Named
+from swarmlet.state.tables import NamedTable
 
 _N = TypeVar("_N", Secret, Config)
 _O = TypeVar("_O", Task, AttachedContainer)
@@ -81,14 +81,14 @@ def apply(store: Store, batch: Batch, index: int) -> list[Outcome]:
 
 
 def _metadata(
-    store: Store, new: msgspec.Struct, old: Stored | None, now: Instant
+    store: Store, new: msgspec.Struct, old: StoreObject | None, now: Instant
 ) -> dict[str, Any]:
     """Fields that every write sets."""
     created = now if old is None else old.created_at
     return {"version": store.index, "created_at": created, "updated_at": now}
 
 
-def _fits(old: Stored | None, expect: int) -> bool:
+def _fits(old: StoreObject | None, expect: int) -> bool:
     return (0 if old is None else old.version) == expect
 
 
@@ -268,7 +268,7 @@ def _put_config(store: Store, command: PutConfig, now: Instant) -> Outcome:
 
 
 def _put_named(
-    store: Store, kind: str, table: Named[_N], new: _N, expect: int, now: Instant
+    store: Store, kind: str, table: NamedTable[_N], new: _N, expect: int, now: Instant
 ) -> Outcome:
     """Of one that is there only the labels change."""
     old = table.get(new.id)
@@ -296,7 +296,7 @@ def _delete_config(store: Store, command: DeleteConfig, now: Instant) -> Outcome
     return _delete_named(store, "config", store.configs, command.id)
 
 
-def _delete_named(store: Store, kind: str, table: Named[_N], ident: str) -> Outcome:
+def _delete_named(store: Store, kind: str, table: NamedTable[_N], ident: str) -> Outcome:
     stored = table.get(ident)
     if stored is None:
         return Refusal(NotFound.code, f"{kind} {ident} not found")

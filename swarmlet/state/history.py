@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from swarmlet.model.objects import Service
 from swarmlet.model.revisions import Author, Revision
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.state.store import Store, View
+from swarmlet.state.store import Store, StoreView
 
 #: Changes that are kept of each service: twice what Kubernetes keeps of a deployment. All managers
 #: hold them in memory.
@@ -51,7 +51,7 @@ def _trim(revisions: tuple[Revision, ...]) -> tuple[Revision, ...]:
     return tuple(reversed(trimmed))
 
 
-class Step(NamedTuple):
+class SpecChange(NamedTuple):
     """A change, with the specs on both sides of it; None for one that is not kept, or was not."""
 
     revision: Revision
@@ -64,11 +64,11 @@ class Step(NamedTuple):
         return self.revision.before == b""
 
 
-def steps(view: View, service: Service) -> Iterator[Step]:
+def steps(view: StoreView, service: Service) -> Iterator[SpecChange]:
     """The changes of a service, the latest first."""
     after: ServiceSpec | None = service.spec
     revisions: Sequence[Revision] = view.history(service.id)
     for revision in reversed(revisions):
         before = _decoder.decode(revision.before) if revision.before else None
-        yield Step(revision, before, after)
+        yield SpecChange(revision, before, after)
         after = before

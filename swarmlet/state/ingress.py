@@ -18,7 +18,7 @@ from swarmlet.model.ids import ID_LENGTH, base36
 from swarmlet.model.networks import DEFAULT_POOLS, NODE_POOL
 from swarmlet.model.objects import Network, Service
 from swarmlet.state.addresses import first_free_subnet
-from swarmlet.state.store import Store, View
+from swarmlet.state.store import Store, StoreView
 
 #: The format from which on there can be several.
 _SINCE: Final = 6
@@ -27,18 +27,18 @@ _SINCE: Final = 6
 _UNLIMITED: Final = 1 << 16
 
 
-def networks(view: View) -> list[Network]:
+def networks(view: StoreView) -> list[Network]:
     """All of them, the first one first."""
     return list(view.ingress_networks())
 
 
-def together(view: View, network_id: str) -> list[str]:
+def together(view: StoreView, network_id: str) -> list[str]:
     """The networks that go with one when it is removed: with the first of these, all."""
     network_ids = [network.id for network in networks(view)]
     return network_ids if network_ids[:1] == [network_id] else [network_id]
 
 
-def of_service(view: View, old: Service | None, now: Instant) -> Network | None:
+def of_service(view: StoreView, old: Service | None, now: Instant) -> Network | None:
     """The one for a service: where it is, or where there is room, or the first; None: none is."""
     candidates = networks(view)
     attached_ids = {attachment.network_id for attachment in old.attachments} if old else set[str]()
@@ -46,7 +46,7 @@ def of_service(view: View, old: Service | None, now: Instant) -> Network | None:
     return current or view.ingress_with_room(now) or next(iter(candidates), None)
 
 
-def room(view: View, network_id: str, now: Instant) -> int:
+def room(view: StoreView, network_id: str, now: Instant) -> int:
     """How many addresses can be given to those who are to join a network."""
     if not _has_alternatives(view, network_id):
         return view.free_addresses(network_id, now)
@@ -55,7 +55,7 @@ def room(view: View, network_id: str, now: Instant) -> int:
     return sum(view.free_addresses(network.id, now) for network in networks(view))
 
 
-def is_full(view: View, network_id: str, now: Instant) -> bool:
+def is_full(view: StoreView, network_id: str, now: Instant) -> bool:
     """Whether nobody who is to join a network gets an address."""
     if view.free_addresses(network_id, now):
         return False
@@ -75,7 +75,7 @@ def with_room(store: Store, network_id: str) -> str:
     return _make(store, subnet) if subnet else network_id
 
 
-def _has_alternatives(view: View, network_id: str) -> bool:
+def _has_alternatives(view: StoreView, network_id: str) -> bool:
     """Whether others will do as well as a network."""
     network = view.network(network_id)
     return network is not None and network.spec.ingress and view.meaning >= _SINCE
@@ -101,7 +101,7 @@ def _make(store: Store, subnet: str) -> str:
     return network.id
 
 
-def _next_subnet(view: View) -> str:
+def _next_subnet(view: StoreView) -> str:
     """The subnet of one more; "" when there can be none."""
     ingress_networks, cluster = networks(view), view.cluster
     if not ingress_networks or ingress_networks[0].spec.addresses.subnet:
@@ -112,7 +112,7 @@ def _next_subnet(view: View) -> str:
     return first_free_subnet(pools, size, [*used_subnets, *_node_subnets(view, pools), NODE_POOL])
 
 
-def _node_subnets(view: View, pools: tuple[str, ...]) -> Iterator[str]:
+def _node_subnets(view: StoreView, pools: tuple[str, ...]) -> Iterator[str]:
     """What nodes route themselves; but a route as wide as a pool leaves room for narrower ones."""
     reported = {s for node in view.nodes() if node.description for s in node.description.subnets}
     for text in sorted(reported):

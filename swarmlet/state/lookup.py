@@ -4,53 +4,53 @@ from collections.abc import Callable, Iterable
 from typing import TypeVar
 
 from swarmlet.errors import InvalidInput, NotFound
-from swarmlet.model.objects import Config, Network, Node, Secret, Service, Stored, Task
-from swarmlet.state.store import View
+from swarmlet.model.objects import Config, Network, Node, Secret, Service, StoreObject, Task
+from swarmlet.state.store import StoreView
 
-S = TypeVar("S", bound=Stored)
+S = TypeVar("S", bound=StoreObject)
 
 
-def find_node(view: View, reference: str) -> Node:
+def find_node(view: StoreView, reference: str) -> Node:
     """The node of that identifier, hostname or unique prefix of an identifier."""
     return view.node(reference) or _find("node", view.nodes(), reference, lambda n: n.hostname)
 
 
-def find_service(view: View, reference: str) -> Service:
+def find_service(view: StoreView, reference: str) -> Service:
     """The service of that identifier, name or unique prefix of an identifier."""
     service = view.service(reference) or view.service_named(reference)
     return service or _find("service", view.services(), reference, lambda s: s.spec.name)
 
 
-def find_secret(view: View, reference: str) -> Secret:
+def find_secret(view: StoreView, reference: str) -> Secret:
     """The secret of that identifier, name or unique prefix of an identifier."""
     secret = view.secrets.get(reference) or view.secrets.named(reference)
     return secret or _find("secret", view.secrets.all(), reference, lambda s: s.spec.name)
 
 
-def find_config(view: View, reference: str) -> Config:
+def find_config(view: StoreView, reference: str) -> Config:
     """The config of that identifier, name or unique prefix of an identifier."""
     config = view.configs.get(reference) or view.configs.named(reference)
     return config or _find("config", view.configs.all(), reference, lambda c: c.spec.name)
 
 
-def find_network(view: View, reference: str) -> Network | None:
+def find_network(view: StoreView, reference: str) -> Network | None:
     """The network of that identifier, name or unique prefix of an identifier; None if none."""
     return network_named(view, reference) or network_of_prefix(view, reference)
 
 
-def network_named(view: View, reference: str) -> Network | None:
+def network_named(view: StoreView, reference: str) -> Network | None:
     """The network of that whole identifier or name."""
     return view.network(reference) or view.network_named(reference)
 
 
-def network_of_prefix(view: View, prefix: str) -> Network | None:
+def network_of_prefix(view: StoreView, prefix: str) -> Network | None:
     """The network whose identifier begins so; None if there is none."""
     if not any(prefix and network.id.startswith(prefix) for network in view.networks()):
         return None
     return _find("network", view.networks(), prefix, lambda n: n.spec.name)
 
 
-def find_task(view: View, reference: str) -> Task:
+def find_task(view: StoreView, reference: str) -> Task:
     """The task of that identifier, full name or unique prefix of an identifier."""
     task = view.task(reference.rpartition(".")[2])  # a task's name ends with its identifier
     if task is not None and reference in {task.id, task.name}:

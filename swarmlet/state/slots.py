@@ -8,13 +8,13 @@ whoever led when.
 from typing import Final
 
 from swarmlet.model.objects import NodeState, Service, Task, TaskState
-from swarmlet.state.store import SlotKey, View
+from swarmlet.state.store import SlotKey, StoreView
 
 #: More tasks than any job has: those of a global one are limited by its nodes alone.
 _NO_LIMIT: Final = 1 << 62
 
 
-def may_run(view: View, task: Task) -> bool:
+def may_run(view: StoreView, task: Task) -> bool:
     """Whether a task may have a process on a living node, wanted or not."""
     state = task.status.state
     if state < TaskState.ASSIGNED or state.ended:
@@ -29,7 +29,7 @@ def is_done(service: Service, task: Task) -> bool:
     return is_current and service.spec.is_job and task.status.state is TaskState.COMPLETE
 
 
-def is_open(view: View, service: Service, key: SlotKey) -> bool:
+def is_open(view: StoreView, service: Service, key: SlotKey) -> bool:
     """Whether a slot of a job is neither done nor taken."""
     tasks = view.tasks_in_slot(key)
     return not any(task.wanted or may_run(view, task) or is_done(service, task) for task in tasks)
@@ -42,7 +42,7 @@ class JobSlots:
     never overlap further than one of them may by itself. ``room`` is how many tasks may be added.
     """
 
-    def __init__(self, view: View, service: Service) -> None:
+    def __init__(self, view: StoreView, service: Service) -> None:
         self._view = view
         self._service = service
         self._occupied: set[SlotKey] = set()

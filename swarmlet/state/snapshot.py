@@ -25,7 +25,7 @@ from swarmlet.model.objects import (
 from swarmlet.model.revisions import Revision
 from swarmlet.model.specs import Labels
 from swarmlet.state import formats
-from swarmlet.state.addresses import Rested
+from swarmlet.state.addresses import PoolSnapshot
 from swarmlet.state.commands import FORMAT
 from swarmlet.state.store import Store
 
@@ -45,7 +45,7 @@ class Snapshot(msgspec.Struct, Generic[_T], frozen=True, array_like=True, gc=Fal
     services: list[Service]
     tasks: list[_T]
     networks: list[Network] = msgspec.field(default_factory=list[Network])
-    rested: list[Rested] = msgspec.field(default_factory=list[Rested])
+    rested: list[PoolSnapshot] = msgspec.field(default_factory=list[PoolSnapshot])
     containers: list[AttachedContainer] = msgspec.field(default_factory=list[AttachedContainer])
     secrets: list[Secret] = msgspec.field(default_factory=list[Secret])
     configs: list[Config] = msgspec.field(default_factory=list[Config])

@@ -1,9 +1,9 @@
 """Tables and indexes of the replicated state.
 
 The tables are plain dicts of immutable objects, changed only by :mod:`swarmlet.state.fsm` between
-two awaits of the event loop. So a reader needs no copy and no lock: a :class:`View` is valid until
-its reader's next ``await``. Cost grows with the change: every look-up that a loop needs has an
-index here, kept up to date by the two methods that write each table.
+two awaits of the event loop. So a reader needs no copy and no lock: a :class:`StoreView` is valid
+until its reader's next ``await``. Cost grows with the change: every look-up that a loop needs has
+an index here, kept up to date by the two methods that write each table.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -28,8 +28,8 @@ from swarmlet.model.objects import (
 from swarmlet.model.revisions import Revision
 from swarmlet.model.specs import Labels, PortConfig
 from swarmlet.state import edits, formats
-from swarmlet.state.addresses import Pool, Rested
-from swarmlet.state.tables import Lookup, Named, Names
+from swarmlet.state.addresses import AddressPool, PoolSnapshot
+from swarmlet.state.tables import NamedTable, NameIndex, TableView
 
 _I = TypeVar("_I")
 _K = TypeVar("_K")
@@ -41,15 +41,15 @@ SlotKey = tuple[str, int, str]
 PortKey = tuple[str, int]
 
 #: What users are told of as events. Tasks have none, as in Docker: their containers have.
-Subject: TypeAlias = Node | Service | Network | Secret | Config
+EventSubject: TypeAlias = Node | Service | Network | Secret | Config
 
 #: An object as it was and as it is; None: it was not there, or is no more.
-Written: TypeAlias = tuple[Subject | None, Subject | None]
+ObjectChange: TypeAlias = tuple[EventSubject | None, EventSubject | None]
 
 _NONE: Final[dict[str, Task]] = {}
 
 
-class View(Protocol):
+class StoreView(Protocol):
     """The read-only face of the store. Do not keep it across an ``await``."""
 
     @property
@@ -168,12 +168,12 @@ class View(Protocol):
         ...
 
     @property
-    def secrets(self) -> Lookup[Secret]:
+    def secrets(self) -> TableView[Secret]:
         """All secrets."""
         ...
 
     @property
-    def configs(self) -> Lookup[Config]:
+    def configs(self) -> TableView[Config]:
         """All configs."""
         ...
 
@@ -222,7 +222,7 @@ class View(Protocol):
         ...
 
 
-class Change:
+class ChangeSet:
     """What one applied entry touched: identifiers, by table. Watchers accumulate these."""
 
     __slots__ = ("cluster", "containers", "networks", "nodes", "services", "tasks")
@@ -235,7 +235,7 @@ class Change:
         self.services: set[str] = set()
         self.tasks: dict[str, Task] = {}  # the task as it is after the change, or was when deleted
 
-    def merge(self, other: "Change") -> None:
+    def merge(self, other: "ChangeSet") -> None:
         """Add what another entry touched."""
         self.cluster |= other.cluster
         self.containers |= other.containers
@@ -248,9 +248,9 @@ class Change:
         return any(getattr(self, table) for table in self.__slots__)
 
 
-def everything(view: View, *, tasks: bool = True) -> Change:
+def everything(view: StoreView, *, tasks: bool = True) -> ChangeSet:
     """A change that touches all there is, with or without the tasks: where a loop begins."""
-    change = Change()
+    change = ChangeSet()
     change.cluster = True
     change.networks.update(network.id for network in view.networks())
     for node in view.nodes():
@@ -273,12 +273,12 @@ class Store:
         self.meaning = formats.FIRST
         self.cluster: Cluster | None = None
         self._edit_indexes: dict[str, int] = {}
-        self.secrets: Named[Secret] = Named(self._record_write)
-        self.configs: Named[Config] = Named(self._record_write)
+        self.secrets: NamedTable[Secret] = NamedTable(self._record_write)
+        self.configs: NamedTable[Config] = NamedTable(self._record_write)
         self._networks: dict[str, Network] = {}
-        self.network_names = Names()
-        self._pools: dict[str, Pool] = {}
-        self._ingress: list[tuple[Network, Pool]] = []
+        self.network_names = NameIndex()
+        self._pools: dict[str, AddressPool] = {}
+        self._ingress: list[tuple[Network, AddressPool]] = []
         self._members: dict[str, dict[str, Service]] = {}
         self._published: dict[PortKey, str] = {}
         self._containers: dict[str, AttachedContainer] = {}
@@ -290,7 +290,7 @@ class Store:
         self.tombstones: dict[str, Labels] = {}
         self._histories: dict[str, tuple[Revision, ...]] = {}
         self._tasks: dict[str, Task] = {}
-        self.service_names = Names()
+        self.service_names = NameIndex()
         self._tasks_by_service: dict[str, dict[str, Task]] = {}
         self._globals: dict[str, Service] = {}
         self._wanted_tasks: dict[str, dict[str, Task]] = {}
@@ -302,151 +302,151 @@ class Store:
         self._unassigned: dict[str, Task] = {}
         #: By the beginnings of containers' identifiers.
         self._tasks_by_container: dict[str, dict[str, Task]] = {}
-        self.change = Change()
-        self._written: list[Written] = []
+        self.change = ChangeSet()
+        self._written: list[ObjectChange] = []
 
     def edited(self, ident: str) -> int:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._edit_indexes.get(ident, 0)
 
     def node(self, node_id: str) -> Node | None:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._nodes.get(node_id)
 
     def nodes(self) -> Collection[Node]:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._nodes.values()
 
     def down_nodes(self) -> AbstractSet[str]:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._down
 
     def service(self, service_id: str) -> Service | None:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._services.get(service_id)
 
     def service_named(self, name: str) -> Service | None:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         service_id = self.service_names.owner(name)
         return None if service_id is None else self._services[service_id]
 
     def services(self) -> Iterable[Service]:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._services.values()
 
     def global_services(self) -> Iterable[Service]:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._globals.values()
 
     def history(self, service_id: str) -> tuple[Revision, ...]:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._histories.get(service_id, ())
 
     def removed_labels(self, service_id: str) -> Labels | None:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self.tombstones.get(service_id)
 
     def network(self, network_id: str) -> Network | None:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._networks.get(network_id)
 
     def network_named(self, name: str) -> Network | None:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         network_id = self.network_names.owner(name)
         return None if network_id is None else self._networks[network_id]
 
     def networks(self) -> Iterable[Network]:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._networks.values()
 
     def ingress_networks(self) -> Iterable[Network]:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return (network for network, _ in self._ingress)
 
     def ingress_with_room(self, now: Instant) -> Network | None:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return next((net for net, pool in self._ingress if pool.unowned and pool.free(now)), None)
 
     def services_in(self, network_id: str) -> Iterable[Service]:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._members.get(network_id, {}).values()
 
     def address_owners(self, network_id: str) -> dict[str, str]:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         pool = self._pools.get(network_id)
         return {} if pool is None else pool.owners
 
     def address_holders(self, network_id: str) -> Collection[str]:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         pool = self._pools.get(network_id)
         return () if pool is None else pool.holders
 
     def taken_addresses(self, network_id: str) -> int:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         pool = self._pools.get(network_id)
         return 0 if pool is None else pool.taken
 
     def free_addresses(self, network_id: str, now: Instant) -> int:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         pool = self._pools.get(network_id)
         return 0 if pool is None else pool.free(now)
 
     def container(self, ident: str) -> AttachedContainer | None:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._containers.get(ident)
 
     def containers_on_node(self, node_id: str) -> Iterable[AttachedContainer]:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._containers_by_node.get(node_id, {}).values()
 
     def publisher(self, key: PortKey) -> Service | None:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         service_id = self._published.get(key)
         return None if service_id is None else self._services[service_id]
 
     def task(self, task_id: str) -> Task | None:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._tasks.get(task_id)
 
     def task_in(self, container: str) -> Task | None:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         tasks = self._tasks_by_container.get(container[:SHORT_ID], _NONE).values()
         return next((task for task in tasks if task.container_id.startswith(container)), None)
 
     def tasks(self) -> Iterable[Task]:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._tasks.values()
 
     def tasks_of_service(self, service_id: str) -> Collection[Task]:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._tasks_by_service.get(service_id, _NONE).values()
 
     def wanted_tasks(self, service_id: str) -> Collection[Task]:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._wanted_tasks.get(service_id, _NONE).values()
 
     def stopping_tasks(self, service_id: str) -> Collection[Task]:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._stopping.get(service_id, _NONE).values()
 
     def steady_slots(self, service_id: str) -> Mapping[SlotKey, Task]:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._steady.get(service_id, {})
 
     def unsteady_slots(self, service_id: str) -> Collection[SlotKey]:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._unsteady.get(service_id, {})
 
     def tasks_on_node(self, node_id: str) -> Collection[Task]:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._tasks_by_node.get(node_id, _NONE).values()
 
     def tasks_in_slot(self, key: SlotKey) -> Collection[Task]:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._tasks_by_slot.get(key, _NONE).values()
 
     def unassigned(self) -> Iterable[Task]:
-        """See :class:`View`."""
+        """See :class:`StoreView`."""
         return self._unassigned.values()
 
     def put_cluster(self, cluster: Cluster) -> None:
@@ -481,7 +481,7 @@ class Store:
         self._networks[network.id] = network
         self.network_names.give(network.spec.name, network.id)
         reserved = (network.gateway, *network.spec.addresses.auxiliary_addresses.values())
-        self._pools[network.id] = Pool(network.subnet, network.pool, reserved)
+        self._pools[network.id] = AddressPool(network.subnet, network.pool, reserved)
         if network.spec.ingress:
             self._ingress.append((network, self._pools[network.id]))
             self._ingress.sort(key=lambda entry: (entry[0].version, entry[0].id))
@@ -524,11 +524,11 @@ class Store:
             if pool is not None and attachment.address:
                 pool.hold(owner, attachment.address)
 
-    def rested(self) -> list[Rested]:
+    def rested(self) -> list[PoolSnapshot]:
         """What a snapshot keeps of the networks' addresses, beside the objects."""
         return [self._pools[k].freeze(k) for k in sorted(self._pools)]
 
-    def rest(self, quarantines: Iterable[Rested]) -> None:
+    def rest(self, quarantines: Iterable[PoolSnapshot]) -> None:
         """Take over what a snapshot kept."""
         for quarantine in quarantines:
             self._pools[quarantine.network_id].thaw(quarantine)
@@ -631,15 +631,15 @@ class Store:
         _discard(self._containers_by_node, old.node_id, ident)
         self.change.containers.add(ident)
 
-    def take_change(self) -> Change:
+    def take_change(self) -> ChangeSet:
         """What was touched since the last call."""
-        change, self.change = self.change, Change()
+        change, self.change = self.change, ChangeSet()
         return change
 
-    def _record_write(self, old: Subject | None, new: Subject | None) -> None:
+    def _record_write(self, old: EventSubject | None, new: EventSubject | None) -> None:
         self._written.append((old, new))
 
-    def take_written(self) -> list[Written]:
+    def take_written(self) -> list[ObjectChange]:
         """What was written since the last call, in order, but for tasks and containers."""
         written, self._written = self._written, []
         return written

@@ -11,7 +11,7 @@ _S = TypeVar("_S", Secret, Config)
 _C_co = TypeVar("_C_co", Secret, Config, covariant=True)
 
 
-class Names(msgspec.Struct):
+class NameIndex(msgspec.Struct):
     """Who has which name. DNS knows no letter case, so names that differ in nothing else are taken.
 
     Up to format 5 they were not: what is there since then keeps its name.
@@ -44,7 +44,7 @@ class Names(msgspec.Struct):
             del self.alike[name.lower()]
 
 
-class Lookup(Protocol[_C_co]):
+class TableView(Protocol[_C_co]):
     """The read-only face of a table."""
 
     def get(self, ident: str) -> _C_co | None:
@@ -60,7 +60,7 @@ class Lookup(Protocol[_C_co]):
         ...
 
 
-class Named(Generic[_S]):
+class NamedTable(Generic[_S]):
     """The table. Only :mod:`swarmlet.state.fsm` and snapshots write to it.
 
     ``on_write`` is told of each object as it was and as it is; None: not there.
@@ -69,19 +69,19 @@ class Named(Generic[_S]):
     def __init__(self, on_write: Callable[[_S | None, _S | None], None]) -> None:
         self._on_write: Callable[[_S | None, _S | None], None] = on_write
         self._objects: dict[str, _S] = {}
-        self.names = Names()
+        self.names = NameIndex()
 
     def get(self, ident: str) -> _S | None:
-        """See :class:`Lookup`."""
+        """See :class:`TableView`."""
         return self._objects.get(ident)
 
     def named(self, name: str) -> _S | None:
-        """See :class:`Lookup`."""
+        """See :class:`TableView`."""
         ident = self.names.owner(name)
         return None if ident is None else self._objects[ident]
 
     def all(self) -> Iterable[_S]:
-        """See :class:`Lookup`."""
+        """See :class:`TableView`."""
         return self._objects.values()
 
     def put(self, new: _S) -> None:

@@ -5,12 +5,12 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from swarmlet.model.board import Row
+from swarmlet.model.board import BoardRow
 from swarmlet.tui import actions, browsing, going, pages, tasks
 from swarmlet.tui.events import EventRow
-from swarmlet.tui.going import Step
-from swarmlet.tui.state import Follow, Outside, Page, Reader, State, Tell
-from swarmlet.tui.table import Scope
+from swarmlet.tui.going import UpdateResult
+from swarmlet.tui.state import CaptureCommand, DashboardState, FollowLog, Page, Pager, RunInTerminal
+from swarmlet.tui.table import ListScope
 
 #: What is read of a row, by table and act: commands of swarmlet that print it.
 _PAGER_COMMANDS: Final = {
@@ -26,7 +26,7 @@ _PAGER_COMMANDS: Final = {
 }
 
 
-def act(state: State, verb: str, table: str, rows: Sequence[Any]) -> Step:
+def act(state: DashboardState, verb: str, table: str, rows: Sequence[Any]) -> UpdateResult:
     """Do something to rows of a table, as its key or command would."""
     if not rows:
         return going.noted(state, "no row is selected", "warn"), ()
@@ -36,7 +36,7 @@ def act(state: State, verb: str, table: str, rows: Sequence[Any]) -> Step:
     if verb == "logs" or (verb == "open" and table == "tasks"):
         page = pages.log(table, first, state.shown, state.readers + 1)
         kind, ident, _ = page.scope
-        return _open_pager(state, page, Follow(state.readers + 1, kind, ident))
+        return _open_pager(state, page, FollowLog(state.readers + 1, kind, ident))
     if verb == "open":
         return going.entered(state, pages.of(table, first))
     if (table, verb) in _PAGER_COMMANDS:
@@ -45,7 +45,7 @@ def act(state: State, verb: str, table: str, rows: Sequence[Any]) -> Step:
     return _change(state, verb, table, rows)
 
 
-def _event(state: State, row: EventRow) -> Step:
+def _event(state: DashboardState, row: EventRow) -> UpdateResult:
     """Open what an event is about."""
     table = f"{row.event.kind}s"
     target = (
@@ -58,25 +58,27 @@ def _event(state: State, row: EventRow) -> Step:
     return act(state, "open", table, (target,))
 
 
-def told(state: State, command: tuple[str, ...], title: str) -> Step:
+def told(state: DashboardState, command: tuple[str, ...], title: str) -> UpdateResult:
     """Read what a command prints."""
-    reader = Reader(number=state.readers + 1)
+    reader = Pager(number=state.readers + 1)
     page = Page(name=command[1], title=title, reader=reader)
-    return _open_pager(state, page, Tell(reader.number, command))
+    return _open_pager(state, page, CaptureCommand(reader.number, command))
 
 
-def _open_pager(state: State, page: Page, effect: Follow | Tell) -> Step:
+def _open_pager(
+    state: DashboardState, page: Page, effect: FollowLog | CaptureCommand
+) -> UpdateResult:
     return going.entered(replace(state, readers=effect.number), page, effect)
 
 
-def _change(state: State, verb: str, table: str, rows: Sequence[Row]) -> Step:
+def _change(state: DashboardState, verb: str, table: str, rows: Sequence[BoardRow]) -> UpdateResult:
     """What needs managers that answer, and is asked about before."""
     if state.cut_off:
         return going.noted(
             state, "actions are disabled until the managers answer again", "warn"
         ), ()
     if verb == "shell":
-        return state, (Outside(("exec", rows[0].id), pause=False),)
+        return state, (RunInTerminal(("exec", rows[0].id), pause=False),)
     action = verb if verb in actions.ACTIONS else f"{verb} {table}"
     dialog = actions.ask(action, state.shown, rows)
     if isinstance(dialog, str):
@@ -84,18 +86,18 @@ def _change(state: State, verb: str, table: str, rows: Sequence[Row]) -> Step:
     return replace(state, dialog=dialog), ()
 
 
-def called(state: State, table: str) -> dict[str, Row]:
+def called(state: DashboardState, table: str) -> dict[str, BoardRow]:
     """The rows of a table by name; of several tasks in a slot the newest."""
     cluster = state.cluster
     if not table:
         return {}
-    rows = browsing.TABLES[table].rows(cluster, Scope())
+    rows = browsing.TABLES[table].rows(cluster, ListScope())
     if table == "tasks":
         return {tasks.name(cluster, row): row for row in reversed(rows)}
     return {actions.name(row): row for row in rows}
 
 
-def row_called(state: State, table: str, name: str) -> Row | None:
+def row_called(state: DashboardState, table: str, name: str) -> BoardRow | None:
     """The row that has a name or identifier, or is the only one whose name begins so."""
     by_name = called(state, table)
     if name in by_name:

@@ -7,17 +7,17 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
-from swarmlet.model.board import NodeRow, Row, ServiceRow
+from swarmlet.model.board import BoardRow, NodeRow, ServiceRow
 from swarmlet.tui import amounts, nodes, services, tasks
-from swarmlet.tui.cluster import Cluster
+from swarmlet.tui.cluster import ClusterModel
 from swarmlet.tui.standings import ENDED
 from swarmlet.tui.state import Dialog
-from swarmlet.tui.typed import Field
+from swarmlet.tui.typed import TextInput
 
-Rows = Sequence[Any]
+SelectedRows = Sequence[Any]
 
 
-class Action(NamedTuple):
+class RowAction(NamedTuple):
     """Something to do to rows of one kind.
 
     ``command`` is swarmlet's for one row and the text that was typed; ``told`` what it means;
@@ -27,28 +27,28 @@ class Action(NamedTuple):
 
     verb: str
     command: Callable[[Any, str], tuple[str, ...]]
-    told: Callable[[Cluster, Rows], Sequence[str]]
-    refuse: Callable[[Cluster, Any], str] = lambda *_: ""
+    told: Callable[[ClusterModel, SelectedRows], Sequence[str]]
+    refuse: Callable[[ClusterModel, Any], str] = lambda *_: ""
     prompt: str = ""
     given: Callable[[Any], str] = lambda _: ""
     name_wanted: bool = False
 
 
-def name(row: Row) -> str:
+def name(row: BoardRow) -> str:
     """What people call a row."""
     return str(getattr(row, "name", row.id))
 
 
-def ask(action: str, cluster: Cluster, rows: Sequence[Row]) -> Dialog | str:
+def ask(action: str, cluster: ClusterModel, rows: Sequence[BoardRow]) -> Dialog | str:
     """The dialog for an action, or why it cannot be done."""
     definition = ACTIONS[action]
     for row in rows:
         if reason := definition.refuse(cluster, row):
             return f"{name(row)}: {reason}"
-    field = Field() if definition.name_wanted else None
+    field = TextInput() if definition.name_wanted else None
     if definition.prompt:
         texts = {definition.given(row) for row in rows}
-        field = Field(texts.pop() if len(texts) == 1 else "")
+        field = TextInput(texts.pop() if len(texts) == 1 else "")
     return Dialog(
         action=action, rows=tuple(rows), told=tuple(definition.told(cluster, rows)), field=field
     )
@@ -89,15 +89,15 @@ def wrong(dialog: Dialog) -> str:
 # -- what it means ---------------------------------------------------------------------------------
 
 
-def _replicas(cluster: Cluster, rows: Rows) -> list[str]:
+def _replicas(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
     return [f"{row.name} runs {services.done(cluster, row)} of {row.wanted} tasks" for row in rows]
 
 
-def _images(_: Cluster, rows: Rows) -> list[str]:
+def _images(_: ClusterModel, rows: SelectedRows) -> list[str]:
     return [f"{row.name} runs {row.image}" for row in rows]
 
 
-def _rollback_effects(_: Cluster, rows: Rows) -> list[str]:
+def _rollback_effects(_: ClusterModel, rows: SelectedRows) -> list[str]:
     def change(row: ServiceRow) -> str:
         current, before = row.image, row.before
         same_image = f"its earlier settings, with the same image {current}"
@@ -106,17 +106,17 @@ def _rollback_effects(_: Cluster, rows: Rows) -> list[str]:
     return [change(row) for row in rows]
 
 
-def _restart_effects(cluster: Cluster, rows: Rows) -> list[str]:
+def _restart_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
     count = sum(len(services.standing(cluster, row).live) for row in rows)
     return [f"{amounts.count(count, 'task')} will be replaced, as set in the update settings."]
 
 
-def _removal_effects(cluster: Cluster, rows: Rows) -> list[str]:
+def _removal_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
     count = sum(services.health(cluster, row).running for row in rows)
     return [f"{amounts.count(count, 'running task')} will be stopped. This cannot be undone."]
 
 
-def _stack_removal_effects(cluster: Cluster, rows: Rows) -> list[str]:
+def _stack_removal_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
     stack_services = [service for row in rows for service in row.services]
     return [
         f"{amounts.count(len(stack_services), 'service')} will be removed, with their networks.",
@@ -124,7 +124,7 @@ def _stack_removal_effects(cluster: Cluster, rows: Rows) -> list[str]:
     ]
 
 
-def _drain_effects(cluster: Cluster, rows: Rows) -> list[str]:
+def _drain_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
     """What a drain does to the tasks, and to the other nodes."""
     leaving = {row.id for row in rows}
     moving = [t for t in cluster.tasks.values() if t.node in leaving and t.state not in ENDED]
@@ -157,7 +157,7 @@ def _takes_tasks(node: NodeRow) -> bool:
     return node.state == "ready" and node.availability == "active"
 
 
-def _quorum(cluster: Cluster, rows: Rows) -> list[str]:
+def _quorum(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
     """How many managers may fail before and after."""
     current = sum(node.manager for node in cluster.nodes.values())
     after = current + sum(-1 if row.manager else 1 for row in rows)
@@ -165,102 +165,102 @@ def _quorum(cluster: Cluster, rows: Rows) -> list[str]:
     return [f"{manager_count} now, {after} afterwards: {max(0, after - 1) // 2} of them may fail."]
 
 
-def _scale_refusal(_: Cluster, row: ServiceRow) -> str:
+def _scale_refusal(_: ClusterModel, row: ServiceRow) -> str:
     return "a global service has one task on each node" if row.mode.startswith("global") else ""
 
 
-def _rollback_refusal(_: Cluster, row: ServiceRow) -> str:
+def _rollback_refusal(_: ClusterModel, row: ServiceRow) -> str:
     return "" if row.before else "there is no earlier version"
 
 
-def _demote_refusal(cluster: Cluster, row: NodeRow) -> str:
+def _demote_refusal(cluster: ClusterModel, row: NodeRow) -> str:
     if not row.manager:
         return "it is not a manager"
     others = any(node.manager for node in cluster.nodes.values() if node.id != row.id)
     return "" if others else "it is the only manager: promote another one first"
 
 
-def _transfer_refusal(_: Cluster, row: NodeRow) -> str:
+def _transfer_refusal(_: ClusterModel, row: NodeRow) -> str:
     if not row.manager:
         return "it is not a manager"
     return "it is already the leader" if row.leader else ""
 
 
 ACTIONS: Final = {
-    "scale": Action(
+    "scale": RowAction(
         "Scale",
         lambda row, text: ("service", "scale", "--detach", f"{row.name}={text}"),
         _replicas,
         refuse=_scale_refusal,
         prompt="replicas",  # nothing is given: 2 and a typed 9 were 29
     ),
-    "image": Action(
+    "image": RowAction(
         "Update",
         lambda row, text: ("service", "update", "--detach", "--image", text, row.name),
         _images,
         prompt="image",
         given=lambda row: row.image,
     ),
-    "back": Action(
+    "back": RowAction(
         "Roll back",
         lambda row, _: ("service", "rollback", "--detach", row.name),
         _rollback_effects,
         refuse=_rollback_refusal,
     ),
-    "force": Action(
+    "force": RowAction(
         "Restart",
         lambda row, _: ("service", "update", "--detach", "--force", row.name),
         _restart_effects,
     ),
-    "drain": Action("Drain", lambda row, _: ("node", "drain", row.name), _drain_effects),
-    "activate": Action(
+    "drain": RowAction("Drain", lambda row, _: ("node", "drain", row.name), _drain_effects),
+    "activate": RowAction(
         "Activate",
         lambda row, _: ("node", "activate", row.name),
         lambda *_: ["The node can get new tasks. Running tasks stay on their nodes."],
     ),
-    "promote": Action(
+    "promote": RowAction(
         "Promote",
         lambda row, _: ("node", "promote", row.name),
         _quorum,
         refuse=lambda _, row: "it is already a manager" if row.manager else "",
     ),
-    "demote": Action(
+    "demote": RowAction(
         "Demote",
         lambda row, _: ("node", "demote", row.name),
         _quorum,
         refuse=_demote_refusal,
     ),
-    "lead": Action(
+    "lead": RowAction(
         "Elect",
         lambda row, _: ("node", "lead", row.name),
         lambda *_: ["This manager becomes the leader. Running tasks are not affected."],
         refuse=_transfer_refusal,
     ),
-    "restart": Action(
+    "restart": RowAction(
         "Restart",
         lambda row, _: ("task", "restart", row.id),
         lambda *_: ["The task will be stopped and replaced by a new one, perhaps on another node."],
         refuse=lambda _, row: "it has ended" if row.state in ENDED else "",
     ),
-    "remove services": Action(
+    "remove services": RowAction(
         "Remove",
         lambda row, _: ("service", "rm", row.name),
         _removal_effects,
         name_wanted=True,
     ),
-    "remove stacks": Action(
+    "remove stacks": RowAction(
         "Remove stack",
         lambda row, _: ("stack", "rm", "--yes", row.id),
         _stack_removal_effects,
         name_wanted=True,
     ),
-    "remove nodes": Action(
+    "remove nodes": RowAction(
         "Remove",
         lambda row, _: ("node", "rm", row.name),
         lambda *_: ["The node will be removed from the cluster. If it is up, it must leave first."],
         name_wanted=True,
     ),
-    "remove networks": Action(
+    "remove networks": RowAction(
         "Remove",
         lambda row, _: ("network", "rm", row.name),
         lambda *_: ["Only an unused network can be removed."],

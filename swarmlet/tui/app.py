@@ -18,36 +18,36 @@ from typing import Final, assert_never
 import trio
 from msgspec.structs import replace
 
-from swarmlet.client import Client, Place
+from swarmlet.client import Client, DaemonAddress
 from swarmlet.model.board import Board
 from swarmlet.tui import logs, picture, running, tasks, views
-from swarmlet.tui.cluster import Cluster, take
-from swarmlet.tui.feed import Feed
-from swarmlet.tui.keys import Decoder, Mouse
+from swarmlet.tui.cluster import ClusterModel, take
+from swarmlet.tui.feed import BoardSubscription
+from swarmlet.tui.keys import InputDecoder, MouseEvent
 from swarmlet.tui.model import started, update
 from swarmlet.tui.state import (
-    Done,
+    ActionFinished,
+    CaptureCommand,
+    DashboardMessage,
+    DashboardState,
     Effect,
-    Follow,
-    Hush,
-    Key,
-    Message,
-    Outside,
+    FollowLog,
+    KeyPressed,
+    LinesReceived,
+    PagerLine,
     Pasted,
     Quit,
-    Read,
+    Reconnect,
     Redraw,
+    Rendered,
     Resized,
-    Retry,
-    Run,
-    Said,
-    Save,
-    Shown,
-    State,
-    Tell,
+    RunCommands,
+    RunInTerminal,
+    SaveFile,
+    StopLog,
     Ticked,
 )
-from swarmlet.tui.terminal import Painter, Terminal
+from swarmlet.tui.terminal import ScreenRenderer, Terminal
 from swarmlet.tui.theme import Theme
 
 #: Messages that may wait: whoever sends more waits too.
@@ -61,18 +61,20 @@ _SIGNALS: Final = (*_EXIT_SIGNALS, signal.SIGWINCH, signal.SIGTSTP, signal.SIGCO
 _UNNAMED: Final = re.compile(r"[^\w.-]+")
 
 
-def state(board: Board, view: str, *, readonly: bool) -> State:
+def state(board: Board, view: str, *, readonly: bool) -> DashboardState:
     """The state that the dashboard begins with."""
     zone = dt.datetime.now().astimezone().tzinfo or dt.UTC
-    return started(take(Cluster(zone=zone), board), view, readonly=readonly)
+    return started(take(ClusterModel(zone=zone), board), view, readonly=readonly)
 
 
-def snapshot(state: State, theme: Theme, width: int | None) -> str:
+def snapshot(state: DashboardState, theme: Theme, width: int | None) -> str:
     """All that a view shows now, as text."""
     return picture.text(views.whole(state, width or PIPE), theme).rstrip()
 
 
-def show(addresses: Sequence[Place], first: State, theme: Theme, refresh: float) -> None:
+def show(
+    addresses: Sequence[DaemonAddress], first: DashboardState, theme: Theme, refresh: float
+) -> None:
     """Show the dashboard on this terminal until the user leaves it."""
     terminal = Terminal(sys.stdin.fileno(), sys.stdout.fileno())
     # A window that is closed is noticed by reading, too. If that comes first, trio hands the signal
@@ -88,18 +90,18 @@ class Dashboard:
 
     def __init__(
         self,
-        addresses: Sequence[Place],
+        addresses: Sequence[DaemonAddress],
         terminal: Terminal,
         theme: Theme,
-        first: State,
+        first: DashboardState,
         refresh: float,
     ) -> None:
         self._state = first
         self._terminal = terminal
-        self._painter = Painter(theme)
+        self._painter = ScreenRenderer(theme)
         self._refresh = refresh
-        self._send, self._receive = trio.open_memory_channel[Message | Mouse](WAITING)
-        self._feed = Feed(addresses, self._send)
+        self._send, self._receive = trio.open_memory_channel[DashboardMessage | MouseEvent](WAITING)
+        self._feed = BoardSubscription(addresses, self._send)
         self._screen = views.Screen([])
         self._stale = trio.Event()
         self._log = trio.CancelScope()
@@ -136,16 +138,16 @@ class Dashboard:
             else:
                 self._stale.set()
 
-    def _handle(self, message: Message | Mouse) -> bool:
+    def _handle(self, message: DashboardMessage | MouseEvent) -> bool:
         """Have a message, and all that it causes, happen; returns whether the user waits for it."""
-        if isinstance(message, Mouse):
+        if isinstance(message, MouseEvent):
             for translated in views.hit(self._screen, message):
                 self._dispatch(translated)
             return True
         self._dispatch(message)
-        return isinstance(message, Key | Pasted | Resized | Done)
+        return isinstance(message, KeyPressed | Pasted | Resized | ActionFinished)
 
-    def _dispatch(self, message: Message) -> None:
+    def _dispatch(self, message: DashboardMessage) -> None:
         self._state, effects = update(self._state, message)
         for effect in effects:
             self._perform(effect)
@@ -157,7 +159,7 @@ class Dashboard:
         if self._suspended or not select.select((), (self._terminal.target,), (), 0)[1]:
             return
         self._screen = views.screen(self._state)
-        self._dispatch(Shown(self._screen.windows))
+        self._dispatch(Rendered(self._screen.windows))
         self._terminal.write(self._painter.paint(self._screen.lines).encode())
 
     async def _repaint_loop(self) -> None:
@@ -170,7 +172,7 @@ class Dashboard:
     # -- what comes in -----------------------------------------------------------------------------
 
     async def _keys(self) -> None:
-        decoder = Decoder()
+        decoder = InputDecoder()
         source = self._terminal.source
         with trio.CancelScope() as self._keyboard:
             while True:
@@ -225,28 +227,28 @@ class Dashboard:
         match effect:
             case Quit():
                 self._nursery.cancel_scope.cancel()
-            case Retry():
+            case Reconnect():
                 self._feed.retry()
             case Redraw():
                 self._painter.forget()
-            case Save():
+            case SaveFile():
                 self._dispatch(self._save(effect))
-            case Hush():
+            case StopLog():
                 self._log.cancel()
-            case Follow():
+            case FollowLog():
                 self._log.cancel()
                 self._log = trio.CancelScope()
                 self._nursery.start_soon(self._follow, effect, self._log)
-            case Tell():
+            case CaptureCommand():
                 self._nursery.start_soon(self._show_output, effect)
-            case Run():
+            case RunCommands():
                 self._nursery.start_soon(self._run, effect)
-            case Outside():
+            case RunInTerminal():
                 self._nursery.start_soon(self._run_in_terminal, effect)
             case _:
                 assert_never(effect)
 
-    async def _follow(self, effect: Follow, cancel_scope: trio.CancelScope) -> None:
+    async def _follow(self, effect: FollowLog, cancel_scope: trio.CancelScope) -> None:
         def name(task: str, node: str) -> str:
             row = self._state.cluster.tasks.get(task)
             return tasks.name(self._state.cluster, row) if row else f"{task[:12]}@{node[:12]}"
@@ -255,24 +257,24 @@ class Dashboard:
             name_of = name if effect.kind == "service" else lambda *_: ""
             await logs.follow(Client(self._feed.place), effect, name_of, self._send)
 
-    async def _show_output(self, effect: Tell) -> None:
+    async def _show_output(self, effect: CaptureCommand) -> None:
         output = await self._run_command(effect.command)
-        lines = tuple(Said(line) for line in output.text.splitlines())
-        await self._send.send(Read(effect.number, lines, "end" if output.ok else "failed"))
+        lines = tuple(PagerLine(line) for line in output.text.splitlines())
+        await self._send.send(LinesReceived(effect.number, lines, "end" if output.ok else "failed"))
 
-    async def _run(self, effect: Run) -> None:
+    async def _run(self, effect: RunCommands) -> None:
         for command in effect.commands:
             output = await self._run_command(command)
             words = output.text.split()
             if output.ok and len(words) < 2:  # some print the name alone: what was done to it?
                 words = ["done:", *command]
-            await self._send.send(Done(" ".join(words), output.ok))
+            await self._send.send(ActionFinished(" ".join(words), output.ok))
 
-    async def _run_command(self, command: Sequence[str]) -> running.Told:
+    async def _run_command(self, command: Sequence[str]) -> running.CommandResult:
         call = partial(running.run, self._feed.place, command)
         return await trio.to_thread.run_sync(call, abandon_on_cancel=True)
 
-    async def _run_in_terminal(self, effect: Outside) -> None:
+    async def _run_in_terminal(self, effect: RunInTerminal) -> None:
         """Give the terminal away, as a shell does, until the command has ended."""
         if self._suspended:  # one has it already: a key was pressed twice
             return
@@ -293,7 +295,7 @@ class Dashboard:
         self._nursery.start_soon(self._keys)
         self._resume()
 
-    def _save(self, effect: Save) -> Done:
+    def _save(self, effect: SaveFile) -> ActionFinished:
         """Save in the working directory, over nothing that is there."""
         now = dt.datetime.now().astimezone().strftime("%H%M%S")
         stem = f"swarmlet-{_UNNAMED.sub('-', effect.name)}-{now}"
@@ -305,5 +307,5 @@ class Dashboard:
             with path.open("x", encoding="utf-8") as file:
                 file.write(text)
         except OSError as error:
-            return Done(f"{path} cannot be written: {error.strerror}", ok=False)
-        return Done(f"saved as {path.absolute()}", ok=True)
+            return ActionFinished(f"{path} cannot be written: {error.strerror}", ok=False)
+        return ActionFinished(f"saved as {path.absolute()}", ok=True)

@@ -5,14 +5,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.model.board import Row
+from swarmlet.model.board import BoardRow
 from swarmlet.tui import events, filters, members, networks, nodes, services, stacks, tasks
-from swarmlet.tui.cluster import Cluster
+from swarmlet.tui.cluster import ClusterModel
 from swarmlet.tui.drawing import wants
 from swarmlet.tui.state import Pane
-from swarmlet.tui.table import Column, Table
+from swarmlet.tui.table import ColumnSpec, TableSpec
 
-TABLES: Final[dict[str, Table]] = {
+TABLES: Final[dict[str, TableSpec]] = {
     table.name: table
     for table in (
         services.TABLE,
@@ -26,10 +26,10 @@ TABLES: Final[dict[str, Table]] = {
 }
 
 
-def arranged(pane: Pane, cluster: Cluster) -> Pane:
+def arranged(pane: Pane, cluster: ClusterModel) -> Pane:
     """A pane with the rows that it has now. The cursor stays on its row while that is there."""
     table = TABLES[pane.table]
-    all_rows: Sequence[Row] = table.rows(cluster, pane.scope)
+    all_rows: Sequence[BoardRow] = table.rows(cluster, pane.scope)
     if pane.sought:
         fits = filters.rows(table, cluster, pane.sought)
         all_rows = [row for row in all_rows if fits(row)]
@@ -45,14 +45,16 @@ def arranged(pane: Pane, cluster: Cluster) -> Pane:
     )
 
 
-def _sort_rows(table: Table, cluster: Cluster, rows: Sequence[Row], pane: Pane) -> list[Row]:
+def _sort_rows(
+    table: TableSpec, cluster: ClusterModel, rows: Sequence[BoardRow], pane: Pane
+) -> list[BoardRow]:
     column = next(column for column in table.columns if column.title == pane.look.sort)
     key = column.key or (lambda cluster, row: column.cell(cluster, row).text)
     backwards = column.high_first != pane.look.backwards
     return sorted(rows, key=lambda row: key(cluster, row), reverse=backwards)
 
 
-def _cursor(table: Table, pane: Pane, rows: Sequence[Row]) -> int:
+def _cursor(table: TableSpec, pane: Pane, rows: Sequence[BoardRow]) -> int:
     cursor = pane.look.at
     if pane.row is None or (table.stream and cursor == 0):
         return 0
@@ -89,7 +91,7 @@ def marked(pane: Pane) -> Pane:
     return moved(replace(pane, look=pane.look._replace(marks=marks)), "down")
 
 
-def chosen(pane: Pane) -> tuple[Row, ...]:
+def chosen(pane: Pane) -> tuple[BoardRow, ...]:
     """What an action is done to: all that is marked, else what the cursor is on."""
     marks = tuple(row for row in pane.rows if row.id in pane.look.marks)
     return marks or ((pane.row,) if pane.row else ())
@@ -97,7 +99,7 @@ def chosen(pane: Pane) -> tuple[Row, ...]:
 
 def resorted(pane: Pane) -> Pane:
     """Sort by the next column; after the last one, in the natural order again."""
-    columns: Sequence[Column] = TABLES[pane.table].columns
+    columns: Sequence[ColumnSpec] = TABLES[pane.table].columns
     titles = ["", *(column.title for column in columns if not column.wide or pane.look.wide)]
     after = titles[(titles.index(pane.look.sort) + 1) % len(titles)]
     return replace(pane, look=pane.look._replace(sort=after, backwards=False))

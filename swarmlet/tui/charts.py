@@ -5,9 +5,9 @@ from collections.abc import Callable, Sequence
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from swarmlet.model.board import Usage
+from swarmlet.model.board import ResourceUsage
 from swarmlet.tui.amounts import amount, cores, share
-from swarmlet.tui.cluster import NOTHING, Cluster, Period, trend
+from swarmlet.tui.cluster import NOTHING, ClusterModel, UsagePeriod, trend
 from swarmlet.tui.text import Line, Span, beside, chart, fill, length, rule, spark
 
 #: States of tasks in the order of the strip: style, glyph, word, and the states it stands for.
@@ -24,21 +24,21 @@ FULL: Final = 0.9
 LONGEST: Final = 60
 
 
-class Meter(NamedTuple):
+class Gauge(NamedTuple):
     """Something that is used: how much, in words and in few, and the most there can be (or 0)."""
 
     title: str
-    of: Callable[[Usage], float]
+    of: Callable[[ResourceUsage], float]
     words: str
     short: str
     limit: float = 0
 
 
-def _traffic(usage: Usage) -> int:
+def _traffic(usage: ResourceUsage) -> int:
     return usage.received + usage.sent
 
 
-def _disk(usage: Usage) -> int:
+def _disk(usage: ResourceUsage) -> int:
     return usage.read + usage.written
 
 
@@ -46,21 +46,21 @@ def _flow(count: float) -> str:
     return f"{amount(count)}/s"
 
 
-def _meters(cluster: Cluster) -> tuple[Meter, ...]:
+def _meters(cluster: ClusterModel) -> tuple[Gauge, ...]:
     usage, nodes = cluster.used, cluster.nodes.values()
     cpus, memory = sum(n.nano_cpus for n in nodes), sum(n.memory for n in nodes)
     busy, full = share(usage.cpu, cpus), share(usage.memory, memory)
     flow = f"↓{amount(usage.received)} ↑{amount(usage.sent)}/s"
     disk = f"r {amount(usage.read)} w {amount(usage.written)}/s"
     return (
-        Meter("CPU", attrgetter("cpu"), f"{busy} of {cpus / 1e9:g} cores", busy, cpus),
-        Meter("Memory", attrgetter("memory"), f"{full} of {amount(memory)}", full, memory),
-        Meter("Network", _traffic, flow, _flow(_traffic(usage))),
-        Meter("Disk", _disk, disk, _flow(_disk(usage))),
+        Gauge("CPU", attrgetter("cpu"), f"{busy} of {cpus / 1e9:g} cores", busy, cpus),
+        Gauge("Memory", attrgetter("memory"), f"{full} of {amount(memory)}", full, memory),
+        Gauge("Network", _traffic, flow, _flow(_traffic(usage))),
+        Gauge("Disk", _disk, disk, _flow(_disk(usage))),
     )
 
 
-def cluster_charts(cluster: Cluster, width: int, height: int) -> list[Line]:
+def cluster_charts(cluster: ClusterModel, width: int, height: int) -> list[Line]:
     """What all nodes use, next to each other: a title and ``height`` lines each."""
     chart_width = (width - 6) // 4
     blocks = [
@@ -76,7 +76,7 @@ def cluster_charts(cluster: Cluster, width: int, height: int) -> list[Line]:
     return beside(blocks)
 
 
-def _area(cluster: Cluster, meter: Meter, width: int, height: int) -> list[Line]:
+def _area(cluster: ClusterModel, meter: Gauge, width: int, height: int) -> list[Line]:
     values = _values(cluster, meter, width - 1)
     fraction = values[-1] / meter.limit if meter.limit else 0
     style = "bad" if fraction > FULL else "warn" if fraction > BUSY else "busy"
@@ -84,11 +84,11 @@ def _area(cluster: Cluster, meter: Meter, width: int, height: int) -> list[Line]
     return [(Span(f" {row}", style),) for row in rows]
 
 
-def _values(cluster: Cluster, meter: Meter, cells: int) -> list[float]:
+def _values(cluster: ClusterModel, meter: Gauge, cells: int) -> list[float]:
     return trend(cluster, lambda period: meter.of(period.total), cells)
 
 
-def cluster_line(cluster: Cluster, width: int) -> Line:
+def cluster_line(cluster: ClusterModel, width: int) -> Line:
     """The same in one line."""
     chart_width = width // 4
     line: list[Span] = []
@@ -102,7 +102,7 @@ def cluster_line(cluster: Cluster, width: int) -> Line:
 
 
 #: What an object uses, a line each: title, part of its usage, and how that is written.
-_PARTS: Final[tuple[tuple[str, Callable[[Usage], int], Callable[[int], str]], ...]] = (
+_PARTS: Final[tuple[tuple[str, Callable[[ResourceUsage], int], Callable[[int], str]], ...]] = (
     ("CPU", attrgetter("cpu"), cores),
     ("memory", attrgetter("memory"), amount),
     ("in", attrgetter("received"), _flow),
@@ -113,11 +113,11 @@ _PARTS: Final[tuple[tuple[str, Callable[[Usage], int], Callable[[int], str]], ..
 
 
 def usage_lines(
-    cluster: Cluster,
-    current: Usage,
-    usage_of: Callable[[Period], Usage],
+    cluster: ClusterModel,
+    current: ResourceUsage,
+    usage_of: Callable[[UsagePeriod], ResourceUsage],
     width: int,
-    limits: Usage = NOTHING,
+    limits: ResourceUsage = NOTHING,
 ) -> list[Line]:
     """What one object uses, and has used in the last minutes."""
     cells = max(1, min(LONGEST, width - 30))
@@ -136,12 +136,15 @@ def usage_lines(
 
 
 def _part(
-    cluster: Cluster, usage_of: Callable[[Period], Usage], part: Callable[[Usage], int], cells: int
+    cluster: ClusterModel,
+    usage_of: Callable[[UsagePeriod], ResourceUsage],
+    part: Callable[[ResourceUsage], int],
+    cells: int,
 ) -> Sequence[float]:
     return trend(cluster, lambda period: part(usage_of(period)), cells)
 
 
-def strip(cluster: Cluster, width: int) -> Line:
+def strip(cluster: ClusterModel, width: int) -> Line:
     """All tasks in one line, by state; of each state there is at least one cell."""
     states: Counter[str] = Counter()
     for health in cluster.standings.values():

@@ -13,19 +13,19 @@ from msgspec.structs import astuple, replace
 from swarmlet.clock import SECOND, Instant
 from swarmlet.model.board import (
     Board,
-    Happening,
+    BoardEvent,
+    BoardRow,
     NetworkRow,
     NodeRow,
-    Raft,
-    Row,
-    Sample,
+    RaftStatus,
+    ResourceUsage,
     ServiceRow,
     TaskRow,
-    Usage,
+    UsageSample,
 )
-from swarmlet.tui.standings import ENDED, Standing, judge
+from swarmlet.tui.standings import ENDED, TaskSummary, judge
 
-R = TypeVar("R", bound=Row)
+R = TypeVar("R", bound=BoardRow)
 
 #: A cell of a chart is what was used most in so long: peaks can be seen, however short.
 PERIOD: Final = 10 * SECOND
@@ -34,19 +34,19 @@ PERIODS: Final = 60
 #: Events that are kept: what one scrolls back to.
 EVENTS: Final = 1000
 
-NOTHING: Final = Usage()
+NOTHING: Final = ResourceUsage()
 
 
-class Period(msgspec.Struct, frozen=True):
+class UsagePeriod(msgspec.Struct, frozen=True):
     """The most that was used in a stretch of time; ``total`` by all nodes together."""
 
     number: int
-    total: Usage
-    nodes: Mapping[str, Usage]
-    services: Mapping[str, Usage]
+    total: ResourceUsage
+    nodes: Mapping[str, ResourceUsage]
+    services: Mapping[str, ResourceUsage]
 
 
-class Cluster(msgspec.Struct, frozen=True, kw_only=True):
+class ClusterModel(msgspec.Struct, frozen=True, kw_only=True):
     """A cluster at a time. Tables are by identifier, ``standings`` by that of the service.
 
     ``zone`` is where the user is.
@@ -55,28 +55,28 @@ class Cluster(msgspec.Struct, frozen=True, kw_only=True):
     at: Instant = Instant(0)
     name: str = ""
     doubt: str = ""
-    raft: Raft = Raft(leader="", term=0, commit=0)
+    raft: RaftStatus = RaftStatus(leader="", term=0, commit=0)
     nodes: Mapping[str, NodeRow] = {}
     services: Mapping[str, ServiceRow] = {}
     tasks: Mapping[str, TaskRow] = {}
     networks: Mapping[str, NetworkRow] = {}
-    standings: Mapping[str, Standing] = {}
+    standings: Mapping[str, TaskSummary] = {}
     #: Tasks that have not ended, by node.
     crews: Mapping[str, int] = {}
-    sample: Sample = Sample(at=Instant(0))
-    periods: tuple[Period, ...] = ()
-    events: tuple[Happening, ...] = ()
+    sample: UsageSample = UsageSample(at=Instant(0))
+    periods: tuple[UsagePeriod, ...] = ()
+    events: tuple[BoardEvent, ...] = ()
     zone: dt.tzinfo = dt.UTC
 
     @property
-    def used(self) -> Usage:
+    def used(self) -> ResourceUsage:
         """What all nodes use now."""
         return reduce(add, self.sample.nodes.values(), NOTHING)
 
 
-def take(before: Cluster, board: Board) -> Cluster:
+def take(before: ClusterModel, board: Board) -> ClusterModel:
     """The cluster after one more line."""
-    old = Cluster(zone=before.zone) if board.whole else before
+    old = ClusterModel(zone=before.zone) if board.whole else before
     nodes = _merge_rows(old.nodes, board.rows.nodes, board.gone.nodes)
     tasks = _merge_rows(old.tasks, board.rows.tasks, board.gone.tasks)
     after = replace(
@@ -120,7 +120,7 @@ def _merge_rows(
 
 def _evaluate_services(
     tasks: Mapping[str, TaskRow], services: Collection[str], nodes: Mapping[str, NodeRow]
-) -> dict[str, Standing]:
+) -> dict[str, TaskSummary]:
     """The standings of those services of which a task changed."""
     by_service: dict[str, list[TaskRow]] = defaultdict(list)
     for task in tasks.values():
@@ -130,30 +130,35 @@ def _evaluate_services(
     return {service: judge(by_service[service], names) for service in services}
 
 
-def _add_sample(periods: tuple[Period, ...], sample: Sample) -> tuple[Period, ...]:
+def _add_sample(periods: tuple[UsagePeriod, ...], sample: UsageSample) -> tuple[UsagePeriod, ...]:
     """Periods with one more sample: in the last one, or in one of its own."""
     number = sample.at // PERIOD
     total = reduce(add, sample.nodes.values(), NOTHING)
     if not periods or periods[-1].number < number:
-        return (*periods, Period(number, total, sample.nodes, sample.services))
+        return (*periods, UsagePeriod(number, total, sample.nodes, sample.services))
     last = periods[-1]
     nodes, services = _peaks(last.nodes, sample.nodes), _peaks(last.services, sample.services)
-    return (*periods[:-1], Period(last.number, _max_usage(last.total, total), nodes, services))
+    return (*periods[:-1], UsagePeriod(last.number, _max_usage(last.total, total), nodes, services))
 
 
-def _peaks(before: Mapping[str, Usage], current: Mapping[str, Usage]) -> Mapping[str, Usage]:
+def _peaks(
+    before: Mapping[str, ResourceUsage], current: Mapping[str, ResourceUsage]
+) -> Mapping[str, ResourceUsage]:
     return {
         **before,
         **{key: _max_usage(before.get(key, NOTHING), usage) for key, usage in current.items()},
     }
 
 
-def _max_usage(usage: Usage, other: Usage) -> Usage:
-    return Usage(*map(max, astuple(usage), astuple(other)))
+def _max_usage(usage: ResourceUsage, other: ResourceUsage) -> ResourceUsage:
+    return ResourceUsage(*map(max, astuple(usage), astuple(other)))
 
 
 def trend(
-    cluster: Cluster, value_of: Callable[[Period], float], cells: int, periods_per_cell: int = 1
+    cluster: ClusterModel,
+    value_of: Callable[[UsagePeriod], float],
+    cells: int,
+    periods_per_cell: int = 1,
 ) -> list[float]:
     """The peak of a value in each cell of ``periods_per_cell`` periods, the newest last.
 

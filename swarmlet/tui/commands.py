@@ -9,11 +9,11 @@ from collections.abc import Iterable
 from os.path import commonprefix
 from typing import Final
 
-from swarmlet.cli.tree import ROOT, Branch
+from swarmlet.cli.tree import ROOT, GroupEntry
 from swarmlet.tui import acting, going
 from swarmlet.tui.acting import row_called
-from swarmlet.tui.going import Step
-from swarmlet.tui.state import VIEWS, Outside, Quit, State
+from swarmlet.tui.going import UpdateResult
+from swarmlet.tui.state import VIEWS, DashboardState, Quit, RunInTerminal
 
 #: Objects by the word for one of them, and their table.
 NOUNS: Final = {
@@ -41,7 +41,7 @@ ACTS: Final = {
 _READS: Final = frozenset({"logs", "why", "history"})
 
 
-def run(state: State, text: str) -> Step:
+def run(state: DashboardState, text: str) -> UpdateResult:
     """Do what was typed."""
     try:
         words = shlex.split(text)
@@ -51,7 +51,7 @@ def run(state: State, text: str) -> Step:
     return _execute(state, words) if words else (state, ())
 
 
-def _execute(state: State, words: list[str]) -> Step:
+def _execute(state: DashboardState, words: list[str]) -> UpdateResult:
     match words:
         case ["q" | "quit" | "exit"]:
             return state, (Quit(),)
@@ -66,7 +66,7 @@ def _execute(state: State, words: list[str]) -> Step:
     return _external_command(state, words)
 
 
-def _run_action(state: State, word: str, name: str) -> Step:
+def _run_action(state: DashboardState, word: str, name: str) -> UpdateResult:
     verb, table = ACTS[word]
     row = row_called(state, table, name)
     if row is None:
@@ -74,34 +74,34 @@ def _run_action(state: State, word: str, name: str) -> Step:
     return acting.act(state, verb, table, (row,))
 
 
-def _external_command(state: State, words: list[str]) -> Step:
+def _external_command(state: DashboardState, words: list[str]) -> UpdateResult:
     if words[0] not in ROOT:
         hint = f"{words[0]}: no such view or command; Tab shows the choices"
         return going.noted(state, hint, "bad"), ()
     if state.readonly:
         return going.noted(state, "this dashboard is read-only (--readonly)", "warn"), ()
-    return state, (Outside(tuple(words)),)
+    return state, (RunInTerminal(tuple(words)),)
 
 
-def candidates(state: State, text: str) -> list[str]:
+def candidates(state: DashboardState, text: str) -> list[str]:
     """What the last word that is being typed may become."""
     *before, prefix = text.split(" ")
     return sorted({word for word in _next(state, before) if word.startswith(prefix)})
 
 
-def _next(state: State, before: list[str]) -> Iterable[str]:
+def _next(state: DashboardState, before: list[str]) -> Iterable[str]:
     """Words that may follow others."""
     if not before:
         return [*VIEWS.values(), *NOUNS, *ACTS, "quit"]
     table = NOUNS.get(before[0]) or (ACTS[before[0]][1] if before[0] in ACTS else "")
     if len(before) == 1:
         entry = ROOT.get(before[0])
-        verbs = entry.verbs if isinstance(entry, Branch) and not state.readonly else ()
+        verbs = entry.verbs if isinstance(entry, GroupEntry) and not state.readonly else ()
         return [*acting.called(state, table), *verbs]
     return acting.called(state, table) if table else ()
 
 
-def completed(state: State, text: str) -> str:
+def completed(state: DashboardState, text: str) -> str:
     """The text with its last word gone on with, as far as there is no choice."""
     matches = candidates(state, text)
     if not matches:

@@ -2,16 +2,16 @@
 
 from collections.abc import Iterator, Sequence
 
-from swarmlet.model.board import NetworkRow, NodeRow, ServiceRow, TaskRow, Usage
+from swarmlet.model.board import NetworkRow, NodeRow, ResourceUsage, ServiceRow, TaskRow
 from swarmlet.tui import amounts, charts, networks, nodes, services, tasks
-from swarmlet.tui.cluster import NOTHING, Cluster
-from swarmlet.tui.table import Scope
+from swarmlet.tui.cluster import NOTHING, ClusterModel
+from swarmlet.tui.table import ListScope
 from swarmlet.tui.text import Line, Span, beside, clean, fill
 
-Fact = tuple[str, Span]
+Detail = tuple[str, Span]
 
 
-def lines(scope: Scope, cluster: Cluster, width: int) -> list[Line]:
+def lines(scope: ListScope, cluster: ClusterModel, width: int) -> list[Line]:
     """What is known of an object, and beside it what it uses."""
     kind, ident, _ = scope
     half = (width - 2) // 2
@@ -27,7 +27,7 @@ def lines(scope: Scope, cluster: Cluster, width: int) -> list[Line]:
         usage = charts.usage_lines(
             *(cluster, nodes.usage(cluster, node)),
             lambda period: period.nodes.get(ident, NOTHING),
-            *(half, Usage(cpu=node.nano_cpus, memory=node.memory)),
+            *(half, ResourceUsage(cpu=node.nano_cpus, memory=node.memory)),
         )
     elif kind == "task" and (task := cluster.tasks.get(ident)):
         return _format_facts(list(_task_facts(cluster, task)), width)
@@ -38,7 +38,7 @@ def lines(scope: Scope, cluster: Cluster, width: int) -> list[Line]:
     return beside([(_format_facts(facts, half), half), (usage, half)])
 
 
-def _format_facts(facts: Sequence[Fact], width: int) -> list[Line]:
+def _format_facts(facts: Sequence[Detail], width: int) -> list[Line]:
     return [fill((Span(f" {key:<9}", "dim"), *value_of(value)), width) for key, value in facts]
 
 
@@ -47,7 +47,7 @@ def value_of(value: Span) -> Line:
     return (Span(clean(value.text), value.style),)
 
 
-def _service_facts(cluster: Cluster, row: ServiceRow) -> Iterator[Fact]:
+def _service_facts(cluster: ClusterModel, row: ServiceRow) -> Iterator[Detail]:
     before, current = row.before, row.image
     yield "image", Span(f"{current} (was {before})" if before not in ("", current) else current)
     count = services.replicas(cluster, row)
@@ -63,7 +63,7 @@ def _service_facts(cluster: Cluster, row: ServiceRow) -> Iterator[Fact]:
     yield "age", Span(amounts.age(row.created, cluster.at))
 
 
-def _node_facts(cluster: Cluster, row: NodeRow) -> Iterator[Fact]:
+def _node_facts(cluster: ClusterModel, row: NodeRow) -> Iterator[Detail]:
     yield "state", nodes.state(cluster, row)
     if row.message:
         yield "why", Span(row.message, nodes.level(cluster, row))
@@ -75,14 +75,14 @@ def _node_facts(cluster: Cluster, row: NodeRow) -> Iterator[Fact]:
         yield "labels", Span(nodes.labels(row))
 
 
-def _network_facts(cluster: Cluster, row: NetworkRow) -> Iterator[Fact]:
+def _network_facts(cluster: ClusterModel, row: NetworkRow) -> Iterator[Detail]:
     yield "subnet", Span(row.subnet)
     yield "taken", Span(f"{row.taken} addresses of {networks.room(row)}")
     if kind := networks.kind(cluster, row).text:
         yield "kind", Span(kind)
 
 
-def _task_facts(cluster: Cluster, task: TaskRow) -> Iterator[Fact]:
+def _task_facts(cluster: ClusterModel, task: TaskRow) -> Iterator[Detail]:
     state = tasks.state(cluster, task)
     location = f" on {tasks.node(cluster, task)}" if task.node else ""
     yield (

@@ -4,9 +4,9 @@ from collections.abc import Iterator, Sequence
 from textwrap import wrap
 from typing import Final, NamedTuple
 
-from swarmlet.model.board import Row
-from swarmlet.tui.cluster import Cluster
-from swarmlet.tui.table import Column, Look, Table
+from swarmlet.model.board import BoardRow
+from swarmlet.tui.cluster import ClusterModel
+from swarmlet.tui.table import ColumnSpec, TableSpec, Viewport
 from swarmlet.tui.text import CUT, Line, Span, clean, cut, fill, fit, size
 
 #: Cells between columns, and before the first one: the cursor, a mark or a warning, a blank.
@@ -18,10 +18,10 @@ SAID: Final = 4
 MEASURED: Final = 200
 
 #: Columns that are shown, with their widths.
-Layout = Sequence[tuple[Column, int]]
+ColumnLayout = Sequence[tuple[ColumnSpec, int]]
 
 
-class Drawn(NamedTuple):
+class RenderedTable(NamedTuple):
     """Lines of a table, the first row in them, and for each line the position of its row."""
 
     lines: list[Line]
@@ -29,17 +29,17 @@ class Drawn(NamedTuple):
     rows: list[int]
 
 
-class Sheet(NamedTuple):
+class TableContent(NamedTuple):
     """What is to be drawn, in lines of so many cells."""
 
-    table: Table
-    cluster: Cluster
-    rows: Sequence[Row]
-    look: Look
+    table: TableSpec
+    cluster: ClusterModel
+    rows: Sequence[BoardRow]
+    look: Viewport
     width: int
 
 
-def wants(table: Table, cluster: Cluster, rows: Sequence[Row]) -> tuple[int, ...]:
+def wants(table: TableSpec, cluster: ClusterModel, rows: Sequence[BoardRow]) -> tuple[int, ...]:
     """How wide the texts of each column are."""
     sample = rows[:: len(rows) // MEASURED + 1]
     return tuple(
@@ -50,7 +50,9 @@ def wants(table: Table, cluster: Cluster, rows: Sequence[Row]) -> tuple[int, ...
     )
 
 
-def layout(table: Table, preferred: Sequence[int], available: int, *, wide: bool) -> Layout:
+def layout(
+    table: TableSpec, preferred: Sequence[int], available: int, *, wide: bool
+) -> ColumnLayout:
     """The columns that fit, and their widths."""
     available -= MARGIN - GAP
     visible = [(c, w) for c, w in zip(table.columns, preferred, strict=True) if wide or not c.wide]
@@ -65,13 +67,13 @@ def layout(table: Table, preferred: Sequence[int], available: int, *, wide: bool
     return [(column, widths[column.title]) for column, _ in visible]
 
 
-def draw(sheet: Sheet, preferred: Sequence[int], height: int) -> Drawn:
+def draw(sheet: TableContent, preferred: Sequence[int], height: int) -> RenderedTable:
     """A table in at most so many lines: titles, and the rows around the cursor."""
     table, viewport, width = sheet.table, sheet.look, sheet.width
     columns = layout(table, preferred, width, wide=viewport.wide)
     head = fill(tuple(_titles(columns, viewport)), width)
     if not sheet.rows:
-        return Drawn([head, fill((Span(" " * MARGIN + table.empty, "dim"),), width)], 0, [])
+        return RenderedTable([head, fill((Span(" " * MARGIN + table.empty, "dim"),), width)], 0, [])
     top = _top(sheet, height - 1)
     lines, numbers = [head], []
     for number in range(top, len(sheet.rows)):
@@ -80,10 +82,10 @@ def draw(sheet: Sheet, preferred: Sequence[int], height: int) -> Drawn:
         row_lines = [_row(sheet, columns, number), *_notes(sheet, number)][: height - len(lines)]
         lines += row_lines
         numbers += [number] * len(row_lines)
-    return Drawn(lines, top, numbers)
+    return RenderedTable(lines, top, numbers)
 
 
-def _titles(columns: Layout, viewport: Look) -> Iterator[Span]:
+def _titles(columns: ColumnLayout, viewport: Viewport) -> Iterator[Span]:
     yield Span(" " * (MARGIN - GAP))
     for column, width in columns:
         mark = ("▴" if viewport.backwards else "▾") if column.title == viewport.sort else ""
@@ -91,7 +93,7 @@ def _titles(columns: Layout, viewport: Look) -> Iterator[Span]:
         yield Span(" " * GAP + text, "sorted" if mark else "head")
 
 
-def _top(sheet: Sheet, height: int) -> int:
+def _top(sheet: TableContent, height: int) -> int:
     """The first row that is shown: that of last time, unless the cursor would be out of sight."""
     viewport, count = sheet.look, len(sheet.rows)
 
@@ -109,7 +111,7 @@ def _top(sheet: Sheet, height: int) -> int:
     return top
 
 
-def _row(sheet: Sheet, columns: Layout, number: int) -> Line:
+def _row(sheet: TableContent, columns: ColumnLayout, number: int) -> Line:
     """A row. The one under the cursor has one colour, so that it can be read on every theme."""
     row, selected = sheet.rows[number], number == sheet.look.at
     level = sheet.table.level(sheet.cluster, row)
@@ -122,7 +124,7 @@ def _row(sheet: Sheet, columns: Layout, number: int) -> Line:
     return (Span("".join(span.text for span in line), "cursor"),) if selected else line
 
 
-def _cell(text: str, width: int, column: Column) -> str:
+def _cell(text: str, width: int, column: ColumnSpec) -> str:
     if column.end and size(text := clean(text)) > width:
         while text and size(text) >= width:
             text = text[1:]
@@ -130,7 +132,7 @@ def _cell(text: str, width: int, column: Column) -> str:
     return fit(text, width, right=column.right)
 
 
-def _notes(sheet: Sheet, number: int) -> list[Line]:
+def _notes(sheet: TableContent, number: int) -> list[Line]:
     """What is said below a row: one line, or under the cursor all of it."""
     row, selected = sheet.rows[number], number == sheet.look.at
     note = clean(sheet.table.note(sheet.cluster, row))

@@ -5,16 +5,16 @@ from collections.abc import Sequence
 from typing import Final
 
 from swarmlet.clock import Instant
-from swarmlet.model.board import Happening, Row
-from swarmlet.tui.cluster import Cluster
-from swarmlet.tui.table import Column, Scope, Table
+from swarmlet.model.board import BoardEvent, BoardRow
+from swarmlet.tui.cluster import ClusterModel
+from swarmlet.tui.table import ColumnSpec, ListScope, TableSpec
 from swarmlet.tui.text import Span
 
 
-class EventRow(Row, frozen=True):
+class EventRow(BoardRow, frozen=True):
     """An event with a name of its own."""
 
-    event: Happening
+    event: BoardEvent
 
 
 def clock(instant: Instant, zone: dt.tzinfo) -> str:
@@ -22,7 +22,7 @@ def clock(instant: Instant, zone: dt.tzinfo) -> str:
     return dt.datetime.fromtimestamp(instant // 1_000_000_000, zone).strftime("%H:%M:%S")
 
 
-def rows(cluster: Cluster, scope: Scope) -> Sequence[EventRow]:
+def rows(cluster: ClusterModel, scope: ListScope) -> Sequence[EventRow]:
     """All that are remembered."""
     del scope
     events = cluster.events
@@ -32,18 +32,18 @@ def rows(cluster: Cluster, scope: Scope) -> Sequence[EventRow]:
     ]
 
 
-TABLE: Final[Table] = Table(
+TABLE: Final[TableSpec] = TableSpec(
     name="events",
     columns=(
-        Column(
+        ColumnSpec(
             "TIME",
             lambda c, r: Span(clock(r.event.at, c.zone), "dim"),
             8,
             key=lambda _, r: -r.event.at,
         ),
-        Column("KIND", lambda _, r: Span(r.event.kind, "dim"), 7, 8, 2),
-        Column("NAME", lambda _, r: Span(r.event.name, "bold"), 12, 30, 1),
-        Column("WHAT", lambda _, r: Span(r.event.text, "bad" if r.event.bad else ""), 16, 200),
+        ColumnSpec("KIND", lambda _, r: Span(r.event.kind, "dim"), 7, 8, 2),
+        ColumnSpec("NAME", lambda _, r: Span(r.event.name, "bold"), 12, 30, 1),
+        ColumnSpec("WHAT", lambda _, r: Span(r.event.text, "bad" if r.event.bad else ""), 16, 200),
     ),
     rows=rows,
     words=lambda _, r: f"{r.event.kind} {r.event.name} {r.event.text}",

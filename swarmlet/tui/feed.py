@@ -10,10 +10,10 @@ import trio
 import trio.abc
 
 from swarmlet.cli.problems import ours
-from swarmlet.client import Client, DaemonUnreachable, Place, Remote
+from swarmlet.client import Client, DaemonAddress, DaemonUnreachable, TlsAddress
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.model.board import Board
-from swarmlet.tui.state import Heard, Lost, Message
+from swarmlet.tui.state import BoardReceived, DashboardMessage, Disconnected
 
 PATH: Final = "/swarmlet/board"
 #: Seconds without a line after which another manager is asked. One comes every two.
@@ -24,10 +24,10 @@ PAUSES: Final = (0.5, 1.0, 2.0, 3.0, 5.0)
 _decode: Final = msgspec.json.Decoder(Board).decode
 
 #: Is told the socket of an answer.
-Opened = Callable[[socket.socket], object]
+SocketCallback = Callable[[socket.socket], object]
 
 
-class Unreadable(Unavailable):
+class BadBoardStream(Unavailable):
     """What the daemon says of the cluster has another form."""
 
     code = "board-unreadable"
@@ -40,14 +40,14 @@ class Unreadable(Unavailable):
 
 
 def lines(pieces: Iterable[bytes]) -> Iterator[Board]:
-    """The lines of a board as they come in pieces. Raises Unreadable."""
+    """The lines of a board as they come in pieces. Raises BadBoardStream."""
     rest = b""
     for piece in pieces:
         *complete, rest = (rest + piece).split(b"\n")
         try:
             yield from map(_decode, filter(None, complete))
         except msgspec.MsgspecError as exc:
-            raise Unreadable from exc
+            raise BadBoardStream from exc
 
 
 def first(client: Client) -> Board:
@@ -58,15 +58,15 @@ def first(client: Client) -> Board:
     return first_line
 
 
-def others(daemon: Place, addresses: Iterable[str]) -> list[Place]:
+def others(daemon: DaemonAddress, addresses: Iterable[str]) -> list[DaemonAddress]:
     """Where the board can be had too. A socket is this machine's only."""
-    if not isinstance(daemon, Remote):
+    if not isinstance(daemon, TlsAddress):
         return []
     return [daemon._replace(host=address) for address in addresses if address != daemon.host]
 
 
 async def read(
-    pieces: Callable[[Opened], Iterator[bytes]], use: Callable[[Iterator[bytes]], None]
+    pieces: Callable[[SocketCallback], Iterator[bytes]], use: Callable[[Iterator[bytes]], None]
 ) -> None:
     """Have a thread use an answer until it ends. It is hung up when this is cancelled."""
     sockets: list[socket.socket] = []
@@ -78,10 +78,12 @@ async def read(
                 socket.socket.shutdown(sock, socket.SHUT_RDWR)
 
 
-class Feed:
+class BoardSubscription:
     """Follows the board of a manager that was named, or of another one when that is silent."""
 
-    def __init__(self, addresses: Sequence[Place], send: trio.abc.SendChannel[Message]) -> None:
+    def __init__(
+        self, addresses: Sequence[DaemonAddress], send: trio.abc.SendChannel[DashboardMessage]
+    ) -> None:
         self.place = addresses[0]
         self._configured = addresses
         self._send = send
@@ -101,7 +103,7 @@ class Feed:
             reason, received = await self._follow()
             failures = 0 if received else failures + 1
             pause = PAUSES[min(failures, len(PAUSES) - 1)]
-            await self._send.send(Lost(reason, trio.current_time() + pause))
+            await self._send.send(Disconnected(reason, trio.current_time() + pause))
             with trio.move_on_after(pause) as self._pause:
                 await trio.sleep_forever()
             discovered = others(self._configured[0], self._addresses.values())
@@ -135,4 +137,4 @@ class Feed:
             self._addresses.pop(node.id, None)
             if node.manager and node.addr:
                 self._addresses[node.id] = node.addr
-        await self._send.send(Heard(board, now))
+        await self._send.send(BoardReceived(board, now))

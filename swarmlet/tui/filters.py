@@ -8,18 +8,18 @@ import re
 from collections.abc import Callable
 from functools import partial
 
-from swarmlet.model.board import Row
-from swarmlet.tui.cluster import Cluster
-from swarmlet.tui.table import Column, Table
+from swarmlet.model.board import BoardRow
+from swarmlet.tui.cluster import ClusterModel
+from swarmlet.tui.table import ColumnSpec, TableSpec
 
 #: Whether a text fits.
-Test = Callable[[str], bool]
+TextPredicate = Callable[[str], bool]
 
 
-def rows(table: Table, cluster: Cluster, query: str) -> Callable[[Row], bool]:
+def rows(table: TableSpec, cluster: ClusterModel, query: str) -> Callable[[BoardRow], bool]:
     """Whether a row fits all words of a filter."""
-    tests: list[Test] = []
-    fields: list[Callable[[Row], bool]] = []
+    tests: list[TextPredicate] = []
+    fields: list[Callable[[BoardRow], bool]] = []
     titles = {column.title.lower(): column for column in table.columns}
     for word in query.split():
         key, equals, value = word.partition("=")
@@ -31,7 +31,7 @@ def rows(table: Table, cluster: Cluster, query: str) -> Callable[[Row], bool]:
         else:
             fields.append(partial(_matches_label, table, key, value))
 
-    def fits(row: Row) -> bool:
+    def fits(row: BoardRow) -> bool:
         if tests:
             row_text = table.words(cluster, row).lower()
             if not all(test(row_text) for test in tests):
@@ -41,15 +41,15 @@ def rows(table: Table, cluster: Cluster, query: str) -> Callable[[Row], bool]:
     return fits
 
 
-def _matches_column(cluster: Cluster, column: Column, value: str, row: Row) -> bool:
+def _matches_column(cluster: ClusterModel, column: ColumnSpec, value: str, row: BoardRow) -> bool:
     return value in column.cell(cluster, row).text.lower()
 
 
-def _matches_label(table: Table, key: str, value: str, row: Row) -> bool:
+def _matches_label(table: TableSpec, key: str, value: str, row: BoardRow) -> bool:
     return table.labels(row).get(key) == value
 
 
-def text(query: str) -> Test:
+def text(query: str) -> TextPredicate:
     """Whether a line of text fits all words of a filter."""
     tests = [_test(word) for word in query.split()]
 
@@ -60,7 +60,7 @@ def text(query: str) -> Test:
     return fits
 
 
-def _test(word: str) -> Test:
+def _test(word: str) -> TextPredicate:
     """A word as a test of text in lower case."""
     if word.startswith("!") and len(word) > 1:
         unwanted = _test(word[1:])

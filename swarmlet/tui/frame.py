@@ -4,10 +4,10 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from swarmlet.tui import amounts, commands, events, going, keymap
-from swarmlet.tui.cluster import Cluster
-from swarmlet.tui.state import VIEWS, Key, Spot, State
+from swarmlet.tui.cluster import ClusterModel
+from swarmlet.tui.state import VIEWS, ClickTarget, DashboardState, KeyPressed
 from swarmlet.tui.text import Line, Span, clean, fill, length, size, spread
-from swarmlet.tui.typed import Field
+from swarmlet.tui.typed import TextInput
 
 #: Seconds without a line after which what is shown is called old; they come every two.
 STALE: Final = 5.0
@@ -19,7 +19,7 @@ _SHORT_TITLES: Final = {"overview": "over", "services": "serv", "networks": "net
 _FIXED_HINTS: Final = 2
 
 
-def header(state: State) -> Line:
+def header(state: DashboardState) -> Line:
     """How the cluster is, and how fresh what one sees."""
     width = state.size[0]
     right = (*freshness(state), Span(" "))
@@ -31,7 +31,7 @@ def header(state: State) -> Line:
     return spread(left, right, width)
 
 
-def _facts(cluster: Cluster) -> Iterator[Span]:
+def _facts(cluster: ClusterModel) -> Iterator[Span]:
     """The most important first."""
     managers = [node for node in cluster.nodes.values() if node.manager]
     reachable = sum(node.reachable for node in managers)
@@ -48,7 +48,7 @@ def _facts(cluster: Cluster) -> Iterator[Span]:
             yield Span(f"{inactive} {word}", "warn")
 
 
-def freshness(state: State) -> tuple[Span, ...]:
+def freshness(state: DashboardState) -> tuple[Span, ...]:
     """Whether what one sees is true now, and if not, of when it is."""
     time_text = events.clock(state.shown.at, state.shown.zone)
     silence = state.clock - state.heard
@@ -65,7 +65,7 @@ def freshness(state: State) -> tuple[Span, ...]:
     return (Span("● ", "good"), Span(time_text))
 
 
-def tabs(state: State) -> tuple[Line, list[Spot]]:
+def tabs(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
     """The views, or the way back from a page inside one; and where one can click."""
     width, root = state.size[0], state.pages[0]
     if len(state.pages) > 1:
@@ -74,7 +74,7 @@ def tabs(state: State) -> tuple[Line, list[Spot]]:
             Span(f" {clean(' › '.join(names[:-1]))} › ", "dim"),
             Span(clean(names[-1]), "bold"),
         ]
-        return fill(crumbs, width), [Spot(0, 0, length(crumbs[:1]), Key("esc"))]
+        return fill(crumbs, width), [ClickTarget(0, 0, length(crumbs[:1]), KeyPressed("esc"))]
     spans: list[Span] = []
     hotspots = []
     is_narrow = width < 100
@@ -82,12 +82,12 @@ def tabs(state: State) -> tuple[Line, list[Spot]]:
         word = _SHORT_TITLES.get(name, name) if is_narrow else name
         text = f" {key} {word.capitalize()} "
         start = length(spans)
-        hotspots.append(Spot(0, start, start + len(text), Key(key)))
+        hotspots.append(ClickTarget(0, start, start + len(text), KeyPressed(key)))
         spans.append(Span(text, "tab" if name == root.name else "dim"))
     return fill(spans, width), hotspots
 
 
-def footer(state: State) -> tuple[Line, list[Spot]]:
+def footer(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
     """What is typed, what is to be said, or what keys do here; and where one can click."""
     width = state.size[0]
     if state.prompt:
@@ -105,20 +105,20 @@ def footer(state: State) -> tuple[Line, list[Spot]]:
     for bind in (*page_binds, *global_binds):
         start = length(spans)
         spans += [Span(f" {bind.keys[0]}", "key"), Span(f" {bind.hint} ", "dim")]
-        hotspots.append(Spot(0, start, length(spans), Key(bind.keys[0])))
+        hotspots.append(ClickTarget(0, start, length(spans), KeyPressed(bind.keys[0])))
     return fill(spans, width), hotspots
 
 
-def _hint_length(bind: keymap.Bind) -> int:
+def _hint_length(bind: keymap.KeyBinding) -> int:
     return size(bind.keys[0]) + len(bind.hint) + 3
 
 
-def typed(field: Field) -> Sequence[Span]:
+def typed(field: TextInput) -> Sequence[Span]:
     """Text that is being typed, with the place where one types."""
     return Span(field.before), Span(field.after[:1] or " ", "caret"), Span(field.after[1:])
 
 
-def _prompt(state: State) -> Line:
+def _prompt(state: DashboardState) -> Line:
     line = [Span(f" {state.prompt}", "key"), *typed(state.field)]
     if state.prompt == ":":
         candidates = commands.candidates(state, state.field.text) if state.field.text else []
@@ -128,7 +128,7 @@ def _prompt(state: State) -> Line:
     return fill(line, state.size[0])
 
 
-def trouble(state: State) -> tuple[str, list[Line]] | None:
+def trouble(state: DashboardState) -> tuple[str, list[Line]] | None:
     """What is to be said, and done, when nothing can be changed: a title and lines."""
     as_of = amounts.span(int((state.clock - state.heard) * 1e9))
     if state.lost:
@@ -162,7 +162,7 @@ def trouble(state: State) -> tuple[str, list[Line]] | None:
     return "No quorum", lines
 
 
-def _member(cluster: Cluster, ident: str) -> Line:
+def _member(cluster: ClusterModel, ident: str) -> Line:
     node = cluster.nodes[ident]
     word = Span("answers", "good") if node.reachable else Span("does not answer", "bad")
     return (Span(f"{clean(node.name):<16} {node.addr:<22} ", ""), word)

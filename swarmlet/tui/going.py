@@ -5,50 +5,50 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.tui import pages
-from swarmlet.tui.state import Effect, Hush, Notice, Page, Pane, State
+from swarmlet.tui.state import DashboardState, Effect, Notice, Page, Pane, StopLog
 
 #: The state after a step, and what is to be done.
-Step = tuple[State, tuple[Effect, ...]]
+UpdateResult = tuple[DashboardState, tuple[Effect, ...]]
 
 #: Seconds for which a line for the user stays.
 NOTICE: Final = 8.0
 
 
-def place(state: State) -> str:
+def place(state: DashboardState) -> str:
     """What keys are about: the list with the cursor, or ``text``."""
     page = state.page
     return "text" if page.reader else page.panes[page.focus].table
 
 
-def pane(state: State) -> Pane | None:
+def pane(state: DashboardState) -> Pane | None:
     """The list with the cursor."""
     page = state.page
     return page.panes[page.focus] if page.panes else None
 
 
-def with_page(state: State, page: Page) -> State:
+def with_page(state: DashboardState, page: Page) -> DashboardState:
     """The same with another page on top."""
     return replace(state, pages=(*state.pages[:-1], page))
 
 
-def with_pane(state: State, changed: Pane) -> State:
+def with_pane(state: DashboardState, changed: Pane) -> DashboardState:
     """The same with another list under the cursor."""
     page = state.page
     panes = (*page.panes[: page.focus], changed, *page.panes[page.focus + 1 :])
     return with_page(state, replace(page, panes=panes))
 
 
-def settled(state: State) -> State:
+def settled(state: DashboardState) -> DashboardState:
     """The same with the rows of now in all lists that are shown."""
     return with_page(state, pages.settled(state.page, state.shown))
 
 
-def entered(state: State, page: Page, *effects: Effect) -> Step:
+def entered(state: DashboardState, page: Page, *effects: Effect) -> UpdateResult:
     """One page further in."""
     return settled(replace(state, pages=(*state.pages, page))), effects
 
 
-def viewed(state: State, name: str) -> Step:
+def viewed(state: DashboardState, name: str) -> UpdateResult:
     """Another view, as it was left."""
     root = state.pages[0] if state.pages else None
     saved_pages = {**state.left, root.name: root} if root else state.left
@@ -60,7 +60,7 @@ def viewed(state: State, name: str) -> Step:
     return settled(replace(state, pages=(page,), left=saved_pages)), _close_effects(*state.pages)
 
 
-def left(state: State) -> Step:
+def left(state: DashboardState) -> UpdateResult:
     """One page back."""
     if len(state.pages) < 2:
         return state, ()
@@ -69,9 +69,9 @@ def left(state: State) -> Step:
 
 def _close_effects(*closed: Page) -> tuple[Effect, ...]:
     """What is to be done when pages go: a log that nobody sees is not read on."""
-    return (Hush(),) if any(page.name == "log" for page in closed) else ()
+    return (StopLog(),) if any(page.name == "log" for page in closed) else ()
 
 
-def noted(state: State, text: str, style: str = "") -> State:
+def noted(state: DashboardState, text: str, style: str = "") -> DashboardState:
     """The same with a line for the user."""
     return replace(state, notice=Notice(text, style, state.clock + NOTICE))

@@ -8,10 +8,10 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.tui.state import Key, Pasted
+from swarmlet.tui.state import KeyPressed, Pasted
 
 
-class Mouse(msgspec.Struct, frozen=True):
+class MouseEvent(msgspec.Struct, frozen=True):
     """A click, or a turn of the wheel (``up``, ``down``), on a cell."""
 
     button: str
@@ -19,7 +19,7 @@ class Mouse(msgspec.Struct, frozen=True):
     y: int
 
 
-Event = Key | Mouse | Pasted
+InputEvent = KeyPressed | MouseEvent | Pasted
 
 ESC: Final = 0x1B
 _PASTE: Final = b"\x1b[200~"
@@ -50,7 +50,7 @@ _MODIFIERS: Final = ((4, "ctrl-"), (2, "alt-"), (1, "shift-"))
 _BUTTONS: Final = {0: "left", 64: "up", 65: "down"}
 
 
-class Decoder:
+class InputDecoder:
     """Takes what was read, returns what was done. What is incomplete waits for the rest."""
 
     def __init__(self) -> None:
@@ -62,10 +62,10 @@ class Decoder:
         """Whether something has begun that may be a key by itself: Esc, or a broken sequence."""
         return bool(self._buffer) and not self._in_paste
 
-    def feed(self, data: bytes) -> list[Event]:
+    def feed(self, data: bytes) -> list[InputEvent]:
         """Take bytes; return what is complete."""
         self._buffer += data
-        events: list[Event] = []
+        events: list[InputEvent] = []
         while self._buffer:
             event, consumed = self._paste() if self._in_paste else self._next()
             if not consumed:
@@ -75,14 +75,14 @@ class Decoder:
                 events.append(event)
         return events
 
-    def flush(self) -> list[Event]:
+    def flush(self) -> list[InputEvent]:
         """Nothing more has come for a while: what has begun was all."""
         if not self.waiting:
             return []
         pending, self._buffer = self._buffer, b""
-        return [Key("esc")] if pending == b"\x1b" else []
+        return [KeyPressed("esc")] if pending == b"\x1b" else []
 
-    def _next(self) -> tuple[Event | None, int]:
+    def _next(self) -> tuple[InputEvent | None, int]:
         """The next event, and the bytes that it took: 0 if some are missing."""
         buffer = self._buffer
         if buffer[0] != ESC:
@@ -93,18 +93,18 @@ class Decoder:
         if incomplete := _INCOMPLETE.fullmatch(buffer):
             return None, 0
         if buffer[1] == ESC:
-            return Key("esc"), 1
+            return KeyPressed("esc"), 1
         if 0x20 < buffer[1] < 0x7F and buffer[1] not in b"[O":
-            return Key(f"alt-{chr(buffer[1])}"), 2
+            return KeyPressed(f"alt-{chr(buffer[1])}"), 2
         incomplete = _INCOMPLETE.match(buffer)
         return None, max(1, incomplete.end() if incomplete else 1)
 
-    def _character(self) -> tuple[Event | None, int]:
+    def _character(self) -> tuple[InputEvent | None, int]:
         first = self._buffer[0]
         if first in _CONTROLS:
-            return Key(_CONTROLS[first]), 1
+            return KeyPressed(_CONTROLS[first]), 1
         if first < 0x20:
-            return Key(f"ctrl-{chr(first + 0x60)}"), 1
+            return KeyPressed(f"ctrl-{chr(first + 0x60)}"), 1
         size = 1 if first < 0x80 else 2 if first < 0xE0 else 3 if first < 0xF0 else 4
         if len(self._buffer) < size:
             return None, 0
@@ -112,9 +112,9 @@ class Decoder:
             text = self._buffer[:size].decode()
         except UnicodeDecodeError:
             return None, 1
-        return (Key(text) if text.isprintable() else None), size
+        return (KeyPressed(text) if text.isprintable() else None), size
 
-    def _paste(self) -> tuple[Event | None, int]:
+    def _paste(self) -> tuple[InputEvent | None, int]:
         end = self._buffer.find(_PASTED)
         if end < 0:
             return None, 0
@@ -123,19 +123,19 @@ class Decoder:
         return Pasted(" ".join(text.split())[:PASTE_LIMIT]), end + len(_PASTED)
 
 
-def _decode_sequence(match: re.Match[bytes]) -> Event | None:
+def _decode_sequence(match: re.Match[bytes]) -> InputEvent | None:
     """What a control sequence says; None if it is not for us."""
     console, private, numbers, final, single = (part.decode() for part in match.groups(b""))
     if console:
-        return Key(f"f{ord(console) - ord('A') + 1}")
+        return KeyPressed(f"f{ord(console) - ord('A') + 1}")
     if single:
-        return Key(_LETTERS[single]) if single in _LETTERS else None
+        return KeyPressed(_LETTERS[single]) if single in _LETTERS else None
     values = [int(number or 0) for number in re.split("[;:]", numbers)]
     if private == "<" and len(values) == 3:
         button = _BUTTONS.get(values[0]) if final == "M" else None
-        return Mouse(button, values[1] - 1, values[2] - 1) if button else None
+        return MouseEvent(button, values[1] - 1, values[2] - 1) if button else None
     name = _NUMBERS.get(values[0]) if final == "~" else _LETTERS.get(final)
     if name is None or private:
         return None
     modifiers = values[1] - 1 if len(values) > 1 else 0
-    return Key("".join(word for bit, word in _MODIFIERS if modifiers & bit) + name)
+    return KeyPressed("".join(word for bit, word in _MODIFIERS if modifiers & bit) + name)

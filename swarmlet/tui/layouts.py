@@ -5,9 +5,9 @@ from typing import Final, NamedTuple
 
 from swarmlet.tui import amounts, charts, details, events, services, text_view
 from swarmlet.tui.browsing import TABLES
-from swarmlet.tui.cluster import Cluster
-from swarmlet.tui.drawing import Sheet, draw
-from swarmlet.tui.state import Pane, Pointed, Reader, Spot, State
+from swarmlet.tui.cluster import ClusterModel
+from swarmlet.tui.drawing import TableContent, draw
+from swarmlet.tui.state import ClickTarget, DashboardState, Pager, Pane, RowClicked
 from swarmlet.tui.text import EMPTY, Line, Span, beside, clean, rule
 
 #: From so many cells and lines on the overview has nodes and events below its services.
@@ -32,10 +32,10 @@ class Block(NamedTuple):
 
     lines: list[Line]
     windows: tuple[Window, ...]
-    spots: tuple[Spot, ...] = ()
+    spots: tuple[ClickTarget, ...] = ()
 
 
-def page(state: State, width: int, height: int) -> Block:
+def page(state: DashboardState, width: int, height: int) -> Block:
     """What is between the head and the last line."""
     current = state.page
     if current.reader:
@@ -67,20 +67,22 @@ def _with_header(head: list[Line], block: Block) -> Block:
 # -- lists -----------------------------------------------------------------------------------------
 
 
-def _list(state: State, number: int, width: int, height: int) -> Block:
+def _list(state: DashboardState, number: int, width: int, height: int) -> Block:
     """A list with its title."""
     current = state.page
     pane, focused = current.panes[number], number == current.focus
     viewport = pane.look if focused else pane.look._replace(at=-1)
-    sheet = Sheet(TABLES[pane.table], state.shown, pane.rows, viewport, width)
+    sheet = TableContent(TABLES[pane.table], state.shown, pane.rows, viewport, width)
     drawn = draw(sheet, pane.wants, max(2, height - 1))
     style = "title" if focused or len(current.panes) == 1 else "quiet"
     head = rule(pane.table.capitalize(), _summary(pane, state.shown), width, style=style)
-    hotspots = (Spot(y, 0, width, Pointed(number, row)) for y, row in enumerate(drawn.rows, 2))
+    hotspots = (
+        ClickTarget(y, 0, width, RowClicked(number, row)) for y, row in enumerate(drawn.rows, 2)
+    )
     return Block([head, *drawn.lines], ((drawn.top, len(set(drawn.rows))),), tuple(hotspots))
 
 
-def _summary(pane: Pane, cluster: Cluster) -> str:
+def _summary(pane: Pane, cluster: ClusterModel) -> str:
     """How many there are, how they are, and why not all are shown."""
     viewport = pane.look
     parts = [f"{len(pane.rows):,}".replace(",", " ")]
@@ -102,7 +104,7 @@ def _summary(pane: Pane, cluster: Cluster) -> str:
 # -- the overview ----------------------------------------------------------------------------------
 
 
-def _overview(state: State, width: int, height: int) -> Block:
+def _overview(state: DashboardState, width: int, height: int) -> Block:
     """Charts, services, nodes beside events, and all tasks in one line."""
     cluster = state.shown
     services_need = 3 + sum(
@@ -130,7 +132,7 @@ def _overview(state: State, width: int, height: int) -> Block:
     return Block(lines, (*top.windows, *nodes.windows, *event_block.windows), tuple(hotspots))
 
 
-def _small_overview(state: State, width: int, height: int) -> Block:
+def _small_overview(state: DashboardState, width: int, height: int) -> Block:
     """One list at a time, between a line of charts and the last events."""
     cluster, focus = state.shown, state.page.focus
     head = [charts.cluster_line(cluster, width)]
@@ -143,7 +145,7 @@ def _small_overview(state: State, width: int, height: int) -> Block:
     return Block([*block.lines, *[EMPTY] * rest, *foot], tuple(windows), block.spots)
 
 
-def _ticker(cluster: Cluster) -> list[Line]:
+def _ticker(cluster: ClusterModel) -> list[Line]:
     lines: list[Line] = []
     for event in islice(reversed(cluster.events), TICKER):
         time_text = events.clock(event.at, cluster.zone)
@@ -157,7 +159,7 @@ def _ticker(cluster: Cluster) -> list[Line]:
 # -- the others ------------------------------------------------------------------------------------
 
 
-def _raft(cluster: Cluster) -> list[Line]:
+def _raft(cluster: ClusterModel) -> list[Line]:
     raft = cluster.raft
     count = sum(node.manager for node in cluster.nodes.values())
     facts = (
@@ -169,7 +171,7 @@ def _raft(cluster: Cluster) -> list[Line]:
     return [(Span(f" {key:<9}", "dim"), Span(value)) for key, value in facts]
 
 
-def _text(state: State, reader: Reader, width: int, height: int) -> Block:
+def _text(state: DashboardState, reader: Pager, width: int, height: int) -> Block:
     """A log, or what a command said."""
     current = state.page
     head = details.lines(current.scope, state.shown, width) if current.scope.kind == "task" else []

@@ -14,7 +14,7 @@ from swarmlet.cli.problems import ours
 from swarmlet.client import Client, segment
 from swarmlet.errors import SwarmletError
 from swarmlet.tui import feed
-from swarmlet.tui.state import Follow, Message, Read, Said
+from swarmlet.tui.state import DashboardMessage, FollowLog, LinesReceived, PagerLine
 
 #: Lines of each task with which a log begins.
 TAIL: Final = 200
@@ -25,17 +25,17 @@ _CONTROL_SEQUENCE: Final = re.compile(
 )
 
 #: The name of a task, by its identifier and that of its node.
-Namer = Callable[[str, str], str]
+TaskNamer = Callable[[str, str], str]
 
 
 async def follow(
-    client: Client, effect: Follow, name: Namer, send: trio.abc.SendChannel[Message]
+    client: Client, effect: FollowLog, name: TaskNamer, send: trio.abc.SendChannel[DashboardMessage]
 ) -> None:
     """Hand on a log until it ends, and say why it did."""
 
-    def use(source: logs.Source, pieces: Iterator[bytes]) -> None:
+    def use(source: logs.LogSource, pieces: Iterator[bytes]) -> None:
         for lines in logs.lines_of(source, pieces):
-            batch = Read(effect.number, tuple(_pager_line(line, name) for line in lines))
+            batch = LinesReceived(effect.number, tuple(_pager_line(line, name) for line in lines))
             trio.from_thread.run(send.send, batch)
 
     try:
@@ -45,23 +45,23 @@ async def follow(
         end_message = "end of the log"
     except SwarmletError as error:
         end_message = ours(error.message)
-    await send.send(Read(effect.number, (), end_message))
+    await send.send(LinesReceived(effect.number, (), end_message))
 
 
 def _open(
-    client: Client, source: logs.Source, query: dict[str, str], on_open: feed.Opened
+    client: Client, source: logs.LogSource, query: dict[str, str], on_open: feed.SocketCallback
 ) -> Iterator[bytes]:
     return client.stream(source.path, query, on_open=on_open)
 
 
-def _source(client: Client, effect: Follow) -> logs.Source:
+def _source(client: Client, effect: FollowLog) -> logs.LogSource:
     """Where the log is, and whether its containers have terminals."""
     details = client.get(f"/{effect.kind}s/{segment(effect.id)}")
     return logs.of_service(details) if effect.kind == "service" else logs.of_task(details)
 
 
-def _pager_line(line: log_lines.Said, name: Namer) -> Said:
+def _pager_line(line: log_lines.TaskLogLine, name: TaskNamer) -> PagerLine:
     text = _CONTROL_SEQUENCE.sub("", line.text.decode(errors="replace").rstrip("\r\n")).expandtabs()
     err = line.stream in (_STDERR, SYSTEM_ERROR)
     source = name(line.task, line.node) if line.task else ""
-    return Said(text, source, line.time.decode(errors="replace"), err)
+    return PagerLine(text, source, line.time.decode(errors="replace"), err)

@@ -6,66 +6,66 @@ from typing import Final, assert_never
 from msgspec.structs import replace
 
 from swarmlet.tui import acting, browsing, going, keymap, pages, prompts, reading, typed
-from swarmlet.tui.cluster import Cluster, take
-from swarmlet.tui.going import Step
+from swarmlet.tui.cluster import ClusterModel, take
+from swarmlet.tui.going import UpdateResult
 from swarmlet.tui.state import (
     VIEWS,
-    Done,
-    Heard,
-    Key,
-    Lost,
-    Message,
+    ActionFinished,
+    BoardReceived,
+    DashboardMessage,
+    DashboardState,
+    Disconnected,
+    KeyPressed,
+    LinesReceived,
     Pane,
     Pasted,
-    Pointed,
     Quit,
-    Read,
+    Reconnect,
     Redraw,
+    Rendered,
     Resized,
-    Retry,
-    Save,
-    Shown,
-    State,
+    RowClicked,
+    SaveFile,
     Ticked,
 )
 
 _MOVES: Final = frozenset({"up", "down", "pgup", "pgdn", "first", "last"})
 
 
-def started(cluster: Cluster, view: str, *, readonly: bool) -> State:
+def started(cluster: ClusterModel, view: str, *, readonly: bool) -> DashboardState:
     """The state that the dashboard begins with."""
     page = pages.view(view)
-    return going.settled(State(cluster=cluster, pages=(page,), readonly=readonly))
+    return going.settled(DashboardState(cluster=cluster, pages=(page,), readonly=readonly))
 
 
-def update(state: State, message: Message) -> Step:  # noqa: C901, PLR0911 - a case for each
+def update(state: DashboardState, message: DashboardMessage) -> UpdateResult:  # noqa: C901, PLR0911 - a case for each
     """The state after a message, and what is to be done."""
     match message:
-        case Key(name=name):
+        case KeyPressed(name=name):
             return _on_key(state, name)
-        case Pointed():
+        case RowClicked():
             return _on_click(state, message)
         case Pasted(text=text):
             return _on_paste(state, text), ()
-        case Heard():
+        case BoardReceived():
             return _on_board(state, message), ()
         case Ticked(clock=clock):
             expired = state.notice is not None and state.notice.until <= clock
             return replace(state, clock=clock, notice=None if expired else state.notice), ()
         case Resized(width=width, height=height):
             return replace(state, size=(width, height)), ()
-        case Lost():
+        case Disconnected():
             return replace(state, lost=message), ()
-        case Shown():
+        case Rendered():
             return _on_drawn(state, message), ()
-        case Done(text=text, ok=ok):
+        case ActionFinished(text=text, ok=ok):
             return going.noted(state, text, "good" if ok else "bad"), ()
-        case Read():
+        case LinesReceived():
             return _read(state, message), ()
     assert_never(message)
 
 
-def _on_board(state: State, message: Heard) -> State:
+def _on_board(state: DashboardState, message: BoardReceived) -> DashboardState:
     cluster = take(state.cluster, message.board)
     after = replace(state, cluster=cluster, heard=message.clock, clock=message.clock, lost=None)
     if not cluster.doubt:
@@ -73,7 +73,7 @@ def _on_board(state: State, message: Heard) -> State:
     return after if state.frozen else going.settled(after)
 
 
-def _on_drawn(state: State, message: Shown) -> State:
+def _on_drawn(state: DashboardState, message: Rendered) -> DashboardState:
     """Remember what could be seen: one moves from there."""
     page = state.page
     if not message.windows:  # the terminal is too small for any
@@ -89,7 +89,7 @@ def _on_drawn(state: State, message: Shown) -> State:
     return going.with_page(state, replace(page, panes=panes))
 
 
-def _read(state: State, message: Read) -> State:
+def _read(state: DashboardState, message: LinesReceived) -> DashboardState:
     """More text, for a page that may be below others."""
     updated_pages = tuple(
         replace(page, reader=reading.more(page.reader, message))
@@ -100,14 +100,14 @@ def _read(state: State, message: Read) -> State:
     return replace(state, pages=updated_pages)
 
 
-def _on_paste(state: State, text: str) -> State:
+def _on_paste(state: DashboardState, text: str) -> DashboardState:
     if state.dialog and state.dialog.field:
         field = typed.put(state.dialog.field, text)
         return replace(state, dialog=replace(state.dialog, field=field, wrong=""))
     return prompts.with_field(state, typed.put(state.field, text)) if state.prompt else state
 
 
-def _on_click(state: State, message: Pointed) -> Step:
+def _on_click(state: DashboardState, message: RowClicked) -> UpdateResult:
     """A click chooses a row, a click on the chosen one opens it."""
     if state.dialog or state.prompt:
         return state, ()
@@ -122,7 +122,7 @@ def _on_click(state: State, message: Pointed) -> Step:
 # -- keys ------------------------------------------------------------------------------------------
 
 
-def _on_key(state: State, key: str) -> Step:
+def _on_key(state: DashboardState, key: str) -> UpdateResult:
     if state.dialog:
         return prompts.answered(state, state.dialog, key)
     if state.prompt:
@@ -131,7 +131,7 @@ def _on_key(state: State, key: str) -> Step:
     return _run_binding(replace(state, notice=None) if dismiss_notice else state, key)
 
 
-def _run_binding(state: State, key: str) -> Step:
+def _run_binding(state: DashboardState, key: str) -> UpdateResult:
     """What a key does on a page, by the table of keys."""
     context = going.place(state)
     bind = keymap.find(key, context, readonly=state.readonly)
@@ -149,7 +149,7 @@ def _run_binding(state: State, key: str) -> Step:
     return acting.act(state, bind.act, pane.table, browsing.chosen(pane))
 
 
-def _reader(state: State, action: str) -> State:
+def _reader(state: DashboardState, action: str) -> DashboardState:
     """Keys where one reads."""
     reader = state.page.reader
     if reader is None:
@@ -167,7 +167,7 @@ def _reader(state: State, action: str) -> State:
     return going.with_page(state, replace(state.page, reader=reader))
 
 
-def _on_escape(state: State, _: str) -> Step:
+def _on_escape(state: DashboardState, _: str) -> UpdateResult:
     """Esc takes away what was added last: a filter, a panel, marks, a page."""
     if state.cluster.doubt and not state.hidden:
         return replace(state, hidden=True), ()
@@ -179,30 +179,30 @@ def _on_escape(state: State, _: str) -> Step:
     return going.left(state)
 
 
-def _next_pane(state: State, _: str) -> Step:
+def _next_pane(state: DashboardState, _: str) -> UpdateResult:
     page = state.page
     focus = (page.focus + 1) % len(page.panes) if page.panes else 0
     return going.with_page(state, replace(page, focus=focus)), ()
 
 
-def _freeze(state: State, _: str) -> Step:
+def _freeze(state: DashboardState, _: str) -> UpdateResult:
     frozen = None if state.frozen else state.cluster
     return going.settled(replace(state, frozen=frozen)), ()
 
 
-def _help(state: State, _: str) -> Step:
+def _help(state: DashboardState, _: str) -> UpdateResult:
     if state.page.name == "keys":
         return going.left(state)
     return going.entered(state, pages.keys(going.place(state), readonly=state.readonly))
 
 
-def _save(state: State, _: str) -> Step:
+def _save(state: DashboardState, _: str) -> UpdateResult:
     page = state.page
     name = "-".join(filter(None, (page.name, page.title)))
-    return state, (Save(name, reading.saved(page.reader) if page.reader else ""),)
+    return state, (SaveFile(name, reading.saved(page.reader) if page.reader else ""),)
 
 
-_ACTS: Final[dict[str, Callable[[State, str], Step]]] = {
+_ACTS: Final[dict[str, Callable[[DashboardState, str], UpdateResult]]] = {
     "view": lambda state, key: going.viewed(state, VIEWS[key]),
     "leave": _on_escape,
     "pane": _next_pane,
@@ -212,7 +212,7 @@ _ACTS: Final[dict[str, Callable[[State, str], Step]]] = {
     "help": _help,
     "save": _save,
     "redraw": lambda state, _: (state, (Redraw(),)),
-    "retry": lambda state, _: (state, (Retry(),)),
+    "retry": lambda state, _: (state, (Reconnect(),)),
     "quit": lambda state, _: (state, (Quit(),)),
 }
 

@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 from typing import Final
 
-from swarmlet.model.board import NodeRow, Usage
+from swarmlet.model.board import NodeRow, ResourceUsage
 from swarmlet.tui import amounts
-from swarmlet.tui.cluster import NOTHING, Cluster, trend
-from swarmlet.tui.table import Column, Scope, Table, figure
+from swarmlet.tui.cluster import NOTHING, ClusterModel, trend
+from swarmlet.tui.table import ColumnSpec, ListScope, TableSpec, figure
 from swarmlet.tui.text import Span, spark
 
 TREND: Final = 10
@@ -16,7 +16,7 @@ BUSY: Final = 0.75
 FULL: Final = 0.9
 
 
-def state(cluster: Cluster, row: NodeRow) -> Span:
+def state(cluster: ClusterModel, row: NodeRow) -> Span:
     """Whether it works, and whether it takes tasks."""
     if row.state != "ready":
         return Span(row.state, "bad" if row.state == "down" else "warn")
@@ -25,14 +25,14 @@ def state(cluster: Cluster, row: NodeRow) -> Span:
     return Span("paused", "warn") if row.availability == "pause" else Span("ready", "good")
 
 
-def role(_: Cluster, row: NodeRow) -> Span:
+def role(_: ClusterModel, row: NodeRow) -> Span:
     """Worker or manager; a star for the leader."""
     if row.manager and not row.reachable:
         return Span("manager, silent", "bad")
     return Span(f"{row.role}{' ★' if row.leader else ''}", "accent" if row.leader else "")
 
 
-def usage(cluster: Cluster, row: NodeRow) -> Usage:
+def usage(cluster: ClusterModel, row: NodeRow) -> ResourceUsage:
     """What the whole machine uses now."""
     return cluster.sample.nodes.get(row.id, NOTHING)
 
@@ -47,23 +47,23 @@ def loaded(part: float, total: float) -> Span:
     )
 
 
-def _trend(cluster: Cluster, row: NodeRow) -> Span:
+def _trend(cluster: ClusterModel, row: NodeRow) -> Span:
     values = trend(cluster, lambda p: p.nodes.get(row.id, NOTHING).cpu, TREND, _PERIODS_PER_CELL)
     return Span(spark(values, row.nano_cpus), "busy")
 
 
-def level(_: Cluster, row: NodeRow) -> str:
+def level(_: ClusterModel, row: NodeRow) -> str:
     """``bad`` for a machine that is gone, ``warn`` for one that may be."""
     if row.state == "down" or (row.manager and not row.reachable):
         return "bad"
     return "warn" if row.state != "ready" else ""
 
 
-def _status_note(_: Cluster, row: NodeRow) -> str:
+def _status_note(_: ClusterModel, row: NodeRow) -> str:
     return row.message if row.state != "ready" else ""
 
 
-def rows(cluster: Cluster, scope: Scope) -> Sequence[NodeRow]:
+def rows(cluster: ClusterModel, scope: ListScope) -> Sequence[NodeRow]:
     """Managers first, each by name."""
     del scope
     return sorted(cluster.nodes.values(), key=lambda row: (not row.manager, row.name))
@@ -74,12 +74,12 @@ def labels(row: NodeRow) -> str:
     return " ".join(f"{key}={value}" for key, value in sorted(row.labels.items()))
 
 
-TABLE: Final[Table] = Table(
+TABLE: Final[TableSpec] = TableSpec(
     name="nodes",
     columns=(
-        Column("NODE", lambda _, r: Span(r.name, "bold"), 10, 40),
-        Column("ROLE", role, 9, 15, 5),
-        Column("STATE", state, 8, 12, 1),
+        ColumnSpec("NODE", lambda _, r: Span(r.name, "bold"), 10, 40),
+        ColumnSpec("ROLE", role, 9, 15, 5),
+        ColumnSpec("STATE", state, 8, 12, 1),
         figure(
             "TASKS",
             lambda c, r: Span(str(c.crews.get(r.id, 0))),
@@ -92,7 +92,7 @@ TABLE: Final[Table] = Table(
             lambda c, r: usage(c, r).cpu,
             rank=3,
         ),
-        Column("5 MIN", _trend, TREND, rank=7),
+        ColumnSpec("5 MIN", _trend, TREND, rank=7),
         figure(
             "MEM",
             lambda c, r: loaded(usage(c, r).memory, r.memory),
@@ -111,9 +111,9 @@ TABLE: Final[Table] = Table(
             lambda c, r: usage(c, r).sent,
             rank=8,
         ),
-        Column("ADDRESS", lambda _, r: Span(r.addr), 11, 24, 9),
-        Column("ENGINE", lambda _, r: Span(r.engine, "dim"), 6, 12, 10),
-        Column("LABELS", lambda _, r: Span(labels(r), "dim"), 8, 60, 11, wide=True),
+        ColumnSpec("ADDRESS", lambda _, r: Span(r.addr), 11, 24, 9),
+        ColumnSpec("ENGINE", lambda _, r: Span(r.engine, "dim"), 6, 12, 10),
+        ColumnSpec("LABELS", lambda _, r: Span(labels(r), "dim"), 8, 60, 11, wide=True),
     ),
     rows=rows,
     words=lambda _, r: f"{r.name} {r.role} {r.state} {r.availability} {r.addr} {labels(r)}",

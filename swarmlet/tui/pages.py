@@ -4,13 +4,13 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from swarmlet.model.board import Row
+from swarmlet.model.board import BoardRow
 from swarmlet.tui import keymap, tasks
 from swarmlet.tui.actions import name
 from swarmlet.tui.browsing import arranged
-from swarmlet.tui.cluster import Cluster
-from swarmlet.tui.state import Page, Pane, Reader, Said
-from swarmlet.tui.table import Scope
+from swarmlet.tui.cluster import ClusterModel
+from swarmlet.tui.state import Page, Pager, PagerLine, Pane
+from swarmlet.tui.table import ListScope
 
 #: The lists of each view.
 _LISTS: Final = {
@@ -36,32 +36,32 @@ def view(view_name: str) -> Page:
     return Page(name=view_name, panes=panes)
 
 
-def of(table: str, row: Row) -> Page:
+def of(table: str, row: BoardRow) -> Page:
     """The page of an object."""
     kind, inner = INSIDE[table]
-    scope = Scope(kind, row.id)
+    scope = ListScope(kind, row.id)
     return Page(name=kind, scope=scope, title=name(row), panes=(Pane(table=inner, scope=scope),))
 
 
-def log(table: str, row: Any, cluster: Cluster, number: int) -> Page:  # noqa: ANN401 - two kinds
+def log(table: str, row: Any, cluster: ClusterModel, number: int) -> Page:  # noqa: ANN401 - two kinds
     """The page of a service's log, or of a task."""
     kind = table.removesuffix("s")
     title = tasks.name(cluster, row) if table == "tasks" else row.name
-    reader = Reader(number=number, top=-1)
-    return Page(name="log", scope=Scope(kind, row.id), title=title, reader=reader)
+    reader = Pager(number=number, top=-1)
+    return Page(name="log", scope=ListScope(kind, row.id), title=title, reader=reader)
 
 
 def keys(context: str, *, readonly: bool) -> Page:
     """What keys do: those of a place, and those that work everywhere."""
     binds = keymap.binds(context, readonly=readonly)
-    page_keys = [Said(bind.help, keymap.written(bind)) for bind in binds if bind.where]
-    global_keys = [Said(bind.help, keymap.written(bind)) for bind in binds if not bind.where]
-    lines = (*page_keys, Said(""), *global_keys)
+    page_keys = [PagerLine(bind.help, keymap.written(bind)) for bind in binds if bind.where]
+    global_keys = [PagerLine(bind.help, keymap.written(bind)) for bind in binds if not bind.where]
+    lines = (*page_keys, PagerLine(""), *global_keys)
     sources = tuple(dict.fromkeys(line.who for line in lines))
-    reader = Reader(lines=lines, speakers=sources, ended="esc: back")
+    reader = Pager(lines=lines, speakers=sources, ended="esc: back")
     return Page(name="keys", title=f"keys for {context}", reader=reader)
 
 
-def settled(page: Page, cluster: Cluster) -> Page:
+def settled(page: Page, cluster: ClusterModel) -> Page:
     """A page whose lists have the rows of now."""
     return replace(page, panes=tuple(arranged(pane, cluster) for pane in page.panes))

@@ -6,7 +6,7 @@ from typing import Final
 
 from swarmlet.tui import actions
 from swarmlet.tui.frame import typed
-from swarmlet.tui.state import Dialog, State
+from swarmlet.tui.state import DashboardState, Dialog
 from swarmlet.tui.text import Line, Span, boxed, clean, laid_over, length
 
 #: Cells that a question takes at most.
@@ -15,7 +15,7 @@ WIDEST: Final = 100
 SHOWN: Final = 3
 
 
-def over(state: State, screen: Sequence[Line]) -> list[Line]:
+def over(state: DashboardState, screen: Sequence[Line]) -> list[Line]:
     """A screen with the panel that is open, if there is one."""
     if state.dialog is None:
         return list(screen)

@@ -3,18 +3,18 @@
 from msgspec.structs import replace
 
 from swarmlet.tui import actions, commands, going, typed
-from swarmlet.tui.going import Step
-from swarmlet.tui.state import Dialog, Run, State
-from swarmlet.tui.typed import Field
+from swarmlet.tui.going import UpdateResult
+from swarmlet.tui.state import DashboardState, Dialog, RunCommands
+from swarmlet.tui.typed import TextInput
 
 
-def sought(state: State) -> str:
+def sought(state: DashboardState) -> str:
     """The filter of what is looked at."""
     reader, pane = state.page.reader, going.pane(state)
     return reader.sought if reader else pane.sought if pane else ""
 
 
-def seeking(state: State, text: str) -> State:
+def seeking(state: DashboardState, text: str) -> DashboardState:
     """The same with another filter."""
     reader, pane = state.page.reader, going.pane(state)
     if reader:
@@ -24,26 +24,26 @@ def seeking(state: State, text: str) -> State:
     return state
 
 
-def opened(state: State, prompt: str) -> State:
+def opened(state: DashboardState, prompt: str) -> DashboardState:
     """Begin to type."""
-    field = Field(sought(state)) if prompt == "/" else Field()
+    field = TextInput(sought(state)) if prompt == "/" else TextInput()
     return replace(state, prompt=prompt, field=field, notice=None)
 
 
-def pressed(state: State, key: str) -> Step:
+def pressed(state: DashboardState, key: str) -> UpdateResult:
     """A key while a filter or a command is typed. A filter works while one types it."""
-    closed = replace(state, prompt="", field=Field())
+    closed = replace(state, prompt="", field=TextInput())
     if key == "esc" or (key == "backspace" and not state.field.text):
         return (seeking(closed, "") if state.prompt == "/" else closed), ()
     if key == "enter":
         return (closed, ()) if state.prompt == "/" else commands.run(closed, state.field.text)
     if key == "tab" and state.prompt == ":":
         text = commands.completed(state, state.field.text)
-        return replace(state, field=Field(text)), ()
+        return replace(state, field=TextInput(text)), ()
     return with_field(state, typed.press(state.field, key)), ()
 
 
-def with_field(state: State, field: Field | None) -> State:
+def with_field(state: DashboardState, field: TextInput | None) -> DashboardState:
     """The same with another text at the bottom."""
     if field is None:
         return state
@@ -51,7 +51,7 @@ def with_field(state: State, field: Field | None) -> State:
     return seeking(after, field.text) if state.prompt == "/" else after
 
 
-def answered(state: State, dialog: Dialog, key: str) -> Step:
+def answered(state: DashboardState, dialog: Dialog, key: str) -> UpdateResult:
     """A key while a question is open."""
     if key == "esc":
         return going.noted(replace(state, dialog=None), "nothing was changed"), ()
@@ -65,10 +65,10 @@ def answered(state: State, dialog: Dialog, key: str) -> Step:
     return replace(state, dialog=replace(dialog, field=field, wrong="")), ()
 
 
-def _submit(state: State, dialog: Dialog) -> Step:
+def _submit(state: DashboardState, dialog: Dialog) -> UpdateResult:
     unmarked = state
     if pane := going.pane(state):
         viewport = pane.look._replace(marks=frozenset())
         unmarked = going.with_pane(state, replace(pane, look=viewport))
     after = going.noted(replace(unmarked, dialog=None), f"{actions.title(dialog)} …", "busy")
-    return after, (Run(actions.commands(dialog)),)
+    return after, (RunCommands(actions.commands(dialog)),)

@@ -6,7 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.tui import filters
-from swarmlet.tui.state import Read, Reader, Said
+from swarmlet.tui.state import LinesReceived, Pager, PagerLine
 
 #: Lines of a log that are kept: what one scrolls back to.
 KEPT: Final = 10_000
@@ -14,7 +14,7 @@ KEPT: Final = 10_000
 ASIDE: Final = 20
 
 
-def more(reader: Reader, batch: Read) -> Reader:
+def more(reader: Pager, batch: LinesReceived) -> Pager:
     """A reader with what came."""
     lines = (reader.lines + batch.lines)[-KEPT:]
     lost = len(reader.lines) + len(batch.lines) - len(lines)
@@ -24,7 +24,7 @@ def more(reader: Reader, batch: Read) -> Reader:
     return replace(reader, lines=lines, top=top, ended=end_message, speakers=sources)
 
 
-def visible(reader: Reader) -> Sequence[Said]:
+def visible(reader: Pager) -> Sequence[PagerLine]:
     """The lines that fit the filter."""
     if not reader.sought:
         return reader.lines
@@ -32,7 +32,7 @@ def visible(reader: Reader) -> Sequence[Said]:
     return [line for line in reader.lines if fits(f"{line.who} {line.text}")]
 
 
-def moved(reader: Reader, key: str) -> Reader:
+def moved(reader: Pager, key: str) -> Pager:
     """A reader after a key that moves it."""
     first, count, page = reader.first, len(visible(reader)), max(1, reader.height - 1)
     targets = {
@@ -47,18 +47,18 @@ def moved(reader: Reader, key: str) -> Reader:
     return replace(reader, top=-1 if top + reader.height >= count else top)
 
 
-def aside(reader: Reader, key: str) -> Reader:
+def aside(reader: Pager, key: str) -> Pager:
     """A reader that shows what is further right, or left."""
     step = ASIDE if key == "right" else -ASIDE
     return replace(reader, left=max(0, reader.left + step))
 
 
-def saved(reader: Reader) -> str:
+def saved(reader: Pager) -> str:
     """What a file with this text has."""
     return "".join(f"{' '.join(filter(None, _parts(line)))}\n" for line in visible(reader))
 
 
-def _parts(line: Said) -> Iterator[str]:
+def _parts(line: PagerLine) -> Iterator[str]:
     yield line.time
     yield f"{line.who} |" if line.who else ""
     yield line.text

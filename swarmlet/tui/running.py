@@ -10,21 +10,21 @@ from swarmlet.cli import hosts
 from swarmlet.cli.app import App
 from swarmlet.cli.main import cli
 from swarmlet.cli.problems import from_click, ours
-from swarmlet.client import Place, Remote
+from swarmlet.client import DaemonAddress, TlsAddress
 from swarmlet.errors import SwarmletError
 
 
-class Told(NamedTuple):
+class CommandResult(NamedTuple):
     """What a command printed; or, if it failed, why."""
 
     text: str
     ok: bool = True
 
 
-class _Listener(App):
+class _CapturingApp(App):
     """Keeps what commands print. They do as on a pipe: no colours, no questions."""
 
-    def __init__(self, path: Place) -> None:
+    def __init__(self, path: DaemonAddress) -> None:
         super().__init__(path)
         self.said: list[str] = []
 
@@ -46,9 +46,9 @@ class _Listener(App):
         return False
 
 
-def run(path: Place, command: Sequence[str]) -> Told:
+def run(path: DaemonAddress, command: Sequence[str]) -> CommandResult:
     """Run a command in this thread."""
-    listener = _Listener(path)
+    listener = _CapturingApp(path)
     try:
         cli.main(list(command), prog_name="swarmlet", standalone_mode=False, obj=listener)
     except SwarmletError as error:
@@ -56,16 +56,16 @@ def run(path: Place, command: Sequence[str]) -> Told:
     except click.ClickException as error:
         return _error_output(from_click(error))
     except Exception as error:  # noqa: BLE001 - a defect of one command must not end the dashboard
-        return Told(f"swarmlet itself failed: {type(error).__name__}: {error}", ok=False)
-    return Told("\n".join(listener.said))
+        return CommandResult(f"swarmlet itself failed: {type(error).__name__}: {error}", ok=False)
+    return CommandResult("\n".join(listener.said))
 
 
-def _error_output(error: SwarmletError) -> Told:
-    return Told(" · ".join(filter(None, (ours(error.message), error.advice))), ok=False)
+def _error_output(error: SwarmletError) -> CommandResult:
+    return CommandResult(" · ".join(filter(None, (ours(error.message), error.advice))), ok=False)
 
 
-def argv(path: Place, command: Sequence[str]) -> list[str]:
+def argv(path: DaemonAddress, command: Sequence[str]) -> list[str]:
     """The same as a process of its own, for what needs the terminal."""
     host_args = ["-H", hosts.text(path)]
-    certs = ["--certs", str(path.certs)] if isinstance(path, Remote) else []
+    certs = ["--certs", str(path.certs)] if isinstance(path, TlsAddress) else []
     return [sys.executable, "-m", "swarmlet", *host_args, *certs, *command]

@@ -4,11 +4,11 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from swarmlet.model.board import HealthSummary, ServiceRow, Usage
+from swarmlet.model.board import HealthSummary, ResourceUsage, ServiceRow
 from swarmlet.tui import amounts
-from swarmlet.tui.cluster import NOTHING, Cluster, trend
-from swarmlet.tui.standings import Standing
-from swarmlet.tui.table import Column, Scope, Table, figure
+from swarmlet.tui.cluster import NOTHING, ClusterModel, trend
+from swarmlet.tui.standings import TaskSummary
+from swarmlet.tui.table import ColumnSpec, ListScope, TableSpec, figure
 from swarmlet.tui.text import Span, spark
 
 #: States of an update in which it goes on, and in which it waits for somebody.
@@ -21,10 +21,10 @@ _MODES: Final = {"replicated-job": "job", "global-job": "global job"}
 TREND: Final = 10
 _PERIODS_PER_CELL: Final = 3
 
-_NONE: Final = Standing()
+_NONE: Final = TaskSummary()
 
 
-def standing(cluster: Cluster, row: ServiceRow) -> Standing:
+def standing(cluster: ClusterModel, row: ServiceRow) -> TaskSummary:
     """How its tasks are doing."""
     return cluster.standings.get(row.id, _NONE)
 
@@ -34,23 +34,23 @@ def is_job(row: ServiceRow) -> bool:
     return row.mode.endswith("-job")
 
 
-def health(cluster: Cluster, row: ServiceRow) -> HealthSummary:
+def health(cluster: ClusterModel, row: ServiceRow) -> HealthSummary:
     """What the manager says of it."""
     return row.health or standing(cluster, row).legacy_health
 
 
-def done(cluster: Cluster, row: ServiceRow) -> int:
+def done(cluster: ClusterModel, row: ServiceRow) -> int:
     """How many of the wanted tasks run or, of a job, have completed."""
     summary = health(cluster, row)
     return summary.completed if is_job(row) else summary.running
 
 
-def has_all_tasks(cluster: Cluster, row: ServiceRow) -> bool:
+def has_all_tasks(cluster: ClusterModel, row: ServiceRow) -> bool:
     """Whether each wanted task runs or has done its work."""
     return done(cluster, row) + health(cluster, row).ended >= row.wanted
 
 
-def level(cluster: Cluster, row: ServiceRow) -> str:
+def level(cluster: ClusterModel, row: ServiceRow) -> str:
     """``bad`` when something failed, ``warn`` when something waits, "" when all is on its way."""
     summary = health(cluster, row)
     if row.update in HALTED:
@@ -60,14 +60,14 @@ def level(cluster: Cluster, row: ServiceRow) -> str:
     return "bad" if summary.cause in ("failing", "failed") else "warn"
 
 
-def replicas(cluster: Cluster, row: ServiceRow) -> Span:
+def replicas(cluster: ClusterModel, row: ServiceRow) -> Span:
     """``7/8``."""
     is_complete = has_all_tasks(cluster, row)
     style = level(cluster, row) or ("good" if is_complete else "busy")
     return Span(f"{done(cluster, row)}/{row.wanted}", style)
 
 
-def state(cluster: Cluster, row: ServiceRow) -> Span:
+def state(cluster: ClusterModel, row: ServiceRow) -> Span:
     """What goes on with it; "" when nothing does."""
     summary = health(cluster, row)
     if row.update in UPDATING:
@@ -88,7 +88,7 @@ def state(cluster: Cluster, row: ServiceRow) -> Span:
     )
 
 
-def _pending_summary(cluster: Cluster, health: Standing) -> Span:
+def _pending_summary(cluster: ClusterModel, health: TaskSummary) -> Span:
     """What the tasks do that do not run yet, and since when."""
     states = ("pending", *(task.state for task in health.live if task.state != "running"))
     word = next((word for word in states if health.states.get(word)), "")
@@ -99,11 +99,11 @@ def _pending_summary(cluster: Cluster, health: Standing) -> Span:
     return Span(f"{word} {age}", "warn" if word == "pending" else "busy")
 
 
-def _mode(_: Cluster, row: ServiceRow) -> Span:
+def _mode(_: ClusterModel, row: ServiceRow) -> Span:
     return Span(_MODES.get(row.mode, row.mode), "dim")
 
 
-def _image(_: Cluster, row: ServiceRow) -> Span:
+def _image(_: ClusterModel, row: ServiceRow) -> Span:
     current, before = row.image, row.before
     if row.update not in UPDATING or before in ("", current):
         return Span(current)
@@ -111,22 +111,22 @@ def _image(_: Cluster, row: ServiceRow) -> Span:
     return Span(f"{current} ← {before.rpartition(':')[2] if same_repository else before}")
 
 
-def usage(cluster: Cluster, row: ServiceRow) -> Usage:
+def usage(cluster: ClusterModel, row: ServiceRow) -> ResourceUsage:
     """What its tasks use now."""
     return cluster.sample.services.get(row.id, NOTHING)
 
 
-def _cpu(cluster: Cluster, row: ServiceRow) -> Span:
+def _cpu(cluster: ClusterModel, row: ServiceRow) -> Span:
     usage = cluster.sample.services.get(row.id)
     return Span(amounts.cores(usage.cpu)) if usage else Span("–", "dim")
 
 
-def _memory(cluster: Cluster, row: ServiceRow) -> Span:
+def _memory(cluster: ClusterModel, row: ServiceRow) -> Span:
     usage = cluster.sample.services.get(row.id)
     return Span(amounts.amount(usage.memory)) if usage else Span("–", "dim")
 
 
-def _trend(cluster: Cluster, row: ServiceRow) -> Span:
+def _trend(cluster: ClusterModel, row: ServiceRow) -> Span:
     """Its CPU in the last five minutes, against its own peak."""
     values = trend(cluster, lambda p: p.services.get(row.id, NOTHING).cpu, TREND, _PERIODS_PER_CELL)
     return Span(spark(values, max(values)), "busy")
@@ -143,20 +143,20 @@ def _port(match: re.Match[str]) -> str:
     return text if protocol == "tcp" else f"{text}/{protocol}"
 
 
-def note(cluster: Cluster, row: ServiceRow) -> str:
+def note(cluster: ClusterModel, row: ServiceRow) -> str:
     """Why it does not run as asked."""
     if not level(cluster, row):
         return ""
     return row.message if row.update in HALTED else health(cluster, row).reason
 
 
-def _urgency(cluster: Cluster, row: ServiceRow) -> int:
+def _urgency(cluster: ClusterModel, row: ServiceRow) -> int:
     """The higher, the more somebody should look."""
     ranks = {"bad": 3, "warn": 2}
     return ranks.get(level(cluster, row), int(bool(state(cluster, row).text)))
 
 
-def rows(cluster: Cluster, scope: Scope) -> Sequence[ServiceRow]:
+def rows(cluster: ClusterModel, scope: ListScope) -> Sequence[ServiceRow]:
     """Services by name: all, or those of a stack or in a network."""
     service_rows = list(cluster.services.values())
     if scope.kind == "stack":
@@ -166,20 +166,20 @@ def rows(cluster: Cluster, scope: Scope) -> Sequence[ServiceRow]:
     return sorted(service_rows, key=lambda row: row.name)
 
 
-TABLE: Final[Table] = Table(
+TABLE: Final[TableSpec] = TableSpec(
     name="services",
     columns=(
-        Column("SERVICE", lambda _, r: Span(r.name, "bold"), 12, 40),
-        Column("MODE", _mode, 10, rank=6),
+        ColumnSpec("SERVICE", lambda _, r: Span(r.name, "bold"), 12, 40),
+        ColumnSpec("MODE", _mode, 10, rank=6),
         figure("REPLICAS", replicas, done, min_width=8, rank=1),
-        Column("STATE", state, 14, 18, 2, key=_urgency, high_first=True),
-        Column("IMAGE", _image, 12, 50, 5, end=True),
+        ColumnSpec("STATE", state, 14, 18, 2, key=_urgency, high_first=True),
+        ColumnSpec("IMAGE", _image, 12, 50, 5, end=True),
         figure("CPU", _cpu, lambda c, r: usage(c, r).cpu, min_width=6, rank=3),
         figure("MEM", _memory, lambda c, r: usage(c, r).memory, rank=3),
-        Column("5 MIN", _trend, TREND, rank=4),
-        Column("PORTS", lambda _, r: Span(ports(r)), 5, 24, 7),
-        Column("STACK", lambda _, r: Span(r.stack), 6, 20, 8, wide=True),
-        Column(
+        ColumnSpec("5 MIN", _trend, TREND, rank=4),
+        ColumnSpec("PORTS", lambda _, r: Span(ports(r)), 5, 24, 7),
+        ColumnSpec("STACK", lambda _, r: Span(r.stack), 6, 20, 8, wide=True),
+        ColumnSpec(
             "AGE",
             lambda c, r: Span(amounts.age(r.created, c.at)),
             6,

@@ -6,21 +6,21 @@ from operator import attrgetter
 from typing import Final
 
 from swarmlet.clock import Instant
-from swarmlet.model.board import Row, ServiceRow, Usage
+from swarmlet.model.board import BoardRow, ResourceUsage, ServiceRow
 from swarmlet.tui import amounts, services
-from swarmlet.tui.cluster import NOTHING, Cluster
-from swarmlet.tui.table import Column, Scope, Table, figure
+from swarmlet.tui.cluster import NOTHING, ClusterModel
+from swarmlet.tui.table import ColumnSpec, ListScope, TableSpec, figure
 from swarmlet.tui.text import Span
 
 
-class StackRow(Row, frozen=True):
+class StackRow(BoardRow, frozen=True):
     """A stack, of which ``id`` is the name."""
 
     services: tuple[ServiceRow, ...]
     created: Instant
 
 
-def rows(cluster: Cluster, scope: Scope) -> Sequence[StackRow]:
+def rows(cluster: ClusterModel, scope: ListScope) -> Sequence[StackRow]:
     """Stacks by name."""
     del scope
     stacked = sorted((s for s in cluster.services.values() if s.stack), key=attrgetter("stack"))
@@ -33,36 +33,36 @@ def rows(cluster: Cluster, scope: Scope) -> Sequence[StackRow]:
     return stacks
 
 
-def level(cluster: Cluster, row: StackRow) -> str:
+def level(cluster: ClusterModel, row: StackRow) -> str:
     """That of the service that is worst off."""
     levels = {services.level(cluster, service) for service in row.services}
     return "bad" if "bad" in levels else "warn" if "warn" in levels else ""
 
 
-def _services(cluster: Cluster, row: StackRow) -> Span:
+def _services(cluster: ClusterModel, row: StackRow) -> Span:
     converged = sum(services.has_all_tasks(cluster, service) for service in row.services)
     style = level(cluster, row) or ("good" if converged == len(row.services) else "busy")
     return Span(f"{converged}/{len(row.services)}", style)
 
 
-def _tasks(cluster: Cluster, row: StackRow) -> Span:
+def _tasks(cluster: ClusterModel, row: StackRow) -> Span:
     running = sum(services.done(cluster, service) for service in row.services)
     return Span(f"{running}/{sum(service.wanted for service in row.services)}")
 
 
-def _usage(cluster: Cluster, row: StackRow) -> Usage:
+def _usage(cluster: ClusterModel, row: StackRow) -> ResourceUsage:
     return sum((services.usage(cluster, service) for service in row.services), NOTHING)
 
 
-def _status_note(cluster: Cluster, row: StackRow) -> str:
+def _status_note(cluster: ClusterModel, row: StackRow) -> str:
     notes = [(service.name, services.note(cluster, service)) for service in row.services]
     return next((f"{name}: {text}" for name, text in notes if text), "")
 
 
-TABLE: Final[Table] = Table(
+TABLE: Final[TableSpec] = TableSpec(
     name="stacks",
     columns=(
-        Column("STACK", lambda _, r: Span(r.id, "bold"), 12, 40),
+        ColumnSpec("STACK", lambda _, r: Span(r.id, "bold"), 12, 40),
         figure("SERVICES", _services, lambda _, r: len(r.services), min_width=8, rank=1),
         figure(
             "TASKS", _tasks, lambda _, r: sum(s.wanted for s in r.services), min_width=9, rank=2
@@ -80,7 +80,7 @@ TABLE: Final[Table] = Table(
             lambda c, r: _usage(c, r).memory,
             rank=3,
         ),
-        Column(
+        ColumnSpec(
             "AGE",
             lambda c, r: Span(amounts.age(r.created, c.at)),
             6,

@@ -18,7 +18,7 @@ STOPPED: Final = frozenset({"shutdown", "remove", "orphaned"})
 BROKEN: Final = frozenset({"failed", "rejected"})
 
 
-class Standing(msgspec.Struct, frozen=True, kw_only=True):
+class TaskSummary(msgspec.Struct, frozen=True, kw_only=True):
     """The tasks of a service, by slot or node, the newest of each first.
 
     ``live`` are those that matter now: what has not ended, and what ended without a successor.
@@ -32,7 +32,7 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     legacy_health: HealthSummary = HealthSummary()
 
 
-def judge(tasks: Iterable[TaskRow], nodes: Mapping[str, str]) -> Standing:
+def judge(tasks: Iterable[TaskRow], nodes: Mapping[str, str]) -> TaskSummary:
     """The standing of one service from all its tasks; ``nodes`` are the names of nodes."""
 
     def slot_key(task: TaskRow) -> tuple[int, str]:
@@ -50,7 +50,7 @@ def judge(tasks: Iterable[TaskRow], nodes: Mapping[str, str]) -> Standing:
         live += [t for t in slot if t.state not in ENDED or (t is slot[0] and not _is_stopped(t))]
         reason = reason or _slot_error(slot)
     running = [t for t in live if t.state == "running" and t.desired not in STOPPED]
-    return Standing(
+    return TaskSummary(
         tasks=ordered,
         live=tuple(live),
         states=Counter(task.state for task in live),

@@ -4,10 +4,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from swarmlet.model.board import Board, Row
-from swarmlet.tui.cluster import Cluster
-from swarmlet.tui.table import Look, Scope
-from swarmlet.tui.typed import Field
+from swarmlet.model.board import Board, BoardRow
+from swarmlet.tui.cluster import ClusterModel
+from swarmlet.tui.table import ListScope, Viewport
+from swarmlet.tui.typed import TextInput
 
 #: Views by the key that leads to them.
 VIEWS: Final = {
@@ -29,21 +29,21 @@ class Pane(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     table: str
-    scope: Scope = Scope()
+    scope: ListScope = ListScope()
     sought: str = ""
     troubled: bool = False
-    look: Look = Look(at=0)
-    rows: tuple[Row, ...] = ()
+    look: Viewport = Viewport(at=0)
+    rows: tuple[BoardRow, ...] = ()
     wants: tuple[int, ...] = ()
     height: int = 1
 
     @property
-    def row(self) -> Row | None:
+    def row(self) -> BoardRow | None:
         """The row under the cursor."""
         return self.rows[self.look.at] if self.rows else None
 
 
-class Said(msgspec.Struct, frozen=True):
+class PagerLine(msgspec.Struct, frozen=True):
     """A line to be read. ``who`` says it, if that is more than one."""
 
     text: str
@@ -52,7 +52,7 @@ class Said(msgspec.Struct, frozen=True):
     err: bool = False
 
 
-class Reader(msgspec.Struct, frozen=True, kw_only=True):
+class Pager(msgspec.Struct, frozen=True, kw_only=True):
     """Text on a page. ``number`` tells a log from the one that was read before it.
 
     ``top`` is the first line to show, -1 for the end, whatever comes; ``first`` and ``height`` are
@@ -60,7 +60,7 @@ class Reader(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     number: int = 0
-    lines: tuple[Said, ...] = ()
+    lines: tuple[PagerLine, ...] = ()
     speakers: tuple[str, ...] = ()
     sought: str = ""
     top: int = 0
@@ -77,20 +77,20 @@ class Page(msgspec.Struct, frozen=True, kw_only=True):
     """A view, or what one opened in it: ``scope`` is what it is about."""
 
     name: str
-    scope: Scope = Scope()
+    scope: ListScope = ListScope()
     title: str = ""
     panes: tuple[Pane, ...] = ()
     focus: int = 0
-    reader: Reader | None = None
+    reader: Pager | None = None
 
 
 class Dialog(msgspec.Struct, frozen=True, kw_only=True):
     """A question before something is done: ``action`` to ``rows`` (:mod:`swarmlet.tui.actions`)."""
 
     action: str
-    rows: tuple[Row, ...]
+    rows: tuple[BoardRow, ...]
     told: tuple[str, ...]
-    field: Field | None = None
+    field: TextInput | None = None
     wrong: str = ""
 
 
@@ -102,14 +102,14 @@ class Notice(msgspec.Struct, frozen=True):
     until: float
 
 
-class Lost(msgspec.Struct, frozen=True):
+class Disconnected(msgspec.Struct, frozen=True):
     """There is no connection; ``again`` is when the next one is tried."""
 
     why: str
     again: float
 
 
-class State(msgspec.Struct, frozen=True, kw_only=True):
+class DashboardState(msgspec.Struct, frozen=True, kw_only=True):
     """Everything. ``clock`` counts seconds, ``heard`` is when the last line of the board came.
 
     The last of ``pages`` is shown, the others are the way back; ``left`` are views as they were
@@ -119,14 +119,14 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     size: tuple[int, int] = (80, 24)
     clock: float = 0.0
     heard: float = 0.0
-    lost: Lost | None = None
-    cluster: Cluster = Cluster()
-    frozen: Cluster | None = None
+    lost: Disconnected | None = None
+    cluster: ClusterModel = ClusterModel()
+    frozen: ClusterModel | None = None
     pages: tuple[Page, ...] = ()
     left: dict[str, Page] = {}
     #: What is typed at the bottom: ``/`` a filter, ``:`` a command.
     prompt: str = ""
-    field: Field = Field()
+    field: TextInput = TextInput()
     dialog: Dialog | None = None
     notice: Notice | None = None
     #: The panel about a lost quorum was seen and hidden.
@@ -140,7 +140,7 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
         return self.pages[-1]
 
     @property
-    def shown(self) -> Cluster:
+    def shown(self) -> ClusterModel:
         """The cluster that is shown."""
         return self.frozen or self.cluster
 
@@ -153,7 +153,7 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
 # -- what happens ----------------------------------------------------------------------------------
 
 
-class Key(msgspec.Struct, frozen=True):
+class KeyPressed(msgspec.Struct, frozen=True):
     """A key by name: ``a``, ``A``, ``space``, ``up``, ``ctrl-s``, ``f1``."""
 
     name: str
@@ -165,7 +165,7 @@ class Pasted(msgspec.Struct, frozen=True):
     text: str
 
 
-class Pointed(msgspec.Struct, frozen=True):
+class RowClicked(msgspec.Struct, frozen=True):
     """A row of a pane was clicked on."""
 
     pane: int
@@ -185,70 +185,81 @@ class Ticked(msgspec.Struct, frozen=True):
     clock: float
 
 
-class Heard(msgspec.Struct, frozen=True):
+class BoardReceived(msgspec.Struct, frozen=True):
     """A line of the board."""
 
     board: Board
     clock: float
 
 
-class Shown(msgspec.Struct, frozen=True):
+class Rendered(msgspec.Struct, frozen=True):
     """What was drawn: the first row and the number of rows of each pane, or of the text."""
 
     windows: tuple[tuple[int, int], ...]
 
 
-class Done(msgspec.Struct, frozen=True):
+class ActionFinished(msgspec.Struct, frozen=True):
     """An action is over."""
 
     text: str
     ok: bool
 
 
-class Read(msgspec.Struct, frozen=True):
+class LinesReceived(msgspec.Struct, frozen=True):
     """More lines for the reader of that number; ``ended`` if they are the last."""
 
     number: int
-    lines: tuple[Said, ...]
+    lines: tuple[PagerLine, ...]
     ended: str = ""
 
 
-Message = Key | Pasted | Pointed | Resized | Ticked | Heard | Lost | Shown | Done | Read
+DashboardMessage = (
+    KeyPressed
+    | Pasted
+    | RowClicked
+    | Resized
+    | Ticked
+    | BoardReceived
+    | Disconnected
+    | Rendered
+    | ActionFinished
+    | LinesReceived
+)
 
 
-class Spot(NamedTuple):
+class ClickTarget(NamedTuple):
     """Cells of a line on the screen, and what a click on them means."""
 
     y: int
     left: int
     right: int
-    message: Message
+    message: DashboardMessage
 
 
 # -- what is asked for -----------------------------------------------------------------------------
 
 
-class Run(msgspec.Struct, frozen=True):
+class RunCommands(msgspec.Struct, frozen=True):
     """Run command lines of swarmlet, one after the other, and say what came of it."""
 
     commands: tuple[tuple[str, ...], ...]
 
 
-class Outside(msgspec.Struct, frozen=True):
+class RunInTerminal(msgspec.Struct, frozen=True):
     """Give the terminal to a command line of swarmlet. ``pause``: let its output be read."""
 
     command: tuple[str, ...]
     pause: bool = True
 
 
-class Tell(msgspec.Struct, frozen=True):
+class CaptureCommand(msgspec.Struct, frozen=True):
     """Read what a command line of swarmlet prints."""
 
     number: int
     command: tuple[str, ...]
 
 
-class Follow(msgspec.Struct, frozen=True):
+class FollowLog(msgspec.Struct, frozen=True):
     """Read the log of a service or a task."""
 
     number: int
@@ -256,11 +267,11 @@ class Follow(msgspec.Struct, frozen=True):
     id: str
 
 
-class Hush(msgspec.Struct, frozen=True):
+class StopLog(msgspec.Struct, frozen=True):
     """Read no log any more."""
 
 
-class Save(msgspec.Struct, frozen=True):
+class SaveFile(msgspec.Struct, frozen=True):
     """Save text in a file, or if there is none, a picture of the screen."""
 
     name: str
@@ -271,7 +282,7 @@ class Redraw(msgspec.Struct, frozen=True):
     """Draw everything anew: something else wrote on the screen."""
 
 
-class Retry(msgspec.Struct, frozen=True):
+class Reconnect(msgspec.Struct, frozen=True):
     """Try now to connect."""
 
 
@@ -279,4 +290,14 @@ class Quit(msgspec.Struct, frozen=True):
     """Leave."""
 
 
-Effect = Run | Outside | Tell | Follow | Hush | Save | Redraw | Retry | Quit
+Effect = (
+    RunCommands
+    | RunInTerminal
+    | CaptureCommand
+    | FollowLog
+    | StopLog
+    | SaveFile
+    | Redraw
+    | Reconnect
+    | Quit
+)

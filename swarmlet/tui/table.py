@@ -3,11 +3,11 @@
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from swarmlet.tui.cluster import Cluster
+from swarmlet.tui.cluster import ClusterModel
 from swarmlet.tui.text import Span
 
 
-class Scope(NamedTuple):
+class ListScope(NamedTuple):
     """What a list is about: all of the cluster, or what belongs to one object of a kind.
 
     ``past``: also what is no more.
@@ -18,7 +18,7 @@ class Scope(NamedTuple):
     past: bool = False
 
 
-class Column(NamedTuple):
+class ColumnSpec(NamedTuple):
     """A column. It has ``least`` cells at least and up to ``most`` if its texts need them.
 
     When the room is short those with the highest ``rank`` are left out first. ``key`` is what rows
@@ -26,7 +26,7 @@ class Column(NamedTuple):
     """
 
     title: str
-    cell: Callable[[Cluster, Any], Span]
+    cell: Callable[[ClusterModel, Any], Span]
     least: int
     most: int = 0
     rank: int = 0
@@ -35,42 +35,42 @@ class Column(NamedTuple):
     end: bool = False
     #: Only when wide columns were asked for.
     wide: bool = False
-    key: Callable[[Cluster, Any], Any] | None = None
+    key: Callable[[ClusterModel, Any], Any] | None = None
     high_first: bool = False
 
 
 def figure(
     title: str,
-    cell: Callable[[Cluster, Any], Span],
-    key: Callable[[Cluster, Any], float],
+    cell: Callable[[ClusterModel, Any], Span],
+    key: Callable[[ClusterModel, Any], float],
     *,
     min_width: int = 5,
     rank: int = 0,
-) -> Column:
+) -> ColumnSpec:
     """A column of numbers, of which high ones matter most."""
-    return Column(title, cell, min_width, rank=rank, right=True, key=key, high_first=True)
+    return ColumnSpec(title, cell, min_width, rank=rank, right=True, key=key, high_first=True)
 
 
-class Table(NamedTuple):
+class TableSpec(NamedTuple):
     """A kind of list."""
 
     name: str
-    columns: tuple[Column, ...]
+    columns: tuple[ColumnSpec, ...]
     #: Rows in their natural order.
-    rows: Callable[[Cluster, Scope], Sequence[Any]]
+    rows: Callable[[ClusterModel, ListScope], Sequence[Any]]
     #: What a filter searches in.
-    words: Callable[[Cluster, Any], str]
+    words: Callable[[ClusterModel, Any], str]
     #: ``bad`` or ``warn`` if a row needs somebody, else "".
-    level: Callable[[Cluster, Any], str]
+    level: Callable[[ClusterModel, Any], str]
     #: What is said below a row.
-    note: Callable[[Cluster, Any], str] = lambda *_: ""
+    note: Callable[[ClusterModel, Any], str] = lambda *_: ""
     labels: Callable[[Any], dict[str, str]] = lambda _: {}
     #: New rows come first, and a cursor on the first row stays there.
     stream: bool = False
     empty: str = "nothing"
 
 
-class Look(NamedTuple):
+class Viewport(NamedTuple):
     """How a table is looked at: where the cursor is (-1: nowhere), and what is the first row."""
 
     at: int = -1

@@ -3,11 +3,11 @@
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from swarmlet.model.board import TaskRow, Usage
+from swarmlet.model.board import ResourceUsage, TaskRow
 from swarmlet.tui import amounts
-from swarmlet.tui.cluster import NOTHING, Cluster
-from swarmlet.tui.standings import BROKEN, ENDED, Standing, last_words
-from swarmlet.tui.table import Column, Scope, Table, figure
+from swarmlet.tui.cluster import NOTHING, ClusterModel
+from swarmlet.tui.standings import BROKEN, ENDED, TaskSummary, last_words
+from swarmlet.tui.table import ColumnSpec, ListScope, TableSpec, figure
 from swarmlet.tui.text import Span
 
 #: States on the way to running.
@@ -28,30 +28,30 @@ def colour(task: TaskRow) -> str:
     return "good" if task.state == "running" else "warn"
 
 
-def name(cluster: Cluster, task: TaskRow) -> str:
+def name(cluster: ClusterModel, task: TaskRow) -> str:
     """``web.3``; of a global service ``agent.wrk-1``."""
     service = cluster.services.get(task.service)
     return f"{service.name if service else task.service}.{task.slot or node(cluster, task)}"
 
 
-def node(cluster: Cluster, task: TaskRow) -> str:
+def node(cluster: ClusterModel, task: TaskRow) -> str:
     """The name of its node; "" while it has none."""
     row = cluster.nodes.get(task.node)
     return row.name if row else task.node
 
 
-def state(_: Cluster, task: TaskRow) -> Span:
+def state(_: ClusterModel, task: TaskRow) -> Span:
     """Its state; one that runs and is to end is stopping."""
     stopping = task.state not in ENDED and task.desired in ("shutdown", "remove")
     return Span("stopping" if stopping else task.state, colour(task))
 
 
-def usage(cluster: Cluster, task: TaskRow) -> Usage:
+def usage(cluster: ClusterModel, task: TaskRow) -> ResourceUsage:
     """What it uses now."""
     return cluster.sample.tasks.get(task.id, NOTHING)
 
 
-def _cpu(cluster: Cluster, task: TaskRow) -> Span:
+def _cpu(cluster: ClusterModel, task: TaskRow) -> Span:
     usage = cluster.sample.tasks.get(task.id)
     if usage is None:
         return Span("–", "dim")
@@ -59,7 +59,7 @@ def _cpu(cluster: Cluster, task: TaskRow) -> Span:
     return Span(amounts.cores(usage.cpu), "warn" if full else "")
 
 
-def _memory(cluster: Cluster, task: TaskRow) -> Span:
+def _memory(cluster: ClusterModel, task: TaskRow) -> Span:
     usage = cluster.sample.tasks.get(task.id)
     if usage is None:
         return Span("–", "dim")
@@ -67,11 +67,11 @@ def _memory(cluster: Cluster, task: TaskRow) -> Span:
     return Span(amounts.amount(usage.memory), "warn" if full else "")
 
 
-def error(cluster: Cluster, task: TaskRow) -> str:
+def error(cluster: ClusterModel, task: TaskRow) -> str:
     """Why it is not running; of one that takes another's place, what that one died of."""
     if task.error or task.state in ("running", "complete") or task.state in ENDED:
         return task.error
-    service_tasks = cluster.standings.get(task.service, Standing()).tasks
+    service_tasks = cluster.standings.get(task.service, TaskSummary()).tasks
     message = last_words(
         t for t in service_tasks if _place(t) == _place(task) and t.created < task.created
     )
@@ -82,23 +82,23 @@ def _place(task: TaskRow) -> tuple[int, str]:
     return task.slot, "" if task.slot else task.node
 
 
-def level(_: Cluster, task: TaskRow) -> str:
+def level(_: ClusterModel, task: TaskRow) -> str:
     """``bad`` for what failed, ``warn`` for what cannot start."""
     if task.state in BROKEN:
         return "bad"
     return "warn" if task.error and task.state not in ENDED else ""
 
 
-def rows(cluster: Cluster, scope: Scope) -> Sequence[TaskRow]:
+def rows(cluster: ClusterModel, scope: ListScope) -> Sequence[TaskRow]:
     """Tasks by service and slot: all, or those of a service, of a stack, or on a node."""
     return tuple(_rows(cluster, scope))
 
 
-def _rows(cluster: Cluster, scope: Scope) -> Iterator[TaskRow]:
+def _rows(cluster: ClusterModel, scope: ListScope) -> Iterator[TaskRow]:
     for service in sorted(cluster.services.values(), key=lambda row: row.name):
         if scope.kind == "service" and service.id != scope.id:
             continue
-        health = cluster.standings.get(service.id, Standing())
+        health = cluster.standings.get(service.id, TaskSummary())
         service_tasks = health.tasks if scope.past else health.live
         yield from (
             service_tasks
@@ -107,15 +107,15 @@ def _rows(cluster: Cluster, scope: Scope) -> Iterator[TaskRow]:
         )
 
 
-TABLE: Final[Table] = Table(
+TABLE: Final[TableSpec] = TableSpec(
     name="tasks",
     columns=(
-        Column(
+        ColumnSpec(
             "TASK", lambda c, t: Span(name(c, t), "dim" if t.state in ENDED else "bold"), 14, 44
         ),
-        Column("NODE", lambda c, t: Span(node(c, t)), 6, 24, 2),
-        Column("STATE", state, 9, rank=1),
-        Column(
+        ColumnSpec("NODE", lambda c, t: Span(node(c, t)), 6, 24, 2),
+        ColumnSpec("STATE", state, 9, rank=1),
+        ColumnSpec(
             "SINCE",
             lambda c, t: Span(amounts.age(t.since, c.at)),
             6,
@@ -125,7 +125,7 @@ TABLE: Final[Table] = Table(
         ),
         figure("CPU", _cpu, lambda c, t: usage(c, t).cpu, min_width=6, rank=4),
         figure("MEM", _memory, lambda c, t: usage(c, t).memory, rank=4),
-        Column(
+        ColumnSpec(
             "IMAGE",
             lambda _, t: Span(t.image, "" if t.current else "dim"),
             12,
@@ -133,7 +133,7 @@ TABLE: Final[Table] = Table(
             6,
             end=True,
         ),
-        Column("ID", lambda _, t: Span(t.id[:SHORT_ID], "dim"), SHORT_ID, rank=8, wide=True),
+        ColumnSpec("ID", lambda _, t: Span(t.id[:SHORT_ID], "dim"), SHORT_ID, rank=8, wide=True),
     ),
     rows=rows,
     words=lambda c, t: f"{name(c, t)} {node(c, t)} {t.state} {t.image} {t.error} {t.id}",

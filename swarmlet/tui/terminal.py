@@ -1,6 +1,6 @@
 """The terminal while the dashboard has it: raw, on its other screen, and always given back.
 
-What is drawn goes out as the lines that changed (:class:`Painter`).
+What is drawn goes out as the lines that changed (:class:`ScreenRenderer`).
 """
 
 import os
@@ -76,7 +76,7 @@ class Terminal:
                 data = data[os.write(self.target, data) :]
 
 
-class Painter:
+class ScreenRenderer:
     """Remembers what is on the screen, and says what has to be written to change it."""
 
     def __init__(self, theme: Theme) -> None:

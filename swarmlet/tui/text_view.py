@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 from rich.cells import chop_cells
 
 from swarmlet.tui import reading
-from swarmlet.tui.state import Reader, Said
+from swarmlet.tui.state import Pager, PagerLine
 from swarmlet.tui.text import Line, Span, clean, fit, size
 
 #: Styles of speakers, in the order in which they begin to speak.
@@ -15,7 +15,7 @@ VOICES: Final = ("voice1", "voice2", "voice3", "voice4", "voice5", "voice6")
 NAME: Final = 28
 
 
-class Seen(NamedTuple):
+class RenderedText(NamedTuple):
     """Lines on the screen, and the first and the number of those of the text that are in them."""
 
     lines: list[Line]
@@ -23,7 +23,7 @@ class Seen(NamedTuple):
     number: int
 
 
-def draw(reader: Reader, width: int, height: int) -> Seen:
+def draw(reader: Pager, width: int, height: int) -> RenderedText:
     """As much of a text as fits: from its ``top`` on, or its end."""
     visible = reading.visible(reader)
     styles = {source: VOICES[n % len(VOICES)] for n, source in enumerate(reader.speakers)}
@@ -36,17 +36,17 @@ def draw(reader: Reader, width: int, height: int) -> Seen:
             count += 1
             if len(drawn) >= height:
                 break
-        return Seen(drawn[:height], min(reader.top, len(visible)), count)
+        return RenderedText(drawn[:height], min(reader.top, len(visible)), count)
     first = len(visible)
     while first > 0 and len(drawn) < height:
         first -= 1
         line = visible[first]
         drawn[:0] = _lines(reader, line, styles[line.who], (names, width))
-    return Seen(drawn[-height:], first, len(visible) - first)
+    return RenderedText(drawn[-height:], first, len(visible) - first)
 
 
 def _lines(
-    reader: Reader, line: Said, source_style: str, widths: tuple[int, int]
+    reader: Pager, line: PagerLine, source_style: str, widths: tuple[int, int]
 ) -> Iterator[Line]:
     """A line in one line, or wrapped in several."""
     names, width = widths

@@ -8,7 +8,7 @@ import msgspec
 from swarmlet.tui.text import clean
 
 
-class Field(msgspec.Struct, frozen=True):
+class TextInput(msgspec.Struct, frozen=True):
     """Text, before and after the place where one types."""
 
     before: str = ""
@@ -42,13 +42,13 @@ _KEYS: Final[dict[str, Callable[[str, str], tuple[str, str]]]] = {
 }
 
 
-def put(field: Field, text: str) -> Field:
+def put(field: TextInput, text: str) -> TextInput:
     """Text typed or pasted."""
-    return Field(field.before + clean(text), field.after)
+    return TextInput(field.before + clean(text), field.after)
 
 
-def press(field: Field, key: str) -> Field | None:
+def press(field: TextInput, key: str) -> TextInput | None:
     """The field after a key; None for one that is not for it."""
     if key in _KEYS:
-        return Field(*_KEYS[key](field.before, field.after))
+        return TextInput(*_KEYS[key](field.before, field.after))
     return put(field, key) if len(key) == 1 else None

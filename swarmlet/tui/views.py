@@ -5,9 +5,9 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.tui import frame, layouts, panels
-from swarmlet.tui.keys import Mouse
+from swarmlet.tui.keys import MouseEvent
 from swarmlet.tui.layouts import Window
-from swarmlet.tui.state import Key, Message, Spot, State
+from swarmlet.tui.state import ClickTarget, DashboardMessage, DashboardState, KeyPressed
 from swarmlet.tui.text import EMPTY, Line, Span, boxed, fill
 
 #: Below this nothing can be shown that helps anybody.
@@ -21,10 +21,10 @@ class Screen(NamedTuple):
 
     lines: list[Line]
     windows: tuple[Window, ...] = ()
-    spots: tuple[Spot, ...] = ()
+    spots: tuple[ClickTarget, ...] = ()
 
 
-def screen(state: State) -> Screen:
+def screen(state: DashboardState) -> Screen:
     """The whole screen: exactly as many lines and cells as there are."""
     width, height = state.size
     if width < LEAST[0] or height < LEAST[1]:
@@ -50,7 +50,7 @@ def screen(state: State) -> Screen:
     return Screen(panels.over(state, [*top, *lines, foot]), body.windows, tuple(hotspots))
 
 
-def whole(state: State, width: int) -> list[Line]:
+def whole(state: DashboardState, width: int) -> list[Line]:
     """All rows of a page, for reading them elsewhere: no keys, no cursor, no empty lines twice."""
     page = state.page
     rows = sum(
@@ -69,9 +69,9 @@ def _without_cursor(line: Line) -> Line:
     return tuple(Span(span.text.replace("▸", " ", 1), span.style) for span in line)
 
 
-def hit(drawn: Screen, mouse: Mouse) -> tuple[Message, ...]:
+def hit(drawn: Screen, mouse: MouseEvent) -> tuple[DashboardMessage, ...]:
     """What a click or the wheel means."""
     if mouse.button in ("up", "down"):
-        return (Key(mouse.button),) * WHEEL
+        return (KeyPressed(mouse.button),) * WHEEL
     hotspots = (s for s in drawn.spots if s.y == mouse.y and s.left <= mouse.x < s.right)
     return tuple(hotspot.message for hotspot in hotspots)[:1]

@@ -6,14 +6,14 @@ from pathlib import Path
 import trio
 from swarmlet.api.server import Api
 from swarmlet.api.sockets import listening
-from swarmlet.engine.gate import EngineGate
+from swarmlet.engine.gate import EngineHttpClient
 from swarmlet.engine.tunnel import at_socket
 
 from tests.fakes.backend import FakeBackend
 
 
 async def main(engine: str, path: str) -> None:
-    api = Api(FakeBackend(works=True), EngineGate(at_socket(engine)))
+    api = Api(FakeBackend(works=True), EngineHttpClient(at_socket(engine)))
     with listening(Path(path)) as listener:
         sys.stdout.write("listening\n")
         sys.stdout.flush()

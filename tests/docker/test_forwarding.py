@@ -9,11 +9,11 @@ import pytest
 from swarmlet.engine.networks import network_body
 from swarmlet.model.forwarding import (
     Attachment,
+    ForwardingTables,
     NetworkRecord,
     PeerRecord,
     PublishedPort,
     ServiceRecord,
-    Tables,
     TaskRecord,
 )
 from swarmlet.net.numbers import bridge_name
@@ -108,7 +108,7 @@ def node() -> Iterator[Node]:
         engine.destroy()
 
 
-def records() -> Tables:
+def records() -> ForwardingTables:
     tasks = {
         name: TaskRecord(
             id=name,
@@ -131,7 +131,9 @@ def records() -> Tables:
         ports=(PublishedPort("tcp", 8080, 80),),
     )
     peers = {"n1": PeerRecord(id="n1", number=1, addr="127.0.0.1")}
-    return Tables(me=1, peers=peers, networks=NETWORKS, services={"web": web}, tasks=tasks)
+    return ForwardingTables(
+        me=1, peers=peers, networks=NETWORKS, services={"web": web}, tasks=tasks
+    )
 
 
 def test_tasks_of_a_real_engine(node: Node) -> None:

@@ -12,7 +12,7 @@ from typing import Protocol
 
 import pytest
 from swarmlet.playground import preflight
-from swarmlet.playground.playground import Playground, Wish
+from swarmlet.playground.playground import Playground, PlaygroundOptions
 
 from tests.e2e.cluster import Cluster, diagnosed
 
@@ -29,7 +29,7 @@ class MakePlayground(Protocol):
     """Makes a playground that lives as long as the fixture."""
 
     def __call__(
-        self, *, managers: int = 3, workers: int = 2, wish: Wish | None = None
+        self, *, managers: int = 3, workers: int = 2, wish: PlaygroundOptions | None = None
     ) -> Playground: ...
 
 
@@ -62,7 +62,9 @@ def engines_of(which: str) -> dict[str, str]:
 
 
 def _maker(stack: ExitStack) -> MakePlayground:
-    def make(*, managers: int = 3, workers: int = 2, wish: Wish | None = None) -> Playground:
+    def make(
+        *, managers: int = 3, workers: int = 2, wish: PlaygroundOptions | None = None
+    ) -> Playground:
         return stack.enter_context(
             Playground.up(unique_name(), managers=managers, workers=workers, options=wish)
         )

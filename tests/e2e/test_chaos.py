@@ -15,7 +15,7 @@ from typing import Final
 
 import pytest
 from swarmlet.client import Client, Json
-from swarmlet.playground.playground import Wish
+from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.chaos import audit, load
 from tests.e2e.chaos.faults import OF_HOSTS, OF_NETWORKS, STEADY
@@ -41,7 +41,7 @@ ROUND: Final = 300.0
 HOSTS: Final = (3, 2)
 
 #: Every other seed's engines leave containers running.
-WISH: Final = Wish(engine_args=("--live-restore",) if SEED % 2 else ())
+WISH: Final = PlaygroundOptions(engine_args=("--live-restore",) if SEED % 2 else ())
 
 #: Megabytes and open files that no daemon has, however long it runs.
 MEMORY: Final = 250.0

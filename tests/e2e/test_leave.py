@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from swarmlet.playground import cgroups
-from swarmlet.playground.playground import Wish
+from swarmlet.playground.playground import PlaygroundOptions
 from swarmlet.security.keyring import Keyring
 
 from tests.e2e.cluster import Cluster, diagnosed, eventually
@@ -59,7 +59,7 @@ def hosts(
     make_shared_playground: MakePlayground, request: pytest.FixtureRequest
 ) -> Iterator[Cluster]:
     """Three hosts in no cluster."""
-    wish = Wish(init=False, engines=engines_of(request.param))
+    wish = PlaygroundOptions(init=False, engines=engines_of(request.param))
     playground = make_shared_playground(managers=2, workers=1, wish=wish)
     with diagnosed(playground):
         yield Cluster(playground)

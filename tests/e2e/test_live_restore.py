@@ -4,7 +4,7 @@ import os
 import signal
 
 import pytest
-from swarmlet.playground.playground import Wish
+from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.cluster import Cluster, eventually
 from tests.e2e.conftest import MakePlayground
@@ -16,7 +16,9 @@ CHECK = ("--health-interval=300ms", "--health-retries=2", "--health-cmd")
 
 def test_health_is_checked_after_a_crash_of_the_engine(make_playground: MakePlayground) -> None:
     """Of one that was healthy, and of one that had just begun: old engines forget both."""
-    playground = make_playground(managers=1, workers=0, wish=Wish(engine_args=("--live-restore",)))
+    playground = make_playground(
+        managers=1, workers=0, wish=PlaygroundOptions(engine_args=("--live-restore",))
+    )
     cluster = Cluster(playground)
     cluster.create("old", *CHECK, "test ! -e /tmp/sick")
     cluster.wait_running("old", 1)

@@ -1,7 +1,7 @@
 """A swarm of one, as tests of clients make it: `init` with any address, `leave --force`, again."""
 
 import pytest
-from swarmlet.playground.playground import Wish
+from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster, diagnosed
 from tests.e2e.conftest import MakePlayground
@@ -13,7 +13,7 @@ ELSEWHERE = "203.0.113.7"
 
 
 def test_a_swarm_of_one_needs_no_address_of_its_own(make_playground: MakePlayground) -> None:
-    playground = make_playground(managers=1, workers=0, wish=Wish(init=False))
+    playground = make_playground(managers=1, workers=0, wish=PlaygroundOptions(init=False))
     with diagnosed(playground):
         cluster = Cluster(playground)
         for address in (ELSEWHERE, "eth0"):

@@ -13,7 +13,7 @@ import pytest
 from swarmlet.client import Json
 from swarmlet.errors import JOIN_ANEW, SwarmletError
 from swarmlet.playground.images import BUSYBOX
-from swarmlet.playground.playground import Wish
+from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.cluster import Cluster, diagnosed, eventually
 from tests.e2e.conftest import MakePlayground
@@ -26,7 +26,7 @@ FOREIGN = "SWMTKN-1-" + "1" * 50 + "-" + "a" * 25
 @pytest.fixture(scope="module")
 def hosts(make_shared_playground: MakePlayground) -> Iterator[Cluster]:
     """Five hosts with daemons, and no cluster yet."""
-    playground = make_shared_playground(managers=3, workers=2, wish=Wish(init=False))
+    playground = make_shared_playground(managers=3, workers=2, wish=PlaygroundOptions(init=False))
     with diagnosed(playground):
         yield Cluster(playground)
 

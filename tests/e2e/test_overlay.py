@@ -10,7 +10,7 @@ from functools import partial
 from typing import Final
 
 import pytest
-from swarmlet.playground.playground import Wish
+from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.cluster import Cluster, diagnosed, eventually
 from tests.e2e.conftest import ENGINES, MakePlayground, engines_of
@@ -43,7 +43,7 @@ def hosts(
     make_shared_playground: MakePlayground, request: pytest.FixtureRequest
 ) -> Iterator[Cluster]:
     """A manager and two workers."""
-    wish = Wish(engines=engines_of(request.param))
+    wish = PlaygroundOptions(engines=engines_of(request.param))
     playground = make_shared_playground(managers=1, workers=2, wish=wish)
     with diagnosed(playground):
         yield Cluster(playground)

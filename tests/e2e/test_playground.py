@@ -21,16 +21,16 @@ from swarmlet.errors import AlreadyExists, FailedPrecondition, InvalidInput, Not
 from swarmlet.playground import cgroups, cleanup, images, machine
 from swarmlet.playground import playground as playground_module
 from swarmlet.playground.cli import playground as cli
-from swarmlet.playground.layout import Site
-from swarmlet.playground.playground import Playground, Wish, default_roots
+from swarmlet.playground.layout import PlaygroundLayout
+from swarmlet.playground.playground import Playground, PlaygroundOptions, default_roots
 
 from tests.e2e.conftest import MakePlayground, unique_name
 from tests.fakes import swarmletd
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
-ENGINES_ONLY = Wish(daemon=None)
-FAKE_DAEMON = Wish(daemon=(sys.executable, swarmletd.__file__))
+ENGINES_ONLY = PlaygroundOptions(daemon=None)
+FAKE_DAEMON = PlaygroundOptions(daemon=(sys.executable, swarmletd.__file__))
 
 
 @pytest.fixture(scope="module")
@@ -39,7 +39,7 @@ def lab(make_shared_playground: MakePlayground) -> Playground:
     return make_shared_playground(managers=1, workers=1, wish=ENGINES_ONLY)
 
 
-def traces(site: Site) -> dict[str, list[str]]:
+def traces(site: PlaygroundLayout) -> dict[str, list[str]]:
     """Everything on this machine that carries a playground's name, by kind."""
     mounts = Path("/proc/self/mountinfo").read_text().splitlines()
     rules = machine.run(["iptables", "-w", "-S"]).splitlines()
@@ -408,9 +408,9 @@ def test_a_daemon_that_does_not_start_is_told_with_its_last_words(
     program = tmp_path / "broken"
     program.write_text("#!/bin/sh\necho no such option >&2\nexit 2\n")
     program.chmod(0o755)
-    site = Site(unique_name(), default_roots())
+    site = PlaygroundLayout(unique_name(), default_roots())
     defer(cleanup.destroy, site)
-    wish = Wish(daemon=(str(program),))
+    wish = PlaygroundOptions(daemon=(str(program),))
     with pytest.raises(FailedPrecondition, match="no such option"):
         Playground.create(site.name, managers=1, workers=0, options=wish)
     assert traces(site) == {}
@@ -420,7 +420,7 @@ def test_playgrounds_made_at_once_are_strangers_and_leave_nothing(
     capable: None, defer: Callable[..., object]
 ) -> None:
     names = [unique_name(), unique_name()]
-    sites = [Site(name, default_roots()) for name in names]
+    sites = [PlaygroundLayout(name, default_roots()) for name in names]
     for site in sites:
         defer(cleanup.destroy, site)
     with ThreadPoolExecutor() as pool:
@@ -456,7 +456,7 @@ def test_what_a_crash_leaves_half_made_is_taken_down(
     capable: None, defer: Callable[..., object], after: str
 ) -> None:
     """SIGKILL of `up` as soon as a namespace, an engine or an image exists."""
-    site = Site(unique_name(), default_roots())
+    site = PlaygroundLayout(unique_name(), default_roots())
     defer(cleanup.destroy, site)
     signs: dict[str, Callable[[], bool]] = {
         "ip netns add": lambda: bool(machine.namespaces(site)),

@@ -4,7 +4,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from swarmlet.playground.playground import Wish
+from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.cluster import IMAGE, Cluster, eventually
 
@@ -16,7 +16,7 @@ pytestmark = [
 
 #: Managers and workers of its playground.
 HOSTS = (1, 1)
-WISH = Wish(engines={"w1": str(Path(__file__).with_name("podman_engine"))})
+WISH = PlaygroundOptions(engines={"w1": str(Path(__file__).with_name("podman_engine"))})
 
 #: Tells its name: a container has it in a file.
 SERVER = ("httpd", "-f", "-h", "/etc")

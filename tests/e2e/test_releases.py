@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import pytest
 from swarmlet import __version__
-from swarmlet.playground.playground import Wish
+from swarmlet.playground.playground import PlaygroundOptions
 from swarmlet.state.commands import FORMAT
 
 from tests.e2e.chaos import audit
@@ -90,7 +90,7 @@ def mixed(
     argv = ("sh", "-c", LAUNCH, str(folder), sys.executable, "-m", "swarmlet", "daemon")
     for host in HOSTS:
         (folder / host).write_text(str(released))
-    playground = make_shared_playground(managers=3, workers=1, wish=Wish(daemon=argv))
+    playground = make_shared_playground(managers=3, workers=1, wish=PlaygroundOptions(daemon=argv))
     with diagnosed(playground):
         cluster = Cluster(playground)
         found = Mixed(cluster, released, folder, folder / "all.swarm", folder / "words")

@@ -6,7 +6,7 @@ import urllib.request
 
 import pytest
 from swarmlet.client import Json
-from swarmlet.playground.playground import Wish
+from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster, eventually
 
@@ -17,7 +17,7 @@ HOSTS = (3, 2)
 
 #: What each of its nodes has.
 GENERIC = ("gpu=left", "gpu=right", "ssd=3")
-WISH = Wish(engine_args=tuple(f"--node-generic-resource={one}" for one in GENERIC))
+WISH = PlaygroundOptions(engine_args=tuple(f"--node-generic-resource={one}" for one in GENERIC))
 
 
 def slots(tasks: list[Json]) -> dict[int, str]:

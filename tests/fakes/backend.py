@@ -24,14 +24,14 @@ from swarmlet.api.backend import (
     LocalState,
     ManagerHealth,
     NetworkPlan,
-    Restored,
     RestoreRequest,
+    RestoreResult,
 )
 from swarmlet.clock import SECOND, Instant
 from swarmlet.control import forwarding, orchestrator, roles, updater
 from swarmlet.engine.attached import ATTACHED_LABEL
-from swarmlet.engine.doings import Doings
-from swarmlet.engine.gate import EngineGate
+from swarmlet.engine.doings import OwnEventFilter
+from swarmlet.engine.gate import EngineHttpClient
 from swarmlet.engine.networks import Endpoint
 from swarmlet.engine.tunnel import at_socket
 from swarmlet.errors import (
@@ -42,11 +42,11 @@ from swarmlet.errors import (
     SwarmLocked,
     Unavailable,
 )
-from swarmlet.host.facts import Facts
-from swarmlet.manager.chronicle import Chronicle
+from swarmlet.host.facts import HostFacts
+from swarmlet.manager.chronicle import EventLog
 from swarmlet.manager.proposer import raise_refusal
 from swarmlet.manager.replica import Watch
-from swarmlet.model.board import Raft, Sample
+from swarmlet.model.board import RaftStatus, UsageSample
 from swarmlet.model.checks import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord, ServiceRecord
 from swarmlet.model.ids import new_id
@@ -70,7 +70,7 @@ from swarmlet.model.objects import (
 )
 from swarmlet.model.specs import Availability, NodeSpec, Platform, Resources, Role
 from swarmlet.node.leaving import refuse_manager
-from swarmlet.obs.metrics import Reading
+from swarmlet.obs.metrics import MetricSample
 from swarmlet.security.keyring import WrongUnlockKey, unlock_key_for
 from swarmlet.state import events, fsm, snapshot
 from swarmlet.state.commands import (
@@ -93,7 +93,7 @@ from swarmlet.state.commands import (
     encode,
 )
 from swarmlet.state.lookup import find_network
-from swarmlet.state.store import Change, Store
+from swarmlet.state.store import ChangeSet, Store
 
 START = Instant(1_763_814_522_422_455_520)
 
@@ -103,16 +103,16 @@ class FakeUsage:
 
     def __init__(self) -> None:
         self.watchers = 0
-        self.samples: list[Sample] = []
-        self.present = Sample(at=START)
+        self.samples: list[UsageSample] = []
+        self.present = UsageSample(at=START)
 
     async def ready(self) -> None:
         await trio.lowlevel.checkpoint()
 
-    def past(self) -> list[Sample]:
+    def past(self) -> list[UsageSample]:
         return self.samples
 
-    def now(self, timestamp: Instant) -> Sample:
+    def now(self, timestamp: Instant) -> UsageSample:
         return replace(self.present, at=timestamp)
 
 
@@ -125,10 +125,10 @@ class FakeBackend:
 
     def __init__(self, *, active: bool = True, works: bool = False) -> None:
         self.store = Store()
-        self.told = Chronicle()
-        self.done = Doings()
+        self.told = EventLog()
+        self.done = OwnEventFilter()
         self.used = FakeUsage()
-        self.measured: list[Reading] = []
+        self.measured: list[MetricSample] = []
         self._watches: set[Watch] = set()
         self.quorum = True
         self.behind = ""
@@ -267,11 +267,11 @@ class FakeBackend:
         self._need_quorum()
 
     @contextmanager
-    def changes(self) -> Iterator[Callable[[], Awaitable[tuple[Change, bool]]]]:
+    def changes(self) -> Iterator[Callable[[], Awaitable[tuple[ChangeSet, bool]]]]:
         watch = Watch()
         watch.wake()
 
-        async def changed() -> tuple[Change, bool]:
+        async def changed() -> tuple[ChangeSet, bool]:
             await watch.wait()
             change, reset = watch.take()
             self.view()  # raises on a node that is no manager any more
@@ -291,27 +291,27 @@ class FakeBackend:
         finally:
             self.used.watchers -= 1
 
-    def raft(self) -> Raft:
+    def raft(self) -> RaftStatus:
         self.view()
-        return Raft(leader=self._local.node_id, term=3, commit=self.store.index)
+        return RaftStatus(leader=self._local.node_id, term=3, commit=self.store.index)
 
-    def chronicle(self) -> Chronicle | None:
+    def chronicle(self) -> EventLog | None:
         return self.told if self._local.role is Role.MANAGER else None
 
-    async def measurements(self) -> list[Reading]:
+    async def measurements(self) -> list[MetricSample]:
         return self.measured
 
-    def doings(self) -> Doings:
+    def doings(self) -> OwnEventFilter:
         return self.done
 
     def live_tasks(self) -> set[str]:
         own = self.store.tasks_on_node(self._local.node_id)
         return {task.id for task in own if not task.status.state.ended}
 
-    async def engine_of(self, node_id: str) -> EngineGate:
+    async def engine_of(self, node_id: str) -> EngineHttpClient:
         if node_id in self.silent or self.engine_socket is None:
             raise Unavailable(f"node {node_id} is down")
-        return EngineGate(at_socket(self.engine_socket))
+        return EngineHttpClient(at_socket(self.engine_socket))
 
     async def propose(self, *commands: AnyCommand) -> None:
         self._need_quorum()
@@ -339,12 +339,12 @@ class FakeBackend:
             raise Unavailable(wording.ALREADY_IN_SWARM)
         return self._form(request, request.advertise_addr or "127.0.0.1")
 
-    async def restore(self, request: RestoreRequest) -> Restored:
+    async def restore(self, request: RestoreRequest) -> RestoreResult:
         if self._local.state != "inactive":
             raise Unavailable(wording.ALREADY_IN_SWARM)
         self.restored = request
         node_id = self._form(InitRequest(), request.advertise_addr or "127.0.0.1")
-        return Restored(node_id, (FormerNode("n9", Role.WORKER, {"disk": "ssd"}),))
+        return RestoreResult(node_id, (FormerNode("n9", Role.WORKER, {"disk": "ssd"}),))
 
     async def join(self, request: JoinRequest) -> None:
         if self._local.state != "inactive":
@@ -434,8 +434,8 @@ class FakeBackend:
             raise Unavailable(wording.NOT_IN_SWARM)
         return NetworkPlan(node_id=self._local.node_id, text="node 1\n", plan={"links": {}})
 
-    async def condition(self) -> Facts:
-        return Facts(hostname="mgr-1", kernel="6.1")
+    async def condition(self) -> HostFacts:
+        return HostFacts(hostname="mgr-1", kernel="6.1")
 
     async def check_network(self, node_id: str, *, fix: bool) -> NodeCheck:
         self.checked.append((node_id, fix))

@@ -13,15 +13,15 @@ import msgspec
 from swarmlet.clock import SECOND, Instant
 from swarmlet.model.board import (
     Board,
-    Happening,
+    BoardEvent,
+    BoardRows,
     NetworkRow,
     NodeRow,
-    Raft,
-    Rows,
-    Sample,
+    RaftStatus,
+    ResourceUsage,
     ServiceRow,
     TaskRow,
-    Usage,
+    UsageSample,
 )
 
 #: 2026-03-14 14:02:10 UTC.
@@ -77,7 +77,7 @@ def task(of: ServiceRow, slot: int, node: str, **more: object) -> TaskRow:
     return TaskRow(id=short, service=of.id, slot=slot, node=f"id-{node}" if node else "", **told)
 
 
-def _used(seed: str, tick: int, cores: float, memory: float, net: float) -> Usage:
+def _used(seed: str, tick: int, cores: float, memory: float, net: float) -> ResourceUsage:
     """Something that goes up and down, with a peak now and then."""
     rng = random.Random(f"{seed}{tick}")
     phase = random.Random(seed).random() * 6
@@ -85,7 +85,7 @@ def _used(seed: str, tick: int, cores: float, memory: float, net: float) -> Usag
     peak = 1.6 if random.Random(f"{seed}{tick // 4}").random() > 0.95 else 1.0
     busy = wave * peak * rng.uniform(0.9, 1.1)
     flow = int(net * MIB * busy)
-    return Usage(
+    return ResourceUsage(
         int(cores * CORE * busy),
         int(memory * GIB * (1 + 0.02 * math.sin(tick / 40 + phase))),
         flow,
@@ -106,7 +106,7 @@ _APPETITE: Final = {
 }
 
 
-def _of_shop() -> Rows:
+def _of_shop() -> BoardRows:
     """Six nodes and one that is drained; an update under way, one task that finds no place."""
     workers = [f"wrk-{n}" for n in range(1, 5)]
     nodes = [node(f"mgr-{n}", leader=n == 1) for n in (1, 2, 3)]
@@ -151,7 +151,7 @@ def _of_shop() -> Rows:
         NetworkRow(id="net-mon", name="mon_default", subnet="10.0.4.0/24", taken=9, encrypted=True),
     )
     services = (agent, api, graf, web, worker, base, batch)
-    return Rows(nodes=tuple(nodes), services=services, tasks=tuple(tasks), networks=networks)
+    return BoardRows(nodes=tuple(nodes), services=services, tasks=tuple(tasks), networks=networks)
 
 
 def _updated(api: ServiceRow, hosts: list[str]) -> Iterator[TaskRow]:
@@ -169,7 +169,7 @@ def _updated(api: ServiceRow, hosts: list[str]) -> Iterator[TaskRow]:
     yield task(api, 8, "wrk-1", image=api.before, current=False)
 
 
-def sample(rows: Rows, tick: int, *, tasks: bool = True) -> Sample:
+def sample(rows: BoardRows, tick: int, *, tasks: bool = True) -> UsageSample:
     """What is used ``tick`` times two seconds after now."""
     nodes = {
         one.id: _used(
@@ -183,7 +183,7 @@ def sample(rows: Rows, tick: int, *, tasks: bool = True) -> Sample:
         for one in rows.services
         if one.name in _APPETITE
     }
-    return Sample(
+    return UsageSample(
         at=Instant(NOW + tick * 2 * SECOND),
         nodes=nodes,
         services=used,
@@ -222,9 +222,9 @@ def shop() -> Board:
         rows=rows,
         samples=tuple(past),
         events=tuple(
-            Happening(at=ago(s), kind=k, name=n, text=t, bad=b) for s, k, n, t, b in _EVENTS
+            BoardEvent(at=ago(s), kind=k, name=n, text=t, bad=b) for s, k, n, t, b in _EVENTS
         ),
-        raft=Raft(
+        raft=RaftStatus(
             leader="id-mgr-1",
             term=7,
             commit=18204,
@@ -249,9 +249,9 @@ def crowd(tasks: int, *, each: int = 50) -> Board:
         for number, one in enumerate(services)
         for slot in range(1, each + 1)
     ]
-    rows = Rows(nodes=tuple(nodes), services=tuple(services), tasks=tuple(made))
+    rows = BoardRows(nodes=tuple(nodes), services=tuple(services), tasks=tuple(made))
     past = tuple(sample(rows, tick, tasks=tick == 0) for tick in range(-150, 1, 5))
-    raft = Raft(leader="id-mgr-1", term=3, commit=99_000)
+    raft = RaftStatus(leader="id-mgr-1", term=3, commit=99_000)
     return Board(at=NOW, whole=True, cluster="crowd", rows=rows, samples=past, raft=raft)
 
 
@@ -261,7 +261,7 @@ def later(board: Board, tick: int) -> Board:
     tasks = board.rows.tasks[tick % 20 :: 400]
     anew = {"state": "starting", "desired": "running", "since": at}
     changed = tuple(msgspec.structs.replace(one, **anew) for one in tasks)
-    return Board(at=at, rows=Rows(tasks=changed), samples=(sample(board.rows, tick),))
+    return Board(at=at, rows=BoardRows(tasks=changed), samples=(sample(board.rows, tick),))
 
 
 def without_quorum(board: Board) -> Board:
@@ -274,6 +274,6 @@ def without_quorum(board: Board) -> Board:
     return Board(
         at=Instant(NOW + 2 * SECOND),
         doubt="the swarm has no leader: 1 of 2 needed managers answer",
-        rows=Rows(nodes=tuple(managers)),
-        raft=Raft(leader="", term=8, commit=18204),
+        rows=BoardRows(nodes=tuple(managers)),
+        raft=RaftStatus(leader="", term=8, commit=18204),
     )

@@ -8,20 +8,20 @@ from contextlib import AbstractContextManager
 
 import trio
 from swarmlet.consensus.entries import MAX_COMMAND_BYTES, Proposal
-from swarmlet.consensus.leadership import LeadershipNews
+from swarmlet.consensus.leadership import LeadershipNotifier
 from swarmlet.consensus.port import (
-    Applied,
+    ApplyResult,
     Leadership,
     MemberStatus,
     NoSuccessor,
     NotLeader,
     OutcomeUnknown,
     ProposalId,
+    RaftStatistics,
+    ReadRequester,
     StateMachine,
-    Statistics,
-    Witness,
 )
-from swarmlet.consensus.sessions import Answer, Sessions, attempt
+from swarmlet.consensus.sessions import ClientSessions, ProposalResult, attempt
 from swarmlet.errors import Damaged, FailedPrecondition, InvalidInput, SwarmletError
 
 
@@ -31,7 +31,7 @@ class MemoryConsensus:
     def __init__(self, member_id: str, state_machine: StateMachine, *, leads: bool = True) -> None:
         self._me = member_id
         self._machine = state_machine
-        self._sessions = Sessions()
+        self._sessions = ClientSessions()
         self._applied = 0
         self._sequence = 0
         self._members = [member_id]
@@ -39,7 +39,7 @@ class MemoryConsensus:
         self._stopped: Damaged | None = None
         self._advanced = trio.Event()
         leader = member_id if leads else None
-        self._leadership = LeadershipNews(Leadership(term=1, leader=leader, is_leader=leads))
+        self._leadership = LeadershipNotifier(Leadership(term=1, leader=leader, is_leader=leads))
 
     # -- what a test does
 
@@ -77,7 +77,7 @@ class MemoryConsensus:
         """Cancel what is inside once another member leads, or none."""
         return self._leadership.bound(leader)
 
-    async def propose(self, command: bytes, *, ident: ProposalId | None = None) -> Applied:
+    async def propose(self, command: bytes, *, ident: ProposalId | None = None) -> ApplyResult:
         """Apply at once."""
         await trio.lowlevel.checkpoint()
         self._require_leader()
@@ -92,9 +92,9 @@ class MemoryConsensus:
             raise OutcomeUnknown("the test lost this answer")
         if not answer.ok:
             raise SwarmletError(f"the proposal was not applied: {answer.value.decode()}")
-        return Applied(self._applied, answer.value)
+        return ApplyResult(self._applied, answer.value)
 
-    async def read_index(self, witness: Witness | None = None) -> int:
+    async def read_index(self, witness: ReadRequester | None = None) -> int:
         """Return the last index."""
         await trio.lowlevel.checkpoint()
         self._require_leader()
@@ -114,10 +114,10 @@ class MemoryConsensus:
         """Whether it leads: nothing is between it and the others."""
         return self.leadership.is_leader
 
-    def statistics(self) -> Statistics:
+    def statistics(self) -> RaftStatistics:
         """Return where it is: all that was proposed is committed, and applied."""
         at = self._applied
-        return Statistics(term=self.leadership.term, commit=at, applied=at, last=at)
+        return RaftStatistics(term=self.leadership.term, commit=at, applied=at, last=at)
 
     def regressed_members(self) -> list[str]:
         """Nobody loses anything here."""
@@ -161,7 +161,7 @@ class MemoryConsensus:
         if not self.leadership.is_leader:
             raise NotLeader(self.leadership.leader)
 
-    def _apply(self, command: bytes) -> Answer:
+    def _apply(self, command: bytes) -> ProposalResult:
         try:
             return attempt(self._machine, self._applied, command)
         except Damaged as exc:

@@ -4,7 +4,7 @@ import shutil
 from contextlib import ExitStack
 from pathlib import Path
 
-from swarmlet.cli.installing import Places
+from swarmlet.cli.installing import InstallPaths
 from swarmlet.cli.problems import CliError
 
 from tests.fakes.api_server import FakeApi, serve
@@ -14,7 +14,7 @@ class Machine:
     """One with swarmlet on it: unit, link, state, and a daemon that its service manager runs."""
 
     def __init__(self, root: Path) -> None:
-        self.places = Places(
+        self.places = InstallPaths(
             unit=root / "swarmletd.service",
             links=(root / "bin-swarmlet", root / "elsewhere" / "swarmlet"),
             manual=root / "swarmlet.1",

@@ -56,6 +56,7 @@ def test_each_new_field_says_with_which_format_it_came() -> None:
     known: dict[str, type[msgspec.Struct]] = {}
     for root in (Batch, snapshot.Snapshot, Task):
         structs(inspect.type_info(root), known)
+    known["Rested"] = known["PoolSnapshot"]  # its name in the recording
     for name, fields in recorded(FIRST)["fields"].items():
         new = {**SINCE, snapshot.Snapshot: snapshot.TABLES_SINCE}.get(known[name], {})
         assert set(fields) | set(new) == set(known[name].__struct_fields__), name

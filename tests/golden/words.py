@@ -11,7 +11,13 @@ from swarmlet.state.commands import AnyCommand
 
 FILE = Path(__file__).with_name("words.txt")
 
-SAID = (messages.FromAgent, messages.FromManager, calls.Request, calls.Answer, raft.Message)
+SAID = (
+    messages.AgentMessage,
+    messages.ManagerMessage,
+    calls.RpcRequest,
+    calls.RpcResponse,
+    raft.RaftMessage,
+)
 
 
 def spoken() -> dict[str, bool]:

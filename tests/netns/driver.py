@@ -12,23 +12,23 @@ from typing import Any
 import msgspec
 import trio
 from swarmlet.agent import keys as keys_module
-from swarmlet.agent.key_rotation import Pace
-from swarmlet.agent.keys import KeyKeeper
+from swarmlet.agent.key_rotation import RotationSchedule
+from swarmlet.agent.keys import TunnelKeyManager
 from swarmlet.clock import SECOND, Nanos, Seconds, wall_clock
-from swarmlet.model.forwarding import NetworkRecord, Tables
+from swarmlet.model.forwarding import ForwardingTables, NetworkRecord
 from swarmlet.net import nft
-from swarmlet.net.facts import Owner
+from swarmlet.net.facts import PortOwner
 from swarmlet.net.forwarder import Forwarder
-from swarmlet.net.owners import Guest
+from swarmlet.net.owners import Sandbox
 from swarmlet.obs import log
 
 #: Seconds for a kernel to take what it is given, repeated if need be.
 PATIENCE = 15.0
 #: A step is due whenever it is asked for, but a new key is not used before others have it.
-HASTY = Pace(period=Nanos(0), least=Nanos(0), most=Nanos(1800 * SECOND), keep=Nanos(0))
+HASTY = RotationSchedule(period=Nanos(0), least=Nanos(0), most=Nanos(1800 * SECOND), keep=Nanos(0))
 
 
-async def answer_keys(forwarder: Forwarder, keys: KeyKeeper, order: dict[str, Any]) -> Any:
+async def answer_keys(forwarder: Forwarder, keys: TunnelKeyManager, order: dict[str, Any]) -> Any:
     match order:
         case {"problems": _}:
             return forwarder.planned().problems
@@ -46,9 +46,9 @@ async def identify(forwarder: Forwarder, guests: list[dict[str, Any]]) -> None:
     """Of each, its namespace by a path, and what it was given at each bridge."""
     with ExitStack() as files:
         met = [
-            Guest(
+            Sandbox(
                 files.enter_context(Path(guest["path"]).open()).fileno(),  # noqa: ASYNC230
-                msgspec.convert(guest["places"], dict[str, Owner]),
+                msgspec.convert(guest["places"], dict[str, PortOwner]),
             )
             for guest in guests
         ]
@@ -58,7 +58,7 @@ async def identify(forwarder: Forwarder, guests: list[dict[str, Any]]) -> None:
 async def answer(forwarder: Forwarder, order: dict[str, Any]) -> Any:  # noqa: C901, PLR0911, PLR0912  # a table of orders
     match order:
         case {"tables": records}:
-            forwarder.set_tables(msgspec.convert(records, Tables))
+            forwarder.set_tables(msgspec.convert(records, ForwardingTables))
             with trio.fail_after(PATIENCE):
                 await forwarder.applied()
         case {"bridge": record}:
@@ -97,7 +97,9 @@ async def main() -> None:
     # On a busy machine a test takes longer than the minute after which the keeper looks by itself.
     keys_module.LOOK_LATER = Seconds(math.inf)
     forwarder = Forwarder(Path(sys.argv[1]))
-    keys = KeyKeeper(Path(sys.argv[1]), forwarder, lambda: None, clock=wall_clock, pace=HASTY)
+    keys = TunnelKeyManager(
+        Path(sys.argv[1]), forwarder, lambda: None, clock=wall_clock, pace=HASTY
+    )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(forwarder.run)
         await nursery.start(keys.run)

@@ -20,16 +20,16 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.model.forwarding import (
     Attachment,
+    ForwardingTables,
     NetworkRecord,
     PeerRecord,
     PublishedPort,
-    Reach,
+    Reachability,
     ServiceRecord,
-    Tables,
     TaskRecord,
 )
 from swarmlet.model.tunnels import TunnelKeys
-from swarmlet.net.facts import Owner
+from swarmlet.net.facts import PortOwner
 from swarmlet.net.numbers import bridge_name
 
 from tests.netns.driven import PATIENCE, Driven
@@ -226,7 +226,7 @@ class Container:
         self.space = lan.namespace()
         self.ports: list[str] = []
         #: What it was given, by bridge.
-        self.places: dict[str, Owner] = {}
+        self.places: dict[str, PortOwner] = {}
         for index, place in enumerate(task.attachments):
             network = lan.tables.networks[place.network_id]
             host.need(network)
@@ -237,7 +237,7 @@ class Container:
                 f"link set {port} master {bridge_name(network.id)} up",
             )
             mac = f"02:42:{bytes(map(int, place.address.split('.'))).hex(':')}"
-            self.places[bridge_name(network.id)] = Owner(place.address, mac)
+            self.places[bridge_name(network.id)] = PortOwner(place.address, mac)
             length = network.subnet.partition("/")[2]
             self.space.ip(
                 f"link set eth{index} address {mac}",
@@ -275,7 +275,7 @@ class Host(Driven):
         self.space.sysctl("net/ipv4/conf/all/rp_filter", "1")
         self.start()
 
-    def give(self, tables: Tables) -> None:
+    def give(self, tables: ForwardingTables) -> None:
         self.order("tables", msgspec.to_builtins(replace(tables, me=self.number)))
 
     def identify(self, containers: list["Container"]) -> None:
@@ -321,7 +321,7 @@ class Lan:
         self.pid = os.getpid()
         self.numbers = iter(range(10_000))
         self.spaces: list[Namespace] = []
-        self.tables = Tables()
+        self.tables = ForwardingTables()
         self.containers: dict[str, Container] = {}
         self.hosts: dict[int, Host] = {}
         try:
@@ -400,7 +400,7 @@ class Lan:
         self.tables.tasks[name] = replace(self.tables.tasks[name], **fields)
         self.give()
 
-    def peer(self, number: int, reach: Reach = Reach.READY) -> PeerRecord:
+    def peer(self, number: int, reach: Reachability = Reachability.READY) -> PeerRecord:
         return PeerRecord(id=f"n{number}", number=number, addr=f"10.88.0.{number}", reach=reach)
 
     def give(self) -> None:

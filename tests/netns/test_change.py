@@ -9,7 +9,7 @@ import termios
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.model.forwarding import Attachment, PublishedPort, Reach
+from swarmlet.model.forwarding import Attachment, PublishedPort, Reachability
 from swarmlet.net.kernel import REMEMBERED
 
 from tests.netns.rig import Lan, Namespace, connect, eventually, exchange, tcp, udp
@@ -46,7 +46,7 @@ def test_connections_to_what_died_are_reset(fresh: Lan, way: str) -> None:
     if way == "gone":
         del fresh.tables.tasks["web2"]
     else:
-        fresh.tables.peers["n2"] = fresh.peer(2, Reach.LOST)
+        fresh.tables.peers["n2"] = fresh.peer(2, Reachability.LOST)
     fresh.change("web1", serving=True)
     assert [reset(sock) for sock in through] == [True] * len(through)
     assert {tcp(fresh.client, "10.88.0.1", 8080) for _ in range(MANY)} == {f"web1 {CLIENT}"}
@@ -65,7 +65,7 @@ def test_who_waits_for_an_answer_of_a_lost_node_is_reset(fresh: Lan) -> None:
         connect(host, ("127.0.0.1", 8080)),
     ]
     assert {exchange(sock).split()[0] for sock in waiting} == {"web2"}
-    fresh.tables.peers["n2"] = fresh.peer(2, Reach.LOST)
+    fresh.tables.peers["n2"] = fresh.peer(2, Reachability.LOST)
     fresh.change("web1", serving=True)
     for sock in waiting:
         with sock, pytest.raises(ConnectionResetError):
@@ -96,7 +96,7 @@ def test_a_suspect_node_keeps_its_connections(fresh: Lan) -> None:
     fresh.change("web1", serving=False)
     old = connect(fresh.client, ("10.88.0.1", 8080))
     assert exchange(old) == f"web2 {CLIENT}"
-    fresh.tables.peers["n2"] = fresh.peer(2, Reach.SUSPECT)
+    fresh.tables.peers["n2"] = fresh.peer(2, Reachability.SUSPECT)
     fresh.change("web1", serving=True)
     assert {tcp(fresh.client, "10.88.0.1", 8080) for _ in range(MANY)} == {f"web1 {CLIENT}"}
     assert exchange(old) == f"web2 {CLIENT}"

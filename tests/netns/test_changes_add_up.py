@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from swarmlet.model.forwarding import Tables
+from swarmlet.model.forwarding import ForwardingTables
 
 from tests.netns.driven import Driven
 from tests.netns.rig import Namespace, require
@@ -35,7 +35,7 @@ class Host(Driven):
         super().__init__(self.space.path, *options)
         self.start()
 
-    def give(self, tables: Tables) -> None:
+    def give(self, tables: ForwardingTables) -> None:
         self.order("tables", msgspec.to_builtins(tables))
 
     def holds(self) -> list[str]:
@@ -87,7 +87,7 @@ def hosts() -> Iterator[tuple[Host, Host]]:
             host.delete()
 
 
-def with_services_of(cluster: Tables, other: Tables) -> Tables:
+def with_services_of(cluster: ForwardingTables, other: ForwardingTables) -> ForwardingTables:
     """The same nodes and networks, with the services and tasks of another cluster."""
     nodes = [peer.number for peer in cluster.peers.values()]
     tasks = {k: replace(t, node=nodes[t.node % len(nodes)]) for k, t in other.tasks.items()}
@@ -103,7 +103,9 @@ def with_services_of(cluster: Tables, other: Tables) -> Tables:
     states=st.lists(clusters(), min_size=2, max_size=CHANGES),
     same=st.sampled_from(["nothing", "node", "nodes and networks"]),
 )
-def test_changes_add_up(hosts: tuple[Host, Host], states: list[Tables], same: str) -> None:
+def test_changes_add_up(
+    hosts: tuple[Host, Host], states: list[ForwardingTables], same: str
+) -> None:
     """Whatever came before, a node that changes its number included; and again is no change.
 
     Where only services and tasks change, most is said by messages of ours, not by libnftables.

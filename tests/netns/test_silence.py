@@ -8,7 +8,7 @@ import trio
 from swarmlet.rpc.channel import ConnectionLost, stream_errors
 from swarmlet.rpc.listener import RemoteNode, dial, serve
 from swarmlet.security import ca
-from swarmlet.security.tls import Protocol, joining_context, server_context
+from swarmlet.security.tls import AlpnProtocol, joining_context, server_context
 
 from tests.fakes import identity
 from tests.netns.rig import Namespace, require
@@ -57,7 +57,7 @@ def test_both_ends_give_up_a_connection_whose_other_end_is_silent(
             await talk(stream, "listener")
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(serve, listener, lambda: context, {Protocol.JOIN: answer})
+            nursery.start_soon(serve, listener, lambda: context, {AlpnProtocol.JOIN: answer})
             stream = await dial(
                 f"127.0.0.1:{port}", joining_context(root.cert), name=ca.MANAGER_NAME
             )

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.clock import SECOND, Instant
 from swarmlet.state import fsm, snapshot
-from swarmlet.state.addresses import REST, Pool
+from swarmlet.state.addresses import REST, AddressPool
 from swarmlet.state.commands import AttachContainer, DeleteNode, decode, encode
 from swarmlet.state.store import Store, ingress_ports
 
@@ -121,7 +121,7 @@ def test_whatever_is_removed_gives_everything_back(log: Log) -> None:
 def test_a_pool_counts_its_free_addresses_whatever_the_clock_does(
     steps: list[tuple[str, int, int]],
 ) -> None:
-    pool = Pool("10.0.0.0/28", "10.0.0.0/29", ("10.0.0.1",))
+    pool = AddressPool("10.0.0.0/28", "10.0.0.0/29", ("10.0.0.1",))
     for action, host, second in steps:
         now = Instant(second * SECOND)
         if action == "take":

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from swarmlet.agent.counterparts import differences, identify
 from swarmlet.control import forwarding
-from swarmlet.engine.attached import Found
+from swarmlet.engine.attached import PlainContainer
 from swarmlet.model.forwarding import Attachment, TaskRecord
 from swarmlet.model.objects import AttachedContainer
 from swarmlet.state import fsm
@@ -42,7 +42,7 @@ class Cluster:
 
     def __init__(self) -> None:
         self.store = Store()
-        self.engines: dict[str, dict[str, Found]] = {node: {} for node in NODES}
+        self.engines: dict[str, dict[str, PlainContainer]] = {node: {} for node in NODES}
         self.said: list[AnyCommand] = []
         #: Which object of the cluster each container truly is.
         self.truth: dict[str, str] = {}
@@ -76,13 +76,15 @@ class Cluster:
         wanted = AttachedContainer(id=ident, node_id=node, name=ident, attachments=asked)
         if dies == 0 or not self.do(AttachContainer(container=wanted)) or dies == 1:
             return
-        self._put(node, Found(label=ident, container_id=self.fresh(), name=ident), networks[:1])
+        self._put(
+            node, PlainContainer(label=ident, container_id=self.fresh(), name=ident), networks[:1]
+        )
         if dies > 2:
             *_, created = self.engines[node]
             for network in networks[1:]:
                 self._put(node, self.engines[node][created], [network])
 
-    def connect(self, node: str, one: Found, network: str, *, dies: int) -> None:
+    def connect(self, node: str, one: PlainContainer, network: str, *, dies: int) -> None:
         ident = identify(self.records(node), one.label, one.container_id)
         wanted = AttachedContainer(
             id=ident,
@@ -96,7 +98,7 @@ class Cluster:
         if dies > 1:
             self._put(node, one, [network])
 
-    def _put(self, node: str, one: Found, networks: list[str]) -> None:
+    def _put(self, node: str, one: PlainContainer, networks: list[str]) -> None:
         """The engine puts a container where the cluster has a place for it."""
         ident = identify(self.records(node), one.label, one.container_id)
         container = self.store.container(ident)
@@ -153,7 +155,7 @@ def happen(cluster: Cluster, what: str, node: str, number: int, network: str) ->
                 cluster.do(DeleteNode(id=node, expect=gone.version))
         case "intrude":
             name = cluster.fresh()
-            intruder = Found(container_id=name, name="i", places={network: "10.9.0.3"})
+            intruder = PlainContainer(container_id=name, name="i", places={network: "10.9.0.3"})
             cluster.engines[node][name] = intruder
         case _:
             change(cluster, what, node, number, network)
@@ -164,7 +166,7 @@ def change(cluster: Cluster, what: str, node: str, number: int, network: str) ->
     engine = cluster.engines[node]
     if not engine:
         return
-    one: Found = list(engine.values())[number % len(engine)]
+    one: PlainContainer = list(engine.values())[number % len(engine)]
     match what:
         case "connect":
             cluster.connect(node, one, network, dies=number % 4)

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.control import orchestrator, scheduler
 from swarmlet.control.nodeset import NodeSet
-from swarmlet.control.template import Template
+from swarmlet.control.template import TaskTemplate
 from swarmlet.model.objects import Node, NodeState, Service, Task, TaskState
 from swarmlet.model.specs import Availability, Placement, PlacementPreference, SpreadOver
 from swarmlet.state.commands import AnyCommand, CreateTasks, DeleteTasks, NewTask, PutService
@@ -47,7 +47,7 @@ def test_the_loops_come_to_rest_with_one_wanted_task_in_a_slot(log: Log, later: 
     world = world_of(log, later)
     world.settle()
     for service in world.store.services():
-        template = Template(world.store, service)
+        template = TaskTemplate(world.store, service)
         slots: dict[SlotKey, list[Task]] = {}
         for task in world.wanted(service.id):
             slots.setdefault(task.slot_key, []).append(task)

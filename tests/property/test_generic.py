@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from swarmlet.control.decision import Decision
 from swarmlet.model.generic import amounts, names
 from swarmlet.model.objects import TaskState
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 
 from tests.fakes.world import World, a_node, a_service, counted, named
 
@@ -15,7 +15,7 @@ from tests.fakes.world import World, a_node, a_service, counted, named
 SSDS = 3
 
 
-def check(store: View) -> None:
+def check(store: StoreView) -> None:
     """What holds after every command: one holder, and what was asked for."""
     for node in store.nodes():
         living = [t for t in store.tasks_on_node(node.id) if not t.status.state.ended]

@@ -12,12 +12,12 @@ from swarmlet.cli.convergence import standing
 from swarmlet.cli.why import told
 from swarmlet.clock import SECOND
 from swarmlet.control import health
-from swarmlet.control.health import State
-from swarmlet.control.template import Template
+from swarmlet.control.health import ServiceState
+from swarmlet.control.template import TaskTemplate
 from swarmlet.model.objects import NodeState, Service, TaskState
 from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
 from swarmlet.tui import services as dashboard
-from swarmlet.tui.cluster import Cluster
+from swarmlet.tui.cluster import ClusterModel
 
 from tests.fakes.world import World, a_job, a_node, a_service, result_of
 
@@ -95,7 +95,7 @@ def legacy_health(world: World, shown: dict) -> dict:
     """What the command line makes of the API's objects."""
     store = world.store
     tasks = list(store.tasks())
-    up_to_date = filter(Template(store, world.found()).fits, tasks)
+    up_to_date = filter(TaskTemplate(store, world.found()).fits, tasks)
     return health_of(
         shown,
         [shapes.node(node, None, {}) for node in store.nodes()],
@@ -112,7 +112,7 @@ def compare(world: World) -> None:
     shown["Health"] = msgspec.json.decode(joined(document))
     now = standing(shown)
     row = board_rows.service(service, result_of(health.judge(world.store, service)))
-    no_tasks = Cluster()  # the dashboard needs none for its answer
+    no_tasks = ClusterModel()  # the dashboard needs none for its answer
     assert (now.running, now.wanted) == (dashboard.done(no_tasks, row), row.wanted)
     if not row.update:
         assert dashboard.has_all_tasks(no_tasks, row) == now.converged or now.failed
@@ -126,7 +126,7 @@ def compare(world: World) -> None:
     lines = told(now, shown)
     assert now.count in lines[0] or (now.wanted == 0 and not now.endings)
     state = result_of(health.judge(world.store, service)).state
-    if state is State.RUNNING and not service.spec.is_job:
+    if state is ServiceState.RUNNING and not service.spec.is_job:
         assert now.converged
         assert now.running == now.wanted
     if service.spec.mode.replicated is not None:

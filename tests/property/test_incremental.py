@@ -11,7 +11,7 @@ from swarmlet.control.decision import Decision
 from swarmlet.control.task_queue import TaskQueue
 from swarmlet.model.objects import NodeState, TaskState, UpdateState
 from swarmlet.model.specs import Availability, Placement, UpdateConfig
-from swarmlet.state.store import Change
+from swarmlet.state.store import ChangeSet
 
 from tests.fakes.world import World, a_job, a_node, a_service
 
@@ -29,7 +29,7 @@ class SteppedWorld(World):
         self.nodes(*(a_node(f"n{number}") for number in range(3)))
 
     def catch_up(self) -> None:
-        backlog: Change = self.store.take_change()
+        backlog: ChangeSet = self.store.take_change()
         while part := dirty.take_part(self.store, backlog, LIMIT):
             for cache in (self.services, self.unlimited, self.queue):
                 cache.update(self.store, part)

@@ -3,7 +3,7 @@
 import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.agent.lifecycle import Action, Failure, Known, Step, step
+from swarmlet.agent.lifecycle import ActionFailure, LifecycleStep, ObservedTask, TaskAction, step
 from swarmlet.clock import Instant
 from swarmlet.engine.convert import Container
 from swarmlet.model.objects import TaskState, TaskStatus
@@ -43,14 +43,14 @@ containers = st.none() | st.builds(
 )
 statuses = st.none() | st.builds(TaskStatus, state=st.sampled_from(OBSERVED), at=st.just(NOW))
 known = st.builds(
-    Known,
+    ObservedTask,
     status=statuses,
     container=containers,
     image_missing=st.booleans(),
     failure=st.none()
     | st.builds(
-        Failure,
-        action=st.sampled_from([Action.PULL, Action.CREATE, Action.START]),
+        ActionFailure,
+        action=st.sampled_from([TaskAction.PULL, TaskAction.CREATE, TaskAction.START]),
         message=st.just("refused"),
     ),
     host_ended=st.booleans(),
@@ -60,43 +60,43 @@ known = st.builds(
 tasks = st.builds(assignment, st.sampled_from(DESIRED), st.sampled_from(OBSERVED))
 
 
-def engine_does(action: Action, known: Known) -> Known:
+def engine_does(action: TaskAction, known: ObservedTask) -> ObservedTask:
     """What a willing engine shows after an action."""
     match action:
-        case Action.PULL:
+        case TaskAction.PULL:
             return msgspec.structs.replace(known, image_missing=False)
-        case Action.CREATE:
+        case TaskAction.CREATE:
             made = Container(id="c", task_id="t", state="created")
             return msgspec.structs.replace(known, container=made)
-        case Action.START:
+        case TaskAction.START:
             runs = Container(id="c", task_id="t", state="running", pid=7)
             return msgspec.structs.replace(known, container=runs, host_ended=False)
-        case Action.STOP:
+        case TaskAction.STOP:
             assert known.container is not None
             over = msgspec.structs.replace(known.container, state="exited", exit_code=143)
             return msgspec.structs.replace(known, container=over)
-        case Action.REMOVE:
+        case TaskAction.REMOVE:
             return msgspec.structs.replace(known, container=None)
-        case Action.WAIT:
+        case TaskAction.WAIT:
             return known
 
 
-def settle(task: Assignment, known: Known) -> tuple[Known, list[Step]]:
+def settle(task: Assignment, known: ObservedTask) -> tuple[ObservedTask, list[LifecycleStep]]:
     """Step until nothing more happens; fails when that takes too long."""
-    steps: list[Step] = []
+    steps: list[LifecycleStep] = []
     for _ in range(ENOUGH):
         decided = step(task, known, NOW)
         steps.append(decided)
         if decided.status is not None:
             known = msgspec.structs.replace(known, status=decided.status)
         known = engine_does(decided.action, known)
-        if decided == Step(Action.WAIT):
+        if decided == LifecycleStep(TaskAction.WAIT):
             return known, steps
     raise AssertionError(steps)
 
 
 @given(tasks, known)
-def test_statuses_only_move_forward(task: Assignment, before: Known) -> None:
+def test_statuses_only_move_forward(task: Assignment, before: ObservedTask) -> None:
     latest = before.state(task)
     for decided in settle(task, before)[1]:
         if decided.status is not None:
@@ -105,13 +105,15 @@ def test_statuses_only_move_forward(task: Assignment, before: Known) -> None:
 
 
 @given(tasks, known)
-def test_deciding_again_after_the_end_changes_nothing(task: Assignment, before: Known) -> None:
+def test_deciding_again_after_the_end_changes_nothing(
+    task: Assignment, before: ObservedTask
+) -> None:
     after, _ = settle(task, before)
-    assert step(task, after, NOW) == Step(Action.WAIT)
+    assert step(task, after, NOW) == LifecycleStep(TaskAction.WAIT)
 
 
 @given(known, st.booleans())
-def test_what_completed_a_job_never_starts_again(before: Known, host_ended: bool) -> None:
+def test_what_completed_a_job_never_starts_again(before: ObservedTask, host_ended: bool) -> None:
     """Not even when its engine stopped, or its host went down, at that time."""
     completed = Container(id="c", task_id="t", state="exited", exit_code=0)
     before = msgspec.structs.replace(
@@ -120,19 +122,19 @@ def test_what_completed_a_job_never_starts_again(before: Known, host_ended: bool
     task = msgspec.structs.replace(assignment(TaskState.RUNNING, TaskState.RUNNING), job=True)
     after, steps = settle(task, before)
     assert after.state(task) is TaskState.COMPLETE
-    assert Action.START not in {decided.action for decided in steps}
+    assert TaskAction.START not in {decided.action for decided in steps}
 
 
 @given(st.sampled_from(OBSERVED), known)
-def test_a_task_that_must_end_ends_from_anywhere(state: TaskState, before: Known) -> None:
+def test_a_task_that_must_end_ends_from_anywhere(state: TaskState, before: ObservedTask) -> None:
     after, steps = settle(assignment(TaskState.SHUTDOWN, state), before)
     assert after.state(assignment(TaskState.SHUTDOWN, state)).ended
     assert after.container is None or not after.container.running
-    assert not {s.action for s in steps} & {Action.PULL, Action.CREATE, Action.START}
+    assert not {s.action for s in steps} & {TaskAction.PULL, TaskAction.CREATE, TaskAction.START}
 
 
 @given(st.sampled_from(OBSERVED), known)
-def test_a_task_that_must_go_leaves_no_container(state: TaskState, before: Known) -> None:
+def test_a_task_that_must_go_leaves_no_container(state: TaskState, before: ObservedTask) -> None:
     task = assignment(TaskState.REMOVE, state)
     after, _ = settle(task, before)
     assert after.state(task).ended
@@ -141,7 +143,7 @@ def test_a_task_that_must_go_leaves_no_container(state: TaskState, before: Known
 
 @given(st.sampled_from(OBSERVED), known)
 def test_a_task_that_must_run_runs_or_has_ended_or_waits_for_its_health(
-    state: TaskState, before: Known
+    state: TaskState, before: ObservedTask
 ) -> None:
     task = assignment(TaskState.RUNNING, state)
     before = msgspec.structs.replace(before, hold=False, slot_busy=False)
@@ -153,29 +155,29 @@ def test_a_task_that_must_run_runs_or_has_ended_or_waits_for_its_health(
 
 
 @given(known)
-def test_a_task_held_at_ready_never_starts(before: Known) -> None:
+def test_a_task_held_at_ready_never_starts(before: ObservedTask) -> None:
     _, steps = settle(assignment(TaskState.READY), before)
-    assert Action.START not in {s.action for s in steps}
+    assert TaskAction.START not in {s.action for s in steps}
 
 
 @given(tasks, known)
-def test_nothing_new_begins_on_hold(task: Assignment, before: Known) -> None:
+def test_nothing_new_begins_on_hold(task: Assignment, before: ObservedTask) -> None:
     before = msgspec.structs.replace(before, hold=True)
     _, steps = settle(task, before)
-    assert not {s.action for s in steps} & {Action.PULL, Action.CREATE, Action.START}
+    assert not {s.action for s in steps} & {TaskAction.PULL, TaskAction.CREATE, TaskAction.START}
 
 
 @given(known)
-def test_a_busy_slot_delays_the_start_only(before: Known) -> None:
+def test_a_busy_slot_delays_the_start_only(before: ObservedTask) -> None:
     _, steps = settle(
         assignment(TaskState.RUNNING), msgspec.structs.replace(before, slot_busy=True)
     )
-    assert Action.START not in {s.action for s in steps}
+    assert TaskAction.START not in {s.action for s in steps}
 
 
 @given(tasks, known, st.integers(0, ENOUGH))
 def test_a_daemon_that_restarts_anywhere_reaches_the_same_end(
-    task: Assignment, before: Known, interrupted: int
+    task: Assignment, before: ObservedTask, interrupted: int
 ) -> None:
     """Killed after any step, before or after the engine acted, with its last report unsaved."""
     before = msgspec.structs.replace(before, hold=False, slot_busy=False)
@@ -197,7 +199,7 @@ def test_a_daemon_that_restarts_anywhere_reaches_the_same_end(
 
 
 @given(known)
-def test_an_ended_task_never_runs_again(before: Known) -> None:
+def test_an_ended_task_never_runs_again(before: ObservedTask) -> None:
     over = msgspec.structs.replace(
         before, status=TaskStatus(state=TaskState.FAILED, at=NOW), hold=False
     )

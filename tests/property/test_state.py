@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.clock import Instant
 from swarmlet.control.nodeset import NodeSet
-from swarmlet.model.objects import Stored, Task, TaskState
+from swarmlet.model.objects import StoreObject, Task, TaskState
 from swarmlet.state import fsm, snapshot
 from swarmlet.state.commands import AnyCommand, Batch, decode, encode
 from swarmlet.state.store import Store
@@ -49,8 +49,8 @@ def replay(log: Log, store: Store | None = None) -> tuple[Store, list[bytes]]:
     return store, entries
 
 
-def objects(store: Store) -> dict[tuple[type[Stored], str], Stored]:
-    found: list[Stored] = [one for table in store.tables() for one in table]
+def objects(store: Store) -> dict[tuple[type[StoreObject], str], StoreObject]:
+    found: list[StoreObject] = [one for table in store.tables() for one in table]
     found += [*store.attached(), *store.secrets.all(), *store.configs.all()]
     if store.cluster:
         found.append(store.cluster)

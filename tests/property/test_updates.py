@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.clock import SECOND
 from swarmlet.control.lost_nodes import is_down
-from swarmlet.control.template import Template
+from swarmlet.control.template import TaskTemplate
 from swarmlet.model.defaults import update_terms
 from swarmlet.model.objects import NodeState, Service, Task, TaskState, UpdateState
 from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
@@ -144,7 +144,7 @@ class Update(Leaders):
     def check_slot(self, tasks: Sequence[Task]) -> None:
         """Two in a slot are an old one and a new one, of which one runs."""
         if len(tasks) > 1:
-            template = Template(self.store, self.found())
+            template = TaskTemplate(self.store, self.found())
             assert sorted(map(template.fits, tasks)) == [False, True]
             assert any(task.status.state is TaskState.RUNNING for task in tasks)
 

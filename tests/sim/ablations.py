@@ -8,33 +8,33 @@ from unittest import mock
 from swarmlet.consensus import snapshot, syncobj_core, wal
 from swarmlet.consensus.disk import Disk
 from swarmlet.consensus.entries import Proposal
-from swarmlet.consensus.matching import Fit, fit
-from swarmlet.consensus.messages import Append, VoteGranted
-from swarmlet.consensus.port import Witness
-from swarmlet.consensus.segments import Loaded, load_segments
-from swarmlet.consensus.sessions import Answer, Sessions
-from swarmlet.consensus.syncobj_core import Placed, RaftCore, Round
-from swarmlet.consensus.syncobj_seam import LEADER, Peer
-from swarmlet.consensus.wal import Configuration, Mark, Wal
+from swarmlet.consensus.matching import AppendMatch, fit
+from swarmlet.consensus.messages import AppendEntries, VoteGranted
+from swarmlet.consensus.port import ReadRequester
+from swarmlet.consensus.segments import LoadedSegments, load_segments
+from swarmlet.consensus.sessions import ClientSessions, ProposalResult
+from swarmlet.consensus.syncobj_core import AppendedEntry, RaftCore, Ready
+from swarmlet.consensus.syncobj_seam import LEADER, RaftPeer
+from swarmlet.consensus.wal import LogPosition, RaftConfiguration, Wal
 
 
-def _cut_always(wal: Wal, commit: int, message: Append) -> Fit:
+def _cut_always(wal: Wal, commit: int, message: AppendEntries) -> AppendMatch:
     """PySyncObj's own rule: what follows the previous entry goes, conflict or not."""
     found = fit(wal, commit, message)
     if found.hint is not None or message.prev_index < wal.first:
         return found
     end = message.prev_index + len(message.entries)
-    return Fit(message.prev_index, message.prev_term, message.entries, end, None)
+    return AppendMatch(message.prev_index, message.prev_term, message.entries, end, None)
 
 
-def _claim_all(wal: Wal, commit: int, message: Append) -> Fit:
+def _claim_all(wal: Wal, commit: int, message: AppendEntries) -> AppendMatch:
     """Acknowledge the whole log, though only its beginning was compared."""
     found = fit(wal, commit, message)
     end = max(wal.last, message.prev_index + len(message.entries))
     return found if found.hint is not None else found._replace(matched=end)
 
 
-def _any_term(self: RaftCore, peer: Peer, _term: int, sent: float) -> bool:
+def _any_term(self: RaftCore, peer: RaftPeer, _term: int, sent: float) -> bool:
     if self.role != LEADER or peer not in self.next_index:
         return False
     self._acked_at[peer] = max(self._acked_at.get(peer, float("-inf")), sent)
@@ -51,38 +51,42 @@ _finish: Final = RaftCore._finish
 _place: Final = RaftCore._place
 
 
-def _send_at_once(self: RaftCore, now: float) -> Round:
+def _send_at_once(self: RaftCore, now: float) -> Ready:
     done = _round(self, now)
     return done._replace(now=done.now + done.later, later=[])
 
 
-def _place_first(self: RaftCore, now: float) -> Round:
+def _place_first(self: RaftCore, now: float) -> Ready:
     placed = _place(self)
 
-    def rest(core: RaftCore, more: list[Placed], *, parallel: bool) -> Round:
+    def rest(core: RaftCore, more: list[AppendedEntry], *, parallel: bool) -> Ready:
         return _finish(core, placed + more, parallel=parallel)
 
     with mock.patch.object(RaftCore, "_finish", rest):
         return _round(self, now)
 
 
-def _always_apply(self: Sessions, proposal: Proposal, apply: Callable[[bytes], Answer]) -> Answer:
+def _always_apply(
+    self: ClientSessions, proposal: Proposal, apply: Callable[[bytes], ProposalResult]
+) -> ProposalResult:
     return apply(proposal.command)
 
 
-def _committed_configuration(self: RaftCore) -> Configuration:
+def _committed_configuration(self: RaftCore) -> RaftConfiguration:
     known = [c for c in self.wal.configurations if c.index <= (self.commit or 0)]
     return known[-1] if known else self._store.configuration
 
 
-def _any_chunk(self: snapshot.Incoming, mark: Mark, _offset: int, data: bytes) -> int:
+def _any_chunk(
+    self: snapshot.SnapshotReceiver, mark: LogPosition, _offset: int, data: bytes
+) -> int:
     if mark != self._mark:
         self._mark, self._buffer = mark, bytearray()
     self._buffer += data
     return len(self._buffer)
 
 
-def _count_twice(self: RaftCore, peer: Peer, m: VoteGranted) -> None:
+def _count_twice(self: RaftCore, peer: RaftPeer, m: VoteGranted) -> None:
     if m.term == self.term:
         self.hand_to_library(peer, {"type": "response_vote", "term": m.term})
 
@@ -91,7 +95,7 @@ def _forget_vote(self: Wal, term: int, vote: str | None) -> None:
     self.term, self.vote = term, vote
 
 
-def _log_before_snapshot(self: RaftCore, now: float) -> Round:
+def _log_before_snapshot(self: RaftCore, now: float) -> Ready:
     done = _round(self, now)
     return done._replace(jobs=done.jobs[::-1])
 
@@ -104,14 +108,14 @@ def _yes(core: RaftCore, _now: float) -> bool:
     return core.may_read
 
 
-def _always(_core: RaftCore, _witness: Witness | None = None) -> float:
+def _always(_core: RaftCore, _witness: ReadRequester | None = None) -> float:
     return float("inf")
 
 
 _heard_at: Final = RaftCore.quorum_heard_at
 
 
-def _of_any_term(self: RaftCore, witness: Witness | None = None) -> float:
+def _of_any_term(self: RaftCore, witness: ReadRequester | None = None) -> float:
     return _heard_at(self, witness and witness._replace(term=self.term))
 
 
@@ -123,12 +127,12 @@ def _boot_deaf(self: RaftCore, now: float) -> None:
     self._leader_contact_at = float("-inf")
 
 
-def _campaign_unasked(self: RaftCore, now: float) -> Round:
+def _campaign_unasked(self: RaftCore, now: float) -> Ready:
     self._may_campaign = True
     return _round(self, now)
 
 
-def _believe(disk: Disk, key: bytes) -> Loaded:
+def _believe(disk: Disk, key: bytes) -> LoadedSegments:
     return load_segments(disk, key)._replace(unsure=False)
 
 
@@ -140,13 +144,13 @@ ABLATIONS: Final[dict[str, tuple[object, str, object]]] = {
     "one-change": (RaftCore, "_may_become", _ungated),
     "fsync-first": (RaftCore, "round", _send_at_once),
     "commit-after-sync": (RaftCore, "round", _place_first),
-    "exactly-once": (Sessions, "once", _always_apply),
+    "exactly-once": (ClientSessions, "once", _always_apply),
     "read-index": (RaftCore, "quorum_heard_at", _always),
     "witness-term": (RaftCore, "quorum_heard_at", _of_any_term),
     "sticky-votes": (RaftCore, "_is_sticky", _no),
     "pre-vote": (RaftCore, "round", _campaign_unasked),
     "newest-config": (RaftCore, "configuration", property(_committed_configuration)),
-    "chunk-order": (snapshot.Incoming, "feed", _any_chunk),
+    "chunk-order": (snapshot.SnapshotReceiver, "feed", _any_chunk),
     "vote-dedupe": (RaftCore, "_on_vote_granted", _count_twice),
     "durable-vote": (Wal, "setCurrentTerm", _forget_vote),
     "sticky-after-boot": (RaftCore, "_prepare", _boot_deaf),

@@ -5,17 +5,17 @@ Run with a cure taken out (:mod:`tests.sim.ablations`), the one that needs it mu
 
 from swarmlet.consensus.entries import REGULAR
 from swarmlet.consensus.messages import (
-    Ack,
-    Append,
+    AppendEntries,
+    AppendResponse,
     ChunkAck,
     SnapshotChunk,
     VoteGranted,
     VoteRequest,
 )
-from swarmlet.consensus.port import Witness
+from swarmlet.consensus.port import ReadRequester
 from swarmlet.consensus.settings import RaftSettings
-from swarmlet.consensus.snapshot import Snapshot, encode_snapshot, take
-from swarmlet.consensus.wal import Configuration, Mark
+from swarmlet.consensus.snapshot import RaftSnapshot, encode_snapshot, take
+from swarmlet.consensus.wal import LogPosition, RaftConfiguration
 from swarmlet.errors import Damaged, DiskFailed
 
 from tests.sim.lab import Damage, Lab, led
@@ -34,7 +34,7 @@ def truncation_without_conflict() -> bool:
     lab.round("a")
     lab.settle()
     term, before = a.wal.at(base)[2], b.wal.last
-    short = Append(a.term, a.commit, base, term, a.wal.batch(base + 1, limit=1), lab.now)
+    short = AppendEntries(a.term, a.commit, base, term, a.wal.batch(base + 1, limit=1), lab.now)
     try:
         b.deliver("a", short, lab.now)
     except Damaged:
@@ -97,7 +97,7 @@ def stale_ack() -> bool:
     lab.round("a")
     commit = a.commit
     for peer in "bcd":
-        a.deliver(peer, Ack(old, a.wal.last + 1, matched=True, sent=lab.now), lab.now)
+        a.deliver(peer, AppendResponse(old, a.wal.last + 1, matched=True, sent=lab.now), lab.now)
     lab.round("a")
     return a.commit > commit
 
@@ -139,8 +139,8 @@ def dump_then_crash() -> bool:
         lab.put("a", value)
         lab.round("a")
     a = lab.cores["a"]
-    mark = Mark(a.applied_index, a.wal.at(a.applied_index)[2])
-    frozen = Snapshot(mark, a.configuration, [], b"")
+    mark = LogPosition(a.applied_index, a.wal.at(a.applied_index)[2])
+    frozen = RaftSnapshot(mark, a.configuration, [], b"")
     take(a._store, frozen, lab.registers["a"].snapshot())
     return lab.start("a").wal.last != a.wal.last
 
@@ -219,7 +219,7 @@ def ack_of_removed() -> bool:
     a.change_members({"a", "b"})
     lab.beat(2)
     try:
-        a.deliver("c", Ack(a.term, a.wal.last + 1, matched=True, sent=lab.now), lab.now)
+        a.deliver("c", AppendResponse(a.term, a.wal.last + 1, matched=True, sent=lab.now), lab.now)
     except KeyError:
         return True
     return False
@@ -229,7 +229,9 @@ def lost_chunk() -> bool:
     """A snapshot with a chunk missing is neither kept nor acknowledged."""
     lab = led("abc")
     d, state = lab.join("d"), lab.registers["a"].snapshot()()
-    blob = encode_snapshot(Snapshot(Mark(50, 1), Configuration(50, ("a", "b", "c")), [], state))
+    blob = encode_snapshot(
+        RaftSnapshot(LogPosition(50, 1), RaftConfiguration(50, ("a", "b", "c")), [], state)
+    )
     parts = [(offset, blob[offset : offset + 10]) for offset in range(0, len(blob), 10)]
     del parts[1]
     for offset, data in parts:
@@ -274,8 +276,8 @@ def commit_by_chunk() -> bool:
     return b.wal.last != end + 1 or b.commit > commit
 
 
-def _append(term: int, prev: int, prev_term: int) -> Append:
-    return Append(term, 0, prev, prev_term, [(b"\x01", prev + 1, term)], 0.0)
+def _append(term: int, prev: int, prev_term: int) -> AppendEntries:
+    return AppendEntries(term, 0, prev, prev_term, [(b"\x01", prev + 1, term)], 0.0)
 
 
 CURED: dict[str, Damage] = {
@@ -311,10 +313,10 @@ def uncompared_suffix() -> bool:
     """An acknowledgement covers only what the leader's append was compared with."""
     lab = Lab("abc")
     b = lab.cores["b"]
-    b.deliver("c", Append(1, 1, 1, 0, [(b"\x01", i, 1) for i in (2, 3, 4)], 0.0), lab.now)
+    b.deliver("c", AppendEntries(1, 1, 1, 0, [(b"\x01", i, 1) for i in (2, 3, 4)], 0.0), lab.now)
     lab.round("b")
-    b.deliver("a", Append(2, 1, 1, 0, [], 0.0), lab.now)
-    acks = [m for _, m in b._out if isinstance(m, Ack)]
+    b.deliver("a", AppendEntries(2, 1, 1, 0, [], 0.0), lab.now)
+    acks = [m for _, m in b._out if isinstance(m, AppendResponse)]
     return acks[-1].next_index != 2
 
 
@@ -336,7 +338,7 @@ def witness_of_a_later_term() -> bool:
     old = lab.cores["a"].term
     lab.isolate("a")
     lab.elect("b")
-    heard = [lab.cores["a"].quorum_heard_at(Witness("c", term)) for term in (old, old + 1)]
+    heard = [lab.cores["a"].quorum_heard_at(ReadRequester("c", term)) for term in (old, old + 1)]
     assert heard[0] >= lab.now  # that it was asked late is no harm: its read began before
     return heard[1] >= lab.now
 

@@ -5,9 +5,9 @@ from collections import defaultdict, deque
 from collections.abc import Callable
 
 from swarmlet.consensus.entries import Proposal
-from swarmlet.consensus.messages import Message
+from swarmlet.consensus.messages import RaftMessage
 from swarmlet.consensus.settings import RaftSettings
-from swarmlet.consensus.syncobj_core import Outgoing, RaftCore, Round
+from swarmlet.consensus.syncobj_core import OutgoingMessage, RaftCore, Ready
 
 from tests.sim.raft import KEY, Registers, SimDisk, command
 
@@ -22,7 +22,7 @@ class Lab:
         self.cores: dict[str, RaftCore] = {}
         self.registers: dict[str, Registers] = {}
         self.disks = {i: SimDisk(random.Random(i)) for i in ids}
-        self.queues: dict[tuple[str, str], deque[Message]] = defaultdict(deque)
+        self.queues: dict[tuple[str, str], deque[RaftMessage]] = defaultdict(deque)
         self.cut: set[tuple[str, str]] = set()
         self.answers: list[bytes] = []
         self._seq = 0
@@ -54,7 +54,7 @@ class Lab:
         self.disks[i] = SimDisk(random.Random(i))
         return self.start(i)
 
-    def round(self, i: str) -> Round:
+    def round(self, i: str) -> Ready:
         """One round of one member, its disk work and snapshot included."""
         done = self.cores[i].round(self.now)
         self.post(i, done.now)
@@ -67,7 +67,7 @@ class Lab:
             self.answers += [answer.value for answer in one.answers]
         return done
 
-    def post(self, i: str, messages: list[Outgoing]) -> None:
+    def post(self, i: str, messages: list[OutgoingMessage]) -> None:
         for to, message in messages:
             self.queues[i, to].append(message)
 

@@ -17,12 +17,12 @@ from unittest import mock
 
 import msgpack
 from swarmlet.consensus import replication
-from swarmlet.consensus.entries import Entry, Proposal
+from swarmlet.consensus.entries import LogEntry, Proposal
 from swarmlet.consensus.messages import FrameReader, encode_frame
-from swarmlet.consensus.port import Witness
+from swarmlet.consensus.port import ReadRequester
 from swarmlet.consensus.settings import RaftSettings
-from swarmlet.consensus.snapshot import Taken
-from swarmlet.consensus.syncobj_core import Outgoing, RaftCore, Round
+from swarmlet.consensus.snapshot import SavedSnapshot
+from swarmlet.consensus.syncobj_core import OutgoingMessage, RaftCore, Ready
 from swarmlet.errors import DiskFailed
 
 from tests.sim.linearizable import Op, is_linearizable
@@ -150,7 +150,7 @@ class Ledger:
     states: dict[int, int] = field(default_factory=dict)
     leaders: dict[int, str] = field(default_factory=dict)
 
-    def note_applied(self, core: RaftCore, entry: Entry) -> None:
+    def note_applied(self, core: RaftCore, entry: LogEntry) -> None:
         key = (entry[2], zlib.crc32(entry[0]))
         self.committed_in.setdefault(entry[1], core.term)
         if self.committed.setdefault(entry[1], key) != key:
@@ -183,7 +183,7 @@ class WatchedCore(RaftCore):
     ledger: Ledger
     registers: Registers
 
-    def apply_entry(self, entry: Entry) -> int:
+    def apply_entry(self, entry: LogEntry) -> int:
         self.ledger.note_applied(self, entry)
         work = super().apply_entry(entry)
         self.ledger.note_state(self.me, entry[1], self.registers.values)
@@ -208,8 +208,8 @@ class Node:
     tickets: dict[int, list[Callable[[bytes | None], None]]] = field(default_factory=dict)
     committing: dict[int, _Wait] = field(default_factory=dict)
     busy: bool = False
-    round: Round | None = None
-    background: Callable[[], Taken] | None = None
+    round: Ready | None = None
+    background: Callable[[], SavedSnapshot] | None = None
     timer: float = 0.0
 
 
@@ -421,7 +421,7 @@ class Sim:
         if node is not None and node.timer == due:
             self._wake(i, generation)
 
-    def _settle(self, node: Node, done: Round) -> None:
+    def _settle(self, node: Node, done: Ready) -> None:
         for placed in done.placed:
             waiting = node.tickets.pop(placed.ticket, [])
             if placed.index is None:
@@ -448,7 +448,7 @@ class Sim:
             self.nodes[a].core.set_time(self.now)
             self.nodes[a].core.set_streams(b, dials=dials, dialled=dialled)
 
-    def _send(self, a: str, messages: list[Outgoing]) -> None:
+    def _send(self, a: str, messages: list[OutgoingMessage]) -> None:
         for b, message in messages:
             link = self._links.get((a, b))
             if link is None or not link[1]:
@@ -618,7 +618,7 @@ class Sim:
             if node.core.leads or leader is None:
                 self._read_index(node, op, finish, node, None)
             else:  # a follower asks, and its question takes a while
-                witness = Witness(target, node.core.term)
+                witness = ReadRequester(target, node.core.term)
                 delay = self.rng.random() * 0.3
                 self.at(delay, self._read_index, leader, op, finish, node, witness)
             return
@@ -632,7 +632,7 @@ class Sim:
         op: Op,
         finish: Callable[..., None],
         reader: Node,
-        witness: Witness | None,
+        witness: ReadRequester | None,
     ) -> None:
         """Read at ``reader`` what the leader's index stands for; it is the leader, or a witness."""
         core = leader.core

@@ -1,7 +1,7 @@
 """A member whose log is not what it acknowledged: it says so and stops; nobody else ever does."""
 
 import pytest
-from swarmlet.consensus.messages import Ack, Append
+from swarmlet.consensus.messages import AppendEntries, AppendResponse
 from swarmlet.errors import JOIN_ANEW, Damaged
 
 from tests.sim.cured import SMALL
@@ -58,7 +58,9 @@ def test_a_message_to_an_earlier_member_of_the_name_is_no_proof() -> None:
     """It came late; what the leader knows of the member that is there now says otherwise."""
     lab = led("abc")
     a = lab.cores["a"]
-    late = Append(a.term, a.commit, a.wal.last, a.wal.last_term, [], lab.now, acked=a.wal.last)
+    late = AppendEntries(
+        a.term, a.commit, a.wal.last, a.wal.last_term, [], lab.now, acked=a.wal.last
+    )
     a.change_members({"a", "b"})
     lab.beat(3)
     lab.queues.clear()
@@ -135,7 +137,7 @@ def test_what_a_removed_member_had_acknowledged_does_not_count_for_its_successor
     """A node that is demoted and promoted again joins under its name with an empty log."""
     lab = led("abc")
     a, c = lab.cores["a"], lab.cores["c"]
-    late = Ack(a.term, a.wal.last + 1, matched=True, sent=lab.now)
+    late = AppendResponse(a.term, a.wal.last + 1, matched=True, sent=lab.now)
     a.change_members({"a", "b"})
     lab.beat(3)
     del lab.cores["c"]

@@ -81,7 +81,7 @@ def test_settings_that_are_not_the_default_are_logged_with_their_source(tmp_path
 
 def test_starts_that_lead_to_nothing_are_held_back_more_and_more(tmp_path: Path) -> None:
     """However they ended. One crash is mended at once; so is the next after a life of its own."""
-    starts, now, pauses = daemon.Starts(tmp_path), 1000.0, []
+    starts, now, pauses = daemon.StartCounter(tmp_path), 1000.0, []
     for _ in range(12):
         pauses.append(daemon.pause(starts.note(now)))
         now += pauses[-1] + 2
@@ -93,7 +93,7 @@ def test_starts_that_lead_to_nothing_are_held_back_more_and_more(tmp_path: Path)
 
 def test_a_daemon_that_was_stopped_is_not_held_back(tmp_path: Path) -> None:
     """An operator who has mended the cause starts it again."""
-    starts = daemon.Starts(tmp_path)
+    starts = daemon.StartCounter(tmp_path)
     for _ in range(9):
         starts.note(time.monotonic())
     with (

@@ -21,13 +21,19 @@ import structlog
 import trio
 from scripts.benchmarks.hollow import remote
 from swarmlet import clock, daemon
-from swarmlet.agent.session import AgentSession, Reporter
+from swarmlet.agent.session import AgentSession, StatusReporter
 from swarmlet.model.objects import ContainerStatus, NodeDescription, TaskState, TaskStatus
 from swarmlet.model.specs import Availability, Platform, Resources
 from swarmlet.model.tunnels import TunnelKeys
 from swarmlet.node import joining
-from swarmlet.node.port import NodePort
-from swarmlet.rpc.messages import Assignments, Forwarding, Payloads, Report, Settings
+from swarmlet.node.port import NodeTransport
+from swarmlet.rpc.messages import (
+    Assignments,
+    ForwardingUpdate,
+    Payloads,
+    SessionSettings,
+    StatusReport,
+)
 from swarmlet.security import ca
 from swarmlet.security.identity import IdentityFiles
 
@@ -48,15 +54,15 @@ def next_state(state: TaskState, desired: TaskState) -> TaskState | None:
     return next((step for step in (TaskState.PREPARING, *path) if step > state), None)
 
 
-class ObservedReporter(Reporter):
+class ObservedReporter(StatusReporter):
     """Hands on each report that the leader has committed, so that nobody has to poll it."""
 
-    def __init__(self, on_commit: Callable[[Report], None]) -> None:
+    def __init__(self, on_commit: Callable[[StatusReport], None]) -> None:
         super().__init__()
         self._on_commit = on_commit
-        self._reports: dict[int, Report] = {}
+        self._reports: dict[int, StatusReport] = {}
 
-    async def next(self) -> Report:
+    async def next(self) -> StatusReport:
         report = await super().next()
         self._reports[report.seq] = report
         return report
@@ -67,19 +73,19 @@ class ObservedReporter(Reporter):
 
 
 class HollowNode:
-    """A :class:`~swarmlet.agent.session.NodeSide` without an engine and without a kernel."""
+    """A :class:`~swarmlet.agent.session.SessionHandler` without an engine and without a kernel."""
 
     listen_port = 2377
 
     def __init__(
-        self, addr: str, admission: joining.Admission, folder: Path, counters: Counter[str]
+        self, addr: str, admission: joining.JoinResult, folder: Path, counters: Counter[str]
     ) -> None:
         self.instance = self._addr = addr
         self._counters = counters
         self._rng = random.Random(addr)
         identity, files = admission.identity, IdentityFiles(folder)
         files.save(identity)
-        self._port = NodePort(files, identity.cluster_id)
+        self._port = NodeTransport(files, identity.cluster_id)
         tunnel_key = base64.b64encode(self._rng.randbytes(32)).decode()
         self._description = NodeDescription(
             hostname=f"hollow-{addr.replace('.', '-')}",
@@ -129,7 +135,7 @@ class HollowNode:
         )
         self.session.report(task_id, status)
 
-    def _on_commit(self, report: Report) -> None:
+    def _on_commit(self, report: StatusReport) -> None:
         self._counters["reports"] += 1
         for task_id, status in report.statuses:
             if status.state.ended:
@@ -178,7 +184,7 @@ class HollowNode:
             self._desired.pop(task_id, None)
         self._assigned.set()
 
-    def on_forwarding(self, forwarding: Forwarding) -> None:
+    def on_forwarding(self, forwarding: ForwardingUpdate) -> None:
         self._counters["forwardings"] += 1
         records = (forwarding.peers, forwarding.networks, forwarding.services, forwarding.tasks)
         self._counters["records"] += sum(map(len, records)) + len(forwarding.gone)
@@ -186,7 +192,7 @@ class HollowNode:
     async def forwards(self) -> None:
         return
 
-    def on_settings(self, settings: Settings) -> None:
+    def on_settings(self, settings: SessionSettings) -> None:
         self._counters["settings"] += 1
 
 
@@ -227,7 +233,7 @@ class HollowNodes:
         with node.scope:
             await node.run()
 
-    async def _join(self, managers: Sequence[str], token: str) -> joining.Admission:
+    async def _join(self, managers: Sequence[str], token: str) -> joining.JoinResult:
         while True:
             try:
                 return await joining.join(

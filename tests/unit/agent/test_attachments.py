@@ -9,25 +9,25 @@ import pytest
 import trio
 import trio.testing
 from msgspec.structs import replace
-from swarmlet.agent.attachments import Attachments
+from swarmlet.agent.attachments import AttachmentManager
 from swarmlet.control import forwarding
 from swarmlet.engine.attached import ATTACHED_LABEL, DNS_LABEL
 from swarmlet.engine.client import Engine
 from swarmlet.engine.convert import TASK_LABEL
 from swarmlet.engine.networks import NETWORK_LABEL, Endpoint
 from swarmlet.errors import EngineError, EngineUnavailable, FailedPrecondition, Unavailable
-from swarmlet.model.forwarding import Attachment, Tables
+from swarmlet.model.forwarding import Attachment, ForwardingTables
 from swarmlet.model.objects import AttachedContainer
 from swarmlet.rpc.calls import (
-    Answer,
     AskAttach,
     AskContainers,
     AskDetach,
     AskNetwork,
+    AttachmentRpcRequest,
     ContainersAre,
     Done,
     NetworkIs,
-    OfContainers,
+    RpcResponse,
     TellContainers,
 )
 from swarmlet.state.commands import (
@@ -48,7 +48,7 @@ class FakeNetworks:
     """The node's networks: what it was told, and an engine's copy of ``front``."""
 
     def __init__(self) -> None:
-        self.tables = Tables(me=1)
+        self.tables = ForwardingTables(me=1)
         self.nameservers: dict[str, tuple[str, ...]] = {}
         self.failure: Exception | None = None
 
@@ -77,16 +77,16 @@ class Rig:
         self.world.nodes(a_node("n1"), a_node("n2"))
         self.world.networks(a_network("front", subnet="10.9.0.0/24", attachable=True))
         self.networks = FakeNetworks()
-        self.asked: list[OfContainers] = []
+        self.asked: list[AttachmentRpcRequest] = []
         self.deaf = self.late = self.wrong = False
-        self.attachments: Attachments
+        self.attachments: AttachmentManager
         engine.networks["f" * 64] = {
             "Id": "f" * 64,
             "Name": "front",
             "Labels": {NETWORK_LABEL: "id-front"},
         }
 
-    async def ask(self, request: OfContainers) -> Answer:
+    async def ask(self, request: AttachmentRpcRequest) -> RpcResponse:
         await trio.lowlevel.checkpoint()
         if self.deaf:
             raise Unavailable("no manager answers")
@@ -124,11 +124,11 @@ class Rig:
             self.networks.tables = self.tables()
             self.attachments.told()
 
-    def tables(self) -> Tables:
+    def tables(self) -> ForwardingTables:
         """What managers say now."""
         store = self.world.store
         records = [forwarding.container(store, c) for c in store.attached()]
-        return Tables(me=1, tasks={r.id: r for r in records if r is not None})
+        return ForwardingTables(me=1, tasks={r.id: r for r in records if r is not None})
 
     @property
     def known(self) -> dict[str, AttachedContainer]:
@@ -175,7 +175,7 @@ async def rig(directory: Path) -> AsyncIterator[Rig]:
         trio.open_nursery() as nursery,
     ):
         rig = Rig(fake)
-        rig.attachments = Attachments(
+        rig.attachments = AttachmentManager(
             Engine(fake.socket_path), rig.networks, rig.ask, rng=random.Random(1)
         )
         nursery.start_soon(rig.attachments.run)
@@ -269,7 +269,7 @@ async def test_an_old_leaders_word_expels_nobody(rig: Rig) -> None:
     rig.tell()
     container_id = await rig.create()
     await eventually(lambda: rig.known["box"].container_id)
-    rig.networks.tables = Tables(me=1)
+    rig.networks.tables = ForwardingTables(me=1)
     rig.attachments.told()
     await eventually(lambda: AskContainers() in rig.asked)
     rig.tell()

@@ -2,9 +2,9 @@
 
 import pytest
 from swarmlet.agent import counters
-from swarmlet.agent.counters import Counters
+from swarmlet.agent.counters import UsageCounters
 from swarmlet.clock import Seconds
-from swarmlet.model.board import Usage
+from swarmlet.model.board import ResourceUsage
 
 ID = "4f" * 32
 
@@ -17,19 +17,19 @@ V1 = f"""9:name=systemd:/docker/{ID}
 
 
 def test_what_is_used_is_the_difference_in_a_second() -> None:
-    before = Counters(at=Seconds(10.0), cpu=5_000, memory=70, received=100, sent=1, read=8)
-    after = Counters(
+    before = UsageCounters(at=Seconds(10.0), cpu=5_000, memory=70, received=100, sent=1, read=8)
+    after = UsageCounters(
         at=Seconds(12.0), cpu=9_000, memory=60, received=400, sent=1, read=9, written=2
     )
-    used = Usage(cpu=2_000, memory=60, received=150, sent=0, read=0, written=1)
+    used = ResourceUsage(cpu=2_000, memory=60, received=150, sent=0, read=0, written=1)
     assert counters.between(before, after) == used
 
 
 def test_a_container_that_was_started_again_has_used_nothing_yet() -> None:
-    before = Counters(at=Seconds(10.0), cpu=5_000)
-    after = Counters(at=Seconds(12.0), cpu=10, memory=3)
-    assert counters.between(before, after) == Usage(memory=3)
-    assert counters.between(None, after) == Usage(memory=3)
+    before = UsageCounters(at=Seconds(10.0), cpu=5_000)
+    after = UsageCounters(at=Seconds(12.0), cpu=10, memory=3)
+    assert counters.between(before, after) == ResourceUsage(memory=3)
+    assert counters.between(None, after) == ResourceUsage(memory=3)
 
 
 def test_a_host_with_both_versions_counts_in_the_first() -> None:
@@ -111,10 +111,10 @@ def test_an_engine_says_the_same() -> None:
         },
     }
     at = Seconds(1.0)
-    counted = Counters(at=at, cpu=12, memory=70, received=6, sent=6, read=7, written=8)
+    counted = UsageCounters(at=at, cpu=12, memory=70, received=6, sent=6, read=7, written=8)
     assert counters.of_engine(stats, at) == counted
 
 
 def test_an_engine_has_little_to_say_of_a_container_that_ended() -> None:
     stats = {"cpu_stats": {"cpu_usage": {"total_usage": 0}}, "memory_stats": {}, "networks": None}
-    assert counters.of_engine(stats, Seconds(1.0)) == Counters(at=Seconds(1.0))
+    assert counters.of_engine(stats, Seconds(1.0)) == UsageCounters(at=Seconds(1.0))

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import trio
 from swarmlet.agent import memory
-from swarmlet.agent.files import Files, Mounted
+from swarmlet.agent.files import FileMount, PayloadStore
 from swarmlet.errors import PreparationFailed
-from swarmlet.model.expansion import Facts
+from swarmlet.model.expansion import TemplateContext
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import ConfigReference, FileTarget, Platform, SecretReference
 from swarmlet.rpc.messages import Assignment, Payloads
@@ -43,8 +43,8 @@ def place() -> Iterator[Path]:
 
 
 @pytest.fixture
-def files(place: Path) -> Files:
-    files = Files(place)
+def files(place: Path) -> PayloadStore:
+    files = PayloadStore(place)
     files.take(Payloads(data=DATA))
     return files
 
@@ -61,11 +61,11 @@ def is_there(path: Path) -> bool:
     return path.exists()
 
 
-async def no_facts(task: Assignment) -> Facts:
+async def no_facts(task: Assignment) -> TemplateContext:
     raise AssertionError(f"nothing of {task.name} is a template")
 
 
-async def prepare(files: Files, one: Assignment) -> list[Mounted]:
+async def prepare(files: PayloadStore, one: Assignment) -> list[FileMount]:
     return await files.prepare(one, no_facts)
 
 
@@ -73,7 +73,7 @@ def found(place: Path) -> list[str]:
     return sorted(str(p.relative_to(place)) for p in place.rglob("*") if p.is_file())
 
 
-async def test_files_have_owner_mode_and_place(files: Files, place: Path) -> None:
+async def test_files_have_owner_mode_and_place(files: PayloadStore, place: Path) -> None:
     one = task(
         secrets=(
             secret("s1", "plain"),
@@ -98,7 +98,7 @@ async def test_files_have_owner_mode_and_place(files: Files, place: Path) -> Non
     assert await prepare(files, one) == [*await prepare(files, one)]  # again: as it was
 
 
-async def test_a_hundred_tasks_share_one_file(files: Files, place: Path) -> None:
+async def test_a_hundred_tasks_share_one_file(files: PayloadStore, place: Path) -> None:
     tasks = [task(secrets=(secret("s1", f"as-{n}"),)) for n in range(100)]
     inodes = {inode_of(mounted.source) for one in tasks for mounted in await prepare(files, one)}
     assert len(inodes) == 1
@@ -109,7 +109,7 @@ async def test_a_hundred_tasks_share_one_file(files: Files, place: Path) -> None
     assert found(place) == []
 
 
-async def test_what_managers_take_back_is_not_there_any_more(files: Files) -> None:
+async def test_what_managers_take_back_is_not_there_any_more(files: PayloadStore) -> None:
     files.take(Payloads(gone=("s1",)))
     with pytest.raises(PreparationFailed, match=r"not found: secret name-s1$"):
         await prepare(files, task(secrets=(secret("s1", "a"), secret("s2", "b"))))
@@ -119,11 +119,13 @@ async def test_what_managers_take_back_is_not_there_any_more(files: Files) -> No
     await prepare(files, task(configs=(config("c1", "a"),)))
 
 
-async def test_a_task_goes_on_with_its_files_without_the_data(files: Files, place: Path) -> None:
+async def test_a_task_goes_on_with_its_files_without_the_data(
+    files: PayloadStore, place: Path
+) -> None:
     """A daemon that restarts has no data before a manager answers; a container may start again."""
     one, other = task(secrets=(secret("s1", "a"),)), task(secrets=(secret("s1", "a"),))
     await prepare(files, one)
-    again = Files(place)
+    again = PayloadStore(place)
     again.sweep([one.task_id])
     assert not again.awaits(one)
     assert len(await prepare(again, one)) == 1
@@ -132,20 +134,20 @@ async def test_a_task_goes_on_with_its_files_without_the_data(files: Files, plac
     assert not again.awaits(other)  # nothing more will come
 
 
-async def test_a_sweep_removes_what_a_cut_off_step_left(files: Files, place: Path) -> None:
+async def test_a_sweep_removes_what_a_cut_off_step_left(files: PayloadStore, place: Path) -> None:
     one, other = task(secrets=(secret("s1", "a"),)), task(secrets=(secret("s2", "a"),))
     await prepare(files, one)
     await prepare(files, other)
     (place / "shared" / "half").write_bytes(b"secret")
     (place / one.task_id / "s1.0.0.444").unlink()
-    Files(place).sweep([other.task_id])
+    PayloadStore(place).sweep([other.task_id])
     assert found(place) == [f"{other.task_id}/s2.0.0.444", "shared/s2.0.0.444"]
     await prepare(files, one)  # the directory may be half gone
-    Files(place).sweep([])
+    PayloadStore(place).sweep([])
     assert found(place) == []
 
 
-async def test_a_node_that_leaves_keeps_nothing(files: Files, place: Path) -> None:
+async def test_a_node_that_leaves_keeps_nothing(files: PayloadStore, place: Path) -> None:
     one = task(secrets=(secret("s1", "a"),))
     await prepare(files, one)
     await files.clear()
@@ -155,7 +157,9 @@ async def test_a_node_that_leaves_keeps_nothing(files: Files, place: Path) -> No
     await files.clear()
 
 
-async def test_a_full_file_system_is_said(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_full_file_system_is_said(
+    files: PayloadStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def full(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
@@ -191,8 +195,8 @@ key = {{ secret "key" }}, {{ config "raw" }}
 """
 
 
-async def facts(task: Assignment) -> Facts:
-    return Facts(
+async def facts(task: Assignment) -> TemplateContext:
+    return TemplateContext(
         service_id=task.service_id,
         service_name=task.service_name,
         labels={},
@@ -206,7 +210,7 @@ async def facts(task: Assignment) -> Facts:
 
 
 async def test_a_template_is_filled_in_for_each_task(place: Path) -> None:
-    files = Files(place)
+    files = PayloadStore(place)
     files.take(Payloads(data={"t": TEMPLATE, **DATA, "c1": b"\xff{{"}, templates=("t",)))
     for slot in (1, 2):
         one = task(
@@ -228,7 +232,7 @@ async def test_a_template_is_filled_in_for_each_task(place: Path) -> None:
 
 
 async def test_what_a_template_misses_is_said(place: Path) -> None:
-    files = Files(place)
+    files = PayloadStore(place)
     files.take(Payloads(data={"t": b'a\n {{ secret "x" }}', **DATA}, templates=("t",)))
     one = task(secrets=(secret("s1", "key"),), configs=(config("t", "app"),))
     with pytest.raises(PreparationFailed) as refusal:
@@ -243,7 +247,7 @@ async def test_what_a_template_misses_is_said(place: Path) -> None:
 
 
 @pytest.fixture
-async def rig(fake: FakeEngine, directory: Path, files: Files) -> AsyncIterator[Rig]:
+async def rig(fake: FakeEngine, directory: Path, files: PayloadStore) -> AsyncIterator[Rig]:
     async with running(fake.socket_path, directory / "state", files=files, full=False) as rig:
         yield rig
 
@@ -294,11 +298,15 @@ async def test_without_managers_a_task_waits_for_its_secret(
 ) -> None:
     """A node that booted alone: its tasks without secrets start, the others when one answers."""
     plain, keyed = task(), task(secrets=(secret("s1", "a"),))
-    empty = Files(place)
+    empty = PayloadStore(place)
     async with running(fake.socket_path, directory / "state", files=empty, full=False) as rig:
         rig.assign(plain, keyed)
     async with running(
-        fake.socket_path, directory / "state", files=Files(place), full=False, alone_after=0.05
+        fake.socket_path,
+        directory / "state",
+        files=PayloadStore(place),
+        full=False,
+        alone_after=0.05,
     ) as rig:
         await rig.until(plain, TaskState.RUNNING)
         await trio.testing.wait_all_tasks_blocked(0.05)
@@ -310,9 +318,11 @@ async def test_without_managers_a_task_waits_for_its_secret(
 
 
 async def test_a_worker_that_starts_sweeps(
-    fake: FakeEngine, directory: Path, files: Files, place: Path
+    fake: FakeEngine, directory: Path, files: PayloadStore, place: Path
 ) -> None:
     stray = task(secrets=(secret("s1", "a"),))
     await prepare(files, stray)
-    async with running(fake.socket_path, directory / "state", files=Files(place), full=False):
+    async with running(
+        fake.socket_path, directory / "state", files=PayloadStore(place), full=False
+    ):
         await eventually(lambda: not found(place), what="nothing of a task that nobody knows")

@@ -8,28 +8,28 @@ from typing import Any
 import pytest
 import trio
 from swarmlet.agent import identification
-from swarmlet.agent.identification import Identification
+from swarmlet.agent.identification import PortOwnerResolver
 from swarmlet.engine.client import Engine
 from swarmlet.engine.networks import NETWORK_LABEL
-from swarmlet.net.facts import Owner, Port
-from swarmlet.net.owners import Guest
+from swarmlet.net.facts import BridgePort, PortOwner
+from swarmlet.net.owners import Sandbox
 
 from tests.fakes.fake_engine import FakeEngine, Refusal
 from tests.waiting import eventually
 
 MAC = "02:42:0a:09:01:05"
-OWNER = Owner("10.9.1.5", MAC)
+OWNER = PortOwner("10.9.1.5", MAC)
 
 
 class FakeKernel:
     """Remembers who was named, and by which namespace."""
 
     def __init__(self) -> None:
-        self.ports: Mapping[str, Port] = {}
-        self.met: list[tuple[int, Mapping[str, Owner]]] = []
+        self.ports: Mapping[str, BridgePort] = {}
+        self.met: list[tuple[int, Mapping[str, PortOwner]]] = []
         self._changed = trio.Event()
 
-    def plug(self, *ports: Port) -> None:
+    def plug(self, *ports: BridgePort) -> None:
         self.ports = {f"veth{port.number}": port for port in ports}
         self._changed.set()
         self._changed = trio.Event()
@@ -37,7 +37,7 @@ class FakeKernel:
     async def ports_changed(self) -> None:
         await self._changed.wait()
 
-    async def identify(self, containers: Sequence[Guest]) -> None:
+    async def identify(self, containers: Sequence[Sandbox]) -> None:
         await trio.lowlevel.checkpoint()
         self.met += [(os.fstat(one.namespace).st_ino, one.places) for one in containers]
 
@@ -67,7 +67,7 @@ async def rig(fake: FakeEngine, nursery: trio.Nursery) -> AsyncIterator[Rig]:
     fake.networks["n2"] = {"Id": "n2", "Name": "bridge", "Labels": {}}
     kernel = FakeKernel()
     engine = Engine(fake.socket_path)
-    part = Identification(engine, kernel, rng=random.Random(1))
+    part = PortOwnerResolver(engine, kernel, rng=random.Random(1))
     nursery.start_soon(part.follow)
     await eventually(lambda: fake.count("GET /events") == 1)
     yield Rig(fake, kernel)
@@ -97,12 +97,12 @@ async def test_a_port_that_nobody_named_has_the_engine_asked_until_it_is_known(
     made = rig.container("late", IPAddress="10.9.1.6")
     state = made["State"] | {}
     made["State"] |= {"Running": False, "Pid": 0}
-    rig.kernel.plug(Port("sl-net1", 7, 1, OWNER), Port("sl-net1", 8, 2))
+    rig.kernel.plug(BridgePort("sl-net1", 7, 1, OWNER), BridgePort("sl-net1", 8, 2))
     await eventually(lambda: rig.fake.count("GET /containers/late/json") >= 2)
     assert rig.kernel.met == []
     made["State"] = state
     await eventually(lambda: bool(rig.kernel.met))
-    assert rig.kernel.met[0][1] == {"sl-net1": Owner("10.9.1.6", MAC)}
+    assert rig.kernel.met[0][1] == {"sl-net1": PortOwner("10.9.1.6", MAC)}
     assert rig.fake.count("GET /containers/known/json") == 0
 
 
@@ -142,7 +142,7 @@ async def test_an_engine_that_fails_is_asked_again(rig: Rig) -> None:
             raise failures.pop()
 
     with rig.fake.fault("GET /networks", fail):
-        rig.kernel.plug(Port("sl-net1", 8, 2))
+        rig.kernel.plug(BridgePort("sl-net1", 8, 2))
         await eventually(lambda: bool(rig.kernel.met))
 
 
@@ -151,7 +151,7 @@ async def test_a_start_does_not_repeat_the_search(
 ) -> None:
     monkeypatch.setattr(identification, "SEARCH_INTERVAL", 1000)
     rig.container("first")
-    rig.kernel.plug(Port("sl-net1", 8, 2))
+    rig.kernel.plug(BridgePort("sl-net1", 8, 2))
     await eventually(lambda: len(rig.kernel.met) == 1)
     rig.fake._emit("start", rig.container("second"))
     await eventually(lambda: len(rig.kernel.met) >= 2)

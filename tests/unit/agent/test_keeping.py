@@ -4,11 +4,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import trio
-from swarmlet.agent.keeping import Keeper
-from swarmlet.agent.naming import Naming
-from swarmlet.agent.storage import Kept, Storage
+from swarmlet.agent.keeping import TaskPersister
+from swarmlet.agent.naming import DnsPublisher
+from swarmlet.agent.storage import StoredTask, TaskStorage
 from swarmlet.errors import DiskFailed
-from swarmlet.model.forwarding import Tables
+from swarmlet.model.forwarding import ForwardingTables
 
 from tests.rig import task
 
@@ -16,14 +16,14 @@ from tests.rig import task
 HOUR = 3600
 
 
-class FullStorage(Storage):
+class FullStorage(TaskStorage):
     """A disk that takes nothing until there is room."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
         self.room, self.refused, self.kept = trio.Event(), trio.Event(), trio.Event()
 
-    def save(self, records: list[Kept]) -> None:
+    def save(self, records: list[StoredTask]) -> None:
         """Save if there is room."""
         if not self.room.is_set():
             trio.from_thread.run_sync(self.refused.set)
@@ -37,7 +37,7 @@ async def test_what_a_full_disk_refused_is_kept_once_it_has_room(
 ) -> None:
     """Nothing else may change for weeks, and then comes a power cut."""
     storage = FullStorage(tmp_path)
-    keeper = Keeper(storage, lambda: [Kept(task=task())])
+    keeper = TaskPersister(storage, lambda: [StoredTask(task=task())])
     nursery.start_soon(keeper.run)
     keeper.changed()
     await storage.refused.wait()
@@ -49,12 +49,12 @@ async def test_what_a_full_disk_refused_is_kept_once_it_has_room(
 async def test_what_changes_during_a_write_is_no_failure_of_the_disk(tmp_path: Path) -> None:
     """It is written soon, not when a disk that failed is tried again."""
 
-    class Busy(Storage):
-        def save(self, records: list[Kept]) -> None:
+    class Busy(TaskStorage):
+        def save(self, records: list[StoredTask]) -> None:
             trio.from_thread.run_sync(keeper.changed)
             super().save(records)
 
-    keeper = Keeper(Busy(tmp_path), lambda: [Kept(task=task())])
+    keeper = TaskPersister(Busy(tmp_path), lambda: [StoredTask(task=task())])
     assert await keeper.save()
 
 
@@ -66,7 +66,10 @@ class FullResolver:
         self.refused, self.told = trio.Event(), trio.Event()
 
     async def publish(
-        self, tables: Tables, listen: Sequence[str], nameservers: Mapping[str, Sequence[str]]
+        self,
+        tables: ForwardingTables,
+        listen: Sequence[str],
+        nameservers: Mapping[str, Sequence[str]],
     ) -> None:
         """Take the names if there is room."""
         if not self.room.is_set():
@@ -92,7 +95,7 @@ async def test_names_that_a_full_disk_refused_are_published_once_it_has_room(
     nursery: trio.Nursery, autojump_clock: object
 ) -> None:
     names = FullResolver()
-    naming = Naming(names, Tables)
+    naming = DnsPublisher(names, ForwardingTables)
     nursery.start_soon(naming.follow)
     await naming.published()  # no container waits for a disk
     assert names.refused.is_set()

@@ -4,14 +4,14 @@ import os
 from pathlib import Path
 
 import pytest
-from swarmlet.agent.counters import Counters
-from swarmlet.agent.kernel_counters import KernelCounters, Process
+from swarmlet.agent.counters import UsageCounters
+from swarmlet.agent.kernel_counters import ContainerProcess, KernelCounters
 from swarmlet.clock import SECOND, Seconds
 
 from tests.fakes.kernel import FakeKernel
 
 ID = "4f" * 32
-WANTED = {"t1": Process(ID, 17)}
+WANTED = {"t1": ContainerProcess(ID, 17)}
 
 
 @pytest.mark.parametrize("unified", [True, False])
@@ -20,7 +20,7 @@ def test_a_container_is_found_by_its_process(tmp_path: Path, unified: bool) -> N
     kernel.container(ID, 17, cpu=2, memory=300, traffic=40)
     _, found = kernel.counters.read(WANTED)
     at = Seconds(kernel.now)
-    assert found == {"t1": Counters(at=at, cpu=2 * SECOND, memory=300, received=40, sent=40)}
+    assert found == {"t1": UsageCounters(at=at, cpu=2 * SECOND, memory=300, received=40, sent=40)}
 
 
 def test_the_host_is_counted_once(tmp_path: Path) -> None:
@@ -28,7 +28,7 @@ def test_the_host_is_counted_once(tmp_path: Path) -> None:
     kernel = FakeKernel(tmp_path)
     kernel.host(cpu=3, memory=7, traffic=50, disk=2)
     host, _ = kernel.counters.read({})
-    assert host == Counters(
+    assert host == UsageCounters(
         at=Seconds(kernel.now),
         cpu=3 * SECOND,
         memory=7 * 1024,

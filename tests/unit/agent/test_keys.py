@@ -9,18 +9,26 @@ import trio.testing
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from swarmlet.agent.key_rotation import Pace, Ring, Step, decide, forgot, made, switched
-from swarmlet.agent.keys import FILE, LOOK_LATER, KeyKeeper
+from swarmlet.agent.key_rotation import (
+    RotationSchedule,
+    RotationStep,
+    TunnelKeyring,
+    decide,
+    forgot,
+    made,
+    switched,
+)
+from swarmlet.agent.keys import FILE, LOOK_LATER, TunnelKeyManager
 from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.model.tunnels import TunnelKeys, is_key
-from swarmlet.net.facts import OwnTunnel
+from swarmlet.net.facts import LocalTunnel
 from swarmlet.security import tunnel_keys
 
-PACE = Pace()
+PACE = RotationSchedule()
 HOUR = Nanos(3600 * SECOND)
 START = Instant(1_000_000 * SECOND)
 OLD, NEW = tunnel_keys.new_key(), tunnel_keys.new_key()
-RING = Ring(lanes=(OLD, ""), since=START)
+RING = TunnelKeyring(lanes=(OLD, ""), since=START)
 
 
 def after(seconds: float) -> Instant:
@@ -31,63 +39,63 @@ def at(seconds: float) -> int:
     return after(seconds) // SECOND
 
 
-def coming() -> Ring:
+def coming() -> TunnelKeyring:
     return made(RING, NEW, START)
 
 
-def taken(ring: Ring, step: Step, key: str, now: Instant) -> Ring:
+def taken(ring: TunnelKeyring, step: RotationStep, key: str, now: Instant) -> TunnelKeyring:
     """What comes of a step."""
     match step:
-        case Step.WAIT:
+        case RotationStep.WAIT:
             return ring
-        case Step.MAKE:
+        case RotationStep.MAKE:
             return made(ring, key, now)
-        case Step.SWITCH:
+        case RotationStep.SWITCH:
             return switched(ring, now)
-        case Step.FORGET:
+        case RotationStep.FORGET:
             return forgot(ring)
 
 
 def test_a_key_serves_for_its_period() -> None:
-    assert decide(RING, ({}, {}), after(12 * 3600 - 1), PACE) is Step.WAIT
-    assert decide(RING, ({}, {}), after(12 * 3600), PACE) is Step.MAKE
+    assert decide(RING, ({}, {}), after(12 * 3600 - 1), PACE) is RotationStep.WAIT
+    assert decide(RING, ({}, {}), after(12 * 3600), PACE) is RotationStep.MAKE
 
 
 def test_a_new_key_is_used_when_all_who_exchange_packets_have_it() -> None:
     """Who is silent for longer than a session lasts loses nothing."""
     talking, silent = {2: at(20), 3: at(35)}, {4: at(20 - 181)}
     for known, step in (
-        ({}, Step.WAIT),
-        ({2: at(39)}, Step.WAIT),
-        ({2: at(39), 3: at(39)}, Step.SWITCH),
+        ({}, RotationStep.WAIT),
+        ({2: at(39)}, RotationStep.WAIT),
+        ({2: at(39), 3: at(39)}, RotationStep.SWITCH),
     ):
         assert decide(coming(), (talking | silent, known), after(40), PACE) is step
-    assert decide(coming(), ({}, {}), after(29), PACE) is Step.WAIT
-    assert decide(coming(), ({}, {}), after(30), PACE) is Step.SWITCH
+    assert decide(coming(), ({}, {}), after(29), PACE) is RotationStep.WAIT
+    assert decide(coming(), ({}, {}), after(30), PACE) is RotationStep.SWITCH
 
 
 def test_a_handshake_by_an_earlier_key_of_the_lane_does_not_count() -> None:
-    assert decide(coming(), ({2: at(35)}, {2: at(-5)}), after(40), PACE) is Step.WAIT
+    assert decide(coming(), ({2: at(35)}, {2: at(-5)}), after(40), PACE) is RotationStep.WAIT
 
 
 def test_one_that_hears_of_nothing_does_not_keep_the_others_from_new_keys() -> None:
-    assert decide(coming(), ({2: at(1799)}, {}), after(1799), PACE) is Step.WAIT
-    assert decide(coming(), ({2: at(1799)}, {}), after(1800), PACE) is Step.SWITCH
+    assert decide(coming(), ({2: at(1799)}, {}), after(1799), PACE) is RotationStep.WAIT
+    assert decide(coming(), ({2: at(1799)}, {}), after(1800), PACE) is RotationStep.SWITCH
 
 
 def test_an_old_key_is_kept_while_it_is_used() -> None:
     ring = switched(coming(), START)
     assert ring.lanes[ring.lane] == NEW
-    assert decide(ring, ({}, {}), after(599), PACE) is Step.WAIT
-    assert decide(ring, ({2: at(500)}, {}), after(600), PACE) is Step.WAIT
-    assert decide(ring, ({2: at(500)}, {}), after(681), PACE) is Step.FORGET
-    assert decide(ring, ({2: at(12 * 3600)}, {}), after(12 * 3600), PACE) is Step.FORGET
+    assert decide(ring, ({}, {}), after(599), PACE) is RotationStep.WAIT
+    assert decide(ring, ({2: at(500)}, {}), after(600), PACE) is RotationStep.WAIT
+    assert decide(ring, ({2: at(500)}, {}), after(681), PACE) is RotationStep.FORGET
+    assert decide(ring, ({2: at(12 * 3600)}, {}), after(12 * 3600), PACE) is RotationStep.FORGET
     assert forgot(ring).lanes == ("", NEW)
 
 
 @pytest.mark.parametrize("ring", [RING, coming(), switched(coming(), START)])
-def test_a_clock_that_was_set_back_keeps_no_key_for_ever(ring: Ring) -> None:
-    assert decide(ring, ({2: at(0)}, {2: at(0)}), after(-1), PACE) is not Step.WAIT
+def test_a_clock_that_was_set_back_keeps_no_key_for_ever(ring: TunnelKeyring) -> None:
+    assert decide(ring, ({2: at(0)}, {2: at(0)}), after(-1), PACE) is not RotationStep.WAIT
 
 
 @given(
@@ -106,10 +114,10 @@ def test_no_lane_that_is_in_use_is_changed_before_its_time(
         step = decide(ring, seen, now, PACE)
         new = taken(ring, step, f"key{number}", now)
         assert new.lanes[ring.lane] == ring.lanes[ring.lane]
-        if step is Step.SWITCH:
+        if step is RotationStep.SWITCH:
             assert new.lanes[new.lane]
             assert set(seen[ring.lane]) <= set(seen[ring.idle]) or now - ring.made >= PACE.most
-        if step is Step.FORGET:
+        if step is RotationStep.FORGET:
             assert not seen[ring.idle] or now - ring.since >= PACE.period
         ring = new
 
@@ -119,7 +127,7 @@ class FakeTunnels:
 
     def __init__(self) -> None:
         self.unable = ""
-        self.given: list[tuple[OwnTunnel | None, dict[str, str], str]] = []
+        self.given: list[tuple[LocalTunnel | None, dict[str, str], str]] = []
         self.seen: tuple[dict[int, int], dict[int, int]] = ({}, {})
 
     async def cannot_encrypt(self) -> str:
@@ -127,7 +135,7 @@ class FakeTunnels:
         return self.unable
 
     def set_tunnel(
-        self, tunnel: OwnTunnel | None, private: Mapping[str, str], reason: str = ""
+        self, tunnel: LocalTunnel | None, private: Mapping[str, str], reason: str = ""
     ) -> None:
         self.given.append((tunnel, dict(private), reason))
 
@@ -148,8 +156,8 @@ class Rig:
         while len(self.heard) < times:  # noqa: ASYNC110  # the clock moves by sleeping
             await trio.sleep(1)
 
-    def keeper(self) -> KeyKeeper:
-        keeper = KeyKeeper(
+    def keeper(self) -> TunnelKeyManager:
+        keeper = TunnelKeyManager(
             self.directory,
             self.tunnels,
             lambda: self.heard.append(keeper.public),
@@ -202,7 +210,7 @@ async def test_a_key_is_replaced_step_by_step(
     assert keeper.public is not None
     assert all(keeper.public.lanes)
     assert keeper.public.lane == 0
-    assert rig.tunnels.given[-1][0] == OwnTunnel(keeper.public, warming=True)
+    assert rig.tunnels.given[-1][0] == LocalTunnel(keeper.public, warming=True)
     rig.now = Instant(rig.now + PACE.least)
     await rig.hear(3)
     assert keeper.public.lane == 1

@@ -6,15 +6,15 @@ import random
 import pytest
 import trio
 import trio.testing
-from swarmlet.agent.lookout import ALONE_AFTER, Answers, Lookout
+from swarmlet.agent.lookout import ALONE_AFTER, PeerMonitor, PeerProbeHistory
 from swarmlet.agent.peers import answering
 from swarmlet.clock import Seconds
-from swarmlet.model.forwarding import PeerRecord, Tables
+from swarmlet.model.forwarding import ForwardingTables, PeerRecord
 
 
 def test_who_falls_silent_is_suspected_after_the_second_round() -> None:
     """And no more once it answers; one that was never heard is not judged."""
-    answers = Answers()
+    answers = PeerProbeHistory()
     assert answers.take({2: True, 3: False, 4: True}) == frozenset()
     assert answers.take({2: False, 3: False, 4: True}) == frozenset()
     assert answers.take({2: False, 3: False, 4: False}) == {2}
@@ -33,7 +33,7 @@ async def test_a_node_without_a_descriptor_to_ask_with_judges_nobody(
 
     monkeypatch.setattr(trio.socket, "socket", none_left)
     peers = {"p": PeerRecord(id="p", number=2, addr="192.0.2.2")}
-    assert await answering(Tables(me=1, peers=peers), random.Random(1)) == {}
+    assert await answering(ForwardingTables(me=1, peers=peers), random.Random(1)) == {}
 
 
 class Node:
@@ -44,7 +44,7 @@ class Node:
         self.answers = True
         self.asked = 0
         self.silent: frozenset[int] = frozenset()
-        self.lookout = Lookout(self.alone, self.ask, self.tell)
+        self.lookout = PeerMonitor(self.alone, self.ask, self.tell)
 
     def alone(self) -> Seconds:
         since = self.alone_since
@@ -107,7 +107,7 @@ async def test_idle_questions_do_not_grow_with_the_cluster(autojump_clock: objec
             return dict.fromkeys(range(peers), True)
 
         with trio.move_on_after(1200):
-            await Lookout(lambda: Seconds(0), ask, lambda _: None).run()
+            await PeerMonitor(lambda: Seconds(0), ask, lambda _: None).run()
         return sum(rounds[5:])  # the first rounds come sooner
 
     assert 0 < await questions(600) <= await questions(60)

@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 import trio
 import trio.testing
-from swarmlet.agent.counters import Counters
-from swarmlet.agent.kernel_counters import Process
-from swarmlet.agent.meter import Meter, Running, pause
+from swarmlet.agent.counters import UsageCounters
+from swarmlet.agent.kernel_counters import ContainerProcess
+from swarmlet.agent.meter import RunningTask, UsageCollector, pause
 from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.engine.convert import Container
 from swarmlet.errors import EngineUnavailable
-from swarmlet.model.board import Usage
+from swarmlet.model.board import ResourceUsage
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import TaskSpec
 from swarmlet.model.usage import PAST_SAMPLES
@@ -24,7 +24,7 @@ from tests.fakes.kernel import FakeKernel
 START = Instant(1_800_000_000 * SECOND)
 
 
-def running(task_id: str, service_id: str, pid: int, began: int = 0) -> Running:
+def running(task_id: str, service_id: str, pid: int, began: int = 0) -> RunningTask:
     assignment = Assignment(
         task_id=task_id,
         service_id=service_id,
@@ -46,16 +46,18 @@ class Bench:
 
     def __init__(self, root: Path) -> None:
         self.kernel = FakeKernel(root)
-        self.tasks: list[Running] = []
+        self.tasks: list[RunningTask] = []
         self.stats_of: dict[str, Any] = {}
         self.asked: list[str] = []
         self.meter = self.meter_of(lambda: self.tasks)
 
-    def meter_of(self, running: Callable[[], list[Running]]) -> Meter:
-        async def read(wanted: Mapping[str, Process]) -> tuple[Counters, dict[str, Counters]]:
+    def meter_of(self, running: Callable[[], list[RunningTask]]) -> UsageCollector:
+        async def read(
+            wanted: Mapping[str, ContainerProcess],
+        ) -> tuple[UsageCounters, dict[str, UsageCounters]]:
             return self.kernel.counters.read(wanted)
 
-        return Meter("n1", running, self, clock=self.now, reader=read)
+        return UsageCollector("n1", running, self, clock=self.now, reader=read)
 
     def now(self) -> Instant:
         return Instant(START + round((self.kernel.now - 100) * SECOND))
@@ -87,11 +89,11 @@ async def test_usage_of_tasks_is_added_up_by_service(bench: Bench) -> None:
         await bench.look(after=2)
     with bench.meter.watching() as news:
         now = (await news()).now
-    one = Usage(cpu=SECOND, memory=10)
+    one = ResourceUsage(cpu=SECOND, memory=10)
     assert now.at == bench.now()
     assert now.tasks == {"t1": one, "t2": one, "t3": one}
     assert now.services == {"s1": one + one, "s2": one}
-    assert now.nodes == {"n1": Usage(cpu=4 * SECOND)}
+    assert now.nodes == {"n1": ResourceUsage(cpu=4 * SECOND)}
 
 
 async def test_the_past_comes_first_and_then_what_is_new(bench: Bench) -> None:
@@ -129,7 +131,7 @@ async def test_the_engine_is_asked_where_the_kernel_shows_nothing(bench: Bench) 
     await bench.look()
     assert bench.asked == ["t1" * 32]
     with bench.meter.watching() as news:
-        assert (await news()).now.services == {"s1": Usage(memory=12)}
+        assert (await news()).now.services == {"s1": ResourceUsage(memory=12)}
 
 
 async def test_an_engine_that_is_away_is_asked_once(bench: Bench) -> None:
@@ -144,7 +146,7 @@ async def test_it_looks_often_while_somebody_watches(
     began = trio.current_time()
     looks: list[float] = []
 
-    def note() -> list[Running]:
+    def note() -> list[RunningTask]:
         bench.kernel.now = 100 + trio.current_time() - began
         looks.append(trio.current_time() - began)
         return []

@@ -14,8 +14,8 @@ import trio.testing
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 from swarmlet.agent import networking
-from swarmlet.agent.networking import Networking
-from swarmlet.agent.records import Records
+from swarmlet.agent.networking import NetworkManager
+from swarmlet.agent.records import ForwardingReceiver
 from swarmlet.engine.client import Engine
 from swarmlet.engine.networks import NETWORK_LABEL
 from swarmlet.errors import EngineError, EngineUnavailable, ForwardingFailed
@@ -23,19 +23,19 @@ from swarmlet.model import checks
 from swarmlet.model.forwarding import (
     DRAIN_LABEL,
     Attachment,
+    ForwardingTables,
     NetworkRecord,
     PeerRecord,
-    Reach,
+    Reachability,
     ServiceRecord,
-    Tables,
     TaskRecord,
 )
 from swarmlet.model.specs import DnsConfig
-from swarmlet.net.connections import Connections
-from swarmlet.net.facts import HostFacts, Port
-from swarmlet.net.owners import Guest
-from swarmlet.net.plan import Plan, plan
-from swarmlet.rpc.messages import Assignment, Forwarding
+from swarmlet.net.connections import ConnectionCounts
+from swarmlet.net.facts import BridgePort, HostNetworkFacts
+from swarmlet.net.owners import Sandbox
+from swarmlet.net.plan import ForwardingPlan, plan
+from swarmlet.rpc.messages import Assignment, ForwardingUpdate
 
 from tests.fakes.fake_engine import FakeEngine, Refusal
 from tests.fakes.fake_podman import FakePodman
@@ -57,7 +57,7 @@ class FakeForwarder:
     """A kernel that forwards at once, unless ``stuck``."""
 
     def __init__(self) -> None:
-        self.tables = Tables()
+        self.tables = ForwardingTables()
         self.adopted: list[str] = []
         self.discarded: list[str] = []
         #: Bridges that were made for an engine that makes none.
@@ -78,13 +78,13 @@ class FakeForwarder:
         #: What only one look each finds, beside it.
         self.passing: list[str] = []
 
-    def planned(self) -> Plan:
-        return plan(self.tables, HostFacts())
+    def planned(self) -> ForwardingPlan:
+        return plan(self.tables, HostNetworkFacts())
 
     async def differences(self) -> list[str]:
         return [*self.wrong, *(self.passing.pop(0) for _ in self.passing[:1])]
 
-    async def firewalls(self) -> tuple[tuple[checks.Refusal, ...], tuple[str, ...]]:
+    async def firewalls(self) -> tuple[tuple[checks.FirewallBlock, ...], tuple[str, ...]]:
         return (), ()
 
     async def repair(self) -> None:
@@ -94,7 +94,7 @@ class FakeForwarder:
         task_status.started()
         await trio.sleep_forever()
 
-    def set_tables(self, tables: Tables) -> None:
+    def set_tables(self, tables: ForwardingTables) -> None:
         self.tables = tables
 
     async def applied(self) -> None:
@@ -105,10 +105,10 @@ class FakeForwarder:
     def bridge(self, network: NetworkRecord) -> FakeBridge:
         return FakeBridge(f"sl-{network.id}", 1450)
 
-    async def connections(self, addresses: Collection[str]) -> dict[str, Connections]:
+    async def connections(self, addresses: Collection[str]) -> dict[str, ConnectionCounts]:
         self.looks += 1
         busy = self.busy.pop(0) if self.busy else 0
-        return dict.fromkeys(addresses, Connections(open=2, busy=busy))
+        return dict.fromkeys(addresses, ConnectionCounts(open=2, busy=busy))
 
     async def adopt(self, network: NetworkRecord) -> None:
         if self.refusals:
@@ -128,13 +128,13 @@ class FakeForwarder:
         self.cleared = True
 
     @property
-    def ports(self) -> Mapping[str, Port]:
+    def ports(self) -> Mapping[str, BridgePort]:
         return {}
 
     async def ports_changed(self) -> None:
         await trio.sleep_forever()
 
-    async def identify(self, containers: Sequence[Guest]) -> None:
+    async def identify(self, containers: Sequence[Sandbox]) -> None:
         await trio.lowlevel.checkpoint()
 
     def cannot_tunnel(self) -> str:
@@ -148,7 +148,7 @@ class FakeNames:
     """Remembers what was published."""
 
     def __init__(self) -> None:
-        self.tables = Tables()
+        self.tables = ForwardingTables()
         self.listen: Sequence[str] = ()
         self.nameservers: Mapping[str, Sequence[str]] = {}
         self.stopped = False
@@ -158,7 +158,7 @@ class FakeNames:
 
     async def publish(
         self,
-        tables: Tables,
+        tables: ForwardingTables,
         listen: Sequence[str],
         nameservers: Mapping[str, Sequence[str]],
     ) -> None:
@@ -175,7 +175,7 @@ class FakeNames:
 
 
 class Node(NamedTuple):
-    networking: Networking
+    networking: NetworkManager
     forwarder: FakeForwarder
     names: FakeNames
     engine: FakeEngine
@@ -189,7 +189,7 @@ class Node(NamedTuple):
     ) -> None:
         """Everything that a manager says."""
         self.networking.take(
-            Forwarding(
+            ForwardingUpdate(
                 seq=1, full=True, me=1, networks=tuple(networks), tasks=tasks, services=services
             )
         )
@@ -204,7 +204,7 @@ async def a_node(fake: FakeEngine, directory: Path) -> AsyncIterator[Node]:
     forwarder, names = FakeForwarder(), FakeNames()
     engine = Engine(fake.socket_path)
     async with trio.open_nursery() as nursery:
-        part = Networking(
+        part = NetworkManager(
             engine,
             forwarder,
             names,
@@ -228,7 +228,7 @@ def attached(*places: tuple[NetworkRecord, str], dns: DnsConfig | None = None) -
     return replace(task(dns_config=dns), attachments=attachments)
 
 
-def knows(names: FakeNames, ident: str, reach: Reach) -> bool:
+def knows(names: FakeNames, ident: str, reach: Reachability) -> bool:
     peer = names.tables.peers.get(ident)
     return peer is not None and peer.reach is reach
 
@@ -468,16 +468,20 @@ async def test_a_node_that_does_not_answer_is_avoided_until_it_does(node: Node) 
     """By packets and by names, whatever managers said last; who is lost stays lost."""
     peers = tuple(
         PeerRecord(id=f"n{n}", number=n, addr=f"192.0.2.{n}", reach=reach)
-        for n, reach in ((1, Reach.READY), (2, Reach.READY), (3, Reach.LOST))
+        for n, reach in ((1, Reachability.READY), (2, Reachability.READY), (3, Reachability.LOST))
     )
-    told = Forwarding(seq=1, full=True, me=1, networks=(FRONT,), peers=peers)
+    told = ForwardingUpdate(seq=1, full=True, me=1, networks=(FRONT,), peers=peers)
     node.networking.take(told)
-    for silent, seen in (({2, 3}, Reach.SUSPECT), (set[int](), Reach.READY)):
+    for silent, seen in (({2, 3}, Reachability.SUSPECT), (set[int](), Reachability.READY)):
         node.networking.set_silent(frozenset(silent))
         tables = node.forwarder.tables
-        assert [p.reach for p in tables.peers.values()] == [Reach.READY, seen, Reach.LOST]
+        assert [p.reach for p in tables.peers.values()] == [
+            Reachability.READY,
+            seen,
+            Reachability.LOST,
+        ]
         await eventually(partial(knows, node.names, "n2", seen))
-    assert node.networking.tables.peers["n2"].reach is Reach.READY
+    assert node.networking.tables.peers["n2"].reach is Reachability.READY
 
 
 async def test_names_are_answered_before_a_container_begins(node: Node) -> None:
@@ -493,7 +497,7 @@ async def test_names_are_answered_before_a_container_begins(node: Node) -> None:
 async def test_networks_that_are_gone_leave_the_engine(node: Node) -> None:
     node.tell(FRONT, BACK)
     await node.networking.prepare(attached((FRONT, "10.9.1.5"), (BACK, "10.9.2.7")))
-    node.networking.take(Forwarding(seq=2, me=1, gone=("net1",)))
+    node.networking.take(ForwardingUpdate(seq=2, me=1, gone=("net1",)))
     await eventually(lambda: node.made() == {"back": "net2"}, what="front is gone")
 
 
@@ -511,7 +515,7 @@ async def test_a_network_that_is_gone_leaves_the_engine_once_its_last_container_
             raise Refusal(403, "network front has active endpoints")
 
     with node.engine.fault("DELETE /networks", in_use):
-        node.networking.take(Forwarding(seq=2, me=1, gone=("net1",)))
+        node.networking.take(ForwardingUpdate(seq=2, me=1, gone=("net1",)))
         await eventually(lambda: node.made() == {"back": "net2"}, what="front is gone")
 
 
@@ -545,7 +549,7 @@ async def test_a_damaged_file_costs_no_more_than_asking_again(
 ) -> None:
     (directory / "forwarding").write_bytes(b"\x01\xc1rubbish")
     async with a_node(fake, directory) as node:
-        assert node.networking.tables == Tables()
+        assert node.networking.tables == ForwardingTables()
 
 
 async def test_leaving_takes_everything_away(node: Node) -> None:
@@ -579,23 +583,23 @@ async def test_leaving_does_not_depend_on_the_engine(
 async def test_what_managers_say_to_a_node_that_leaves_changes_nothing(node: Node) -> None:
     node.tell(FRONT)
     await node.networking.leave()
-    node.names.tables = Tables()
+    node.names.tables = ForwardingTables()
     node.tell(FRONT, BACK)
     await trio.testing.wait_all_tasks_blocked()
-    assert node.names.tables == Tables()
+    assert node.names.tables == ForwardingTables()
     assert not (node.directory / "forwarding").exists()
 
 
 def test_a_change_in_pieces_counts_when_it_is_whole() -> None:
-    records = Records()
-    assert not records.take(Forwarding(seq=1, full=True, last=False, me=1, networks=(FRONT,)))
-    assert records.tables == Tables()
-    assert records.take(Forwarding(seq=1, me=1, networks=(BACK,)))
+    records = ForwardingReceiver()
+    assert not records.take(ForwardingUpdate(seq=1, full=True, last=False, me=1, networks=(FRONT,)))
+    assert records.tables == ForwardingTables()
+    assert records.take(ForwardingUpdate(seq=1, me=1, networks=(BACK,)))
     assert records.tables.networks.keys() == {"net1", "net2"}
-    assert records.take(Forwarding(seq=2, me=1, gone=("net1", "unknown")))
+    assert records.take(ForwardingUpdate(seq=2, me=1, gone=("net1", "unknown")))
     assert records.tables.networks.keys() == {"net2"}
-    assert records.take(Forwarding(seq=1, full=True, me=1))
-    assert records.tables == Tables(me=1)
+    assert records.take(ForwardingUpdate(seq=1, full=True, me=1))
+    assert records.tables == ForwardingTables(me=1)
 
 
 async def test_a_check_that_repairs_renews_a_resolver_that_is_no_good(node: Node) -> None:

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.agent.prober import Prober
-from swarmlet.agent.probing import Health, after, forgotten
+from swarmlet.agent.prober import HealthChecker
+from swarmlet.agent.probing import ContainerHealth, after, forgotten
 from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.engine import convert
-from swarmlet.engine.convert import Check, Container
+from swarmlet.engine.convert import Container, HealthCheck
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.errors import EngineError, EngineUnavailable
 
@@ -19,7 +19,7 @@ BEGAN = Instant(1_000 * SECOND)
 BEFORE, AFTER = Instant(BEGAN - SECOND), Instant(BEGAN + SECOND)
 ENGINE = Incarnation(name="boot,7@8", started_at=BEGAN)
 OLD, NEW = (1, 41), (1, 42)
-CHECK = Check(
+CHECK = HealthCheck(
     command=("true",),
     interval=Nanos(2 * SECOND),
     timeout=Nanos(5 * SECOND),
@@ -69,14 +69,14 @@ def test_without_its_start_nothing_is_known() -> None:
 @pytest.mark.parametrize(
     ("health", "passed", "expected"),
     [
-        (Health("starting"), True, Health("healthy")),
-        (Health("unhealthy", 7), True, Health("healthy")),
-        (Health("healthy"), False, Health("healthy", 1)),
-        (Health("healthy", 1), False, Health("unhealthy", 2)),
-        (Health("starting", 1), False, Health("unhealthy", 2)),
+        (ContainerHealth("starting"), True, ContainerHealth("healthy")),
+        (ContainerHealth("unhealthy", 7), True, ContainerHealth("healthy")),
+        (ContainerHealth("healthy"), False, ContainerHealth("healthy", 1)),
+        (ContainerHealth("healthy", 1), False, ContainerHealth("unhealthy", 2)),
+        (ContainerHealth("starting", 1), False, ContainerHealth("unhealthy", 2)),
     ],
 )
-def test_a_check_says(health: Health, expected: Health, *, passed: bool) -> None:
+def test_a_check_says(health: ContainerHealth, expected: ContainerHealth, *, passed: bool) -> None:
     assert after(health, CHECK, passed=passed, age=Nanos(0)) == expected
 
 
@@ -84,9 +84,15 @@ def test_in_the_start_period_failures_do_not_count() -> None:
     """Until the container was healthy once."""
     check = replace(CHECK, start_period=Nanos(10 * SECOND))
     young, old = Nanos(9 * SECOND), Nanos(10 * SECOND)
-    assert after(Health("starting"), check, passed=False, age=young) == Health("starting")
-    assert after(Health("starting"), check, passed=False, age=old) == Health("starting", 1)
-    assert after(Health("healthy"), check, passed=False, age=young) == Health("healthy", 1)
+    assert after(ContainerHealth("starting"), check, passed=False, age=young) == ContainerHealth(
+        "starting"
+    )
+    assert after(ContainerHealth("starting"), check, passed=False, age=old) == ContainerHealth(
+        "starting", 1
+    )
+    assert after(ContainerHealth("healthy"), check, passed=False, age=young) == ContainerHealth(
+        "healthy", 1
+    )
 
 
 @pytest.mark.parametrize(
@@ -138,7 +144,9 @@ class Engine:
 async def healths(engine: Engine, one: Container = ONE) -> list[str]:
     """How a container's health changes while it is checked."""
     found: list[str] = []
-    prober = Prober(engine, lambda c: found.append(prober.seen(c).health), clock=lambda: AFTER)
+    prober = HealthChecker(
+        engine, lambda c: found.append(prober.seen(c).health), clock=lambda: AFTER
+    )
     with trio.move_on_after(60):
         await prober.run([one])
     return found
@@ -175,7 +183,7 @@ async def test_a_check_that_cannot_begin_has_failed(autojump_clock: object) -> N
 
 
 async def test_a_new_process_has_the_engines_word(autojump_clock: object) -> None:
-    prober = Prober(Engine(1, 1), lambda _: None, clock=lambda: AFTER)
+    prober = HealthChecker(Engine(1, 1), lambda _: None, clock=lambda: AFTER)
     with trio.move_on_after(60):
         await prober.run([ONE])
     assert prober.seen(ONE).health == "unhealthy"

@@ -2,7 +2,7 @@
 
 import pytest
 import trio
-from swarmlet.agent.pulse import PROBE_EVERY, PROBE_TIMEOUT, Pulse
+from swarmlet.agent.pulse import PROBE_EVERY, PROBE_TIMEOUT, EngineMonitor
 from swarmlet.errors import EngineError, EngineUnavailable
 from trio.testing import MockClock
 
@@ -33,7 +33,7 @@ class Ward:
     def __init__(self) -> None:
         self.engine = Patient()
         self.misses = 0
-        self.pulse = Pulse(self.engine, missed=self._missed)
+        self.pulse = EngineMonitor(self.engine, missed=self._missed)
 
     def _missed(self) -> None:
         self.misses += 1

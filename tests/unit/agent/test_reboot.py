@@ -1,6 +1,6 @@
 """Which containers went down with their host."""
 
-from swarmlet.agent.reboot import Death, ended_by_host
+from swarmlet.agent.reboot import ContainerExit, ended_by_host
 from swarmlet.clock import SECOND, Instant
 from swarmlet.engine.incarnation import Incarnation
 
@@ -8,10 +8,10 @@ START = 1_000_000 * SECOND
 NOW = Incarnation(name="second", started_at=Instant(START))
 
 
-def death(task: str, code: int, seconds: float, *, seen_in: str = "first") -> Death:
+def death(task: str, code: int, seconds: float, *, seen_in: str = "first") -> ContainerExit:
     """A death so many seconds after the start of the present engine."""
     at = Instant(START + int(seconds * SECOND))
-    return Death(task_id=task, exit_code=code, finished_at=at, seen_in=seen_in)
+    return ContainerExit(task_id=task, exit_code=code, finished_at=at, seen_in=seen_in)
 
 
 def test_a_container_found_dead_after_a_power_cut_went_down_with_its_host() -> None:
@@ -55,5 +55,5 @@ def test_a_clock_that_was_set_while_the_host_booted_does_not_hide_a_power_cut() 
 
 def test_an_end_that_no_engine_saw_is_the_hosts() -> None:
     """Whatever the others say of how the host went down."""
-    lost = Death(task_id="a", exit_code=255, finished_at=Instant(0), seen_in="first")
+    lost = ContainerExit(task_id="a", exit_code=255, finished_at=Instant(0), seen_in="first")
     assert ended_by_host([lost, death("b", 0, -14), death("c", 0, -300)], NOW) == {"a", "b"}

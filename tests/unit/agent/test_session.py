@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 from structlog.testing import capture_logs
-from swarmlet.agent.session import AgentSession, NodeRemoved, Reporter
+from swarmlet.agent.session import AgentSession, NodeRemoved, StatusReporter
 from swarmlet.errors import EngineUnavailable, IdentityInUse
 from swarmlet.model.defaults import HEARTBEAT, failure_times, heartbeat
 from swarmlet.model.objects import NodeDescription, TaskState, TaskStatus
@@ -17,21 +17,21 @@ from swarmlet.model.specs import ClusterSpec, Platform, Resources, Role
 from swarmlet.model.tunnels import TunnelKeys
 from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.messages import (
+    AgentMessage,
     Assignments,
-    Beat,
-    Described,
-    Forwarded,
-    Forwarding,
-    FromAgent,
+    DescriptionUpdate,
+    ForwardingAck,
+    ForwardingUpdate,
     Goodbye,
     GoodbyeReason,
+    Heartbeat,
+    HeartbeatResponse,
     Hello,
     Payloads,
     Peer,
-    Pulse,
-    Refused,
-    Report,
-    Settings,
+    SessionRefused,
+    SessionSettings,
+    StatusReport,
     Welcome,
 )
 
@@ -53,15 +53,15 @@ class Side:
         self.hostname = "h"
         self.tunnel: TunnelKeys | None = None
         self.engine_gone = trio.Event()
-        self.forwarding: list[Forwarding] = []
+        self.forwarding: list[ForwardingUpdate] = []
         self.kernel = trio.Event()
-        self.send, self.calls = trio.open_memory_channel[Channel[FromAgent]](100)
+        self.send, self.calls = trio.open_memory_channel[Channel[AgentMessage]](100)
 
     async def dial(self, addr: str) -> trio.abc.Stream:
         if addr in self.dead:
             await trio.sleep(30)  # a host without power: nothing refuses, nothing answers
         near, far = trio.testing.memory_stream_pair()
-        await self.send.send(Channel(far, FromAgent, peer=addr))
+        await self.send.send(Channel(far, AgentMessage, peer=addr))
         return near
 
     async def finds_fit(self, node_id: str, addr: str) -> bool:
@@ -86,25 +86,25 @@ class Side:
     def on_work(self, work: Payloads | Assignments) -> None:
         pass
 
-    def on_forwarding(self, forwarding: Forwarding) -> None:
+    def on_forwarding(self, forwarding: ForwardingUpdate) -> None:
         self.forwarding.append(forwarding)
 
     async def forwards(self) -> None:
         await self.kernel.wait()
 
-    def on_settings(self, settings: Settings) -> None:
+    def on_settings(self, settings: SessionSettings) -> None:
         pass
 
 
-async def said(channel: Channel[FromAgent]) -> FromAgent:
+async def said(channel: Channel[AgentMessage]) -> AgentMessage:
     """The next message that is not routine."""
     while True:
         message = await channel.receive()
-        if not isinstance(message, Beat | Report):
+        if not isinstance(message, Heartbeat | StatusReport):
             return message
 
 
-async def welcome(manager: Channel[FromAgent]) -> None:
+async def welcome(manager: Channel[AgentMessage]) -> None:
     """Greet the agent, as a leader does."""
     assert isinstance(await said(manager), Hello)
     await manager.send(Welcome(heartbeat=HEARTBEAT, managers=(MANAGER,), role=Role.WORKER))
@@ -112,7 +112,7 @@ async def welcome(manager: Channel[FromAgent]) -> None:
 
 
 @asynccontextmanager
-async def connected() -> AsyncIterator[tuple[Side, AgentSession, Channel[FromAgent]]]:
+async def connected() -> AsyncIterator[tuple[Side, AgentSession, Channel[AgentMessage]]]:
     """A session that runs, and the manager's end of its first connection."""
     side = Side()
     session = AgentSession(side, managers=[MANAGER], rng=random.Random(1))
@@ -178,7 +178,7 @@ async def test_what_changed_of_a_node_is_told_in_the_same_session(
         side.tunnel = TunnelKeys(lanes=("key", ""))
         session.describe_again()
         described = await said(manager)
-        assert isinstance(described, Described)
+        assert isinstance(described, DescriptionUpdate)
         assert described.description.tunnel == side.tunnel
         await manager.aclose()
         again = await side.calls.receive()
@@ -195,9 +195,9 @@ async def test_what_changes_without_a_word_is_told_as_well(
 ) -> None:
     """An engine that was upgraded, a host that was renamed; and nothing while all is as it was."""
 
-    async def lead(manager: Channel[FromAgent]) -> None:
+    async def lead(manager: Channel[AgentMessage]) -> None:
         while True:
-            await manager.send(Pulse())
+            await manager.send(HeartbeatResponse())
             await trio.sleep(1)
 
     async with connected() as (side, _, manager), trio.open_nursery() as nursery:
@@ -209,7 +209,7 @@ async def test_what_changes_without_a_word_is_told_as_well(
         side.hostname = "renamed"
         with trio.fail_after(60):
             described = await said(manager)
-        assert isinstance(described, Described)
+        assert isinstance(described, DescriptionUpdate)
         assert described.description.hostname == "renamed"
         nursery.cancel_scope.cancel()
 
@@ -292,16 +292,16 @@ async def test_what_the_kernel_forwards_by_is_confirmed(autojump_clock: object) 
     """Not before it does, and only when all pieces are there."""
     async with connected() as (side, _, manager):
         await welcome(manager)
-        await manager.send(Forwarding(seq=1, full=True, last=False))
-        await manager.send(Forwarding(seq=1))
+        await manager.send(ForwardingUpdate(seq=1, full=True, last=False))
+        await manager.send(ForwardingUpdate(seq=1))
         await trio.testing.wait_all_tasks_blocked()
         assert [(m.full, m.last) for m in side.forwarding] == [(True, False), (False, True)]
         side.kernel.set()
-        assert await said(manager) == Forwarded(seq=1)
-        await manager.send(Forwarding(seq=2, confirm=False))
+        assert await said(manager) == ForwardingAck(seq=1)
+        await manager.send(ForwardingUpdate(seq=2, confirm=False))
         await trio.testing.wait_all_tasks_blocked()
-        await manager.send(Forwarding(seq=3))
-        assert await said(manager) == Forwarded(seq=3)
+        await manager.send(ForwardingUpdate(seq=3))
+        assert await said(manager) == ForwardingAck(seq=3)
 
 
 async def test_a_node_finds_a_manager_that_says_where_it_is(
@@ -347,7 +347,7 @@ async def test_a_copy_of_a_node_does_not_ask_again() -> None:
     async def refuse() -> None:
         manager = await side.calls.receive()
         await said(manager)
-        await manager.send(Refused(code=IdentityInUse.code, message="another machine is it"))
+        await manager.send(SessionRefused(code=IdentityInUse.code, message="another machine is it"))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(refuse)
@@ -359,10 +359,10 @@ async def test_a_shorter_heartbeat_counts_at_once(autojump_clock: object) -> Non
     async with connected() as (_, _, manager):
         await manager.receive()
         await manager.send(Welcome(heartbeat=60 * HEARTBEAT, managers=(), role=Role.WORKER))
-        assert await manager.receive() == Beat()
-        await manager.send(Settings(heartbeat=HEARTBEAT, managers=(), role=Role.WORKER))
+        assert await manager.receive() == Heartbeat()
+        await manager.send(SessionSettings(heartbeat=HEARTBEAT, managers=(), role=Role.WORKER))
         with trio.fail_after(1):
-            assert await manager.receive() == Beat()
+            assert await manager.receive() == Heartbeat()
 
 
 async def reconnection(seed: int, size: int, role: Role, *, leader_lives: bool = False) -> float:
@@ -413,7 +413,7 @@ async def test_managers_and_small_clusters_do_not_wait(
 async def test_only_transient_statuses_are_gathered(
     state: TaskState, sent_after: float, autojump_clock: object
 ) -> None:
-    reporter, status = Reporter(), TaskStatus(state=state, at=0)
+    reporter, status = StatusReporter(), TaskStatus(state=state, at=0)
     reporter.delay = 0.5
 
     async def progress() -> None:
@@ -432,7 +432,7 @@ async def test_the_leader_moves_the_next_heartbeat(autojump_clock: object) -> No
         await welcome(manager)
         beats = []
         for shift in (0.04, 0, -0.03, 0):
-            assert await manager.receive() == Beat()
+            assert await manager.receive() == Heartbeat()
             beats.append(trio.current_time())
-            await manager.send(Pulse(shift=shift))
+            await manager.send(HeartbeatResponse(shift=shift))
         assert beats == pytest.approx([0, 1.04, 2.04, 3.01])

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 from swarmlet.agent.subnets import among_nodes, subnets
-from swarmlet.model.networks import NODE_ADDRESSES, Place, node_address
+from swarmlet.model.networks import NODE_ADDRESSES, NodeAddressKind, node_address
 
 ROUTES = """\
 Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT
@@ -61,9 +61,9 @@ def test_a_bridge_that_comes_or_goes_is_no_foreign_subnet() -> None:
 def test_an_address_that_a_node_may_have_is_noticed() -> None:
     """A provider's, or a VPN's; not one beyond the last node's."""
     trie = TRIE.replace("100.64.0.1", "100.64.64.1").replace("10.9.9.9", "100.64.63.255")
-    assert among_nodes(trie) == (node_address(4095, max(Place)),)
+    assert among_nodes(trie) == (node_address(4095, max(NodeAddressKind)),)
     assert among_nodes(TRIE.replace("100.64.0.1", "100.101.102.103")) == ()
-    last = ipaddress.IPv4Address(node_address(4095, max(Place)))
+    last = ipaddress.IPv4Address(node_address(4095, max(NodeAddressKind)))
     assert last == ipaddress.IPv4Network(NODE_ADDRESSES)[-1]
 
 

@@ -11,7 +11,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 from swarmlet.agent import keeping, pulse
-from swarmlet.agent.storage import Kept, Storage
+from swarmlet.agent.storage import StoredTask, TaskStorage
 from swarmlet.engine.client import Engine
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import Driver, HealthConfig, Mount, VolumeOptions
@@ -436,14 +436,14 @@ class Disk:
         self.writes = 0
         self._open = threading.Event()
         self._open.set()
-        real = Storage.save
+        real = TaskStorage.save
 
-        def save(storage: Storage, kept: list[Kept]) -> None:
+        def save(storage: TaskStorage, kept: list[StoredTask]) -> None:
             self._open.wait(PATIENCE)
             real(storage, kept)
             self.writes += 1
 
-        monkeypatch.setattr(Storage, "save", save)
+        monkeypatch.setattr(TaskStorage, "save", save)
 
     @contextmanager
     def closed(self) -> Iterator[None]:
@@ -470,7 +470,7 @@ async def test_a_task_is_on_disk_before_its_container_starts(
     held, late = task(desired=TaskState.READY), list[int]()
 
     def look() -> None:
-        kept = Storage(directory / "state").load()
+        kept = TaskStorage(directory / "state").load()
         ready = [one for one in kept if one.task.desired is TaskState.RUNNING and one.seen_in]
         late.append(fake.count("POST .*/start") - len(ready))
 

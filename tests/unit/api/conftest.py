@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 from swarmlet.api.server import Api
-from swarmlet.engine.gate import EngineGate
+from swarmlet.engine.gate import EngineHttpClient
 from swarmlet.engine.tunnel import at_socket
 
 from tests.fakes.backend import FakeBackend
@@ -23,4 +23,4 @@ def backend() -> FakeBackend:
 
 @pytest.fixture
 def api(engine: FakeEngine, backend: FakeBackend) -> Api:
-    return Api(backend, EngineGate(at_socket(engine.path)))
+    return Api(backend, EngineHttpClient(at_socket(engine.path)))

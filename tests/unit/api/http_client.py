@@ -7,7 +7,7 @@ import h11
 import msgspec
 import trio
 import trio.testing
-from swarmlet.api.http1 import Server
+from swarmlet.api.http1 import HttpServer
 from swarmlet.api.server import Api
 
 
@@ -78,7 +78,7 @@ class Client:
 
 
 @asynccontextmanager
-async def connected(server: Server) -> AsyncIterator[Client]:
+async def connected(server: HttpServer) -> AsyncIterator[Client]:
     """A client of a server, through memory."""
     near, far = trio.testing.memory_stream_pair()
     async with trio.open_nursery() as nursery:

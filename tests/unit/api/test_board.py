@@ -10,10 +10,10 @@ import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.api import board, happenings
-from swarmlet.api.http1 import Limits
+from swarmlet.api.http1 import HttpLimits
 from swarmlet.api.server import Api
 from swarmlet.clock import SECOND, Instant
-from swarmlet.model.board import Board, Happening, Rows, Sample, Usage
+from swarmlet.model.board import Board, BoardEvent, BoardRows, ResourceUsage, UsageSample
 from swarmlet.model.objects import Service, Task, TaskState, TaskStatus
 from swarmlet.model.specs import (
     ContainerSpec,
@@ -30,7 +30,7 @@ from swarmlet.model.specs import (
     TaskSpec,
 )
 from swarmlet.state.commands import ChangeTasks, DeleteTasks, PutService, TaskChange
-from swarmlet.state.events import Event
+from swarmlet.state.events import ClusterEvent
 from swarmlet.state.store import Store
 
 from tests.fakes.backend import FakeBackend
@@ -111,8 +111,8 @@ async def test_the_first_line_has_everything(backend: FakeBackend, api: Api) -> 
         labels={"com.docker.stack.namespace": "shop"},
         endpoint_spec=EndpointSpec(ports=ports),
     )
-    backend.used.samples = [Sample(at=Instant(1), services={web.id: Usage(cpu=3)})]
-    backend.used.present = Sample(at=Instant(2), tasks={"t": Usage(cpu=4)})
+    backend.used.samples = [UsageSample(at=Instant(1), services={web.id: ResourceUsage(cpu=3)})]
+    backend.used.present = UsageSample(at=Instant(2), tasks={"t": ResourceUsage(cpu=4)})
     async with connected(api.http) as client:
         head = h11.Request(method="GET", target="/swarmlet/board", headers=[("Host", "x")])
         await client.send(head, h11.EndOfMessage())
@@ -132,8 +132,8 @@ async def test_the_first_line_has_everything(backend: FakeBackend, api: Api) -> 
     assert (task.state, task.desired, task.current) == ("running", "running", True)
     assert (task.nano_cpus, task.memory, task.image) == (5, 7, "web:1")
     assert [network.name for network in first.rows.networks] == ["ingress"]
-    assert [sample.services for sample in first.samples] == [{web.id: Usage(cpu=3)}, {}]
-    assert first.samples[-1].tasks == {"t": Usage(cpu=4)}
+    assert [sample.services for sample in first.samples] == [{web.id: ResourceUsage(cpu=3)}, {}]
+    assert first.samples[-1].tasks == {"t": ResourceUsage(cpu=4)}
     assert [event.text for event in first.events] == ["created"] * 3
 
 
@@ -171,7 +171,7 @@ async def test_only_what_changed_is_told_again(
     observe(backend, first, TaskState.FAILED, "task: non-zero exit (7)")
     line = await dashboard.until(lambda line: line.rows.tasks)
     assert [row.id for row in line.rows.tasks] == [first.id]
-    assert line.rows == Rows(tasks=line.rows.tasks, services=line.rows.services)
+    assert line.rows == BoardRows(tasks=line.rows.tasks, services=line.rows.services)
     assert [row.health.running for row in line.rows.services] == [2]
     [event] = line.events
     assert (event.name, event.text, event.bad) == ("web.1", "failed: non-zero exit (7)", True)
@@ -273,7 +273,7 @@ async def test_a_client_that_does_not_read_is_cut_off(
         began = trio.current_time()
         await eventually(lambda: backend.used.watchers, patience=math.inf)
         await eventually(lambda: not backend.used.watchers, patience=math.inf)
-        assert trio.current_time() - began < Limits().send_seconds + 5
+        assert trio.current_time() - began < HttpLimits().send_seconds + 5
         nursery.cancel_scope.cancel()
 
 
@@ -310,8 +310,8 @@ def test_events_are_told_in_words(
     kind: str, attributes: dict[str, str], text: str, bad: bool
 ) -> None:
     known = {"name": "x", **attributes}
-    event = Event(kind=kind, action="update", id="1", attributes=known, at=Instant(5))
-    told = Happening(at=Instant(5), kind=kind, name="x", text=text, bad=bad)
+    event = ClusterEvent(kind=kind, action="update", id="1", attributes=known, at=Instant(5))
+    told = BoardEvent(at=Instant(5), kind=kind, name="x", text=text, bad=bad)
     assert happenings.of_event(event, Store()) == told
 
 
@@ -319,6 +319,8 @@ def test_a_node_that_had_no_name_when_it_joined_is_told_by_the_one_that_it_has(
     backend: FakeBackend,
 ) -> None:
     node = backend.add_node("w1")
-    joined = Event(kind="node", action="create", id=node.id, attributes={"name": ""}, at=Instant(5))
+    joined = ClusterEvent(
+        kind="node", action="create", id=node.id, attributes={"name": ""}, at=Instant(5)
+    )
     assert happenings.of_event(joined, backend.store).name == "w1"
     assert happenings.of_event(joined, Store()).name == node.id[:12]

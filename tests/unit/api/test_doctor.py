@@ -3,7 +3,7 @@
 from swarmlet.api.backend import LocalState
 from swarmlet.api.server import Api
 from swarmlet.clock import Nanos
-from swarmlet.model.checks import NodeCheck, Passage, PeerCheck
+from swarmlet.model.checks import Connectivity, NodeCheck, PeerCheck
 from swarmlet.model.specs import Role
 
 from tests.fakes.backend import FakeBackend
@@ -34,7 +34,7 @@ async def test_a_node_in_no_swarm_has_no_plan(api: Api, backend: FakeBackend) ->
 
 
 async def test_a_check_is_shown_in_full(api: Api, backend: FakeBackend) -> None:
-    peer = PeerCheck(id="w1", hostname="h", addr="10.0.0.2:2377", overlay=Passage.SMALL)
+    peer = PeerCheck(id="w1", hostname="h", addr="10.0.0.2:2377", overlay=Connectivity.SMALL)
     backend.check = NodeCheck(
         offset=Nanos(1_500_000_000),
         differences=("x",),

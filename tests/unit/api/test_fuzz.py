@@ -10,7 +10,7 @@ from swarmlet.api import bodies, filters, network_shapes, shapes
 from swarmlet.api.server import Api
 from swarmlet.clock import Instant
 from swarmlet.engine import attached
-from swarmlet.engine.gate import EngineGate
+from swarmlet.engine.gate import EngineHttpClient
 from swarmlet.engine.networks import Endpoint
 from swarmlet.engine.tunnel import at_socket
 from swarmlet.errors import FailedPrecondition, InvalidInput
@@ -126,7 +126,7 @@ FILES = JSON | st.fixed_dictionaries(
 async def test_any_json_is_a_sound_secret_or_a_refusal(value: object) -> None:
     for kind in ("secrets", "configs"):
         backend = FakeBackend()
-        api = Api(backend, EngineGate(at_socket(Path("/nonexistent"))))
+        api = Api(backend, EngineHttpClient(at_socket(Path("/nonexistent"))))
         reply = await ask(api, "POST", f"/{kind}/create", value)
         assert reply.status in {201, 400}
         assert (reply.status == 400) is ((await ask(api, "GET", f"/{kind}")).json == [])

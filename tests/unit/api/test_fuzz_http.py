@@ -14,9 +14,9 @@ import trio.testing
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from swarmlet.api.exchange import answer_head, last_head
-from swarmlet.api.http1 import Limits
+from swarmlet.api.http1 import HttpLimits
 from swarmlet.api.server import Api
-from swarmlet.engine.gate import EngineGate
+from swarmlet.engine.gate import EngineHttpClient
 
 from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import FakeEngine, Visit
@@ -118,7 +118,9 @@ class Rig:
         self.engine.scripts |= dict.fromkeys(STREAMS, stream)
         self.engine.scripts["/v1.41/networks"] = no_networks
         self.backend = FakeBackend(works=True)
-        self.api = Api(self.backend, EngineGate(self._connect), limits=Limits(header_bytes=4096))
+        self.api = Api(
+            self.backend, EngineHttpClient(self._connect), limits=HttpLimits(header_bytes=4096)
+        )
         self._nursery = nursery
 
     def streams(self) -> bool:

@@ -9,7 +9,7 @@ import structlog
 import trio
 import trio.testing
 from swarmlet.api.exchange import Exchange, RequestTooLarge, RequestTooSlow
-from swarmlet.api.http1 import Limits, Server
+from swarmlet.api.http1 import HttpLimits, HttpServer
 
 from tests.unit.api.http_client import Client, connected
 
@@ -21,7 +21,7 @@ async def echo(exchange: Exchange) -> None:
     await exchange.respond(200, [], head + b" " + body)
 
 
-async def exchange_bytes(server: Server, *pieces: bytes) -> bytes:
+async def exchange_bytes(server: HttpServer, *pieces: bytes) -> bytes:
     """Send these pieces one by one, end, and return everything that comes back."""
     near, far = trio.testing.memory_stream_pair()
     received = bytearray()
@@ -66,14 +66,14 @@ POST = b"POST /a HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nhello"
 
 async def test_a_request_may_come_byte_by_byte() -> None:
     pieces = [POST[i : i + 1] for i in range(len(POST))]
-    assert replies(await exchange_bytes(Server(echo), *pieces), [b"POST"]) == [
+    assert replies(await exchange_bytes(HttpServer(echo), *pieces), [b"POST"]) == [
         (200, b"POST /a hello")
     ]
 
 
 async def test_pipelined_requests_are_answered_in_order() -> None:
     data = POST + b"GET /b HTTP/1.1\r\nHost: x\r\n\r\n" + POST
-    assert replies(await exchange_bytes(Server(echo), data), [b"POST", b"GET", b"POST"]) == [
+    assert replies(await exchange_bytes(HttpServer(echo), data), [b"POST", b"GET", b"POST"]) == [
         (200, b"POST /a hello"),
         (200, b"GET /b "),
         (200, b"POST /a hello"),
@@ -81,7 +81,7 @@ async def test_pipelined_requests_are_answered_in_order() -> None:
 
 
 async def test_a_connection_is_kept_between_requests() -> None:
-    server = Server(echo)
+    server = HttpServer(echo)
     async with connected(server) as client:
         for number in range(3):
             assert (await client.ask("GET", f"/{number}")).body == f"GET /{number} ".encode()
@@ -92,11 +92,13 @@ async def test_a_connection_is_kept_between_requests() -> None:
 async def test_a_chunked_body_is_decoded() -> None:
     head = b"POST /c HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
     data = head + b"3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n"
-    assert replies(await exchange_bytes(Server(echo), data), [b"POST"]) == [(200, b"POST /c abcde")]
+    assert replies(await exchange_bytes(HttpServer(echo), data), [b"POST"]) == [
+        (200, b"POST /c abcde")
+    ]
 
 
 async def test_head_gets_the_length_and_no_body() -> None:
-    async with connected(Server(echo)) as client:
+    async with connected(HttpServer(echo)) as client:
         reply = await client.ask("HEAD", "/x")
         assert reply.headers["content-length"] == str(len("HEAD /x "))
         assert reply.body == b""
@@ -104,7 +106,7 @@ async def test_head_gets_the_length_and_no_body() -> None:
 
 
 async def test_http_1_0_closes_after_the_answer() -> None:
-    data = await exchange_bytes(Server(echo), b"GET /old HTTP/1.0\r\n\r\n")
+    data = await exchange_bytes(HttpServer(echo), b"GET /old HTTP/1.0\r\n\r\n")
     assert data.endswith(b"GET /old ")
     assert b"connection: close" in data.lower()
 
@@ -112,7 +114,7 @@ async def test_http_1_0_closes_after_the_answer() -> None:
 @pytest.mark.parametrize("version", [b"1.0", b"1.1"])
 async def test_the_status_line_has_its_words(version: bytes) -> None:
     """Scripts look for "200 OK" in what ``curl -i`` or ``nc`` show them."""
-    data = await exchange_bytes(Server(echo), b"GET / HTTP/%s\r\nHost: x\r\n\r\n" % version)
+    data = await exchange_bytes(HttpServer(echo), b"GET / HTTP/%s\r\nHost: x\r\n\r\n" % version)
     assert data.startswith(b"HTTP/1.1 200 OK\r\n")
 
 
@@ -122,10 +124,10 @@ async def test_100_continue_is_sent_only_when_the_body_is_read() -> None:
     async def refuse(exchange: Exchange) -> None:
         await exchange.respond(401, [])
 
-    read = await exchange_bytes(Server(echo), head, b"hello")
+    read = await exchange_bytes(HttpServer(echo), head, b"hello")
     assert read.startswith(b"HTTP/1.1 100")
     assert b"POST /a hello" in read
-    unread = await exchange_bytes(Server(refuse), head)
+    unread = await exchange_bytes(HttpServer(refuse), head)
     assert unread.startswith(b"HTTP/1.1 401")
 
 
@@ -136,7 +138,7 @@ async def test_a_streamed_answer_is_chunked() -> None:
             await exchange.send(piece)
         await exchange.end()
 
-    async with connected(Server(stream)) as client:
+    async with connected(HttpServer(stream)) as client:
         reply = await client.ask("GET", "/")
         assert reply.headers["transfer-encoding"] == "chunked"
         assert reply.body == b"onetwo"
@@ -151,7 +153,7 @@ async def test_an_upgrade_hands_over_the_connection_with_the_bytes_after_the_hea
         await stream.send_all(b"END")
 
     head = b"POST /x HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n"
-    data = await exchange_bytes(Server(upgrade), head + b"early", b"late")
+    data = await exchange_bytes(HttpServer(upgrade), head + b"early", b"late")
     assert data.startswith(b"HTTP/1.1 101")
     assert data.endswith(b"EARLYLATEEND")
 
@@ -161,7 +163,7 @@ async def test_a_raw_stream_follows_a_200_without_upgrade() -> None:
         stream = await exchange.take_over(200, [(b"Content-Type", b"x/raw")])
         await stream.send_all(bytes(await stream.receive_some(10)))
 
-    data = await exchange_bytes(Server(raw), b"POST / HTTP/1.1\r\nHost: x\r\n\r\nhi")
+    data = await exchange_bytes(HttpServer(raw), b"POST / HTTP/1.1\r\nHost: x\r\n\r\nhi")
     assert data == b"HTTP/1.1 200 OK\r\nContent-Type: x/raw\r\n\r\nhi"
 
 
@@ -188,7 +190,7 @@ CHUNKED = b"Transfer-Encoding: chunked\r\n\r\n"
     ],
 )
 async def test_what_is_not_http_is_refused(data: bytes, status: int) -> None:
-    server = Server(echo, limits=Limits(header_bytes=1000))
+    server = HttpServer(echo, limits=HttpLimits(header_bytes=1000))
     answered = await exchange_bytes(server, data[:1500], data[1500:])
     assert replies(answered, [b"POST"])[0][0] == status
     assert server.statistics().bad_requests == 1
@@ -197,7 +199,7 @@ async def test_what_is_not_http_is_refused(data: bytes, status: int) -> None:
 async def test_headers_are_counted_before_they_are_read() -> None:
     """Reading 50,000 short ones would keep everybody else waiting for half a second."""
     many = b"GET / HTTP/1.1\r\nHost: x\r\n" + b"a:b\r\n" * 2000 + b"\r\n"
-    server = Server(echo)
+    server = HttpServer(echo)
     assert replies(await exchange_bytes(server, many), [b"GET"])[0][0] == 431
     pipelined = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n" * 1000
     assert len(replies(await exchange_bytes(server, pipelined), [b"GET"] * 1000)) == 1000
@@ -213,7 +215,7 @@ async def test_a_body_in_tiny_pieces_keeps_nobody_waiting() -> None:
             turns += 1
 
     body = b"1\r\nx\r\n" * 900 + b"0\r\n\r\n"
-    async with connected(Server(echo)) as client, trio.open_nursery() as nursery:
+    async with connected(HttpServer(echo)) as client, trio.open_nursery() as nursery:
         nursery.start_soon(others)
         await client.stream.send_all(b"POST / HTTP/1.1\r\nHost: x\r\n" + CHUNKED + body)
         assert (await client.stream.receive_some()).startswith(b"HTTP/1.1 200")
@@ -224,17 +226,17 @@ async def test_a_body_in_tiny_pieces_keeps_nobody_waiting() -> None:
 async def test_headers_that_do_not_come_are_timed_out(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with connected(Server(echo)) as client:
+    async with connected(HttpServer(echo)) as client:
         await client.stream.send_all(b"GET / HT")
         client.http.send(h11.Request(method="GET", target="/", headers=[("Host", "x")]))
         assert (await client.reply()).status == 408
 
 
 async def test_an_idle_connection_is_closed(autojump_clock: trio.testing.MockClock) -> None:
-    async with connected(Server(echo)) as client:
+    async with connected(HttpServer(echo)) as client:
         await client.ask("GET", "/")
         assert isinstance(await client.event(), h11.ConnectionClosed)
-    assert trio.current_time() >= Limits().idle_seconds
+    assert trio.current_time() >= HttpLimits().idle_seconds
 
 
 async def test_a_client_that_does_not_read_its_answer_is_dropped(
@@ -243,7 +245,7 @@ async def test_a_client_that_does_not_read_its_answer_is_dropped(
     async def large(exchange: Exchange) -> None:
         await exchange.respond(200, [], b"x" * 1_000_000)
 
-    server = Server(large)
+    server = HttpServer(large)
     near, far = trio.testing.lockstep_stream_pair()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(server.serve_stream, far)
@@ -264,14 +266,14 @@ async def test_a_slow_or_long_body_is_refused(autojump_clock: trio.testing.MockC
 
     head = h11.Request(method="POST", target="/", headers=[("Host", "x"), ("Content-Length", "99")])
     for body in (b"y" * 50, b"y"):
-        async with connected(Server(reader)) as client:
+        async with connected(HttpServer(reader)) as client:
             await client.send(head, h11.Data(data=body))
             await client.reply()
     assert seen == [RequestTooLarge, RequestTooSlow]
 
 
 async def test_a_broken_body_of_a_head_request_is_refused_without_a_body() -> None:
-    server = Server(echo)
+    server = HttpServer(echo)
     head = b"HEAD / HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n"
     for end in (b"\r\n", CHUNKED):
         data = await exchange_bytes(server, head + end)
@@ -281,7 +283,7 @@ async def test_a_broken_body_of_a_head_request_is_refused_without_a_body() -> No
 
 
 async def test_too_many_connections_are_told_so() -> None:
-    server = Server(echo, limits=Limits(connections=1))
+    server = HttpServer(echo, limits=HttpLimits(connections=1))
     async with connected(server) as first:
         await first.ask("GET", "/")
         async with connected(server) as second:
@@ -301,7 +303,7 @@ async def test_a_want_of_descriptors_passes(autojump_clock: trio.testing.MockClo
                 raise OSError(errno.EMFILE, "Too many open files")
             return await super().accept()
 
-    server, listener = Server(echo), Exhausted()
+    server, listener = HttpServer(echo), Exhausted()
     with structlog.testing.capture_logs() as logs:
         async with trio.open_nursery() as nursery:
             scope = await nursery.start(_serve, server, listener)
@@ -315,7 +317,7 @@ async def test_many_refusals_are_few_lines_of_the_log(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     """Whoever floods the socket must not flood the log as well; the count tells how many."""
-    server = Server(echo, limits=Limits(connections=0))
+    server = HttpServer(echo, limits=HttpLimits(connections=0))
     with structlog.testing.capture_logs() as logs:
         for _ in range(100):
             await exchange_bytes(server, b"")
@@ -331,7 +333,7 @@ def test_connections_are_as_many_as_the_process_can_hold(
     descriptors: int, connections: int
 ) -> None:
     """A proxied one takes two descriptors; half of them are for Raft, agents and the engine."""
-    assert Limits.within(descriptors).connections == connections
+    assert HttpLimits.within(descriptors).connections == connections
 
 
 async def test_a_client_that_closes_after_the_answer_may_still_send_its_body() -> None:
@@ -342,7 +344,7 @@ async def test_a_client_that_closes_after_the_answer_may_still_send_its_body() -
 
     length, last = ("Content-Length", "5"), ("Connection", "close")
     head = h11.Request(method="POST", target="/", headers=[("Host", "x"), length, last])
-    async with connected(Server(refuse)) as client:
+    async with connected(HttpServer(refuse)) as client:
         await client.send(head)
         await trio.testing.wait_all_tasks_blocked()
         await client.send(h11.Data(data=b"hello"), h11.EndOfMessage())
@@ -353,7 +355,7 @@ async def test_a_long_unread_body_ends_the_connection_a_short_one_does_not() -> 
     async def ignore(exchange: Exchange) -> None:
         await exchange.respond(200, [])
 
-    server = Server(ignore, limits=Limits(leftover_bytes=100))
+    server = HttpServer(ignore, limits=HttpLimits(leftover_bytes=100))
     async with connected(server) as client:
         await client.ask("POST", "/", b"z" * 50)
         await client.ask("POST", "/", b"z" * 5000)
@@ -367,7 +369,7 @@ async def test_a_broken_handler_is_a_500_with_a_number_that_the_log_has() -> Non
     async def broken(exchange: Exchange) -> None:
         raise ZeroDivisionError(exchange.request.target)
 
-    server = Server(broken)
+    server = HttpServer(broken)
     with structlog.testing.capture_logs() as logs:
         async with connected(server) as client:
             reply = await client.ask("GET", "/")
@@ -386,7 +388,7 @@ async def test_a_handler_that_breaks_in_the_middle_cuts_its_answer() -> None:
         raise ZeroDivisionError
 
     with structlog.testing.capture_logs():
-        async with connected(Server(broken)) as client:
+        async with connected(HttpServer(broken)) as client:
             await client.send(h11.Request(method="GET", target="/", headers=[("Host", "x")]))
             with pytest.raises(h11.RemoteProtocolError):
                 await client.reply()
@@ -400,7 +402,7 @@ async def test_a_connection_that_cannot_be_answered_ends_alone() -> None:
             await exchange.end()
         await exchange.respond(200, [])
 
-    server = Server(broken)
+    server = HttpServer(broken)
     listener = MemoryListener()
     with structlog.testing.capture_logs() as logs:
         async with trio.open_nursery() as nursery:
@@ -428,7 +430,7 @@ async def test_drain_lets_a_request_finish_and_closes_idle_connections(
         await proceed.wait()
         await exchange.respond(200, [], b"done")
 
-    server = Server(slow)
+    server = HttpServer(slow)
     listener = MemoryListener()
     async with trio.open_nursery() as nursery:
         scope = await nursery.start(_serve, server, listener)
@@ -443,7 +445,7 @@ async def test_drain_lets_a_request_finish_and_closes_idle_connections(
         reply = await busy.reply()
     assert reply.body == b"done"
     assert reply.headers["connection"] == "close"
-    assert trio.current_time() < Limits().drain_seconds
+    assert trio.current_time() < HttpLimits().drain_seconds
 
 
 async def test_drain_cuts_what_does_not_end(autojump_clock: trio.testing.MockClock) -> None:
@@ -452,7 +454,7 @@ async def test_drain_cuts_what_does_not_end(autojump_clock: trio.testing.MockClo
         await exchange.send(b"x")
         await trio.sleep_forever()
 
-    server = Server(endless)
+    server = HttpServer(endless)
     listener = MemoryListener()
     async with trio.open_nursery() as nursery:
         scope = await nursery.start(_serve, server, listener)
@@ -460,12 +462,15 @@ async def test_drain_cuts_what_does_not_end(autojump_clock: trio.testing.MockClo
         await client.send(h11.Request(method="GET", target="/", headers=[("Host", "x")]))
         await client.event()
         scope.cancel()
-    assert trio.current_time() == pytest.approx(Limits().drain_seconds)
+    assert trio.current_time() == pytest.approx(HttpLimits().drain_seconds)
     assert server.statistics().connections == 0
 
 
 async def _serve(
-    server: Server, listener: "MemoryListener", *, task_status: trio.TaskStatus[trio.CancelScope]
+    server: HttpServer,
+    listener: "MemoryListener",
+    *,
+    task_status: trio.TaskStatus[trio.CancelScope],
 ) -> None:
     with trio.CancelScope() as scope:
         async with trio.open_nursery() as nursery:

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.api import log_lines
-from swarmlet.api.log_lines import Frames, Line, TerminalLines
+from swarmlet.api.log_lines import LogLine, MultiplexedLogDecoder, TtyLogDecoder
 from swarmlet.engine.lines import LINE_LIMIT
 from swarmlet.errors import EngineUnavailable
 
@@ -21,11 +21,13 @@ def cut(data: bytes, at: list[int]) -> list[bytes]:
 
 
 @given(
-    lines=st.lists(st.builds(Line, st.sampled_from([1, 2]), st.binary(max_size=50)), max_size=10),
+    lines=st.lists(
+        st.builds(LogLine, st.sampled_from([1, 2]), st.binary(max_size=50)), max_size=10
+    ),
     at=st.lists(st.integers(0, 1000), max_size=8),
 )
-def test_frames_are_found_however_they_arrive(lines: list[Line], at: list[int]) -> None:
-    cutter = Frames()
+def test_frames_are_found_however_they_arrive(lines: list[LogLine], at: list[int]) -> None:
+    cutter = MultiplexedLogDecoder()
     data = b"".join(map(log_lines.framed, lines))
     assert [line for piece in cut(data, at) for line in cutter.feed(piece)] == lines
     assert cutter.rest() == []
@@ -36,7 +38,7 @@ def test_frames_are_found_however_they_arrive(lines: list[Line], at: list[int]) 
     at=st.lists(st.integers(0, 1000), max_size=8),
 )
 def test_a_terminals_lines_are_found_however_they_arrive(texts: list[bytes], at: list[int]) -> None:
-    cutter = TerminalLines()
+    cutter = TtyLogDecoder()
     found = [line for piece in cut(b"\n".join(texts), at) for line in cutter.feed(piece)]
     found += cutter.rest()
     assert b"".join(line.text for line in found) == b"\n".join(texts)
@@ -45,9 +47,9 @@ def test_a_terminals_lines_are_found_however_they_arrive(texts: list[bytes], at:
 
 def test_a_line_without_an_end_is_not_kept_for_ever() -> None:
     with pytest.raises(EngineUnavailable):
-        Frames().feed(struct.pack(">BxxxI", 1, LINE_LIMIT + 1))
+        MultiplexedLogDecoder().feed(struct.pack(">BxxxI", 1, LINE_LIMIT + 1))
     with pytest.raises(EngineUnavailable):
-        TerminalLines().feed(b"x" * (LINE_LIMIT + 1))
+        TtyLogDecoder().feed(b"x" * (LINE_LIMIT + 1))
 
 
 @pytest.mark.parametrize(
@@ -65,13 +67,13 @@ def test_a_line_without_an_end_is_not_kept_for_ever() -> None:
 def test_a_line_is_worded_as_asked_for(*, details: bool, timestamps: bool, text: bytes) -> None:
     """Sorted by name, with what the engine knows of the line (moby, daemon/logger)."""
     own = b" z=%2C,a=b" if details else b""
-    line = Line(2, TIME + own + b" out of two\n")
+    line = LogLine(2, TIME + own + b" out of two\n")
     worded = log_lines.worded(line, OF, details=details, timestamps=timestamps)
-    assert worded == Line(2, text)
+    assert worded == LogLine(2, text)
 
 
 def test_a_line_of_which_the_engine_knows_nothing_has_our_details() -> None:
-    line = Line(1, TIME + b"  out\n")  # two spaces: no details of its own
+    line = LogLine(1, TIME + b"  out\n")  # two spaces: no details of its own
     worded = log_lines.worded(line, OF, details=True, timestamps=True)
     assert worded.text == TIME + b" " + b",".join(sorted(OF)) + b" out\n"
 

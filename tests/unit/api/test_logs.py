@@ -5,7 +5,7 @@ import itertools
 import h11
 import pytest
 from swarmlet.api import log_lines
-from swarmlet.api.log_lines import Frames, Line
+from swarmlet.api.log_lines import LogLine, MultiplexedLogDecoder
 from swarmlet.api.server import Api
 from swarmlet.model.objects import Service, Task, TaskState
 
@@ -23,7 +23,7 @@ def at(second: int) -> bytes:
 
 def said(second: int, text: bytes, stream: int = 1) -> bytes:
     """A line as the engine sends it."""
-    return log_lines.framed(Line(stream, at(second) + b" " + text + b"\n"))
+    return log_lines.framed(LogLine(stream, at(second) + b" " + text + b"\n"))
 
 
 def script(*answers: bytes | int) -> Script:
@@ -54,10 +54,10 @@ def task_of(backend: FakeBackend, service: Service) -> Task:
     return next(iter(backend.store.tasks_of_service(service.id)))
 
 
-async def lines(api: Api, query: str, path: str = "/v1.43/services/web/logs") -> list[Line]:
+async def lines(api: Api, query: str, path: str = "/v1.43/services/web/logs") -> list[LogLine]:
     reply = await ask(api, "GET", f"{path}?{query}")
     assert reply.status == 200
-    return Frames().feed(reply.body)
+    return MultiplexedLogDecoder().feed(reply.body)
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,7 @@ async def test_each_line_is_a_frame(
 ) -> None:
     engine.scripts[PATH] = script(said(1, b"out") + said(2, b"err", 2))
     reply = await ask(api, "GET", f"/{version}/services/web/logs?stdout=1&stderr=1")
-    assert Frames().feed(reply.body) == [Line(1, b"out\n"), Line(2, b"err\n")]
+    assert MultiplexedLogDecoder().feed(reply.body) == [LogLine(1, b"out\n"), LogLine(2, b"err\n")]
     assert reply.headers["content-type"] == f"application/vnd.docker.{kind}-stream"
 
 
@@ -76,7 +76,7 @@ async def test_details_say_whose_a_line_is(
     api: Api, engine: FakeEngine, backend: FakeBackend, service: Service
 ) -> None:
     task = task_of(backend, service)
-    line = Line(1, at(1) + b" env=prod out\n")
+    line = LogLine(1, at(1) + b" env=prod out\n")
     engine.scripts[PATH] = script(log_lines.framed(line))
     (found,) = await lines(api, "stdout=1&details=1", f"/tasks/{task.id}/logs")
     assert found.text.decode() == (
@@ -103,7 +103,7 @@ async def test_the_engine_is_asked_for_what_the_client_wants(
 ) -> None:
     engine.scripts[PATH] = script(said(1, b"out"))
     found = await lines(api, "stderr=1&tail=5&since=1795353033.5&timestamps=1")
-    assert found == [Line(1, at(1) + b" out\n")]
+    assert found == [LogLine(1, at(1) + b" out\n")]
     assert engine.visits[-1].target == (
         f"{PATH}?stdout=0&stderr=1&follow=0&details=0&timestamps=1&since=1795353033.5&tail=5"
     )
@@ -137,7 +137,7 @@ async def test_a_node_that_does_not_answer_is_named_at_the_end(
     backend.start(service, slot=2, node_id=silent.id)
     backend.silent.add(silent.id)
     first, last = await lines(api, "stdout=1")
-    assert first == Line(1, b"out\n")
+    assert first == LogLine(1, b"out\n")
     assert last.stream == log_lines.SYSTEM_ERROR
     assert f"node {silent.id} is down" in last.text.decode()
 
@@ -184,9 +184,9 @@ async def test_tasks_that_come_later_are_followed_too(
     engine.scripts[PATH] = script(said(1, b"out"))
     async with connected(api.http) as client:
         await begin(client, "/v1.43/services/web/logs?stdout=1&follow=1")
-        assert await next_lines(client) == [Line(1, b"out\n")]
+        assert await next_lines(client) == [LogLine(1, b"out\n")]
         backend.start(service, slot=2)
-        assert await next_lines(client) == [Line(1, b"out\n")]
+        assert await next_lines(client) == [LogLine(1, b"out\n")]
 
 
 async def test_a_client_that_leaves_ends_the_reading(
@@ -201,7 +201,7 @@ async def test_a_client_that_leaves_ends_the_reading(
     engine.scripts[PATH] = endless
     async with connected(api.http) as client:
         await begin(client, "/v1.43/services/web/logs?stdout=1&follow=1")
-        assert await next_lines(client) == [Line(1, b"out\n")]
+        assert await next_lines(client) == [LogLine(1, b"out\n")]
         await client.stream.aclose()
     assert ended == [b""]
 
@@ -234,7 +234,7 @@ async def begin(client: Client, target: str) -> None:
     assert head.status_code == 200
 
 
-async def next_lines(client: Client) -> list[Line]:
+async def next_lines(client: Client) -> list[LogLine]:
     event = await client.event()
     assert isinstance(event, h11.Data)
-    return Frames().feed(bytes(event.data))
+    return MultiplexedLogDecoder().feed(bytes(event.data))

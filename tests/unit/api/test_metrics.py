@@ -9,12 +9,12 @@ import pytest
 import trio
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
-from swarmlet.api.http1 import Server
+from swarmlet.api.http1 import HttpServer
 from swarmlet.api.metrics import MADE_EVERY
 from swarmlet.api.server import Api
 from swarmlet.model.specs import Role
 from swarmlet.obs import metrics
-from swarmlet.obs.metrics import Metric, Reading
+from swarmlet.obs.metrics import Metric, MetricSample
 
 from tests.fakes.backend import FakeBackend
 from tests.unit.api.http_client import ask, connected
@@ -36,9 +36,9 @@ def samples(text: bytes) -> dict[tuple[str, ...], float]:
 
 async def test_a_daemon_shows_what_its_parts_count(api: Api, backend: FakeBackend) -> None:
     backend.measured = [
-        Reading(metrics.TASK_CPU, 1.5, ("web", "web.1")),
-        Reading(metrics.TASK_CPU, 2.5, ("web", "web.2")),
-        Reading(metrics.RAFT_LEADS, value=True),
+        MetricSample(metrics.TASK_CPU, 1.5, ("web", "web.1")),
+        MetricSample(metrics.TASK_CPU, 2.5, ("web", "web.2")),
+        MetricSample(metrics.RAFT_LEADS, value=True),
     ]
     await ask(api, "GET", "/nodes")
     reply = await ask(api, "GET", "/swarmlet/metrics")
@@ -56,9 +56,9 @@ async def test_asking_often_costs_no_more(
     api: Api, backend: FakeBackend, autojump_clock: object
 ) -> None:
     """Anybody may ask on the port for metrics."""
-    backend.measured = [Reading(metrics.RAFT_TERM, 1)]
+    backend.measured = [MetricSample(metrics.RAFT_TERM, 1)]
     first = await api.metrics.text()
-    backend.measured = [Reading(metrics.RAFT_TERM, 2)]
+    backend.measured = [MetricSample(metrics.RAFT_TERM, 2)]
     assert await api.metrics.text() == first
     await trio.sleep(MADE_EVERY)
     assert samples(await api.metrics.text())["swarmlet_raft_term",] == 2
@@ -71,7 +71,7 @@ async def test_workers_show_theirs(api: Api, backend: FakeBackend) -> None:
 
 async def test_the_port_for_metrics_has_nothing_else(api: Api) -> None:
     """Anybody may ask there."""
-    async with connected(Server(api.metrics)) as client:
+    async with connected(HttpServer(api.metrics)) as client:
         assert b"swarmlet_api_connections 0.0" in (await client.ask("GET", "/metrics")).body
         for method, path in (("GET", "/nodes"), ("POST", "/metrics"), ("GET", "/swarmlet/board")):
             assert (await client.ask(method, path)).status == 404
@@ -95,7 +95,7 @@ def test_examples_name_metrics_that_exist(file: str) -> None:
 
 
 def test_a_metric_with_many_readings_has_one_header() -> None:
-    readings = [metrics.Reading(metrics.SERVICE_WANTED, n, (f"s{n}",)) for n in range(450)]
-    text = b"".join(metrics.Metrics().text(readings)).decode()
+    readings = [metrics.MetricSample(metrics.SERVICE_WANTED, n, (f"s{n}",)) for n in range(450)]
+    text = b"".join(metrics.MetricsRegistry().text(readings)).decode()
     lines = [line for line in text.splitlines() if metrics.SERVICE_WANTED.name in line]
     assert [line.split()[1] for line in lines] == ["HELP", "TYPE", *(f"{n}.0" for n in range(450))]

@@ -7,7 +7,7 @@ import pytest
 import trio
 import trio.testing
 from swarmlet.api.server import Api
-from swarmlet.engine.gate import EngineGate
+from swarmlet.engine.gate import EngineHttpClient
 from swarmlet.engine.tunnel import at_socket
 
 from tests.fakes.backend import FakeBackend
@@ -275,7 +275,7 @@ async def test_an_answer_that_the_engine_cuts_is_cut_for_the_client(
 
 async def test_no_engine_is_a_503_that_says_so_and_ends_when_it_is_back(tmp_path: Path) -> None:
     path = tmp_path / "engine.sock"
-    api = Api(FakeBackend(), EngineGate(at_socket(path)))
+    api = Api(FakeBackend(), EngineHttpClient(at_socket(path)))
     reply = await ask(api, "GET", "/images/json")
     assert reply.status == 503
     assert "Docker Engine" in reply.message

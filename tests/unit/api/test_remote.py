@@ -12,18 +12,18 @@ from typing import Any
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.api.http1 import Limits
+from swarmlet.api.http1 import HttpLimits
 from swarmlet.api.remote import RemoteApi
 from swarmlet.api.server import Api
 from swarmlet.cli.terminal import relay
-from swarmlet.client import Client, DaemonUnreachable, Remote, RemoteError
+from swarmlet.client import Client, DaemonUnreachable, RemoteError, TlsAddress
 from swarmlet.clock import SECOND, Instant, Nanos, wall_clock
 from swarmlet.model.specs import Role
 from swarmlet.rpc.listener import RemoteNode, dial, serve
 from swarmlet.security import ca
 from swarmlet.security.ca import MANAGER_NAME
 from swarmlet.security.identity import Identity, IdentityFiles
-from swarmlet.security.tls import Protocol, client_context, server_context
+from swarmlet.security.tls import AlpnProtocol, client_context, server_context
 from swarmlet.state.commands import PutCluster
 
 from tests.fakes import identity
@@ -67,7 +67,7 @@ class Rig:
         return certs
 
     async def call(self, certs: Path, method: str, path: str, *, host: str = "127.0.0.1") -> Json:
-        client = Client(Remote(host, self.port, certs), timeout=5)
+        client = Client(TlsAddress(host, self.port, certs), timeout=5)
         return await trio.to_thread.run_sync(client.call, method, path)
 
     async def dial(self) -> trio.SocketStream:
@@ -77,7 +77,7 @@ class Rig:
     async def connect(
         self, certs: Path, context: ssl.SSLContext | None = None
     ) -> trio.SSLStream[trio.SocketStream]:
-        context = context or Remote("", 0, certs).context()
+        context = context or TlsAddress("", 0, certs).context()
         return trio.SSLStream(
             await self.dial(), context, server_hostname="localhost", https_compatible=True
         )
@@ -106,7 +106,7 @@ async def rig(api: Api, backend: FakeBackend, tmp_path: Path) -> AsyncIterator[R
 
 @asynccontextmanager
 async def served(api: Api, backend: FakeBackend, folder: Path) -> AsyncIterator[Rig]:
-    remote = RemoteApi(api, backend, hosts=lambda: ["localhost", "127.0.0.1"], limits=Limits())
+    remote = RemoteApi(api, backend, hosts=lambda: ["localhost", "127.0.0.1"], limits=HttpLimits())
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     async with trio.open_nursery() as nursery:
         await nursery.start(remote.serve, listeners)
@@ -127,7 +127,7 @@ async def test_a_client_with_a_certificate_of_the_cluster_gets_in(rig: Rig) -> N
 
 async def test_what_a_client_changes_is_remembered_with_its_name(rig: Rig) -> None:
     certs = await rig.enroll("laptop")
-    client = Client(Remote("127.0.0.1", rig.port, certs), timeout=5)
+    client = Client(TlsAddress("127.0.0.1", rig.port, certs), timeout=5)
     await trio.to_thread.run_sync(client.post, "/services/create", SPEC)
     [change] = await rig.call(certs, "GET", "/swarmlet/services/web/history")
     author = change["Author"]
@@ -139,7 +139,7 @@ async def test_a_port_where_nobody_listens_is_told_as_one(rig: Rig) -> None:
     certs = await rig.enroll("laptop")
     with socket.socket() as mute:
         mute.bind(("127.0.0.1", 0))
-        client = Client(Remote("127.0.0.1", mute.getsockname()[1], certs))
+        client = Client(TlsAddress("127.0.0.1", mute.getsockname()[1], certs))
         with pytest.raises(DaemonUnreachable) as caught:
             await trio.to_thread.run_sync(client.get, "/nodes")
     assert caught.value.why == "no program listens on that port"
@@ -156,7 +156,7 @@ async def test_a_manager_that_is_frozen_or_gone_is_passed_over(
             one.bind(("127.0.0.1", 0))
         frozen.listen()
         ports = (frozen.getsockname()[1], gone.getsockname()[1], rig.port)
-        first, *others = (Remote("127.0.0.1", port, certs) for port in ports)
+        first, *others = (TlsAddress("127.0.0.1", port, certs) for port in ports)
         client = Client(first, others)
         assert await trio.to_thread.run_sync(client.get, "/nodes")
         assert client.path == others[-1]
@@ -214,22 +214,22 @@ async def test_the_port_between_nodes_serves_no_client(rig: Rig, tmp_path: Path)
 
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     place = f"127.0.0.1:{listener.socket.getsockname()[1]}"
-    handlers = dict.fromkeys(Protocol, greet)
+    handlers = dict.fromkeys(AlpnProtocol, greet)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(serve, listener, lambda: server_context(manager), handlers)
         for files in (manager, ours):
-            for protocol in Protocol:
+            for protocol in AlpnProtocol:
                 stream = await dial(place, client_context(files, protocol), name=MANAGER_NAME)
                 assert await everything(stream) == (b"!" if files is manager else b"")
                 await trio.aclose_forcefully(stream)
         nursery.cancel_scope.cancel()
-    assert greeted == ["m1"] * len(Protocol)
+    assert greeted == ["m1"] * len(AlpnProtocol)
 
 
 async def test_who_shows_no_certificate_or_a_foreign_one_does_not_get_in(rig: Rig) -> None:
     certs = await rig.enroll("laptop")
     other, key = ca.create_root(wall_clock()), ca.new_key()
-    holder = ca.Holder("c1", "swarm-client", "laptop", names=(), uses=())
+    holder = ca.CertificateProfile("c1", "swarm-client", "laptop", names=(), uses=())
     day = Nanos(24 * 3600 * SECOND)
     forged = ca.sign(other, ca.signing_request(key), holder, now=wall_clock(), lifetime=day)
     with pytest.raises(DaemonUnreachable) as refused:
@@ -396,7 +396,7 @@ async def test_our_own_client_has_such_streams_too(rig: Rig, engine: FakeEngine)
         return bytes(heard)
 
     engine.scripts["/v1.41/exec/e/start"] = echo
-    client = Client(Remote("127.0.0.1", rig.port, await rig.enroll("laptop")), timeout=5)
+    client = Client(TlsAddress("127.0.0.1", rig.port, await rig.enroll("laptop")), timeout=5)
     heard = await trio.to_thread.run_sync(talk, client)
     assert heard == b"first," + b"x" * size + b",last"
     del engine.scripts["/v1.41/exec/e/start"]

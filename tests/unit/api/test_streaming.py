@@ -7,7 +7,7 @@ import msgspec
 import pytest
 import trio
 from swarmlet.api import shapes, streaming
-from swarmlet.api.http1 import Limits
+from swarmlet.api.http1 import HttpLimits
 from swarmlet.api.server import Api
 from swarmlet.state.commands import PutNetwork, PutService
 from trio.testing import MockClock, lockstep_stream_pair
@@ -87,8 +87,8 @@ async def test_a_client_that_stops_reading_costs_one_chunk_and_is_dropped(
         shaped.append(task)
         return "x" * streaming.CHUNK_BYTES
 
-    monkeypatch.setattr(shapes.TaskShaper, "shape", shape)
-    with trio.fail_after(2 * Limits().send_seconds):
+    monkeypatch.setattr(shapes.TaskSerializer, "shape", shape)
+    with trio.fail_after(2 * HttpLimits().send_seconds):
         async with trio.open_nursery() as nursery:
             await begin_list(api, nursery)
     assert len(shaped) == 1

@@ -14,7 +14,7 @@ from swarmlet.api import bodies, wording
 from swarmlet.api.backend import InitRequest, LocalState
 from swarmlet.api.freshness import READ_PATIENCE
 from swarmlet.api.server import Api
-from swarmlet.errors import LeaderSilent, OutOfSequence, ReplicaBehind, SwarmletError
+from swarmlet.errors import LeaderTimeout, OutOfSequence, ReplicaBehind, SwarmletError
 from swarmlet.model.objects import (
     ApiClient,
     NodeState,
@@ -1079,7 +1079,7 @@ async def test_a_read_waits_for_writes_made_elsewhere(
 
 
 @pytest.mark.parametrize("path", ["/services", "/services/web", "/tasks", "/nodes", "/swarm"])
-@pytest.mark.parametrize("why", [LeaderSilent(), ReplicaBehind(applied=3, committed=5)])
+@pytest.mark.parametrize("why", [LeaderTimeout(), ReplicaBehind(applied=3, committed=5)])
 async def test_a_read_does_not_wait_long_for_a_leader_or_a_replica(
     api: Api,
     backend: FakeBackend,

@@ -6,7 +6,7 @@ from urllib.parse import quote
 import msgspec
 import pytest
 from swarmlet.api.server import Api
-from swarmlet.engine.gate import EngineGate
+from swarmlet.engine.gate import EngineHttpClient
 from swarmlet.engine.tunnel import at_socket
 
 from tests.fakes.backend import FakeBackend
@@ -20,7 +20,7 @@ class Spoken:
     """The API in front of an engine of one version, which answers everything alike."""
 
     def __init__(self, engine: FakeEngine, backend: FakeBackend, version: str) -> None:
-        self.api = Api(backend, EngineGate(at_socket(engine.path)))
+        self.api = Api(backend, EngineHttpClient(at_socket(engine.path)))
         self.version = version
         self.answer: Json = {}
         self.bodies: list[Json] = []

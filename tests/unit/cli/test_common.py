@@ -10,9 +10,9 @@ from typing import Any
 
 import click
 import pytest
-from swarmlet.cli.groups import Lazy
+from swarmlet.cli.groups import LazyGroup
 from swarmlet.cli.main import cli as root
-from swarmlet.cli.options import Named
+from swarmlet.cli.options import ObjectNameType
 from swarmlet.cli.tree import NO_OPTIONS
 
 from tests.fakes import swarm
@@ -127,7 +127,7 @@ def command(path: str) -> click.Command:
     """A command by its words."""
     found: click.Command = root
     for name in path.split():
-        assert isinstance(found, Lazy)
+        assert isinstance(found, LazyGroup)
         inner = found.get_command(click.Context(found), name)
         assert inner is not None, f"there is no {path}"
         found = inner
@@ -246,7 +246,7 @@ NAMED = [
     for path in paths()
     if " ".join(path) not in _NEW
     and any(
-        isinstance(p, click.Argument) and isinstance(p.type, Named)
+        isinstance(p, click.Argument) and isinstance(p.type, ObjectNameType)
         for p in command(" ".join(path)).params
     )
 ]

@@ -11,9 +11,9 @@ from pathlib import Path
 import click
 import pytest
 from swarmlet.cli import shells
-from swarmlet.cli.groups import Lazy
+from swarmlet.cli.groups import LazyGroup
 from swarmlet.cli.main import cli as root
-from swarmlet.cli.options import Named
+from swarmlet.cli.options import ObjectNameType
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
@@ -99,7 +99,7 @@ def _arguments() -> Iterator[tuple[str, click.Parameter]]:
     for path in paths():
         command: click.Command = root
         for name in path:
-            assert isinstance(command, Lazy)
+            assert isinstance(command, LazyGroup)
             command = command.get_command(click.Context(command), name) or command
         for param in command.params:
             if isinstance(param, click.Argument):
@@ -119,7 +119,7 @@ def test_every_argument_can_be_completed_or_is_new() -> None:
     silent = {
         f"{path} {param.name}"
         for path, param in _arguments()
-        if not isinstance(param.type, Named | click.Choice)
+        if not isinstance(param.type, ObjectNameType | click.Choice)
     }
     assert {one.removeprefix("swarm ").removeprefix("task ") for one in silent} == FREE
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 import trustme
 from swarmlet.cli import hosts
-from swarmlet.cli.contexts import Choice, Given, chosen
+from swarmlet.cli.contexts import ConnectionFlags, ContextSelection, chosen
 from swarmlet.cli.problems import BadValue
-from swarmlet.client import Client, Place, Remote, Ssh
+from swarmlet.client import Client, DaemonAddress, SshAddress, TlsAddress
 from swarmlet.dial import DEFAULT_SOCKET
 
 from tests.fakes import swarm
@@ -73,27 +73,42 @@ def ssh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.mark.parametrize(
     ("given", "env", "current", "expected"),
     [
-        (Given(), {}, "default", Choice("default", "", "")),
-        (Given(), {}, "prod", Choice("prod", "", "context use")),
-        (Given(), {"SWARMLET_CONTEXT": "lab"}, "prod", Choice("lab", "", "SWARMLET_CONTEXT")),
+        (ConnectionFlags(), {}, "default", ContextSelection("default", "", "")),
+        (ConnectionFlags(), {}, "prod", ContextSelection("prod", "", "context use")),
         (
-            Given(),
-            {"SWARMLET_HOST": "/a", "SWARMLET_CONTEXT": "lab"},
-            "prod",
-            Choice("default", "/a", "SWARMLET_HOST"),
-        ),
-        (Given(context="x"), {"SWARMLET_HOST": "/a"}, "prod", Choice("x", "", "--context")),
-        (Given(host="/b"), {"SWARMLET_CONTEXT": "lab"}, "prod", Choice("default", "/b", "-H")),
-        (
-            Given(context="default"),
+            ConnectionFlags(),
             {"SWARMLET_CONTEXT": "lab"},
             "prod",
-            Choice("default", "", "--context"),
+            ContextSelection("lab", "", "SWARMLET_CONTEXT"),
+        ),
+        (
+            ConnectionFlags(),
+            {"SWARMLET_HOST": "/a", "SWARMLET_CONTEXT": "lab"},
+            "prod",
+            ContextSelection("default", "/a", "SWARMLET_HOST"),
+        ),
+        (
+            ConnectionFlags(context="x"),
+            {"SWARMLET_HOST": "/a"},
+            "prod",
+            ContextSelection("x", "", "--context"),
+        ),
+        (
+            ConnectionFlags(host="/b"),
+            {"SWARMLET_CONTEXT": "lab"},
+            "prod",
+            ContextSelection("default", "/b", "-H"),
+        ),
+        (
+            ConnectionFlags(context="default"),
+            {"SWARMLET_CONTEXT": "lab"},
+            "prod",
+            ContextSelection("default", "", "--context"),
         ),
     ],
 )
 def test_the_nearest_wish_counts(
-    given: Given, env: dict[str, str], current: str, expected: Choice
+    given: ConnectionFlags, env: dict[str, str], current: str, expected: ContextSelection
 ) -> None:
     assert chosen(given, env, current) == expected
 
@@ -106,15 +121,15 @@ def test_a_host_and_a_context_exclude_each_other(anywhere: Cli) -> None:
     ("text", "place"),
     [
         ("unix:///a.sock", Path("/a.sock")),
-        ("tcp://mgr-1", Remote("mgr-1", 2376, CERTS)),
-        ("tcp://[fd00::1]:99", Remote("fd00::1", 99, CERTS)),
-        ("ssh://lab-1", Ssh("lab-1")),
-        ("ssh://Root@Lab-1:2222", Ssh("Root@Lab-1", 2222)),
-        ("ssh://me@[fd00::1]:2222", Ssh("me@fd00::1", 2222)),
-        ("ssh://me@lab-1/run/x.sock", Ssh("me@lab-1", 0, Path("/run/x.sock"))),
+        ("tcp://mgr-1", TlsAddress("mgr-1", 2376, CERTS)),
+        ("tcp://[fd00::1]:99", TlsAddress("fd00::1", 99, CERTS)),
+        ("ssh://lab-1", SshAddress("lab-1")),
+        ("ssh://Root@Lab-1:2222", SshAddress("Root@Lab-1", 2222)),
+        ("ssh://me@[fd00::1]:2222", SshAddress("me@fd00::1", 2222)),
+        ("ssh://me@lab-1/run/x.sock", SshAddress("me@lab-1", 0, Path("/run/x.sock"))),
     ],
 )
-def test_hosts_are_read_and_written(text: str, place: Place) -> None:
+def test_hosts_are_read_and_written(text: str, place: DaemonAddress) -> None:
     assert hosts.place(text, CERTS) == place
     assert hosts.place(hosts.text(place), CERTS) == place
 
@@ -240,7 +255,7 @@ def test_a_kept_connection_may_have_been_taken_by_another_thread() -> None:
         def __bool__(self) -> bool:
             return True
 
-    client = Client(Ssh("lab-1"))
+    client = Client(SshAddress("lab-1"))
     client._idle = Taken()
     assert client._idle_connection() is None
 
@@ -270,7 +285,7 @@ def test_a_stream_and_a_duplex_over_ssh(lab: FakeApi, ssh: Path, tmp_path: Path)
 
     lab.on("GET /events", Pieces([b"one", b"two"]))
     lab.on("POST /exec/x/start", Upgraded(shout))
-    client = Client(Ssh("lab-1", path=tmp_path / "lab.sock"))
+    client = Client(SshAddress("lab-1", path=tmp_path / "lab.sock"))
     assert b"".join(client.stream("/events")) == b"onetwo"
     with client.upgraded("/exec/x/start", {}) as there:
         there.sendall(b"hello")

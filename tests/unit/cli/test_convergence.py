@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from swarmlet.api.legacy_health import health_of
 from swarmlet.cli import convergence, waiting
 from swarmlet.cli.app import App
-from swarmlet.cli.convergence import Standing
+from swarmlet.cli.convergence import ServiceProgress
 from swarmlet.cli.live import draw
-from swarmlet.cli.waiting import Lines
+from swarmlet.cli.waiting import PlainProgress
 from swarmlet.model.objects import TaskState
 
 from tests.fakes import swarm
@@ -22,7 +22,7 @@ Json = Any
 NODES = {n["ID"]: n for n in (swarm.node("mgr-1"), swarm.node("wrk-1"))}
 
 
-def judged(service: Json, tasks: list[Json], nodes: Json = None) -> Standing:
+def judged(service: Json, tasks: list[Json], nodes: Json = None) -> ServiceProgress:
     health = health_of(service, (nodes or NODES).values(), tasks)
     return convergence.standing(service | {"Health": health})
 
@@ -162,10 +162,10 @@ def test_judging_never_counts_more_than_there_is(
 
 
 def test_what_flaps_does_not_fill_a_pipe(capsys: pytest.CaptureFixture[str]) -> None:
-    lines = Lines(App())
+    lines = PlainProgress(App())
     for _ in range(64):
-        lines.show([Standing("web", 1, 0, {"starting": 1})], stable_in=None)
-        lines.show([Standing("web", 1, 1)], stable_in=5.0)
+        lines.show([ServiceProgress("web", 1, 0, {"starting": 1})], stable_in=None)
+        lines.show([ServiceProgress("web", 1, 1)], stable_in=5.0)
     told = capsys.readouterr().err.splitlines()
     assert len(told) == 3 * 7  # the first, the second, the fourth … and the 64th time
     assert told[:3] == [
@@ -187,7 +187,7 @@ def test_the_live_view_draws_bars_and_reasons() -> None:
 
 
 def test_the_live_view_fits_the_screen() -> None:
-    standings = [Standing(f"s{i}", 1, i % 2) for i in range(100)]
+    standings = [ServiceProgress(f"s{i}", 1, i % 2) for i in range(100)]
     assert len(draw(standings, stable_in=3.0, height=24).plain.splitlines()) <= 24
 
 

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet import __version__
 from swarmlet.host import mending
-from swarmlet.host.facts import Facts
+from swarmlet.host.facts import HostFacts
 from swarmlet.model.objects import STATE_DIFFERS
 
 from tests.fakes import swarm
@@ -25,7 +25,7 @@ HERE = replace(WELL, daemon=__version__, member=replace(MANAGER, expires=2**62))
 M, W = swarm.node("mgr-1")["ID"], swarm.node("wrk-1")["ID"]
 
 
-def shaped(facts: Facts) -> Json:
+def shaped(facts: HostFacts) -> Json:
     return msgspec.to_builtins(facts)
 
 

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from swarmlet import dial, unit
 from swarmlet.cli.app import wants_color
 from swarmlet.cli.main import run
-from swarmlet.client import Client, DaemonUnreachable, NoAnswer, SocketDenied
+from swarmlet.client import Client, DaemonTimeout, DaemonUnreachable, SocketDenied
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
@@ -63,7 +63,7 @@ def test_a_daemon_that_hangs_is_to_be_restarted_not_started(tmp_path: Path) -> N
     with socket.socket(socket.AF_UNIX) as hung:
         hung.bind(str(path))
         hung.listen()
-        with pytest.raises(NoAnswer) as caught:
+        with pytest.raises(DaemonTimeout) as caught:
             Client(path, timeout=0.01).get("/nodes")
     assert caught.value.advice == "if it hangs, restart swarmletd (containers continue)"
 
@@ -75,7 +75,7 @@ def test_no_error_advises_a_service_that_is_not_there(
     monkeypatch.setattr(dial, "DEFAULT_SOCKET", tmp_path / "swarmlet.sock")
     monkeypatch.setattr(unit, "FILE", tmp_path / "swarmletd.service")
     unreachable = partial(DaemonUnreachable, dial.DEFAULT_SOCKET, "it does not run")
-    silent = partial(NoAnswer, dial.DEFAULT_SOCKET, "no answer")
+    silent = partial(DaemonTimeout, dial.DEFAULT_SOCKET, "no answer")
     assert f"sudo {unit.program()} install" in (unreachable().advice or "")
     assert "systemctl" not in f"{unreachable().advice} {silent().advice}"
     unit.FILE.touch()

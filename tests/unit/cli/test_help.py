@@ -7,21 +7,21 @@ from collections.abc import Iterator
 import click
 import pytest
 from click.testing import CliRunner
-from swarmlet.cli.groups import Lazy
+from swarmlet.cli.groups import LazyGroup
 from swarmlet.cli.main import cli
-from swarmlet.cli.tree import NOT_SUPPORTED, ROOT, Branch, Entry, Tree
+from swarmlet.cli.tree import NOT_SUPPORTED, ROOT, CommandEntry, CommandTree, GroupEntry
 
 #: Written by others; their tests cover their help.
 ELSEWHERE = ("playground", "daemon")
 
 
-def paths(tree: Tree = ROOT, prefix: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
+def paths(tree: CommandTree = ROOT, prefix: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
     """Every command that there is, by its words."""
     for name, entry in tree.items():
         if name in ELSEWHERE:
             continue
         yield (*prefix, name)
-        if isinstance(entry, Branch):
+        if isinstance(entry, GroupEntry):
             yield from paths(entry.verbs, (*prefix, name))
 
 
@@ -58,5 +58,5 @@ def test_listing_services_imports_nothing_heavy() -> None:
 
 
 def test_a_missing_part_is_told_not_thrown() -> None:
-    lazy = Lazy(tree={"gone": Entry("swarmlet.nowhere:command", "Nothing")}, name="x")
+    lazy = LazyGroup(tree={"gone": CommandEntry("swarmlet.nowhere:command", "Nothing")}, name="x")
     assert lazy.get_command(click.Context(lazy), "gone") is not None

@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from swarmlet.cli.convergence import Standing
+from swarmlet.cli.convergence import ServiceProgress
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
@@ -104,7 +104,7 @@ def test_lists_show_how_much_is_completed(
 # --- judged ---------------------------------------------------------------------------------------
 
 
-def standing(job: Json, *tasks: Json) -> Standing:
+def standing(job: Json, *tasks: Json) -> ServiceProgress:
     return judged(job, list(tasks))
 
 

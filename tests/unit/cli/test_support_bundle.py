@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from swarmlet.cli.redaction import HIDDEN, Cleaner, private_values, shown
+from swarmlet.cli.redaction import HIDDEN, Redactor, private_values, shown
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi, Pieces
@@ -143,13 +143,13 @@ def test_answers_that_make_no_sense_are_left_out(
 )
 def test_texts_lose_what_looks_like_a_secret_and_nothing_else(text: str, clean: str) -> None:
     usual = {"Env": ["LEVEL=info", "N=3"], "Args": ["sleep 1000"]}
-    assert Cleaner(private_values(usual)).text(text) == clean
+    assert Redactor(private_values(usual)).text(text) == clean
 
 
 def test_a_value_is_found_however_it_is_quoted() -> None:
     """Logs are JSON, errors are Python's or the engine's."""
     value = 'größe"of\\it'
-    cleaner = Cleaner(private_values({"Env": [f"WORD={value}"]}))
+    cleaner = Redactor(private_values({"Env": [f"WORD={value}"]}))
     for text in (value, repr(value), json.dumps(value), json.dumps(value, ensure_ascii=False)):
         assert cleaner.text(f"{text} there") in {f"{q}{HIDDEN}{q} there" for q in ("", "'", '"')}
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 from swarmlet.cli import disks
-from swarmlet.cli.disks import Amount, Usage, Wish
+from swarmlet.cli.disks import DiskAmount, DiskUsage, PruneOptions
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
@@ -53,22 +53,26 @@ DISK: Json = {
 
 
 def test_all_that_is_there_counts_once() -> None:
-    assert disks.used(DISK) == Usage(Amount(4, 40), Amount(3, 900), Amount(3, 150), Amount(3, 15))
-    assert disks.used({"Images": None, "Volumes": None}) == Usage()
+    assert disks.used(DISK) == DiskUsage(
+        DiskAmount(4, 40), DiskAmount(3, 900), DiskAmount(3, 150), DiskAmount(3, 15)
+    )
+    assert disks.used({"Images": None, "Volumes": None}) == DiskUsage()
 
 
 @pytest.mark.parametrize(
     ("wish", "images", "volumes"),
     [
-        (Wish(every=True, keep=frozenset({"old:1"})), Amount(1, 100), Amount()),
-        (Wish(), Amount(1, 100), Amount()),
-        (Wish(every=True, volumes=True), Amount(2, 300), Amount(1, 50)),
+        (PruneOptions(every=True, keep=frozenset({"old:1"})), DiskAmount(1, 100), DiskAmount()),
+        (PruneOptions(), DiskAmount(1, 100), DiskAmount()),
+        (PruneOptions(every=True, volumes=True), DiskAmount(2, 300), DiskAmount(1, 50)),
     ],
 )
-def test_what_a_prune_takes_is_used_by_nobody(wish: Wish, images: Amount, volumes: Amount) -> None:
+def test_what_a_prune_takes_is_used_by_nobody(
+    wish: PruneOptions, images: DiskAmount, volumes: DiskAmount
+) -> None:
     """The container of a task that lives is started again."""
     found = disks.unused(DISK, {"t1"}, wish)
-    assert found == Usage(Amount(2, 20), images, volumes, Amount(1, 8))
+    assert found == DiskUsage(DiskAmount(2, 20), images, volumes, DiskAmount(1, 8))
 
 
 def test_what_only_ended_containers_have_goes_with_them() -> None:
@@ -78,10 +82,12 @@ def test_what_only_ended_containers_have_goes_with_them() -> None:
         "Images": [image(100, "app:1", users=1)],
         "Volumes": [{"Name": "a" * 64, "UsageData": {"RefCount": 1, "Size": 5}}],
     }
-    wish = Wish(every=True, volumes=True)
-    assert disks.unused(disk, (), wish) == Usage(Amount(1, 10), Amount(1, 100), Amount(1, 5))
+    wish = PruneOptions(every=True, volumes=True)
+    assert disks.unused(disk, (), wish) == DiskUsage(
+        DiskAmount(1, 10), DiskAmount(1, 100), DiskAmount(1, 5)
+    )
     disk["Images"][0]["Containers"] = disk["Volumes"][0]["UsageData"]["RefCount"] = 2
-    assert disks.unused(disk, (), wish) == Usage(Amount(1, 10))
+    assert disks.unused(disk, (), wish) == DiskUsage(DiskAmount(1, 10))
 
 
 @pytest.fixture

@@ -4,14 +4,16 @@ from typing import Any
 
 import pytest
 from swarmlet.cli import verdicts
-from swarmlet.cli.verdicts import Finding, Node, Silent, judge
+from swarmlet.cli.verdicts import CheckResult, CheckTarget, QueryFailure, judge
 
 Json = Any
 
-A, B, C = (Node(f"id-{n}", n, f"10.0.0.{i}") for i, n in enumerate("abc", start=1))
+A, B, C = (CheckTarget(f"id-{n}", n, f"10.0.0.{i}") for i, n in enumerate("abc", start=1))
 
 
-def peer(node: Node, control: str = "well", overlay: str = "well", heard: str = "untried") -> Json:
+def peer(
+    node: CheckTarget, control: str = "well", overlay: str = "well", heard: str = "untried"
+) -> Json:
     return {
         "NodeID": node.id,
         "Hostname": node.name,
@@ -44,21 +46,21 @@ def report(*peers: Json, **more: Json) -> Json:
     } | more
 
 
-def bad(found: list[Finding]) -> list[Finding]:
+def bad(found: list[CheckResult]) -> list[CheckResult]:
     return [one for one in found if one.result == verdicts.PROBLEM]
 
 
 def test_all_well() -> None:
     found = judge([B, A], {A.id: report(peer(B)), B.id: report(peer(A))}, {})
     assert found == [
-        Finding("a", "forwarding", "ok", "the kernel is as planned"),
-        Finding("a", "names"),
-        Finding("b", "forwarding", "ok", "the kernel is as planned"),
-        Finding("b", "names"),
-        Finding("a", "clock"),
-        Finding("b", "clock"),
-        Finding("a <-> b", "control port"),
-        Finding("a <-> b", "vxlan", "ok", "1450 bytes pass"),
+        CheckResult("a", "forwarding", "ok", "the kernel is as planned"),
+        CheckResult("a", "names"),
+        CheckResult("b", "forwarding", "ok", "the kernel is as planned"),
+        CheckResult("b", "names"),
+        CheckResult("a", "clock"),
+        CheckResult("b", "clock"),
+        CheckResult("a <-> b", "control port"),
+        CheckResult("a <-> b", "vxlan", "ok", "1450 bytes pass"),
     ]
     assert verdicts.count(found) == "0 problems"
 
@@ -97,21 +99,21 @@ def test_each_difference_is_named_with_its_way_out() -> None:
         "the log of swarmletd on a says why (of a service: journalctl -u swarmletd)",
     )
     assert found == [
-        Finding("a", "forwarding", "problem", "route x is missing", fix),
-        Finding("a", "forwarding", "problem", "3 more differences", fix),
-        Finding("a", "names", "problem", "it is gone", fix),
+        CheckResult("a", "forwarding", "problem", "route x is missing", fix),
+        CheckResult("a", "forwarding", "problem", "3 more differences", fix),
+        CheckResult("a", "names", "problem", "it is gone", fix),
     ]
     (lame,) = bad(judge([A], {A.id: report(Engine="its rules are gone")}, {}, fixed=True))
     assert (lame.check, lame.detail) == ("engine", "its rules are gone")
     assert lame.fix.startswith("run systemctl restart docker on a")
     after = judge([A], {A.id: report(Differences=["y"], Repaired=["x"])}, {}, fixed=True)
     assert after[:2] == [
-        Finding("a", "forwarding", "repaired", "x"),
-        Finding("a", "forwarding", "problem", "y", log),
+        CheckResult("a", "forwarding", "repaired", "x"),
+        CheckResult("a", "forwarding", "problem", "y", log),
     ]
     assert verdicts.count(after) == "1 problem"
     failed = judge([A], {A.id: report(Failure="nft: no")}, {})
-    assert failed[0] == Finding("a", "forwarding", "problem", "nft: no", log)
+    assert failed[0] == CheckResult("a", "forwarding", "problem", "nft: no", log)
 
 
 def test_a_lost_node_is_removed_by_what_names_only_it() -> None:
@@ -136,7 +138,7 @@ def test_a_node_that_only_some_do_not_hear_is_not_to_be_removed() -> None:
     for up, way in ((True, "b runs, because the leader"), (False, "allow tcp")):
         node, silent = B._replace(up=up, heard=True, manager=True), {}
         if up:
-            silent = {B.id: Silent("b:2377 timed out", "")}
+            silent = {B.id: QueryFailure("b:2377 timed out", "")}
         [found] = bad(judge([A, node], {A.id: report(peer(B, "none"))}, silent))
         assert found.where == "b"
         assert found.fix.startswith(way)
@@ -145,17 +147,17 @@ def test_a_node_that_only_some_do_not_hear_is_not_to_be_removed() -> None:
 
 def test_a_node_that_is_down_or_silent_is_one_problem_and_its_pairs_are_none() -> None:
     """What others found on their way to the silent one is said with it."""
-    down, silent = C._replace(up=False), {B.id: Silent("b:2377 timed out", "look at it")}
+    down, silent = C._replace(up=False), {B.id: QueryFailure("b:2377 timed out", "look at it")}
     found = judge([A, B, down], {A.id: report(peer(B, "none"))}, silent)
     detail = "b:2377 timed out; a cannot reach it"
     assert bad(found) == [
-        Finding("b", "control port", "problem", detail, "look at it"),
-        Finding(
+        CheckResult("b", "control port", "problem", detail, "look at it"),
+        CheckResult(
             *("c", "control port", "problem", "the node is down"),
             "run sudo swarmlet doctor on c; if the node is permanently lost: swarmlet node rm c",
         ),
     ]
-    silent = {B.id: Silent("b:2377 timed out", "")}
+    silent = {B.id: QueryFailure("b:2377 timed out", "")}
     reports = {A.id: report(peer(B, "none")), C.id: report(peer(B))}
     [only] = bad(judge([A, B, C], reports, silent))
     assert only.detail == "b:2377 timed out; a cannot reach it; c can reach it"

@@ -6,7 +6,7 @@ from typing import Any
 
 import pyte
 import pytest
-from swarmlet.cli.watching import Frame, changes
+from swarmlet.cli.watching import LiveRegion, changes
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
@@ -86,7 +86,7 @@ def test_a_frame_replaces_the_one_before_and_leaves_the_rest() -> None:
     screen = pyte.Screen(20, 6)
     stream = pyte.Stream(screen)
     stream.feed("$ swarmlet ls -w\r\n")
-    frame = Frame()
+    frame = LiveRegion()
     for lines in (["NAME", "web", "db"], ["NAME", "a name that is longer than a line"], ["NAME"]):
         stream.feed(frame.drawn(lines, 20, 6).replace("\n", "\r\n"))
     assert [line.rstrip() for line in screen.display][:3] == ["$ swarmlet ls -w", "NAME", ""]

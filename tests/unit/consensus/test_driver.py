@@ -25,7 +25,7 @@ from swarmlet.consensus.port import (
     NotLeader,
     OutcomeUnknown,
     ProposalId,
-    Witness,
+    ReadRequester,
 )
 from swarmlet.consensus.resealing import reseal
 from swarmlet.consensus.settings import LAN, RaftSettings
@@ -276,9 +276,9 @@ async def test_a_follower_that_asks_is_not_asked_in_turn(
     index = (await leader.propose(b"seen")).index
     await trio.sleep(0.01)  # what was answered until now does not count
     term, rounds = leader.leadership.term, leader.statistics().rounds
-    assert await leader.read_index(Witness(name, term)) >= index
+    assert await leader.read_index(ReadRequester(name, term)) >= index
     assert leader.statistics().rounds == rounds
-    assert await leader.read_index(Witness(name, term + 1)) >= index
+    assert await leader.read_index(ReadRequester(name, term + 1)) >= index
     assert leader.statistics().rounds > rounds
 
 

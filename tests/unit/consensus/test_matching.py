@@ -2,10 +2,10 @@
 
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.consensus.entries import Entry
+from swarmlet.consensus.entries import LogEntry
 from swarmlet.consensus.matching import fit, has_lost
-from swarmlet.consensus.messages import Append
-from swarmlet.consensus.wal import Mark, Wal
+from swarmlet.consensus.messages import AppendEntries
+from swarmlet.consensus.wal import LogPosition, Wal
 
 from tests.unit.consensus.faults import KEY, MemoryDisk
 
@@ -13,17 +13,17 @@ from tests.unit.consensus.faults import KEY, MemoryDisk
 def log(terms: list[int]) -> Wal:
     """A log with one entry of each term, the first at index 2, on an empty snapshot."""
     wal = Wal(MemoryDisk(), KEY)
-    wal.anchor(Mark(1, 0))
+    wal.anchor(LogPosition(1, 0))
     for index, term in enumerate(terms, 2):
         wal.add(b"\1", index, term)
     return wal
 
 
-def entries(wal: Wal, start: int, stop: int) -> list[Entry]:
+def entries(wal: Wal, start: int, stop: int) -> list[LogEntry]:
     return [entry for entry in wal[:] if start <= entry[1] < stop]
 
 
-def take(wal: Wal, message: Append, commit: int) -> int | None:
+def take(wal: Wal, message: AppendEntries, commit: int) -> int | None:
     """Do what the core does; return the last index acknowledged, or None after a refusal."""
     found = fit(wal, commit, message)
     if found.hint is not None:
@@ -51,7 +51,7 @@ def test_what_is_acknowledged_is_the_leaders(
     prev = data.draw(st.integers(1, leader.last))
     stop = data.draw(st.integers(prev + 1, leader.last + 1))
     part = entries(leader, prev + 1, stop)
-    message = Append(6, 0, prev, leader.at(prev)[2], part, 0.0)
+    message = AppendEntries(6, 0, prev, leader.at(prev)[2], part, 0.0)
     before = follower[:]
     acknowledged = take(follower, message, commit)
     assert follower[: commit - follower.first + 1] == before[: commit - follower.first + 1]
@@ -71,7 +71,7 @@ def test_repair_needs_a_round_trip_for_each_term_at_most(
     prev, trips = leader.last, 0
     while True:
         part = entries(leader, prev + 1, leader.last + 1)
-        message = Append(6, 0, prev, leader.at(prev)[2], part, 0.0)
+        message = AppendEntries(6, 0, prev, leader.at(prev)[2], part, 0.0)
         found = fit(follower, 1, message)
         if found.hint is None:
             break
@@ -89,13 +89,13 @@ def test_a_late_append_changes_nothing(shared: list[int], data: st.DataObject) -
     stop = data.draw(st.integers(prev + 1, follower.last + 1))
     before = follower[:]
     part = entries(follower, prev + 1, stop)
-    take(follower, Append(1, 0, prev, follower.at(prev)[2], part, 0.0), 1)
+    take(follower, AppendEntries(1, 0, prev, follower.at(prev)[2], part, 0.0), 1)
     assert follower[:] == before
 
 
-def says(prev: int, prev_term: int, *, acked: int, term: int = 6) -> Append:
+def says(prev: int, prev_term: int, *, acked: int, term: int = 6) -> AppendEntries:
     """A heartbeat."""
-    return Append(term, 0, prev, prev_term, [], 0.0, acked)
+    return AppendEntries(term, 0, prev, prev_term, [], 0.0, acked)
 
 
 def test_entries_that_were_never_acknowledged_are_not_missed() -> None:

@@ -7,22 +7,22 @@ from hypothesis import strategies as st
 from swarmlet.consensus.messages import (
     MAX_FRAME_BYTES,
     PROTOCOL,
-    Ack,
-    Append,
+    AppendEntries,
+    AppendResponse,
     FrameReader,
-    Heartbeat,
-    Message,
     ProtocolError,
+    RaftHeartbeat,
+    RaftMessage,
     SnapshotChunk,
     decode_message,
     encode_frame,
 )
 
-MESSAGES: list[Message] = [
-    Append(3, 2, 1, 1, [(b"\1", 2, 3), (b"\0\1\x90", 3, 3)], 1.5),
-    Ack(3, 4, matched=True, sent=1.5),
+MESSAGES: list[RaftMessage] = [
+    AppendEntries(3, 2, 1, 1, [(b"\1", 2, 3), (b"\0\1\x90", 3, 3)], 1.5),
+    AppendResponse(3, 4, matched=True, sent=1.5),
     SnapshotChunk(3, 9, 2, 0, 4, b"data", 2.0),
-    Heartbeat(3, 1.0),
+    RaftHeartbeat(3, 1.0),
 ]
 
 
@@ -41,9 +41,15 @@ def test_messages_survive_any_cut_of_the_stream(size: int) -> None:
 
 def test_members_of_two_releases_understand_each_others_answers() -> None:
     """An older one says nothing of who can dial whom: that is no complaint."""
-    tag, *fields = msgspec.msgpack.decode(msgspec.msgpack.encode(Ack(3, 4, True, 1.5, 0.0, True)))
-    assert decode_message(msgspec.msgpack.encode([tag, *fields[:5]])) == Ack(3, 4, True, 1.5)
-    assert decode_message(msgspec.msgpack.encode([tag, *fields, "later"])) == Ack(3, 4, True, 1.5)
+    tag, *fields = msgspec.msgpack.decode(
+        msgspec.msgpack.encode(AppendResponse(3, 4, True, 1.5, 0.0, True))
+    )
+    assert decode_message(msgspec.msgpack.encode([tag, *fields[:5]])) == AppendResponse(
+        3, 4, True, 1.5
+    )
+    assert decode_message(msgspec.msgpack.encode([tag, *fields, "later"])) == AppendResponse(
+        3, 4, True, 1.5
+    )
 
 
 @pytest.mark.parametrize("later", [["gossip", 1, {"a": 2}], ["beat", "soon", 1.0]])
@@ -51,9 +57,9 @@ def test_what_only_a_later_release_understands_is_skipped(later: list[object]) -
     """A closed stream would be dialled again, closed again, and so on."""
     body = msgspec.msgpack.encode(later)
     frame = bytes([PROTOCOL]) + len(body).to_bytes(4, "big") + body
-    known, skipped = encode_frame(Heartbeat(3, 1.0)), []
+    known, skipped = encode_frame(RaftHeartbeat(3, 1.0)), []
     reader = FrameReader(skipped=lambda kind, _: skipped.append(kind))
-    assert list(reader.feed(frame + known + frame + known)) == [Heartbeat(3, 1.0)] * 2
+    assert list(reader.feed(frame + known + frame + known)) == [RaftHeartbeat(3, 1.0)] * 2
     assert skipped == [later[0]] * 2
 
 
@@ -98,6 +104,6 @@ def test_another_protocol_version_is_refused() -> None:
 )
 def test_entries_that_cannot_stand_there_are_refused(entries: list[tuple[bytes, int, int]]) -> None:
     """Entries follow the previous index one by one, and say something."""
-    frame = encode_frame(Append(1, 1, 1, 0, entries, 0.0))
+    frame = encode_frame(AppendEntries(1, 1, 1, 0, entries, 0.0))
     with pytest.raises(ProtocolError, match="stands where"):
         list(FrameReader().feed(frame))

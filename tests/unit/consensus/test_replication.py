@@ -4,16 +4,16 @@ from unittest import mock
 
 import pytest
 from swarmlet.consensus import replication
-from swarmlet.consensus.replication import Progress, Transfer
-from swarmlet.consensus.wal import Mark
+from swarmlet.consensus.replication import Progress, SnapshotTransfer
+from swarmlet.consensus.wal import LogPosition
 
 
 @pytest.fixture
-def transfer() -> Transfer:
-    return Transfer(Mark(9, 2), bytes(range(100)))
+def transfer() -> SnapshotTransfer:
+    return SnapshotTransfer(LogPosition(9, 2), bytes(range(100)))
 
 
-def drain(transfer: Transfer) -> list[int]:
+def drain(transfer: SnapshotTransfer) -> list[int]:
     """Return the offsets sent until the window is full."""
     offsets = []
     with mock.patch.multiple(replication, CHUNK_BYTES=10, WINDOW_CHUNKS=3):
@@ -22,7 +22,7 @@ def drain(transfer: Transfer) -> list[int]:
     return offsets
 
 
-def test_a_snapshot_is_sent_within_a_window(transfer: Transfer) -> None:
+def test_a_snapshot_is_sent_within_a_window(transfer: SnapshotTransfer) -> None:
     """An acknowledgement makes room for as much again."""
     assert drain(transfer) == [0, 10, 20]
     transfer.acknowledge(20)
@@ -31,7 +31,7 @@ def test_a_snapshot_is_sent_within_a_window(transfer: Transfer) -> None:
     assert drain(transfer) == []
 
 
-def test_a_stuck_transfer_goes_back(transfer: Transfer) -> None:
+def test_a_stuck_transfer_goes_back(transfer: SnapshotTransfer) -> None:
     """From the last acknowledged byte, once a whole heartbeat brought nothing."""
     drain(transfer)
     transfer.acknowledge(10)
@@ -42,7 +42,7 @@ def test_a_stuck_transfer_goes_back(transfer: Transfer) -> None:
     assert drain(transfer) == [10, 20, 30]
 
 
-def test_a_follower_that_starts_again_is_sent_everything_again(transfer: Transfer) -> None:
+def test_a_follower_that_starts_again_is_sent_everything_again(transfer: SnapshotTransfer) -> None:
     """It restarted and has nothing."""
     drain(transfer)
     transfer.acknowledge(30)
@@ -68,7 +68,7 @@ def test_entries_in_flight_are_bounded_until_acknowledged() -> None:
 def test_a_finished_transfer_is_forgotten() -> None:
     """The follower acknowledged the snapshot's index."""
     progress = Progress()
-    progress.transfer = Transfer(Mark(9, 2), b"blob")
+    progress.transfer = SnapshotTransfer(LogPosition(9, 2), b"blob")
     progress.acknowledged(8)
     assert progress.transfer is not None
     progress.acknowledged(9)

@@ -2,14 +2,14 @@
 
 import pytest
 from swarmlet.consensus.resealing import reseal
-from swarmlet.consensus.snapshot import Snapshot, SnapshotStore, encode_snapshot
-from swarmlet.consensus.wal import Configuration, Mark, Wal
+from swarmlet.consensus.snapshot import RaftSnapshot, SnapshotStore, encode_snapshot
+from swarmlet.consensus.wal import LogPosition, RaftConfiguration, Wal
 from swarmlet.errors import Damaged, DiskFailed
 
 from tests.unit.consensus.faults import KEY, FullDisk, MemoryDisk
 
 NEW = bytes(32)
-SNAPSHOT = Snapshot(Mark(1, 0), Configuration(1, ("a",)), [], b"the state")
+SNAPSHOT = RaftSnapshot(LogPosition(1, 0), RaftConfiguration(1, ("a",)), [], b"the state")
 
 
 def filled() -> MemoryDisk:

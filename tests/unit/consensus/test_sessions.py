@@ -4,7 +4,7 @@ from unittest import mock
 
 from swarmlet.consensus import sessions
 from swarmlet.consensus.entries import Proposal
-from swarmlet.consensus.sessions import STALE, Answer, Sessions
+from swarmlet.consensus.sessions import STALE, ClientSessions, ProposalResult
 
 
 class Counter:
@@ -13,18 +13,20 @@ class Counter:
     def __init__(self) -> None:
         self.count = 0
 
-    def __call__(self, command: bytes) -> Answer:
+    def __call__(self, command: bytes) -> ProposalResult:
         self.count += 1
-        return Answer(ok=True, value=b"%d" % self.count)
+        return ProposalResult(ok=True, value=b"%d" % self.count)
 
 
-def ask(table: Sessions, counter: Counter, client: str, seq: int, floor: int = 0) -> Answer:
+def ask(
+    table: ClientSessions, counter: Counter, client: str, seq: int, floor: int = 0
+) -> ProposalResult:
     return table.once(Proposal(client, seq, floor, b""), counter)
 
 
 def test_a_repeated_proposal_gets_its_first_answer() -> None:
     """It is not applied again, also after others."""
-    table, counter = Sessions(), Counter()
+    table, counter = ClientSessions(), Counter()
     first = ask(table, counter, "a", 1)
     ask(table, counter, "a", 2)
     ask(table, counter, "b", 1)
@@ -34,7 +36,7 @@ def test_a_repeated_proposal_gets_its_first_answer() -> None:
 
 def test_below_its_floor_a_client_gets_nothing() -> None:
     """What it said it would not ask again is forgotten, and refused rather than applied."""
-    table, counter = Sessions(), Counter()
+    table, counter = ClientSessions(), Counter()
     ask(table, counter, "a", 1)
     ask(table, counter, "a", 5, floor=4)
     assert ask(table, counter, "a", 1) == STALE
@@ -44,7 +46,7 @@ def test_below_its_floor_a_client_gets_nothing() -> None:
 def test_the_client_silent_longest_is_forgotten_first() -> None:
     """The bound depends on the log only, so all members forget alike."""
     with mock.patch.object(sessions, "MAX_CLIENTS", 2):
-        table, counter = Sessions(), Counter()
+        table, counter = ClientSessions(), Counter()
         for client in ("a", "b", "a", "c"):
             ask(table, counter, client, 1)
         assert [client for client, _, _ in table.freeze()] == ["a", "c"]
@@ -53,7 +55,7 @@ def test_the_client_silent_longest_is_forgotten_first() -> None:
 def test_a_client_that_never_raises_its_floor_is_bounded() -> None:
     """Its oldest answers go."""
     with mock.patch.object(sessions, "MAX_ANSWERS", 3):
-        table, counter = Sessions(), Counter()
+        table, counter = ClientSessions(), Counter()
         for seq in range(10):
             ask(table, counter, "a", seq)
         (_, floor, answers), *_ = table.freeze()
@@ -62,10 +64,10 @@ def test_a_client_that_never_raises_its_floor_is_bounded() -> None:
 
 def test_sessions_survive_a_snapshot() -> None:
     """Order included: it decides whom the bound forgets."""
-    table, counter = Sessions(), Counter()
+    table, counter = ClientSessions(), Counter()
     for client in ("a", "b", "a"):
         ask(table, counter, client, 1)
-    copy = Sessions()
+    copy = ClientSessions()
     copy.load(table.freeze())
     assert copy.freeze() == table.freeze()
-    assert ask(copy, counter, "a", 1) == Answer(ok=True, value=b"1")
+    assert ask(copy, counter, "a", 1) == ProposalResult(ok=True, value=b"1")

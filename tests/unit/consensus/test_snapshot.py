@@ -2,22 +2,22 @@
 
 import pytest
 from swarmlet.consensus.entries import TooNew
-from swarmlet.consensus.sessions import Frozen
+from swarmlet.consensus.sessions import SessionSnapshot
 from swarmlet.consensus.snapshot import (
-    Incoming,
-    Snapshot,
+    RaftSnapshot,
+    SnapshotReceiver,
     SnapshotStore,
     decode_snapshot,
     encode_snapshot,
     take,
 )
-from swarmlet.consensus.wal import Configuration, Mark
+from swarmlet.consensus.wal import LogPosition, RaftConfiguration
 from swarmlet.errors import Damaged
 
 from tests.unit.consensus.faults import KEY, FullDisk, MemoryDisk
 
-SESSIONS: list[Frozen] = [("client", 3, [(4, True, b"yes")])]
-SNAPSHOT = Snapshot(Mark(7, 2), Configuration(5, ("a", "b")), SESSIONS, b"the state")
+SESSIONS: list[SessionSnapshot] = [("client", 3, [(4, True, b"yes")])]
+SNAPSHOT = RaftSnapshot(LogPosition(7, 2), RaftConfiguration(5, ("a", "b")), SESSIONS, b"the state")
 
 
 def stored() -> MemoryDisk:
@@ -69,8 +69,8 @@ def test_saving_drops_older_files_only() -> None:
     """One that is newer, installed meanwhile, stays."""
     disk = stored()
     store = SnapshotStore(disk, KEY)
-    store.save(Mark(20, 3), b"newer")
-    take(store, SNAPSHOT._replace(mark=Mark(10, 2)), lambda: b"")
+    store.save(LogPosition(20, 3), b"newer")
+    take(store, SNAPSHOT._replace(mark=LogPosition(10, 2)), lambda: b"")
     assert "snapshot-0000000000000020" in disk.files
     assert "snapshot-0000000000000007" not in disk.files
 
@@ -79,20 +79,20 @@ def test_a_full_disk_keeps_the_old_snapshot() -> None:
     """Nothing is removed before the new one is durable."""
     disk = FullDisk(room=400)
     store = SnapshotStore(disk, KEY)
-    store.save(Mark(1, 0), b"x" * 100)
+    store.save(LogPosition(1, 0), b"x" * 100)
     with pytest.raises(Exception, match="no space"):
-        store.save(Mark(2, 0), b"x" * 1000)
+        store.save(LogPosition(2, 0), b"x" * 1000)
     assert disk.names() == ["snapshot-0000000000000001"]
 
 
 def test_chunks_count_in_order_and_of_one_snapshot_only() -> None:
     """A lost, repeated or foreign chunk adds nothing."""
-    incoming = Incoming()
-    mark = Mark(5, 1)
+    incoming = SnapshotReceiver()
+    mark = LogPosition(5, 1)
     assert incoming.feed(mark, 0, b"ab") == 2
     assert incoming.feed(mark, 4, b"ef") == 2
     assert incoming.feed(mark, 0, b"ab") == 2
     assert incoming.feed(mark, 2, b"cd") == 4
-    assert incoming.feed(Mark(6, 1), 2, b"zz") == 0
-    assert incoming.feed(Mark(6, 1), 0, b"new") == 3
+    assert incoming.feed(LogPosition(6, 1), 2, b"zz") == 0
+    assert incoming.feed(LogPosition(6, 1), 0, b"new") == 3
     assert incoming.complete() == b"new"

@@ -7,7 +7,7 @@ import pytest
 from swarmlet.consensus.disk import FileDisk
 from swarmlet.consensus.entries import TooNew
 from swarmlet.consensus.segments import SegmentWriter
-from swarmlet.consensus.wal import Mark, Wal
+from swarmlet.consensus.wal import LogPosition, Wal
 from swarmlet.errors import Damaged
 
 from tests.unit.consensus.faults import KEY, MemoryDisk
@@ -148,7 +148,7 @@ def test_a_long_row_of_segments_becomes_one() -> None:
     for number in range(200):
         writer.rotate([(2, number, "a"), (4, 0)], drop_to=-1)
     wal = Wal(disk, KEY)
-    wal.anchor(Mark(1, 0))
+    wal.anchor(LogPosition(1, 0))
     run(wal)
     for term in range(300, 304):
         wal.setCurrentTerm(term, "b")
@@ -226,18 +226,18 @@ def test_segments_go_once_a_snapshot_covers_them() -> None:
     disk = MemoryDisk()
     wal = write(disk, [1, 2, 3])
     written = bytes(disk.files[disk.names()[0]])
-    wal.trim(3, durable=Mark(2, 1))
+    wal.trim(3, durable=LogPosition(2, 1))
     job = wal.job()
     assert job is not None
     job()
     assert disk.files[disk.names()[0]] == written  # it holds entry 3, beyond the snapshot
-    wal.trim(3, durable=Mark(3, 1))
+    wal.trim(3, durable=LogPosition(3, 1))
     job = wal.job()
     assert job is not None
     job()
     assert len(disk.names()) == 1
     again = Wal(disk, KEY)
-    again.anchor(Mark(3, 1))
+    again.anchor(LogPosition(3, 1))
     assert (again.first, again.last, again.term, again.vote) == (3, 3, 1, "a")
 
 
@@ -246,7 +246,7 @@ def test_a_lost_snapshot_is_damage() -> None:
     disk = MemoryDisk()
     write(disk, [9, 10])
     with pytest.raises(Damaged, match="snapshot was lost"):
-        Wal(disk, KEY).anchor(Mark(5, 1))
+        Wal(disk, KEY).anchor(LogPosition(5, 1))
 
 
 def test_what_is_committed_is_noted_with_other_records_or_at_last() -> None:

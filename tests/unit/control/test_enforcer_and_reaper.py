@@ -3,7 +3,7 @@
 import pytest
 from swarmlet.clock import SECOND, Instant
 from swarmlet.control import dirty, enforcer
-from swarmlet.control.decision import Alarms, Decision
+from swarmlet.control.decision import Decision, WakeupTimers
 from swarmlet.control.orchestrator import Orchestrator
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import (
@@ -13,7 +13,7 @@ from swarmlet.model.specs import (
     RestartPolicy,
 )
 from swarmlet.state.commands import ChangeTasks, DeleteNode, DeleteService
-from swarmlet.state.store import Change
+from swarmlet.state.store import ChangeSet
 
 from tests.fakes.world import START, World, a_node, a_service, counted, named
 
@@ -254,13 +254,13 @@ def test_a_service_makes_its_slots_dirty(world: World) -> None:
 
 
 def test_a_cluster_setting_makes_every_slot_dirty(world: World) -> None:
-    change = Change()
+    change = ChangeSet()
     change.cluster = True
     assert len(dirty.slots(world.store, change)) == 2
 
 
 def test_alarms_remember_what_the_last_decision_did_not_look_at() -> None:
-    alarms = Alarms()
+    alarms = WakeupTimers()
     soon, late = START, Instant(START + 2 * SECOND)
     alarms.note(["a", "b"], Decision(again={"a": late, "b": soon}, wake_at=soon))
     alarms.note(["c"], Decision())

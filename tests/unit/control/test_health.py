@@ -3,7 +3,7 @@
 import pytest
 from swarmlet.clock import SECOND
 from swarmlet.control import health
-from swarmlet.control.health import Cause, Counts, Health, State
+from swarmlet.control.health import ServiceHealth, ServiceState, SlotProblemCause, TaskCounts
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import Placement, PortConfig, RestartPolicy, UpdateConfig
 
@@ -20,11 +20,11 @@ def world() -> World:
     return world
 
 
-def judged(world: World) -> Health:
+def judged(world: World) -> ServiceHealth:
     return result_of(health.judge(world.store, world.found()))
 
 
-def causes(world: World) -> list[Cause]:
+def causes(world: World) -> list[SlotProblemCause]:
     return [reason.cause for reason in judged(world).reasons]
 
 
@@ -32,12 +32,12 @@ def test_what_ended_with_success_does_not_run(world: World) -> None:
     """A backup tool stopped it, and its restart condition is on-failure."""
     world.service(a_service(replicas=1, restart=RestartPolicy(condition="on-failure")))
     world.run()
-    assert judged(world).state is State.RUNNING
+    assert judged(world).state is ServiceState.RUNNING
     world.report(world.wanted()[0].id, TaskState.COMPLETE)
     world.run()
     found = judged(world)
-    assert (found.state, found.counts, found.ended) == (State.ENDED, Counts(0, 1), 1)
-    assert causes(world) == [Cause.ENDED]
+    assert (found.state, found.counts, found.ended) == (ServiceState.ENDED, TaskCounts(0, 1), 1)
+    assert causes(world) == [SlotProblemCause.ENDED]
 
 
 def test_the_old_task_counts_until_it_is_replaced(world: World) -> None:
@@ -47,9 +47,13 @@ def test_the_old_task_counts_until_it_is_replaced(world: World) -> None:
     world.update(a_service(replicas=2, image="app:2", ports=(PORT,), update=config))
     world.run()
     found = judged(world)
-    assert (found.state, found.counts, found.updated) == (State.UPDATING, Counts(2, 2), 0)
+    assert (found.state, found.counts, found.updated) == (
+        ServiceState.UPDATING,
+        TaskCounts(2, 2),
+        0,
+    )
     [reason] = found.reasons
-    assert reason.cause is Cause.NO_PLACE
+    assert reason.cause is SlotProblemCause.NO_PLACE
     assert "host-mode port already in use" in reason.task.status.err
 
 
@@ -57,18 +61,21 @@ def test_a_replica_without_a_place_is_all_that_is_missing(world: World) -> None:
     world.service(a_service(replicas=3, placement=Placement(max_replicas=1)))
     world.run()
     found = judged(world)
-    assert (found.state, found.counts) == (State.WAITING, Counts(2, 3))
-    assert causes(world) == [Cause.NO_PLACE]
+    assert (found.state, found.counts) == (ServiceState.WAITING, TaskCounts(2, 3))
+    assert causes(world) == [SlotProblemCause.NO_PLACE]
 
 
 def test_what_fails_is_told_apart_by_whether_it_is_tried_again(world: World) -> None:
     policy = RestartPolicy(delay=SECOND, max_attempts=1)
     world.service(a_service(replicas=1, image="broken", restart=policy))
     world.run()
-    assert (judged(world).state, causes(world)) == (State.STARTING, [Cause.FAILING])
+    assert (judged(world).state, causes(world)) == (
+        ServiceState.STARTING,
+        [SlotProblemCause.FAILING],
+    )
     world.pass_time(2)
     world.run()
-    assert (judged(world).state, causes(world)) == (State.FAILED, [Cause.FAILED])
+    assert (judged(world).state, causes(world)) == (ServiceState.FAILED, [SlotProblemCause.FAILED])
     assert judged(world).reasons[0].times == 2
 
 
@@ -83,8 +90,8 @@ def test_a_rollback_that_nobody_asked_for_is_known_as_one(world: World, *, by_ha
         world.roll_back()
     world.finish()
     found = judged(world)
-    assert (found.state, found.automatic) == (State.RUNNING, not by_hand)
-    assert causes(world) == ([] if by_hand else [Cause.FAILING])
+    assert (found.state, found.automatic) == (ServiceState.RUNNING, not by_hand)
+    assert causes(world) == ([] if by_hand else [SlotProblemCause.FAILING])
 
 
 def test_a_job_is_complete_when_all_its_tasks_have_completed(world: World) -> None:
@@ -92,7 +99,10 @@ def test_a_job_is_complete_when_all_its_tasks_have_completed(world: World) -> No
     world.service(a_job(total=3))
     assert judged(world).others == {"waiting": 3}
     world.run()
-    assert (judged(world).state, judged(world).counts) == (State.COMPLETE, Counts(0, 2, 3))
+    assert (judged(world).state, judged(world).counts) == (
+        ServiceState.COMPLETE,
+        TaskCounts(0, 2, 3),
+    )
 
 
 def test_a_task_on_a_node_that_is_down_counts_nowhere_but_is_told_of(world: World) -> None:
@@ -101,7 +111,7 @@ def test_a_task_on_a_node_that_is_down_counts_nowhere_but_is_told_of(world: Worl
     world.node_state("n1", NodeState.DOWN)
     world.run()
     found = judged(world)
-    assert (found.state, found.counts) == (State.RUNNING, Counts(2, 2))
+    assert (found.state, found.counts) == (ServiceState.RUNNING, TaskCounts(2, 2))
     assert [task.node_id for task in found.unheard] == ["n1"]
 
 
@@ -111,7 +121,7 @@ def test_what_a_running_task_says_of_its_node_is_a_remark(world: World) -> None:
     [task] = world.wanted()
     world.report(task.id, TaskState.RUNNING, err="volume data already exists with other options")
     found = judged(world)
-    assert found.state is State.RUNNING
+    assert found.state is ServiceState.RUNNING
     assert [task.status.err for task in found.remarks] == [
         "volume data already exists with other options"
     ]

@@ -11,14 +11,14 @@ from swarmlet.control.liveness import (
     RESTART_GRACE,
     TICK,
     UNHEARD,
-    Detector,
-    Settings,
+    FailureDetector,
+    LivenessTimeouts,
     has_newer_certificate,
 )
 from swarmlet.model.objects import NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
 
-SETTINGS = Settings(suspect_after=1.7, down_after=3.3)
+SETTINGS = LivenessTimeouts(suspect_after=1.7, down_after=3.3)
 READY, SUSPECT, DOWN = NodeState.READY, NodeState.DISCONNECTED, NodeState.DOWN
 
 
@@ -27,7 +27,7 @@ class Bench:
 
     def __init__(self, *names: str, state: NodeState = NodeState.READY, me: str = "") -> None:
         self.now = 100.0
-        self.detector = Detector(SETTINGS, self.now, own_id=me)
+        self.detector = FailureDetector(SETTINGS, self.now, own_id=me)
         self.linked = True
         self._unreached = False
         self.states = dict.fromkeys(names or ("n",), state)
@@ -381,7 +381,7 @@ def test_a_certificate_was_replaced_if_its_node_was_heard_after_its_end(
 
 
 def test_of_a_node_that_was_silent_from_the_beginning_that_is_said() -> None:
-    detector, known = Detector(SETTINGS, 0.0), {"heard": READY, "silent": READY}
+    detector, known = FailureDetector(SETTINGS, 0.0), {"heard": READY, "silent": READY}
     detector.beat("heard", 0.0)
     judged = [detector.tick(tick * TICK, known) for tick in range(20)]
     said = {one.node_id: one.message == UNHEARD for one in judged[-1].transitions}
@@ -413,7 +413,7 @@ def test_nodes_that_join_do_not_keep_a_dead_one_alive() -> None:
 
 
 def test_shorter_times_count_from_their_change(bench: Bench) -> None:
-    bench.detector.configure(Settings(suspect_after=17, down_after=33), bench.now)
+    bench.detector.configure(LivenessTimeouts(suspect_after=17, down_after=33), bench.now)
     bench.advance(9)
     changed = bench.now
     bench.detector.configure(SETTINGS, changed)
@@ -426,5 +426,5 @@ def test_shorter_times_count_from_their_change(bench: Bench) -> None:
     [(3, 1.7, 3.3), (299, 1.7, 3.3), (503, 4.25, 8.25), (1003, 8.5, 16.5), (4095, 34, 66)],
 )
 def test_the_documented_times_at_each_size(nodes: int, suspect: float, down: float) -> None:
-    settings = Settings.of(ClusterSpec(), nodes)
+    settings = LivenessTimeouts.of(ClusterSpec(), nodes)
     assert (settings.suspect_after, settings.down_after) == pytest.approx((suspect, down))

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.control.restart import GUARD_PERIOD, GUARD_STARTS, next_start
-from swarmlet.model.defaults import Restart
+from swarmlet.model.defaults import EffectiveRestartPolicy
 from swarmlet.model.objects import Task, TaskState, TaskStatus
 from swarmlet.model.specs import TaskSpec
 
@@ -16,8 +16,10 @@ NOW = Instant(1_000 * SECOND)
 
 def policy(
     condition: str = "any", *, delay: float = 5, attempts: int = 0, window: float = 0
-) -> Restart:
-    return Restart(condition, Nanos(int(delay * SECOND)), attempts, Nanos(int(window * SECOND)))
+) -> EffectiveRestartPolicy:
+    return EffectiveRestartPolicy(
+        condition, Nanos(int(delay * SECOND)), attempts, Nanos(int(window * SECOND))
+    )
 
 
 def attempt(
@@ -37,7 +39,9 @@ def attempt(
     )
 
 
-def decide(rules: Restart, attempts: Sequence[Task], *, spec_version: int = 1) -> Instant | None:
+def decide(
+    rules: EffectiveRestartPolicy, attempts: Sequence[Task], *, spec_version: int = 1
+) -> Instant | None:
     return next_start(rules, attempts, spec_version=spec_version, now=NOW)
 
 

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.clock import SECOND
 from swarmlet.control import scheduler
-from swarmlet.control.filters import Reason, explain
+from swarmlet.control.filters import FilterReason, explain
 from swarmlet.control.nodeset import NodeSet
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.objects import Network, Node, NodeState, Plugin, Task, TaskState
@@ -202,7 +202,7 @@ def test_a_reason_that_stays_is_not_written_again() -> None:
 
 
 def test_missing_plugins_are_named() -> None:
-    assert explain([Reason.PLUGIN] * 2) == "no suitable node (missing plugin on 2 nodes)"
+    assert explain([FilterReason.PLUGIN] * 2) == "no suitable node (missing plugin on 2 nodes)"
     world = World()
     node = a_node("n0")
     assert node.description is not None

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 from swarmlet.engine import attached
-from swarmlet.engine.attached import ATTACHED_LABEL, DNS_LABEL, Found
+from swarmlet.engine.attached import ATTACHED_LABEL, DNS_LABEL, PlainContainer
 from swarmlet.engine.convert import TASK_LABEL
 from swarmlet.engine.networks import Endpoint
 
@@ -115,7 +115,7 @@ def test_a_listed_container_is_read_and_a_tasks_is_not() -> None:
         },
     }
     found = attached.found(listed)
-    assert found == Found(
+    assert found == PlainContainer(
         label="c1",
         container_id="0123",
         name="box",

@@ -3,7 +3,7 @@
 from typing import Any
 
 import msgspec
-from swarmlet.engine.doings import REMEMBERED, Doings
+from swarmlet.engine.doings import REMEMBERED, OwnEventFilter
 
 
 def event(kind: str, action: str, ident: str, **attributes: str) -> bytes:
@@ -11,14 +11,14 @@ def event(kind: str, action: str, ident: str, **attributes: str) -> bytes:
     return msgspec.json.encode({"Type": kind, "Action": action, "Actor": actor, "timeNano": 7})
 
 
-def shown(doings: Doings, line: bytes) -> Any:
+def shown(doings: OwnEventFilter, line: bytes) -> Any:
     found = doings.shown(line)
     return found and msgspec.json.decode(found)
 
 
 def test_a_copy_of_an_overlay_is_nobodys_network() -> None:
     """Its event may come before the engine has said what the copy is called."""
-    doings = Doings()
+    doings = OwnEventFilter()
     made = event("network", "create", "e1", name="net", type="bridge")
     assert doings.shown(made) == made
     with doings.copying("net"):
@@ -29,7 +29,7 @@ def test_a_copy_of_an_overlay_is_nobodys_network() -> None:
 
 
 def test_a_container_joins_the_overlay_and_not_the_copy() -> None:
-    doings = Doings()
+    doings = OwnEventFilter()
     doings.copied("e1", "n1")
     joined = event("network", "connect", "e1", name="net", type="bridge", container="c1")
     told = shown(doings, joined)
@@ -39,7 +39,7 @@ def test_a_container_joins_the_overlay_and_not_the_copy() -> None:
 
 
 def test_health_checks_of_ours_are_not_shown_and_users_commands_are() -> None:
-    doings = Doings()
+    doings = OwnEventFilter()
     ours = event("container", "exec_create: curl x", "c1", execID="x1")
     theirs = event("container", "exec_create: sh ", "c1", execID="x2")
     with doings.executing("c1", ["curl", "x"]):
@@ -53,11 +53,11 @@ def test_health_checks_of_ours_are_not_shown_and_users_commands_are() -> None:
 
 def test_everything_else_is_shown_as_it_is() -> None:
     line = b'{"status":"start","Type":"container","Action":"start","Actor":{"ID":"c1"}}'
-    assert Doings().shown(line) is line
+    assert OwnEventFilter().shown(line) is line
 
 
 def test_memory_has_a_bound() -> None:
-    doings = Doings()
+    doings = OwnEventFilter()
     for number in range(REMEMBERED + 1):
         doings.copied(str(number), "n1")
     assert doings.shown(event("network", "destroy", "0")) is not None

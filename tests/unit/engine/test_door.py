@@ -9,11 +9,11 @@ import pytest
 import trio
 from swarmlet.engine.client import Engine
 from swarmlet.engine.convert import TASK_LABEL
-from swarmlet.engine.door import HEAD_BYTES, Door
-from swarmlet.engine.gate import EngineGate
+from swarmlet.engine.door import HEAD_BYTES, RemoteEngineProxy
+from swarmlet.engine.gate import EngineHttpClient
 from swarmlet.engine.tunnel import at_socket
 from swarmlet.errors import EngineError, NotFound
-from swarmlet.rpc.halves import Halves
+from swarmlet.rpc.halves import FramedDuplexStream
 from trio.testing import memory_stream_pair
 
 from tests.fakes.engine import FakeEngine, Visit, fake_engine
@@ -45,31 +45,33 @@ async def engine(tmp_path: Path) -> AsyncIterator[FakeEngine]:
 
 
 @pytest.fixture
-def gate(engine: FakeEngine, nursery: trio.Nursery) -> EngineGate:
+def gate(engine: FakeEngine, nursery: trio.Nursery) -> EngineHttpClient:
     """The engine, for a manager: through the door, over a connection of the other kind."""
     client = Engine(engine.path)
-    door = Door(client, EngineGate(at_socket(engine.path)), {"/swarmlet/own": own})
+    door = RemoteEngineProxy(
+        client, EngineHttpClient(at_socket(engine.path)), {"/swarmlet/own": own}
+    )
 
     async def connect() -> trio.abc.HalfCloseableStream:
         near, far = memory_stream_pair()
-        nursery.start_soon(door.serve, Halves(far))
-        return Halves(near)
+        nursery.start_soon(door.serve, FramedDuplexStream(far))
+        return FramedDuplexStream(near)
 
-    return EngineGate(connect)
+    return EngineHttpClient(connect)
 
 
-async def ask(gate: EngineGate, target: str, method: str = "GET") -> bytes:
+async def ask(gate: EngineHttpClient, target: str, method: str = "GET") -> bytes:
     return (await gate.ask(method, target, seconds=5)).body
 
 
-async def test_the_log_of_a_task_is_passed_on(gate: EngineGate, engine: FakeEngine) -> None:
+async def test_the_log_of_a_task_is_passed_on(gate: EngineHttpClient, engine: FakeEngine) -> None:
     target = f"/v1.41/containers/{OURS}/logs?stdout=1"
     assert await ask(gate, target) == b"what it said"
     assert engine.visits[-1].target == target
 
 
 async def test_what_the_node_knows_its_engine_is_not_asked(
-    gate: EngineGate, engine: FakeEngine
+    gate: EngineHttpClient, engine: FakeEngine
 ) -> None:
     async with gate.stream("/swarmlet/own") as pieces:
         assert b"".join([piece async for piece in pieces]) == b"what the node knows"
@@ -79,7 +81,7 @@ async def test_what_the_node_knows_its_engine_is_not_asked(
 
 
 async def test_volumes_of_stacks_can_be_removed_and_no_others(
-    gate: EngineGate, engine: FakeEngine
+    gate: EngineHttpClient, engine: FakeEngine
 ) -> None:
     async def described(visit: Visit) -> None:
         labels = {"com.docker.stack.namespace": "shop"} if "shop" in visit.target else None
@@ -94,7 +96,7 @@ async def test_volumes_of_stacks_can_be_removed_and_no_others(
         await ask(gate, "/volumes/mine", "DELETE")
 
 
-async def test_a_container_of_nobodys_is_not_there(gate: EngineGate) -> None:
+async def test_a_container_of_nobodys_is_not_there(gate: EngineHttpClient) -> None:
     with pytest.raises(EngineError, match="No such container") as refusal:
         await ask(gate, f"/v1.41/containers/{THEIRS}/logs")
     assert refusal.value.status == 404
@@ -115,7 +117,7 @@ async def test_a_container_of_nobodys_is_not_there(gate: EngineGate) -> None:
     ],
 )
 async def test_nothing_else_is(
-    gate: EngineGate, engine: FakeEngine, method: str, target: str
+    gate: EngineHttpClient, engine: FakeEngine, method: str, target: str
 ) -> None:
     with pytest.raises(EngineError, match="managers may not ask this"):
         await ask(gate, target, method)
@@ -131,14 +133,14 @@ async def test_nothing_else_is(
     ],
 )
 async def test_a_target_that_others_may_read_otherwise_is_refused(
-    gate: EngineGate, engine: FakeEngine, target: str
+    gate: EngineHttpClient, engine: FakeEngine, target: str
 ) -> None:
     with pytest.raises(EngineError, match="invalid path"):
         await ask(gate, target)
     assert engine.visits == []
 
 
-async def test_a_connection_is_for_one_request(gate: EngineGate, engine: FakeEngine) -> None:
+async def test_a_connection_is_for_one_request(gate: EngineHttpClient, engine: FakeEngine) -> None:
     """The engine is told to end it after its answer, whatever the manager wants."""
     await ask(gate, f"/v1.41/containers/{OURS}/logs")
     assert engine.visits[-1].headers[b"connection"] == b"close"
@@ -149,7 +151,7 @@ async def test_what_is_no_request_is_refused(engine: FakeEngine, head: bytes) ->
     client = Engine(engine.path)
     near, far = memory_stream_pair()
     await near.send_all(head)
-    await Door(client, EngineGate(at_socket(engine.path))).serve(far)
+    await RemoteEngineProxy(client, EngineHttpClient(at_socket(engine.path))).serve(far)
     http = h11.Connection(h11.CLIENT)
     http.send(h11.Request(method="GET", target="/", headers=[("Host", "x")]))
     http.receive_data(bytes(await near.receive_some()))
@@ -162,12 +164,12 @@ async def test_an_engine_that_is_not_there_is_an_answer(tmp_path: Path) -> None:
     client = Engine(tmp_path / "none.sock")
     near, far = memory_stream_pair()
     await near.send_all(f"GET /containers/{OURS}/logs HTTP/1.1\r\nHost: x\r\n\r\n".encode())
-    await Door(client, EngineGate(at_socket(tmp_path / "none.sock"))).serve(far)
+    await RemoteEngineProxy(client, EngineHttpClient(at_socket(tmp_path / "none.sock"))).serve(far)
     assert b"503" in await near.receive_some()
 
 
 async def test_a_stream_that_is_refused_has_the_engines_words(
-    gate: EngineGate, engine: FakeEngine
+    gate: EngineHttpClient, engine: FakeEngine
 ) -> None:
     async def gone(visit: Visit) -> None:
         await visit.answer(404, b'{"message":"No such container: a"}')
@@ -190,14 +192,14 @@ async def test_about_the_node_its_own_api_is_asked(
     async with fake_engine(tmp_path / "api.sock") as api:
         client = Engine(engine.path)
         api.scripts["/v1.47/containers/prune"] = pruned
-        door = Door(client, client.gate, api=at_socket(api.path))
+        door = RemoteEngineProxy(client, client.gate, api=at_socket(api.path))
 
         async def connect() -> trio.abc.HalfCloseableStream:
             near, far = memory_stream_pair()
-            nursery.start_soon(door.serve, Halves(far))
-            return Halves(near)
+            nursery.start_soon(door.serve, FramedDuplexStream(far))
+            return FramedDuplexStream(near)
 
-        gate = EngineGate(connect)
+        gate = EngineHttpClient(connect)
         assert await ask(gate, "/v1.47/containers/prune", "POST") == b"spared what is used"
         assert api.visits[-1].headers[b"connection"] == b"close"
         with pytest.raises(EngineError, match="managers may not ask this"):

@@ -3,7 +3,7 @@
 import pytest
 import trio
 from swarmlet.engine.joining import join
-from swarmlet.rpc.halves import Halves
+from swarmlet.rpc.halves import FramedDuplexStream
 from trio.testing import memory_stream_pair
 
 
@@ -13,8 +13,11 @@ class Joined:
     def __init__(self) -> None:
         self._client, theirs = memory_stream_pair()
         self._engine, its = memory_stream_pair()
-        self.client, self.engine = Halves(self._client), Halves(self._engine)
-        self._inner = Halves(theirs), Halves(its)
+        self.client, self.engine = (
+            FramedDuplexStream(self._client),
+            FramedDuplexStream(self._engine),
+        )
+        self._inner = FramedDuplexStream(theirs), FramedDuplexStream(its)
 
     async def run(self) -> None:
         """As callers do: both are closed in the end."""

@@ -6,17 +6,26 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 from swarmlet.clock import SECOND, Instant
-from swarmlet.host.checks import CHECKS, OK, PROBLEM, WARNING, Case, Verdict, hindrances, judge
-from swarmlet.host.facts import Disk, EngineFacts, Facts, Membership, Port
+from swarmlet.host.checks import (
+    CHECKS,
+    OK,
+    PROBLEM,
+    WARNING,
+    CheckContext,
+    HostCheckResult,
+    hindrances,
+    judge,
+)
+from swarmlet.host.facts import DiskFacts, EngineFacts, HostFacts, MembershipFacts, PortFacts
 from swarmlet.host.mending import MENDERS
-from swarmlet.model.checks import Refusal, Traffic
+from swarmlet.model.checks import FirewallBlock, TrafficKind
 
 DAY = 86_400 * SECOND
 NOW = Instant(1_000 * DAY)
 GIB = 1024**3
 
 #: A machine with which all is well, before it is a node.
-WELL = Facts(
+WELL = HostFacts(
     hostname="m1",
     kernel="6.1.0",
     cgroups=2,
@@ -24,13 +33,13 @@ WELL = Facts(
     refused={},
     ip_forward=True,
     clock_synchronized=True,
-    disks=(Disk(path="/var/lib/swarmlet", free=50 * GIB),),
+    disks=(DiskFacts(path="/var/lib/swarmlet", free=50 * GIB),),
     memory=8 * GIB,
     memory_free=4 * GIB,
     subnets=("192.0.2.0/24",),
     daemon="1.0",
 )
-MANAGER = Membership(
+MANAGER = MembershipFacts(
     state="active",
     address="10.0.0.3:2377",
     issued=Instant(990 * DAY),
@@ -42,11 +51,11 @@ MANAGER = Membership(
 )
 
 
-def judged(facts: Facts) -> dict[str, Verdict]:
-    return {one.check: one for one in judge(Case(facts, NOW, "1.0"))}
+def judged(facts: HostFacts) -> dict[str, HostCheckResult]:
+    return {one.check: one for one in judge(CheckContext(facts, NOW, "1.0"))}
 
 
-def troubles(facts: Facts) -> dict[str, str]:
+def troubles(facts: HostFacts) -> dict[str, str]:
     return {name: one.result for name, one in judged(facts).items() if one.result != OK}
 
 
@@ -76,19 +85,19 @@ def test_of_a_machine_that_is_well_each_check_says_what_it_found() -> None:
         ("vxlan", PROBLEM, {"refused": {"vxlan": "Unknown device type"}}),
         ("bridge", PROBLEM, {"refused": {"bridge": "Unknown device type"}}),
         ("wireguard", WARNING, {"refused": {"wireguard": "no"}, "missing": ("wireguard-go",)}),
-        ("control-port", PROBLEM, {"control_port": Port(number=2377, taken_by="nginx")}),
-        ("data-port", PROBLEM, {"data_port": Port(number=4789, taken_by="vpn")}),
-        ("firewall", PROBLEM, {"refusals": (Refusal(chain="c", traffic=Traffic.VXLAN),)}),
+        ("control-port", PROBLEM, {"control_port": PortFacts(number=2377, taken_by="nginx")}),
+        ("data-port", PROBLEM, {"data_port": PortFacts(number=4789, taken_by="vpn")}),
+        ("firewall", PROBLEM, {"refusals": (FirewallBlock(chain="c", traffic=TrafficKind.VXLAN),)}),
         ("firewall", WARNING, {"suspects": ("ufw",)}),
         ("addresses", PROBLEM, {"taken_addresses": ("100.64.0.7",)}),
         ("addresses", WARNING, {"subnets": ("10.0.0.0/8",)}),
         ("ip-forward", WARNING, {"ip_forward": False}),
         ("ip-forward", PROBLEM, {"ip_forward": False, "member": MANAGER}),
         ("clock", WARNING, {"clock_synchronized": False}),
-        ("disk", PROBLEM, {"disks": (Disk(path="/", free=1000),)}),
-        ("disk", PROBLEM, {"disks": (Disk(path="/", free=50 * GIB, files=3),)}),
-        ("disk", PROBLEM, {"disks": (Disk(path="/", free=50 * GIB, read_only=True),)}),
-        ("disk", WARNING, {"disks": (Disk(path="/", free=GIB // 2),)}),
+        ("disk", PROBLEM, {"disks": (DiskFacts(path="/", free=1000),)}),
+        ("disk", PROBLEM, {"disks": (DiskFacts(path="/", free=50 * GIB, files=3),)}),
+        ("disk", PROBLEM, {"disks": (DiskFacts(path="/", free=50 * GIB, read_only=True),)}),
+        ("disk", WARNING, {"disks": (DiskFacts(path="/", free=GIB // 2),)}),
         ("memory", WARNING, {"memory_free": 1000}),
         ("daemon", WARNING, {"daemon": ""}),
         ("daemon", PROBLEM, {"daemon": "", "remains": True}),
@@ -103,7 +112,7 @@ def test_of_a_machine_that_is_well_each_check_says_what_it_found() -> None:
             {"member": replace(MANAGER, authority_expires=Instant(NOW + 9 * DAY))},
         ),
         ("certificate", WARNING, {"member": replace(MANAGER, expires=Instant(NOW + DAY))}),
-        ("autolock", PROBLEM, {"member": Membership(state="locked")}),
+        ("autolock", PROBLEM, {"member": MembershipFacts(state="locked")}),
         ("managers", WARNING, {"member": replace(MANAGER, managers=4, reachable=4)}),
         ("managers", WARNING, {"member": replace(MANAGER, managers=1, reachable=1)}),
         ("quorum", WARNING, {"member": replace(MANAGER, reachable=2)}),
@@ -132,21 +141,24 @@ def test_an_engine_that_hangs_is_not_to_be_started() -> None:
 
 def test_every_full_disk_is_named() -> None:
     """The engine's and swarmlet's may be two: room on the one is no help to the other."""
-    disks = (Disk(path="/var/lib/swarmlet", free=1000), Disk(path="/var/lib/docker", free=0))
+    disks = (
+        DiskFacts(path="/var/lib/swarmlet", free=1000),
+        DiskFacts(path="/var/lib/docker", free=0),
+    )
     found = judged(replace(WELL, disks=disks))["disk"].detail
     assert "/var/lib/swarmlet is full" in found
     assert "/var/lib/docker is full" in found
 
 
 def test_what_was_not_looked_at_is_no_finding() -> None:
-    assert set(judged(Facts(kernel="6.1", cgroups=1))) == {
+    assert set(judged(HostFacts(kernel="6.1", cgroups=1))) == {
         *("kernel", "programs", "control-port", "data-port", "addresses"),
     }
 
 
 def test_nobody_is_told_to_leave_for_an_expired_certificate() -> None:
     """On a manager that would end the cluster."""
-    for member in (MANAGER, Membership(state="locked"), Membership(state="active")):
+    for member in (MANAGER, MembershipFacts(state="locked"), MembershipFacts(state="active")):
         expired = replace(member, expires=NOW)
         found = judged(replace(WELL, member=expired))["certificate"]
         assert found.result == PROBLEM
@@ -158,7 +170,7 @@ def test_a_lone_node_needs_no_second_manager() -> None:
 
 
 def test_ports_of_a_node_are_its_own() -> None:
-    facts = replace(WELL, member=MANAGER, control_port=Port(number=2399, taken_by="swarmletd"))
+    facts = replace(WELL, member=MANAGER, control_port=PortFacts(number=2399, taken_by="swarmletd"))
     assert judged(facts)["control-port"].detail == "this node uses 2399/tcp"
 
 
@@ -173,7 +185,9 @@ def test_only_what_no_cluster_can_live_with_keeps_a_machine_out() -> None:
 def test_a_firewall_is_opened_in_its_own_words() -> None:
     fix = judged(replace(WELL, suspects=("ufw",)))["firewall"].fix
     assert fix == "sudo ufw allow 2377/tcp && sudo ufw allow 4789/udp"
-    refusals = (Refusal(chain="nft table inet firewalld, chain x", traffic=Traffic.CONTROL),)
+    refusals = (
+        FirewallBlock(chain="nft table inet firewalld, chain x", traffic=TrafficKind.CONTROL),
+    )
     fix = judged(replace(WELL, refusals=refusals))["firewall"].fix
     assert fix.startswith("sudo firewall-cmd --permanent --add-port=2377/tcp && ")
 

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from swarmlet.engine.client import Engine
 from swarmlet.host import looking
-from swarmlet.host.facts import Facts
+from swarmlet.host.facts import HostFacts
 from swarmlet.host.looking import holder, outcome
 
 from tests.fakes.engine import Visit, fake_engine
@@ -37,7 +37,7 @@ async def test_this_machine_is_looked_at(tmp_path: Path) -> None:
     assert facts.engine.is_manager
     assert Path(facts.disks[0].path) == tmp_path / "not" / "yet"
     assert not facts.remains
-    assert msgspec.convert(msgspec.to_builtins(facts), Facts) == facts
+    assert msgspec.convert(msgspec.to_builtins(facts), HostFacts) == facts
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a network namespace needs root")

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from swarmlet import unit
 from swarmlet.host import mending
-from swarmlet.host.mending import NotMended
+from swarmlet.host.mending import FixFailed
 
 
 def test_forwarding_is_on_now_and_after_a_boot(tmp_path: Path) -> None:
@@ -18,7 +18,7 @@ def test_forwarding_is_on_now_and_after_a_boot(tmp_path: Path) -> None:
 
 
 def test_what_cannot_be_written_is_named(tmp_path: Path) -> None:
-    with pytest.raises(NotMended, match="no/x cannot be written: No such file") as caught:
+    with pytest.raises(FixFailed, match="no/x cannot be written: No such file") as caught:
         mending.ip_forward(tmp_path / "no" / "x", tmp_path / "y")
     assert "sudo" in caught.value.advice
 
@@ -27,13 +27,13 @@ def test_without_its_service_the_daemon_is_not_started(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(unit, "FILE", tmp_path / "none.service")
-    with pytest.raises(NotMended, match="has no service swarmletd") as caught:
+    with pytest.raises(FixFailed, match="has no service swarmletd") as caught:
         mending.MENDERS["daemon"]()
     assert f"sudo {unit.program()} install" in caught.value.advice
 
 
 def test_what_a_program_says_is_passed_on() -> None:
-    with pytest.raises(NotMended, match="ls /no/such/thing: ls: cannot access"):
+    with pytest.raises(FixFailed, match="ls /no/such/thing: ls: cannot access"):
         mending._run("ls", "/no/such/thing")
-    with pytest.raises(NotMended, match="No such file or directory: 'no-such-program'"):
+    with pytest.raises(FixFailed, match="No such file or directory: 'no-such-program'"):
         mending._run("no-such-program")

@@ -8,8 +8,8 @@ import trio
 from swarmlet.clock import SECOND, Instant
 from swarmlet.manager.committer import Committer
 from swarmlet.manager.dispatcher import Dispatcher
-from swarmlet.manager.links import Links
-from swarmlet.manager.members import Members
+from swarmlet.manager.links import ManagerConnectionPool
+from swarmlet.manager.members import MembershipServer
 from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica
 from swarmlet.model.objects import (
@@ -35,15 +35,15 @@ from swarmlet.model.specs import (
 )
 from swarmlet.rpc.channel import Channel
 from swarmlet.rpc.messages import (
-    Acknowledged,
     Assignments,
-    Forwarding,
-    FromManager,
+    ForwardingUpdate,
     GoodbyeReason,
     Hello,
-    Message,
-    ProbeAnswer,
+    ManagerMessage,
     ProbeRequest,
+    ProbeResponse,
+    SessionMessage,
+    StatusAck,
     Welcome,
 )
 from swarmlet.security import ca, tokens
@@ -91,16 +91,16 @@ class RigEars:
 class Rig:
     """One manager that leads, without a network."""
 
-    def __init__(self, links: Links | None = None) -> None:
+    def __init__(self, links: ManagerConnectionPool | None = None) -> None:
         rng = Random(7)
         self.replica = Replica()
         self.consensus = MemoryConsensus("m1", self.replica)
-        self.links = links or Links(_no_link)
+        self.links = links or ManagerConnectionPool(_no_link)
         self.proposer = Proposer(
             self.consensus, self.links, replica=self.replica, member="m1", now=now, rng=rng
         )
         self.committer = Committer(self.proposer)
-        self.members = Members(
+        self.members = MembershipServer(
             self.replica, self.consensus, self.proposer, probe=_heard, now=now, rng=rng
         )
         self.ears = RigEars()
@@ -188,7 +188,7 @@ class Rig:
         """Connect an agent and let it say hello."""
         ours, theirs = memory_stream_pair()
         nursery.start_soon(self.dispatcher.serve, ours, node_id, host)
-        agent = Agent(Channel(theirs, FromManager, peer="manager"))
+        agent = Agent(Channel(theirs, ManagerMessage, peer="manager"))
         await agent.say(
             Hello(
                 description=DESCRIPTION,
@@ -213,16 +213,16 @@ class Rig:
 class Agent:
     """The other end of a session, in the test's hand."""
 
-    def __init__(self, channel: Channel[FromManager]) -> None:
+    def __init__(self, channel: Channel[ManagerMessage]) -> None:
         self.channel = channel
-        self.forwarding: list[Forwarding] = []
+        self.forwarding: list[ForwardingUpdate] = []
 
-    async def say(self, message: Message) -> None:
+    async def say(self, message: SessionMessage) -> None:
         await self.channel.send(message)
 
-    async def hear(self) -> FromManager:
+    async def hear(self) -> ManagerMessage:
         """The next message, but for what the node forwards by: that is kept aside."""
-        while isinstance(message := await self.channel.receive(), Forwarding):
+        while isinstance(message := await self.channel.receive(), ForwardingUpdate):
             self.forwarding.append(message)
         return message
 
@@ -230,13 +230,13 @@ class Agent:
         """Answer when the leader asks whether this agent is there."""
         while not isinstance(message := await self.hear(), ProbeRequest):
             pass
-        await self.say(ProbeAnswer(seq=message.seq, heard=False))
+        await self.say(ProbeResponse(seq=message.seq, heard=False))
 
     async def acknowledged(self, seq: int) -> None:
         """Wait for an acknowledgement; what else follows from a report may come before it."""
         while isinstance(message := await self.hear(), Assignments):
             pass
-        assert message == Acknowledged(seq=seq)
+        assert message == StatusAck(seq=seq)
 
     async def welcomed(self) -> Assignments:
         """Take the greeting; returns the full assignment set."""

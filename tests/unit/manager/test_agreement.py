@@ -5,11 +5,11 @@ from collections.abc import Callable
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.manager.agreement import EVERY, Agreement, judge
-from swarmlet.manager.links import Links
+from swarmlet.manager.agreement import EVERY, ConsistencyChecker, judge
+from swarmlet.manager.links import ManagerConnectionPool
 from swarmlet.model.objects import STATE_DIFFERS, NodeState
 from swarmlet.model.specs import Role
-from swarmlet.rpc.calls import Answer, AskDigest, BeginAnew, DigestIs, Done, Request
+from swarmlet.rpc.calls import AskDigest, BeginAnew, DigestIs, Done, RpcRequest, RpcResponse
 from swarmlet.state import snapshot
 from swarmlet.state.commands import FORMAT, ChangeNodes, NodeChange
 
@@ -37,7 +37,7 @@ async def _no_link(member: str) -> trio.abc.Stream:
     raise AssertionError(member)
 
 
-class Others(Links):
+class Others(ManagerConnectionPool):
     """Managers that have what the leader has, but for those that are ``odd``."""
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ class Others(Links):
         self.renewed: list[str] = []
         self.lost_requests = 0
 
-    async def call(self, member: str, body: Request) -> Answer:
+    async def call(self, member: str, body: RpcRequest) -> RpcResponse:
         if isinstance(body, BeginAnew):
             if self.lost_requests:
                 self.lost_requests -= 1
@@ -86,7 +86,7 @@ async def compare(others: Others, reads: int = FORMAT, times: int = 2) -> None:
     """Let the leader compare so often."""
     rig = others.rig
     assert rig
-    agreement = Agreement(
+    agreement = ConsistencyChecker(
         "m1",
         rig.replica,
         rig.proposer,

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed
-from swarmlet.manager.attaching import Attaching
+from swarmlet.manager.attaching import AttachmentHandler
 from swarmlet.model.forwarding import Attachment, TaskRecord
 from swarmlet.model.networks import Ipam, IpamConfig, NetworkSpec
 from swarmlet.model.objects import AttachedContainer, Network
@@ -18,7 +18,7 @@ from swarmlet.rpc.calls import (
     TellContainers,
 )
 from swarmlet.rpc.listener import RemoteNode
-from swarmlet.rpc.messages import Forwarding
+from swarmlet.rpc.messages import ForwardingUpdate
 from swarmlet.state.commands import ContainerReport, DeleteNode, PutNetwork
 
 from tests.unit.manager.rig import Agent, Rig
@@ -44,8 +44,8 @@ async def rig() -> Rig:
 
 
 @pytest.fixture
-def attaching(rig: Rig) -> Attaching:
-    return Attaching(rig.replica, rig.proposer)
+def attaching(rig: Rig) -> AttachmentHandler:
+    return AttachmentHandler(rig.replica, rig.proposer)
 
 
 def a_container(**fields: object) -> AttachedContainer:
@@ -55,7 +55,7 @@ def a_container(**fields: object) -> AttachedContainer:
     return replace(container, **fields)
 
 
-async def attach(attaching: Attaching, by: str = "w1", **fields: object) -> str:
+async def attach(attaching: AttachmentHandler, by: str = "w1", **fields: object) -> str:
     """Attach; the address."""
     request = AskAttach(container=a_container(**fields))
     answer = await attaching.answer(request, who(by))
@@ -64,7 +64,7 @@ async def attach(attaching: Attaching, by: str = "w1", **fields: object) -> str:
 
 
 async def test_a_node_gets_an_address_that_is_committed(
-    rig: Rig, attaching: Attaching, autojump_clock
+    rig: Rig, attaching: AttachmentHandler, autojump_clock
 ) -> None:
     assert await attach(attaching) == "10.9.0.2"
     assert rig.replica.view.address_owners("net") == {"10.9.0.2": IDENT}
@@ -76,7 +76,7 @@ async def test_a_node_gets_an_address_that_is_committed(
 
 
 async def test_a_node_asks_for_itself_whatever_it_says(
-    rig: Rig, attaching: Attaching, autojump_clock
+    rig: Rig, attaching: AttachmentHandler, autojump_clock
 ) -> None:
     """Neither can it say that a container runs with the attachment, nor when it was made."""
     await attach(attaching, "w2", node_id="w1", running=True, version=99)
@@ -92,7 +92,7 @@ async def test_a_node_asks_for_itself_whatever_it_says(
 
 
 async def test_a_node_that_was_removed_asks_in_vain(
-    rig: Rig, attaching: Attaching, autojump_clock
+    rig: Rig, attaching: AttachmentHandler, autojump_clock
 ) -> None:
     await rig.proposer.propose(DeleteNode(id="w1", expect=rig.the_node("w1").version))
     for request in (AskAttach(container=a_container()), AskContainers()):
@@ -113,29 +113,29 @@ async def test_a_node_that_was_removed_asks_in_vain(
     ],
 )
 async def test_what_would_fill_the_log_is_refused(
-    attaching: Attaching, fields: dict[str, object]
+    attaching: AttachmentHandler, fields: dict[str, object]
 ) -> None:
     request = AskAttach(container=a_container(**fields))
     with pytest.raises(InvalidInput):
         await attaching.answer(request, who("w1"))
 
 
-async def test_reports_are_bounded(attaching: Attaching) -> None:
+async def test_reports_are_bounded(attaching: AttachmentHandler) -> None:
     report = ContainerReport(IDENT, "abc", "n" * 256, running=True)
     with pytest.raises(InvalidInput):
         await attaching.answer(TellContainers(reports=(report,)), who("w1"))
 
 
-async def test_a_refusal_keeps_its_reason(attaching: Attaching) -> None:
+async def test_a_refusal_keeps_its_reason(attaching: AttachmentHandler) -> None:
     await attach(attaching)
     asked = (Attachment("net", "10.9.0.2"),)
     with pytest.raises(FailedPrecondition, match="in use by container box on node w1"):
         await attach(attaching, "w2", id="d" * 25, attachments=asked)
 
 
-async def news(agent: Agent) -> Forwarding:
+async def news(agent: Agent) -> ForwardingUpdate:
     message = await agent.channel.receive()
-    assert isinstance(message, Forwarding)
+    assert isinstance(message, ForwardingUpdate)
     return message
 
 
@@ -147,7 +147,7 @@ async def tasks_told(agent: Agent) -> tuple[TaskRecord, ...]:
 
 
 async def test_nodes_in_the_network_are_told_of_a_container(
-    rig: Rig, attaching: Attaching, autojump_clock
+    rig: Rig, attaching: AttachmentHandler, autojump_clock
 ) -> None:
     """Its own too, which takes part in the network with it; one in no network is not."""
     async with rig.running() as nursery:
@@ -176,7 +176,7 @@ async def test_nodes_in_the_network_are_told_of_a_container(
             pass
 
 
-async def test_a_node_is_told_which_network_has_a_name_now(attaching: Attaching) -> None:
+async def test_a_node_is_told_which_network_has_a_name_now(attaching: AttachmentHandler) -> None:
     """By name, identifier or the beginning of one; its own news may be older."""
 
     async def asked(wanted: str) -> str | None:
@@ -188,7 +188,9 @@ async def test_a_node_is_told_which_network_has_a_name_now(attaching: Attaching)
     assert [await asked(name) for name in ("fron", "")] == [None] * 2
 
 
-async def test_a_beginning_that_several_networks_have_is_an_error(attaching: Attaching) -> None:
+async def test_a_beginning_that_several_networks_have_is_an_error(
+    attaching: AttachmentHandler,
+) -> None:
     """But for the whole identifier or name of one of them."""
     for ident, name in (("nest1", "first"), ("nest2", "nest")):
         spec = NetworkSpec(name=name, attachable=True)

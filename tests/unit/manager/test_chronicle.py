@@ -2,22 +2,24 @@
 
 import trio
 from swarmlet.clock import SECOND, Instant
-from swarmlet.manager.chronicle import KEPT, Chronicle
+from swarmlet.manager.chronicle import KEPT, EventLog
 from swarmlet.manager.replica import Replica
 from swarmlet.model.specs import Role
 from swarmlet.state.commands import AnyCommand, DeleteService, PutNode, PutService, encode
-from swarmlet.state.events import Event
+from swarmlet.state.events import ClusterEvent
 
 from tests.fakes.world import a_node, a_service
 from tests.unit.manager.test_manager import ManagerRig
 
 
-def an_event(number: int) -> Event:
-    return Event(kind="node", action="update", id=str(number), attributes={}, at=Instant(number))
+def an_event(number: int) -> ClusterEvent:
+    return ClusterEvent(
+        kind="node", action="update", id=str(number), attributes={}, at=Instant(number)
+    )
 
 
 def test_it_forgets_the_oldest_and_a_follower_sees_the_gap() -> None:
-    chronicle = Chronicle()
+    chronicle = EventLog()
     for number in range(KEPT + 3):
         chronicle.tell(an_event(number))
     assert chronicle.page(2).first == 3
@@ -27,7 +29,7 @@ def test_it_forgets_the_oldest_and_a_follower_sees_the_gap() -> None:
 
 
 async def test_a_new_event_wakes_all_who_wait(autojump_clock: object) -> None:
-    chronicle = Chronicle()
+    chronicle = EventLog()
     async with trio.open_nursery() as nursery:
         for _ in range(3):
             nursery.start_soon(chronicle.wait)

@@ -2,7 +2,7 @@
 
 import pytest
 import trio
-from swarmlet.consensus.port import Applied, ProposalId
+from swarmlet.consensus.port import ApplyResult, ProposalId
 from swarmlet.manager.committer import MAX_BATCH, Committer
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.state.commands import DeleteTasks, ReportTasks, TaskReport
@@ -49,7 +49,7 @@ async def test_commit_whose_outcome_is_not_known_is_not_dropped(
     committer = Committer(rig.proposer)
     propose, slow = rig.consensus.propose, [trio.sleep_forever] * 2
 
-    async def at_last(command: bytes, *, ident: ProposalId | None = None) -> Applied:
+    async def at_last(command: bytes, *, ident: ProposalId | None = None) -> ApplyResult:
         if slow:
             await slow.pop()()
         return await propose(command, ident=ident)

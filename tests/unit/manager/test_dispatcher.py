@@ -22,17 +22,17 @@ from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.frames import RemoteProtocolError, frame
 from swarmlet.rpc.messages import (
     Assignments,
-    Beat,
-    Described,
-    FromManager,
+    DescriptionUpdate,
     Goodbye,
     GoodbyeReason,
+    Heartbeat,
+    HeartbeatResponse,
     Hello,
+    ManagerMessage,
     ProbeRequest,
-    Pulse,
-    Refused,
-    Report,
-    Settings,
+    SessionRefused,
+    SessionSettings,
+    StatusReport,
     Welcome,
 )
 from swarmlet.state.commands import (
@@ -63,7 +63,7 @@ async def rig() -> Rig:
 async def greeted(port: int = 2377) -> trio.abc.Stream:
     """The manager's end of a connection on which an agent has said hello."""
     ours, theirs = trio.testing.memory_stream_pair()
-    channel: Channel[FromManager] = Channel(theirs, FromManager, peer="manager")
+    channel: Channel[ManagerMessage] = Channel(theirs, ManagerMessage, peer="manager")
     await channel.send(Hello(description=DESCRIPTION, listen_port=port, swarmlet_version="0"))
     return ours
 
@@ -101,7 +101,7 @@ async def test_report_is_acknowledged_only_when_it_is_committed(rig: Rig, autoju
     await rig.task("t1", "w1")
     async with rig.welcomed() as agent:
         running = TaskStatus(state=TaskState.RUNNING, at=NOW)
-        await agent.say(Report(seq=4, statuses=(("t1", running),)))
+        await agent.say(StatusReport(seq=4, statuses=(("t1", running),)))
         await agent.acknowledged(4)
         assert rig.status_of("t1").state is TaskState.RUNNING
 
@@ -111,7 +111,7 @@ async def test_agent_cannot_report_the_task_of_another_node(rig: Rig, autojump_c
     await rig.task("t1", "m1")
     async with rig.welcomed() as agent:
         failed = TaskStatus(state=TaskState.FAILED, at=NOW)
-        await agent.say(Report(seq=1, statuses=(("t1", failed),)))
+        await agent.say(StatusReport(seq=1, statuses=(("t1", failed),)))
         await agent.acknowledged(1)
         assert rig.status_of("t1").state is TaskState.ASSIGNED
 
@@ -132,7 +132,7 @@ async def test_a_worker_cannot_have_the_container_of_another_ones_task(
         for seq, claimed in enumerate(("b" * 64, "../" * 20, "a" * 64, "b" * 64), start=1):
             container = ContainerStatus(container_id=claimed)
             status = TaskStatus(state=TaskState.RUNNING, at=NOW, container=container)
-            await agent.say(Report(seq=seq, statuses=(("t1", status),)))
+            await agent.say(StatusReport(seq=seq, statuses=(("t1", status),)))
             await agent.acknowledged(seq)
             assert rig.status_of("t1").container == (own if seq >= 3 else None)
         found = rig.replica.view.task_in("b" * 12)
@@ -177,7 +177,7 @@ async def test_what_a_node_says_of_itself_may_change(rig: Rig, autojump_clock) -
     tunnel = TunnelKeys(lanes=("key", ""))
     async with rig.welcomed() as agent:
         before = rig.the_node("w1").status
-        await agent.say(Described(description=replace(DESCRIPTION, tunnel=tunnel)))
+        await agent.say(DescriptionUpdate(description=replace(DESCRIPTION, tunnel=tunnel)))
         await trio.sleep(1)
         description = rig.the_node("w1").description
         assert description == replace(DESCRIPTION, tunnel=tunnel)
@@ -202,7 +202,7 @@ async def test_a_node_cannot_have_the_key_of_another_one(rig: Rig, autojump_cloc
             ("w1", own, own),
             ("w2", second, second),
         ):
-            await agents[name].say(Described(description=replace(DESCRIPTION, tunnel=said)))
+            await agents[name].say(DescriptionUpdate(description=replace(DESCRIPTION, tunnel=said)))
             await trio.sleep(2)
             description = rig.the_node(name).description
             assert description is not None
@@ -215,7 +215,7 @@ async def test_of_many_descriptions_the_last_one_counts(rig: Rig, autojump_clock
         before = rig.replica.view.index
         for number in range(100):
             tunnel = TunnelKeys(lanes=(f"key{number}", ""))
-            await agent.say(Described(description=replace(DESCRIPTION, tunnel=tunnel)))
+            await agent.say(DescriptionUpdate(description=replace(DESCRIPTION, tunnel=tunnel)))
         await trio.sleep(1)
         description = rig.the_node("w1").description
         assert description is not None
@@ -225,7 +225,9 @@ async def test_of_many_descriptions_the_last_one_counts(rig: Rig, autojump_clock
 
 async def test_a_node_cannot_fill_the_log_with_its_description(rig: Rig, autojump_clock) -> None:
     async with rig.welcomed() as agent:
-        await agent.say(Described(description=replace(DESCRIPTION, subnets=("x" * 70_000,))))
+        await agent.say(
+            DescriptionUpdate(description=replace(DESCRIPTION, subnets=("x" * 70_000,)))
+        )
         with pytest.raises(ConnectionLost):
             await agent.hear()
         assert rig.the_node("w1").description == DESCRIPTION
@@ -235,8 +237,8 @@ async def test_beats_are_heard_and_answered(rig: Rig, autojump_clock) -> None:
     """Each side learns from a beat that the other lives."""
     async with rig.welcomed() as agent:
         before = len(rig.ears.nodes)
-        await agent.say(Beat())
-        assert await agent.hear() == Pulse()
+        await agent.say(Heartbeat())
+        assert await agent.hear() == HeartbeatResponse()
         assert len(rig.ears.nodes) == before + 1
 
 
@@ -245,7 +247,7 @@ async def test_unknown_node_is_refused(rig: Rig, autojump_clock) -> None:
     async with rig.running() as nursery:
         agent = await rig.agent(nursery, "gone")
         answer = await agent.hear()
-        assert isinstance(answer, Refused)
+        assert isinstance(answer, SessionRefused)
         assert answer.code == "node-removed"
 
 
@@ -268,8 +270,8 @@ async def test_newer_session_of_a_node_replaces_the_older(rig: Rig, autojump_clo
         assert isinstance(await old.hear(), ProbeRequest)  # is it there?
         with pytest.raises(ConnectionLost):
             await old.hear()
-        await new.say(Beat())
-        assert await new.hear() == Pulse()
+        await new.say(Heartbeat())
+        assert await new.hear() == HeartbeatResponse()
 
 
 @pytest.mark.parametrize(
@@ -290,13 +292,13 @@ async def test_of_two_machines_with_one_identity_the_first_keeps_its_place(
         await first.live()
         node, copy, host = (second, first, "10.0.0.1") if wins else (first, second, "10.0.0.2")
         answer = await copy.hear()
-        assert isinstance(answer, Refused)
+        assert isinstance(answer, SessionRefused)
         assert answer.code == "identity-in-use"
         assert "swarmlet leave --force" in answer.message
         if wins:
             await node.welcomed()
-        await node.say(Beat())
-        while await node.hear() != Pulse():
+        await node.say(Heartbeat())
+        while await node.hear() != HeartbeatResponse():
             pass
         with pytest.raises(ConnectionLost):
             await copy.hear()
@@ -311,7 +313,7 @@ async def test_only_who_leaves_has_no_certificate_any_more(
     """A rotation of the CA waits for all others."""
     has = Credentials("root")
     async with rig.welcomed() as agent:
-        await agent.say(Described(description=replace(DESCRIPTION, credentials=has)))
+        await agent.say(DescriptionUpdate(description=replace(DESCRIPTION, credentials=has)))
         await trio.testing.wait_all_tasks_blocked()
         await agent.say(Goodbye(reason=reason))
         await trio.testing.wait_all_tasks_blocked()
@@ -377,7 +379,7 @@ async def test_new_manager_is_made_known_to_agents(rig: Rig, autojump_clock) -> 
         )
         await rig.proposer.propose(PutNode(node=changed, expect=0))
         news = await agent.hear()
-        assert isinstance(news, Settings)
+        assert isinstance(news, SessionSettings)
         assert [peer.addr for peer in news.managers] == ["10.0.0.1:2377", "10.0.0.2:2377"]
 
 
@@ -386,7 +388,7 @@ async def test_worker_cannot_fill_the_log_with_words(rig: Rig, autojump_clock) -
     await rig.task("t1", "w1")
     async with rig.welcomed() as agent:
         failed = TaskStatus(state=TaskState.FAILED, at=NOW, err="x" * 3_000_000)
-        await agent.say(Report(seq=1, statuses=(("t1", failed),)))
+        await agent.say(StatusReport(seq=1, statuses=(("t1", failed),)))
         await agent.acknowledged(1)
         assert rig.status_of("t1").state is TaskState.FAILED
         assert len(rig.status_of("t1").err) <= MAX_TEXT
@@ -400,7 +402,7 @@ async def test_report_of_thousands_of_tasks_is_committed_in_pieces(
     async with rig.welcomed() as agent:
         running = TaskStatus(state=TaskState.RUNNING, at=NOW, message="y" * MAX_TEXT)
         statuses = tuple((f"unknown{n}", running) for n in range(3_000))
-        await agent.say(Report(seq=1, statuses=(*statuses, ("t1", running))))
+        await agent.say(StatusReport(seq=1, statuses=(*statuses, ("t1", running))))
         await agent.acknowledged(1)
         assert rig.status_of("t1").state is TaskState.RUNNING
 
@@ -412,7 +414,7 @@ async def test_what_a_worker_says_of_foreign_tasks_never_reaches_the_log(
     async with rig.welcomed() as agent:
         before = rig.consensus.applied
         running = TaskStatus(state=TaskState.RUNNING, at=NOW)
-        await agent.say(Report(seq=1, statuses=(("x" * 2_000_000, running),)))
+        await agent.say(StatusReport(seq=1, statuses=(("x" * 2_000_000, running),)))
         await agent.acknowledged(1)
         assert rig.consensus.applied == before
 
@@ -457,7 +459,7 @@ async def test_promotion_during_the_greeting_is_told(rig: Rig, autojump_clock) -
         await rig.members.update_node("w1", node.version, replace(node.spec, role=Role.MANAGER))
         await agent.welcomed()
         news = await agent.hear()
-        assert isinstance(news, Settings)
+        assert isinstance(news, SessionSettings)
         assert news.role is Role.MANAGER
 
 
@@ -495,7 +497,7 @@ async def test_packets_for_a_node_go_to_the_address_that_it_advertises(
 
     monkeypatch.setattr(rig.dispatcher, "_is_reachable", reaches)
     ours, theirs = trio.testing.memory_stream_pair()
-    channel: Channel[FromManager] = Channel(theirs, FromManager, peer="manager")
+    channel: Channel[ManagerMessage] = Channel(theirs, ManagerMessage, peer="manager")
     hello = Hello(
         description=DESCRIPTION, listen_port=7946, addr="192.168.50.7", swarmlet_version="0"
     )
@@ -512,10 +514,10 @@ async def test_a_status_that_the_state_has_costs_no_entry(rig: Rig) -> None:
     await rig.task("t1", "w1")
     statuses = (("t1", TaskStatus(state=TaskState.RUNNING, at=NOW)),)
     async with rig.welcomed() as agent:
-        await agent.say(Report(seq=1, statuses=statuses))
+        await agent.say(StatusReport(seq=1, statuses=statuses))
         await agent.acknowledged(1)
         index = rig.replica.view.index
-        await agent.say(Report(seq=2, statuses=statuses))
+        await agent.say(StatusReport(seq=2, statuses=statuses))
         await agent.acknowledged(2)
         assert rig.replica.view.index == index
 
@@ -564,7 +566,7 @@ async def test_many_joins_are_announced_together(
             await trio.sleep(0.1)
         assert announced() == [1] * fanout.JOIN_BURST
         if other_change:
-            await agent.say(Described(description=replace(DESCRIPTION, hostname="renamed")))
+            await agent.say(DescriptionUpdate(description=replace(DESCRIPTION, hostname="renamed")))
         await trio.sleep(0.1 if other_change else 10)
         assert announced()[fanout.JOIN_BURST :] == [len(joiners) - fanout.JOIN_BURST]
 
@@ -587,7 +589,7 @@ async def test_heartbeats_of_a_large_cluster_are_grouped(rig: Rig, autojump_cloc
     async with rig.welcomed() as agent:
         for arrival, shift in ((1.02, -0.02), (2.17, 0.03)):
             await trio.sleep_until(arrival)
-            await agent.say(Beat())
+            await agent.say(Heartbeat())
             assert (await agent.hear()).shift == pytest.approx(shift)
 
 

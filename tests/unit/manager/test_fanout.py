@@ -4,15 +4,15 @@ from random import Random
 
 import pytest
 import trio
-from swarmlet.agent.records import Records
+from swarmlet.agent.records import ForwardingReceiver
 from swarmlet.control import forwarding
 from swarmlet.manager import fanout, feed
 from swarmlet.manager.withdrawals import PATIENCE
-from swarmlet.model.forwarding import Record
+from swarmlet.model.forwarding import ForwardingRecord
 from swarmlet.model.objects import Service, Task, TaskState, TaskStatus
 from swarmlet.model.specs import PortConfig
 from swarmlet.pacing import TIME_SLICE
-from swarmlet.rpc.messages import Assignments, Forwarded, Forwarding
+from swarmlet.rpc.messages import Assignments, ForwardingAck, ForwardingUpdate
 from swarmlet.state.commands import (
     ChangeTasks,
     CreateTasks,
@@ -23,7 +23,7 @@ from swarmlet.state.commands import (
     TaskChange,
     TaskReport,
 )
-from swarmlet.state.store import View
+from swarmlet.state.store import StoreView
 from trio.testing import MockClock
 
 from tests.fakes.world import a_network, a_service
@@ -38,7 +38,7 @@ class Subscribers:
 
     def __init__(self, rig: Rig) -> None:
         self.rig = rig
-        self.records = {node_id: Records() for node_id in NODES}
+        self.records = {node_id: ForwardingReceiver() for node_id in NODES}
         self.messages = dict.fromkeys(NODES, 0)
         self.stopped: set[str] = set()
 
@@ -50,10 +50,10 @@ class Subscribers:
     async def _follow(self, node_id: str, agent: Agent) -> None:
         while True:
             message = await agent.channel.receive()
-            if isinstance(message, Forwarding) and self.records[node_id].take(message):
+            if isinstance(message, ForwardingUpdate) and self.records[node_id].take(message):
                 self.messages[node_id] += 1
                 if message.confirm:
-                    await agent.say(Forwarded(seq=message.seq))
+                    await agent.say(ForwardingAck(seq=message.seq))
             for task in message.tasks if isinstance(message, Assignments) else ():
                 if task.state.ended:
                     continue
@@ -113,7 +113,7 @@ async def change_something(rig: Rig, rng: Random, slot: int) -> None:
             await report(rig, task.id, task.node_id, TaskState.FAILED)
 
 
-def expected(view: View, node_id: str) -> dict[str, Record]:
+def expected(view: StoreView, node_id: str) -> dict[str, ForwardingRecord]:
     networks = forwarding.networks_on(view, node_id)
 
     def concerns(member: Task | Service, service_id: str) -> bool:
@@ -133,7 +133,7 @@ async def test_nodes_converge_on_their_records(
 ) -> None:
     rng, agents, view, make = Random(seed), Subscribers(rig), rig.replica.view, forwarding.record
 
-    def slow_record(view: View, ident: str) -> Record | None:
+    def slow_record(view: StoreView, ident: str) -> ForwardingRecord | None:
         autojump_clock.jump(TIME_SLICE)
         return make(view, ident)
 

@@ -2,7 +2,7 @@
 
 import pytest
 import trio
-from swarmlet.manager.feed import Feed, RecordTable
+from swarmlet.manager.feed import ForwardingSync, RecordTable
 from swarmlet.model.forwarding import TaskRecord
 from swarmlet.model.networks import Ipam, IpamConfig, NetworkSpec
 from swarmlet.model.objects import (
@@ -22,7 +22,7 @@ from swarmlet.model.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from swarmlet.rpc.messages import Assignments, Forwarded, Forwarding
+from swarmlet.rpc.messages import Assignments, ForwardingAck, ForwardingUpdate
 from swarmlet.state.commands import (
     ChangeNodes,
     ChangeTasks,
@@ -77,14 +77,14 @@ async def shut_down(rig: Rig, task_id: str) -> None:
     await rig.proposer.propose(ChangeTasks(changes=(change,)))
 
 
-async def news(agent: Agent) -> Forwarding:
+async def news(agent: Agent) -> ForwardingUpdate:
     """The next message that says what to forward by."""
     message = await agent.channel.receive()
-    assert isinstance(message, Forwarding)
+    assert isinstance(message, ForwardingUpdate)
     return message
 
 
-def task_ids(message: Forwarding) -> set[str]:
+def task_ids(message: ForwardingUpdate) -> set[str]:
     return {record.id for record in message.tasks}
 
 
@@ -185,10 +185,10 @@ async def test_a_task_is_stopped_when_no_node_sends_it_clients_any_more(
         await shut_down(rig, "t1")
         told = [await news(agent) for agent in (near, far)]
         assert [(r.id, r.serving) for t in told for r in t.tasks] == [("t1", False)] * 2
-        await near.say(Forwarded(seq=told[0].seq))
+        await near.say(ForwardingAck(seq=told[0].seq))
         await trio.testing.wait_all_tasks_blocked()
         before = trio.current_time()
-        await far.say(Forwarded(seq=told[1].seq))
+        await far.say(ForwardingAck(seq=told[1].seq))
         assert await told_to_stop(near) == [("t1", TaskState.SHUTDOWN)]
         assert trio.current_time() - before < 1  # of the mock clock: nothing had to expire
 
@@ -218,11 +218,11 @@ async def test_a_node_that_is_not_connected_is_waited_for_too(
         near = await rig.agent(nursery, "w1")
         everything = await near.welcomed()
         assert (everything.tasks, everything.others) == ((), ("t1",))
-        await near.say(Forwarded(seq=1))
+        await near.say(ForwardingAck(seq=1))
         far = await rig.agent(nursery, "w2")
         await far.welcomed()
         before = trio.current_time()
-        await far.say(Forwarded(seq=1))
+        await far.say(ForwardingAck(seq=1))
         assert await told_to_stop(near) == [("t1", TaskState.SHUTDOWN)]
         assert trio.current_time() - before < 1
 
@@ -233,9 +233,9 @@ async def test_a_node_that_is_lost_is_not_waited_for(rig: Rig, autojump_clock: o
     async with rig.running() as nursery:
         near = await rig.agent(nursery, "w1")
         await near.welcomed()
-        await near.say(Forwarded(seq=1))
+        await near.say(ForwardingAck(seq=1))
         await shut_down(rig, "t1")
-        await near.say(Forwarded(seq=(await news(near)).seq))
+        await near.say(ForwardingAck(seq=(await news(near)).seq))
         await trio.testing.wait_all_tasks_blocked()
         before = trio.current_time()
         lost = NodeStatus(state=NodeState.DOWN, addr="10.99.0.2")
@@ -269,7 +269,7 @@ async def test_a_node_is_not_known_to_have_stopped_before_it_says_so(
     await rig.task("t2", "w2", slot=2)
     table = RecordTable()
     table.refresh(rig.replica.view, "t1")
-    feed = Feed("w2", table)
+    feed = ForwardingSync("w2", table)
     feed.next(rig.replica.view)
     feed.confirm(1)
     assert table.unconfirmed(["net"]) == {}

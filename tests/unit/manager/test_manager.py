@@ -8,9 +8,9 @@ import trio
 from msgspec.structs import replace
 from swarmlet.clock import SECOND, Instant
 from swarmlet.errors import NotAllowed, Unavailable
-from swarmlet.manager.links import Links
+from swarmlet.manager.links import ManagerConnectionPool
 from swarmlet.manager.manager import Manager
-from swarmlet.manager.reach import FindsFit
+from swarmlet.manager.reach import ReadinessProbe
 from swarmlet.manager.replica import Replica
 from swarmlet.model.defaults import DOWN_AFTER
 from swarmlet.model.objects import NodeState
@@ -18,14 +18,14 @@ from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import (
     AskContainers,
     AskRenew,
-    Caller,
     CallRefused,
     Renewed,
+    RpcClient,
     call_once,
 )
 from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.listener import RemoteNode
-from swarmlet.rpc.messages import FromManager, GoodbyeReason, Hello
+from swarmlet.rpc.messages import GoodbyeReason, Hello, ManagerMessage
 from swarmlet.security import ca
 from swarmlet.state.commands import FORMAT, ChangeNodes, DeleteNode, NodeChange
 from swarmlet.state.formats import FIRST
@@ -80,7 +80,7 @@ async def _alive(node_id: str, addr: str) -> bool:
 class ManagerRig(Rig):
     """A whole manager, its replica and member in the test's hand."""
 
-    def __init__(self, *, finds_fit: FindsFit = _silent) -> None:
+    def __init__(self, *, finds_fit: ReadinessProbe = _silent) -> None:
         super().__init__()
         self.member = Member(self.replica)
         self.manager = Manager(
@@ -269,14 +269,14 @@ async def test_an_expired_certificate_gets_its_node_a_new_one_and_nothing_else(
             hello = Hello(
                 description=DESCRIPTION, listen_port=1, swarmlet_version="0", instance="b"
             )
-            agent = Agent(Channel(theirs, FromManager, peer="m1"))
+            agent = Agent(Channel(theirs, ManagerMessage, peer="m1"))
             await agent.say(hello)
             if "another machine" in refused:
                 nursery.start_soon(agent.live)
             await trio.testing.wait_all_tasks_blocked()
         ours, theirs = trio.testing.memory_stream_pair()
         nursery.start_soon(rig.manager.serve_manager, ours, who)
-        caller = Caller(theirs, peer="m1")
+        caller = RpcClient(theirs, peer="m1")
         nursery.start_soon(caller.run)
         with pytest.raises(CallRefused, match="expired"):
             await caller.call(AskContainers())
@@ -299,7 +299,7 @@ async def test_a_copy_of_the_leader_is_found_where_it_is(autojump_clock: object)
         for copy, host in ((False, "127.0.0.1"), (True, "10.0.0.9")):
             ours, theirs = trio.testing.memory_stream_pair()
             nursery.start_soon(rig.manager.serve_agent, ours, replace(who, host=host))
-            agent = Agent(Channel(theirs, FromManager, peer="m1"))
+            agent = Agent(Channel(theirs, ManagerMessage, peer="m1"))
             await agent.say(
                 Hello(description=DESCRIPTION, listen_port=1, swarmlet_version="0", copy=copy)
             )
@@ -352,7 +352,7 @@ async def test_a_leader_that_hangs_up_is_perhaps_older(monkeypatch: pytest.Monke
     rig = ManagerRig()
     await rig.member.add_member("m2")
     await rig.member.transfer_leadership("m2")
-    monkeypatch.setattr(Links, "call", broken)
+    monkeypatch.setattr(ManagerConnectionPool, "call", broken)
     with pytest.raises(Unavailable, match="did not answer this request") as caught:
         await rig.manager.let_lead("m3")
     assert "older version" in caught.value.advice
@@ -371,7 +371,7 @@ async def test_a_newer_format_is_written_once_all_managers_say_that_they_read_it
         ours, theirs = trio.testing.memory_stream_pair()
         who = RemoteNode(node_id, Role.MANAGER, "c1", "10.0.0.9")
         nursery.start_soon(rig.manager.serve_agent, ours, who)
-        channel: Channel[FromManager] = Channel(theirs, FromManager, peer="manager")
+        channel: Channel[ManagerMessage] = Channel(theirs, ManagerMessage, peer="manager")
         await channel.send(
             Hello(description=DESCRIPTION, listen_port=1, swarmlet_version="0", reads=reads)
         )

@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.manager import payloads
-from swarmlet.manager.payloads import PayloadFeed
+from swarmlet.manager.payloads import PayloadSync
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.specs import Driver
-from swarmlet.rpc.messages import Assignments, Payloads, Report
+from swarmlet.rpc.messages import Assignments, Payloads, StatusReport
 from swarmlet.state.commands import (
     ChangeTasks,
     CreateTasks,
@@ -50,7 +50,7 @@ def said(messages: list[Payloads]) -> list[tuple[dict[str, bytes], tuple[str, ..
 
 
 def test_what_many_tasks_share_is_sent_once(world: World) -> None:
-    feed = PayloadFeed()
+    feed = PayloadSync()
     for number in range(100):
         placed(world, f"t{number}")
     ids = [f"t{number}" for number in range(100)]
@@ -60,7 +60,7 @@ def test_what_many_tasks_share_is_sent_once(world: World) -> None:
 
 
 def test_it_goes_with_the_last_task_that_needs_it(world: World) -> None:
-    feed = PayloadFeed()
+    feed = PayloadSync()
     placed(world, "t1")
     placed(world, "t2")
     feed.next(world.store, ["t1", "t2"])
@@ -74,7 +74,7 @@ def test_it_goes_with_the_last_task_that_needs_it(world: World) -> None:
 
 
 def test_a_successor_keeps_what_it_shares(world: World) -> None:
-    feed = PayloadFeed()
+    feed = PayloadSync()
     placed(world, "t1")
     feed.next(world.store, ["t1"])
     world.service(a_service(secrets=("key", "other")))
@@ -84,7 +84,7 @@ def test_a_successor_keeps_what_it_shares(world: World) -> None:
 
 
 def test_a_task_that_waits_for_a_place_needs_nothing(world: World) -> None:
-    feed = PayloadFeed()
+    feed = PayloadSync()
     found = world.found()
     task = NewTask(id="t1", slot=1, node_id="n0")
     command = CreateTasks(service_id="web", spec_version=found.spec_version, tasks=(task,))
@@ -98,7 +98,7 @@ def test_much_data_goes_in_several_messages(world: World, monkeypatch: pytest.Mo
     world.secrets(*(a_secret(name, data=bytes(6 if name != "c" else 20)) for name in names))
     world.service(a_service("many", secrets=names))
     placed(world, "t1", service="many")
-    messages = PayloadFeed().next(world.store, ["t1"])
+    messages = PayloadSync().next(world.store, ["t1"])
     assert [list(message.data) for message in messages] == [["id-a"], ["id-b"], ["id-c"], ["id-d"]]
 
 
@@ -108,7 +108,7 @@ def test_templates_are_named(world: World) -> None:
     world.configs(replace(template, spec=spec))
     world.service(a_service("many", secrets=("key",), configs=("page",)))
     placed(world, "t1", service="many")
-    (message,) = PayloadFeed().next(world.store, ["t1"])
+    (message,) = PayloadSync().next(world.store, ["t1"])
     assert (sorted(message.data), message.templates) == (["id-key", "id-page"], ("id-page",))
 
 
@@ -151,7 +151,7 @@ async def test_data_comes_before_the_task_and_to_its_node_only(rig: Rig, autojum
         await rig.proposer.propose(ChangeTasks(changes=(stop,)))
         assert isinstance(await one.hear(), Assignments)
         ended = TaskStatus(state=TaskState.SHUTDOWN, at=NOW)
-        await one.say(Report(seq=1, statuses=(("t1", ended),)))
+        await one.say(StatusReport(seq=1, statuses=(("t1", ended),)))
         while not isinstance(message := await one.hear(), Payloads):
             pass
         assert message == Payloads(gone=("id-key",))

@@ -12,24 +12,24 @@ from swarmlet.consensus.port import MemberStatus, OutcomeUnknown, ProposalId
 from swarmlet.control.decision import Decision
 from swarmlet.errors import (
     AlreadyExists,
-    LeaderSilent,
+    LeaderTimeout,
     NoQuorum,
     NotFound,
     OutOfSequence,
     ReplicaBehind,
 )
-from swarmlet.manager.links import Links
-from swarmlet.manager.loops import MAX_ITEMS, Loop, Rule, batches
+from swarmlet.manager.links import ManagerConnectionPool
+from swarmlet.manager.loops import MAX_ITEMS, LoopSpec, ReconcileLoop, batches
 from swarmlet.manager.proposer import NO_QUORUM_AFTER, Proposer
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.rpc.calls import (
-    Answer,
     AskReadIndex,
     Committed,
     Forward,
     ReadIndexIs,
-    Request,
+    RpcRequest,
+    RpcResponse,
     serve_calls,
 )
 from swarmlet.rpc.channel import ConnectionLost
@@ -39,7 +39,7 @@ from swarmlet.state.commands import (
     DeleteTasks,
     PutService,
 )
-from swarmlet.state.store import Change, View
+from swarmlet.state.store import ChangeSet, StoreView
 
 from tests.unit.consensus.cluster import running
 from tests.unit.manager.rig import Rig, now
@@ -104,7 +104,7 @@ async def test_call_to_a_dead_leader_ends_when_another_leads(
         assert member == "m2"
         return hung
 
-    links = Links(dial)
+    links = ManagerConnectionPool(dial)
     rig = Rig(links)
     rig.consensus.lose_leadership(to="m2")
     await nursery.start(links.run)
@@ -127,7 +127,7 @@ async def test_forwarded_write_returns_when_the_local_replica_has_it(
     ours, theirs = trio.testing.memory_stream_pair()
     follower: Rig
 
-    async def handle(request: Request) -> Answer:
+    async def handle(request: RpcRequest) -> RpcResponse:
         assert isinstance(request, Forward)
         applied = await leader.consensus.propose(request.command)
         follower.consensus.gain_leadership()  # replication, as far as this test needs it
@@ -138,7 +138,7 @@ async def test_forwarded_write_returns_when_the_local_replica_has_it(
     async def dial(_member: str) -> trio.abc.Stream:
         return ours
 
-    links = Links(dial)
+    links = ManagerConnectionPool(dial)
     follower = Rig(links)
     follower.consensus.lose_leadership(to="m2")
     await nursery.start(links.run)
@@ -154,7 +154,7 @@ class Lagging:
     def __init__(self, nursery: trio.Nursery, *, silent: bool = False, slow: float = 0) -> None:
         self.nursery, self.silent, self.slow = nursery, silent, slow
         self.leader = Rig()
-        self.links = Links(self._dial)
+        self.links = ManagerConnectionPool(self._dial)
         self.rig = Rig(self.links)
         self.rig.consensus.lose_leadership(to="m2")
 
@@ -177,7 +177,7 @@ class Lagging:
         self.nursery.start_soon(_serve, theirs, self._handle)
         return ours
 
-    async def _handle(self, request: Request) -> Answer:
+    async def _handle(self, request: RpcRequest) -> RpcResponse:
         if self.silent:
             await trio.sleep_forever()
         await trio.sleep(self.slow)
@@ -233,7 +233,7 @@ async def test_leader_that_is_known_and_silent_is_not_missing(
     await lagging.start()
     with pytest.raises(OutcomeUnknown, match="may have been made"):
         await lagging.rig.proposer.propose(_service("web"))
-    with pytest.raises(LeaderSilent):
+    with pytest.raises(LeaderTimeout):
         await lagging.rig.proposer.barrier()
     nursery.cancel_scope.cancel()
 
@@ -300,7 +300,9 @@ async def test_leader_that_is_cut_off_says_so_within_two_seconds(
         assert trio.current_time() - start < 2
 
 
-async def _serve(stream: trio.abc.Stream, handle: Callable[[Request], Awaitable[Answer]]) -> None:
+async def _serve(
+    stream: trio.abc.Stream, handle: Callable[[RpcRequest], Awaitable[RpcResponse]]
+) -> None:
     try:
         await serve_calls(stream, handle, peer="follower")
     except* ConnectionLost:
@@ -327,7 +329,7 @@ async def test_loop_decides_again_when_its_proposal_is_refused(
     rig = Rig()
     seen: list[set[str]] = []
 
-    def decide(view: View, dirty: set[str], at: Instant) -> Decision:
+    def decide(view: StoreView, dirty: set[str], at: Instant) -> Decision:
         seen.append(set(dirty))
         if "s1" not in dirty or view.service("s1") is not None:
             return Decision()
@@ -335,8 +337,8 @@ async def test_loop_decides_again_when_its_proposal_is_refused(
         command = _service("web")
         return Decision((PutService(service=command.service, expect=expect),))
 
-    rule = Rule("test", lambda _view, change: change.services | {"s1"}, decide)
-    loop = Loop(rule, replica=rig.replica, proposer=rig.proposer, now=now)
+    rule = LoopSpec("test", lambda _view, change: change.services | {"s1"}, decide)
+    loop = ReconcileLoop(rule, replica=rig.replica, proposer=rig.proposer, now=now)
     nursery.start_soon(loop.run)
     await trio.sleep(1)  # of the mock clock
     assert rig.replica.view.service("s1") is not None
@@ -352,11 +354,11 @@ async def test_loop_is_not_kept_busy_by_what_is_refused_for_good(
     rig = Rig()
     refused = PutService(service=_service("web").service, expect=99)
 
-    def decide(view: View, dirty: set[str], at: Instant) -> Decision:
+    def decide(view: StoreView, dirty: set[str], at: Instant) -> Decision:
         return Decision() if view.service("s2") else Decision((refused,))
 
-    rule = Rule("test", lambda _view, change: change.services | {"s1"}, decide)
-    loop = Loop(rule, replica=rig.replica, proposer=rig.proposer, now=now)
+    rule = LoopSpec("test", lambda _view, change: change.services | {"s1"}, decide)
+    loop = ReconcileLoop(rule, replica=rig.replica, proposer=rig.proposer, now=now)
     nursery.start_soon(loop.run)
     await trio.sleep(60)
     assert 30 < loop.refusals < 100
@@ -374,14 +376,16 @@ async def test_loop_sees_every_change_that_came_while_it_was_busy(
     rig = Rig()
     seen: set[str] = set()
 
-    def decide(_view: View, dirty: set[str], at: Instant) -> Decision:
+    def decide(_view: StoreView, dirty: set[str], at: Instant) -> Decision:
         seen.update(dirty)
         return Decision()
 
-    def dirty(_view: View, change: Change) -> set[str]:
+    def dirty(_view: StoreView, change: ChangeSet) -> set[str]:
         return set(change.services)
 
-    loop = Loop(Rule("test", dirty, decide), replica=rig.replica, proposer=rig.proposer, now=now)
+    loop = ReconcileLoop(
+        LoopSpec("test", dirty, decide), replica=rig.replica, proposer=rig.proposer, now=now
+    )
     nursery.start_soon(loop.run)
     for number in range(20):
         await rig.proposer.propose(_service(f"web{number}", f"s{number}"))
@@ -400,16 +404,16 @@ async def test_loop_catches_up_in_parts_before_it_decides_in_batches(
     parts: list[int] = []
     decided: list[tuple[int, int]] = []
 
-    def dirty(_view: View, change: Change) -> set[str]:
+    def dirty(_view: StoreView, change: ChangeSet) -> set[str]:
         parts.append(len(change.services))
         return change.services
 
-    def decide(_view: View, batch: set[str], _at: Instant) -> Decision:
+    def decide(_view: StoreView, batch: set[str], _at: Instant) -> Decision:
         decided.append((sum(parts), len(batch)))
         return Decision(deferred=frozenset(batch if len(decided) == 1 else ()))
 
-    rule = Rule("test", dirty, decide, batch=2)
-    nursery.start_soon(Loop(rule, replica=rig.replica, proposer=rig.proposer, now=now).run)
+    rule = LoopSpec("test", dirty, decide, batch=2)
+    nursery.start_soon(ReconcileLoop(rule, replica=rig.replica, proposer=rig.proposer, now=now).run)
     await trio.sleep(1)
     assert max(parts) <= 3
     assert decided == [(5, 2), (5, 2), (5, 2), (5, 1)]
@@ -428,12 +432,12 @@ async def test_changes_gather_only_in_a_large_cluster(
     for number in range(nodes):
         await rig.node(f"w{number}")
 
-    def decide(_view: View, batch: set[str], _at: Instant) -> Decision:
+    def decide(_view: StoreView, batch: set[str], _at: Instant) -> Decision:
         sizes.append(len(batch))
         return Decision()
 
-    rule = Rule("test", lambda _view, change: change.services, decide)
-    nursery.start_soon(Loop(rule, replica=rig.replica, proposer=rig.proposer, now=now).run)
+    rule = LoopSpec("test", lambda _view, change: change.services, decide)
+    nursery.start_soon(ReconcileLoop(rule, replica=rig.replica, proposer=rig.proposer, now=now).run)
     await trio.sleep(1)
     for number in range(3):
         await rig.proposer.propose(_service(f"web{number}", f"s{number}"))

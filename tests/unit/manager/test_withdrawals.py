@@ -1,17 +1,17 @@
 """A task is stopped when nobody sends it connections any more, or when that took too long."""
 
 import pytest
-from swarmlet.manager.withdrawals import LINGER, PATIENCE, Withdrawals
+from swarmlet.manager.withdrawals import LINGER, PATIENCE, DrainTracker
 
 
 @pytest.fixture
-def one() -> Withdrawals:
-    withdrawals = Withdrawals()
+def one() -> DrainTracker:
+    withdrawals = DrainTracker()
     withdrawals.begin(["t"], {"a": 3, "b": 7}, 10.0)
     return withdrawals
 
 
-def test_it_is_held_until_the_last_node_confirms_and_a_little_longer(one: Withdrawals) -> None:
+def test_it_is_held_until_the_last_node_confirms_and_a_little_longer(one: DrainTracker) -> None:
     """What is under way then is still answered."""
     one.confirmed("a", 3, 10.1)
     assert one.wake_at == 10.0 + PATIENCE
@@ -22,7 +22,7 @@ def test_it_is_held_until_the_last_node_confirms_and_a_little_longer(one: Withdr
     assert not one.holds("t")
 
 
-def test_an_older_confirmation_says_nothing(one: Withdrawals) -> None:
+def test_an_older_confirmation_says_nothing(one: DrainTracker) -> None:
     one.confirmed("a", 2, 10.2)
     one.down("b", 10.3)
     assert one.wake_at == 10.0 + PATIENCE
@@ -30,7 +30,7 @@ def test_an_older_confirmation_says_nothing(one: Withdrawals) -> None:
     assert one.wake_at == 10.4 + LINGER
 
 
-def test_a_node_that_is_lost_is_not_waited_for(one: Withdrawals) -> None:
+def test_a_node_that_is_lost_is_not_waited_for(one: DrainTracker) -> None:
     one.down("a", 10.1)
     one.down("b", 10.2)
     assert one.wake_at == 10.2 + LINGER
@@ -38,7 +38,7 @@ def test_a_node_that_is_lost_is_not_waited_for(one: Withdrawals) -> None:
 
 def test_what_was_told_before_is_waited_for_too() -> None:
     """The message is on its way, or its rules are not in force yet."""
-    withdrawals = Withdrawals()
+    withdrawals = DrainTracker()
     withdrawals.begin(["t"], {"a": 3}, 10.0)
     withdrawals.confirmed("a", 2, 10.1)
     assert withdrawals.wake_at == 10.0 + PATIENCE
@@ -46,7 +46,7 @@ def test_what_was_told_before_is_waited_for_too() -> None:
     assert withdrawals.wake_at == 10.2 + LINGER
 
 
-def test_a_node_that_comes_back_confirms_all_that_it_is_told_anew(one: Withdrawals) -> None:
+def test_a_node_that_comes_back_confirms_all_that_it_is_told_anew(one: DrainTracker) -> None:
     """It may not have heard of what its earlier session was told."""
     one.down("b", 10.1)
     one.reconnected("a", 1)
@@ -54,13 +54,13 @@ def test_a_node_that_comes_back_confirms_all_that_it_is_told_anew(one: Withdrawa
     assert one.wake_at == 10.2 + LINGER
 
 
-def test_the_last_word_never_makes_it_wait_longer(one: Withdrawals) -> None:
+def test_the_last_word_never_makes_it_wait_longer(one: DrainTracker) -> None:
     one.down("a", 10.1)
     one.down("b", 10.0 + PATIENCE - LINGER / 2)
     assert one.wake_at == 10.0 + PATIENCE
 
 
-def test_a_silent_node_holds_a_task_only_so_long(one: Withdrawals) -> None:
+def test_a_silent_node_holds_a_task_only_so_long(one: DrainTracker) -> None:
     assert one.wake_at == 10.0 + PATIENCE
     assert one.expired(10.0 + PATIENCE / 2) == []
     assert one.expired(10.0 + PATIENCE) == [(["t"], {"a", "b"})]
@@ -69,6 +69,6 @@ def test_a_silent_node_holds_a_task_only_so_long(one: Withdrawals) -> None:
 
 
 def test_what_nobody_serves_is_not_held() -> None:
-    withdrawals = Withdrawals()
+    withdrawals = DrainTracker()
     withdrawals.begin(["t"], {}, 0.0)
     assert not withdrawals.holds("t")

@@ -1,12 +1,12 @@
 """Generic resources: what is free, what is chosen, and what a container is told."""
 
-from swarmlet.model.generic import Inventory, amounts, environment
+from swarmlet.model.generic import ResourceInventory, amounts, environment
 
 from tests.fakes.world import counted, named
 
 
 def test_named_ones_are_given_in_order_and_counted_ones_by_number() -> None:
-    free = Inventory((*named("gpu", "a", "b", "c"), *counted("ssd", 4)))
+    free = ResourceInventory((*named("gpu", "a", "b", "c"), *counted("ssd", 4)))
     assert free.take((*named("gpu", "b"), *counted("ssd", 1)))
     assert free.choose((*counted("gpu", 2), *counted("ssd", 3))) == (
         *named("gpu", "a", "c"),
@@ -19,7 +19,7 @@ def test_named_ones_are_given_in_order_and_counted_ones_by_number() -> None:
 
 
 def test_who_asks_for_a_name_gets_that_one() -> None:
-    free = Inventory(named("gpu", "a", "b"))
+    free = ResourceInventory(named("gpu", "a", "b"))
     assert free.choose(named("gpu", "b")) == named("gpu", "b")
     assert free.choose((*counted("gpu", 1), *named("gpu", "a"))) == named("gpu", "a", "b")
     assert free.choose((*counted("gpu", 2), *named("gpu", "a"))) is None
@@ -27,7 +27,7 @@ def test_who_asks_for_a_name_gets_that_one() -> None:
 
 
 def test_what_an_engine_lost_is_told() -> None:
-    free = Inventory((*named("gpu", "a"), *counted("ssd", 1)))
+    free = ResourceInventory((*named("gpu", "a"), *counted("ssd", 1)))
     assert not free.take(named("gpu", "gone"))
     assert not free.take(counted("ssd", 2))
     assert free.choose(counted("gpu", 1)) == named("gpu", "a")

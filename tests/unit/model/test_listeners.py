@@ -1,12 +1,12 @@
 """What programs of hosts lose when a service publishes their ports."""
 
-from swarmlet.model.listeners import Host, Listener, conflicts
+from swarmlet.model.listeners import HostListeners, Listener, conflicts
 
 SSH = Listener("tcp", 22, "sshd")
 
 
-def hosts(*listeners: Listener, count: int = 1) -> list[Host]:
-    return [Host(f"m{n}", f"192.0.2.{n}", listeners) for n in range(1, count + 1)]
+def hosts(*listeners: Listener, count: int = 1) -> list[HostListeners]:
+    return [HostListeners(f"m{n}", f"192.0.2.{n}", listeners) for n in range(1, count + 1)]
 
 
 def test_programs_are_named_with_their_nodes() -> None:

@@ -3,11 +3,11 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.model.expansion import Facts, expanded, has_templates
+from swarmlet.model.expansion import TemplateContext, expanded, has_templates
 from swarmlet.model.specs import ContainerSpec, Driver, Mount, Platform, VolumeOptions
-from swarmlet.model.templates import LOOKUPS, RESULT, BadTemplate, Scope, Template
+from swarmlet.model.templates import LOOKUPS, RESULT, BadTemplate, Template, TemplateScope
 
-FACTS = Facts(
+FACTS = TemplateContext(
     service_id="sid",
     service_name="web",
     labels={"tier": "front", "a.b": "dotted"},
@@ -19,7 +19,7 @@ FACTS = Facts(
     slot=3,
 )
 
-SCOPE = Scope(
+SCOPE = TemplateScope(
     FACTS.fields,
     {
         "env": lambda name: {"A": "1"}.get(name, ""),
@@ -172,7 +172,7 @@ def test_the_longest_pipeline_is_filled_in() -> None:
 )
 def test_a_result_has_a_bound(text: str) -> None:
     """A short template could name a large secret many thousand times."""
-    scope = Scope(FACTS.fields, {"secret": lambda _: "x" * (RESULT // 2)})
+    scope = TemplateScope(FACTS.fields, {"secret": lambda _: "x" * (RESULT // 2)})
     assert len(Template('{{secret "key"}}' * 2, LOOKUPS).fill(scope)) == RESULT
     with pytest.raises(BadTemplate, match=r"longer than|cannot take"):
         Template(text, LOOKUPS).fill(scope)

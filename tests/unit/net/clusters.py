@@ -5,16 +5,16 @@ import base64
 from hypothesis import strategies as st
 from swarmlet.model.forwarding import (
     Attachment,
+    ForwardingTables,
     NetworkRecord,
     PeerRecord,
     PublishedPort,
-    Reach,
+    Reachability,
     ServiceRecord,
-    Tables,
     TaskRecord,
 )
 from swarmlet.model.tunnels import TunnelKeys
-from swarmlet.net.facts import HostFacts, Owner, OwnTunnel, Port
+from swarmlet.net.facts import BridgePort, HostNetworkFacts, LocalTunnel, PortOwner
 from swarmlet.net.numbers import bridge_name
 
 NETWORKS = 4
@@ -42,7 +42,7 @@ def network(n: int, *, internal: bool = False, encrypted: bool = False) -> Netwo
 
 
 @st.composite
-def clusters(draw: st.DrawFn) -> Tables:
+def clusters(draw: st.DrawFn) -> ForwardingTables:
     """A cluster, seen by one of its nodes."""
     numbers = draw(st.lists(st.integers(1, 4095), min_size=1, max_size=5, unique=True))
     networks = {
@@ -88,14 +88,14 @@ def clusters(draw: st.DrawFn) -> Tables:
             attachments=tuple(Attachment(f"net{n}", f"10.{n}.200.{c}") for n in joined),
             serving=draw(st.booleans()),
         )
-    return Tables(
+    return ForwardingTables(
         me=numbers[0],
         peers={
             f"p{n}": PeerRecord(
                 id=f"p{n}",
                 number=n,
                 addr=f"192.0.2.{i + 1}",
-                reach=draw(st.sampled_from(list(Reach))),
+                reach=draw(st.sampled_from(list(Reachability))),
                 tunnel=draw(
                     st.none() | st.builds(keys, st.just(n), st.integers(0, 1), both=st.booleans())
                 ),
@@ -109,11 +109,11 @@ def clusters(draw: st.DrawFn) -> Tables:
 
 
 @st.composite
-def hosts(draw: st.DrawFn) -> HostFacts:
+def hosts(draw: st.DrawFn) -> HostNetworkFacts:
     """A host, with ports of bridges that may be anybody's."""
     own = draw(st.none() | st.builds(keys, st.just(5000), st.integers(0, 1), both=st.booleans()))
-    return HostFacts(
-        tunnel=OwnTunnel(own, warming=draw(st.booleans())) if own else None,
+    return HostNetworkFacts(
+        tunnel=LocalTunnel(own, warming=draw(st.booleans())) if own else None,
         has_address=draw(st.booleans()),
         underlay_mtu=draw(st.sampled_from([1400, 1500, 9000])),
         bridge_nf=draw(st.booleans()),
@@ -121,10 +121,12 @@ def hosts(draw: st.DrawFn) -> HostFacts:
         accept_chain=draw(st.sampled_from(["", "DOCKER-USER", "FORWARD"])),
         guarded=draw(st.frozensets(st.sampled_from(["INPUT", "raw PREROUTING"]))),
         ports={
-            f"veth{n}": Port(
+            f"veth{n}": BridgePort(
                 bridge_name(f"net{n}"),
                 number=n,
-                owner=draw(st.none() | st.just(Owner(f"10.{n}.0.10", f"02:42:0a:{n:02x}:00:0a"))),
+                owner=draw(
+                    st.none() | st.just(PortOwner(f"10.{n}.0.10", f"02:42:0a:{n:02x}:00:0a"))
+                ),
             )
             for n in draw(st.sets(st.integers(1, NETWORKS - 1)))
         },

@@ -13,7 +13,7 @@ from typing import Any
 import dns.message
 import dns.rcode
 import trio
-from swarmlet.model.forwarding import Tables
+from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net.resolver_files import NameTable
 
 from tests.unit.net.records import network, service, tables, task
@@ -46,7 +46,7 @@ def free_port() -> int:
             return port
 
 
-def records(*, backends: int = 2) -> Tables:
+def records(*, backends: int = 2) -> ForwardingTables:
     """Service ``web`` in network ``front``, with its tasks, the first of which asks."""
     return tables(
         network("front", f"127.{OWN}.1.0/24"),

@@ -1,21 +1,21 @@
 """A kernel that obeys the commands of :mod:`swarmlet.net.links`, as far as they go."""
 
 from msgspec.structs import replace
-from swarmlet.net.links import Changes, Links, TunnelChange, Vxlan, without
+from swarmlet.net.links import LinkChanges, LinkState, TunnelChange, Vxlan, without
 
 
 class Model:
     """Links that are changed by one command after the other."""
 
-    def __init__(self, links: Links) -> None:
+    def __init__(self, links: LinkState) -> None:
         self.devices, self.tunnels = dict(links.devices), dict(links.tunnels)
         self.addresses, self.hairpin = set(links.addresses), set(links.hairpin)
         self.routes, self.rules = dict(links.routes), dict(links.rules)
         self.neighbours, self.fdb = dict(links.neighbours), dict(links.fdb)
         self.sysctls = dict(links.sysctls)
 
-    def links(self) -> Links:
-        return Links(
+    def links(self) -> LinkState:
+        return LinkState(
             devices=self.devices,
             tunnels=self.tunnels,
             addresses=frozenset(self.addresses),
@@ -109,7 +109,7 @@ class Model:
             self.fdb[key] = words[words.index("dst") + 1]
 
 
-def obey(links: Links, changes: Changes) -> Links:
+def obey(links: LinkState, changes: LinkChanges) -> LinkState:
     """What is there after these."""
     model = Model(links)
     for tunnel in changes.tunnels:

@@ -5,11 +5,11 @@ from typing import Any
 
 from swarmlet.model.forwarding import (
     Attachment,
+    ForwardingRecord,
+    ForwardingTables,
     NetworkRecord,
     PeerRecord,
-    Record,
     ServiceRecord,
-    Tables,
     TaskRecord,
 )
 
@@ -53,11 +53,11 @@ def peer(number: int, **more: Any) -> PeerRecord:
     return PeerRecord(id=f"node{number}", number=number, addr=f"192.0.2.{number}", **more)
 
 
-def tables(*records: Record, me: int = 1) -> Tables:
+def tables(*records: ForwardingRecord, me: int = 1) -> ForwardingTables:
     """Nodes 1 and 2 are there unless told otherwise."""
     peers = {p.id: p for p in (peer(1), peer(2))}
-    found = Tables(me=me, peers=peers)
-    kinds: dict[type[Record], dict[str, Any]] = {
+    found = ForwardingTables(me=me, peers=peers)
+    kinds: dict[type[ForwardingRecord], dict[str, Any]] = {
         PeerRecord: found.peers,
         NetworkRecord: found.networks,
         ServiceRecord: found.services,

@@ -14,7 +14,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.net import dns as server_module
-from swarmlet.net.dns import Server
+from swarmlet.net.dns import DnsServer
 from swarmlet.net.upstreams import Upstreams
 
 from tests.unit.net import dns_lab
@@ -43,7 +43,7 @@ ELSEWHERE = "192.0.2.80"
 class Lab:
     """A server, and one resolver outside that the host's resolv.conf names."""
 
-    def __init__(self, server: Server, port: int, host: Outside, nursery: trio.Nursery) -> None:
+    def __init__(self, server: DnsServer, port: int, host: Outside, nursery: trio.Nursery) -> None:
         self.server, self.port, self.host, self.nursery = server, port, host, nursery
 
 
@@ -53,7 +53,7 @@ async def lab_in(directory: Path) -> AsyncIterator[Lab]:
     conf = directory / "resolv.conf"
     conf.write_text(f"nameserver {outside(1)}\n")
     rng = random.Random(5)
-    server = Server(Upstreams(rng, port=upstream_port, resolv_conf=conf), rng)
+    server = DnsServer(Upstreams(rng, port=upstream_port, resolv_conf=conf), rng)
     server.use(table(port))
     async with trio.open_nursery() as nursery:
         host = Outside(1, upstream_port, says(ELSEWHERE))
@@ -189,7 +189,7 @@ async def test_two_servers_share_an_address_so_that_one_can_follow_the_other(
     lab: Lab, tmp_path: Path
 ) -> None:
     rng = random.Random(6)
-    successor = Server(Upstreams(rng, resolv_conf=tmp_path / "none"), rng)
+    successor = DnsServer(Upstreams(rng, resolv_conf=tmp_path / "none"), rng)
     successor.use(table(lab.port))
     async with trio.open_nursery() as nursery:
         await nursery.start(successor.run)

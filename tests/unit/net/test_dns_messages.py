@@ -9,15 +9,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.net import dns_messages
-from swarmlet.net.dns_messages import TCP_LARGEST, UDP_LARGE, UDP_SMALL, Question
-from swarmlet.net.names import Answer, Kind
+from swarmlet.net.dns_messages import TCP_LARGEST, UDP_LARGE, UDP_SMALL, DnsQuery
+from swarmlet.net.names import DnsAnswer, DnsAnswerKind
 
 RNG = random.Random(1)
 
 
 def question(
     name: str = "web.", rtype: str = "A", *, payload: int | None = None, version: int = 0
-) -> tuple[bytes, Question]:
+) -> tuple[bytes, DnsQuery]:
     """A question; with EDNS if it has a ``payload``."""
     message = dns.message.make_query(name, rtype)
     if payload is not None:
@@ -29,7 +29,7 @@ def question(
 
 
 def answered(
-    answer: Answer,
+    answer: DnsAnswer,
     *,
     name: str = "web.",
     rtype: str = "A",
@@ -43,9 +43,9 @@ def answered(
     return message, raw
 
 
-def many(count: int) -> Answer:
+def many(count: int) -> DnsAnswer:
     found = tuple(f"10.0.{n >> 8}.{n & 255}" for n in range(count))
-    return Answer(Kind.ADDRESSES, found, ttl=2)
+    return DnsAnswer(DnsAnswerKind.ADDRESSES, found, ttl=2)
 
 
 def addresses(message: dns.message.Message) -> list[str]:
@@ -99,24 +99,24 @@ def test_own_answers_are_authoritative_and_recursion_is_available() -> None:
 @pytest.mark.parametrize(
     ("kind", "rcode"),
     [
-        (Kind.EMPTY, dns.rcode.NOERROR),
-        (Kind.ABSENT, dns.rcode.NXDOMAIN),
-        (Kind.CLOSED, dns.rcode.SERVFAIL),
+        (DnsAnswerKind.EMPTY, dns.rcode.NOERROR),
+        (DnsAnswerKind.ABSENT, dns.rcode.NXDOMAIN),
+        (DnsAnswerKind.CLOSED, dns.rcode.SERVFAIL),
     ],
 )
-def test_answers_without_records(kind: Kind, rcode: int) -> None:
-    message, _ = answered(Answer(kind))
+def test_answers_without_records(kind: DnsAnswerKind, rcode: int) -> None:
+    message, _ = answered(DnsAnswer(kind))
     assert (message.rcode(), message.answer, message.authority) == (rcode, [], [])
 
 
 def test_pointer_is_a_name_below_the_root() -> None:
-    answer = Answer(Kind.POINTER, name="web.1.abc.shop_front", ttl=5)
+    answer = DnsAnswer(DnsAnswerKind.POINTER, name="web.1.abc.shop_front", ttl=5)
     message, _ = answered(answer, name="9.1.0.10.in-addr.arpa.", rtype="PTR")
     assert addresses(message) == ["web.1.abc.shop_front."]
 
 
 def test_pointer_to_what_is_no_name_is_empty() -> None:
-    message, _ = answered(Answer(Kind.POINTER, name=f"web.{'x' * 64}"), rtype="PTR")
+    message, _ = answered(DnsAnswer(DnsAnswerKind.POINTER, name=f"web.{'x' * 64}"), rtype="PTR")
     assert message.answer == []
 
 

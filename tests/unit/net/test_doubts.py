@@ -1,38 +1,38 @@
 """When a host is looked at: soon after news, not too often, and once a minute whatever happens."""
 
 import pytest
-from swarmlet.net.doubts import BREATH, RECONCILE, SETTLE, Doubts
-from swarmlet.net.watch import News
+from swarmlet.net.doubts import BREATH, RECONCILE, SETTLE, ResyncSchedule
+from swarmlet.net.watch import KernelChange
 
-ALL = News.RULES | News.LINKS
+ALL = KernelChange.RULES | KernelChange.LINKS
 
 
 @pytest.fixture
-def doubts() -> Doubts:
+def doubts() -> ResyncSchedule:
     """Of a host that was looked at a second before 0."""
-    doubts = Doubts()
+    doubts = ResyncSchedule()
     assert doubts.due(-BREATH, full=False) == ALL
     doubts.looking(-BREATH)
     return doubts
 
 
-def test_news_is_looked_at_when_it_has_settled(doubts: Doubts) -> None:
+def test_news_is_looked_at_when_it_has_settled(doubts: ResyncSchedule) -> None:
     """All of a burst by one look, and nothing but what it is about."""
-    assert doubts.heard(News.LINKS, 0.0)
-    assert not doubts.heard(News.LINKS, SETTLE / 2)
-    assert doubts.due(SETTLE / 2, full=False) == News.NONE
+    assert doubts.heard(KernelChange.LINKS, 0.0)
+    assert not doubts.heard(KernelChange.LINKS, SETTLE / 2)
+    assert doubts.due(SETTLE / 2, full=False) == KernelChange.NONE
     assert doubts.next_look == SETTLE
-    assert doubts.due(SETTLE, full=False) == News.LINKS
+    assert doubts.due(SETTLE, full=False) == KernelChange.LINKS
 
 
-def test_looks_keep_a_distance(doubts: Doubts) -> None:
+def test_looks_keep_a_distance(doubts: ResyncSchedule) -> None:
     doubts.looking(0.0)
-    doubts.heard(News.LINKS, 0.0)
+    doubts.heard(KernelChange.LINKS, 0.0)
     assert doubts.next_look == BREATH
 
 
-def test_without_news_all_is_looked_at_once_a_minute(doubts: Doubts) -> None:
+def test_without_news_all_is_looked_at_once_a_minute(doubts: ResyncSchedule) -> None:
     at = RECONCILE - BREATH
     assert doubts.next_look == at
-    assert doubts.due(at - 1, full=False) == News.NONE
+    assert doubts.due(at - 1, full=False) == KernelChange.NONE
     assert doubts.due(at, full=False) == ALL

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from typing import Any
 
 import pytest
-from swarmlet.model.checks import Refusal, Traffic
-from swarmlet.net.firewall import Packet, Ruleset, packets
+from swarmlet.model.checks import FirewallBlock, TrafficKind
+from swarmlet.net.firewall import FirewallRuleset, Packet, packets
 
 Json = Any
 
@@ -31,7 +31,7 @@ def ruleset(
     table: tuple[str, str] = ("inet", "wall"),
     policy: str = "accept",
     hooks: tuple[str, ...] = ("input", "forward"),
-) -> Ruleset:
+) -> FirewallRuleset:
     """A table with a base chain for each hook, and further chains; rules by their chain."""
     family, name = table
     where = {"family": family, "table": name}
@@ -42,14 +42,14 @@ def ruleset(
     others = {chain for chain, _ in rules} - set(hooks)
     entries += [{"chain": where | {"name": chain}} for chain in others]
     entries += [{"rule": where | {"chain": chain, "expr": expr}} for chain, expr in rules]
-    return Ruleset(json.dumps({"nftables": entries}).encode())
+    return FirewallRuleset(json.dumps({"nftables": entries}).encode())
 
 
-def refused(found: Ruleset, wanted: Sequence[Packet] = WANTED) -> set[tuple[str, str]]:
+def refused(found: FirewallRuleset, wanted: Sequence[Packet] = WANTED) -> set[tuple[str, str]]:
     return {(r.chain.rpartition(" ")[2], r.traffic.value) for r in found.refusals(wanted)}
 
 
-def firewalld(*opened: tuple[str, list[Json]]) -> Ruleset:
+def firewalld(*opened: tuple[str, list[Json]]) -> FirewallRuleset:
     """The shape of firewalld's own chains, with the default zone at their end."""
     established = match(STATE, {"set": ["established", "related"]})
     rules: list[tuple[str, list[Json]]] = []
@@ -80,7 +80,7 @@ EVERYTHING = {
 
 
 def test_a_host_without_rules_refuses_nothing() -> None:
-    assert Ruleset(b'{"nftables": []}').refusals(WANTED) == ()
+    assert FirewallRuleset(b'{"nftables": []}').refusals(WANTED) == ()
 
 
 def test_encrypted_networks_need_ports_and_devices_of_their_own() -> None:
@@ -174,7 +174,9 @@ def test_our_own_table_and_other_families_are_not_judged() -> None:
     assert refused(ruleset(policy="drop", table=("ip", "swarmlet"))) == set()
     assert refused(ruleset(policy="drop", table=("ip6", "wall"))) == set()
     found = ruleset(policy="drop").refusals(WANTED)
-    assert Refusal(chain="nft table inet wall, chain input", traffic=Traffic.VXLAN) in found
+    assert (
+        FirewallBlock(chain="nft table inet wall, chain input", traffic=TrafficKind.VXLAN) in found
+    )
 
 
 def test_vxlan_is_not_tracked() -> None:

@@ -10,23 +10,23 @@ from msgspec.structs import replace
 from swarmlet.errors import ForwardingFailed, TunnelFailed
 from swarmlet.model.forwarding import (
     Attachment,
+    ForwardingTables,
     PeerRecord,
-    Reach,
+    Reachability,
     ServiceRecord,
-    Tables,
     TaskRecord,
 )
 from swarmlet.net import forwarder as module
 from swarmlet.net import namespaces, prompting, stale_flows
 from swarmlet.net.doubts import RECONCILE
 from swarmlet.net.encryption import TUNNEL_RETRY
-from swarmlet.net.facts import HostFacts, Owner, OwnTunnel, Port
+from swarmlet.net.facts import BridgePort, HostNetworkFacts, LocalTunnel, PortOwner
 from swarmlet.net.forwarder import LAST_RETRY, MIND_SETTINGS, OWNERS_WITHIN, Forwarder
-from swarmlet.net.kernel import Look
-from swarmlet.net.links import Changes, Links
+from swarmlet.net.kernel import KernelState
+from swarmlet.net.links import LinkChanges, LinkState
 from swarmlet.net.numbers import bridge_name
-from swarmlet.net.owners import Guest
-from swarmlet.net.watch import Indexes, News
+from swarmlet.net.owners import Sandbox
+from swarmlet.net.watch import InterfaceIndexes, KernelChange
 
 from tests.unit.net.clusters import keys, network
 from tests.unit.net.kernel_model import obey
@@ -36,35 +36,35 @@ class FakeKernel:
     """Links that obey."""
 
     def __init__(self) -> None:
-        self.links = Links()
-        self.facts = HostFacts()
+        self.links = LinkState()
+        self.facts = HostNetworkFacts()
         self.bridges: frozenset[str] = frozenset()
         self.looks = 0
         self.broken = False
         self.no_tunnels = False
         self.private: dict[str, str] = {}
         #: Who was given what is its.
-        self.seated: list[Owner] = []
+        self.seated: list[PortOwner] = []
 
-    async def ports(self) -> Mapping[str, Port]:
+    async def ports(self) -> Mapping[str, BridgePort]:
         await trio.lowlevel.checkpoint()
         return self.facts.ports
 
-    async def seat(self, ports: Mapping[str, Port]) -> None:
+    async def seat(self, ports: Mapping[str, BridgePort]) -> None:
         await trio.lowlevel.checkpoint()
         self.seated += [port.owner for port in ports.values() if port.owner]
 
-    async def make_tunnels(self, changes: Changes, private: Mapping[str, str]) -> None:
+    async def make_tunnels(self, changes: LinkChanges, private: Mapping[str, str]) -> None:
         await trio.lowlevel.checkpoint()
         if changes.tunnels and self.no_tunnels:
             raise TunnelFailed("swlw0", "wg is not installed")
         self.private |= private
-        self.links = obey(self.links, Changes(tunnels=changes.tunnels))
+        self.links = obey(self.links, LinkChanges(tunnels=changes.tunnels))
 
-    async def look(self, _tables: Tables, _sysctls: object = None) -> Look:
+    async def look(self, _tables: ForwardingTables, _sysctls: object = None) -> KernelState:
         await trio.lowlevel.checkpoint()
         self.looks += 1
-        return Look(self.facts, self.links, self.bridges, Indexes())
+        return KernelState(self.facts, self.links, self.bridges, InterfaceIndexes())
 
     def settings(self, keys: Iterable[str]) -> dict[str, str]:
         return {key: self.links.sysctls[key] for key in keys if key in self.links.sysctls}
@@ -79,16 +79,16 @@ class FakeKernel:
     def others_set(self, key: str, value: str) -> None:
         self.links = replace(self.links, sysctls=self.links.sysctls | {key: value})
 
-    async def apply(self, changes: Changes) -> None:
+    async def apply(self, changes: LinkChanges) -> None:
         await trio.lowlevel.checkpoint()
         if self.broken:
             raise ForwardingFailed("ip", "it is broken")
         self.links = obey(self.links, replace(changes, tunnels=[], removals=[], gone_tunnels=[]))
 
-    async def finish(self, changes: Changes) -> None:
+    async def finish(self, changes: LinkChanges) -> None:
         await trio.lowlevel.checkpoint()
         self.links = obey(
-            self.links, Changes(removals=changes.removals, gone_tunnels=changes.gone_tunnels)
+            self.links, LinkChanges(removals=changes.removals, gone_tunnels=changes.gone_tunnels)
         )
 
 
@@ -145,9 +145,9 @@ def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Rig:
     return made
 
 
-def tables(*, serving: bool = True, weight: int = 1) -> Tables:
+def tables(*, serving: bool = True, weight: int = 1) -> ForwardingTables:
     places = (Attachment("net1", "10.1.0.9"),)
-    return Tables(
+    return ForwardingTables(
         me=1,
         peers={f"p{n}": PeerRecord(id=f"p{n}", number=n, addr=f"192.0.2.{n}") for n in (1, 2)},
         networks={"net1": network(1)},
@@ -184,7 +184,7 @@ async def test_what_is_given_is_applied_whole_and_then_by_changes(
     assert "10.1.0.9/32" in rig.kernel.links.routes
 
 
-def encrypted() -> Tables:
+def encrypted() -> ForwardingTables:
     plain = tables()
     return replace(
         plain,
@@ -207,7 +207,7 @@ async def test_tunnels_come_before_what_needs_them(rig: Rig, nursery: trio.Nurse
     """With the private key that belongs to the public one; and they go with their need."""
     await nursery.start(rig.forwarder.run)
     own = keys(1)
-    rig.forwarder.set_tunnel(OwnTunnel(own), {own.lanes[0]: "private"})
+    rig.forwarder.set_tunnel(LocalTunnel(own), {own.lanes[0]: "private"})
     rig.forwarder.set_tables(encrypted())
     await rig.forwarder.applied()
     assert rig.kernel.links.routes["10.2.0.9/32"].startswith("via 100.64.16.2 dev swl1 ")
@@ -225,7 +225,7 @@ async def test_other_networks_do_without_tunnels_that_cannot_be_made(
     """Encrypted ones are refused meanwhile, with the reason; and it is tried again."""
     await nursery.start(rig.forwarder.run)
     rig.kernel.no_tunnels = True
-    rig.forwarder.set_tunnel(OwnTunnel(keys(1)), {})
+    rig.forwarder.set_tunnel(LocalTunnel(keys(1)), {})
     rig.forwarder.set_tables(encrypted())
     await rig.forwarder.applied()
     assert "10.1.0.9/32" in rig.kernel.links.routes
@@ -255,7 +255,7 @@ async def test_a_node_that_does_not_know_itself_touches_nothing(
 ) -> None:
     """What an earlier life of it left in the kernel goes on."""
     await nursery.start(rig.forwarder.run)
-    rig.forwarder.set_tables(Tables())
+    rig.forwarder.set_tables(ForwardingTables())
     await rig.forwarder.applied()
     assert rig.nft.scripts == []
     assert rig.kernel.looks == 0
@@ -307,14 +307,18 @@ async def test_foreign_changes_are_repaired(
     await rig.forwarder.applied()
     rig.kernel.links = replace(rig.kernel.links, routes={})
     if heard:
-        rig.forwarder._on_foreign_change(News.LINKS)
+        rig.forwarder._on_foreign_change(KernelChange.LINKS)
     await trio.sleep(2 if heard else RECONCILE + 1)
     assert "10.1.0.9/32" in rig.kernel.links.routes
 
 
-@pytest.mark.parametrize(("news", "walks"), [(News.LINKS, 0), (News.RULES, 1)])
+@pytest.mark.parametrize(("news", "walks"), [(KernelChange.LINKS, 0), (KernelChange.RULES, 1)])
 async def test_all_flows_are_walked_only_when_rules_were_in_doubt(
-    rig: Rig, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock, news: News, walks: int
+    rig: Rig,
+    nursery: trio.Nursery,
+    autojump_clock: trio.testing.MockClock,
+    news: KernelChange,
+    walks: int,
 ) -> None:
     """Each container that starts changes links; a walk takes milliseconds, however few flows."""
     await nursery.start(rig.forwarder.run)
@@ -351,7 +355,7 @@ async def test_clients_of_a_node_that_is_lost_are_made_to_speak(
     """Also when all that the host holds is looked at in the same moment; and nobody else's are."""
     asked: list[set[str]] = []
 
-    def clients(left: set[str]) -> list[prompting.Ends]:
+    def clients(left: set[str]) -> list[prompting.ConnectionTuple]:
         asked.append(set(left))
         return []
 
@@ -359,7 +363,7 @@ async def test_clients_of_a_node_that_is_lost_are_made_to_speak(
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
     await rig.forwarder.applied()
-    lost = replace(tables().peers["p2"], reach=Reach.LOST)
+    lost = replace(tables().peers["p2"], reach=Reachability.LOST)
     rig.forwarder.set_tables(replace(tables(), peers=tables().peers | {"p2": lost}))
     await (rig.forwarder.repair() if doubted else rig.forwarder.applied())
     assert asked == [{"10.1.0.8", "10.1.0.9"}]
@@ -376,7 +380,7 @@ async def test_bridges_that_begin_to_ask_iptables_are_noticed_though_nobody_tell
     rig.forwarder.set_tables(tables())
     await rig.forwarder.applied()
     assert "redirected" not in rig.forwarder.plan.rules["ip"].chains
-    rig.kernel.facts = HostFacts(bridge_nf=True)
+    rig.kernel.facts = HostNetworkFacts(bridge_nf=True)
     await trio.sleep(MIND_SETTINGS + 1)
     assert "redirected" in rig.forwarder.plan.rules["ip"].chains
 
@@ -389,11 +393,11 @@ class Host:
 
     def __init__(self, rig: Rig) -> None:
         self.forwarder, self.kernel = rig.forwarder, rig.kernel
-        self.kernel.facts = HostFacts(bridge_nf=True)
+        self.kernel.facts = HostNetworkFacts(bridge_nf=True)
 
     def ports(self, *names: str) -> None:
         self.kernel.facts = replace(
-            self.kernel.facts, ports={name: Port(self.bridge) for name in names}
+            self.kernel.facts, ports={name: BridgePort(self.bridge) for name in names}
         )
         self.kernel.links = replace(
             self.kernel.links, hairpin=self.kernel.links.hairpin & set(names)
@@ -402,7 +406,7 @@ class Host:
     async def repairs(self) -> int:
         """How many things were repaired by the look that a change leads to."""
         before = self.forwarder.statistics().repairs
-        self.forwarder._on_foreign_change(News.LINKS)
+        self.forwarder._on_foreign_change(KernelChange.LINKS)
         await trio.sleep(2)
         return self.forwarder.statistics().repairs - before
 
@@ -470,11 +474,11 @@ async def test_an_engine_whose_rules_were_flushed_is_said_once(
         assert capsys.readouterr().out.count("engine-rules-gone") == said
 
 
-OWNER = Owner("10.1.0.8", "02:42:0a:01:00:08")
+OWNER = PortOwner("10.1.0.8", "02:42:0a:01:00:08")
 BRIDGE = bridge_name("net1")
 
 
-def plugged(kernel: FakeKernel, **ports: Port) -> None:
+def plugged(kernel: FakeKernel, **ports: BridgePort) -> None:
     kernel.facts = replace(kernel.facts, ports=ports)
 
 
@@ -482,10 +486,10 @@ async def test_a_container_that_is_named_is_pinned_at_once(
     host: Host, rig: Rig, autojump_clock
 ) -> None:
     """At the port that leads to its namespace, in that network; and gets what is its."""
-    plugged(rig.kernel, veth1=Port(BRIDGE, 7, 1), veth2=Port(BRIDGE, 8, 2))
+    plugged(rig.kernel, veth1=BridgePort(BRIDGE, 7, 1), veth2=BridgePort(BRIDGE, 8, 2))
     scripts = len(rig.nft.scripts)
-    elsewhere = Owner("10.2.0.8", "02:42:0a:02:00:08")
-    await host.forwarder.identify([Guest(2, {BRIDGE: OWNER, "sl-net2": elsewhere})])
+    elsewhere = PortOwner("10.2.0.8", "02:42:0a:02:00:08")
+    await host.forwarder.identify([Sandbox(2, {BRIDGE: OWNER, "sl-net2": elsewhere})])
     await host.forwarder.applied()
     (script,) = rig.nft.scripts[scripts:]
     assert f'add element bridge swarmlet macs {{ "veth2" . {OWNER.mac} }}' in script
@@ -495,16 +499,16 @@ async def test_a_container_that_is_named_is_pinned_at_once(
     }
     await host.repairs()
     assert rig.kernel.seated == [OWNER]
-    host.forwarder._on_foreign_change(News.RULES)  # somebody took them away
+    host.forwarder._on_foreign_change(KernelChange.RULES)  # somebody took them away
     await trio.sleep(2)
     assert rig.kernel.seated == [OWNER, OWNER]
 
 
 async def test_an_owner_goes_with_its_port(host: Host, rig: Rig, autojump_clock) -> None:
     """A number of a namespace is used again; who has it next is somebody else."""
-    plugged(rig.kernel, veth1=Port(BRIDGE, 7, 1))
-    await host.forwarder.identify([Guest(1, {BRIDGE: OWNER})])
-    plugged(rig.kernel, veth1=Port(BRIDGE, 9, 1))
+    plugged(rig.kernel, veth1=BridgePort(BRIDGE, 7, 1))
+    await host.forwarder.identify([Sandbox(1, {BRIDGE: OWNER})])
+    plugged(rig.kernel, veth1=BridgePort(BRIDGE, 9, 1))
     assert await host.repairs() == 0
     assert host.forwarder.ports["veth1"].owner is None
     assert host.forwarder.plan.rules["bridge"].sets["taken"].items == {}
@@ -515,13 +519,13 @@ async def test_rules_of_before_stay_until_it_is_known_whom_they_are_about(
     rig: Rig, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock, named: bool
 ) -> None:
     """But an engine that does not answer is not waited for for ever."""
-    plugged(rig.kernel, veth1=Port(BRIDGE, 7, 1))
+    plugged(rig.kernel, veth1=BridgePort(BRIDGE, 7, 1))
     rig.forwarder.set_tables(replace(tables(), me=2))
     await nursery.start(rig.forwarder.run)
     await trio.sleep(OWNERS_WITHIN / 2)
     assert rig.nft.scripts == []
     if named:
-        await rig.forwarder.identify([Guest(1, {BRIDGE: OWNER})])
+        await rig.forwarder.identify([Sandbox(1, {BRIDGE: OWNER})])
     await rig.forwarder.applied()
     assert (trio.current_time() < OWNERS_WITHIN) == named
     assert (OWNER.mac in rig.nft.scripts[0]) == named

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 import trio
 from swarmlet.errors import ForwardingFailed
-from swarmlet.net.commands import Commands, Output
-from swarmlet.net.facts import Owner, Port
+from swarmlet.net.commands import CommandOutput, CommandRunner
+from swarmlet.net.facts import BridgePort, PortOwner
 from swarmlet.net.kernel import Kernel
-from swarmlet.net.links import Changes
+from swarmlet.net.links import LinkChanges
 
 #: What iproute2 6.1 says to ``ip -force -batch -`` when others were there before.
 GONE = """RTNETLINK answers: No such process
@@ -22,19 +22,19 @@ Command failed -:4
 """
 
 
-class Refusing(Commands):
+class Refusing(CommandRunner):
     """Every program fails, and says this."""
 
     def __init__(self, words: str) -> None:
         super().__init__()
         self._words = words
 
-    async def run(self, *words: str, stdin: str = "", time_limit: float = 0) -> Output:
+    async def run(self, *words: str, stdin: str = "", time_limit: float = 0) -> CommandOutput:
         await trio.lowlevel.checkpoint()
-        return Output(1, b"", self._words.encode())
+        return CommandOutput(1, b"", self._words.encode())
 
 
-REMOVALS = Changes(removals=["route del 10.9.0.3/32"])
+REMOVALS = LinkChanges(removals=["route del 10.9.0.3/32"])
 
 
 async def test_what_somebody_else_removed_need_not_be_removed(tmp_path: Path) -> None:
@@ -47,7 +47,7 @@ async def test_what_cannot_be_removed_is_a_failure(tmp_path: Path) -> None:
         await Kernel(Refusing(said), tmp_path).finish(REMOVALS)
 
 
-PORTS = {"veth1": Port("sl-red", 7, 1, Owner("10.9.0.3", "02:42:0a:09:00:03"))}
+PORTS = {"veth1": BridgePort("sl-red", 7, 1, PortOwner("10.9.0.3", "02:42:0a:09:00:03"))}
 
 
 async def test_a_port_that_went_meanwhile_needs_no_place(tmp_path: Path) -> None:

@@ -2,23 +2,21 @@
 
 import msgspec
 from swarmlet.net.listing import expected, seen
-from swarmlet.net.ruleset import Chain, Elements, Table, digest, replacement, update
+from swarmlet.net.ruleset import NftChain, NftSet, NftTable, digest, replacement, update
 
-TABLE = Table(
+TABLE = NftTable(
     "ip",
     "swarmlet",
     {
-        "overlay": Elements(
-            "type ipv4_addr; flags interval", {"10.1.0.0/16": "", "10.2.0.1/32": ""}
-        ),
-        "links": Elements("type ifname", {'"swl0"': ""}),
-        "entries": Elements("type ether_addr : mark", {"0a:58:64:40:00:02": "0x20000"}),
-        "pub": Elements(
+        "overlay": NftSet("type ipv4_addr; flags interval", {"10.1.0.0/16": "", "10.2.0.1/32": ""}),
+        "links": NftSet("type ifname", {'"swl0"': ""}),
+        "entries": NftSet("type ether_addr : mark", {"0a:58:64:40:00:02": "0x20000"}),
+        "pub": NftSet(
             "type inet_proto . inet_service : verdict", {"tcp . 8080": "goto p_tcp_8080"}
         ),
-        "datagrams": Elements("type ipv4_addr; flags dynamic", {}),
+        "datagrams": NftSet("type ipv4_addr; flags dynamic", {}),
     },
-    {"forward": Chain(("drop",), "type filter hook forward priority -5"), "p": Chain(())},
+    {"forward": NftChain(("drop",), "type filter hook forward priority -5"), "p": NftChain(())},
 )
 
 LISTING = {
@@ -54,24 +52,24 @@ def test_a_listing_says_what_was_planned() -> None:
 
 def test_ranges_and_hooks_are_not_changed_in_place() -> None:
     """A change of those is a replacement."""
-    other = Table(
+    other = NftTable(
         "ip",
         "swarmlet",
-        TABLE.sets | {"overlay": Elements("type ipv4_addr; flags interval", {})},
+        TABLE.sets | {"overlay": NftSet("type ipv4_addr; flags interval", {})},
         TABLE.chains,
     )
     assert update({"ip": TABLE}, {"ip": other}) is None
-    hooked = Table("ip", "swarmlet", TABLE.sets, {"forward": Chain(("drop",))})
+    hooked = NftTable("ip", "swarmlet", TABLE.sets, {"forward": NftChain(("drop",))})
     assert update({"ip": TABLE}, {"ip": hooked}) is None
     assert update({}, {"ip": TABLE}) is None
 
 
 def test_chains_go_when_nothing_leads_to_them() -> None:
     """Elements before chains when they go, after them when they come."""
-    bare = Table(
+    bare = NftTable(
         "ip",
         "swarmlet",
-        TABLE.sets | {"pub": Elements(TABLE.sets["pub"].kind, {})},
+        TABLE.sets | {"pub": NftSet(TABLE.sets["pub"].kind, {})},
         {"forward": TABLE.chains["forward"]},
     )
     assert update({"ip": TABLE}, {"ip": bare}) == (

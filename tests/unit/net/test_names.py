@@ -6,17 +6,17 @@ import pytest
 from dns.rdatatype import AAAA
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.model.forwarding import Reach, Record
+from swarmlet.model.forwarding import ForwardingRecord, Reachability
 from swarmlet.net.names import (
     ANY,
     PTR,
     TASK_TTL,
     VIP_TTL,
     A,
-    Answer,
-    Asker,
-    Kind,
-    Names,
+    DnsAnswer,
+    DnsAnswerKind,
+    DnsClient,
+    DnsIndex,
     pick,
 )
 
@@ -34,20 +34,22 @@ SMALL = (FRONT, BACK, WEB, WEB_1, WEB_2, DB, DB_1, LONE)
 MX, TXT = 15, 16
 
 
-def asker(names: Names, address: str) -> Asker:
+def asker(names: DnsIndex, address: str) -> DnsClient:
     found = names.asker(address)
     assert found is not None, address
     return found
 
 
-def look_up(*records: Record, by: str = "10.0.1.99", name: str, rtype: int = A) -> Answer:
-    names = Names(tables(*records))
+def look_up(
+    *records: ForwardingRecord, by: str = "10.0.1.99", name: str, rtype: int = A
+) -> DnsAnswer:
+    names = DnsIndex(tables(*records))
     return names.answer(asker(names, by), name, rtype)
 
 
-def addresses(*records: Record, by: str = "10.0.1.99", name: str) -> set[str]:
+def addresses(*records: ForwardingRecord, by: str = "10.0.1.99", name: str) -> set[str]:
     answer = look_up(*records, by=by, name=name)
-    assert answer.kind in (Kind.ADDRESSES, Kind.EMPTY), answer
+    assert answer.kind in (DnsAnswerKind.ADDRESSES, DnsAnswerKind.EMPTY), answer
     return set(answer.addresses)
 
 
@@ -56,7 +58,9 @@ def addresses(*records: Record, by: str = "10.0.1.99", name: str) -> set[str]:
 
 @pytest.mark.parametrize("name", ["web", "WEB", "wEb", "www", "web.front", "www.FRONT"])
 def test_service_names_and_aliases_mean_the_virtual_address(name: str) -> None:
-    assert look_up(*SMALL, name=name) == Answer(Kind.ADDRESSES, ("10.0.1.100",), ttl=VIP_TTL)
+    assert look_up(*SMALL, name=name) == DnsAnswer(
+        DnsAnswerKind.ADDRESSES, ("10.0.1.100",), ttl=VIP_TTL
+    )
 
 
 @pytest.mark.parametrize("name", ["tasks.web", "Tasks.Web", "tasks.www", "tasks.web.front"])
@@ -84,21 +88,21 @@ def test_dnsrr_leaves_out_tasks_without_weight_and_tasks_name_does_not() -> None
 def test_service_without_serving_task_keeps_its_virtual_address() -> None:
     idle = task("web.1.aa", "front=10.0.1.11", serving=False)
     assert addresses(FRONT, WEB, idle, LONE, name="web") == {"10.0.1.100"}
-    assert look_up(FRONT, WEB, idle, LONE, name="tasks.web").kind is Kind.EMPTY
+    assert look_up(FRONT, WEB, idle, LONE, name="tasks.web").kind is DnsAnswerKind.EMPTY
 
 
 def test_dnsrr_service_without_serving_task_is_known_and_empty() -> None:
     """Forwarded, the name might get an address of somebody else's."""
-    assert look_up(FRONT, service("web", "front="), LONE, name="web").kind is Kind.EMPTY
+    assert look_up(FRONT, service("web", "front="), LONE, name="web").kind is DnsAnswerKind.EMPTY
 
 
-@pytest.mark.parametrize("reach", [Reach.SUSPECT, Reach.LOST])
-def test_tasks_of_a_node_that_is_not_ready_are_not_given_out(reach: Reach) -> None:
+@pytest.mark.parametrize("reach", [Reachability.SUSPECT, Reachability.LOST])
+def test_tasks_of_a_node_that_is_not_ready_are_not_given_out(reach: Reachability) -> None:
     assert addresses(*SMALL, peer(2, reach=reach), name="tasks.web") == {"10.0.1.11"}
 
 
 def test_tasks_of_this_node_are_given_out_whatever_others_think_of_it() -> None:
-    assert "10.0.1.11" in addresses(*SMALL, peer(1, reach=Reach.LOST), name="tasks.web")
+    assert "10.0.1.11" in addresses(*SMALL, peer(1, reach=Reachability.LOST), name="tasks.web")
 
 
 def test_tasks_of_an_unknown_node_are_not_given_out() -> None:
@@ -128,7 +132,7 @@ def test_a_name_may_have_dots() -> None:
 
 def test_names_of_networks_that_the_asker_is_not_in_are_foreign() -> None:
     for name in ("db", "tasks.db", "db.back", "db-1", "db.1.ba"):
-        assert look_up(*SMALL, name=name).kind is Kind.FOREIGN, name
+        assert look_up(*SMALL, name=name).kind is DnsAnswerKind.FOREIGN, name
 
 
 def test_asker_in_two_networks_knows_the_names_of_both() -> None:
@@ -152,12 +156,12 @@ def test_a_name_that_is_empty_in_the_first_network_is_looked_up_in_the_next() ->
 
 def test_unknown_address_in_a_subnet_asks_as_a_member_of_that_network() -> None:
     assert addresses(*SMALL, by="10.0.1.200", name="web") == {"10.0.1.100"}
-    assert look_up(*SMALL, by="10.0.1.200", name="db").kind is Kind.FOREIGN
+    assert look_up(*SMALL, by="10.0.1.200", name="db").kind is DnsAnswerKind.FOREIGN
 
 
 def test_address_outside_of_all_networks_is_nobody() -> None:
     for address in ("192.0.2.1", "10.0.3.1", "127.0.0.1", "no address", "::1"):
-        assert Names(tables(*SMALL)).asker(address) is None, address
+        assert DnsIndex(tables(*SMALL)).asker(address) is None, address
 
 
 @pytest.mark.parametrize("of", ["ingress", "ingress-2"])
@@ -166,7 +170,9 @@ def test_ingress_networks_have_no_names(of: str) -> None:
     a = service("a", f"{of}=10.255.0.100")
     a_1, b_1 = task("a.1.aa", f"{of}=10.255.0.11"), task("b.1.ba", f"{of}=10.255.0.12")
     for name in ("a", "tasks.a", "a.1.aa", f"a.{of}"):
-        assert look_up(ingress, a, a_1, b_1, by="10.255.0.12", name=name).kind is Kind.FOREIGN
+        assert (
+            look_up(ingress, a, a_1, b_1, by="10.255.0.12", name=name).kind is DnsAnswerKind.FOREIGN
+        )
 
 
 def test_records_of_an_unknown_network_are_passed_over() -> None:
@@ -203,8 +209,11 @@ def test_service_name_wins_over_host_names() -> None:
 
 def test_host_name_of_a_task_on_a_suspect_node_is_still_answered_on_a_lost_one_no_more() -> None:
     """Nobody else can answer for it, so suspicion is no reason to hide it."""
-    assert addresses(*SMALL, peer(2, reach=Reach.SUSPECT), name="web.2.ab") == {"10.0.1.12"}
-    assert look_up(*SMALL, peer(2, reach=Reach.LOST), name="web.2.ab").kind is Kind.FOREIGN
+    assert addresses(*SMALL, peer(2, reach=Reachability.SUSPECT), name="web.2.ab") == {"10.0.1.12"}
+    assert (
+        look_up(*SMALL, peer(2, reach=Reachability.LOST), name="web.2.ab").kind
+        is DnsAnswerKind.FOREIGN
+    )
 
 
 @pytest.mark.parametrize("name", ["box", "host-1", "redis", "box000000000", "box.front"])
@@ -219,9 +228,11 @@ def test_plain_container_answers_to_all_its_names(name: str) -> None:
 def test_plain_container_has_no_names_while_it_does_not_run(name: str) -> None:
     """But it may ask: its first question comes before managers know that it runs."""
     box = plain("box", "front=10.0.1.70 redis", hostname="host-1", serving=False)
-    assert look_up(FRONT, box, LONE, name=name).kind is Kind.FOREIGN
-    assert look_up(FRONT, box, LONE, name=reverse("10.0.1.70"), rtype=PTR).kind is Kind.ABSENT
-    names = Names(tables(FRONT, BACK, box, WEB, WEB_1))
+    assert look_up(FRONT, box, LONE, name=name).kind is DnsAnswerKind.FOREIGN
+    assert (
+        look_up(FRONT, box, LONE, name=reverse("10.0.1.70"), rtype=PTR).kind is DnsAnswerKind.ABSENT
+    )
+    names = DnsIndex(tables(FRONT, BACK, box, WEB, WEB_1))
     assert asker(names, "10.0.1.70").networks == ("id-front",)
 
 
@@ -231,7 +242,7 @@ def test_plain_containers_are_in_no_service() -> None:
     assert addresses(FRONT, one, two, LONE, name="db") == {"10.0.1.70", "10.0.1.71"}
     served = service("db", "front=10.0.1.100")
     assert addresses(FRONT, one, two, LONE, served, name="db") == {"10.0.1.100"}
-    assert look_up(FRONT, one, LONE, name="tasks.db").kind is Kind.FOREIGN
+    assert look_up(FRONT, one, LONE, name="tasks.db").kind is DnsAnswerKind.FOREIGN
     assert look_up(FRONT, one, LONE, name=reverse("10.0.1.70"), rtype=PTR).name == "one.front"
 
 
@@ -240,7 +251,7 @@ def test_plain_containers_are_in_no_service() -> None:
 
 @pytest.mark.parametrize("rtype", [AAAA, MX, TXT, PTR, 64, 65])
 def test_known_name_is_empty_for_other_types(rtype: int) -> None:
-    assert look_up(*SMALL, name="web", rtype=rtype).kind is Kind.EMPTY
+    assert look_up(*SMALL, name="web", rtype=rtype).kind is DnsAnswerKind.EMPTY
 
 
 def test_any_is_answered_with_addresses() -> None:
@@ -249,7 +260,7 @@ def test_any_is_answered_with_addresses() -> None:
 
 @pytest.mark.parametrize("name", ["example.com", "single", "host.docker.internal", "tasks", ""])
 def test_unknown_names_are_foreign(name: str) -> None:
-    assert look_up(*SMALL, name=name).kind is Kind.FOREIGN
+    assert look_up(*SMALL, name=name).kind is DnsAnswerKind.FOREIGN
 
 
 # --- reverse ------------------------------------------------------------------------------------
@@ -265,7 +276,7 @@ def reverse(address: str) -> str:
 )
 def test_addresses_have_names_with_their_network(address: str, name: str) -> None:
     answer = look_up(*SMALL, name=reverse(address), rtype=PTR)
-    assert (answer.kind, answer.name) == (Kind.POINTER, name)
+    assert (answer.kind, answer.name) == (DnsAnswerKind.POINTER, name)
 
 
 def test_reverse_name_leads_back_to_its_address() -> None:
@@ -277,12 +288,12 @@ def test_reverse_name_leads_back_to_its_address() -> None:
 @pytest.mark.parametrize("address", ["10.0.1.250", "10.0.1.1", "10.0.2.100", "100.64.0.2"])
 def test_other_addresses_of_overlay_networks_have_no_name_for_this_asker(address: str) -> None:
     """The free, the gateway's, another network's, a node's."""
-    assert look_up(*SMALL, name=reverse(address), rtype=PTR).kind is Kind.ABSENT
+    assert look_up(*SMALL, name=reverse(address), rtype=PTR).kind is DnsAnswerKind.ABSENT
 
 
 @pytest.mark.parametrize("name", [reverse("192.0.2.1"), "2.1.in-addr.arpa", "x.in-addr.arpa"])
 def test_other_reverse_names_are_foreign(name: str) -> None:
-    assert look_up(*SMALL, name=name, rtype=PTR).kind is Kind.FOREIGN
+    assert look_up(*SMALL, name=name, rtype=PTR).kind is DnsAnswerKind.FOREIGN
 
 
 # --- who may ask outside ------------------------------------------------------------------------
@@ -294,15 +305,15 @@ def test_asker_in_internal_networks_only_has_no_questions_outside() -> None:
     shut = task("shut.1.sa", "inner=10.0.3.11", "ingress=10.255.0.9")
     half = task("half.1.ha", "inner=10.0.3.12", "front=10.0.1.31")
     records = (inner, FRONT, ingress, shut, half)
-    assert look_up(*records, by="10.0.3.11", name="example.com").kind is Kind.CLOSED
-    assert look_up(*records, by="10.255.0.9", name="example.com").kind is Kind.CLOSED
-    assert look_up(*records, by="10.0.3.77", name="example.com").kind is Kind.CLOSED
-    assert look_up(*records, by="10.0.3.12", name="example.com").kind is Kind.FOREIGN
+    assert look_up(*records, by="10.0.3.11", name="example.com").kind is DnsAnswerKind.CLOSED
+    assert look_up(*records, by="10.255.0.9", name="example.com").kind is DnsAnswerKind.CLOSED
+    assert look_up(*records, by="10.0.3.77", name="example.com").kind is DnsAnswerKind.CLOSED
+    assert look_up(*records, by="10.0.3.12", name="example.com").kind is DnsAnswerKind.FOREIGN
     assert addresses(*records, by="10.0.3.11", name="half.1.ha") == {"10.0.3.12"}
 
 
 def test_task_brings_its_own_name_servers() -> None:
-    names = Names(tables(*SMALL), {"aa": ("192.0.2.53",)})
+    names = DnsIndex(tables(*SMALL), {"aa": ("192.0.2.53",)})
     assert asker(names, "10.0.2.11").nameservers == ("192.0.2.53",)
     assert asker(names, "10.0.1.99").nameservers == ()
 
@@ -331,9 +342,9 @@ NETS = (network("n0", "10.1.0.0/24"), network("n1", "10.1.1.0/24"), network("n2"
 
 
 @st.composite
-def clusters(draw: st.DrawFn) -> tuple[Record, ...]:
+def clusters(draw: st.DrawFn) -> tuple[ForwardingRecord, ...]:
     """Services and tasks in some of three networks, with names that clash."""
-    records: list[Record] = [*NETS]
+    records: list[ForwardingRecord] = [*NETS]
     word = st.sampled_from(["a", "b", "c", "A"])
     for number in range(draw(st.integers(0, 4))):
         nets = draw(st.lists(st.integers(0, 2), unique=True))
@@ -359,24 +370,28 @@ def clusters(draw: st.DrawFn) -> tuple[Record, ...]:
 
 
 @given(clusters(), st.sampled_from(["a", "b", "s0", "s1", "tasks.s0", "tasks.a", "b.n1", "x"]))
-def test_answers_stay_in_the_networks_of_the_asker(records: tuple[Record, ...], name: str) -> None:
+def test_answers_stay_in_the_networks_of_the_asker(
+    records: tuple[ForwardingRecord, ...], name: str
+) -> None:
     found = tables(*records)
-    names = Names(found)
+    names = DnsIndex(found)
     for one in found.tasks.values():
         mine = {place.network_id[-2:] for place in one.attachments}
         for place in one.attachments:
             answer = names.answer(asker(names, place.address), name, A)
             assert {f"n{a.split('.')[2]}" for a in answer.addresses} <= mine
-            assert (answer.kind is Kind.ADDRESSES) == bool(answer.addresses)
+            assert (answer.kind is DnsAnswerKind.ADDRESSES) == bool(answer.addresses)
 
 
 @given(clusters())
-def test_tasks_names_have_serving_tasks_of_that_service_only(records: tuple[Record, ...]) -> None:
+def test_tasks_names_have_serving_tasks_of_that_service_only(
+    records: tuple[ForwardingRecord, ...],
+) -> None:
     found = tables(*records)
-    names = Names(found)
+    names = DnsIndex(found)
     for of in found.services.values():
         for place in of.attachments:
-            who = Asker((place.network_id,))
+            who = DnsClient((place.network_id,))
             serving = {
                 p.address
                 for t in found.tasks.values()

@@ -7,9 +7,9 @@ import struct
 import pytest
 from swarmlet.errors import ForwardingFailed
 from swarmlet.net import nft
-from swarmlet.net.commands import Commands
+from swarmlet.net.commands import CommandRunner
 from swarmlet.net.netlink import HEADER
-from swarmlet.net.nft import Direct, LibNft
+from swarmlet.net.nft import LibNft, NetlinkNft
 
 SCRIPT = "flush chain ip swarmlet v_s_n\n"
 
@@ -51,8 +51,8 @@ async def test_a_refusal_that_was_not_read_is_not_that_of_the_next_script(
     sockets = [Kernel(), Kernel()]
     sockets[1].refusals.clear()
     monkeypatch.setattr(nft, "_nftables", lambda: sockets.pop(0))
-    commands = Commands()
-    direct = Direct(commands, nft.NftProgram(commands))
+    commands = CommandRunner()
+    direct = NetlinkNft(commands, nft.NftProgram(commands))
     with pytest.raises(ForwardingFailed, match="buffer space"):
         await direct.run(SCRIPT)
     await direct.run(SCRIPT)
@@ -61,13 +61,13 @@ async def test_a_refusal_that_was_not_read_is_not_that_of_the_next_script(
 async def test_whoever_asked_once_leaves_no_socket(monkeypatch: pytest.MonkeyPatch) -> None:
     """A doctor's look at a machine asks by a connection of its own, in a daemon that runs on."""
     try:
-        LibNft(Commands())
+        LibNft(CommandRunner())
     except OSError:
         pytest.skip("there is no libnftables")
 
     async def ask() -> int:
         try:
-            await LibNft(Commands()).listing("ruleset")
+            await LibNft(CommandRunner()).listing("ruleset")
         except ForwardingFailed:
             assert os.geteuid() != 0
         return len(os.listdir("/proc/self/fd"))  # noqa: PTH208 - how many

@@ -9,30 +9,30 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from swarmlet.model.forwarding import (
     Attachment,
+    ForwardingTables,
     PeerRecord,
     PublishedPort,
-    Reach,
+    Reachability,
     ServiceRecord,
-    Tables,
     TaskRecord,
 )
-from swarmlet.model.networks import Place, node_address
-from swarmlet.net.facts import HostFacts
-from swarmlet.net.links import Links, changes
+from swarmlet.model.networks import NodeAddressKind, node_address
+from swarmlet.net.facts import HostNetworkFacts
+from swarmlet.net.links import LinkState, changes
 from swarmlet.net.listing import expected
 from swarmlet.net.nft_messages import transaction
 from swarmlet.net.numbers import DEVICE, ENCRYPTED_DEVICE, bridge_name
-from swarmlet.net.plan import Plan, forgotten, plan
-from swarmlet.net.report import Observed, differences, dump
+from swarmlet.net.plan import ForwardingPlan, forgotten, plan
+from swarmlet.net.report import ObservedHost, differences, dump
 from swarmlet.net.ruleset import replacement, update
 
 from tests.unit.net.clusters import clusters, hosts, network
 from tests.unit.net.kernel_model import obey
 
 
-def reach(tables: Tables, task: TaskRecord) -> Reach:
+def reach(tables: ForwardingTables, task: TaskRecord) -> Reachability:
     if task.node == tables.me:
-        return Reach.READY
+        return Reachability.READY
     return tables.peers[f"p{task.node}"].reach
 
 
@@ -40,18 +40,22 @@ def addresses(tasks: "list[TaskRecord]") -> set[str]:
     return {place.address for task in tasks for place in task.attachments}
 
 
-def encrypted(tables: Tables, network: str) -> bool:
+def encrypted(tables: ForwardingTables, network: str) -> bool:
     return tables.networks[network].encrypted
 
 
-def exchanges(tables: Tables, host: HostFacts, task: TaskRecord, network: str) -> bool:
+def exchanges(
+    tables: ForwardingTables, host: HostNetworkFacts, task: TaskRecord, network: str
+) -> bool:
     """Whether this node can reach a task in a network, encrypted if it must be."""
     if task.node == tables.me or not encrypted(tables, network):
         return True
     return host.tunnel is not None and tables.peers[f"p{task.node}"].tunnel is not None
 
 
-def reached(tables: Tables, host: HostFacts, tasks: "list[TaskRecord]") -> set[str]:
+def reached(
+    tables: ForwardingTables, host: HostNetworkFacts, tasks: "list[TaskRecord]"
+) -> set[str]:
     return {
         place.address
         for task in tasks
@@ -60,8 +64,8 @@ def reached(tables: Tables, host: HostFacts, tasks: "list[TaskRecord]") -> set[s
     }
 
 
-def observed(wanted: Plan) -> Observed:
-    return Observed(
+def observed(wanted: ForwardingPlan) -> ObservedHost:
+    return ObservedHost(
         wanted.links,
         {key: expected(table) for key, table in wanted.rules.items()},
         frozenset(bridge.name for bridge in wanted.bridges.values()),
@@ -70,7 +74,7 @@ def observed(wanted: Plan) -> Observed:
 
 @given(clusters(), hosts(), st.randoms())
 def test_the_same_records_give_the_same_plan(
-    tables: Tables, host: HostFacts, order: "random.Random"
+    tables: ForwardingTables, host: HostNetworkFacts, order: "random.Random"
 ) -> None:
     """To the byte, in whatever order the records came."""
     shuffled = {}
@@ -86,10 +90,10 @@ def test_the_same_records_give_the_same_plan(
 
 @given(st.lists(st.tuples(clusters(), hosts()), min_size=2, max_size=3), st.data())
 def test_the_plan_before_changes_nothing(
-    states: list[tuple[Tables, HostFacts]], data: st.DataObject
+    states: list[tuple[ForwardingTables, HostNetworkFacts]], data: st.DataObject
 ) -> None:
     """Whatever is taken from it: a plan is what it would be from scratch."""
-    made = Plan()
+    made = ForwardingPlan()
     for state, host in states:
         tables = replace(state, tasks=with_a_double(state.tasks, data))
         made = plan(tables, host, made)
@@ -99,7 +103,7 @@ def test_the_plan_before_changes_nothing(
 
 @given(clusters(), hosts(), st.data())
 def test_a_series_of_small_changes_leads_to_the_whole_plan(
-    tables: Tables, host: HostFacts, data: st.DataObject
+    tables: ForwardingTables, host: HostNetworkFacts, data: st.DataObject
 ) -> None:
     """Nodes and networks stay, and most records: then only parts are exchanged, again and again."""
     state, made = tables, plan(tables, host)
@@ -109,7 +113,9 @@ def test_a_series_of_small_changes_leads_to_the_whole_plan(
         assert made == plan(state, host)
 
 
-def with_a_change(now: Tables, first: Tables, data: st.DataObject) -> Tables:
+def with_a_change(
+    now: ForwardingTables, first: ForwardingTables, data: st.DataObject
+) -> ForwardingTables:
     """A record less, back, or another one; it may claim what a second one has, too."""
     of = data.draw(st.sampled_from(["tasks", "services"]))
     known, records = getattr(first, of), dict(getattr(now, of))
@@ -143,7 +149,7 @@ def with_a_double(tasks: dict[str, TaskRecord], data: st.DataObject) -> dict[str
 
 @given(clusters(), hosts(), st.data())
 def test_only_the_part_of_who_changed_is_made_anew(
-    tables: Tables, host: HostFacts, data: st.DataObject
+    tables: ForwardingTables, host: HostNetworkFacts, data: st.DataObject
 ) -> None:
     """Those of other services are the same objects."""
     if not tables.tasks:
@@ -159,11 +165,15 @@ def test_only_the_part_of_who_changed_is_made_anew(
 
 
 @given(clusters(), hosts())
-def test_each_live_remote_task_has_one_route(tables: Tables, host: HostFacts) -> None:
+def test_each_live_remote_task_has_one_route(
+    tables: ForwardingTables, host: HostNetworkFacts
+) -> None:
     """By its node; local tasks and those of lost nodes have none."""
     routes = plan(tables, host).links.routes
     remote = [
-        t for t in tables.tasks.values() if t.node != tables.me and reach(tables, t) != Reach.LOST
+        t
+        for t in tables.tasks.values()
+        if t.node != tables.me and reach(tables, t) != Reachability.LOST
     ]
     to_tasks = {d.removesuffix("/32") for d in routes if d.startswith("10.")}
     assert to_tasks == reached(tables, host, remote)
@@ -172,21 +182,23 @@ def test_each_live_remote_task_has_one_route(tables: Tables, host: HostFacts) ->
             if place.address not in to_tasks:
                 continue
             sealed = encrypted(tables, place.network_id)
-            node = node_address(task.node, Place.ENCRYPTED if sealed else Place.OVERLAY)
+            node = node_address(
+                task.node, NodeAddressKind.ENCRYPTED if sealed else NodeAddressKind.OVERLAY
+            )
             device = ENCRYPTED_DEVICE if sealed else DEVICE
             assert routes[f"{place.address}/32"].startswith(f"via {node} dev {device} ")
 
 
 @given(clusters(), hosts())
-def test_what_is_not_live_is_dead(tables: Tables, host: HostFacts) -> None:
+def test_what_is_not_live_is_dead(tables: ForwardingTables, host: HostNetworkFacts) -> None:
     """The addresses of all tasks but those of lost nodes are alive, if they can be reached."""
-    living = [t for t in tables.tasks.values() if reach(tables, t) != Reach.LOST]
+    living = [t for t in tables.tasks.values() if reach(tables, t) != Reachability.LOST]
     assert set(plan(tables, host).live) == reached(tables, host, living)
 
 
 @given(clusters(), hosts(), st.data())
 def test_what_has_no_process_is_as_good_as_gone(
-    tables: Tables, host: HostFacts, data: st.DataObject
+    tables: ForwardingTables, host: HostNetworkFacts, data: st.DataObject
 ) -> None:
     """To clients; but it may come back, so its places are kept."""
     own = [t for t in tables.tasks.values() if t.node == tables.me]
@@ -201,7 +213,7 @@ def test_what_has_no_process_is_as_good_as_gone(
 
 
 @given(clusters(), hosts())
-def test_backends_are_those_that_serve(tables: Tables, host: HostFacts) -> None:
+def test_backends_are_those_that_serve(tables: ForwardingTables, host: HostNetworkFacts) -> None:
     """On nodes that are well, with their weights, in that network; all of them and no others."""
     balanced = plan(tables, host).balanced
     for service in tables.services.values():
@@ -211,7 +223,7 @@ def test_backends_are_those_that_serve(tables: Tables, host: HostFacts) -> None:
             if t.service_id == service.id
             and t.serving
             and t.weight
-            and reach(tables, t) == Reach.READY
+            and reach(tables, t) == Reachability.READY
         ]
         for place in service.attachments:
             if not place.address:
@@ -247,7 +259,7 @@ def test_a_published_port_leads_to_tasks_from_before_the_service_changed_network
     networks: tuple[str, ...], reached: str
 ) -> None:
     """An update replaces them one after the other; meanwhile they are all that there is."""
-    tables = Tables(
+    tables = ForwardingTables(
         me=1,
         networks={f"net{n}": network(n, internal=n == 3) for n in (1, 2, 3)},
         services={
@@ -269,12 +281,14 @@ def test_a_published_port_leads_to_tasks_from_before_the_service_changed_network
             )
         },
     )
-    (backend,) = plan(tables, HostFacts()).balanced["tcp . 8080"]
+    (backend,) = plan(tables, HostNetworkFacts()).balanced["tcp . 8080"]
     assert backend.address == reached
 
 
 @given(clusters(), hosts())
-def test_a_bridge_for_each_network_of_a_local_task(tables: Tables, host: HostFacts) -> None:
+def test_a_bridge_for_each_network_of_a_local_task(
+    tables: ForwardingTables, host: HostNetworkFacts
+) -> None:
     """With a name that the kernel takes, and room for VXLAN's headers."""
     bridges = plan(tables, host).bridges
     local = [t for t in tables.tasks.values() if t.node == tables.me]
@@ -286,7 +300,9 @@ def test_a_bridge_for_each_network_of_a_local_task(tables: Tables, host: HostFac
 
 
 @given(clusters(), hosts())
-def test_only_own_addresses_come_from_a_bridge(tables: Tables, host: HostFacts) -> None:
+def test_only_own_addresses_come_from_a_bridge(
+    tables: ForwardingTables, host: HostNetworkFacts
+) -> None:
     """Of a local task, on each bridge that it is plugged into."""
     rules = plan(tables, host).rules
     local = [t for t in tables.tasks.values() if t.node == tables.me]
@@ -299,7 +315,9 @@ def test_only_own_addresses_come_from_a_bridge(tables: Tables, host: HostFacts) 
 
 
 @given(clusters(), hosts())
-def test_a_port_brings_what_its_container_was_given(tables: Tables, host: HostFacts) -> None:
+def test_a_port_brings_what_its_container_was_given(
+    tables: ForwardingTables, host: HostNetworkFacts
+) -> None:
     """Its hardware address, and all addresses of that task; others may have none of that."""
     sets = plan(tables, host).rules["bridge"].sets
     owners = {f'"{name}"': port.owner for name, port in host.ports.items() if port.owner}
@@ -316,10 +334,10 @@ def test_a_port_brings_what_its_container_was_given(tables: Tables, host: HostFa
 
 
 @given(clusters(), hosts())
-def test_applying_twice_changes_nothing(tables: Tables, host: HostFacts) -> None:
+def test_applying_twice_changes_nothing(tables: ForwardingTables, host: HostNetworkFacts) -> None:
     """From nothing to the plan; and from the plan, nothing is to be done, and nothing differs."""
     wanted = plan(tables, host)
-    done = obey(Links(), changes(Links(), wanted.links))
+    done = obey(LinkState(), changes(LinkState(), wanted.links))
     assert done == wanted.links
     again = changes(done, wanted.links)
     assert not any(msgspec.structs.astuple(again))
@@ -329,21 +347,26 @@ def test_applying_twice_changes_nothing(tables: Tables, host: HostFacts) -> None
 
 @given(clusters(), hosts(), clusters(), hosts())
 def test_any_plan_leads_to_any_other(
-    tables: Tables, host: HostFacts, others: Tables, other_host: HostFacts
+    tables: ForwardingTables,
+    host: HostNetworkFacts,
+    others: ForwardingTables,
+    other_host: HostNetworkFacts,
 ) -> None:
     """And back to nothing."""
     old, new = plan(tables, host), plan(others, other_host)
     links = obey(old.links, changes(old.links, new.links))
     # Hairpins and settings of what is no more needed stay with their device.
     assert replace(links, hairpin=new.links.hairpin, sysctls=new.links.sysctls) == new.links
-    gone = obey(links, changes(links, Links()))
-    assert replace(gone, hairpin=frozenset(), sysctls={}) == Links()
+    gone = obey(links, changes(links, LinkState()))
+    assert replace(gone, hairpin=frozenset(), sysctls={}) == LinkState()
     if old.tables.me != new.tables.me:
         assert differences(old, observed(new))
 
 
 @given(clusters(), hosts(), st.data())
-def test_one_task_changes_little(tables: Tables, host: HostFacts, data: st.DataObject) -> None:
+def test_one_task_changes_little(
+    tables: ForwardingTables, host: HostNetworkFacts, data: st.DataObject
+) -> None:
     """Its service's chains and its own elements; never the whole."""
     if not tables.tasks:
         return
@@ -366,7 +389,7 @@ def test_one_task_changes_little(tables: Tables, host: HostFacts, data: st.DataO
 
 @given(clusters(), hosts(), clusters())
 def test_a_busy_flow_is_forgotten_when_its_backend_leaves(
-    tables: Tables, host: HostFacts, others: Tables
+    tables: ForwardingTables, host: HostNetworkFacts, others: ForwardingTables
 ) -> None:
     """Each that is no more behind what it was behind, or is dead; and only those."""
     old, new = plan(tables, host), plan(replace(others, me=tables.me), host)
@@ -381,12 +404,15 @@ def test_a_busy_flow_is_forgotten_when_its_backend_leaves(
 
 def test_who_does_not_know_itself_plans_nothing() -> None:
     """Records may come before the node's number does."""
-    assert plan(Tables(networks={"net1": network(1)}), HostFacts()).links == Links()
+    assert (
+        plan(ForwardingTables(networks={"net1": network(1)}), HostNetworkFacts()).links
+        == LinkState()
+    )
 
 
 def test_contradictions_are_left_out_and_named() -> None:
     """Nothing that a manager may say breaks the node's whole ruleset."""
-    tables = Tables(
+    tables = ForwardingTables(
         me=1,
         networks={
             "net1": network(1),
@@ -404,7 +430,7 @@ def test_contradictions_are_left_out_and_named() -> None:
             for key, address in (("a", "10.1.0.5"), ("b", "10.1.0.5"), ("c", "x; flush ruleset"))
         },
     )
-    made = plan(tables, HostFacts())
+    made = plan(tables, HostNetworkFacts())
     assert made.problems == (
         "network net-2: overlaps network net-1",
         "network net-3: no usable subnet",
@@ -415,7 +441,7 @@ def test_contradictions_are_left_out_and_named() -> None:
 
 def test_a_port_of_two_services_is_the_first_ones() -> None:
     """Whole: its chain, its backends; and it is said."""
-    tables = Tables(
+    tables = ForwardingTables(
         me=1,
         networks={"net1": network(1)},
         services={
@@ -434,7 +460,7 @@ def test_a_port_of_two_services_is_the_first_ones() -> None:
             for key, address in (("a", "10.1.0.5"), ("b", "10.1.0.6"))
         },
     )
-    made = plan(tables, HostFacts())
+    made = plan(tables, HostNetworkFacts())
     assert made.problems == ("tcp . 80: two services have it",)
     assert made.balanced["tcp . 80"] == (("10.1.0.5", 1),)
     assert made.rules["ip"].chains["p_tcp_80"].rules[1].endswith("dnat to 10.1.0.5:8080")
@@ -454,8 +480,8 @@ def test_differences_are_named(change: "dict[str, object]", name: str) -> None:
         id="t", service_id="s", name="far", node=2, attachments=(Attachment("net1", "10.1.0.9"),)
     )
     peers = {f"p{n}": PeerRecord(id=f"p{n}", number=n, addr=f"192.0.2.{n}") for n in (1, 2)}
-    tables = Tables(me=1, peers=peers, networks={"net1": network(1)}, tasks={"t": task})
-    wanted = plan(tables, HostFacts(accept_chain="DOCKER-USER"))
+    tables = ForwardingTables(me=1, peers=peers, networks={"net1": network(1)}, tasks={"t": task})
+    wanted = plan(tables, HostNetworkFacts(accept_chain="DOCKER-USER"))
     found = observed(wanted)
     found = replace(found, links=replace(found.links, **change))
     assert name in differences(wanted, found)

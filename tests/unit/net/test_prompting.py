@@ -5,11 +5,11 @@ import socket
 
 import pytest
 from swarmlet.net import prompting
-from swarmlet.net.commands import Commands
+from swarmlet.net.commands import CommandRunner
 from swarmlet.net.icmp import checksum
-from swarmlet.net.prompting import Ends
+from swarmlet.net.prompting import ConnectionTuple
 
-ENDS = Ends(socket.inet_aton("192.0.2.9"), 40_000, socket.inet_aton("192.0.2.1"), 8080)
+ENDS = ConnectionTuple(socket.inet_aton("192.0.2.9"), 40_000, socket.inet_aton("192.0.2.1"), 8080)
 
 
 def test_a_segment_comes_from_the_server_and_its_sum_is_right() -> None:
@@ -26,4 +26,4 @@ async def test_a_host_without_descriptors_forwards_on(monkeypatch: pytest.Monkey
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr(socket, "socket", none_left)
-    await prompting.prompt(Commands(), [ENDS])
+    await prompting.prompt(CommandRunner(), [ENDS])

@@ -17,8 +17,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.errors import DiskFailed
 from swarmlet.net import resolver, resolver_files, resolver_keeper
-from swarmlet.net.resolver_files import RECORD, TABLE, Damaged, NameTable, Record
-from swarmlet.net.resolver_keeper import ResolverKeeper
+from swarmlet.net.resolver_files import RECORD, TABLE, BadNameTable, NameTable, ProcessRecord
+from swarmlet.net.resolver_keeper import ResolverSupervisor
 
 from tests.unit.net import dns_lab
 from tests.unit.net.dns_lab import addresses, ask_udp, query, records, table
@@ -61,20 +61,20 @@ def test_damaged_table_is_never_taken_for_a_good_one(data: st.DataObject) -> Non
     at = data.draw(st.integers(0, len(good) - 1))
     bad = bytearray(good)
     bad[at] ^= data.draw(st.integers(1, 255))
-    with pytest.raises(Damaged):
+    with pytest.raises(BadNameTable):
         resolver_files.decode(bytes(bad))
-    with pytest.raises(Damaged):
+    with pytest.raises(BadNameTable):
         resolver_files.decode(good[:at])
 
 
 @given(st.binary(max_size=100))
 def test_any_bytes_as_a_table_are_damaged(raw: bytes) -> None:
-    with pytest.raises(Damaged):
+    with pytest.raises(BadNameTable):
         resolver_files.decode(raw)
 
 
 def test_table_of_another_format_says_so() -> None:
-    with pytest.raises(Damaged, match="format 9"):
+    with pytest.raises(BadNameTable, match="format 9"):
         resolver_files.decode(b"\x09" + resolver_files.encode(with_backends(1, 53))[1:])
 
 
@@ -204,20 +204,20 @@ def directory(tmp_path: Path) -> Iterator[Path]:
 @contextlib.asynccontextmanager
 async def kept(
     directory: Path, port: int = 0, *, version: str = "1", extra: tuple[str, ...] = ()
-) -> AsyncIterator[ResolverKeeper]:
+) -> AsyncIterator[ResolverSupervisor]:
     """A keeper that runs; leaving cancels it, as the end of the daemon does."""
     port = port or dns_lab.free_port()
-    keeper = ResolverKeeper(directory, version=version, port=port, extra=extra)
+    keeper = ResolverSupervisor(directory, version=version, port=port, extra=extra)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(keeper.run)
         yield keeper
         nursery.cancel_scope.cancel()
 
 
-async def running(keeper: ResolverKeeper, *, but: int = 0) -> Record:
+async def running(keeper: ResolverSupervisor, *, but: int = 0) -> ProcessRecord:
     """The record of the resolver that runs, once it is another than ``but``."""
 
-    def other() -> Record | None:
+    def other() -> ProcessRecord | None:
         found = resolver_files.read_record(keeper.record)
         return found if found is not None and found.pid != but else None
 
@@ -226,11 +226,11 @@ async def running(keeper: ResolverKeeper, *, but: int = 0) -> Record:
     return await eventually(other)
 
 
-async def publish(keeper: ResolverKeeper, count: int) -> None:
+async def publish(keeper: ResolverSupervisor, count: int) -> None:
     await keeper.publish(records(backends=count), [dns_lab.GATEWAY], {"t1": ["192.0.2.53"]})
 
 
-def alive(record: Record) -> bool:
+def alive(record: ProcessRecord) -> bool:
     return Path(f"/proc/{record.pid}/fd/0").exists()
 
 
@@ -358,7 +358,7 @@ async def test_a_resolver_answers_for_itself_while_the_hosts_own_are_silent(
             assert await keeper.trouble() == ""
 
 
-async def well(keeper: ResolverKeeper) -> bool:
+async def well(keeper: ResolverSupervisor) -> bool:
     return await keeper.trouble() == ""
 
 
@@ -369,11 +369,11 @@ async def test_resolver_that_cannot_start_is_tried_again(
     port = dns_lab.free_port()
     with monkeypatch.context() as patch:
         patch.setenv("PATH", str(directory))  # no setsid there
-        keeper = ResolverKeeper(directory, port=port)
+        keeper = ResolverSupervisor(directory, port=port)
         await publish(keeper, 2)
         assert not await keeper._start()
         assert await keeper.trouble() == "the resolver does not run"
-    broken = ResolverKeeper(directory, extra=("--no-such-option",))
+    broken = ResolverSupervisor(directory, extra=("--no-such-option",))
     assert not await broken._start()
     async with kept(directory, port) as keeper:
         await running(keeper)
@@ -391,10 +391,10 @@ async def test_names_are_answered_once_they_are_published(directory: Path) -> No
 async def test_names_that_cannot_be_answered_keep_nobody_waiting(
     tmp_path: Path, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def never(_keeper: ResolverKeeper) -> bool:
+    async def never(_keeper: ResolverSupervisor) -> bool:
         return False
 
-    monkeypatch.setattr(ResolverKeeper, "_start", never)
+    monkeypatch.setattr(ResolverSupervisor, "_start", never)
     async with kept(tmp_path) as keeper:
         await trio.testing.wait_all_tasks_blocked()
         await publish(keeper, 2)
@@ -404,11 +404,11 @@ async def test_names_that_cannot_be_answered_keep_nobody_waiting(
 async def test_table_that_cannot_be_written_is_a_failure_of_the_disk(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(DiskFailed):
-        await publish(ResolverKeeper(tmp_path / "file"), 2)
+        await publish(ResolverSupervisor(tmp_path / "file"), 2)
 
 
 async def test_same_table_is_not_written_twice(tmp_path: Path) -> None:
-    keeper = ResolverKeeper(tmp_path)
+    keeper = ResolverSupervisor(tmp_path)
     await publish(keeper, 2)
     before = keeper.table.stat()
     await publish(keeper, 2)

@@ -6,18 +6,18 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.model.forwarding import (
     Attachment,
+    ForwardingTables,
     PeerRecord,
     PublishedPort,
     ServiceRecord,
-    Tables,
     TaskRecord,
 )
-from swarmlet.net.facts import HostFacts, Owner, Port, PortMapping
+from swarmlet.net.facts import BridgePort, HostNetworkFacts, PortMapping, PortOwner
 from swarmlet.net.flows import Flow
 from swarmlet.net.numbers import PUBLISHED
 from swarmlet.net.plan import opened, plan
-from swarmlet.net.route_messages import Destination
-from swarmlet.net.stale_flows import Ways
+from swarmlet.net.route_messages import RouteType
+from swarmlet.net.stale_flows import UdpRoutes
 
 from tests.unit.net.clusters import network
 
@@ -30,7 +30,7 @@ HOST, OUTSIDE, GATEWAY, VIP, TASK, DEAD = (
     "10.1.0.77",
 )
 
-TABLES = Tables(
+TABLES = ForwardingTables(
     me=1,
     peers={"p1": PeerRecord(id="p1", number=1, addr=HOST)},
     networks={"net1": network(1)},
@@ -55,10 +55,10 @@ TABLES = Tables(
 )
 
 
-def destination(address: str) -> Destination:
+def destination(address: str) -> RouteType:
     if address.endswith(".255"):
-        return Destination.OTHER
-    return Destination.LOCAL if address in {HOST, GATEWAY} else Destination.ELSEWHERE
+        return RouteType.OTHER
+    return RouteType.LOCAL if address in {HOST, GATEWAY} else RouteType.ELSEWHERE
 
 
 def flow(server: str, port: int, answers: str = "", answers_from: int = 0, **more: Any) -> Flow:
@@ -103,17 +103,19 @@ def flow(server: str, port: int, answers: str = "", answers_from: int = 0, **mor
     ],
 )
 def test_a_flow_goes_where_a_new_one_would(found: Flow, differs: bool) -> None:
-    assert Ways(plan(TABLES, HostFacts()), destination).differ(found) is differs
+    assert UdpRoutes(plan(TABLES, HostNetworkFacts()), destination).differ(found) is differs
 
 
 @pytest.mark.parametrize("address", ["", HOST])
 def test_a_flow_to_the_host_ends_when_a_container_gets_its_port(address: str) -> None:
-    owner = Owner(TASK, "02:42:0a:01:00:09", (PortMapping("udp", address, 515, 5150),))
-    before = plan(TABLES, HostFacts())
-    after = plan(TABLES, HostFacts(ports={"veth1": Port("sl-net1", owner=owner)}), before)
+    owner = PortOwner(TASK, "02:42:0a:01:00:09", (PortMapping("udp", address, 515, 5150),))
+    before = plan(TABLES, HostNetworkFacts())
+    after = plan(
+        TABLES, HostNetworkFacts(ports={"veth1": BridgePort("sl-net1", owner=owner)}), before
+    )
     assert after.rules["ip"].chains["published"].rules[-1].endswith(f"515 dnat to {TASK}:5150")
     assert opened(before, after)
-    ways = Ways(after, destination)
+    ways = UdpRoutes(after, destination)
     assert ways.differ(flow(HOST, 515))
     assert ways.differ(flow(GATEWAY, 515)) is (address == "")
     assert not ways.differ(flow(HOST, 515, TASK, 5150))
@@ -123,17 +125,17 @@ def test_a_flow_to_the_host_ends_when_a_container_gets_its_port(address: str) ->
 def test_flows_of_the_host_are_looked_for_when_a_udp_port_opens() -> None:
     """A walk through all flows is not cheap: nothing else is a reason."""
     service, task = TABLES.services["s"], TABLES.tasks["t"]
-    made = plan(TABLES, HostFacts())
+    made = plan(TABLES, HostNetworkFacts())
 
     def changed(**fields: object) -> bool:
         tables = replace(TABLES, services={"s": replace(service, **fields)})
-        return opened(made, plan(tables, HostFacts(), made))
+        return opened(made, plan(tables, HostNetworkFacts(), made))
 
-    assert opened(plan(replace(TABLES, services={}), HostFacts()), made)
-    assert opened(plan(replace(TABLES, tasks={}), HostFacts()), made)
+    assert opened(plan(replace(TABLES, services={}), HostNetworkFacts()), made)
+    assert opened(plan(replace(TABLES, tasks={}), HostNetworkFacts()), made)
     assert changed(ports=(PublishedPort("udp", 514, 5141),))
     assert changed(publish_address=HOST)
     assert not changed(ports=(*service.ports, PublishedPort("tcp", 514, 80)))
     assert not changed(ports=())
     another = replace(TABLES, tasks={"t": task, "u": replace(task, id="u", attachments=())})
-    assert not opened(made, plan(another, HostFacts(), made))
+    assert not opened(made, plan(another, HostNetworkFacts(), made))

@@ -5,9 +5,9 @@ import itertools
 from hypothesis import assume, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from swarmlet.model.forwarding import Attachment, PeerRecord, Tables, TaskRecord
+from swarmlet.model.forwarding import Attachment, ForwardingTables, PeerRecord, TaskRecord
 from swarmlet.model.tunnels import TunnelKeys
-from swarmlet.net.facts import HostFacts, OwnTunnel
+from swarmlet.net.facts import HostNetworkFacts, LocalTunnel
 from swarmlet.net.filtering import ip_chains
 from swarmlet.net.links import changes
 from swarmlet.net.numbers import DEVICE, ENCRYPTED_DEVICE, LANE_DEVICES
@@ -17,10 +17,10 @@ from swarmlet.net.report import as_json, dump
 from tests.unit.net.clusters import clusters, hosts, key, keys, network
 from tests.unit.net.kernel_model import obey
 
-OWN = HostFacts(tunnel=OwnTunnel(keys(1)))
+OWN = HostNetworkFacts(tunnel=LocalTunnel(keys(1)))
 
 
-def cluster(**theirs: TunnelKeys | None) -> Tables:
+def cluster(**theirs: TunnelKeys | None) -> ForwardingTables:
     """Node 1, with a task on node 2 in an encrypted network; other nodes ``n3=keys``."""
     peers = {
         name: PeerRecord(
@@ -31,14 +31,14 @@ def cluster(**theirs: TunnelKeys | None) -> Tables:
     task = TaskRecord(
         id="t", service_id="s", name="t", node=2, attachments=(Attachment("net1", "10.1.0.9"),)
     )
-    return Tables(
+    return ForwardingTables(
         me=1, peers=peers, networks={"net1": network(1, encrypted=True)}, tasks={"t": task}
     )
 
 
 @given(clusters(), hosts())
 def test_no_address_of_an_encrypted_network_leads_to_the_plain_device(
-    tables: Tables, host: HostFacts
+    tables: ForwardingTables, host: HostNetworkFacts
 ) -> None:
     """Nor do tunnels lead anywhere but to the node that they are for."""
     links = plan(tables, host).links
@@ -64,7 +64,7 @@ def test_no_address_of_an_encrypted_network_leads_to_the_plain_device(
 
 @given(clusters(), hosts())
 def test_what_leaves_plainly_is_dropped_wherever_there_is_an_encrypted_network(
-    tables: Tables, host: HostFacts
+    tables: ForwardingTables, host: HostNetworkFacts
 ) -> None:
     """Also where no tunnel can be; and where there is none, no packet meets such a rule."""
     made = plan(tables, host)
@@ -82,7 +82,7 @@ def test_what_leaves_plainly_is_dropped_wherever_there_is_an_encrypted_network(
 
 @given(clusters(), hosts())
 def test_tunnels_are_there_when_packets_may_pass_and_not_else(
-    tables: Tables, host: HostFacts
+    tables: ForwardingTables, host: HostNetworkFacts
 ) -> None:
     """A task of another node is known, or one of this node is published."""
     wanted = host.tunnel is not None and any(
@@ -101,14 +101,14 @@ def test_tunnels_are_there_when_packets_may_pass_and_not_else(
 
 @given(clusters(), hosts(), st.integers(0, 1))
 def test_a_new_lane_of_another_node_disturbs_no_tunnel(
-    tables: Tables, host: HostFacts, lane: int
+    tables: ForwardingTables, host: HostNetworkFacts, lane: int
 ) -> None:
     """First its key is added; then packets go to it; nothing is made anew or taken away."""
     others = [p for p in tables.peers.values() if p.number != tables.me and p.tunnel]
     assume(others and host.tunnel)
     peer = others[0]
 
-    def told(tunnel: TunnelKeys) -> Tables:
+    def told(tunnel: TunnelKeys) -> ForwardingTables:
         return replace(tables, peers=tables.peers | {peer.id: replace(peer, tunnel=tunnel)})
 
     n = peer.number
@@ -127,7 +127,7 @@ def test_lanes_that_are_used_or_about_to_be_are_kept_ready() -> None:
     own = keys(1, both=True)
     tables = cluster(n2=keys(2, both=True))
     for warming in (False, True):
-        links = plan(tables, HostFacts(tunnel=OwnTunnel(own, warming=warming))).links
+        links = plan(tables, HostNetworkFacts(tunnel=LocalTunnel(own, warming=warming))).links
         ready = {
             (name, peer.address)
             for name, tunnel in links.tunnels.items()
@@ -148,7 +148,7 @@ def test_a_node_without_a_key_is_named_and_its_tasks_are_refused() -> None:
 
 
 def test_a_node_that_cannot_encrypt_says_why() -> None:
-    made = plan(cluster(), HostFacts(no_tunnel="wg is not installed"))
+    made = plan(cluster(), HostNetworkFacts(no_tunnel="wg is not installed"))
     assert made.problems == (
         "this node cannot reach other nodes in encrypted networks: wg is not installed",
     )

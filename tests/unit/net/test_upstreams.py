@@ -134,7 +134,7 @@ async def test_slow_resolver_comes_last_for_a_while(
             await trio.sleep_forever()
         return b"xx\x80\x00"
 
-    monkeypatch.setattr("swarmlet.net.upstreams._Race._query_udp", by_udp)
+    monkeypatch.setattr("swarmlet.net.upstreams._HedgedQuery._query_udp", by_udp)
     assert upstreams.choose(both, ()) == both
     assert await upstreams.ask(b"abcd", 4, both, tcp=False) == b"ab\x80\x00"
     assert upstreams.choose(both, ()) == both[::-1]

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 from swarmlet.net.netlink import HEADER, attribute, attributes, messages
-from swarmlet.net.watch import Indexes, LinkNews, News, RuleNews
+from swarmlet.net.watch import InterfaceIndexes, KernelChange, LinkChangeDecoder, RuleChangeDecoder
 
 OURS, OTHERS = 100, 200
 NFT = 10 << 8
@@ -30,34 +30,42 @@ def generation(pid: int) -> bytes:
 @pytest.mark.parametrize(
     ("change", "pid", "news"),
     [
-        (nft(7, text(1, "swarmlet"), text(2, "forward")), OTHERS, News.RULES),
-        (nft(7, text(1, "swarmlet"), text(2, "forward")), OURS, News.NONE),
-        (nft(7, text(1, "docker"), text(2, "forward")), OTHERS, News.NONE),
+        (nft(7, text(1, "swarmlet"), text(2, "forward")), OTHERS, KernelChange.RULES),
+        (nft(7, text(1, "swarmlet"), text(2, "forward")), OURS, KernelChange.NONE),
+        (nft(7, text(1, "docker"), text(2, "forward")), OTHERS, KernelChange.NONE),
         (
             nft(4, text(1, "filter"), attribute(2, bytes(8)), text(3, "DOCKER-USER")),
             OTHERS,
-            News.LINKS,
+            KernelChange.LINKS,
         ),
-        (nft(6, text(1, "filter"), text(2, "INPUT")), OTHERS, News.LINKS),
-        (nft(7, text(1, "filter"), text(2, "DOCKER")), OTHERS, News.NONE),
-        (nft(6, text(1, "raw"), text(2, "PREROUTING"), text(4, "sl-red")), OTHERS, News.LINKS),
-        (nft(6, text(1, "raw"), text(2, "PREROUTING"), text(4, "docker0")), OTHERS, News.NONE),
+        (nft(6, text(1, "filter"), text(2, "INPUT")), OTHERS, KernelChange.LINKS),
+        (nft(7, text(1, "filter"), text(2, "DOCKER")), OTHERS, KernelChange.NONE),
+        (
+            nft(6, text(1, "raw"), text(2, "PREROUTING"), text(4, "sl-red")),
+            OTHERS,
+            KernelChange.LINKS,
+        ),
+        (
+            nft(6, text(1, "raw"), text(2, "PREROUTING"), text(4, "docker0")),
+            OTHERS,
+            KernelChange.NONE,
+        ),
     ],
 )
-def test_foreign_rules_are_news(change: bytes, pid: int, news: News) -> None:
+def test_foreign_rules_are_news(change: bytes, pid: int, news: KernelChange) -> None:
     """In our tables, and in the iptables chains that concern us; not what we do ourselves."""
-    reader = RuleNews(lambda asker: asker == OURS)
-    assert reader.read(change) == News.NONE  # who made it is said at the end
+    reader = RuleChangeDecoder(lambda asker: asker == OURS)
+    assert reader.read(change) == KernelChange.NONE  # who made it is said at the end
     assert reader.read(generation(pid)) == news
-    assert reader.read(generation(OTHERS)) == News.NONE
+    assert reader.read(generation(OTHERS)) == KernelChange.NONE
 
 
 def test_a_transaction_may_come_in_pieces() -> None:
     """Of several messages each."""
-    reader = RuleNews(lambda asker: asker == OURS)
-    assert reader.read(nft(7, text(1, "docker")) + nft(7, text(1, "swarmlet"))) == News.NONE
-    assert reader.read(nft(7, text(1, "docker"))) == News.NONE
-    assert reader.read(generation(OTHERS)) == News.RULES
+    reader = RuleChangeDecoder(lambda asker: asker == OURS)
+    assert reader.read(nft(7, text(1, "docker")) + nft(7, text(1, "swarmlet"))) == KernelChange.NONE
+    assert reader.read(nft(7, text(1, "docker"))) == KernelChange.NONE
+    assert reader.read(generation(OTHERS)) == KernelChange.RULES
 
 
 def link(name: str, master: int = 0, index: int = 99) -> bytes:
@@ -109,8 +117,8 @@ def setting(index: int) -> bytes:
 )
 def test_foreign_links_are_news(kind: int, body: bytes, concerns: bool) -> None:
     """Ours, ports of our bridges, and what we put on them."""
-    indexes = Indexes(frozenset({7}), frozenset({8}), 5)
-    reader = LinkNews(lambda asker: asker == OURS, lambda: indexes)
+    indexes = InterfaceIndexes(frozenset({7}), frozenset({8}), 5)
+    reader = LinkChangeDecoder(lambda asker: asker == OURS, lambda: indexes)
     assert reader.read(message(kind, body, OTHERS)) is concerns
     assert not reader.read(message(kind, body, OURS))
 

@@ -1,7 +1,7 @@
 """What is read of WireGuard interfaces, without any."""
 
-from swarmlet.net.commands import Commands, Output
-from swarmlet.net.links import Links, Tunnel, TunnelChange, TunnelPeer, changes
+from swarmlet.net.commands import CommandOutput, CommandRunner
+from swarmlet.net.links import LinkState, Tunnel, TunnelChange, TunnelPeer, changes
 from swarmlet.net.wireguard import WireGuard
 
 KEY = "k" * 43 + "="
@@ -9,18 +9,18 @@ ANNOUNCED = TunnelPeer("10.0.0.3:4793", "100.64.0.3", 20)
 DEVICE = {"ifname": "swlw0", "flags": ["UP"], "mtu": 1420}
 
 
-class Kernel(Commands):
+class Kernel(CommandRunner):
     """One interface with one peer."""
 
     def __init__(self) -> None:
         super().__init__()
         self.endpoint = "(none)"
 
-    async def run(self, *words: str, stdin: str = "", time_limit: float = 0) -> Output:
+    async def run(self, *words: str, stdin: str = "", time_limit: float = 0) -> CommandOutput:
         if words[:2] == ("wg", "set"):
             self.endpoint = words[words.index("endpoint") + 1]
         peer = f"{KEY}\t(none)\t{self.endpoint}\t100.64.0.3/32\t0\t0\t0\t20"
-        return Output(0, f"private\town\t4793\toff\n{peer}\n".encode(), b"")
+        return CommandOutput(0, f"private\town\t4793\toff\n{peer}\n".encode(), b"")
 
 
 async def test_a_peer_that_speaks_from_elsewhere_is_no_difference() -> None:
@@ -30,8 +30,8 @@ async def test_a_peer_that_speaks_from_elsewhere_is_no_difference() -> None:
     wanted = Tunnel("own", 4793, 1420, peers={KEY: ANNOUNCED})
 
     async def differences(wanted: Tunnel) -> list[TunnelChange]:
-        have = Links(tunnels=await wireguard.look([DEVICE]))
-        return changes(have, Links(tunnels={"swlw0": wanted})).tunnels
+        have = LinkState(tunnels=await wireguard.look([DEVICE]))
+        return changes(have, LinkState(tunnels={"swlw0": wanted})).tunnels
 
     (first,) = await differences(wanted)
     await wireguard.change(first, "private")

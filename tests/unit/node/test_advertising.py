@@ -11,14 +11,14 @@ import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.clock import wall_clock
-from swarmlet.model.checks import NodeCheck, Passage, PeerCheck
+from swarmlet.model.checks import Connectivity, NodeCheck, PeerCheck
 from swarmlet.model.specs import Role
 from swarmlet.node import interfaces
-from swarmlet.node.advertising import ALIKE, LOOK_EVERY, Advertising
+from swarmlet.node.advertising import ALIKE, LOOK_EVERY, AddressAdvertiser
 from swarmlet.node.agent import Agent
-from swarmlet.node.files import NodeFile, Notes, StateDir
+from swarmlet.node.files import NodeFile, NodeFileStore, StateDir
 from swarmlet.node.interfaces import Interface, fitting, read
-from swarmlet.node.managing import Managing
+from swarmlet.node.managing import RoleManager
 from swarmlet.rpc.messages import Peer
 
 from tests.unit.manager.rig import Rig
@@ -54,8 +54,8 @@ class Host:
     async def looks(self, file: NodeFile = FILE, setting: str = "") -> tuple[NodeFile, str]:
         """What is on disk after some looks, and what an operator is told."""
         self._state.save_node(file)
-        notes = Notes(self._state, "m1")
-        advertising = Advertising(notes, setting=setting, changed=self._changed)
+        notes = NodeFileStore(self._state, "m1")
+        advertising = AddressAdvertiser(notes, setting=setting, changed=self._changed)
         with trio.move_on_after((ALIKE + 1) * LOOK_EVERY):
             await advertising.run()
         return self._state.load_node(), advertising.trouble
@@ -153,10 +153,12 @@ async def test_the_others_are_told_an_address_at_which_one_of_them_reaches_the_m
     manager = SimpleNamespace(replica=rig.replica, proposer=rig.proposer, is_voter=lambda: True)
     state = StateDir(tmp_path)
     state.save_node(replace(FILE, advertise_addr="10.0.0.13:2377"))
-    passage = Passage.WELL if reached else Passage.NONE
+    passage = Connectivity.WELL if reached else Connectivity.NONE
     check = NodeCheck(peers=(PeerCheck(id="m1", control=passage),))
     port = mock.Mock(ask_check=mock.AsyncMock(return_value=check))
-    managing = Managing(state, Notes(state, "m1"), mock.Mock(), port, now=wall_clock, rng=Random(1))
+    managing = RoleManager(
+        state, NodeFileStore(state, "m1"), mock.Mock(), port, now=wall_clock, rng=Random(1)
+    )
     managing.manager = manager
     with trio.move_on_after(5):
         await managing._announce(manager)

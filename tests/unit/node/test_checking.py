@@ -9,30 +9,30 @@ import trio
 from msgspec.structs import replace
 from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.errors import NotAllowed
-from swarmlet.model.checks import NodeCheck, Passage, PeerCheck, clock_offset
+from swarmlet.model.checks import Connectivity, NodeCheck, PeerCheck, clock_offset
 from swarmlet.model.forwarding import (
     Attachment,
+    ForwardingTables,
     NetworkRecord,
     PeerRecord,
-    Reach,
-    Tables,
+    Reachability,
     TaskRecord,
 )
 from swarmlet.model.specs import Role
 from swarmlet.model.tunnels import TunnelKeys
-from swarmlet.net.ping import Passages
+from swarmlet.net.ping import PingResults
 from swarmlet.node import checking
-from swarmlet.node.checking import Examiner, known_peers
+from swarmlet.node.checking import NetworkChecker, known_peers
 from swarmlet.node.files import StateDir
-from swarmlet.node.port import NodePort
+from swarmlet.node.port import NodeTransport
 from swarmlet.rpc.calls import (
-    Answer,
     AskCheck,
     AskConnections,
     AskReadIndex,
     Checked,
     ConnectionsAre,
-    Request,
+    RpcRequest,
+    RpcResponse,
     call_once,
 )
 from swarmlet.rpc.channel import ConnectionLost
@@ -44,17 +44,22 @@ MANAGER = RemoteNode("m1", Role.MANAGER, "c", "10.0.0.1")
 WORKER = RemoteNode("w1", Role.WORKER, "c", "10.0.0.2")
 
 
-def record(number: int, ident: str, reach: Reach = Reach.READY) -> PeerRecord:
+def record(number: int, ident: str, reach: Reachability = Reachability.READY) -> PeerRecord:
     return PeerRecord(
         id=ident, number=number, addr=f"10.0.0.{number}", reach=reach, hostname=f"host-{ident}"
     )
 
 
-TABLES = Tables(
+TABLES = ForwardingTables(
     me=2,
     peers={
         p.id: p
-        for p in (record(1, "m1"), record(2, "w1"), record(3, "w2"), record(4, "w3", Reach.LOST))
+        for p in (
+            record(1, "m1"),
+            record(2, "w1"),
+            record(3, "w2"),
+            record(4, "w3", Reachability.LOST),
+        )
     },
 )
 
@@ -107,12 +112,14 @@ def pinged(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The addresses that were pinged; the last byte of those that answer is odd."""
     pinged: list[str] = []
 
-    async def passages(addresses: Sequence[str], *, mtu: int, rng: Random, device: str) -> Passages:
+    async def passages(
+        addresses: Sequence[str], *, mtu: int, rng: Random, device: str
+    ) -> PingResults:
         await trio.lowlevel.checkpoint()
         assert (device, mtu) in {("swl0", 1450), ("swl1", 1370)}
         pinged.extend(addresses)
-        odd = {a: Passage.WELL if int(a[-1]) % 2 else Passage.NONE for a in addresses}
-        return Passages(odd, dict.fromkeys(addresses, Passage.SMALL))
+        odd = {a: Connectivity.WELL if int(a[-1]) % 2 else Connectivity.NONE for a in addresses}
+        return PingResults(odd, dict.fromkeys(addresses, Connectivity.SMALL))
 
     monkeypatch.setattr(checking, "passages", passages)
     return pinged
@@ -128,8 +135,8 @@ def clock(*seconds: int) -> Callable[[], Instant]:
     return lambda: Instant(next(times) * SECOND)
 
 
-def an_examiner(others: Others, *seconds: int) -> Examiner:
-    return Examiner(Networks(), others, now=clock(*seconds), rng=Random(1))
+def an_examiner(others: Others, *seconds: int) -> NetworkChecker:
+    return NetworkChecker(Networks(), others, now=clock(*seconds), rng=Random(1))
 
 
 async def test_a_node_tries_both_ways_to_each_peer(pinged: list[str]) -> None:
@@ -141,17 +148,17 @@ async def test_a_node_tries_both_ways_to_each_peer(pinged: list[str]) -> None:
             id="m1",
             hostname="host-m1",
             addr="10.0.0.1:2377",
-            control=Passage.WELL,
-            overlay=Passage.WELL,
-            heard=Passage.SMALL,
+            control=Connectivity.WELL,
+            overlay=Connectivity.WELL,
+            heard=Connectivity.SMALL,
         ),
-        PeerCheck(id="w2", hostname="host-w2", overlay=Passage.WELL, heard=Passage.SMALL),
+        PeerCheck(id="w2", hostname="host-w2", overlay=Connectivity.WELL, heard=Connectivity.SMALL),
         PeerCheck(
             id="w9",
             addr="10.0.0.9:2377",
-            control=Passage.NONE,
-            overlay=Passage.UNKNOWN,
-            heard=Passage.UNKNOWN,
+            control=Connectivity.NONE,
+            overlay=Connectivity.UNKNOWN,
+            heard=Connectivity.UNKNOWN,
         ),
     )
     assert pinged == ["100.64.0.1", "100.64.0.3"]
@@ -173,9 +180,9 @@ async def test_encrypted_networks_are_tried_where_they_lead(pinged: list[str]) -
         id="n", name="n", subnet="10.1.0.0/24", gateway="10.1.0.1", encrypted=True
     )
     networks.tables = replace(TABLES, peers=keyed, networks={"n": hidden}, tasks={"t": task})
-    examiner = Examiner(networks, Others(), now=clock(10, 11), rng=Random(1))
+    examiner = NetworkChecker(networks, Others(), now=clock(10, 11), rng=Random(1))
     found = await examiner.look([Peer("m1", ""), Peer("w2", "")], fix=False)
-    assert [peer.encrypted for peer in found.peers] == [Passage.WELL, Passage.UNTRIED]
+    assert [peer.encrypted for peer in found.peers] == [Connectivity.WELL, Connectivity.UNTRIED]
     assert sorted(pinged) == ["100.64.0.1", "100.64.0.3", "100.64.16.1"]
 
 
@@ -223,11 +230,13 @@ def test_a_worker_tries_whom_it_knows_but_the_lost() -> None:
     assert known_peers(TABLES, managers) == [Peer("m1", "10.0.0.1:2377"), Peer("w2", "")]
 
 
-async def ask_port(state: StateDir, who: RemoteNode, *, able: bool = True) -> tuple[bytes, Answer]:
+async def ask_port(
+    state: StateDir, who: RemoteNode, *, able: bool = True
+) -> tuple[bytes, RpcResponse]:
     """Probe a port as a node, and go on to ask for a check."""
-    port = NodePort(state.identity, "c1")
+    port = NodeTransport(state.identity, "c1")
 
-    async def examiner(request: Request, asker: RemoteNode) -> Answer:
+    async def examiner(request: RpcRequest, asker: RemoteNode) -> RpcResponse:
         await trio.lowlevel.checkpoint()
         assert (request, asker) == (AskCheck(), who)
         return Checked(check=NodeCheck(mtu=1450))

@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 from swarmlet.api.backend import InitRequest
-from swarmlet.errors import FailedPrecondition, InvalidInput, LeaderSilent, NoQuorum, SwarmletError
+from swarmlet.errors import FailedPrecondition, InvalidInput, LeaderTimeout, NoQuorum, SwarmletError
 from swarmlet.node import force_new_cluster
 from swarmlet.node.files import NodeFile
 
@@ -55,7 +55,7 @@ def _quorum(membership: mock.Mock) -> None:
 
 
 def _busy(membership: mock.Mock) -> None:
-    membership.managing.manager.proposer.barrier.side_effect = LeaderSilent
+    membership.managing.manager.proposer.barrier.side_effect = LeaderTimeout
 
 
 def _new(membership: mock.Mock) -> None:
@@ -80,7 +80,7 @@ async def test_behind_address_translation_its_address_is_taken_on_trust(
     ("trouble", "asked", "kind", "words"),
     [
         (_quorum, FORCE, FailedPrecondition, "have a quorum"),
-        (_busy, FORCE, LeaderSilent, "leader"),
+        (_busy, FORCE, LeaderTimeout, "leader"),
         (_new, FORCE, FailedPrecondition, "had not finished joining"),
         (_astray, FORCE, InvalidInput, "cannot connect to itself"),
         (

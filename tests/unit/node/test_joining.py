@@ -17,7 +17,7 @@ from swarmlet.rpc.listener import RemoteNode, serve
 from swarmlet.rpc.messages import Peer
 from swarmlet.security import ca
 from swarmlet.security.identity import Identity, IdentityFiles
-from swarmlet.security.tls import Protocol, server_context
+from swarmlet.security.tls import AlpnProtocol, server_context
 
 from tests.unit.manager.rig import Rig
 
@@ -46,7 +46,7 @@ async def manager(folder: Path, issuer: RootCa, life: Nanos = DAY) -> AsyncItera
 
     async with trio.open_nursery() as nursery:
         [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
-        handlers = {Protocol.JOIN: answer}
+        handlers = {AlpnProtocol.JOIN: answer}
         nursery.start_soon(  # noqa: ASYNC113 - it listens already
             serve, listener, lambda: server_context(files), handlers
         )

@@ -14,14 +14,14 @@ from swarmlet import durable
 from swarmlet.clock import wall_clock
 from swarmlet.consensus.disk import FileDisk
 from swarmlet.consensus.resealing import reseal
-from swarmlet.consensus.snapshot import Snapshot, SnapshotStore, encode_snapshot
-from swarmlet.consensus.wal import Configuration, Mark, Wal
+from swarmlet.consensus.snapshot import RaftSnapshot, SnapshotStore, encode_snapshot
+from swarmlet.consensus.wal import LogPosition, RaftConfiguration, Wal
 from swarmlet.errors import Damaged, NoQuorum
 from swarmlet.manager.manager import Manager
 from swarmlet.model.specs import ClusterSpec, EncryptionConfig, Role
-from swarmlet.node.files import NodeFile, Notes, StateDir
-from swarmlet.node.locking import LockKeeper
-from swarmlet.node.managing import Managing
+from swarmlet.node.files import NodeFile, NodeFileStore, StateDir
+from swarmlet.node.locking import AutolockManager
+from swarmlet.node.managing import RoleManager
 from swarmlet.security import ca
 from swarmlet.security.identity import Identity
 from swarmlet.security.keyring import WrongUnlockKey, unlock_key_for
@@ -31,7 +31,7 @@ from tests.fakes import identity
 LOCKING = ClusterSpec(encryption_config=EncryptionConfig(auto_lock_managers=True))
 OLD, NEW = unlock_key_for(LOCKING), unlock_key_for(LOCKING)
 SUBJECT = ca.CertificateSubject("m1", Role.WORKER, "c1")
-SNAPSHOT = Snapshot(Mark(7, 2), Configuration(5, ("m1",)), [], b"the state")
+SNAPSHOT = RaftSnapshot(LogPosition(7, 2), RaftConfiguration(5, ("m1",)), [], b"the state")
 
 
 class PowerCut(Exception):
@@ -111,8 +111,8 @@ class Member:
         manager.replica.view.cluster.unlock_key = unlock_key
         await self.keeper(manager)._follow()
 
-    def keeper(self, manager: Manager) -> LockKeeper:
-        return LockKeeper(
+    def keeper(self, manager: Manager) -> AutolockManager:
+        return AutolockManager(
             self.state.keyring,
             manager,
             seal=lambda: self.state.identity.save(self.identity),
@@ -246,12 +246,12 @@ async def test_a_replica_that_catches_up_does_not_bring_old_locks_back(
     assert Member(tmp_path / "m", NEW).opened_by == [NEW]
 
 
-def managing(member: Member, role: Role) -> Managing:
+def managing(member: Member, role: Role) -> RoleManager:
     """The manager part of a node that has just been given a role."""
     now = msgspec.structs.replace(member.identity, role=role)
     keeper = mock.Mock(identity=now)
-    notes = Notes(member.state, now.node_id)
-    return Managing(member.state, notes, keeper, mock.Mock(), now=wall_clock, rng=Random(1))
+    notes = NodeFileStore(member.state, now.node_id)
+    return RoleManager(member.state, notes, keeper, mock.Mock(), now=wall_clock, rng=Random(1))
 
 
 async def locked_member(root: Path) -> Member:

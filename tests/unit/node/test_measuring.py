@@ -9,7 +9,7 @@ from swarmlet.model.specs import (
 )
 from swarmlet.node import measuring
 from swarmlet.obs import metrics
-from swarmlet.obs.metrics import Reading
+from swarmlet.obs.metrics import MetricSample
 from swarmlet.state.commands import PutService
 
 from tests.fakes.backend import FakeBackend
@@ -17,7 +17,7 @@ from tests.fakes.backend import FakeBackend
 
 async def test_a_node_in_no_cluster_says_so() -> None:
     found = await measuring.readings(None)
-    assert Reading(metrics.MEMBER, 0) in found
+    assert MetricSample(metrics.MEMBER, 0) in found
 
 
 def test_the_leader_tells_what_is_missing() -> None:

@@ -6,19 +6,19 @@ import pytest
 import trio
 from swarmlet.clock import SECOND, Instant
 from swarmlet.errors import EngineUnavailable
-from swarmlet.model.board import Sample, Usage
+from swarmlet.model.board import ResourceUsage, UsageSample
 from swarmlet.model.usage import PAST_SAMPLES, NodeUsage
-from swarmlet.node.metering import ASK_AGAIN, FIRST_WORD, SILENCE, Metering, Sums
+from swarmlet.node.metering import ASK_AGAIN, FIRST_WORD, SILENCE, UsageAggregator, UsageMonitor
 from swarmlet.rpc.messages import Peer
 
 NOW = Instant(1_800_000_000 * SECOND)
-ONE = Usage(cpu=1)
+ONE = ResourceUsage(cpu=1)
 
 
-def sample(node: str, seconds: int = 0, **services: Usage) -> Sample:
+def sample(node: str, seconds: int = 0, **services: ResourceUsage) -> UsageSample:
     tasks = {f"{node}-{service}": usage for service, usage in services.items()}
     at = Instant(NOW + seconds * SECOND)
-    return Sample(at=at, nodes={node: ONE}, services=services, tasks=tasks)
+    return UsageSample(at=at, nodes={node: ONE}, services=services, tasks=tasks)
 
 
 class Nodes:
@@ -51,14 +51,14 @@ def nodes() -> Nodes:
 
 
 @pytest.fixture
-def metering(nodes: Nodes, nursery: trio.Nursery) -> Metering:
-    found = Metering(nodes.listed, nodes.follow)
+def metering(nodes: Nodes, nursery: trio.Nursery) -> UsageMonitor:
+    found = UsageMonitor(nodes.listed, nodes.follow)
     nursery.start_soon(found.run)
     return found
 
 
 async def test_nodes_are_asked_once_and_only_while_somebody_watches(
-    metering: Metering, nodes: Nodes, autojump_clock: object
+    metering: UsageMonitor, nodes: Nodes, autojump_clock: object
 ) -> None:
     await trio.sleep(60)
     assert nodes.asked == []
@@ -75,7 +75,7 @@ async def test_nodes_are_asked_once_and_only_while_somebody_watches(
 
 
 async def test_who_comes_again_begins_anew(
-    metering: Metering, nodes: Nodes, autojump_clock: object
+    metering: UsageMonitor, nodes: Nodes, autojump_clock: object
 ) -> None:
     for _ in range(2):
         with metering.watching() as usage:
@@ -85,7 +85,7 @@ async def test_who_comes_again_begins_anew(
 
 
 async def test_a_node_that_does_not_answer_is_left_out_and_asked_again(
-    metering: Metering, nodes: Nodes, autojump_clock: object
+    metering: UsageMonitor, nodes: Nodes, autojump_clock: object
 ) -> None:
     nodes.dead.add("n2")
     with metering.watching() as usage:
@@ -97,7 +97,7 @@ async def test_a_node_that_does_not_answer_is_left_out_and_asked_again(
 
 
 async def test_a_node_that_falls_silent_is_left_out(
-    metering: Metering, nodes: Nodes, autojump_clock: object
+    metering: UsageMonitor, nodes: Nodes, autojump_clock: object
 ) -> None:
     with metering.watching() as usage:
         await usage.ready()
@@ -109,7 +109,7 @@ async def test_a_node_that_falls_silent_is_left_out(
 
 
 async def test_a_node_that_hangs_is_not_waited_for(
-    metering: Metering, nodes: Nodes, autojump_clock: object
+    metering: UsageMonitor, nodes: Nodes, autojump_clock: object
 ) -> None:
 
     async def hang(peer: Peer, take: Callable[[NodeUsage], None]) -> None:
@@ -126,7 +126,7 @@ async def test_a_node_that_hangs_is_not_waited_for(
 
 
 def test_the_past_of_nodes_is_added_up_by_time() -> None:
-    sums = Sums()
+    sums = UsageAggregator()
     for node in ("n1", "n2"):
         past = tuple(sample(node, at, web=ONE) for at in (0, 10))
         sums.take(node, NodeUsage(past=past, now=sample(node)))
@@ -135,7 +135,7 @@ def test_the_past_of_nodes_is_added_up_by_time() -> None:
 
 
 def test_a_node_that_tells_its_past_again_is_not_counted_twice() -> None:
-    sums = Sums()
+    sums = UsageAggregator()
     for until in (10, 20):
         past = tuple(sample("n1", at, web=ONE) for at in range(0, until + 1, 10))
         sums.take("n1", NodeUsage(past=past, now=sample("n1")))
@@ -143,7 +143,7 @@ def test_a_node_that_tells_its_past_again_is_not_counted_twice() -> None:
 
 
 def test_the_past_does_not_grow() -> None:
-    sums = Sums()
+    sums = UsageAggregator()
     for at in range(PAST_SAMPLES + 9):
         sums.take("n1", NodeUsage(past=(sample("n1", at * 10),), now=sample("n1")))
     assert len(sums.past()) == PAST_SAMPLES

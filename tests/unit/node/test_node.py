@@ -19,21 +19,21 @@ from swarmlet.errors import (
     DiskFailed,
     EngineUnavailable,
     FailedPrecondition,
-    LeaderSilent,
+    LeaderTimeout,
     NoQuorum,
     NotASwarmManager,
     SwarmletError,
     SwarmLocked,
 )
 from swarmlet.host import looking
-from swarmlet.host.facts import EngineFacts, Facts
+from swarmlet.host.facts import EngineFacts, HostFacts
 from swarmlet.manager.proposer import NO_QUORUM_AFTER
 from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.model.specs import Availability, NodeSpec, Role
 from swarmlet.node import enrolment, founding, joining, port
 from swarmlet.node.files import NodeFile
 from swarmlet.node.membership import REMOVAL_CHECK
-from swarmlet.node.node import Node
+from swarmlet.node.node import LocalNode
 from swarmlet.rpc.channel import PeerUntrusted
 from swarmlet.rpc.messages import GoodbyeReason, Peer
 from swarmlet.security.identity import Identity
@@ -83,10 +83,10 @@ def names_in(directory: Path) -> list[str]:
     return [path.name for path in directory.iterdir()]
 
 
-def node_in(directory: Path) -> Node:
+def node_in(directory: Path) -> LocalNode:
     config = DaemonConfig(state_dir=str(directory))
     engine = Engine(directory / "none.sock")
-    return Node(config, engine=engine, now=wall_clock, rng=Random(1))
+    return LocalNode(config, engine=engine, now=wall_clock, rng=Random(1))
 
 
 @pytest.mark.parametrize(("name", "inner"), REMAINS.values(), ids=REMAINS)
@@ -103,7 +103,7 @@ async def test_a_member_without_its_identity_does_not_start_as_if_it_had_never_b
 
 @pytest.mark.parametrize("enter", [lambda n: n.init(INIT), lambda n: n.join(JOIN)])
 async def test_a_cluster_is_entered_from_an_empty_directory_only(
-    tmp_path: Path, enter: Callable[[Node], Awaitable[object]]
+    tmp_path: Path, enter: Callable[[LocalNode], Awaitable[object]]
 ) -> None:
     """What somebody put there meanwhile is neither used nor swept away."""
     node = node_in(tmp_path)
@@ -130,9 +130,9 @@ async def test_an_init_or_join_that_fails_leaves_nothing(
     async def nothing(*_: object, **__: object) -> None:
         await trio.lowlevel.checkpoint()
 
-    async def admitted(*_: object, **__: object) -> joining.Admission:
+    async def admitted(*_: object, **__: object) -> joining.JoinResult:
         await trio.lowlevel.checkpoint()
-        return joining.Admission(
+        return joining.JoinResult(
             Identity("n1", Role.WORKER, "c1", "key", "cert", "ca"), (Peer("m", "h:1"),)
         )
 
@@ -211,7 +211,7 @@ async def test_who_writes_waits_for_a_slow_leader_as_long_as_the_proposer_does(
     membership.managing.manager.proposer = rig.proposer
     with mock.patch.object(rig.consensus, "read_index", slow):
         await node.barrier()
-        with pytest.raises(LeaderSilent):
+        with pytest.raises(LeaderTimeout):
             await node.barrier(within=0.5)
 
 
@@ -230,9 +230,9 @@ async def test_a_machine_with_an_address_that_a_node_may_have_is_refused(
 @pytest.mark.parametrize(
     ("facts", "error", "said"),
     [
-        (Facts(engine=EngineFacts(error="it is away")), EngineUnavailable, "it is away"),
+        (HostFacts(engine=EngineFacts(error="it is away")), EngineUnavailable, "it is away"),
         (
-            Facts(missing=("nft",), engine=EngineFacts(version="28", swarm="active")),
+            HostFacts(missing=("nft",), engine=EngineFacts(version="28", swarm="active")),
             FailedPrecondition,
             r"not installed: nft; the Docker Engine is in a Docker Swarm \(active\)",
         ),
@@ -241,13 +241,13 @@ async def test_a_machine_with_an_address_that_a_node_may_have_is_refused(
 async def test_a_machine_that_cannot_be_a_node_is_told_all_that_it_lacks(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
-    facts: Facts,
+    facts: HostFacts,
     error: type[SwarmletError],
     said: str,
 ) -> None:
     """In the doctor's words, and before anything is changed."""
 
-    async def found(*_: object, **__: object) -> Facts:
+    async def found(*_: object, **__: object) -> HostFacts:
         await trio.lowlevel.checkpoint()
         return facts
 

@@ -11,8 +11,8 @@ from swarmlet.model.checks import NodeCheck
 from swarmlet.model.objects import RootCa
 from swarmlet.model.specs import Role
 from swarmlet.node import port as port_module
-from swarmlet.node.port import NodePort
-from swarmlet.rpc.calls import Answer, AskCheck, Checked, Request, call_once
+from swarmlet.node.port import NodeTransport
+from swarmlet.rpc.calls import AskCheck, Checked, RpcRequest, RpcResponse, call_once
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.security import ca
@@ -37,7 +37,7 @@ class Part:
 
 async def test_calls_to_a_manager_part_end_with_it(tmp_path: Path) -> None:
     """Demoted and promoted again, the node has a new one: other managers must not ask the old."""
-    port, old, new = NodePort(IdentityFiles(tmp_path), "c1"), Part(), Part()
+    port, old, new = NodeTransport(IdentityFiles(tmp_path), "c1"), Part(), Part()
     ours, _ = trio.testing.memory_stream_pair()
     async with trio.open_nursery() as nursery:
         port.manager = old
@@ -66,7 +66,7 @@ async def test_a_node_reaches_itself_whatever_address_it_advertises(
         raise ConnectionLost("nobody")
 
     monkeypatch.setattr(port_module, "dial", dial)
-    port = NodePort(IdentityFiles(tmp_path), "c1")
+    port = NodeTransport(IdentityFiles(tmp_path), "c1")
     monkeypatch.setattr(port, "_client_context", lambda _: None)
     port.own["203.0.113.7:2377"] = "127.0.0.1:2377"
     for addr in ("203.0.113.7:2377", "10.0.0.2:2377"):
@@ -79,9 +79,9 @@ async def test_a_node_reaches_itself_whatever_address_it_advertises(
 
 async def test_a_manager_answers_checks_too(tmp_path: Path) -> None:
     """Whatever becomes of its manager part."""
-    port, asked = NodePort(IdentityFiles(tmp_path), "c1"), list[str]()
+    port, asked = NodeTransport(IdentityFiles(tmp_path), "c1"), list[str]()
 
-    async def answer(request: Request, who: RemoteNode) -> Answer:
+    async def answer(request: RpcRequest, who: RemoteNode) -> RpcResponse:
         asked.append(who.node_id)
         await trio.lowlevel.checkpoint()
         assert isinstance(request, AskCheck)
@@ -101,7 +101,7 @@ async def test_a_manager_answers_checks_too(tmp_path: Path) -> None:
 
 async def test_nodes_of_a_cluster_with_the_same_ca_are_not_served(tmp_path: Path) -> None:
     """One of the two was made of a backup of the other, and both may be alive."""
-    port, served = NodePort(IdentityFiles(tmp_path), "c1"), list[str]()
+    port, served = NodeTransport(IdentityFiles(tmp_path), "c1"), list[str]()
 
     async def serve(_stream: trio.abc.Stream, who: RemoteNode) -> None:
         await trio.lowlevel.checkpoint()
@@ -121,14 +121,14 @@ DAY = Nanos(24 * 3600 * SECOND)
 ROOT = ca.create_root(NOW)
 
 
-def _node(folder: Path, name: str, *, begins: int, root: RootCa = ROOT) -> NodePort:
+def _node(folder: Path, name: str, *, begins: int, root: RootCa = ROOT) -> NodeTransport:
     """A node with a certificate of 90 days, which began so many days from now."""
     key, subject = ca.new_key(), ca.CertificateSubject(name, Role.MANAGER, "c1")
     at = Instant(NOW + begins * DAY)
     cert = ca.issue(root, ca.signing_request(key), subject, now=at, lifetime=Nanos(90 * DAY))
     files = IdentityFiles(folder / name)
     files.save(Identity(name, Role.MANAGER, "c1", key.decode(), cert, root.cert))
-    return NodePort(files, "c1")
+    return NodeTransport(files, "c1")
 
 
 @pytest.mark.parametrize(

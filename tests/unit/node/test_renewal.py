@@ -12,7 +12,7 @@ from swarmlet.errors import IdentityInUse, Unavailable
 from swarmlet.model.objects import Cluster, JoinTokens
 from swarmlet.model.specs import ClusterSpec, Role
 from swarmlet.node import renewal
-from swarmlet.node.renewal import IdentityKeeper, due, renew_in_time
+from swarmlet.node.renewal import CertificateRenewer, due, renew_in_time
 from swarmlet.rpc.calls import CallRefused, Failed, Renewed
 from swarmlet.security import ca
 from swarmlet.security.identity import Identity, IdentityFiles
@@ -62,7 +62,7 @@ async def test_why_a_certificate_is_not_renewed_is_logged_once(
     tmp_path: Path, autojump_clock: object
 ) -> None:
     """A node that was off for too long asks on until somebody looks at its log."""
-    keeper = IdentityKeeper(
+    keeper = CertificateRenewer(
         Identity("n1", Role.WORKER, "c1", "key", _issue(START), ROOT.cert),
         IdentityFiles(tmp_path),
         notes=mock.Mock(**{"file.managers": ()}),
@@ -77,12 +77,12 @@ async def test_why_a_certificate_is_not_renewed_is_logged_once(
 
 def _keeper(
     folder: Path, role: Role, now: Instant, *, answer: object = None
-) -> tuple[IdentityKeeper, mock.Mock]:
+) -> tuple[CertificateRenewer, mock.Mock]:
     port = mock.Mock(call_any=mock.AsyncMock(side_effect=[answer]))
     key = ca.new_key()
     subject = ca.CertificateSubject("n1", role, "c1")
     cert = ca.issue(ROOT, ca.signing_request(key), subject, now=START, lifetime=Nanos(90 * DAY))
-    keeper = IdentityKeeper(
+    keeper = CertificateRenewer(
         Identity("n1", role, "c1", key.decode(), cert, ROOT.cert),
         IdentityFiles(folder),
         notes=mock.Mock(**{"file.managers": ()}),

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from swarmlet.client import Client
 from swarmlet.playground import cluster
-from swarmlet.playground.layout import Roots, Site
+from swarmlet.playground.layout import PlaygroundLayout, PlaygroundRoots
 from swarmlet.playground.records import HostRecord
 
 from tests.fakes.swarmletd import Handler, Server
@@ -21,9 +21,9 @@ HOSTS = (
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
+def site(tmp_path: Path) -> Iterator[PlaygroundLayout]:
     """Make a playground of which only the daemons' sockets exist."""
-    site = Site("lab", Roots(run=tmp_path))
+    site = PlaygroundLayout("lab", PlaygroundRoots(run=tmp_path))
     with ExitStack() as stack:
         for host in HOSTS:
             socket = site.spot(host.name).socket
@@ -34,7 +34,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
         yield site
 
 
-def test_every_host_becomes_a_node_of_its_role(site: Site) -> None:
+def test_every_host_becomes_a_node_of_its_role(site: PlaygroundLayout) -> None:
     cluster.form(site, HOSTS)
     nodes = Client(site.spot("m1").socket).get("/nodes")
     found = {(n["Description"]["Hostname"], n["Spec"]["Role"]) for n in nodes}

@@ -4,12 +4,12 @@ from pathlib import Path
 
 import msgspec
 from swarmlet.playground import commands
-from swarmlet.playground.layout import Site
-from swarmlet.playground.records import Record
+from swarmlet.playground.layout import PlaygroundLayout
+from swarmlet.playground.records import PlaygroundRecord
 
-SITE = Site("lab")
+SITE = PlaygroundLayout("lab")
 SPOT = SITE.spot("m1")
-RECORD = Record("lab", "10.99.0.0/24", "10.99.0.254", (), "/data")
+RECORD = PlaygroundRecord("lab", "10.99.0.0/24", "10.99.0.254", (), "/data")
 
 
 def test_an_engine_has_folders_sockets_and_cgroups_of_its_own() -> None:

@@ -6,16 +6,18 @@ import msgspec
 import pytest
 from swarmlet.errors import Damaged, NotFound
 from swarmlet.playground import records
-from swarmlet.playground.layout import Roots, Site
-from swarmlet.playground.records import HostRecord, Record
+from swarmlet.playground.layout import PlaygroundLayout, PlaygroundRoots
+from swarmlet.playground.records import HostRecord, PlaygroundRecord
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Site:
-    return Site("lab", Roots(run=tmp_path / "run", state=tmp_path / "s", data=tmp_path / "d"))
+def site(tmp_path: Path) -> PlaygroundLayout:
+    return PlaygroundLayout(
+        "lab", PlaygroundRoots(run=tmp_path / "run", state=tmp_path / "s", data=tmp_path / "d")
+    )
 
 
-RECORD = Record(
+RECORD = PlaygroundRecord(
     name="lab",
     network="10.99.0.0/24",
     gateway="10.99.0.254",
@@ -25,13 +27,13 @@ RECORD = Record(
 )
 
 
-def test_what_was_saved_is_loaded(site: Site) -> None:
+def test_what_was_saved_is_loaded(site: PlaygroundLayout) -> None:
     records.save(site, RECORD)
     assert records.load(site) == RECORD
     assert list(site.state_file.parent.iterdir()) == [site.state_file]
 
 
-def test_no_state_file_means_there_is_no_such_playground(site: Site) -> None:
+def test_no_state_file_means_there_is_no_such_playground(site: PlaygroundLayout) -> None:
     with pytest.raises(NotFound, match="no playground named lab") as caught:
         records.load(site)
     assert caught.value.advice == "create it: swarmlet playground up --name lab"
@@ -39,7 +41,9 @@ def test_no_state_file_means_there_is_no_such_playground(site: Site) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"name": "lab"}'])
-def test_a_damaged_state_file_is_named_and_does_not_stop_cleaning_up(site: Site, text: str) -> None:
+def test_a_damaged_state_file_is_named_and_does_not_stop_cleaning_up(
+    site: PlaygroundLayout, text: str
+) -> None:
     records.save(site, RECORD)
     site.state_file.write_text(text)
     with pytest.raises(Damaged, match=str(site.state_file)):
@@ -47,7 +51,7 @@ def test_a_damaged_state_file_is_named_and_does_not_stop_cleaning_up(site: Site,
     assert records.find(site) is None
 
 
-def test_a_format_of_a_later_release_is_refused(site: Site) -> None:
+def test_a_format_of_a_later_release_is_refused(site: PlaygroundLayout) -> None:
     records.save(site, msgspec.structs.replace(RECORD, format=99))
     with pytest.raises(Damaged, match="format 99"):
         records.load(site)

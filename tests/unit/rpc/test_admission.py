@@ -9,11 +9,11 @@ import pytest
 import trio
 import trio.testing
 from swarmlet.rpc import admission
-from swarmlet.rpc.admission import Handshakes, Places, client_hello
+from swarmlet.rpc.admission import EvictingLimiter, HandshakeLimiter, client_hello
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.listener import RemoteNode, dial, serve
 from swarmlet.security import ca
-from swarmlet.security.tls import Protocol, joining_context, server_context
+from swarmlet.security.tls import AlpnProtocol, joining_context, server_context
 
 from tests.fakes import identity
 
@@ -69,7 +69,7 @@ async def test_who_does_not_say_hello_gets_no_tls(data: bytes) -> None:
             await client_hello(far.socket)
 
 
-async def hold(places: Places, ended: list[str], name: str) -> None:
+async def hold(places: EvictingLimiter, ended: list[str], name: str) -> None:
     """Take a place for ever; say when it was taken away."""
     with trio.CancelScope() as scope:
         async with places.one(scope):
@@ -81,7 +81,7 @@ async def test_the_oldest_goes_when_others_have_waited_for_its_place(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     """Not before: who was quick to come must not be the first to go."""
-    places, ended = Places(2), list[str]()
+    places, ended = EvictingLimiter(2), list[str]()
     async with trio.open_nursery() as nursery:
         for name in ("first", "second", "third"):
             nursery.start_soon(hold, places, ended, name)
@@ -100,7 +100,7 @@ async def test_many_who_wait_get_a_place_each(
     autojump_clock: trio.testing.MockClock, _order: int
 ) -> None:
     """One that is given up makes room for one, not for the same one again and again."""
-    places, ended = Places(3), list[str]()
+    places, ended = EvictingLimiter(3), list[str]()
     async with trio.open_nursery() as nursery:
         for number in range(9):
             nursery.start_soon(hold, places, ended, str(number))
@@ -117,7 +117,7 @@ async def test_many_who_wait_get_a_place_each(
 async def test_one_host_cannot_take_the_places_of_all(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    handshakes = Handshakes(capacity=10, per_host=4)
+    handshakes = HandshakeLimiter(capacity=10, per_host=4)
 
     async def flood() -> None:
         with trio.CancelScope() as scope:
@@ -145,7 +145,7 @@ async def test_a_node_gets_in_past_a_crowd_that_does_not_finish(tmp_path: Path) 
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     port = listener.socket.getsockname()[1]
     async with trio.open_nursery() as nursery, AsyncExitStack() as crowd:
-        nursery.start_soon(serve, listener, lambda: context, {Protocol.JOIN: greet})
+        nursery.start_soon(serve, listener, lambda: context, {AlpnProtocol.JOIN: greet})
         for data in [hello(), b"\x16", b""] * 50:
             stream = await trio.open_tcp_stream("127.0.0.1", port, local_address="127.0.0.2")
             await crowd.enter_async_context(stream)

@@ -10,24 +10,24 @@ from hypothesis import strategies as st
 from structlog.testing import capture_logs
 from swarmlet.errors import NotFound
 from swarmlet.rpc.calls import (
-    Answer,
     AskReadIndex,
-    Body,
-    Caller,
     CallRefused,
     Done,
     ReadIndexIs,
     RemoveMember,
-    Request,
+    RpcBody,
+    RpcClient,
+    RpcRequest,
+    RpcResponse,
     serve_calls,
 )
 from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.frames import MAX_FRAME, FrameDecoder, RemoteProtocolError, frame
-from swarmlet.rpc.messages import Acknowledged, Beat, FromAgent, FromManager
+from swarmlet.rpc.messages import AgentMessage, Heartbeat, ManagerMessage, StatusAck
 from trio.testing import memory_stream_pair
 
 
-class AskLater(Body, frozen=True, kw_only=True, tag="AskLater"):
+class AskLater(RpcBody, frozen=True, kw_only=True, tag="AskLater"):
     """What this release does not know."""
 
 
@@ -53,12 +53,12 @@ def test_announced_giant_is_refused_before_it_is_buffered() -> None:
 async def test_channel_carries_typed_messages_both_ways() -> None:
     """What one side sends, the other receives as the same value."""
     left, right = memory_stream_pair()
-    agent: Channel[FromManager] = Channel(left, FromManager, peer="manager")
-    manager: Channel[FromAgent] = Channel(right, FromAgent, peer="agent")
-    await agent.send(Beat())
-    await manager.send(Acknowledged(seq=7))
-    assert await manager.receive() == Beat()
-    assert await agent.receive() == Acknowledged(seq=7)
+    agent: Channel[ManagerMessage] = Channel(left, ManagerMessage, peer="manager")
+    manager: Channel[AgentMessage] = Channel(right, AgentMessage, peer="agent")
+    await agent.send(Heartbeat())
+    await manager.send(StatusAck(seq=7))
+    assert await manager.receive() == Heartbeat()
+    assert await agent.receive() == StatusAck(seq=7)
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,7 @@ async def test_channel_carries_typed_messages_both_ways() -> None:
 async def test_rubbish_in_a_frame_is_the_peers_fault(rubbish: bytes) -> None:
     """A frame that holds no message ends in RemoteProtocolError, not in a crash."""
     left, right = memory_stream_pair()
-    channel: Channel[FromManager] = Channel(right, FromManager, peer="manager")
+    channel: Channel[ManagerMessage] = Channel(right, ManagerMessage, peer="manager")
     await left.send_all(frame(rubbish))
     with pytest.raises(RemoteProtocolError):
         await channel.receive()
@@ -91,23 +91,23 @@ async def test_rubbish_in_a_frame_is_the_peers_fault(rubbish: bytes) -> None:
 async def test_what_only_a_later_release_understands_is_skipped(later: object) -> None:
     """It is logged once, and what follows is heard."""
     left, right = memory_stream_pair()
-    channel: Channel[FromAgent] = Channel(right, FromAgent, peer="agent")
+    channel: Channel[AgentMessage] = Channel(right, AgentMessage, peer="agent")
     with capture_logs() as logs:
         for _ in range(9):
             await left.send_all(frame(msgspec.msgpack.encode(later)))
-        await left.send_all(frame(msgspec.msgpack.encode(Beat())))
-        assert await channel.receive() == Beat()
+        await left.send_all(frame(msgspec.msgpack.encode(Heartbeat())))
+        assert await channel.receive() == Heartbeat()
     assert [(entry["event"], entry["count"]) for entry in logs] == [("message-skipped", 1)]
 
 
 async def test_a_peer_cannot_fill_the_log_with_words_of_its_own() -> None:
     left, right = memory_stream_pair()
-    channel: Channel[FromAgent] = Channel(right, FromAgent, peer="agent")
+    channel: Channel[AgentMessage] = Channel(right, AgentMessage, peer="agent")
     with capture_logs() as logs:
         for number in range(1000):
             await left.send_all(frame(msgspec.msgpack.encode({"type": f"{number}" * 1000})))
-        await left.send_all(frame(msgspec.msgpack.encode(Beat())))
-        assert await channel.receive() == Beat()
+        await left.send_all(frame(msgspec.msgpack.encode(Heartbeat())))
+        assert await channel.receive() == Heartbeat()
     assert len(str(logs)) < 20_000
 
 
@@ -116,7 +116,7 @@ async def test_end_of_stream_is_connection_lost() -> None:
     left, right = memory_stream_pair()
     await left.aclose()
     with pytest.raises(ConnectionLost):
-        await Channel[FromAgent](right, FromAgent, peer="agent").receive()
+        await Channel[AgentMessage](right, AgentMessage, peer="agent").receive()
 
 
 async def test_answers_find_their_calls_in_any_order(nursery: trio.Nursery) -> None:
@@ -124,16 +124,16 @@ async def test_answers_find_their_calls_in_any_order(nursery: trio.Nursery) -> N
     left, right = memory_stream_pair()
     release = trio.Event()
 
-    async def handle(request: Request) -> Answer:
+    async def handle(request: RpcRequest) -> RpcResponse:
         if isinstance(request, AskReadIndex):
             await release.wait()
             return ReadIndexIs(index=5)
         return Done()
 
     nursery.start_soon(_serve, right, handle)
-    caller = Caller(left, peer="server")
+    caller = RpcClient(left, peer="server")
     nursery.start_soon(_run, caller)
-    answers: list[Answer] = []
+    answers: list[RpcResponse] = []
 
     async def slow() -> None:
         answers.append(await caller.call(AskReadIndex()))
@@ -152,13 +152,13 @@ async def test_refused_call_keeps_code_and_advice(nursery: trio.Nursery) -> None
     """An error of the handler is the caller's answer; the connection goes on."""
     left, right = memory_stream_pair()
 
-    async def handle(request: Request) -> Answer:
+    async def handle(request: RpcRequest) -> RpcResponse:
         if isinstance(request, AskReadIndex):
             raise NotFound("no such thing", advice="look elsewhere")
         return Done()
 
     nursery.start_soon(_serve, right, handle)
-    caller = Caller(left, peer="server")
+    caller = RpcClient(left, peer="server")
     nursery.start_soon(_run, caller)
     with pytest.raises(CallRefused) as caught:
         await caller.call(AskReadIndex())
@@ -170,7 +170,7 @@ async def test_refused_call_keeps_code_and_advice(nursery: trio.Nursery) -> None
 async def test_open_calls_fail_when_the_connection_breaks(nursery: trio.Nursery) -> None:
     """Nobody waits for an answer that cannot come."""
     left, right = memory_stream_pair()
-    caller = Caller(left, peer="server")
+    caller = RpcClient(left, peer="server")
     nursery.start_soon(_run, caller)
 
     async def cut() -> None:
@@ -188,11 +188,11 @@ async def test_a_call_that_only_a_later_release_understands_fails_alone(
     """The others on its connection go on: they may be everybody's writes."""
     left, right = memory_stream_pair()
 
-    async def handle(_: Request) -> Answer:
+    async def handle(_: RpcRequest) -> RpcResponse:
         return Done()
 
     nursery.start_soon(_serve, right, handle)
-    caller = Caller(left, peer="server")
+    caller = RpcClient(left, peer="server")
     nursery.start_soon(_run, caller)
     with pytest.raises(CallRefused) as caught:
         await caller.call(AskLater())
@@ -206,11 +206,11 @@ async def test_an_answer_that_only_a_later_release_understands_fails_its_call(
 ) -> None:
     left, right = memory_stream_pair()
 
-    async def handle(request: Request) -> object:
+    async def handle(request: RpcRequest) -> object:
         return AskLater() if isinstance(request, AskReadIndex) else Done()
 
     nursery.start_soon(_serve, right, handle)
-    caller = Caller(left, peer="server")
+    caller = RpcClient(left, peer="server")
     nursery.start_soon(_run, caller)
     with pytest.raises(CallRefused):
         await caller.call(AskReadIndex())
@@ -225,6 +225,6 @@ async def _serve(stream: trio.abc.Stream, handle: object) -> None:
         pass
 
 
-async def _run(caller: Caller) -> None:
+async def _run(caller: RpcClient) -> None:
     with suppress(ConnectionLost):
         await caller.run()

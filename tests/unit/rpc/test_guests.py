@@ -1,11 +1,11 @@
 """Connections that end with their node's right to them."""
 
 import trio
-from swarmlet.rpc.guests import Guests
+from swarmlet.rpc.guests import ConnectionRegistry
 
 
 async def test_who_may_not_stay_is_cut_off(nursery: trio.Nursery) -> None:
-    guests = Guests()
+    guests = ConnectionRegistry()
     there: list[str] = []
 
     async def serve(node_id: str) -> None:

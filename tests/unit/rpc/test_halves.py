@@ -5,14 +5,14 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.rpc.frames import frame
-from swarmlet.rpc.halves import CHUNK, Halves
+from swarmlet.rpc.halves import CHUNK, FramedDuplexStream
 from trio.testing import memory_stream_pair
 
 
 @pytest.fixture
-def pair() -> tuple[Halves, Halves]:
+def pair() -> tuple[FramedDuplexStream, FramedDuplexStream]:
     ours, theirs = memory_stream_pair()
-    return Halves(ours), Halves(theirs)
+    return FramedDuplexStream(ours), FramedDuplexStream(theirs)
 
 
 async def all_of(stream: trio.abc.ReceiveStream) -> bytes:
@@ -22,7 +22,9 @@ async def all_of(stream: trio.abc.ReceiveStream) -> bytes:
     return found
 
 
-async def test_one_direction_goes_on_when_the_other_has_ended(pair: tuple[Halves, Halves]) -> None:
+async def test_one_direction_goes_on_when_the_other_has_ended(
+    pair: tuple[FramedDuplexStream, FramedDuplexStream],
+) -> None:
     one, other = pair
     await one.send_all(b"question")
     await one.send_eof()
@@ -34,7 +36,7 @@ async def test_one_direction_goes_on_when_the_other_has_ended(pair: tuple[Halves
 
 
 async def test_a_connection_that_ends_before_its_streams_is_broken(
-    pair: tuple[Halves, Halves],
+    pair: tuple[FramedDuplexStream, FramedDuplexStream],
 ) -> None:
     one, other = pair
     await one.send_all(b"half")
@@ -48,14 +50,14 @@ async def test_what_is_too_large_is_not_taken() -> None:
     ours, theirs = memory_stream_pair()
     await ours.send_all(frame(b"x" * (CHUNK + 1)))
     with pytest.raises(trio.BrokenResourceError, match="is the limit"):
-        await Halves(theirs).receive_some()
+        await FramedDuplexStream(theirs).receive_some()
 
 
 @given(pieces=st.lists(st.binary(max_size=3 * CHUNK), max_size=4), size=st.integers(1, 2 * CHUNK))
 def test_any_bytes_arrive_in_order(pieces: list[bytes], size: int) -> None:
     async def main() -> bytes:
         ours, theirs = memory_stream_pair()
-        one, other = Halves(ours), Halves(theirs)
+        one, other = FramedDuplexStream(ours), FramedDuplexStream(theirs)
         for piece in pieces:
             await one.send_all(piece)
         await one.send_eof()

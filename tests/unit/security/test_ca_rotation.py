@@ -17,7 +17,7 @@ from swarmlet.model.objects import Cluster, JoinTokens, RootCa
 from swarmlet.model.specs import CaConfig, ClusterSpec, Role
 from swarmlet.security import ca, ca_rotation, trial
 from swarmlet.security.identity import Identity, IdentityFiles
-from swarmlet.security.tls import Protocol, client_context, server_context
+from swarmlet.security.tls import AlpnProtocol, client_context, server_context
 
 NOW = wall_clock()
 DAY = Nanos(24 * 3600 * SECOND)
@@ -39,7 +39,7 @@ def _files(folder: Path, *, trusted: RootCa, issuer: RootCa) -> IdentityFiles:
 
 
 def _shake_hands(one: IdentityFiles, other: IdentityFiles) -> None:
-    trial.shake_hands(client_context(one, Protocol.RAFT), server_context(other), "m1")
+    trial.shake_hands(client_context(one, AlpnProtocol.RAFT), server_context(other), "m1")
 
 
 @pytest.mark.parametrize("client", [(OLD, OLD), (OLD, NEXT), (NEXT, NEXT)])

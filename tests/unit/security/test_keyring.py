@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from swarmlet.errors import Damaged, InvalidInput
 from swarmlet.model.specs import ClusterSpec, EncryptionConfig
-from swarmlet.security.keyring import Keyring, Keys, WrongUnlockKey, unlock_key_for
+from swarmlet.security.keyring import EncryptionKeys, Keyring, WrongUnlockKey, unlock_key_for
 
 LOCKING = ClusterSpec(encryption_config=EncryptionConfig(auto_lock_managers=True))
 
@@ -83,7 +83,7 @@ def test_a_change_draws_fresh_keys_and_keeps_the_former_until_it_is_finished(pat
 
 def test_a_key_of_earlier_versions_is_taken_over(path: Path) -> None:
     path.write_bytes(bytes(range(32)))
-    assert Keyring(path).keys == Keys(bytes(range(32)))
+    assert Keyring(path).keys == EncryptionKeys(bytes(range(32)))
     assert not Keyring(path).is_locked()
 
 

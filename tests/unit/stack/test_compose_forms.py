@@ -17,7 +17,7 @@ from swarmlet.stack.dump import dumped
 from swarmlet.stack.interpolation import substitute
 from swarmlet.stack.load import load
 from swarmlet.stack.merge import merged
-from swarmlet.stack.problems import Findings, Source, StackError
+from swarmlet.stack.problems import Diagnostics, SourceFile, StackError
 from swarmlet.stack.project import load_project
 
 from tests.unit.stack.stacks import stack_of
@@ -239,14 +239,14 @@ def test_a_name_alone_that_nobody_set_leaves_the_images_value() -> None:
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 def test_lines_end_as_on_every_system(end: str) -> None:
     text = end.join(["# first", "A=1", "B='x y'", ""])
-    found = variables(Source("e"), text, {}, Findings(), defaults={})
+    found = variables(SourceFile("e"), text, {}, Diagnostics(), defaults={})
     assert [(one.name, one.value) for one in found] == [("A", "1"), ("B", "x y")]
 
 
 @given(st.text(st.characters(codec="utf-8", exclude_characters="'\\\r\0"), max_size=30))
 def test_whatever_is_between_single_quotes_comes_back(value: str) -> None:
-    findings = Findings()
-    [found] = variables(Source("e"), f"A='{value}'\n", {"x": "y"}, findings, defaults={})
+    findings = Diagnostics()
+    [found] = variables(SourceFile("e"), f"A='{value}'\n", {"x": "y"}, findings, defaults={})
     assert (found.value, findings.problems, findings.warnings) == (value, [], [])
 
 

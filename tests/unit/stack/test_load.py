@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from swarmlet.stack.check import checked
 from swarmlet.stack.dump import dumped
-from swarmlet.stack.load import MAX_BYTES, Node, load, load_file
-from swarmlet.stack.problems import Findings, StackError
+from swarmlet.stack.load import MAX_BYTES, YamlNode, load, load_file
+from swarmlet.stack.problems import Diagnostics, StackError
 from swarmlet.stack.project import Project, load_project
 
 from tests.unit.stack.stacks import stack_of
@@ -69,9 +69,9 @@ def test_merge_keys_and_anchors_work_and_own_keys_win() -> None:
     assert web.keys["user"].line == 0
 
 
-def _alone(root: Node) -> Project:
+def _alone(root: YamlNode) -> Project:
     """A file that refers to no others, and has no variables."""
-    return Project(root, Findings(), {})
+    return Project(root, Diagnostics(), {})
 
 
 HOSTILE = {
@@ -117,12 +117,12 @@ _YAML = st.text(
 @settings(max_examples=300, deadline=None)
 @given(_YAML)
 def test_no_text_makes_the_loader_fail_otherwise(text: str) -> None:
-    found: Node | StackError
+    found: YamlNode | StackError
     try:
         found = load(text.encode(), "x")
     except StackError as error:
         found = error
-    assert isinstance(found, Node) or all(p.render() for p in found.problems)
+    assert isinstance(found, YamlNode) or all(p.render() for p in found.problems)
 
 
 @settings(max_examples=200, deadline=None)

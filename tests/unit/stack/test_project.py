@@ -10,7 +10,7 @@ from swarmlet.stack.load import load
 from swarmlet.stack.plan import Stack
 from swarmlet.stack.problems import StackError
 from swarmlet.stack.project import load_project
-from swarmlet.stack.sequence import Condition, Dependency, waves
+from swarmlet.stack.sequence import Dependency, DependencyCondition, waves
 
 from tests.unit.stack.stacks import stack_of
 
@@ -341,8 +341,8 @@ def test_services_wait_for_those_that_they_depend_on() -> None:
         "  db: {image: a}\n  migrate: {image: a, depends_on: [db]}\n"
     )
     assert stack.after["shop_api"] == (
-        Dependency("shop_db", Condition.HEALTHY, required=False),
-        Dependency("shop_migrate", Condition.COMPLETED),
+        Dependency("shop_db", DependencyCondition.HEALTHY, required=False),
+        Dependency("shop_migrate", DependencyCondition.COMPLETED),
     )
     order = waves([spec["Name"] for spec in stack.services], stack.after)
     assert order == [["shop_db"], ["shop_migrate"], ["shop_api"], ["shop_web"]]

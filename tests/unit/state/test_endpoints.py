@@ -6,7 +6,7 @@ import pytest
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import PortConfig
 from swarmlet.state import snapshot
-from swarmlet.state.addresses import REST, Pool, first_free_subnet
+from swarmlet.state.addresses import REST, AddressPool, first_free_subnet
 from swarmlet.state.commands import (
     ChangeTasks,
     CreateTasks,
@@ -255,7 +255,7 @@ def test_a_task_that_finds_no_node_keeps_no_address_from_another(world: World) -
 
 
 def test_addresses_go_round_in_a_ring() -> None:
-    pool = Pool("10.9.0.0/29", "", ("10.9.0.1",))
+    pool = AddressPool("10.9.0.0/29", "", ("10.9.0.1",))
     first = pool.take("t1", START)
     pool.release("t1", first, START)
     assert pool.take("t2", START) != first

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from swarmlet.client import Remote
+from swarmlet.client import TlsAddress
 from swarmlet.tui import feed
 
 from tests.fakes import boards
@@ -19,13 +19,13 @@ def test_lines_come_in_pieces_of_any_size() -> None:
 
 @pytest.mark.parametrize("strange", [b"<html>\n", b"{}\n", b'{"at": "now"}\n'])
 def test_what_is_no_board_is_told_with_the_way_out(strange: bytes) -> None:
-    with pytest.raises(feed.Unreadable, match="cannot be read"):
+    with pytest.raises(feed.BadBoardStream, match="cannot be read"):
         list(feed.lines([strange]))
 
 
 def test_other_managers_are_asked_where_the_named_one_was() -> None:
     """Over TCP with the same port and certificates; a socket is one machine's."""
-    named = Remote("10.0.0.1", 2376, Path("/certs"))
+    named = TlsAddress("10.0.0.1", 2376, Path("/certs"))
     found = feed.others(named, ["10.0.0.1", "10.0.0.2"])
-    assert found == [Remote("10.0.0.2", 2376, Path("/certs"))]
+    assert found == [TlsAddress("10.0.0.2", 2376, Path("/certs"))]
     assert feed.others(Path("/run/api.sock"), ["10.0.0.2"]) == []

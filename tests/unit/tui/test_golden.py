@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 from swarmlet.tui import keymap, picture
-from swarmlet.tui.state import Lost, Ticked
+from swarmlet.tui.state import Disconnected, Ticked
 from swarmlet.tui.theme import Theme
 
 from tests.fakes import boards
@@ -61,7 +61,9 @@ def test_a_lost_quorum_looks_so() -> None:
 
 def test_a_lost_connection_looks_so() -> None:
     user = User(boards.shop(), size=(80, 24))
-    user.happens(Lost("cannot reach the swarmlet daemon on /run/swarmlet/swarmlet.sock", 20.0))
+    user.happens(
+        Disconnected("cannot reach the swarmlet daemon on /run/swarmlet/swarmlet.sock", 20.0)
+    )
     user.happens(Ticked(17.0))
     _as_ever("no-connection-80x24", f"{user.text}\n")
 

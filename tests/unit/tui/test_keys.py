@@ -6,46 +6,46 @@ from operator import add
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.tui.keys import Decoder, Event, Mouse
-from swarmlet.tui.state import Key, Pasted
+from swarmlet.tui.keys import InputDecoder, InputEvent, MouseEvent
+from swarmlet.tui.state import KeyPressed, Pasted
 
 SENT = {
-    b"a": Key("a"),
-    b"A": Key("A"),
-    b" ": Key("space"),
-    b"\r": Key("enter"),
-    b"\t": Key("tab"),
-    b"\x7f": Key("backspace"),
-    b"\x13": Key("ctrl-s"),
-    b"\x1a": Key("ctrl-z"),
-    "é".encode(): Key("é"),
-    "世".encode(): Key("世"),
-    "🚀".encode(): Key("🚀"),
-    b"\x1b[A": Key("up"),
-    b"\x1bOB": Key("down"),
-    b"\x1b[1;5C": Key("ctrl-right"),
-    b"\x1b[1;2D": Key("shift-left"),
-    b"\x1b[5~": Key("pgup"),
-    b"\x1b[3;5~": Key("ctrl-delete"),
-    b"\x1b[H": Key("home"),
-    b"\x1b[4~": Key("end"),
-    b"\x1b[Z": Key("backtab"),
-    b"\x1bOP": Key("f1"),
-    b"\x1b[[B": Key("f2"),
-    b"\x1b[15~": Key("f5"),
-    b"\x1b[24~": Key("f12"),
-    b"\x1bx": Key("alt-x"),
-    b"\x1b[<0;10;5M": Mouse("left", 9, 4),
-    b"\x1b[<64;1;1M": Mouse("up", 0, 0),
-    b"\x1b[<65;120;40M": Mouse("down", 119, 39),
+    b"a": KeyPressed("a"),
+    b"A": KeyPressed("A"),
+    b" ": KeyPressed("space"),
+    b"\r": KeyPressed("enter"),
+    b"\t": KeyPressed("tab"),
+    b"\x7f": KeyPressed("backspace"),
+    b"\x13": KeyPressed("ctrl-s"),
+    b"\x1a": KeyPressed("ctrl-z"),
+    "é".encode(): KeyPressed("é"),
+    "世".encode(): KeyPressed("世"),
+    "🚀".encode(): KeyPressed("🚀"),
+    b"\x1b[A": KeyPressed("up"),
+    b"\x1bOB": KeyPressed("down"),
+    b"\x1b[1;5C": KeyPressed("ctrl-right"),
+    b"\x1b[1;2D": KeyPressed("shift-left"),
+    b"\x1b[5~": KeyPressed("pgup"),
+    b"\x1b[3;5~": KeyPressed("ctrl-delete"),
+    b"\x1b[H": KeyPressed("home"),
+    b"\x1b[4~": KeyPressed("end"),
+    b"\x1b[Z": KeyPressed("backtab"),
+    b"\x1bOP": KeyPressed("f1"),
+    b"\x1b[[B": KeyPressed("f2"),
+    b"\x1b[15~": KeyPressed("f5"),
+    b"\x1b[24~": KeyPressed("f12"),
+    b"\x1bx": KeyPressed("alt-x"),
+    b"\x1b[<0;10;5M": MouseEvent("left", 9, 4),
+    b"\x1b[<64;1;1M": MouseEvent("up", 0, 0),
+    b"\x1b[<65;120;40M": MouseEvent("down", 119, 39),
     b"\x1b[200~two\nlines q\x1b[201~": Pasted("two lines q"),
     b"\x1b[200~\x1b[31mred\x1b[201~": Pasted("\x1b[31mred"),
 }
 
 
 @pytest.mark.parametrize(("sent", "meant"), SENT.items(), ids=repr)
-def test_what_a_terminal_sends_is_understood(sent: bytes, meant: Event) -> None:
-    decoder = Decoder()
+def test_what_a_terminal_sends_is_understood(sent: bytes, meant: InputEvent) -> None:
+    decoder = InputDecoder()
     assert decoder.feed(sent) == [meant]
     assert not decoder.waiting
 
@@ -55,8 +55,8 @@ def test_what_a_terminal_sends_is_understood(sent: bytes, meant: Event) -> None:
     st.lists(st.integers(min_value=1, max_value=7)),
 )
 def test_pieces_of_any_size_mean_the_same(sent: list[bytes], sizes: list[int]) -> None:
-    data, decoder = b"".join(sent), Decoder()
-    events: list[Event] = []
+    data, decoder = b"".join(sent), InputDecoder()
+    events: list[InputEvent] = []
     for size in sizes:
         events += decoder.feed(data[:size])
         data = data[size:]
@@ -65,37 +65,37 @@ def test_pieces_of_any_size_mean_the_same(sent: list[bytes], sizes: list[int]) -
 
 
 def test_an_escape_by_itself_is_a_key_when_nothing_follows() -> None:
-    decoder = Decoder()
+    decoder = InputDecoder()
     assert decoder.feed(b"\x1b") == []
     assert decoder.waiting
-    assert decoder.flush() == [Key("esc")]
-    assert decoder.feed(b"q") == [Key("q")]
+    assert decoder.flush() == [KeyPressed("esc")]
+    assert decoder.feed(b"q") == [KeyPressed("q")]
 
 
 def test_two_escapes_are_two_keys() -> None:
-    decoder = Decoder()
-    assert [*decoder.feed(b"\x1b\x1b"), *decoder.flush()] == [Key("esc"), Key("esc")]
+    decoder = InputDecoder()
+    assert [*decoder.feed(b"\x1b\x1b"), *decoder.flush()] == [KeyPressed("esc"), KeyPressed("esc")]
 
 
 @pytest.mark.parametrize("strange", [b"\x1b[?1;2c", b"\x1b[<35;1;1M", b"\x1b[<0;1;1m", b"\x1b[99~"])
 def test_what_is_not_for_us_is_no_key(strange: bytes) -> None:
-    assert Decoder().feed(strange + b"q") == [Key("q")]
+    assert InputDecoder().feed(strange + b"q") == [KeyPressed("q")]
 
 
 @given(st.binary(max_size=200))
 def test_any_bytes_do_no_harm(data: bytes) -> None:
     """Whatever comes, the next keys are understood (a paste has to end, though)."""
-    decoder = Decoder()
+    decoder = InputDecoder()
     decoder.feed(data)
     decoder.feed(b"\x1b[201~")
     decoder.flush()
     decoder.feed(b"\x1b[201~")
     decoder.flush()
-    assert decoder.feed(b"q") == [Key("q")]
+    assert decoder.feed(b"q") == [KeyPressed("q")]
 
 
 def test_a_broken_sequence_is_forgotten() -> None:
-    decoder = Decoder()
+    decoder = InputDecoder()
     assert decoder.feed(b"\x1b[12") == []
     assert decoder.flush() == []
-    assert decoder.feed(b"q") == [Key("q")]
+    assert decoder.feed(b"q") == [KeyPressed("q")]

@@ -3,24 +3,24 @@
 import pytest
 from msgspec.structs import replace
 from rich.cells import cell_len
-from swarmlet.model.board import Board, Gone, Rows
+from swarmlet.model.board import Board, BoardRows, RemovedRows
 from swarmlet.tui import views
-from swarmlet.tui.keys import Mouse
+from swarmlet.tui.keys import MouseEvent
 from swarmlet.tui.state import (
-    Done,
-    Follow,
-    Hush,
-    Key,
-    Lost,
-    Outside,
+    ActionFinished,
+    CaptureCommand,
+    Disconnected,
+    FollowLog,
+    KeyPressed,
+    LinesReceived,
+    PagerLine,
     Pasted,
     Quit,
-    Read,
     Resized,
-    Run,
-    Said,
-    Save,
-    Tell,
+    RunCommands,
+    RunInTerminal,
+    SaveFile,
+    StopLog,
     Ticked,
 )
 
@@ -38,7 +38,9 @@ def test_the_cursor_stays_on_its_row_when_others_come_and_go(user: User) -> None
     assert user.chosen == "shop_api"
     new = boards.service("aaa", 1, "new:1")
     old = f"svc-{'mon_agent'}"
-    user.hears(Board(at=boards.NOW, rows=Rows(services=(new,)), gone=Gone(services=(old,))))
+    user.hears(
+        Board(at=boards.NOW, rows=BoardRows(services=(new,)), gone=RemovedRows(services=(old,)))
+    )
     assert user.chosen == "shop_api"
     assert "mon_agent" not in user.text
 
@@ -46,7 +48,7 @@ def test_the_cursor_stays_on_its_row_when_others_come_and_go(user: User) -> None
 def test_when_its_row_goes_the_cursor_is_on_the_next(user: User) -> None:
     user.press("down")
     assert user.chosen == "mon_agent"
-    user.hears(Board(at=boards.NOW, gone=Gone(services=("svc-mon_agent",))))
+    user.hears(Board(at=boards.NOW, gone=RemovedRows(services=("svc-mon_agent",))))
     assert user.chosen == "mon_graf"
 
 
@@ -60,9 +62,9 @@ def test_the_way_in_and_back(user: User) -> None:
     """Stack, service, task, log; and Esc all the way back."""
     user.press("5", "/shop", "enter", "enter", "/web", "enter", "enter", "enter")
     assert "Stacks › shop › shop_web › shop_web.1" in user.text
-    assert user.effects == [Follow(1, "task", user.state.page.scope.id)]
+    assert user.effects == [FollowLog(1, "task", user.state.page.scope.id)]
     user.press("esc", "esc", "esc", "esc", "esc")
-    assert user.effects[1:] == [Hush()]
+    assert user.effects[1:] == [StopLog()]
     assert user.lines[1].startswith(" 1 Overview")
 
 
@@ -132,8 +134,8 @@ def test_an_action_is_asked_about_and_is_a_command_line(user: User) -> None:
     assert "$ swarmlet service scale --detach shop_api=12" in user.text
     assert not user.effects
     user.press("enter")
-    assert user.effects == [Run((("service", "scale", "--detach", "shop_api=12"),))]
-    user.happens(Done("shop_api scaled to 12", ok=True))
+    assert user.effects == [RunCommands((("service", "scale", "--detach", "shop_api=12"),))]
+    user.happens(ActionFinished("shop_api scaled to 12", ok=True))
     assert user.lines[-1] == " shop_api scaled to 12"
 
 
@@ -153,7 +155,7 @@ def test_what_cannot_be_undone_wants_the_name(user: User) -> None:
     user.press("/web", "enter", "ctrl-d", "enter")
     assert "type shop_web to confirm" in user.text
     user.press("shop_web", "enter")
-    assert user.effects == [Run((("service", "rm", "shop_web"),))]
+    assert user.effects == [RunCommands((("service", "rm", "shop_web"),))]
 
 
 def test_marks_are_acted_on_together(user: User) -> None:
@@ -161,7 +163,7 @@ def test_marks_are_acted_on_together(user: User) -> None:
     assert "Restart 2 marked" in user.text
     user.press("enter")
     (run,) = user.effects
-    assert isinstance(run, Run)
+    assert isinstance(run, RunCommands)
     assert [command[-1] for command in run.commands] == ["shop_api", "shop_db"]
     assert "marked" not in user.line(" Services ─")
 
@@ -190,7 +192,7 @@ def test_without_a_quorum_nothing_is_changed(user: User) -> None:
 
 
 def test_a_lost_connection_shows_what_was_and_when_it_is_tried_again(user: User) -> None:
-    user.happens(Ticked(100.0), Lost("gone", 103.0))
+    user.happens(Ticked(100.0), Disconnected("gone", 103.0))
     assert "NO CONNECTION, next try in 3 s" in user.lines[0]
     assert "shop_api" in user.text
     user.hears(boards.shop(), 104.0)
@@ -224,14 +226,14 @@ def test_the_command_line_leads_to_objects_and_is_completed(user: User) -> None:
     ("typed", "done"),
     [
         ("q", Quit()),
-        ("service ls", Outside(("service", "ls"))),
+        ("service ls", RunInTerminal(("service", "ls"))),
         (
             "swarmlet node update --label-add a='b c' wrk-1",
-            Outside(("node", "update", "--label-add", "a=b c", "wrk-1")),
+            RunInTerminal(("node", "update", "--label-add", "a=b c", "wrk-1")),
         ),
-        ("logs shop_db", Follow(1, "service", "svc-shop_db")),
-        ("why shop_db", Tell(1, ("service", "why", "svc-shop_db"))),
-        ("history shop_db", Tell(1, ("service", "history", "svc-shop_db"))),
+        ("logs shop_db", FollowLog(1, "service", "svc-shop_db")),
+        ("why shop_db", CaptureCommand(1, ("service", "why", "svc-shop_db"))),
+        ("history shop_db", CaptureCommand(1, ("service", "history", "svc-shop_db"))),
     ],
 )
 def test_commands(user: User, typed: str, done: object) -> None:
@@ -262,39 +264,39 @@ def test_a_paste_is_text_where_one_types_and_nothing_elsewhere(user: User) -> No
 
 def test_a_log_follows_until_one_scrolls_back(user: User) -> None:
     user.press("l")
-    user.happens(Read(1, tuple(Said(f"line {n}", "web.1") for n in range(100))))
+    user.happens(LinesReceived(1, tuple(PagerLine(f"line {n}", "web.1") for n in range(100))))
     assert "line 99" in user.text
     user.press("pgup")
     assert "line 99" not in user.text
-    user.happens(Read(1, (Said("line 100", "web.1"),)))
+    user.happens(LinesReceived(1, (PagerLine("line 100", "web.1"),)))
     assert "line 100" not in user.text
     user.press("f")
     assert "line 100" in user.text
     user.press("/4", "enter")
     assert "line 50" not in user.text
     user.press("ctrl-s")
-    assert user.effects[-1] == Save(
+    assert user.effects[-1] == SaveFile(
         "log-batch_nightly", "".join(f"web.1 | line {n}\n" for n in range(101) if "4" in str(n))
     )
 
 
 def test_lines_of_a_log_that_was_left_are_not_mixed_into_the_next(user: User) -> None:
     user.press("l", "esc", "l")
-    user.happens(Read(1, (Said("of the first"),)))
+    user.happens(LinesReceived(1, (PagerLine("of the first"),)))
     assert "of the first" not in user.text
 
 
 def test_a_click_chooses_and_a_click_on_the_chosen_opens(user: User) -> None:
     line = next(n for n, text in enumerate(user.lines) if "shop_db" in text)
-    user.happens(*views.hit(user.screen, Mouse("left", 10, line)))
+    user.happens(*views.hit(user.screen, MouseEvent("left", 10, line)))
     assert user.chosen == "shop_db"
-    user.happens(*views.hit(user.screen, Mouse("left", 10, line)))
+    user.happens(*views.hit(user.screen, MouseEvent("left", 10, line)))
     assert "Services › shop_db" in user.text
 
 
 def test_the_lead_is_given_to_another_manager_only(user: User) -> None:
     user.press("8", "/mgr-2", "enter", "T", "enter")
-    assert user.effects == [Run((("node", "lead", "mgr-2"),))]
+    assert user.effects == [RunCommands((("node", "lead", "mgr-2"),))]
     user.press("esc", "/mgr-1", "enter", "T")
     assert "it is already the leader" in user.text
 
@@ -302,15 +304,17 @@ def test_the_lead_is_given_to_another_manager_only(user: User) -> None:
 def test_one_task_is_started_anew(user: User) -> None:
     user.press("4", "/shop_web.1", "enter", "f", "enter")
     [done] = user.effects
-    assert isinstance(done, Run)
+    assert isinstance(done, RunCommands)
     assert done.commands[0][:2] == ("task", "restart")
 
 
 def test_views_and_hints_can_be_clicked_on(user: User) -> None:
     at = user.lines[1].index("Nodes")
-    assert views.hit(user.screen, Mouse("left", at, 1)) == (Key("2"),)
-    assert views.hit(user.screen, Mouse("left", user.lines[-1].index("quit"), 39)) == (Key("q"),)
-    assert views.hit(user.screen, Mouse("down", 0, 0)) == (Key("down"),) * 3
+    assert views.hit(user.screen, MouseEvent("left", at, 1)) == (KeyPressed("2"),)
+    assert views.hit(user.screen, MouseEvent("left", user.lines[-1].index("quit"), 39)) == (
+        KeyPressed("q"),
+    )
+    assert views.hit(user.screen, MouseEvent("down", 0, 0)) == (KeyPressed("down"),) * 3
 
 
 def test_names_never_steer_the_terminal() -> None:
@@ -365,7 +369,7 @@ def test_what_was_said_makes_way_for_the_keys_but_for_failures(user: User) -> No
     assert user.lines[-1] == " nothing was changed"
     user.press("down")
     assert "scale" in user.lines[-1]
-    user.happens(Done("it did not work", ok=False))
+    user.happens(ActionFinished("it did not work", ok=False))
     user.press("down")
     assert user.lines[-1] == " it did not work"
 

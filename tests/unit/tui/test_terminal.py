@@ -10,7 +10,7 @@ from itertools import count, islice
 from pathlib import Path
 
 import pytest
-from swarmlet.cli.contexts import Store
+from swarmlet.cli.contexts import ContextStore
 
 from tests.fakes import boards, swarm
 from tests.fakes.api_server import Pieces, serve
@@ -70,7 +70,7 @@ def test_another_manager_of_the_context_takes_over(tmp_path: Path) -> None:
     second.say(boards.without_quorum(boards.shop()))
     sockets = [tmp_path / name for name in ("first.sock", "second.sock")]
     hosts = [f"unix://{socket}" for socket in sockets]
-    Store(tmp_path / "swarmlet").create("prod", hosts, "", {})
+    ContextStore(tmp_path / "swarmlet").create("prod", hosts, "", {})
     with ExitStack() as until, serve(second, sockets[1]):
         until.callback(second.end)
         with serve(first, sockets[0]):

@@ -4,8 +4,15 @@ from typing import Final
 
 from swarmlet.model.board import Board
 from swarmlet.tui import model, views
-from swarmlet.tui.cluster import Cluster, take
-from swarmlet.tui.state import Effect, Heard, Key, Message, Resized, Shown
+from swarmlet.tui.cluster import ClusterModel, take
+from swarmlet.tui.state import (
+    BoardReceived,
+    DashboardMessage,
+    Effect,
+    KeyPressed,
+    Rendered,
+    Resized,
+)
 from swarmlet.tui.views import Screen
 
 #: Names of keys that are more than one character; everything else is typed letter by letter.
@@ -26,25 +33,25 @@ class User:
         *,
         readonly: bool = False,
     ) -> None:
-        self.state = model.started(take(Cluster(), board), view, readonly=readonly)
+        self.state = model.started(take(ClusterModel(), board), view, readonly=readonly)
         self.effects: list[Effect] = []
         self.screen = Screen([])
         self.happens(Resized(*size))
 
-    def happens(self, *messages: Message) -> None:
+    def happens(self, *messages: DashboardMessage) -> None:
         for message in messages:
             self.state, effects = model.update(self.state, message)
             self.effects += effects
             self.screen = views.screen(self.state)
-            self.state, _ = model.update(self.state, Shown(self.screen.windows))
+            self.state, _ = model.update(self.state, Rendered(self.screen.windows))
 
     def hears(self, board: Board, clock: float = 0.0) -> None:
-        self.happens(Heard(board, clock))
+        self.happens(BoardReceived(board, clock))
 
     def press(self, *keys: str) -> None:
         for key in keys:
             letters = ("space" if letter == " " else letter for letter in key)
-            self.happens(*map(Key, [key] if key in NAMED else letters))
+            self.happens(*map(KeyPressed, [key] if key in NAMED else letters))
 
     @property
     def lines(self) -> list[str]:
