@@ -13,7 +13,7 @@ from collections.abc import Callable
 import msgspec
 from msgspec.structs import replace
 from swarmlet.api.board_tables import BoardDelta, BoardTables
-from swarmlet.api.streaming import joined, json_array, json_object
+from swarmlet.api.streaming import join_fragments, json_array, json_object
 from swarmlet.clock import SECOND, Instant
 from swarmlet.model.board import Board, ResourceUsage, UsageSample
 from swarmlet.model.objects import Node, Service, TaskState, TaskStatus
@@ -38,7 +38,7 @@ from swarmlet.state.commands import (
     PutService,
     TaskChange,
 )
-from swarmlet.state.store import Store, everything
+from swarmlet.state.store import Store, full_change_set
 
 NOW = Instant(1_700_000_000 * SECOND)
 NODES = 100
@@ -88,7 +88,9 @@ def measure(act: Callable[[], bytes], repeat: int) -> tuple[float, int]:
 
 def encoded(news: BoardDelta) -> bytes:
     """The rows of a line."""
-    return joined(json_object({table: json_array(rows) for table, rows in news.rows.items()}))
+    return join_fragments(
+        json_object({table: json_array(rows) for table, rows in news.rows.items()})
+    )
 
 
 def main() -> None:
@@ -99,12 +101,12 @@ def main() -> None:
     options = parser.parse_args()
     cluster = Cluster(options.tasks)
     store, known = cluster.store, BoardTables()
-    encoded(known.news(store, everything(store), {}))
+    encoded(known.news(store, full_change_set(store), {}))
     store.take_change()
     [first, *_] = store.tasks()
 
     def whole() -> bytes:
-        return encoded(BoardTables().news(store, everything(store), {}))
+        return encoded(BoardTables().news(store, full_change_set(store), {}))
 
     def change() -> bytes:
         task = store.task(first.id)

@@ -23,10 +23,10 @@ from swarmlet.dial import (
     SocketDenied,
     SshAddress,
     TlsAddress,
+    close_connection,
+    connection_errors,
     dial,
     dial_duplex,
-    hang_up,
-    reached,
 )
 from swarmlet.duplex import CHUNK, DuplexStream
 from swarmlet.errors import SwarmletError
@@ -108,7 +108,7 @@ class Client:
     def close(self) -> None:
         """End what was kept for further calls."""
         while self._idle:
-            hang_up(self._idle.pop())
+            close_connection(self._idle.pop())
 
     def node_id(self) -> str:
         """This node's identifier, "" outside of a cluster: the last answer said it, or a ping does.
@@ -155,7 +155,7 @@ class Client:
         query: Mapping[str, str] | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Json:
-        """Make one call. ``path`` is taken as it is; quote names with :func:`segment`."""
+        """Make one call. ``path`` is taken as it is; quote names with :func:`quote_segment`."""
         target = f"{path}?{urlencode(query)}" if query else path
         data = None if body is None else json.dumps(body).encode()
         sent = {"Content-Type": "application/json"} if data is not None else {}
@@ -198,7 +198,7 @@ class Client:
                     return
                 yield piece
         finally:
-            hang_up(connection)
+            close_connection(connection)
 
     @contextmanager
     def upgraded(self, path: str, body: Json) -> Generator[DuplexStream]:
@@ -213,7 +213,7 @@ class Client:
                 duplex.settimeout(None)
             yield duplex
         finally:
-            hang_up(connection)
+            close_connection(connection)
 
     def _check_response(self, response: http.client.HTTPResponse) -> http.client.HTTPResponse:
         if response.status >= 400:
@@ -238,12 +238,12 @@ class Client:
                     self.on_error(response.headers[ERROR_HEADER])
                 summary = response.status, response.headers.get(STALE_HEADER, ""), response.read()
         except BaseException:
-            hang_up(connection)
+            close_connection(connection)
             raise
         if keep and connection.sock is not None:
             self._idle.append(connection)
         else:
-            hang_up(connection)
+            close_connection(connection)
         return summary
 
     def _idle_connection(self) -> http.client.HTTPConnection | None:
@@ -253,7 +253,9 @@ class Client:
                 connection = self._idle.pop()
                 if not select((connection.sock,), (), (), 0)[0]:
                     return connection
-                hang_up(connection)  # it says something without being asked: that is its end
+                close_connection(
+                    connection
+                )  # it says something without being asked: that is its end
         return None
 
     def _connect_any(self, connect: Callable[[DaemonAddress, float], T]) -> T:
@@ -279,15 +281,15 @@ class Client:
 
     def reached(self) -> AbstractContextManager[None]:
         """Tell what goes wrong on the way to the daemon in the words of :mod:`swarmlet.dial`."""
-        return reached(self.path, self.timeout)
+        return connection_errors(self.path, self.timeout)
 
 
-def segment(name: str) -> str:
+def quote_segment(name: str) -> str:
     """Quote a name for use as one path segment."""
     return quote(name, safe="")
 
 
-def filters(**criteria: list[str]) -> dict[str, str]:
+def encode_filters(**criteria: list[str]) -> dict[str, str]:
     """Encode Docker's ``filters`` query parameter, in the form ``{"name": ["a"]}``."""
     return {"filters": json.dumps(criteria)}
 
@@ -319,6 +321,6 @@ __all__ = [
     "SocketDenied",
     "SshAddress",
     "TlsAddress",
-    "filters",
-    "segment",
+    "encode_filters",
+    "quote_segment",
 ]

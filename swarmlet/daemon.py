@@ -138,7 +138,7 @@ def host_is_stopping() -> bool:
     return False
 
 
-def pause(failed: int) -> float:
+def start_delay(failed: int) -> float:
     """Seconds to wait after so many starts in a row that led to nothing.
 
     None at first: a node that is not heard for 3.3 s loses its tasks.
@@ -163,7 +163,7 @@ class StartCounter:
             before, timestamp = self._file.read_text().split()
             failed = (
                 int(before) + 1
-                if now - float(timestamp) < STARTED_AFTER + pause(int(before))
+                if now - float(timestamp) < STARTED_AFTER + start_delay(int(before))
                 else 0
             )
         with suppress(OSError):  # a disk that is full shall not keep the daemon from saying so
@@ -176,9 +176,9 @@ class StartCounter:
             self._file.unlink(missing_ok=True)
 
 
-def hold_back(starts: StartCounter) -> None:
+def delay_start(starts: StartCounter) -> None:
     """Wait before a start if those before it led to nothing, however they ended."""
-    seconds = pause(starts.note(time.monotonic()))
+    seconds = start_delay(starts.note(time.monotonic()))
     if not seconds:
         return
     log.warning(
@@ -216,7 +216,7 @@ async def run(config: DaemonConfig) -> None:
             api = Api(node, engine.gate, limits=limits)
             await nursery.start(api.http.serve, listener)
             retry = Backoff(clock.system_rng())
-            nursery.start_soon(api_socket.renew, engine, path, retry)
+            nursery.start_soon(api_socket.remount_api_socket, engine, path, retry)
             if config.api_addr:
                 remote = RemoteApi(
                     api, node, hosts=partial(addresses.api_hosts, config.api_names), limits=limits
@@ -242,13 +242,13 @@ async def listen_for_clients(config: DaemonConfig) -> list[trio.SocketListener]:
     """Bind where clients from elsewhere find the API. Raises InvalidInput."""
     addresses.api_hosts(config.api_names)  # now, not when the first client comes
     addr = config.api_addr.removeprefix("tcp://")
-    host, number = addresses.split(addr, default=addresses.API_PORT)
+    host, number = addresses.split_host_port(addr, default=addresses.API_PORT)
     return await port.bind(host, number, option="--api-addr")
 
 
 async def listen_for_metrics(config: DaemonConfig) -> list[trio.SocketListener]:
     """Bind where metrics are read. Raises InvalidInput."""
-    host, number = addresses.split(config.metrics_addr, default=addresses.METRICS_PORT)
+    host, number = addresses.split_host_port(config.metrics_addr, default=addresses.METRICS_PORT)
     return await port.bind(host, number, option="--metrics-addr")
 
 
@@ -306,13 +306,13 @@ def command(config: str, **flags: str | None) -> None:
     directory = os.environ.get("RUNTIME_DIRECTORY")
     starts = StartCounter(Path(directory)) if directory else None
     if starts is not None:
-        hold_back(starts)
+        delay_start(starts)
     try:
         trio.run(run, settings)
         if starts is not None:
             starts.forget()
     except BaseExceptionGroup as group:
-        failure = first_error(group) or shortage(group)
+        failure = first_error(group) or exhausted_resource(group)
         if failure is None:
             raise
         _report_fatal(failure)
@@ -320,7 +320,7 @@ def command(config: str, **flags: str | None) -> None:
         _report_fatal(failure)
 
 
-def shortage(group: BaseExceptionGroup[BaseException]) -> SwarmletError | None:
+def exhausted_resource(group: BaseExceptionGroup[BaseException]) -> SwarmletError | None:
     """What this machine had no more of, if the daemon ended for that: no defect, and no crash."""
     exhausted = ""
     if (error := first_of(group, RuntimeError)) and "new thread" in str(error):

@@ -124,7 +124,9 @@ class DaemonTimeout(DaemonUnreachable):
     def __init__(self, address: DaemonAddress, why: str) -> None:
         super().__init__(address, why)
         if isinstance(address, Path):
-            restart = unit.restart(installed=address == DEFAULT_SOCKET and unit.installed())
+            restart = unit.restart_command(
+                installed=address == DEFAULT_SOCKET and unit.is_installed()
+            )
             self.advice = f"if it hangs, {restart} (containers continue)"
 
 
@@ -238,9 +240,9 @@ class _SshConnection(http.client.HTTPConnection):
 
 
 def dial(address: DaemonAddress, timeout: float) -> http.client.HTTPConnection:
-    """A connection to a daemon. Raises what :func:`reached` raises."""
+    """A connection to a daemon. Raises what :func:`connection_errors` raises."""
     connection: http.client.HTTPConnection
-    with reached(address, timeout):
+    with connection_errors(address, timeout):
         match address:
             case TlsAddress():
                 connection = http.client.HTTPSConnection(
@@ -255,7 +257,7 @@ def dial(address: DaemonAddress, timeout: float) -> http.client.HTTPConnection:
             if isinstance(address, TlsAddress):
                 _enable_keepalive(connection.sock)
         except BaseException:
-            hang_up(connection)
+            close_connection(connection)
             raise
     return connection
 
@@ -269,7 +271,7 @@ def dial_duplex(
         duplex = DuplexStream(connection.sock)
     else:
         connection = http.client.HTTPConnection(address.host, address.port, timeout=timeout)
-        with reached(address, timeout):
+        with connection_errors(address, timeout):
             try:
                 connection.connect()
                 _enable_keepalive(connection.sock)
@@ -289,7 +291,7 @@ def _enable_keepalive(sock: socket.socket) -> None:
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
-def hang_up(connection: http.client.HTTPConnection) -> None:
+def close_connection(connection: http.client.HTTPConnection) -> None:
     """End a connection, and what carries it."""
     connection.close()
     if isinstance(connection, _SshConnection):
@@ -297,7 +299,7 @@ def hang_up(connection: http.client.HTTPConnection) -> None:
 
 
 @contextmanager
-def reached(address: DaemonAddress, timeout: float) -> Generator[None]:
+def connection_errors(address: DaemonAddress, timeout: float) -> Generator[None]:
     """Tell what went wrong on the way to a daemon: as DaemonUnreachable, NoAnswer, SocketDenied."""
     try:
         yield
@@ -354,7 +356,7 @@ def _connection_hint(address: DaemonAddress) -> str:
             )
         case _:
             # Another socket is that of a playground, or of a daemon that somebody started.
-            start = unit.start() if address == DEFAULT_SOCKET else "start it"
+            start = unit.start_command() if address == DEFAULT_SOCKET else "start it"
             return f"{start}, or set its socket with -H unix://PATH"
 
 

@@ -49,11 +49,11 @@ def save_file(path: Path, data: bytes) -> None:
         replace_file(path, data)
     except OSError as exc:
         raise DiskFailed(
-            f"{path} cannot be written: {exc.strerror or exc}", advice=way_out(exc)
+            f"{path} cannot be written: {exc.strerror or exc}", advice=disk_advice(exc)
         ) from exc
 
 
-def keep_file(path: Path, data: bytes) -> None:
+def save_private_file(path: Path, data: bytes) -> None:
     """As :func:`save_file`, in a directory of our own that is made when it is first needed."""
     make_directory(path.parent)
     save_file(path, data)
@@ -65,12 +65,12 @@ def make_directory(path: Path) -> None:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as exc:
         raise DiskFailed(
-            f"the directory {path} cannot be made: {exc.strerror or exc}", advice=way_out(exc)
+            f"the directory {path} cannot be made: {exc.strerror or exc}", advice=disk_advice(exc)
         ) from exc
 
 
 @contextmanager
-def reading(path: Path) -> Iterator[None]:
+def read_errors(path: Path) -> Iterator[None]:
     """Tell a disk that fails (a DiskFailed) from a file that is missing or holds something else.
 
     The former is no reason to restore the file, or to give the node up: the disk may come back.
@@ -80,7 +80,7 @@ def reading(path: Path) -> Iterator[None]:
     except OSError as exc:
         if exc.errno not in _FAILING:
             raise
-        raise DiskFailed(f"{path} cannot be read: {exc.strerror}", advice=way_out(exc)) from exc
+        raise DiskFailed(f"{path} cannot be read: {exc.strerror}", advice=disk_advice(exc)) from exc
 
 
 _NOT_ALLOWED: Final = frozenset({errno.EACCES, errno.EPERM})
@@ -90,7 +90,7 @@ _NOT_ALLOWED: Final = frozenset({errno.EACCES, errno.EPERM})
 _FAILING: Final = frozenset({errno.EIO, errno.EUCLEAN}) | _NOT_ALLOWED
 
 
-def way_out(exc: OSError) -> str:
+def disk_advice(exc: OSError) -> str:
     """What to do about a disk that failed."""
     if exc.errno in {errno.ENOSPC, errno.EDQUOT}:
         return (

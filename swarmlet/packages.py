@@ -22,12 +22,12 @@ _PACKAGES: Final = {
 }
 
 
-def manager() -> str:
+def detect_package_manager() -> str:
     """The package manager of this machine."""
     return DNF if shutil.which(DNF) and not shutil.which(APT) else APT
 
 
-def install(programs: Iterable[str], package_manager: str) -> str:
+def install_command(programs: Iterable[str], package_manager: str) -> str:
     """The command that installs these programs with a package manager."""
     names = dict.fromkeys(_PACKAGES[program][package_manager == DNF] for program in programs)
     return f"sudo {package_manager} install {' '.join(names)}"

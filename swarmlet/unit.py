@@ -10,30 +10,30 @@ from typing import Final
 FILE: Final = Path("/etc/systemd/system/swarmletd.service")
 
 
-def installed() -> bool:
+def is_installed() -> bool:
     """Whether this machine has it."""
     return FILE.exists()
 
 
-def program() -> Path:
+def program_path() -> Path:
     """The command ``swarmlet`` of the environment that this process runs in."""
     import sysconfig  # noqa: PLC0415 - only errors and install need it
 
     return Path(sysconfig.get_path("scripts"), "swarmlet")
 
 
-def start() -> str:
+def start_command() -> str:
     """How the daemon of this machine is started."""
-    if installed():
+    if is_installed():
         return "start it (sudo systemctl start swarmletd)"
-    return f"set up its service (sudo {program()} install)"
+    return f"set up its service (sudo {program_path()} install)"
 
 
-def restart(*, installed: bool) -> str:
+def restart_command(*, installed: bool) -> str:
     """How the daemon is restarted on a machine with a unit, or without one."""
     return "run sudo systemctl restart swarmletd" if installed else "restart swarmletd"
 
 
-def log(*, installed: bool) -> str:
+def log_command(*, installed: bool) -> str:
     """What the daemon has said on such a machine."""
     return "journalctl -u swarmletd" if installed else "the output of swarmletd"

@@ -8,7 +8,7 @@ from scripts.benchmarks import swarm
 from scripts.benchmarks.calls import Calls
 from scripts.benchmarks.figures import Figure, at_least, at_most
 from scripts.benchmarks.lab import MANAGERS, Json, Lab, at_once, say, spec, until
-from swarmlet.client import Client, filters
+from swarmlet.client import Client, encode_filters
 
 SERVICES: Final = 50
 READS: Final = 300
@@ -114,7 +114,7 @@ def _update(lab: Lab, leader: str, service: str, order: str) -> None:
 
 
 def _replaced(lab: Lab, leader: str, service: str) -> bool:
-    tasks = lab.client(leader).get("/tasks", filters(service=[service]))
+    tasks = lab.client(leader).get("/tasks", encode_filters(service=[service]))
     running = [task for task in tasks if task["Status"]["State"] == "running"]
     return len(running) == REPLICAS and all(_is_new(task) for task in running)
 

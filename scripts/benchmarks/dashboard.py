@@ -10,7 +10,7 @@ import msgspec
 from scripts.benchmarks.figures import Figure, at_most
 from scripts.benchmarks.steady import cpu_seconds
 from swarmlet.tui import model, views
-from swarmlet.tui.cluster import ClusterModel, take
+from swarmlet.tui.cluster import ClusterModel, apply_board
 from swarmlet.tui.state import BoardReceived, DashboardState, KeyPressed, Rendered, Resized
 from swarmlet.tui.terminal import ScreenRenderer
 from swarmlet.tui.theme import Theme
@@ -54,15 +54,15 @@ def measure(trials: int) -> list[Figure]:
 
 
 def _opened(key: str) -> DashboardState:
-    cluster = take(ClusterModel(), boards.crowd(TASKS))
-    state = model.started(cluster, "overview", readonly=False)
+    cluster = apply_board(ClusterModel(), boards.crowd(TASKS))
+    state = model.init(cluster, "overview", readonly=False)
     for message in (Resized(*SIZE), KeyPressed(key)):
         state, _ = model.update(state, message)
     return _drawn(state, ScreenRenderer(Theme()))
 
 
 def _drawn(state: DashboardState, painter: ScreenRenderer) -> DashboardState:
-    screen = views.screen(state)
+    screen = views.render_screen(state)
     painter.paint(screen.lines)
     return model.update(state, Rendered(screen.windows))[0]
 

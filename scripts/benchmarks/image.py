@@ -52,7 +52,7 @@ def build(target: Path, programs: Iterable[str] = PROGRAMS) -> None:
             entry = tarfile.TarInfo(name)
             entry.size = len(text)
             tar.addfile(entry, io.BytesIO(text.encode()))
-    target.write_bytes(images.archive(layer.getvalue(), [NAME]))
+    target.write_bytes(images.build_archive(layer.getvalue(), [NAME]))
 
 
 def _with_libraries(program: str) -> set[Path]:

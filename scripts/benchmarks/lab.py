@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeVar
 
-from swarmlet.client import Client, DaemonUnreachable, RemoteError, filters
+from swarmlet.client import Client, DaemonUnreachable, RemoteError, encode_filters
 from swarmlet.errors import SwarmletError
 from swarmlet.playground import cluster
 from swarmlet.playground.playground import Playground, PlaygroundOptions
@@ -141,7 +141,7 @@ class Lab:
         """Wait for so many tasks that run and are ``ok``; returns them."""
 
         def look() -> list[Json] | None:
-            wanted = filters(service=[service], **{"desired-state": ["running"]})
+            wanted = encode_filters(service=[service], **{"desired-state": ["running"]})
             tasks = self.client(host).get("/tasks", wanted)
             running = [t for t in tasks if t["Status"]["State"] == "running" and ok(t)]
             return running if len(running) == count else None
@@ -150,7 +150,7 @@ class Lab:
 
     def wait_count(self, host: str, service: str, count: int) -> None:
         """Wait until a service says that so many tasks run: cheaper to ask than for all of them."""
-        query = filters(id=[service]) | {"status": "true"}
+        query = encode_filters(id=[service]) | {"status": "true"}
 
         def look() -> bool:
             (found,) = self.client(host).get("/services", query)

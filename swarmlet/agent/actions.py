@@ -19,7 +19,7 @@ from swarmlet.engine.client import Engine
 from swarmlet.engine.convert import Container
 from swarmlet.engine.versions import parse_version
 from swarmlet.errors import EngineError, NotFound, PreparationFailed
-from swarmlet.model.expansion import expanded, has_templates
+from swarmlet.model.expansion import expand_spec, has_templates
 from swarmlet.model.objects import TaskState
 from swarmlet.model.templates import BadTemplate
 from swarmlet.rpc.messages import Assignment
@@ -114,7 +114,9 @@ class TaskExecutor:
             container_id = await self._engine.create(unit.task.name, body)
         task_id = unit.task.task_id
         self._watch.see(unit, Container(id=container_id, task_id=task_id, state="created"))
-        unit.learn(remark=await volumes.remark(self._engine, task.spec.container.mounts))
+        unit.learn(
+            remark=await volumes.volume_mismatch_warning(self._engine, task.spec.container.mounts)
+        )
 
     async def _expand_templates(self, task: Assignment) -> Assignment:
         """A task with the templates of its spec filled in. Raises PreparationFailed."""
@@ -122,7 +124,7 @@ class TaskExecutor:
         if not has_templates(container):
             return task
         try:
-            container = expanded(container, await self._facts.of(task))
+            container = expand_spec(container, await self._facts.of(task))
         except BadTemplate as exc:
             raise PreparationFailed(str(exc)) from exc
         return replace(task, spec=replace(task.spec, container_spec=container))
@@ -186,7 +188,7 @@ class TaskExecutor:
     async def _adopt_by_name(self, unit: TaskHandle, conflict: EngineError) -> None:
         """The name is taken: by this task, when a create was cut off before its answer came."""
         try:
-            container = convert.container(await self._engine.inspect(unit.task.name))
+            container = convert.parse_container(await self._engine.inspect(unit.task.name))
         except NotFound:
             return  # it went away meanwhile: create again
         if container.task_id == unit.task.task_id:

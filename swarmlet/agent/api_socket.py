@@ -22,7 +22,7 @@ log = structlog.get_logger(__name__)
 _PROGRAM: Final = (sys.executable, "-I", "-S", remount.__file__)
 
 
-async def renew(engine: Engine, socket: Path, retry: Backoff) -> None:
+async def remount_api_socket(engine: Engine, socket: Path, retry: Backoff) -> None:
     """Mount ``socket``, which is listened on by now, anew in all running containers that have it.
 
     Waits for an engine that does not answer. A container where it fails keeps what it has, which

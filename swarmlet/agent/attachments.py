@@ -16,9 +16,14 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.backoff import Backoff
-from swarmlet.agent.counterparts import AttachmentDiff, UnknownAttachment, differences, identify
+from swarmlet.agent.counterparts import (
+    AttachmentDiff,
+    UnknownAttachment,
+    diff_attachments,
+    resolve_container_id,
+)
 from swarmlet.clock import Rng, Seconds
-from swarmlet.control.forwarding import container_on
+from swarmlet.control.forwarding import container_record_on
 from swarmlet.engine import attached
 from swarmlet.engine.attached import ATTACHED_LABEL, PlainContainer
 from swarmlet.engine.client import ContainerEvent, Engine
@@ -192,7 +197,9 @@ class AttachmentManager:
 
     def identify(self, labels: Mapping[str, str], container_id: str) -> str:
         """The identifier in the cluster of a container of this engine."""
-        return identify(self._attached_records(), labels.get(ATTACHED_LABEL, ""), container_id)
+        return resolve_container_id(
+            self._attached_records(), labels.get(ATTACHED_LABEL, ""), container_id
+        )
 
     async def network(self, reference: str) -> NetworkRecord | None:
         """The network of the cluster that has this name or identifier, by what managers know now.
@@ -324,19 +331,19 @@ class AttachmentManager:
         local_records = self._attached_records()
         self._networks.know_nameservers(
             {
-                identify(
+                resolve_container_id(
                     local_records, container.label, container.container_id
                 ): container.nameservers
                 for container in containers
             }
         )
-        local_diff = differences(
+        local_diff = diff_attachments(
             local_records, containers, copies, busy=self._recently_busy | self._busy.keys()
         )
         await self._report(local_diff)
         if local_diff.intruders:
             quorum_records = await self._fetch_records()
-            quorum_diff = differences(
+            quorum_diff = diff_attachments(
                 quorum_records, containers, copies, busy=self._recently_busy | self._busy.keys()
             )
             await self._disconnect(quorum_diff.intruders)
@@ -349,7 +356,9 @@ class AttachmentManager:
         stale, self._stale = self._stale, set()
         entries = await self._engine.containers()
         containers = [
-            container for entry in entries if (container := attached.found(entry)) is not None
+            container
+            for entry in entries
+            if (container := attached.parse_listed_container(entry)) is not None
         ]
         return [
             await self._inspect(container) if container.container_id in stale else container
@@ -358,7 +367,9 @@ class AttachmentManager:
 
     async def _inspect(self, container: PlainContainer) -> PlainContainer:
         try:
-            return attached.inspected(container, await self._engine.inspect(container.container_id))
+            return attached.with_inspection(
+                container, await self._engine.inspect(container.container_id)
+            )
         except NotFound:
             return replace(container, running=False)  # the engine will tell that it is gone
 
@@ -367,7 +378,8 @@ class AttachmentManager:
         answer = await self._answer(AskContainers(), ContainersAre)
         own_number = self._networks.tables.me
         return {
-            container.id: container_on(container, own_number) for container in answer.containers
+            container.id: container_record_on(container, own_number)
+            for container in answer.containers
         }
 
     async def _disconnect(self, unauthorized: Sequence[UnknownAttachment]) -> None:

@@ -98,7 +98,7 @@ class BridgeManager:
     ) -> str:
         bridge = self._kernel.bridge(record)
         for network in await self._engine.copies():
-            if networks.fits(network, record, bridge.name):
+            if networks.network_matches(network, record, bridge.name):
                 if await self._is_outdated(network, record, bridge):
                     await self._remove(network)
                     continue
@@ -136,7 +136,7 @@ class BridgeManager:
         The first release made copies without a look at that option. Containers know a copy by its
         identifier.
         """
-        if not record.mtu or networks.mtu(network) == str(bridge.mtu):
+        if not record.mtu or networks.network_mtu(network) == str(bridge.mtu):
             return False
         return not await self._engine.containers(networks=(str(network["Id"]), record.name))
 

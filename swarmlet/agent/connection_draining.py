@@ -18,13 +18,13 @@ log = structlog.get_logger(__name__)
 ConnectionCounter = Callable[[Collection[str]], Awaitable[Mapping[str, ConnectionCounts]]]
 
 
-async def drain(
+async def drain_connections(
     task: Assignment, *, tables: Callable[[], ForwardingTables], count: ConnectionCounter
 ) -> None:
     """Return when they went elsewhere, or cannot; ``tables`` are those of any moment."""
     addresses = [attachment.address for attachment in task.attachments if attachment.address]
-    with trio.move_on_after(relief.patience(task)):
-        while addresses and relief.others_serve(tables(), task):
+    with trio.move_on_after(relief.drain_timeout(task)):
+        while addresses and relief.has_other_backends(tables(), task):
             started_at = trio.current_time()
             try:
                 counts = await count(addresses)
@@ -33,4 +33,4 @@ async def drain(
                 return
             if not any(connections.busy for connections in counts.values()):
                 return
-            await trio.sleep(relief.pause(Seconds(trio.current_time() - started_at)))
+            await trio.sleep(relief.poll_delay(Seconds(trio.current_time() - started_at)))

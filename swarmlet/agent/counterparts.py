@@ -38,7 +38,7 @@ class AttachmentDiff(msgspec.Struct, frozen=True, kw_only=True):
     intruders: tuple[UnknownAttachment, ...] = ()
 
 
-def differences(
+def diff_attachments(
     attached: Mapping[str, TaskRecord],
     containers: Iterable[PlainContainer],
     networks: Mapping[str, str],
@@ -55,7 +55,7 @@ def differences(
     reports: list[ContainerReport] = []
     unauthorized: list[UnknownAttachment] = []
     for container in containers:
-        ident = identify(attached, container.label, container.container_id)
+        ident = resolve_container_id(attached, container.label, container.container_id)
         removed.discard(ident)
         if ident in busy:
             continue
@@ -81,7 +81,7 @@ def differences(
     )
 
 
-def identify(attached: Mapping[str, TaskRecord], label: str, container_id: str) -> str:
+def resolve_container_id(attached: Mapping[str, TaskRecord], label: str, container_id: str) -> str:
     """The identifier in the cluster of an engine's container.
 
     A label does not prove it: an image that was committed of a container passes its labels on.

@@ -43,7 +43,7 @@ class UsageCounters(msgspec.Struct, frozen=True, kw_only=True):
     written: int = 0
 
 
-def between(before: UsageCounters | None, after: UsageCounters) -> ResourceUsage:
+def usage_between(before: UsageCounters | None, after: UsageCounters) -> ResourceUsage:
     """What was used from one look to the next. A counter that began anew says nothing yet."""
     if before is None or before.at >= after.at:
         return ResourceUsage(memory=after.memory)
@@ -75,7 +75,7 @@ class CgroupFiles(NamedTuple):
     unified: bool
 
 
-def group(text: str, container_id: str) -> CgroupFiles | None:
+def parse_cgroup(text: str, container_id: str) -> CgroupFiles | None:
     """A container's control group, by /proc/PID/cgroup of a process in it.
 
     What the container has made of it, for its own processes, counts too. None: the process is of
@@ -109,12 +109,12 @@ def group(text: str, container_id: str) -> CgroupFiles | None:
     )
 
 
-def cpu(text: str, *, unified: bool) -> int:
+def parse_cpu_time(text: str, *, unified: bool) -> int:
     """Nanoseconds, of cpu.stat or cpuacct.usage."""
     return _parse_field(text, "usage_usec") * 1000 if unified else int(text or 0)
 
 
-def cache(text: str, *, unified: bool) -> int:
+def parse_page_cache(text: str, *, unified: bool) -> int:
     """Bytes of files that the kernel drops when it needs room, of memory.stat.
 
     They count as used there, and not in what people are shown (as in ``docker stats``).
@@ -128,7 +128,7 @@ def _parse_field(text: str, name: str) -> int:
     return int(rest.partition("\n")[0] or 0)
 
 
-def blocks(text: str, *, unified: bool) -> tuple[int, int]:
+def parse_block_io(text: str, *, unified: bool) -> tuple[int, int]:
     """Bytes read and written on all disks, of io.stat or blkio.throttle.io_service_bytes."""
     sums: Counter[str] = Counter()
     for line in text.splitlines():
@@ -146,7 +146,7 @@ def blocks(text: str, *, unified: bool) -> tuple[int, int]:
 # --- the host -----------------------------------------------------------------------------------
 
 
-def traffic(text: str) -> dict[str, tuple[int, int]]:
+def parse_network_io(text: str) -> dict[str, tuple[int, int]]:
     """Bytes received and sent by each device of a network namespace but loopback (net/dev)."""
     by_interface: dict[str, tuple[int, int]] = {}
     for line in text.splitlines()[2:]:
@@ -157,7 +157,7 @@ def traffic(text: str) -> dict[str, tuple[int, int]]:
     return by_interface
 
 
-def total(pairs: Iterable[tuple[int, int]]) -> tuple[int, int]:
+def sum_io(pairs: Iterable[tuple[int, int]]) -> tuple[int, int]:
     """The sums of both."""
     first = second = 0
     for left, right in pairs:
@@ -166,7 +166,7 @@ def total(pairs: Iterable[tuple[int, int]]) -> tuple[int, int]:
     return first, second
 
 
-def busy(text: str, tick: int) -> int:
+def parse_host_cpu_time(text: str, tick: int) -> int:
     """Nanoseconds that a host's processors have worked (/proc/stat); ``tick`` is one's length.
 
     Waiting for a disk is not work, and a guest's time is in that of its host's users already.
@@ -175,13 +175,13 @@ def busy(text: str, tick: int) -> int:
     return (user + nice + system + sum(interrupts)) * tick
 
 
-def taken(text: str) -> int:
+def parse_host_memory(text: str) -> int:
     """Bytes of memory that nobody could get (/proc/meminfo)."""
     sizes = {line.partition(":")[0]: line.split()[1] for line in text.splitlines() if ":" in line}
     return (int(sizes["MemTotal"]) - int(sizes["MemAvailable"])) * 1024
 
 
-def disks(text: str) -> dict[str, tuple[int, int]]:
+def parse_disk_io(text: str) -> dict[str, tuple[int, int]]:
     """Bytes read from and written to each disk, partition and the like (/proc/diskstats)."""
     lines = (line.split() for line in text.splitlines())
     return {line[2]: (int(line[5]) * SECTOR, int(line[9]) * SECTOR) for line in lines}
@@ -190,13 +190,13 @@ def disks(text: str) -> dict[str, tuple[int, int]]:
 # --- the engine ---------------------------------------------------------------------------------
 
 
-def of_engine(stats: Json, timestamp: Seconds) -> UsageCounters:
+def parse_engine_stats(stats: Json, timestamp: Seconds) -> UsageCounters:
     """The same from the answer of an engine (``/containers/ID/stats``)."""
     memory = stats.get("memory_stats") or {}
     parts = memory.get("stats") or {}
     dropped = parts.get("total_inactive_file", parts.get("inactive_file", 0))
     networks = (stats.get("networks") or {}).values()
-    received, sent = total((network["rx_bytes"], network["tx_bytes"]) for network in networks)
+    received, sent = sum_io((network["rx_bytes"], network["tx_bytes"]) for network in networks)
     io_bytes: Counter[str] = Counter()
     for entry in (stats.get("blkio_stats") or {}).get("io_service_bytes_recursive") or ():
         io_bytes[_IO_FIELDS.get(entry["op"], "")] += entry["value"]

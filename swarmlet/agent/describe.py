@@ -17,12 +17,12 @@ _ARCHITECTURES: Final = {"amd64": "x86_64", "arm64": "aarch64", "386": "i686"}
 _PLUGIN_KINDS: Final = ("Authorization", "Log", "Network", "Volume")
 
 
-async def describe(engine: Engine) -> NodeDescription:
+async def describe_node(engine: Engine) -> NodeDescription:
     """Ask the engine. The hostname is the machine's, not the engine's stale idea of it."""
-    return description(await engine.info(), socket.gethostname(), own_subnets())
+    return parse_node_description(await engine.info(), socket.gethostname(), own_subnets())
 
 
-def description(
+def parse_node_description(
     info: dict[str, Any], hostname: str, subnets: tuple[str, ...] = ()
 ) -> NodeDescription:
     """Read the answer to ``GET /info``."""

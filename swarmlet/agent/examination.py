@@ -57,7 +57,7 @@ class ForwardingInspector(Protocol):
         ...
 
 
-async def examine(
+async def check_networking(
     forwarder: ForwardingInspector, tables: ForwardingTables, *, resolver: str, fix: bool = False
 ) -> NodeCheck:
     """Look at the kernel; with ``fix`` have it repaired first. ``resolver``: what ails names."""

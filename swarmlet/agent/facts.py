@@ -1,6 +1,6 @@
 """What templates of this node's tasks are filled in with."""
 
-from swarmlet.agent.describe import describe
+from swarmlet.agent.describe import describe_node
 from swarmlet.engine.client import Engine
 from swarmlet.model.expansion import TemplateContext
 from swarmlet.model.objects import NodeDescription
@@ -17,7 +17,7 @@ class TemplateContextProvider:
     async def of(self, task: Assignment) -> TemplateContext:
         """The facts of a task. Raises EngineUnavailable or EngineError."""
         if self._node is None:
-            self._node = await describe(self._engine)
+            self._node = await describe_node(self._engine)
         return TemplateContext(
             service_id=task.service_id,
             service_name=task.service_name,

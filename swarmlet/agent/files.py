@@ -88,7 +88,7 @@ class PayloadStore:
         facts = None
         if any(file.ident in self._templates for file in files):
             facts = await facts_of(task)
-        await memory.make(self._directory)
+        await memory.ensure_tmpfs(self._directory)
         if lost := self._missing_files(task):
             names = ", ".join(sorted({f"{file.kind} {file.name}" for file in lost}))
             raise PreparationFailed(f"not found: {names}")
@@ -126,7 +126,7 @@ class PayloadStore:
     async def clear(self) -> None:
         """Forget everything: this node is in no cluster any more."""
         self._data, self._templates, self._has_payloads = {}, set(), False
-        await memory.remove(self._directory)
+        await memory.remove_tmpfs(self._directory)
 
     def _missing_files(self, task: Assignment) -> list[ContainerFile]:
         """The files of a task that are not there and cannot be made."""

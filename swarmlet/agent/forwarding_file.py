@@ -40,7 +40,7 @@ class ForwardingFile:
         """Keep this. Raises DiskFailed."""
         data = bytes([VERSION]) + msgspec.msgpack.encode(tables)
         async with self._write_lock:
-            await trio.to_thread.run_sync(durable.keep_file, self._path, data)
+            await trio.to_thread.run_sync(durable.save_private_file, self._path, data)
 
     async def remove(self) -> None:
         """Keep nothing any more. A write that is under way would bring the file back."""

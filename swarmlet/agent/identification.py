@@ -23,7 +23,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.networks import is_address
 from swarmlet.net.facts import BridgePort, PortMapping, PortOwner
 from swarmlet.net.numbers import bridge_name
-from swarmlet.net.owners import Sandbox, strangers
+from swarmlet.net.owners import Sandbox, unowned_ports
 
 log = structlog.get_logger(__name__)
 
@@ -118,7 +118,7 @@ class PortOwnerResolver:
                 await self._wake.wait()
 
     def _unknown(self) -> frozenset[int]:
-        return frozenset(port.number for port in strangers(self._kernel.ports).values())
+        return frozenset(port.number for port in unowned_ports(self._kernel.ports).values())
 
     async def _identify(self, started: set[str], *, search: bool) -> None:
         """Identify the containers that started and, with ``search``, all that are not known."""
@@ -156,13 +156,13 @@ class PortOwnerResolver:
         async with self._calls:
             with suppress(SwarmletError):  # it is asked for again
                 details = await self._engine.inspect(container)
-                process = networks.process(details)
+                process = networks.container_pid(details)
                 if not _port_owners(details, copies) or (namespace := _open(process)) is None:
                     return
                 files.callback(os.close, namespace)
                 # Another process may have had that number by then.
                 rechecked = await self._engine.inspect(container)
-                if networks.process(rechecked) == process:
+                if networks.container_pid(rechecked) == process:
                     forwarded = (await self._engine.dialect()).forwards_ports
                     mappings = () if forwarded else tuple(_port_mappings(rechecked))
                     namespaces.append(Sandbox(namespace, _port_owners(rechecked, copies, mappings)))
@@ -192,6 +192,6 @@ def _port_owners(
     """What a container was given at the bridges of these networks of the engine."""
     return {
         copies[network]: PortOwner(address, mac, mappings)
-        for network, (address, mac) in networks.plugged(container).items()
+        for network, (address, mac) in networks.container_endpoints(container).items()
         if network in copies and is_address(address) and _MAC.fullmatch(mac)
     }

@@ -69,15 +69,17 @@ class KernelCounters:
             memory, parts = self._group(group.memory), self._group(group.memory_parts)
             # One in its host's network has no traffic of its own.
             shared = self._namespace(process.pid) == host_namespace
-            devices = {} if shared else counters.traffic(self._read_proc(process.pid, "net/dev"))
+            devices = (
+                {} if shared else counters.parse_network_io(self._read_proc(process.pid, "net/dev"))
+            )
         except OSError:
             return None
-        received, sent = counters.total(devices.values())
+        received, sent = counters.sum_io(devices.values())
         read, written = self._blocks(group)
         return UsageCounters(
             at=timestamp,
-            cpu=counters.cpu(cpu, unified=group.unified),
-            memory=max(0, int(memory) - counters.cache(parts, unified=group.unified)),
+            cpu=counters.parse_cpu_time(cpu, unified=group.unified),
+            memory=max(0, int(memory) - counters.parse_page_cache(parts, unified=group.unified)),
             received=received,
             sent=sent,
             read=read,
@@ -88,7 +90,9 @@ class KernelCounters:
         """A container stays in its group."""
         group = self._cgroups_by_process.get(process)
         if group is None:
-            group = counters.group(self._read_proc(process.pid, "cgroup"), process.container_id)
+            group = counters.parse_cgroup(
+                self._read_proc(process.pid, "cgroup"), process.container_id
+            )
             if group is not None:
                 self._cgroups_by_process[process] = group
         return group
@@ -96,20 +100,20 @@ class KernelCounters:
     def _blocks(self, group: CgroupFiles) -> tuple[int, int]:
         """Not every host counts them by group."""
         try:
-            return counters.blocks(self._group(group.blocks), unified=group.unified)
+            return counters.parse_block_io(self._group(group.blocks), unified=group.unified)
         except OSError:
             return 0, 0
 
     def _host(self) -> UsageCounters:
         timestamp, processors = Seconds(self._clock()), _text(f"{self._proc}/stat")
         received, sent = self._sum(
-            "class/net", counters.traffic(self._read_proc("self", "net/dev"))
+            "class/net", counters.parse_network_io(self._read_proc("self", "net/dev"))
         )
-        read, written = self._sum("block", counters.disks(_text(f"{self._proc}/diskstats")))
+        read, written = self._sum("block", counters.parse_disk_io(_text(f"{self._proc}/diskstats")))
         return UsageCounters(
             at=timestamp,
-            cpu=counters.busy(processors, _TICK),
-            memory=counters.taken(_text(f"{self._proc}/meminfo")),
+            cpu=counters.parse_host_cpu_time(processors, _TICK),
+            memory=counters.parse_host_memory(_text(f"{self._proc}/meminfo")),
             received=received,
             sent=sent,
             read=read,
@@ -123,7 +127,7 @@ class KernelCounters:
         """
         real = [name for name in devices if _is_real(f"{self._sys}/{kind}/{name}")]
         cards = real or [name for name in devices if name.startswith(_CARDS)]
-        return counters.total(devices[name] for name in cards)
+        return counters.sum_io(devices[name] for name in cards)
 
     def _namespace(self, pid: int | str) -> int:
         return os.stat(f"{self._proc}/{pid}/ns/net").st_ino  # noqa: PTH116 - as _text

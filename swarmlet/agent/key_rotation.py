@@ -65,7 +65,7 @@ class RotationStep(enum.Enum):
 HandshakeTimes = Sequence[Mapping[int, int]]
 
 
-def decide(
+def next_rotation_step(
     ring: TunnelKeyring, handshakes: HandshakeTimes, now: Instant, pace: RotationSchedule
 ) -> RotationStep:
     """The next step. A clock that was set back counts as time that has passed."""
@@ -90,19 +90,19 @@ def decide(
     )
 
 
-def made(ring: TunnelKeyring, key: str, now: Instant) -> TunnelKeyring:
+def with_new_key(ring: TunnelKeyring, key: str, now: Instant) -> TunnelKeyring:
     """After :attr:`RotationStep.MAKE`."""
     return TunnelKeyring(
         lanes=_lanes(ring, key), lane=ring.lane, coming=True, since=ring.since, made=now
     )
 
 
-def switched(ring: TunnelKeyring, now: Instant) -> TunnelKeyring:
+def with_lane_switched(ring: TunnelKeyring, now: Instant) -> TunnelKeyring:
     """After :attr:`RotationStep.SWITCH`."""
     return TunnelKeyring(lanes=ring.lanes, lane=ring.idle, since=now)
 
 
-def forgot(ring: TunnelKeyring) -> TunnelKeyring:
+def without_old_key(ring: TunnelKeyring) -> TunnelKeyring:
     """After :attr:`RotationStep.FORGET`."""
     return TunnelKeyring(lanes=_lanes(ring, ""), lane=ring.lane, since=ring.since)
 

@@ -75,7 +75,7 @@ class TunnelKeyManager:
         ring = self._ring
         if ring is None:
             return None
-        first, second = (tunnel_keys.public_of(key) if key else "" for key in ring.lanes)
+        first, second = (tunnel_keys.public_key(key) if key else "" for key in ring.lanes)
         return TunnelKeys(lanes=(first, second), lane=ring.lane)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -100,17 +100,17 @@ class TunnelKeyManager:
         ring, now = self._ring, self._clock()
         assert ring is not None
         handshakes = await self._tunnels.handshakes()
-        match key_rotation.decide(ring, handshakes, now, self._pace):
+        match key_rotation.next_rotation_step(ring, handshakes, now, self._pace):
             case RotationStep.WAIT:
                 return
             case RotationStep.MAKE:
-                ring = key_rotation.made(ring, tunnel_keys.new_key(), now)
+                ring = key_rotation.with_new_key(ring, tunnel_keys.new_key(), now)
                 log.info("tunnel-key-made", lane=ring.idle)
             case RotationStep.SWITCH:
-                ring = key_rotation.switched(ring, now)
+                ring = key_rotation.with_lane_switched(ring, now)
                 log.info("tunnel-key-used", lane=ring.lane)
             case RotationStep.FORGET:
-                ring = key_rotation.forgot(ring)
+                ring = key_rotation.without_old_key(ring)
                 log.info("tunnel-key-forgotten", lane=ring.idle)
         await self._use(ring)
 
@@ -140,7 +140,7 @@ class TunnelKeyManager:
             ring = msgspec.json.decode(self._file.read_bytes(), type=TunnelKeyring)
             if ring.lane in {0, 1} and ring.lanes[ring.lane]:
                 for key in filter(None, ring.lanes):
-                    tunnel_keys.public_of(key)
+                    tunnel_keys.public_key(key)
                 return ring
         except FileNotFoundError:
             return None
@@ -153,7 +153,9 @@ class TunnelKeyManager:
 
         Raises DiskFailed.
         """
-        await trio.to_thread.run_sync(durable.keep_file, self._file, msgspec.json.encode(ring))
+        await trio.to_thread.run_sync(
+            durable.save_private_file, self._file, msgspec.json.encode(ring)
+        )
         if self._stopped:  # forgotten meanwhile
             self._file.unlink(missing_ok=True)
             return

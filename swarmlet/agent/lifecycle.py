@@ -67,7 +67,7 @@ class LifecycleStep(msgspec.Struct, frozen=True):
     status: TaskStatus | None = None
 
 
-def step(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleStep:
+def next_step(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleStep:
     """Decide the next step of one task."""
     if observed.state(task).ended:
         return _step_ended(task, observed)
@@ -85,7 +85,7 @@ def step(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleSte
     return _step_exited(task, observed, container, now)
 
 
-def settled(task: Assignment, observed: ObservedTask) -> bool:
+def is_cleaned_up(task: Assignment, observed: ObservedTask) -> bool:
     """Whether a task that is gone leaves nothing behind."""
     return observed.container is None and observed.state(task).ended
 

@@ -28,7 +28,7 @@ def is_in_memory(path: Path) -> bool:
     return False
 
 
-async def make(directory: Path) -> None:
+async def ensure_tmpfs(directory: Path) -> None:
     """Make the directory, for root only, if it is not there. Raises PreparationFailed."""
     try:
         if not _ensure_memory_dir(directory):
@@ -46,7 +46,7 @@ def _ensure_memory_dir(directory: Path) -> bool:
     return is_in_memory(directory)
 
 
-async def remove(directory: Path) -> None:
+async def remove_tmpfs(directory: Path) -> None:
     """Remove the directory and what is in it; what a container sees of it stays with that."""
     if _clear(directory):
         await trio.run_process(
@@ -56,7 +56,7 @@ async def remove(directory: Path) -> None:
 
 
 def _clear(directory: Path) -> bool:
-    """Remove what can be; whether a mount is left, which :func:`make` made."""
+    """Remove what can be; whether a mount is left, which :func:`ensure_tmpfs` made."""
     shutil.rmtree(directory, ignore_errors=True)
     with suppress(FileNotFoundError):
         return directory.is_mount()

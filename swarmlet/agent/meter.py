@@ -100,7 +100,7 @@ class UsageCollector:
                 warned = True
             min_interval = Nanos(round((trio.current_time() - started_at) * PAUSE_TO_LOOK * SECOND))
             step = LIVE_STEP if self._watchers else PAST_STEP
-            with trio.move_on_after(pause(self._clock(), step, min_interval)):
+            with trio.move_on_after(delay_until_next_step(self._clock(), step, min_interval)):
                 if self._watchers:
                     await trio.sleep_forever()
                 await self._requested.wait()
@@ -139,7 +139,7 @@ class UsageCollector:
             for ident, process in unseen.items():
                 with suppress(NotFound, EngineError):  # it has ended meanwhile
                     stats = await self._engine.stats(process.container_id)
-                    by_task[ident] = counters.of_engine(stats, timestamp)
+                    by_task[ident] = counters.parse_engine_stats(stats, timestamp)
         return by_task
 
     def _record(self, reading: CounterSnapshot, owners: Mapping[str, str]) -> None:
@@ -166,13 +166,15 @@ class UsageCollector:
         owners: Mapping[str, str],
     ) -> UsageSample:
         tasks = {
-            ident: counters.between(before.tasks.get(ident) if before else None, task_counters)
+            ident: counters.usage_between(
+                before.tasks.get(ident) if before else None, task_counters
+            )
             for ident, task_counters in after.tasks.items()
         }
         services: dict[str, ResourceUsage] = {}
         for ident, usage in tasks.items():
             services[owners[ident]] = services.get(owners[ident], ResourceUsage()) + usage
-        host = counters.between(before.host if before else None, after.host)
+        host = counters.usage_between(before.host if before else None, after.host)
         return UsageSample(
             at=timestamp, nodes={self._node_id: host}, services=services, tasks=tasks
         )
@@ -216,7 +218,7 @@ def _threaded_reader(kernel: KernelCounters) -> CounterReader:
     return read
 
 
-def pause(now: Instant, step: Nanos, minimum: Nanos) -> Seconds:
+def delay_until_next_step(now: Instant, step: Nanos, minimum: Nanos) -> Seconds:
     """How long to wait for the next multiple of a step, which is ``minimum`` away or more."""
     earliest = now + max(minimum, SHORTEST)
     return Seconds((-(-earliest // step) * step - now) / SECOND)

@@ -126,7 +126,7 @@ class NetworkManager:
         self._forwarder.set_tables(self._own_tables())
 
     def _reachable_tables(self) -> ForwardingTables:
-        return peers.avoiding(self.tables, self._silent)
+        return peers.mark_suspects(self.tables, self._silent)
 
     def _own_tables(self) -> ForwardingTables:
         return replace(
@@ -196,7 +196,7 @@ class NetworkManager:
         if fix and dns_error:
             await self._names.renew()
             dns_error = await self._names.trouble()
-        report = await examination.examine(
+        report = await examination.check_networking(
             self._forwarder, self._own_tables(), resolver=dns_error, fix=fix
         )
         return replace(
@@ -254,7 +254,7 @@ class NetworkManager:
 
     async def relieve(self, task: Assignment) -> None:
         """See :class:`swarmlet.agent.places.TaskNetworks`."""
-        await connection_draining.drain(
+        await connection_draining.drain_connections(
             task, tables=lambda: self.tables, count=self._forwarder.connections
         )
 
@@ -262,7 +262,7 @@ class NetworkManager:
 
     async def ask_peers(self) -> dict[int, bool]:
         """Whether each node that managers call ready answers, by its number."""
-        return await peers.answering(self.tables, self._rng)
+        return await peers.probe_peers(self.tables, self._rng)
 
     def set_silent(self, numbers: frozenset[int]) -> None:
         """These nodes do not answer: no new connection goes to them, whatever managers said."""

@@ -8,10 +8,10 @@ from swarmlet.clock import Rng
 from swarmlet.model.checks import Connectivity
 from swarmlet.model.forwarding import ForwardingTables, Reachability
 from swarmlet.model.networks import node_address
-from swarmlet.net.ping import SMALL, passages
+from swarmlet.net.ping import SMALL, ping_peers
 
 
-async def answering(tables: ForwardingTables, rng: Rng) -> dict[int, bool]:
+async def probe_peers(tables: ForwardingTables, rng: Rng) -> dict[int, bool]:
     """Whether each node that managers call ready answers by the way that tasks' packets take.
 
     One that could not be asked is left out.
@@ -21,7 +21,7 @@ async def answering(tables: ForwardingTables, rng: Rng) -> dict[int, bool]:
         for peer in tables.peers.values()
         if peer.number != tables.me and peer.reach is Reachability.READY
     }
-    reachable = (await passages(list(numbers), mtu=SMALL, rng=rng)).both_ways
+    reachable = (await ping_peers(list(numbers), mtu=SMALL, rng=rng)).both_ways
     return {
         numbers[address]: passage is Connectivity.WELL
         for address, passage in reachable.items()
@@ -29,7 +29,7 @@ async def answering(tables: ForwardingTables, rng: Rng) -> dict[int, bool]:
     }
 
 
-def avoiding(tables: ForwardingTables, silent: AbstractSet[int]) -> ForwardingTables:
+def mark_suspects(tables: ForwardingTables, silent: AbstractSet[int]) -> ForwardingTables:
     """The tables with silent nodes as suspects."""
     peers = {
         ident: replace(peer, reach=Reachability.SUSPECT)

@@ -8,7 +8,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.agent.probing import ContainerHealth, after
+from swarmlet.agent.probing import ContainerHealth, health_after_check
 from swarmlet.clock import SECOND, Nanos, Seconds, WallClock
 from swarmlet.engine.convert import Container, HealthCheck
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
@@ -111,7 +111,7 @@ class HealthChecker:
                 except (EngineError, EngineUnavailable):
                     continue  # it is paused, or about to end, or the engine is slow
                 age = Nanos(self._clock() - container.started_at)
-                health = after(probe.health, check, passed=passed, age=age)
+                health = health_after_check(probe.health, check, passed=passed, age=age)
                 changed, probe.health = health.status != probe.health.status, health
                 if changed:
                     self._changed(container)

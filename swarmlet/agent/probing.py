@@ -25,7 +25,7 @@ class ContainerHealth(msgspec.Struct, frozen=True):
     streak: int = 0
 
 
-def forgotten(
+def unchecked_containers(
     containers: Iterable[Container], engine: Incarnation, api: tuple[int, int]
 ) -> list[Container]:
     """The containers whose health this engine does not check though it should.
@@ -43,7 +43,7 @@ def forgotten(
     ]
 
 
-def after(
+def health_after_check(
     health: ContainerHealth, check: HealthCheck, *, passed: bool, age: Nanos
 ) -> ContainerHealth:
     """The health after a check; ``age`` is how long the container runs (moby, daemon/health.go)."""

@@ -6,7 +6,7 @@ from pathlib import Path
 import trio
 
 
-async def ended(pid: int, container_id: str) -> bool:
+async def wait_process_exit(pid: int, container_id: str) -> bool:
     """Wait for the end of a container's process; False at once where it cannot be waited for.
 
     The number that an engine gives means nothing in another namespace, and may be in use again.

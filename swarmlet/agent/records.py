@@ -20,13 +20,13 @@ class ForwardingReceiver:
     def take(self, message: ForwardingUpdate) -> bool:
         """Take in one message; returns whether :attr:`tables` changed."""
         base = ForwardingTables() if message.full else self._next or self.tables
-        self._next = merged(base, message)
+        self._next = merge_tables(base, message)
         if message.last:
             self.tables, self._next = self._next, None
         return message.last
 
 
-def merged(tables: ForwardingTables, message: ForwardingUpdate) -> ForwardingTables:
+def merge_tables(tables: ForwardingTables, message: ForwardingUpdate) -> ForwardingTables:
     """The tables with a message's changes."""
     removed = message.gone
     return replace(

@@ -19,17 +19,17 @@ LOOK_EVERY: Final = Seconds(0.25)
 REST: Final = 10
 
 
-def patience(task: Assignment) -> Seconds:
+def drain_timeout(task: Assignment) -> Seconds:
     """How long a task's clients are waited for."""
-    return Seconds(defaults.drain(task.spec.container) / SECOND)
+    return Seconds(defaults.drain_period(task.spec.container) / SECOND)
 
 
-def pause(elapsed: Seconds) -> Seconds:
+def poll_delay(elapsed: Seconds) -> Seconds:
     """How long to wait after a look that took so long."""
     return Seconds(max(LOOK_EVERY, REST * elapsed))
 
 
-def others_serve(tables: ForwardingTables, task: Assignment) -> bool:
+def has_other_backends(tables: ForwardingTables, task: Assignment) -> bool:
     """Whether clients that leave a task find another one; if not, waiting makes it worse."""
     ready = {peer.number for peer in tables.peers.values() if peer.reach is Reachability.READY}
     return task.service_id in tables.services and any(

@@ -66,7 +66,7 @@ class TaskStorage:
         public = [
             replace(record, task=replace(record.task, registry_auth="")) for record in records
         ]
-        durable.keep_file(self.path, bytes([VERSION]) + _ENCODER.encode(public))
+        durable.save_private_file(self.path, bytes([VERSION]) + _ENCODER.encode(public))
 
 
 def _decode(raw: bytes) -> list[StoredTask]:

@@ -51,7 +51,7 @@ def own_subnets() -> tuple[str, ...]:
     except (OSError, UnicodeDecodeError):
         return ()
     # A bridge that comes or goes has an address for a moment, and no route.
-    return subnets(routes, trie, bridge_addresses=before | _own_bridges())
+    return parse_subnets(routes, trie, bridge_addresses=before | _own_bridges())
 
 
 def _own_bridges() -> set[ipaddress.IPv4Address]:
@@ -69,33 +69,35 @@ def _own_bridges() -> set[ipaddress.IPv4Address]:
 def own_addresses() -> frozenset[str]:
     """The addresses of this machine; none where the kernel does not say."""
     try:
-        return frozenset(map(str, addresses(_ADDRESSES.read_text("ascii"))))
+        return frozenset(map(str, parse_local_addresses(_ADDRESSES.read_text("ascii"))))
     except (OSError, UnicodeDecodeError):
         return frozenset()
 
 
-def node_like_addresses() -> tuple[str, ...]:
+def addresses_in_vtep_range() -> tuple[str, ...]:
     """Addresses of this machine that nodes have inside the overlay; none while it is a node."""
     if _NODE_DEVICE.exists():
         return ()
     try:
-        return among_nodes(_ADDRESSES.read_text("ascii"))
+        return parse_vtep_addresses(_ADDRESSES.read_text("ascii"))
     except (OSError, UnicodeDecodeError):
         return ()
 
 
-def addresses(trie: str) -> set[ipaddress.IPv4Address]:
+def parse_local_addresses(trie: str) -> set[ipaddress.IPv4Address]:
     """Read the addresses of ``/proc/net/fib_trie``."""
     return {address.network_address for address in _local_addresses(trie.splitlines())}
 
 
-def among_nodes(trie: str) -> tuple[str, ...]:
+def parse_vtep_addresses(trie: str) -> tuple[str, ...]:
     """Those of ``/proc/net/fib_trie`` that a node may have inside the overlay."""
     nodes = ipaddress.IPv4Network(NODE_ADDRESSES)
-    return tuple(str(address) for address in sorted(addresses(trie)) if address in nodes)
+    return tuple(
+        str(address) for address in sorted(parse_local_addresses(trie)) if address in nodes
+    )
 
 
-def subnets(
+def parse_subnets(
     routes: str, trie: str, *, bridge_addresses: Collection[ipaddress.IPv4Address] = ()
 ) -> tuple[str, ...]:
     """Read ``/proc/net/route`` and ``/proc/net/fib_trie``.

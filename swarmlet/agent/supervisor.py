@@ -53,7 +53,7 @@ class TaskSupervisor:
         Returns when a task that is gone has left nothing behind.
         """
         retry, last_error = Backoff(self._rng), ""
-        while not (unit.gone and lifecycle.settled(unit.task, unit.known)):
+        while not (unit.gone and lifecycle.is_cleaned_up(unit.task, unit.known)):
             unit.wakeup = trio.Event()
             try:
                 await self._watch.wait_ready()
@@ -90,7 +90,7 @@ class TaskSupervisor:
             return True
         on_hold = not self._free or self._actions.awaits(unit)
         unit.learn(hold=on_hold, slot_busy=self._units.slot_busy(unit))
-        step = lifecycle.step(unit.task, unit.known, self._clock())
+        step = lifecycle.next_step(unit.task, unit.known, self._clock())
         if step.status is not None:
             self._publish(unit, step.status)
         if step.action is not TaskAction.WAIT:

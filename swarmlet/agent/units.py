@@ -7,7 +7,7 @@ import trio
 
 from swarmlet.agent.lifecycle import ObservedTask
 from swarmlet.agent.storage import StoredTask
-from swarmlet.model.generic import names
+from swarmlet.model.generic import named_resources
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import TaskSpec
 from swarmlet.rpc.messages import Assignment
@@ -132,11 +132,11 @@ class TaskHandles:
             other.wake()
 
     def _conflicting(self, unit: TaskHandle) -> Iterator[TaskHandle]:
-        claimed = names(unit.task.generic_resources)
+        claimed = named_resources(unit.task.generic_resources)
         same_slot = self._by_slot.get(unit.slot, set())
         for other in self if claimed else list(same_slot):
             shares = other in same_slot or not claimed.isdisjoint(
-                names(other.task.generic_resources)
+                named_resources(other.task.generic_resources)
             )
             if other is not unit and shares:
                 yield other

@@ -20,7 +20,7 @@ Json = Any
 WITHIN: Final = 2.0
 
 
-async def remark(engine: Engine, mounts: Iterable[Mount]) -> str:
+async def volume_mismatch_warning(engine: Engine, mounts: Iterable[Mount]) -> str:
     """What differs, in a user's words; "" if nothing does, or if the engine does not say."""
     warnings = []
     with trio.move_on_after(WITHIN):
@@ -29,7 +29,7 @@ async def remark(engine: Engine, mounts: Iterable[Mount]) -> str:
                 volume = await engine.volume(mount.source)
             except SwarmletError:  # there is none yet, or the start itself will tell
                 continue
-            if different := differences(mount, volume):
+            if different := mismatched_options(mount, volume):
                 names = ", ".join(different)
                 warnings.append(
                     f"volume {mount.source} already exists with other options ({names})"
@@ -44,7 +44,7 @@ def _has_volume_options(mount: Mount) -> bool:
     return bool(is_named and options and (options.driver_config or STACK_LABEL in options.labels))
 
 
-def differences(mount: Mount, volume: Json) -> list[str]:
+def mismatched_options(mount: Mount, volume: Json) -> list[str]:
     """The names of options that a volume has not as the mount wants it. Values may be secret.
 
     A mount that asks for none takes any volume, unless that is of its own stack: there the file

@@ -62,7 +62,7 @@ class EngineWatcher:
         self._changed = changed
         self._halted = halted
         self._on_resync = resynced
-        self._incarnation = Incarnation(name="", started_at=convert.instant(""))
+        self._incarnation = Incarnation(name="", started_at=convert.parse_instant(""))
         self._ready = trio.Event()  # the event stream is up and the units know their containers
         self._health_monitor = EngineMonitor(engine, missed=self._on_missed_ping)
         self._prober = HealthChecker(engine, self._health_changed, clock=clock)
@@ -93,7 +93,7 @@ class EngineWatcher:
         unit.stale = False
         container: Container | None
         try:
-            container = convert.container(await self._engine.inspect(unit.container_ref))
+            container = convert.parse_container(await self._engine.inspect(unit.container_ref))
         except NotFound:
             container = None
         if generation != self._generation or not self._ready.is_set():
@@ -147,7 +147,7 @@ class EngineWatcher:
 
     async def _await_end(self, unit: TaskHandle, container: Container) -> None:
         """Nothing follows for the task: why it ended only the engine can tell."""
-        if await processes.ended(container.pid, container.id):
+        if await processes.wait_process_exit(container.pid, container.id):
             unit.ended_pid = container.pid
             if unit.known.container is not None and unit.known.container.pid == container.pid:
                 self._set_halted(unit, halted=True)
@@ -229,7 +229,7 @@ class EngineWatcher:
         entries = await self._engine.containers(labels=[convert.TASK_LABEL])
         containers = await self._inspect([entry["Id"] for entry in entries])
         for entry in entries:
-            self._units.meet(convert.task_of(entry), convert.stranger(entry))
+            self._units.meet(convert.task_id_of(entry), convert.orphan_slot(entry))
         self._incarnation = incarnation
         self._attribute_deaths(containers)
         for unit in [*self._units, *self._units.strangers.values()]:
@@ -246,7 +246,7 @@ class EngineWatcher:
         self._check_scope.cancel()
         self._check_scope = trio.CancelScope()
         api = parse_version(self._engine.api_version)
-        forgotten = probing.forgotten(containers, self._incarnation, api)
+        forgotten = probing.unchecked_containers(containers, self._incarnation, api)
         if self._nursery is not None:
             self._nursery.start_soon(self._check_health, forgotten, self._check_scope)
 
@@ -267,7 +267,7 @@ class EngineWatcher:
         async def inspect(container_id: str) -> None:
             async with self._calls:
                 try:
-                    container = convert.container(await self._engine.inspect(container_id))
+                    container = convert.parse_container(await self._engine.inspect(container_id))
                 except NotFound:
                     return
                 except EngineUnavailable as exc:

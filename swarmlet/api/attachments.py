@@ -17,7 +17,7 @@ from swarmlet.api.engine_networks import EngineNetworks
 from swarmlet.api.freshness import fresh_view
 from swarmlet.errors import EngineUnavailable, NotAllowed, NotFound
 from swarmlet.model.networks import NODE_LOCAL
-from swarmlet.model.problems import refuse
+from swarmlet.model.problems import raise_problems
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec
 from swarmlet.model.validate_endpoint import node_local_problems
 from swarmlet.state.lookup import find_network
@@ -81,7 +81,7 @@ async def with_network_ids(call: ApiCall, spec: ServiceSpec) -> ServiceSpec:
         spec = replace(spec, task_template=replace(template, networks=resolved))
     else:
         spec = replace(spec, networks=resolved)
-    refuse(list(node_local_problems(spec)))
+    raise_problems(list(node_local_problems(spec)))
     return spec
 
 
@@ -98,7 +98,7 @@ async def _id_of(call: ApiCall, reference: str) -> str:
         engine_network = None
     if engine_network is not None and engine_network["Name"] in NODE_LOCAL:
         return str(engine_network["Name"])  # some clients send this engine's identifier of it
-    if engine_network is not None and not network_shapes.is_copy(engine_network):
+    if engine_network is not None and not network_shapes.is_local_overlay(engine_network):
         raise NotAllowed(wording.NOT_FOR_SERVICES.format(name=engine_network["Name"]))
     raise NotFound(
         f"network {reference} not found",

@@ -26,7 +26,7 @@ _STATE_SECONDS: Final = 300.0
 _CHUNK_BYTES: Final = 3 << 16
 
 
-async def take(call: ApiCall) -> ApiResponse:
+async def create_backup(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/backup``: without a quorum too, as far as this manager knows."""
     await fresh_view(call)
     state = await trio.to_thread.run_sync(call.backend.state())
@@ -50,10 +50,10 @@ class RestoreBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name)
     force: bool = False
 
 
-async def restore(call: ApiCall) -> ApiResponse:
+async def restore_backup(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/restore``: this node becomes the only manager of what a backup holds."""
     raw = await call.exchange.read_body(limit=STATE_BYTES, seconds=_STATE_SECONDS)
-    body = bodies.decode(raw, RestoreBody)
+    body = bodies.decode_body(raw, RestoreBody)
     request = RestoreRequest(
         state=body.state,
         listen_addr=body.listen_addr,

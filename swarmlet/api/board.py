@@ -18,14 +18,14 @@ from swarmlet.api import happenings, streaming
 from swarmlet.api.backend import ClusterUsage
 from swarmlet.api.board_tables import BoardTables
 from swarmlet.api.calls import ApiCall, ApiResponse
-from swarmlet.api.freshness import cluster_of, doubt, fresh_view, stale_reason
+from swarmlet.api.freshness import check_staleness, fresh_view, require_cluster, stale_reason
 from swarmlet.api.streaming import Fragments, json_array, json_object
 from swarmlet.clock import SECOND
 from swarmlet.manager.chronicle import EventPage
 from swarmlet.model.board import Board, BoardEvent, RaftStatus, UsageSample
 from swarmlet.model.objects import Task
 from swarmlet.model.usage import LIVE_STEP
-from swarmlet.state.store import ChangeSet, StoreView, everything
+from swarmlet.state.store import ChangeSet, StoreView, full_change_set
 
 #: Seconds between two lines at most: new samples have come by then.
 TICK: Final = LIVE_STEP / SECOND
@@ -40,7 +40,7 @@ MOST_EVENTS: Final = 200
 ChangeWaiter = Callable[[], Awaitable[tuple[ChangeSet, bool]]]
 
 
-async def stream(call: ApiCall) -> ApiResponse:
+async def stream_board(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/board``. Managers only."""
     await fresh_view(call)
     return ApiResponse(
@@ -74,7 +74,7 @@ class _BoardStream:
             with trio.move_on_at(tick) as timeout_scope:
                 change, was_reset = await changed()
             if timeout_scope.cancelled_caught:
-                self._stale_reason = await doubt(self._backend)
+                self._stale_reason = await check_staleness(self._backend)
             if was_reset:
                 self._tables, self._place, self._raft = BoardTables(), 0, None
             sampled = was_reset or timeout_scope.cancelled_caught
@@ -82,19 +82,19 @@ class _BoardStream:
                 tick = trio.current_time() + TICK
             if change or sampled:
                 line = self._line(change, usage if sampled else None, full=was_reset)
-                await streaming.send(self._call, line)
+                await streaming.send_fragments(self._call, line)
             await trio.sleep(PACE)
 
     def _line(self, change: ChangeSet, usage: ClusterUsage | None, *, full: bool) -> Fragments:
         """What is news, as an encoded :class:`Board`."""
         view, raft = self._backend.view(), self._backend.raft()
-        change = everything(view) if full else change
+        change = full_change_set(view) if full else change
         delta = self._tables.news(view, change, self._backend.manager_health())
         previous_raft, self._raft = self._raft, raft
         head = Board(
             at=self._backend.now(),
             whole=full,
-            cluster=cluster_of(self._backend).spec.name or "default",
+            cluster=require_cluster(self._backend).spec.name or "default",
             doubt=stale_reason(self._backend) or self._stale_reason,
             raft=None if raft == previous_raft else raft,
         )
@@ -115,7 +115,7 @@ class _BoardStream:
     def _events(self, view: StoreView, problem_tasks: list[Task]) -> Iterator[BoardEvent | None]:
         events = self._new_events(view)
         for task in problem_tasks:
-            events.append(happenings.of_task(task, view))
+            events.append(happenings.describe_task(task, view))
             if len(events) > 2 * MOST_EVENTS:
                 events = _newest(events)
             yield None
@@ -126,7 +126,7 @@ class _BoardStream:
         event_log = self._backend.chronicle()
         page = event_log.page(self._place) if event_log else EventPage(0, ())
         self._place = page.end
-        return [happenings.of_event(event, view) for event in page.events]
+        return [happenings.describe_event(event, view) for event in page.events]
 
 
 def _newest(events: list[BoardEvent]) -> list[BoardEvent]:

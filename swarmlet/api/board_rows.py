@@ -2,7 +2,7 @@
 
 from swarmlet.api.backend import ManagerHealth
 from swarmlet.clock import Instant
-from swarmlet.control.health import ServiceHealth, total
+from swarmlet.control.health import ServiceHealth, total_completions
 from swarmlet.control.template import TaskTemplate
 from swarmlet.model.board import HealthSummary, NetworkRow, NodeRow, ServiceRow, TaskRow
 from swarmlet.model.naming import STACK_LABEL
@@ -11,7 +11,7 @@ from swarmlet.model.specs import PortConfig, Resources, Role, ServiceSpec
 from swarmlet.state.store import StoreView
 
 
-def node(node: Node, health: ManagerHealth | None) -> NodeRow:
+def node_row(node: Node, health: ManagerHealth | None) -> NodeRow:
     """A node; ``health`` is that of a manager, if Raft has it."""
     description = node.description
     resources = description.resources if description else Resources()
@@ -33,7 +33,7 @@ def node(node: Node, health: ManagerHealth | None) -> NodeRow:
     )
 
 
-def service(service: Service, health: ServiceHealth) -> ServiceRow:
+def service_row(service: Service, health: ServiceHealth) -> ServiceRow:
     """A service."""
     spec, before, update = service.spec, service.previous_spec, service.update_status
     counts, reason = health.counts, health.main_reason
@@ -41,7 +41,7 @@ def service(service: Service, health: ServiceHealth) -> ServiceRow:
         id=service.id,
         name=spec.name,
         mode=_mode(spec),
-        wanted=total(service, counts) if spec.is_job else counts.wanted,
+        wanted=total_completions(service, counts) if spec.is_job else counts.wanted,
         health=HealthSummary(
             running=counts.running,
             completed=counts.completed,
@@ -78,7 +78,7 @@ def _port(port: PortConfig) -> str:
     return f"{text} host" if port.publish_mode == "host" else text
 
 
-def task(task: Task, template: TaskTemplate | None) -> TaskRow:
+def task_row(task: Task, template: TaskTemplate | None) -> TaskRow:
     """A task; ``template`` is that of its service, None if that was removed."""
     limits = task.spec.limits
     return TaskRow(
@@ -105,7 +105,7 @@ def _since(task: Task) -> Instant:
     return timestamp or task.status.at
 
 
-def network(network: Network, view: StoreView) -> NetworkRow:
+def network_row(network: Network, view: StoreView) -> NetworkRow:
     """A network."""
     return NetworkRow(
         id=network.id,

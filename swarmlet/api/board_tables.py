@@ -13,7 +13,7 @@ from swarmlet.api import board_rows
 from swarmlet.api.backend import ManagerHealth
 from swarmlet.api.filters import template_of
 from swarmlet.control import lost_nodes
-from swarmlet.control.health import judge
+from swarmlet.control.health import evaluate_health
 from swarmlet.model.board import BoardRow, BoardRows
 from swarmlet.model.objects import Task
 from swarmlet.state.store import ChangeSet, StoreView
@@ -88,7 +88,9 @@ class BoardTables:
             if task is None:
                 yield ident
                 continue
-            row = board_rows.task(lost_nodes.shown(view, task), template(task.service_id))
+            row = board_rows.task_row(
+                lost_nodes.displayed_task(view, task), template(task.service_id)
+            )
             if row.error:
                 self._errors[ident] = row.state
                 # Other words in the same state are no news: nodes come and go while a task waits.
@@ -115,7 +117,7 @@ def _nodes(
 ) -> Iterator[BoardRow | str]:
     for ident in change.nodes | health.keys():
         node = view.node(ident)
-        yield board_rows.node(node, health.get(ident)) if node else ident
+        yield board_rows.node_row(node, health.get(ident)) if node else ident
 
 
 def _services(view: StoreView, change: ChangeSet) -> Iterator[BoardRow | str | None]:
@@ -126,8 +128,8 @@ def _services(view: StoreView, change: ChangeSet) -> Iterator[BoardRow | str | N
         yield None
     for ident in dirty:
         if service := view.service(ident):
-            health = yield from judge(view, service)
-            yield board_rows.service(service, health)
+            health = yield from evaluate_health(view, service)
+            yield board_rows.service_row(service, health)
         else:
             yield ident
 
@@ -144,4 +146,4 @@ def _networks(view: StoreView, change: ChangeSet) -> Iterator[BoardRow | str]:
         }
     for ident in change.networks | dirty:
         network = view.network(ident)
-        yield board_rows.network(network, view) if network else ident
+        yield board_rows.network_row(network, view) if network else ident

@@ -34,7 +34,7 @@ _LARGEST: Final = 2**63 - 1
 _MAX_WARNINGS: Final = 10
 
 
-def decode(data: bytes, kind: type[T]) -> T:
+def decode_body(data: bytes, kind: type[T]) -> T:
     """Decode a body. Raises InvalidInput."""
     if not data.strip():
         raise InvalidInput("invalid JSON: got EOF while reading request body")
@@ -52,7 +52,7 @@ def decode(data: bytes, kind: type[T]) -> T:
 
 
 def ignored_values(data: bytes, kind: type) -> list[str]:
-    """Warnings of the values that :func:`decode` passed over in a body that it accepted."""
+    """Warnings of the values that :func:`decode_body` passed over in a body that it accepted."""
     return list(
         islice(_ignored_fields(msgspec.json.decode(data), _type_of(kind), ""), _MAX_WARNINGS)
     )

@@ -43,7 +43,7 @@ class _Process(NamedTuple):
     login: int
 
 
-async def author(call: ApiCall) -> Author:
+async def identify_author(call: ApiCall) -> Author:
     """Who asks for a change of a service, and with which program."""
     program = call.exchange.request.header(b"user-agent")[:_PROGRAM_CHARS]
     return Author(

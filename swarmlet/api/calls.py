@@ -11,7 +11,7 @@ from swarmlet.api.backend import Backend
 from swarmlet.api.exchange import Exchange
 from swarmlet.engine.gate import EngineHttpClient, EngineResponse
 from swarmlet.engine.tunnel import RawHeaders
-from swarmlet.engine.versions import clamp, dotted
+from swarmlet.engine.versions import clamp, format_version
 from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.pacing import Pacer
 
@@ -76,7 +76,7 @@ class ApiCall(msgspec.Struct, frozen=True, kw_only=True):
 
     async def engine_path(self, path: str) -> str:
         """A path of the engine's, in the client's version or the nearest that it speaks."""
-        return f"/v{dotted(clamp(self.version, await self.engine.versions()))}{path}"
+        return f"/v{format_version(clamp(self.version, await self.engine.versions()))}{path}"
 
     async def ask_engine(self, method: str, path: str, body: Json = None) -> EngineResponse:
         """Ask the engine in the client's version. Raises EngineError, EngineUnavailable."""
@@ -105,7 +105,7 @@ class ApiCall(msgspec.Struct, frozen=True, kw_only=True):
 
     async def body(self, kind: type[T]) -> T:
         """The request's JSON body."""
-        return bodies.decode(await self.raw_body(), kind)
+        return bodies.decode_body(await self.raw_body(), kind)
 
     async def raw_body(self) -> bytes:
         """The request's body, bounded."""
@@ -123,7 +123,7 @@ def parse_query(raw: bytes) -> dict[str, str]:
     return dict(reversed(pairs))
 
 
-def error_answer(exc: SwarmletError) -> ApiResponse:
+def error_response(exc: SwarmletError) -> ApiResponse:
     """The body that tells a client what went wrong, and how to go on."""
     body = {"message": exc.message, "code": exc.code}
     if exc.advice:

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from swarmlet.api import shapes
 from swarmlet.api.calls import ApiCall, ApiResponse, Json
-from swarmlet.api.freshness import cluster_of, fresh_view
+from swarmlet.api.freshness import fresh_view, require_cluster
 from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.errors import AlreadyExists, InvalidInput, NotFound, Unavailable
-from swarmlet.manager.proposer import written_anew
+from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model.naming import docker_name
 from swarmlet.model.objects import ApiClient, Cluster
 from swarmlet.security import access
@@ -38,16 +38,16 @@ class CreateClientBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_
     life: int = 0
 
 
-async def listing(call: ApiCall) -> ApiResponse:
+async def list_clients(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/clients``."""
     await fresh_view(call)
     now = call.backend.now()
-    cluster = cluster_of(call.backend)
+    cluster = require_cluster(call.backend)
     clients = sorted(cluster.api_clients, key=lambda client: client.name)
     return ApiResponse([_shape(client, cluster, now) for client in clients])
 
 
-async def create(call: ApiCall) -> ApiResponse:
+async def create_client(call: ApiCall) -> ApiResponse:
     """Sign a client's request. It counts once the cluster lists it, which is before the answer.
 
     It takes the place of one with this name that counts no more.
@@ -61,14 +61,14 @@ async def create(call: ApiCall) -> ApiResponse:
         )
     if not 0 <= body.life <= _LONGEST:
         raise InvalidInput("a client's certificate can be valid for ten years at most")
-    return await written_anew(lambda: _create(call, body))
+    return await retry_on_conflict(lambda: _create(call, body))
 
 
 async def _create(call: ApiCall, body: CreateClientBody) -> ApiResponse:
     await fresh_view(call)
-    cluster, now = cluster_of(call.backend), call.backend.now()
+    cluster, now = require_cluster(call.backend), call.backend.now()
     same_name = [client for client in cluster.api_clients if client.name == body.name]
-    if any(access.counts(client, cluster, now) for client in same_name):
+    if any(access.is_authorized(client, cluster, now) for client in same_name):
         raise AlreadyExists(
             f"client {body.name} already exists",
             advice=f"choose another name, or revoke it first: swarmlet client rm {body.name}",
@@ -91,21 +91,21 @@ async def _create(call: ApiCall, body: CreateClientBody) -> ApiResponse:
         serial=access.serial_of_pem(cert),
         created_at=now,
         expires_at=Instant(now + lifetime),
-        roots=access.roots(cluster),
+        roots=access.root_digests(cluster),
     )
     await _put(call, cluster, (*retained, client))
     response = {"Certificate": cert, "CA": cluster.root_ca.cert}
     return ApiResponse({**_shape(client, cluster, now), **response}, 201)
 
 
-async def remove(call: ApiCall) -> ApiResponse:
+async def remove_client(call: ApiCall) -> ApiResponse:
     """Revoke a client's certificate."""
-    return await written_anew(lambda: _remove(call))
+    return await retry_on_conflict(lambda: _remove(call))
 
 
 async def _remove(call: ApiCall) -> ApiResponse:
     await fresh_view(call)
-    cluster, name = cluster_of(call.backend), call.params["id"]
+    cluster, name = require_cluster(call.backend), call.params["id"]
     remaining = tuple(client for client in cluster.api_clients if client.name != name)
     if len(remaining) == len(cluster.api_clients):
         raise NotFound(f"client {name} not found")
@@ -125,5 +125,5 @@ def _shape(client: ApiClient, cluster: Cluster, now: Instant) -> Json:
         "CreatedAt": shapes.rfc3339(client.created_at),
         "ExpiresAt": shapes.rfc3339(client.expires_at),
         "Expired": client.expires_at <= now,
-        "Void": access.is_void(client, cluster),
+        "Void": access.has_retired_issuer(client, cluster),
     }

@@ -23,7 +23,7 @@ ANSWERED_WITHIN: Final = Seconds(3.0)
 AT_ONCE: Final = 32
 
 
-async def of_service(call: ApiCall) -> ApiResponse:
+async def service_connections(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/services/{id}/connections``: ask its nodes, and name the silent ones."""
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])

@@ -13,10 +13,10 @@ import msgspec
 from swarmlet.api import filters, network_shapes, networks, pruning, wording
 from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.engine_networks import EngineNetworks
-from swarmlet.api.versions import demand_known
+from swarmlet.api.versions import require_supported
 from swarmlet.control import forwarding
 from swarmlet.engine import attached, host_ports
-from swarmlet.engine.convert import SERVICE_LABEL, TASK_LABEL, task_of
+from swarmlet.engine.convert import SERVICE_LABEL, TASK_LABEL, task_id_of
 from swarmlet.errors import (
     EngineError,
     EngineUnavailable,
@@ -38,15 +38,15 @@ Json = Any
 _BY_NETWORK: Final = (1, 44)
 
 
-async def listing(call: ApiCall) -> ApiResponse | None:
+async def list_containers(call: ApiCall) -> ApiResponse | None:
     """``GET /containers/json``: the engine's, unless the cluster knows better.
 
     The engine takes only a real Swarm's containers for tasks'. And it names its copies of the
     cluster's networks, which are in no list: Compose would make such containers anew each time.
     """
-    criteria = filters.parse(call.query.get("filters", ""))
-    tasks = filters.flag(criteria, "is-task")
-    copies = {copy["Id"]: network_shapes.original(copy) for copy in await _copies(call)}
+    criteria = filters.parse_filters(call.query.get("filters", ""))
+    tasks = filters.parse_flag(criteria, "is-task")
+    copies = {copy["Id"]: network_shapes.cluster_network_id(copy) for copy in await _copies(call)}
     if tasks is None and not copies:
         return None
     query = dict(call.query)
@@ -56,12 +56,12 @@ async def listing(call: ApiCall) -> ApiResponse | None:
     last = int(limit) if limit.isdecimal() else 0  # of those that are left
     if last:
         query["all"] = "1"
-    containers = await pruning.listed(call, "/containers/json", **query)
+    containers = await pruning.list_engine_objects(call, "/containers/json", **query)
     for container in containers:
         for endpoint in _endpoints(container).values():
             endpoint["NetworkID"] = copies.get(endpoint["NetworkID"], endpoint["NetworkID"])
     return ApiResponse(
-        [container for container in containers if tasks in {None, bool(task_of(container))}][
+        [container for container in containers if tasks in {None, bool(task_id_of(container))}][
             : last or None
         ]
     )
@@ -80,7 +80,9 @@ async def with_listed_networks(call: ApiCall, container: Json, task: Task | None
             if network.spec.name in endpoints:
                 endpoints[network.spec.name]["NetworkID"] = network.id
     elif endpoints.keys() - NODE_LOCAL:
-        copies = {copy["Id"]: network_shapes.original(copy) for copy in await _copies(call)}
+        copies = {
+            copy["Id"]: network_shapes.cluster_network_id(copy) for copy in await _copies(call)
+        }
         for endpoint in endpoints.values():
             endpoint["NetworkID"] = copies.get(endpoint["NetworkID"], endpoint["NetworkID"])
     return container
@@ -107,16 +109,18 @@ async def _copies(call: ApiCall) -> list[Json]:
     return await EngineNetworks(call).copies()
 
 
-async def create(call: ApiCall) -> ApiResponse | None:
+async def create_container(call: ApiCall) -> ApiResponse | None:
     """``POST /containers/create``: the engine's, unless it names a network of the cluster."""
     body = await _body(call)
     engine_version = (await call.engine.versions()).newest
-    if reason := attached.too_new(body, engine_version, call.version):
+    if reason := attached.required_features(body, engine_version, call.version):
         raise InvalidInput(reason)
-    warnings = attached.without_effect(body, engine_version, call.version)
-    network_names = attached.named(body)
+    warnings = attached.ignored_features(body, engine_version, call.version)
+    network_names = attached.requested_networks(body)
     resolved = {
-        name: await _overlay(call, name) for name in network_names if not attached.is_mode(name)
+        name: await _overlay(call, name)
+        for name in network_names
+        if not attached.is_builtin_mode(name)
     }
     overlays = {name: record for name, record in resolved.items() if record is not None}
     mode = attached.network_mode(body)
@@ -132,17 +136,17 @@ async def create(call: ApiCall) -> ApiResponse | None:
         )
     for record in overlays.values():
         _require_attachable(record)
-    requested = {r.id: attached.place(body, name) for name, r in overlays.items()}
+    requested = {r.id: attached.requested_endpoint(body, name) for name, r in overlays.items()}
     container = AttachedContainer(
         id=call.backend.new_id(),
         node_id=call.backend.local().node_id,
         name=call.query.get("name", "").removeprefix("/"),
-        hostname=attached.hostname(body),
+        hostname=attached.requested_hostname(body),
         attachments=tuple(Attachment(i, p.address, p.aliases) for i, p in requested.items()),
     )
     names = {name: overlays[name].name if name in overlays else name for name in network_names}
     records = {record.id: record for record in overlays.values()}
-    async with call.backend.attaching(container, attached.dns(body)) as endpoints:
+    async with call.backend.attaching(container, attached.requested_dns(body)) as endpoints:
         allocated = dict(zip([records[i].name for i in requested], endpoints, strict=True))
         create_body, extra_endpoints = attached.create_body(
             body, ident=container.id, names=names, endpoints=allocated
@@ -171,12 +175,12 @@ async def _create(
     return ApiResponse(created, answer.status)
 
 
-async def update(call: ApiCall) -> None:
+async def update_container(call: ApiCall) -> None:
     """``POST /containers/{id}/update``: the engine's, if it knows all that is asked for."""
-    await demand_known(call.engine, call.version, attached.of_update(await _body(call)))
+    await require_supported(call.engine, call.version, attached.update_features(await _body(call)))
 
 
-async def start(call: ApiCall) -> ApiResponse | None:
+async def start_container(call: ApiCall) -> ApiResponse | None:
     """``POST /containers/{id}/start`` and ``/restart``: the engine's, unless a service has a port.
 
     The engine does not see that: a service's ports are rules of the kernel, and no sockets. Refused
@@ -189,7 +193,7 @@ async def start(call: ApiCall) -> ApiResponse | None:
         details = await _inspect(call, {"Container": call.params["id"]})
     except (EngineError, NotFound):
         return None  # it will say so itself
-    conflict = host_ports.taken(details.get("HostConfig") or {}, services)
+    conflict = host_ports.find_port_conflict(details.get("HostConfig") or {}, services)
     if conflict is None:
         return None
     port, service = conflict
@@ -206,11 +210,11 @@ async def start(call: ApiCall) -> ApiResponse | None:
     )
 
 
-async def connect(call: ApiCall) -> ApiResponse | None:
+async def connect_container(call: ApiCall) -> ApiResponse | None:
     """``POST /networks/{id}/connect``."""
     body = await _body(call)
-    config = attached.field(body, "EndpointConfig")
-    await demand_known(call.engine, call.version, attached.of_connect(config))
+    config = attached.get_field(body, "EndpointConfig")
+    await require_supported(call.engine, call.version, attached.connect_features(config))
     record = await _overlay(call, call.params["id"])
     if record is None:
         return None
@@ -222,7 +226,7 @@ async def connect(call: ApiCall) -> ApiResponse | None:
         raise _task_container_error(name, "--network-add", record.name)
     if record.name in (details["NetworkSettings"].get("Networks") or {}):
         raise NotAllowed(wording.ALREADY_IN_NETWORK.format(container=name, network=record.name))
-    attachment = attached.asked(record.name, config)
+    attachment = attached.parse_endpoint_config(record.name, config)
     hostname = str(details["Config"].get("Hostname") or "")
     container = AttachedContainer(
         id=call.backend.identify(labels, details["Id"]),
@@ -241,7 +245,7 @@ async def connect(call: ApiCall) -> ApiResponse | None:
     return ApiResponse()
 
 
-async def disconnect(call: ApiCall) -> ApiResponse | None:
+async def disconnect_container(call: ApiCall) -> ApiResponse | None:
     """``POST /networks/{id}/disconnect``."""
     record = await _overlay(call, call.params["id"])
     if record is None:
@@ -250,19 +254,21 @@ async def disconnect(call: ApiCall) -> ApiResponse | None:
     try:
         details = await _inspect(call, body)
     except EngineError as exc:
-        own_place = attached.field(body, "Container") == network_shapes.own_place(record.name)
-        if exc.status == 404 and own_place and attached.field(body, "Force"):
+        own_place = attached.get_field(body, "Container") == network_shapes.node_endpoint_to_json(
+            record.name
+        )
+        if exc.status == 404 and own_place and attached.get_field(body, "Force"):
             return ApiResponse()  # it goes with the last container
         raise
     labels = details["Config"].get("Labels") or {}
     if TASK_LABEL in labels:
-        if attached.field(body, "Force") and _is_leaving(call, labels):
+        if attached.get_field(body, "Force") and _is_leaving(call, labels):
             return ApiResponse()
         raise _task_container_error(
             str(details["Name"]).removeprefix("/"), "--network-rm", record.name
         )
     network = quote(record.name, safe="")
-    changed = attached.replaced(body, Container=details["Id"])
+    changed = attached.replace_fields(body, Container=details["Id"])
     await call.ask_engine("POST", f"/networks/{network}/disconnect", changed)
     await call.backend.detach(call.backend.identify(labels, details["Id"]), record.id)
     return ApiResponse()
@@ -290,9 +296,9 @@ def _require_attachable(network: NetworkRecord) -> None:
 
 async def _overlay(call: ApiCall, reference: str) -> NetworkRecord | None:
     """The network of the cluster that a user means; None for one of the engine's."""
-    network = await networks.find(call, reference)
+    network = await networks.resolve_network(call, reference)
     if isinstance(network, Network):
-        return forwarding.network(network)
+        return forwarding.network_record(network)
     if call.backend.local().state == "inactive" or await _is_of_engine(call, reference):
         return None
     # On a worker, which may not have heard of it yet. A copy may be of one that is gone.
@@ -304,12 +310,12 @@ async def _is_of_engine(call: ApiCall, reference: str) -> bool:
         engine_network = await EngineNetworks(call).named(reference)
     except EngineUnavailable:
         return True  # it will say so itself
-    return engine_network is not None and not network_shapes.is_copy(engine_network)
+    return engine_network is not None and not network_shapes.is_local_overlay(engine_network)
 
 
 async def _inspect(call: ApiCall, body: Mapping[str, Json]) -> Json:
     """The container that a body names, as the engine shows it. Raises EngineError."""
-    reference = str(attached.field(body, "Container") or "")
+    reference = str(attached.get_field(body, "Container") or "")
     if not reference:
         raise InvalidInput("Container: the name of a container is needed")
     answer = await call.ask_engine("GET", f"/containers/{quote(reference)}/json")

@@ -28,7 +28,7 @@ class _UsageTotals(NamedTuple):
     free: int
 
 
-async def show(call: ApiCall) -> ApiResponse | None:
+async def get_disk_usage(call: ApiCall) -> ApiResponse | None:
     """Add the sums to the answer of an engine that has none."""
     if call.version < _SUMS or (await call.engine.versions()).newest >= _SUMS:
         return None

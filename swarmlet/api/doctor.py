@@ -11,7 +11,7 @@ from swarmlet.state.lookup import find_node
 Json = dict[str, Any]
 
 
-async def plan(call: ApiCall) -> ApiResponse:
+async def get_network_plan(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/network/plan``."""
     network_plan = call.backend.network_plan()
     return ApiResponse(
@@ -24,12 +24,12 @@ async def plan(call: ApiCall) -> ApiResponse:
     )
 
 
-async def check(call: ApiCall) -> ApiResponse:
+async def check_network(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/network/check``: look; ``?node=`` names another one, on a manager."""
     return await _run_check(call, fix=False)
 
 
-async def repair(call: ApiCall) -> ApiResponse:
+async def repair_network(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/network/check``: have what differs repaired, and look again."""
     return await _run_check(call, fix=True)
 

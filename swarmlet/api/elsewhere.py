@@ -75,9 +75,12 @@ class ContainerRouter:
         return ProxyTarget("" if node.id == self._backend.local().node_id else node.id, path)
 
     def task(self, ref: str) -> Task | None:
-        """The task that a container's reference means, on a manager: see :func:`of_task`."""
+        """The task that a container's reference means, on a manager.
+
+        See :func:`find_container_task`.
+        """
         try:
-            return of_task(self._backend.view(), ref)
+            return find_container_task(self._backend.view(), ref)
         except (NotASwarmManager, Unavailable):
             return None
 
@@ -103,7 +106,7 @@ def is_inspection(segments: tuple[str, ...]) -> bool:
     return len(segments) == 3 and (segments[0], segments[2]) == ("containers", "json")
 
 
-def of_task(view: StoreView, ref: str) -> Task | None:
+def find_container_task(view: StoreView, ref: str) -> Task | None:
     """The task that a container's reference means: whole identifier, name, or container."""
     task_by_name = view.task(ref.rpartition(".")[2])  # a task's name ends with its identifier
     if task_by_name is not None and ref in {task_by_name.id, task_by_name.name}:

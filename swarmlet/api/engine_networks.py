@@ -41,9 +41,11 @@ class EngineNetworks:
     async def copy(self, reference: str) -> Json | None:
         """The overlay that a worker's user means: by its identifier in the cluster, or its name."""
         copies = await self.copies()
-        exact = [c for c in copies if reference in {shapes.original(c), c["Name"], c["Id"]}]
+        exact = [
+            c for c in copies if reference in {shapes.cluster_network_id(c), c["Name"], c["Id"]}
+        ]
         matches = exact or [
-            c for c in copies if reference and shapes.original(c).startswith(reference)
+            c for c in copies if reference and shapes.cluster_network_id(c).startswith(reference)
         ]
         if len(matches) > 1:
             raise InvalidInput(f"network {reference} is ambiguous ({len(matches)} matches found)")

@@ -51,19 +51,20 @@ class EventQuery(msgspec.Struct, frozen=True, kw_only=True):
     def told(self, events: Sequence[ClusterEvent]) -> list[EncodedEvent]:
         """Those events of the cluster that are to be told."""
         return [
-            EncodedEvent(event.at, msgspec.json.encode(shapes.event(event)))
+            EncodedEvent(event.at, msgspec.json.encode(shapes.event_to_json(event)))
             for event in events
-            if (not self.until or event.at <= self.until) and filters.event(event, self.filters)
+            if (not self.until or event.at <= self.until)
+            and filters.matches_event(event, self.filters)
         ]
 
 
-def wanted(call: ApiCall, now: Instant) -> EventQuery:
+def parse_event_query(call: ApiCall, now: Instant) -> EventQuery:
     """Read a query. Without ``since`` and ``until`` the stream begins now. Raises InvalidInput."""
     since, until = (_time(call.query.get(name, "")) for name in ("since", "until"))
     if until and since > until:
         begin, end = since // SECOND, until // SECOND
         raise InvalidInput(f"`since` time ({begin}) cannot be after `until` time ({end})")
-    criteria = filters.parse(call.query.get("filters", ""))
+    criteria = filters.parse_filters(call.query.get("filters", ""))
     return EventQuery(since=since if since or until else now, until=until, filters=criteria)
 
 
@@ -75,7 +76,7 @@ def _time(text: str) -> Instant:
     return Instant(int(match[1]) * SECOND + int((match[2] or "").ljust(9, "0")))
 
 
-def form(call: ApiCall) -> str:
+def negotiate_content_type(call: ApiCall) -> str:
     """The type of content that a client accepts; without a wish, what its version names.
 
     All are lines of JSON, but a sequence (RFC 7464) has a separator before each.
@@ -92,10 +93,10 @@ def form(call: ApiCall) -> str:
     return _FORMS[0] if call.version >= _HAS_FORMS else "application/json"
 
 
-async def stream(call: ApiCall) -> ApiResponse:
+async def stream_events(call: ApiCall) -> ApiResponse:
     """``GET /events``."""
     now = call.backend.now()
-    options = wanted(call, now)
+    options = parse_event_query(call, now)
     event_log = call.backend.chronicle()
     streamer = _EventStream(call, options, event_log, now)
     try:
@@ -118,7 +119,7 @@ class _EventStream:
         self, call: ApiCall, options: EventQuery, event_log: EventLog | None, now: Instant
     ) -> None:
         self.engine = EngineEvents(call)
-        self.form = form(call)
+        self.form = negotiate_content_type(call)
         self._call = call
         self._options = options
         self._event_log = event_log

@@ -157,12 +157,12 @@ class HttpRequest:
         return self.header(b"upgrade") if "upgrade" in words else ""
 
 
-def answer_head(status: int, headers: RawHeaders) -> h11.Response:
+def response_head(status: int, headers: RawHeaders) -> h11.Response:
     """The head of an answer, for h11 to write."""
     return h11.Response(status_code=status, headers=headers, reason=_WORDS.get(status, b""))
 
 
-def last_head(status: int, headers: RawHeaders, length: int) -> bytes:
+def final_response_head(status: int, headers: RawHeaders, length: int) -> bytes:
     """What h11 writes before the last body of a connection; b"" for what it has to judge."""
     is_plain = all(_PLAIN_NAME.fullmatch(k) and _PLAIN_VALUE.fullmatch(v) for k, v in headers)
     if status in _BODILESS or not is_plain:
@@ -239,7 +239,7 @@ class Exchange:
             # Where nothing follows on the connection, h11 has nothing to remember: it would take a
             # tenth of the time of a small request.
             if self._wire.http.states == _LAST_ANSWER_DUE and (
-                head := last_head(status, headers, len(body))
+                head := final_response_head(status, headers, len(body))
             ):
                 self.started = True
                 await self._wire.write(head + payload)
@@ -317,4 +317,4 @@ class Exchange:
         self.started = True
         if self.closing or self._draining.is_set():
             headers = [*headers, (b"connection", b"close")]
-        return answer_head(status, headers)
+        return response_head(status, headers)

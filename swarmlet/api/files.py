@@ -65,13 +65,13 @@ class FileObjectRoutes(Generic[_F]):
 
     async def listing(self, call: ApiCall) -> ApiResponse:
         """List them."""
-        criteria = filters.parse(call.query.get("filters", ""), filters.OBJECT_FILTERS)
+        criteria = filters.parse_filters(call.query.get("filters", ""), filters.OBJECT_FILTERS)
         objects = self._table(await fresh_view(call)).all()
         entries = (
-            shapes.file(file) if file and filters.file(file, criteria) else None
-            for file in streaming.in_order(objects)
+            shapes.file_to_json(file) if file and filters.matches_file(file, criteria) else None
+            for file in streaming.sort_incrementally(objects)
         )
-        return await streaming.answer(call, streaming.json_array(entries))
+        return await streaming.respond_json(call, streaming.json_array(entries))
 
     async def create(self, call: ApiCall) -> ApiResponse:
         """Create one."""
@@ -83,7 +83,9 @@ class FileObjectRoutes(Generic[_F]):
 
     async def inspect(self, call: ApiCall) -> ApiResponse:
         """Show one."""
-        return ApiResponse(shapes.file(self._find(await fresh_view(call), call.params["id"])))
+        return ApiResponse(
+            shapes.file_to_json(self._find(await fresh_view(call), call.params["id"]))
+        )
 
     async def update(self, call: ApiCall) -> ApiResponse:
         """Change the labels of one: nothing else of it ever changes."""
@@ -122,7 +124,7 @@ def _refuse(problems: list[FieldProblem]) -> None:
 
 def _data(raw: bytes) -> bytes:
     """The data of a request, in either alphabet of base64, with its padding or without."""
-    encoded = bodies.decode(raw, _Data).data.encode()
+    encoded = bodies.decode_body(raw, _Data).data.encode()
     text = encoded.translate(_URL_SAFE, b"\r\n").rstrip(b"=")
     try:
         return base64.b64decode(text + b"=" * (-len(text) % 4), validate=True)
@@ -136,11 +138,11 @@ def _data(raw: bytes) -> bytes:
 
 
 def _secret(raw: bytes, ident: str) -> Secret:
-    return Secret(id=ident, spec=bodies.decode(raw, SecretSpec), data=_data(raw))
+    return Secret(id=ident, spec=bodies.decode_body(raw, SecretSpec), data=_data(raw))
 
 
 def _config(raw: bytes, ident: str) -> Config:
-    return Config(id=ident, spec=bodies.decode(raw, ConfigSpec), data=_data(raw))
+    return Config(id=ident, spec=bodies.decode_body(raw, ConfigSpec), data=_data(raw))
 
 
 SECRETS: Final = FileObjectRoutes(

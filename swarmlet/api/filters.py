@@ -8,14 +8,14 @@ from typing import Any, Final
 
 import msgspec
 
-from swarmlet.api.streaming import in_order
+from swarmlet.api.streaming import sort_incrementally
 from swarmlet.clock import SECOND, Instant
 from swarmlet.control import lost_nodes
 from swarmlet.control.template import TaskTemplate
 from swarmlet.errors import InvalidInput
 from swarmlet.model.objects import Config, Node, Secret, Service, Task, TaskState
 from swarmlet.model.specs import Role
-from swarmlet.stack.quantities import duration
+from swarmlet.stack.quantities import parse_duration
 from swarmlet.state.events import ClusterEvent
 from swarmlet.state.store import StoreView
 
@@ -36,7 +36,7 @@ _MODES: Final = frozenset({"replicated", "global", "replicated-job", "global-job
 _DESIRED: Final = {state.word: state for state in TaskState}
 
 
-def parse(text: str, allowed: frozenset[str] | None = None) -> Filters:
+def parse_filters(text: str, allowed: frozenset[str] | None = None) -> Filters:
     """Read ``{"name": {"a": true}}`` (Go clients) or ``{"name": ["a"]}`` (all others).
 
     ``allowed`` None: any name will do.
@@ -86,7 +86,7 @@ def _enum_values(criteria: Filters, key: str, allowed: Iterable[str]) -> tuple[s
     return values
 
 
-def nodes(view: StoreView, criteria: Filters) -> list[Node]:
+def filter_nodes(view: StoreView, criteria: Filters) -> list[Node]:
     """The nodes that match."""
     roles = _enum_values(criteria, "role", [role.value for role in Role])
     memberships = _enum_values(criteria, "membership", ["accepted", "pending"])
@@ -111,7 +111,7 @@ def mode_of(service: Service) -> str:
     return f"{kind}-job" if service.spec.is_job else kind
 
 
-def services(view: StoreView, criteria: Filters) -> list[Service]:
+def filter_services(view: StoreView, criteria: Filters) -> list[Service]:
     """The services that match."""
     if not criteria:  # as in most lists
         return list(view.services())
@@ -129,7 +129,7 @@ def services(view: StoreView, criteria: Filters) -> list[Service]:
     ]
 
 
-def tasks(view: StoreView, criteria: Filters) -> Iterator[Task | None]:
+def filter_tasks(view: StoreView, criteria: Filters) -> Iterator[Task | None]:
     """The tasks that match, by identifier and in steps (see :mod:`.streaming`).
 
     ``service`` and ``node`` hold identifiers here (see lookup).
@@ -139,7 +139,7 @@ def tasks(view: StoreView, criteria: Filters) -> Iterator[Task | None]:
     if runtimes and "container" not in runtimes:
         return iter(())
     if not criteria:
-        return in_order(view.tasks())
+        return sort_incrementally(view.tasks())
     node_ids, template = set(criteria.get("node", ())), cache(partial(template_of, view))
 
     def matches(task: Task) -> bool:
@@ -147,11 +147,13 @@ def tasks(view: StoreView, criteria: Filters) -> Iterator[Task | None]:
             _matches_prefix(criteria, "id", task.id)
             and _matches_prefix(criteria, "name", task.name, task.service_name)
             and (not node_ids or task.node_id in node_ids)
-            and (not desired or lost_nodes.shown(view, task).goal in desired)
+            and (not desired or lost_nodes.displayed_task(view, task).goal in desired)
             and _fits_service(view, criteria, task, template)
         )
 
-    return (t if t and matches(t) else None for t in in_order(_candidates(view, criteria)))
+    return (
+        t if t and matches(t) else None for t in sort_incrementally(_candidates(view, criteria))
+    )
 
 
 def _candidates(view: StoreView, criteria: Filters) -> Iterable[Task]:
@@ -201,7 +203,7 @@ def _normalize_bool(flag: str) -> str:
 # --- secrets and configs ------------------------------------------------------------------------
 
 
-def file(obj: Secret | Config, criteria: Filters) -> bool:
+def matches_file(obj: Secret | Config, criteria: Filters) -> bool:
     """Whether a secret or a config matches: any of what names it, and all of the labels."""
     matchers = (
         ("id", obj.id.startswith),
@@ -221,7 +223,7 @@ _SUBJECTS: Final = (
 )  # fmt: skip
 
 
-def event(event: ClusterEvent, criteria: Filters) -> bool:
+def matches_event(event: ClusterEvent, criteria: Filters) -> bool:
     """Whether an event of the cluster matches; filters that nobody knows do not count."""
     exact = {"type": event.kind, "event": event.action, "scope": "swarm", "image": event.id}
     return (
@@ -239,7 +241,7 @@ _YES: Final = frozenset({"1", "true", "t"})
 _NO: Final = frozenset({"0", "false", "f"})
 
 
-def network(shape: Mapping[str, Any], criteria: Filters, *, in_use: bool) -> bool:
+def matches_network(shape: Mapping[str, Any], criteria: Filters, *, in_use: bool) -> bool:
     """Whether an overlay network, in the Engine API's form, matches."""
     types = _enum_values(criteria, "type", ["custom", "builtin"])
     return (
@@ -249,7 +251,7 @@ def network(shape: Mapping[str, Any], criteria: Filters, *, in_use: bool) -> boo
         and shape["Driver"] in (criteria.get("driver") or {shape["Driver"]})
         and shape["Scope"] in (criteria.get("scope") or {shape["Scope"]})
         and (not types or "custom" in types)
-        and flag(criteria, "dangling") in {None, not in_use}
+        and parse_flag(criteria, "dangling") in {None, not in_use}
     )
 
 
@@ -272,7 +274,7 @@ def _is_part(value: str, actual: str) -> bool:
     )
 
 
-def flag(criteria: Filters, name: str) -> bool | None:
+def parse_flag(criteria: Filters, name: str) -> bool | None:
     """A filter that is a yes or no; None without it."""
     values = criteria.get(name, ())
     word = values[0].lower() if len(values) == 1 else ""
@@ -281,14 +283,14 @@ def flag(criteria: Filters, name: str) -> bool | None:
     return word in _YES if values else None
 
 
-def spares(labels: Mapping[str, str], criteria: Filters) -> bool:
+def excluded_by_labels(labels: Mapping[str, str], criteria: Filters) -> bool:
     """Whether the label filters of a prune leave this object alone."""
     return not _matches_labels(criteria, "label", labels) or any(
         _has_label(labels, term) for term in criteria.get("label!", ())
     )
 
 
-def until(criteria: Filters, now: Instant) -> Instant:
+def parse_until(criteria: Filters, now: Instant) -> Instant:
     """The time before which a prune removes: a duration ago, or a date, or seconds since 1970."""
     values = criteria.get("until", ())
     if len(values) > 1:
@@ -301,6 +303,6 @@ def until(criteria: Filters, now: Instant) -> Instant:
             return Instant(int(float(text) * SECOND))
         if text[:1].isdigit() and "-" in text:
             return Instant(int(dt.datetime.fromisoformat(text).timestamp()) * SECOND)
-        return Instant(now - duration(text))
+        return Instant(now - parse_duration(text))
     except (ValueError, OverflowError) as exc:
         raise InvalidInput(f'failed to parse value as time or duration: "{text}"') from exc

@@ -29,7 +29,7 @@ def stale_reason(backend: Backend) -> str:
         return ""
 
 
-def cluster_of(backend: Backend) -> Cluster:
+def require_cluster(backend: Backend) -> Cluster:
     """The cluster object. Raises NotASwarmManager or Unavailable."""
     cluster = backend.view().cluster
     if cluster is None:
@@ -54,7 +54,7 @@ async def fresh_view(call: ApiCall) -> StoreView:
     return backend.view()
 
 
-async def doubt(backend: Backend) -> str:
+async def check_staleness(backend: Backend) -> str:
     """Why the replica may be behind, as far as can be found out at once; "" when it is not."""
     return stale_reason(backend) or next(iter(await _stale_reasons(backend)), "")
 
@@ -67,7 +67,7 @@ async def _stale_reasons(backend: Backend) -> list[str]:
     return []
 
 
-def demand_unedited(view: StoreView, stored: Node | Cluster, version: int) -> None:
+def require_unedited(view: StoreView, stored: Node | Cluster, version: int) -> None:
     """Refuse a change of what a person changed since ``version``, which its client read.
 
     What managers noted there meanwhile is no reason: the change is made on the present version.

@@ -19,7 +19,7 @@ _PROBLEM_STATES: Final = frozenset(
 _DONE: Final = {"create": "created", "remove": "removed"}
 
 
-def of_event(event: ClusterEvent, view: StoreView) -> BoardEvent:
+def describe_event(event: ClusterEvent, view: StoreView) -> BoardEvent:
     """What happened to a node, a service, a network, a secret or a config.
 
     A node that had just joined had no name yet; by now it has.
@@ -59,7 +59,7 @@ def _updates(state: str) -> str:
     return state.replace("_", " ") if state.startswith("rollback") else f"update {state}"
 
 
-def of_task(task: Task, view: StoreView) -> BoardEvent:
+def describe_task(task: Task, view: StoreView) -> BoardEvent:
     """Why a task ended, or waits."""
     node = view.node(task.node_id)
     slot = task.number or (node.hostname if node else task.node_id)

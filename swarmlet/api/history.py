@@ -6,20 +6,20 @@ from swarmlet.api import shapes
 from swarmlet.api.calls import ApiCall, ApiResponse, Json
 from swarmlet.api.freshness import fresh_view
 from swarmlet.errors import NotFound
-from swarmlet.model.differences import FieldDiff, comparable, differences
+from swarmlet.model.differences import FieldDiff, comparable, diff_specs
 from swarmlet.model.objects import Service
 from swarmlet.model.revisions import THE_CLUSTER, Author
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.state.history import SpecChange, steps
+from swarmlet.state.history import SpecChange, spec_changes
 from swarmlet.state.lookup import find_service
 from swarmlet.state.store import StoreView
 
 
-async def of_service(call: ApiCall) -> ApiResponse:
+async def service_history(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/services/{id}/history``: the latest change first."""
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
-    return ApiResponse([_shape(step, view) for step in steps(view, service)])
+    return ApiResponse([_shape(step, view) for step in spec_changes(view, service)])
 
 
 def _shape(step: SpecChange, view: StoreView) -> Json:
@@ -54,17 +54,17 @@ def _author(author: Author, view: StoreView) -> Json:
 def _differences(step: SpecChange) -> Iterator[FieldDiff] | None:
     if step.after is None or (step.before is None and not step.created):
         return None
-    before = comparable(shapes.service_spec(step.before)) if step.before else None
-    return differences(before, comparable(shapes.service_spec(step.after)))
+    before = comparable(shapes.service_spec_to_json(step.before)) if step.before else None
+    return diff_specs(before, comparable(shapes.service_spec_to_json(step.after)))
 
 
 def _difference(difference: FieldDiff) -> Json:
     return {"Path": difference.path, "Before": difference.before, "After": difference.after}
 
 
-def spec_of(view: StoreView, service: Service, version: int) -> ServiceSpec:
+def spec_at_version(view: StoreView, service: Service, version: int) -> ServiceSpec:
     """The spec that a service had from a version on. Raises NotFound."""
-    for step in steps(view, service):
+    for step in spec_changes(view, service):
         if step.revision.version == version and step.after is not None:
             return step.after
     raise NotFound(

@@ -5,6 +5,6 @@ import msgspec
 from swarmlet.api.calls import ApiCall, ApiResponse
 
 
-async def show(call: ApiCall) -> ApiResponse:
+async def get_host_facts(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/host``, on every node, and before it is one: facts, no verdicts."""
     return ApiResponse(msgspec.to_builtins(await call.backend.condition()))

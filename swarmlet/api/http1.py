@@ -21,7 +21,7 @@ from swarmlet.api.exchange import (
     HttpConnection,
     HttpRequest,
     ResponseTruncated,
-    answer_head,
+    response_head,
 )
 
 _log: Final = structlog.get_logger("swarmlet.api")
@@ -247,7 +247,7 @@ class HttpServer:
         headers = [_JSON, (b"connection", b"close"), (b"content-length", b"%d" % len(body))]
         with trio.move_on_after(self._limits.linger_seconds):
             await wire.send(
-                answer_head(status, headers),
+                response_head(status, headers),
                 h11.Data(data=body),
                 h11.EndOfMessage(),
             )

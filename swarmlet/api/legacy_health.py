@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from swarmlet.api import service_status
-from swarmlet.api.streaming import joined
+from swarmlet.api.streaming import join_fragments
 from swarmlet.clock import SECOND, Instant
 from swarmlet.model.objects import (
     JobStatus,
@@ -46,7 +46,9 @@ def health_of(
     for version, tasks in ((_OUTDATED, others), (_CURRENT, up_to_date)):
         for task in tasks:
             store.put_task(_task(task, owner, version))
-    return msgspec.json.decode(joined(service_status.document(owner, store, detailed=False)))
+    return msgspec.json.decode(
+        join_fragments(service_status.health_to_json(owner, store, detailed=False))
+    )
 
 
 def _service(service: Json) -> Service:

@@ -74,12 +74,12 @@ class TtyLogDecoder:
         return [LogLine(STDOUT, remainder)] if remainder else []
 
 
-def context(pairs: Iterable[tuple[str, str]]) -> list[bytes]:
+def format_details(pairs: Iterable[tuple[str, str]]) -> list[bytes]:
     """Names and values of a line's details, as clients read them."""
     return [f"{quote_plus(name)}={quote_plus(value)}".encode() for name, value in pairs]
 
 
-def worded(
+def format_line(
     line: LogLine,
     task_details: Iterable[bytes],
     *,
@@ -87,7 +87,7 @@ def worded(
     timestamps: bool,
     has_details: bool = True,
 ) -> LogLine:
-    """A line as the client asked for it; ``task_details`` is whose it is (:func:`context`).
+    """A line as the client asked for it; ``task_details`` is whose it is (:func:`format_details`).
 
     The engine was asked for timestamps, and for details as the client did. ``has_details``: it has
     put them there.
@@ -100,17 +100,17 @@ def worded(
     return LogLine(line.stream, b" ".join([*parts, text]))
 
 
-def framed(line: LogLine) -> bytes:
+def frame_line(line: LogLine) -> bytes:
     """A line in the multiplexed stream."""
     return _HEADER.pack(line.stream, len(line.text)) + line.text
 
 
-def time_of(line: LogLine) -> bytes:
+def line_timestamp(line: LogLine) -> bytes:
     """The engine's timestamp (RFC 3339 with nine digits): times of one engine sort as text."""
     return line.text.partition(b" ")[0]
 
 
-def unix(time: bytes) -> str:
+def to_unix_timestamp(time: bytes) -> str:
     """A timestamp as ``since`` takes it: seconds and nanoseconds. "" for what is no timestamp."""
     match = _FRACTION.search(time)
     fraction = match[1].decode().ljust(9, "0") if match else "0" * 9

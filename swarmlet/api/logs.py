@@ -53,7 +53,7 @@ class LogQuery(msgspec.Struct, frozen=True, kw_only=True):
     since: str
 
 
-def wanted(call: ApiCall) -> LogQuery:
+def parse_log_query(call: ApiCall) -> LogQuery:
     """Read a query. Raises InvalidInput, in the words of Docker's daemon/cluster/services.go."""
     options = LogQuery(
         stdout=call.flag("stdout"),
@@ -75,9 +75,9 @@ def wanted(call: ApiCall) -> LogQuery:
     return options
 
 
-async def of_service(call: ApiCall) -> ApiResponse:
+async def service_logs(call: ApiCall) -> ApiResponse:
     """``GET /services/{id}/logs``: of tasks that have a container; followed, of later ones too."""
-    options = wanted(call)
+    options = parse_log_query(call)
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
 
@@ -91,9 +91,9 @@ async def of_service(call: ApiCall) -> ApiResponse:
     return _answer(call, _LogStream(call, options, tasks, is_finished, tty=tty), tty=tty)
 
 
-async def of_task(call: ApiCall) -> ApiResponse:
+async def task_logs(call: ApiCall) -> ApiResponse:
     """``GET /tasks/{id}/logs``."""
-    options = wanted(call)
+    options = parse_log_query(call)
     task = find_task(await fresh_view(call), call.params["id"])
 
     def tasks(view: StoreView) -> Iterable[Task]:
@@ -148,7 +148,7 @@ class _LogStream:
             nursery.cancel_scope.cancel()
 
     async def _send(self, line: LogLine) -> None:
-        data = line.text if self._tty else log_lines.framed(line)
+        data = line.text if self._tty else log_lines.frame_line(line)
         await self._call.exchange.send(data)
 
     async def _read_all(self, send: trio.MemorySendChannel[LogLine]) -> None:
@@ -217,7 +217,7 @@ class _TaskLog:
         self._task = task
         self._tty = tty
         self._last = b""
-        self._context = log_lines.context(
+        self._context = log_lines.format_details(
             (
                 ("com.docker.swarm.node.id", task.node_id),
                 ("com.docker.swarm.service.id", task.service_id),
@@ -234,12 +234,12 @@ class _TaskLog:
         ):
             resumed_after = self._last
             async for line in lines:
-                time = log_lines.time_of(line)
+                time = log_lines.line_timestamp(line)
                 if time <= resumed_after:
                     continue
                 self._last = time
                 await send.send(
-                    log_lines.worded(
+                    log_lines.format_line(
                         line,
                         self._context,
                         details=self._options.details,
@@ -257,7 +257,7 @@ class _TaskLog:
             "follow": int(options.follow),
             "details": int(options.details),
             "timestamps": 1,
-            "since": log_lines.unix(self._last) or options.since,
+            "since": log_lines.to_unix_timestamp(self._last) or options.since,
             "tail": "all" if self._last else options.tail,
         }
         return f"/containers/{container.container_id}/logs?{urlencode(query)}"

@@ -8,7 +8,7 @@ import trio
 
 from swarmlet.api import wording
 from swarmlet.api.backend import Backend
-from swarmlet.api.calls import error_answer
+from swarmlet.api.calls import error_response
 from swarmlet.api.exchange import Exchange
 from swarmlet.api.http1 import HttpStatistics
 from swarmlet.errors import NotFound
@@ -48,7 +48,9 @@ class MetricsExporter:
         """Answer one exchange on a port that has nothing else."""
         path = exchange.request.target.partition(b"?")[0]
         if exchange.request.method not in {"GET", "HEAD"} or path != b"/metrics":
-            answer = error_answer(NotFound(wording.PAGE_NOT_FOUND, advice="metrics: GET /metrics"))
+            answer = error_response(
+                NotFound(wording.PAGE_NOT_FOUND, advice="metrics: GET /metrics")
+            )
             kind = (b"Content-Type", b"application/json")
             await exchange.respond(answer.status, [kind], answer.encoded())
             return

@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 from typing import Any, Final
 
-from swarmlet.api.shapes import ipam_config, rfc3339
-from swarmlet.api.streaming import Fragments, in_order, json_array, json_object
+from swarmlet.api.shapes import ipam_config_to_json, rfc3339
+from swarmlet.api.streaming import Fragments, json_array, json_object, sort_incrementally
 from swarmlet.clock import Instant
 from swarmlet.control.forwarding import networks_on
 from swarmlet.engine.networks import NETWORK_LABEL
@@ -19,7 +19,7 @@ COPY_LABEL: Final = NETWORK_LABEL
 _OVERLAY: Final = {"Scope": "swarm", "Driver": "overlay"}
 
 
-def network(network: Network) -> Json:
+def network_to_json(network: Network) -> Json:
     """A network of the cluster."""
     spec = network.spec
     return {
@@ -28,7 +28,7 @@ def network(network: Network) -> Json:
         "Created": rfc3339(network.created_at),
         **_OVERLAY,
         "EnableIPv6": False,
-        "IPAM": {"Driver": "default", "Options": None, "Config": [ipam_config(network)]},
+        "IPAM": {"Driver": "default", "Options": None, "Config": [ipam_config_to_json(network)]},
         "Internal": spec.internal,
         "Attachable": spec.attachable,
         "Ingress": spec.ingress,
@@ -40,7 +40,7 @@ def network(network: Network) -> Json:
     }
 
 
-def node_local(name: str) -> Json:
+def node_local_to_json(name: str) -> Json:
     """A network of every engine as clients look it up before they name it in a service's spec.
 
     No list shows it so; a real Swarm has an object of its own for it.
@@ -64,28 +64,28 @@ def node_local(name: str) -> Json:
     }
 
 
-def is_copy(shape: Json) -> bool:
+def is_local_overlay(shape: Json) -> bool:
     """Whether a network of an engine stands for one of the cluster."""
-    return bool(original(shape))
+    return bool(cluster_network_id(shape))
 
 
-def original(shape: Json) -> str:
+def cluster_network_id(shape: Json) -> str:
     """The identifier of the network that a copy stands for."""
     return str((shape.get("Labels") or {}).get(COPY_LABEL, ""))
 
 
-def of_copy(shape: Json) -> Json:
+def local_overlay_to_json(shape: Json) -> Json:
     """A copy as the network that it stands for: all that a worker knows of it."""
     labels = {k: v for k, v in (shape.get("Labels") or {}).items() if k != COPY_LABEL}
-    return {**shape, "Id": original(shape), **_OVERLAY, "Options": {}, "Labels": labels}
+    return {**shape, "Id": cluster_network_id(shape), **_OVERLAY, "Options": {}, "Labels": labels}
 
 
-def own_place(network: str) -> str:
+def node_endpoint_to_json(network: str) -> str:
     """What stands for the node itself among the containers of a network."""
     return f"{network}-endpoint"
 
 
-def containers(copy: Json) -> Json:
+def containers_to_json(copy: Json) -> Json:
     """What an engine has in its copy of a network, and the node's own place in it.
 
     From there the node balances what goes to services. Docker shows that too, while a container is
@@ -96,7 +96,7 @@ def containers(copy: Json) -> Json:
     [pool] = copy["IPAM"]["Config"]
     length = pool["Subnet"].partition("/")[2]
     endpoint = {
-        "Name": own_place(copy["Name"]),
+        "Name": node_endpoint_to_json(copy["Name"]),
         "EndpointID": "",
         "MacAddress": "",
         "IPv4Address": f"{pool['Gateway']}/{length}",
@@ -105,7 +105,7 @@ def containers(copy: Json) -> Json:
     return {**copy["Containers"], f"lb-{copy['Name']}": endpoint}
 
 
-def status(network: Network, view: StoreView, now: Instant) -> Json:
+def ipam_status_to_json(network: Network, view: StoreView, now: Instant) -> Json:
     """How many addresses of a network are in use, and how many can still be given.
 
     A subnet's first and last address are nobody's, and count as in use.
@@ -123,7 +123,7 @@ def is_used(network: Network, view: StoreView) -> bool:
     return any(view.services_in(network.id)) or view.taken_addresses(network.id) > 0
 
 
-def peers(network: Network, view: StoreView) -> Iterator[Json | None]:
+def peers_to_json(network: Network, view: StoreView) -> Iterator[Json | None]:
     """The nodes that take part in a network, in steps: those with a task or a container in it.
 
     Published ports are on every node.
@@ -135,7 +135,7 @@ def peers(network: Network, view: StoreView) -> Iterator[Json | None]:
         yield {"Name": name, "IP": node.status.addr} if is_peer else None
 
 
-def services(network: Network, view: StoreView) -> Fragments:
+def network_services_to_json(network: Network, view: StoreView) -> Fragments:
     """What ``verbose`` adds: the services of a network, with their addresses and tasks.
 
     Plain containers are those of a service without a name, as in Docker.
@@ -161,7 +161,7 @@ def _service(network: Network, service: Service, view: StoreView) -> Fragments:
 
 
 def _tasks(network: Network, service: Service, view: StoreView) -> Iterator[Json | None]:
-    for task in in_order(view.tasks_of_service(service.id), key=lambda t: (t.slot, t.id)):
+    for task in sort_incrementally(view.tasks_of_service(service.id), key=lambda t: (t.slot, t.id)):
         yield None
         if task is not None and not task.status.state.ended:
             yield from _endpoints(network, task, view)

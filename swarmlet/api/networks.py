@@ -18,7 +18,7 @@ from swarmlet.api import network_shapes as shapes
 from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.engine_networks import EngineNetworks
 from swarmlet.api.freshness import UNCONFIRMED, fresh_view
-from swarmlet.api.versions import demand_known
+from swarmlet.api.versions import require_supported
 from swarmlet.clock import SECOND
 from swarmlet.control import subnets
 from swarmlet.engine.older import ApiFeature
@@ -34,11 +34,11 @@ from swarmlet.model import defaults
 from swarmlet.model.networks import NODE_LOCAL, NetworkSpec
 from swarmlet.model.objects import Network, Task
 from swarmlet.model.problems import NOT_YET, FieldProblem
-from swarmlet.model.validate import refuse
+from swarmlet.model.validate import raise_problems
 from swarmlet.model.validate_network import PREDEFINED, network_problems, network_warnings
 from swarmlet.state import ingress
 from swarmlet.state.commands import DeleteNetwork, PutNetwork
-from swarmlet.state.lookup import network_named, network_of_prefix
+from swarmlet.state.lookup import network_by_name, network_by_prefix
 from swarmlet.state.store import StoreView
 
 Json = shapes.Json
@@ -91,11 +91,11 @@ class NetworkExtras(msgspec.Struct, frozen=True, rename="pascal"):
 # --- reading ------------------------------------------------------------------------------------
 
 
-async def listing(call: ApiCall) -> ApiResponse | None:
+async def list_networks(call: ApiCall) -> ApiResponse | None:
     """``GET /networks``."""
     if call.backend.local().state == "inactive":
         return None
-    criteria = filters.parse(call.query.get("filters", ""), filters.NETWORK_FILTERS)
+    criteria = filters.parse_filters(call.query.get("filters", ""), filters.NETWORK_FILTERS)
     view = await _manager_view(call)
     engine = EngineNetworks(call)
     engine_networks: list[Json] = []
@@ -111,8 +111,8 @@ async def listing(call: ApiCall) -> ApiResponse | None:
         )
     view = call.backend.view() if view else None
     overlays = (shape and _as_of(call, shape) for shape in _overlays(view, copies, criteria))
-    local = (network for network in engine_networks if not shapes.is_copy(network))
-    return await streaming.answer(call, streaming.json_array(chain(overlays, local)))
+    local = (network for network in engine_networks if not shapes.is_local_overlay(network))
+    return await streaming.respond_json(call, streaming.json_array(chain(overlays, local)))
 
 
 def _overlays(
@@ -120,14 +120,16 @@ def _overlays(
 ) -> Iterator[Json | None]:
     if view is None:
         yield from (
-            n for n in map(shapes.of_copy, copies) if filters.network(n, criteria, in_use=True)
+            n
+            for n in map(shapes.local_overlay_to_json, copies)
+            if filters.matches_network(n, criteria, in_use=True)
         )
         return
     for network in sorted(view.networks(), key=lambda n: n.spec.name):
-        shape = shapes.network(network)
+        shape = shapes.network_to_json(network)
         yield (
             shape
-            if filters.network(shape, criteria, in_use=shapes.is_used(network, view))
+            if filters.matches_network(shape, criteria, in_use=shapes.is_used(network, view))
             else None
         )
 
@@ -137,29 +139,31 @@ def _as_of(call: ApiCall, shape: Json) -> Json:
     return shape | {"EnableIPv4": True} if call.version >= (1, 47) else shape
 
 
-async def inspect(call: ApiCall) -> ApiResponse | None:
+async def inspect_network(call: ApiCall) -> ApiResponse | None:
     """``GET /networks/{id}``, with ``verbose`` and ``scope``."""
     reference, scope = call.params["id"], call.query.get("scope", "")
     if reference in NODE_LOCAL and scope == "swarm" and call.backend.local().state != "inactive":
-        return ApiResponse(shapes.node_local(reference))
-    network = await find(call, reference, scope=scope)
+        return ApiResponse(shapes.node_local_to_json(reference))
+    network = await resolve_network(call, reference, scope=scope)
     if network is None:
         return None
     if not isinstance(network, Network):
-        shape = shapes.of_copy(network) | {"Containers": shapes.containers(network)}
+        shape = shapes.local_overlay_to_json(network) | {
+            "Containers": shapes.containers_to_json(network)
+        }
         shape.pop("Status", None)  # this engine knows only its own part of the addresses
         return ApiResponse(_as_of(call, shape))
     local = await _local_network(call, network)
     view = call.backend.view()
-    shape = shapes.network(network)
-    if peers := await call.pacer.collect(shapes.peers(network, view)):
+    shape = shapes.network_to_json(network)
+    if peers := await call.pacer.collect(shapes.peers_to_json(network, view)):
         shape["Peers"] = peers
     if call.version >= _HAS_STATUS:
-        shape["Status"] = shapes.status(network, view, call.backend.now())
-    shape["Containers"] = shapes.containers(local) if local else None
+        shape["Status"] = shapes.ipam_status_to_json(network, view, call.backend.now())
+    shape["Containers"] = shapes.containers_to_json(local) if local else None
     if call.checked_flag("verbose"):
-        shape["Services"] = shapes.services(network, view)
-    return await streaming.answer(call, streaming.json_object(_as_of(call, shape)))
+        shape["Services"] = shapes.network_services_to_json(network, view)
+    return await streaming.respond_json(call, streaming.json_object(_as_of(call, shape)))
 
 
 async def _local_network(call: ApiCall, network: Network) -> Json:
@@ -168,7 +172,7 @@ async def _local_network(call: ApiCall, network: Network) -> Json:
         copy = await EngineNetworks(call).named(network.spec.name)
     except EngineUnavailable:
         return {}
-    return copy if copy and shapes.original(copy) == network.id else {}
+    return copy if copy and shapes.cluster_network_id(copy) == network.id else {}
 
 
 async def _manager_view(call: ApiCall) -> StoreView | None:
@@ -185,7 +189,9 @@ async def _manager_view(call: ApiCall) -> StoreView | None:
         return None
 
 
-async def find(call: ApiCall, reference: str, *, scope: str = "") -> Network | Json | None:
+async def resolve_network(
+    call: ApiCall, reference: str, *, scope: str = ""
+) -> Network | Json | None:
     """What a user means: a network of the cluster, a copy on a worker, or None for the engine's.
 
     An identifier or a whole name comes before the beginning of an identifier.
@@ -197,14 +203,14 @@ async def find(call: ApiCall, reference: str, *, scope: str = "") -> Network | J
         return None
     if view is None:
         return await EngineNetworks(call).copy(reference)
-    exact = network_named(view, reference)
+    exact = network_by_name(view, reference)
     if exact is not None:
         return exact
     engine_network = None if scope else await _find_in_engine(call, reference)
     view = call.backend.view()
     if engine_network is not None:
-        return view.network(shapes.original(engine_network))
-    network = network_of_prefix(view, reference)
+        return view.network(shapes.cluster_network_id(engine_network))
+    network = network_by_prefix(view, reference)
     if network is None and scope:
         raise NotFound(f"network {reference} not found")
     return network
@@ -220,29 +226,31 @@ async def _find_in_engine(call: ApiCall, reference: str) -> Json | None:
 # --- create -------------------------------------------------------------------------------------
 
 
-async def create(call: ApiCall) -> ApiResponse | None:
+async def create_network(call: ApiCall) -> ApiResponse | None:
     """``POST /networks/create``; None passes one of the engine's own on to it."""
     raw = await call.raw_body()
-    request = bodies.decode(raw, CreateNetworkBody)
+    request = bodies.decode_body(raw, CreateNetworkBody)
     if not request.is_ours:
         view = await _manager_view(call)
         if view is not None and view.network_named(request.name) is not None:
             raise AlreadyExists(f"network with name {request.name} already exists")
-        if not bodies.decode(raw, NetworkExtras).enable_ipv4:
-            await demand_known(call.engine, call.version, [_WITHOUT_IPV4])
+        if not bodies.decode_body(raw, NetworkExtras).enable_ipv4:
+            await require_supported(call.engine, call.version, [_WITHOUT_IPV4])
         return None
     if call.backend.local().role is not None:
         _refuse_worker(call)
     call.backend.view()  # a node that is no manager says so before anything else
     if request.name in PREDEFINED:
         raise NotAllowed(f"operation is not permitted on predefined {request.name} network")
-    spec = bodies.decode(raw, NetworkSpec)
-    refuse(network_problems(spec) + _extra_problems(bodies.decode(raw, NetworkExtras)))
+    spec = bodies.decode_body(raw, NetworkSpec)
+    raise_problems(network_problems(spec) + _extra_problems(bodies.decode_body(raw, NetworkExtras)))
     view = await fresh_view(call)
-    warnings = [*network_warnings(spec), *subnets.hidden_from(view, spec)]
+    warnings = [*network_warnings(spec), *subnets.overlap_warnings(view, spec)]
     await _require_unused_name(call, spec.name)
     network = Network(id=call.backend.new_id(), spec=replace(spec, driver="overlay", scope="swarm"))
-    await call.backend.propose(PutNetwork(network=network, avoid=subnets.avoided(view, spec)))
+    await call.backend.propose(
+        PutNetwork(network=network, avoid=subnets.reserved_subnets(view, spec))
+    )
     return ApiResponse({"Id": network.id, "Warning": "; ".join(warnings)}, 201)
 
 
@@ -268,7 +276,7 @@ async def _require_unused_name(call: ApiCall, name: str) -> None:
     if (
         engine_network is not None
         and engine_network["Name"] == name
-        and not shapes.is_copy(engine_network)
+        and not shapes.is_local_overlay(engine_network)
     ):
         raise AlreadyExists(
             f"network with name {name} already exists",
@@ -280,15 +288,15 @@ async def _require_unused_name(call: ApiCall, name: str) -> None:
 # --- remove -------------------------------------------------------------------------------------
 
 
-async def remove(call: ApiCall) -> ApiResponse | None:
+async def remove_network(call: ApiCall) -> ApiResponse | None:
     """``DELETE /networks/{id}``."""
-    network = await find(call, call.params["id"])
+    network = await resolve_network(call, call.params["id"])
     if network is None:
         return None
     if not isinstance(network, Network):
         call.backend.view()  # says that this node is no manager
         return None
-    for ident in ingress.together(call.backend.view(), network.id):
+    for ident in ingress.removed_together(call.backend.view(), network.id):
         await _wait_stopped(call, ident)
     await call.backend.propose(DeleteNetwork(id=network.id))
     return ApiResponse(status=204)
@@ -315,7 +323,7 @@ async def _wait_while(call: ApiCall, holds: Callable[[StoreView], bool]) -> None
 
 def _stop_time(task: Task) -> int:
     container = task.spec.container
-    return defaults.drain(container) + defaults.stop_grace(container)
+    return defaults.drain_period(container) + defaults.stop_grace(container)
 
 
 def _stopping_tasks(view: StoreView, network_id: str) -> list[Task]:
@@ -333,11 +341,11 @@ def _has_containers_only(view: StoreView, network_id: str) -> bool:
     return bool(owners) and all(view.container(owner) is not None for owner in owners)
 
 
-async def prune(call: ApiCall) -> ApiResponse | None:
+async def prune_networks(call: ApiCall) -> ApiResponse | None:
     """``POST /networks/prune``: the engine's unused networks, and on a manager the cluster's."""
     if call.backend.local().state == "inactive":
         return None
-    criteria = filters.parse(call.query.get("filters", ""), filters.PRUNE_FILTERS)
+    criteria = filters.parse_filters(call.query.get("filters", ""), filters.PRUNE_FILTERS)
     view = await _manager_view(call)
     removed: list[str] = []
     for network in _prunable(call, view, criteria) if view else []:
@@ -347,18 +355,18 @@ async def prune(call: ApiCall) -> ApiResponse | None:
         except (FailedPrecondition, NotFound):
             continue  # somebody began to use it, or was faster
         removed.append(network.spec.name)
-    removed += await pruning.networks(call)
+    removed += await pruning.prune_engine_networks(call)
     return ApiResponse({"NetworksDeleted": removed or None})
 
 
 def _prunable(call: ApiCall, view: StoreView, criteria: filters.Filters) -> list[Network]:
     """Unused networks; never the one of published ports, which nobody would miss before it is."""
-    before = filters.until(criteria, call.backend.now())
+    before = filters.parse_until(criteria, call.backend.now())
     return [
         network
         for network in sorted(view.networks(), key=lambda n: n.spec.name)
         if not network.spec.ingress
         and network.created_at < before
-        and not filters.spares(network.spec.labels, criteria)
+        and not filters.excluded_by_labels(network.spec.labels, criteria)
         and (not shapes.is_used(network, view) or _stopping_tasks(view, network.id))
     ]

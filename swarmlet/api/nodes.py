@@ -4,12 +4,12 @@ import msgspec
 
 from swarmlet.api import filters, shapes, streaming
 from swarmlet.api.calls import ApiCall, ApiResponse
-from swarmlet.api.freshness import demand_unedited, fresh_view
+from swarmlet.api.freshness import fresh_view, require_unedited
 from swarmlet.errors import FailedPrecondition, InvalidInput
-from swarmlet.manager.proposer import written_anew
+from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model.objects import Node
 from swarmlet.model.specs import Availability, Labels, NodeSpec, Role
-from swarmlet.model.validate import node_problems, refuse
+from swarmlet.model.validate import node_problems, raise_problems
 from swarmlet.state.lookup import find_node
 
 
@@ -23,37 +23,39 @@ class NodeUpdate(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 def _shape(call: ApiCall, node: Node) -> dict[str, object]:
-    return shapes.node(node, call.backend.view().cluster, call.backend.manager_health())
+    return shapes.node_to_json(node, call.backend.view().cluster, call.backend.manager_health())
 
 
-async def listing(call: ApiCall) -> ApiResponse:
+async def list_nodes(call: ApiCall) -> ApiResponse:
     """``GET /nodes``."""
-    criteria = filters.parse(call.query.get("filters", ""), filters.NODE_FILTERS)
+    criteria = filters.parse_filters(call.query.get("filters", ""), filters.NODE_FILTERS)
     view, health = await fresh_view(call), call.backend.manager_health()
-    nodes = streaming.in_order(await call.pacer.call(lambda: filters.nodes(view, criteria)))
-    entries = (node and shapes.node(node, view.cluster, health) for node in nodes)
-    return await streaming.answer(call, streaming.json_array(entries))
+    nodes = streaming.sort_incrementally(
+        await call.pacer.call(lambda: filters.filter_nodes(view, criteria))
+    )
+    entries = (node and shapes.node_to_json(node, view.cluster, health) for node in nodes)
+    return await streaming.respond_json(call, streaming.json_array(entries))
 
 
-async def inspect(call: ApiCall) -> ApiResponse:
+async def inspect_node(call: ApiCall) -> ApiResponse:
     """``GET /nodes/{id}``."""
     return ApiResponse(_shape(call, find_node(await fresh_view(call), call.params["id"])))
 
 
-async def update(call: ApiCall) -> ApiResponse:
+async def update_node(call: ApiCall) -> ApiResponse:
     """``POST /nodes/{id}/update``."""
     call.backend.view()  # a node that is no manager says so before anything else
     version = call.object_version()
     spec = _spec_of(await call.body(NodeUpdate))
-    refuse(node_problems(spec))
-    return await written_anew(lambda: _write(call, version, spec))
+    raise_problems(node_problems(spec))
+    return await retry_on_conflict(lambda: _write(call, version, spec))
 
 
 async def _write(call: ApiCall, version: int, spec: NodeSpec) -> ApiResponse:
     """Raises OutOfSequence, also when only what managers noted is news."""
     view = await fresh_view(call)
     node = find_node(view, call.params["id"])
-    demand_unedited(view, node, version)
+    require_unedited(view, node, version)
     if spec != node.spec:
         await call.backend.update_node(node.id, node.version, spec)
     return ApiResponse()
@@ -73,7 +75,7 @@ def _spec_of(requested: NodeUpdate) -> NodeSpec:
     )
 
 
-async def lead(call: ApiCall) -> ApiResponse:
+async def transfer_leadership(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/nodes/{id}/lead``: have this manager lead the others."""
     node = find_node(await fresh_view(call), call.params["id"])
     if node.role is not Role.MANAGER:
@@ -84,8 +86,8 @@ async def lead(call: ApiCall) -> ApiResponse:
     return ApiResponse()
 
 
-async def remove(call: ApiCall) -> ApiResponse:
+async def remove_node(call: ApiCall) -> ApiResponse:
     """``DELETE /nodes/{id}``."""
     node = find_node(await fresh_view(call), call.params["id"])
-    await written_anew(lambda: call.backend.remove_node(node.id, force=call.flag("force")))
+    await retry_on_conflict(lambda: call.backend.remove_node(node.id, force=call.flag("force")))
     return ApiResponse()

@@ -10,14 +10,14 @@ from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.freshness import fresh_view
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.forwarding import PUBLISH_ADDRESS_LABEL
-from swarmlet.model.listeners import OVERRIDE_LABEL, HostListeners, PortConflict, conflicts
+from swarmlet.model.listeners import OVERRIDE_LABEL, HostListeners, PortConflict, find_conflicts
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import PortConfig, ServiceSpec
 from swarmlet.state.endpoints import FIRST_PORT, LAST_PORT
 from swarmlet.state.store import PortKey, StoreView, ingress_ports
 
 
-async def settled(
+async def resolve_port_conflicts(
     backend: Backend, spec: ServiceSpec, old: Service | None = None
 ) -> tuple[ServiceSpec, list[str]]:
     """The spec, no port of which the cluster will choose although a program has it; and warnings.
@@ -48,12 +48,12 @@ def _refusal(conflict: PortConflict) -> FailedPrecondition:
     )
 
 
-async def listing(call: ApiCall) -> ApiResponse:
+async def list_port_conflicts(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/port-conflicts``: of all services, as it is now."""
     view = await fresh_view(call)
     services = [s for s in view.services() if s.ports and OVERRIDE_LABEL not in s.spec.labels]
     hosts = await _hosts(call.backend) if any(ingress_ports(s.ports) for s in services) else []
-    return await streaming.answer(call, streaming.json_array(_list_entries(services, hosts)))
+    return await streaming.respond_json(call, streaming.json_array(_list_entries(services, hosts)))
 
 
 def _list_entries(
@@ -68,7 +68,7 @@ def _list_entries(
 def _conflicts(
     spec: ServiceSpec, ports: Collection[PortKey], hosts: Collection[HostListeners]
 ) -> list[PortConflict]:
-    return conflicts(ports, hosts, address=spec.labels.get(PUBLISH_ADDRESS_LABEL, ""))
+    return find_conflicts(ports, hosts, address=spec.labels.get(PUBLISH_ADDRESS_LABEL, ""))
 
 
 async def _hosts(backend: Backend) -> list[HostListeners]:

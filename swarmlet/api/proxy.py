@@ -12,7 +12,7 @@ import trio
 
 from swarmlet.api.exchange import ClientGone, Exchange, RequestTooSlow, ResponseTruncated
 from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.joining import join
+from swarmlet.engine.joining import splice
 from swarmlet.engine.tunnel import EngineConnection, RawHeaders
 from swarmlet.errors import EngineUnavailable
 
@@ -186,4 +186,4 @@ class _Relay:
         """Join the two connections."""
         self._uploader.cancel()
         client = await self._exchange.take_over(status, headers)
-        await join(client, self._tunnel.raw())
+        await splice(client, self._tunnel.raw())

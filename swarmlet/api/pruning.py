@@ -22,7 +22,7 @@ Json = dict[str, Any]
 _STOPPED: Final = ["created", "exited", "dead"]
 
 
-async def listed(call: ApiCall, path: str, **query: str) -> list[Json]:
+async def list_engine_objects(call: ApiCall, path: str, **query: str) -> list[Json]:
     """What the engine has of a kind of objects."""
     answer = await call.ask_engine("GET", f"{path}?{urlencode(query)}")
     return msgspec.json.decode(answer.body, type=list[Json])
@@ -34,16 +34,16 @@ class Pruner:
     def __init__(
         self, call: ApiCall, allowed_filters: frozenset[str] = filters.PRUNE_FILTERS
     ) -> None:
-        self.wanted = filters.parse(call.query.get("filters", ""), allowed_filters)
+        self.wanted = filters.parse_filters(call.query.get("filters", ""), allowed_filters)
         self._call = call
-        self._cutoff = filters.until(self.wanted, call.backend.now())
+        self._cutoff = filters.parse_until(self.wanted, call.backend.now())
 
     async def removes(self, path: str, labels: Mapping[str, str] | None, created: int = 0) -> bool:
         """Remove an object, if it is meant and nothing uses it; whether it went.
 
         ``created`` is in nanoseconds since the epoch.
         """
-        if created > self._cutoff or filters.spares(labels or {}, self.wanted):
+        if created > self._cutoff or filters.excluded_by_labels(labels or {}, self.wanted):
             return False
         try:
             await self._call.ask_engine("DELETE", path)
@@ -54,18 +54,20 @@ class Pruner:
         return True
 
 
-async def containers(call: ApiCall) -> ApiResponse | None:
+async def prune_containers(call: ApiCall) -> ApiResponse | None:
     """``POST /containers/prune``: stopped ones, but for those that tasks will be started in."""
     if call.backend.local().state == "inactive":
         return None
     pruning = Pruner(call)
     stopped = msgspec.json.encode({"status": _STOPPED}).decode()
-    candidates = await listed(call, "/containers/json", all="1", size="1", filters=stopped)
+    candidates = await list_engine_objects(
+        call, "/containers/json", all="1", size="1", filters=stopped
+    )
     live_tasks = call.backend.live_tasks()
     removed = [
         container
         for container in candidates
-        if convert.task_of(container) not in live_tasks
+        if convert.task_id_of(container) not in live_tasks
         and await pruning.removes(
             f"/containers/{container['Id']}", container["Labels"], container["Created"] * SECOND
         )
@@ -75,16 +77,18 @@ async def containers(call: ApiCall) -> ApiResponse | None:
     return ApiResponse({"ContainersDeleted": names or None, "SpaceReclaimed": reclaimed})
 
 
-async def networks(call: ApiCall) -> list[str]:
+async def prune_engine_networks(call: ApiCall) -> list[str]:
     """The names of the engine's unused networks, which are removed: no copies of overlays."""
     pruning = Pruner(call)
     custom = msgspec.json.encode({"type": ["custom"]}).decode()
     return [
         network["Name"]
-        for network in await listed(call, "/networks", filters=custom)
-        if not network_shapes.is_copy(network)
+        for network in await list_engine_objects(call, "/networks", filters=custom)
+        if not network_shapes.is_local_overlay(network)
         and await pruning.removes(
-            f"/networks/{network['Id']}", network["Labels"], convert.instant(network["Created"])
+            f"/networks/{network['Id']}",
+            network["Labels"],
+            convert.parse_instant(network["Created"]),
         )
     ]
 
@@ -95,13 +99,13 @@ class _PruneExclusions(msgspec.Struct, rename="pascal"):
     keep: frozenset[str] = frozenset()
 
 
-async def images(call: ApiCall) -> ApiResponse | None:
+async def prune_images(call: ApiCall) -> ApiResponse | None:
     """``POST /images/prune``: the engine's, but for names by which containers know their images.
 
     The engine leaves an image that a container has, and of its names only one. A task that is
     started again asks for it by name, and not every image is in a registry.
     """
-    if (raw := await call.raw_body()) and (keep := bodies.decode(raw, _PruneExclusions).keep):
+    if (raw := await call.raw_body()) and (keep := bodies.decode_body(raw, _PruneExclusions).keep):
         return await _images_but(call, keep)
     if call.backend.local().state == "inactive":
         return None
@@ -160,10 +164,13 @@ async def _images_but(call: ApiCall, keep: frozenset[str]) -> ApiResponse:
 
 async def _other_names(call: ApiCall) -> dict[str, str]:
     """The names by which containers know images that have several, and these images."""
-    in_use = {container["Image"] for container in await listed(call, "/containers/json", all="1")}
+    in_use = {
+        container["Image"]
+        for container in await list_engine_objects(call, "/containers/json", all="1")
+    }
     return {
         name: image["Id"]
-        for image in await listed(call, "/images/json")
+        for image in await list_engine_objects(call, "/images/json")
         if len(image["RepoTags"] or ()) > 1
         for name in image["RepoTags"]
         if name in in_use or name.removesuffix(":latest") in in_use

@@ -14,14 +14,14 @@ import structlog
 import trio
 
 from swarmlet.api.backend import Backend
-from swarmlet.api.calls import error_answer
+from swarmlet.api.calls import error_response
 from swarmlet.api.exchange import Exchange
-from swarmlet.api.freshness import cluster_of
+from swarmlet.api.freshness import require_cluster
 from swarmlet.api.http1 import HttpHandler, HttpLimits, HttpServer
-from swarmlet.api.secured import HalfCloseableTlsStream, ServerTlsStream, secured
+from swarmlet.api.secured import HalfCloseableTlsStream, ServerTlsStream, wrap_server_tls
 from swarmlet.errors import NotAllowed, SwarmletError, Unavailable
 from swarmlet.rpc.admission import HandshakeLimiter
-from swarmlet.rpc.listener import ask_silent_peers, shake_hands
+from swarmlet.rpc.listener import enable_keepalive, handshake
 from swarmlet.security import access, tls
 
 log: Final = structlog.get_logger("swarmlet.api")
@@ -94,11 +94,13 @@ class RemoteApi:
     def _valid_clients(self) -> dict[str, str]:
         """The certificates that count, and whose they are, as far as this manager knows."""
         try:
-            cluster = cluster_of(self._backend)
+            cluster = require_cluster(self._backend)
         except SwarmletError:
             return {}  # it is none
         now = self._backend.now()
-        valid = (client for client in cluster.api_clients if access.counts(client, cluster, now))
+        valid = (
+            client for client in cluster.api_clients if access.is_authorized(client, cluster, now)
+        )
         return {client.serial: client.name for client in valid}
 
     async def _connection(self, raw: trio.SocketStream) -> None:
@@ -119,17 +121,21 @@ class RemoteApi:
             raise Unavailable("too many connections have not finished their TLS handshake")
         self._pending_handshakes += 1
         try:
-            stream, _ = await shake_hands(raw, self._wrap_tls, self._handshakes)
+            stream, _ = await handshake(raw, self._wrap_tls, self._handshakes)
         finally:
             self._pending_handshakes -= 1
         return stream
 
     def _wrap_tls(self, raw: trio.SocketStream) -> ServerTlsStream:
-        ask_silent_peers(raw)
-        return secured(raw, self._context())
+        enable_keepalive(raw)
+        return wrap_server_tls(raw, self._context())
 
     def _context(self) -> ssl.SSLContext:
-        cluster, now, cached = cluster_of(self._backend), trio.current_time(), self._certificate
+        cluster, now, cached = (
+            require_cluster(self._backend),
+            trio.current_time(),
+            self._certificate,
+        )
         if cached is None or cached.authority != cluster.root_ca.cert or cached.until < now:
             pair = access.server_pair(cluster, self._hosts(), now=self._backend.now())
             context = tls.api_context(pair.key, pair.cert, cluster.root_ca.cert)
@@ -154,7 +160,7 @@ class RemoteApi:
 
 async def _refuse(exchange: Exchange) -> None:
     """Tell a caller with a certificate of the cluster why it is of no use here."""
-    answer = error_answer(
+    answer = error_response(
         NotAllowed(
             "this certificate gives no access to the API: it was revoked, has expired, or "
             "belongs to a node",

@@ -34,7 +34,7 @@ class _Transport(trio.abc.Stream):
 ServerTlsStream = trio.SSLStream[_Transport]
 
 
-def secured(raw: trio.SocketStream, context: ssl.SSLContext) -> ServerTlsStream:
+def wrap_server_tls(raw: trio.SocketStream, context: ssl.SSLContext) -> ServerTlsStream:
     """The server's side of TLS on a connection."""
     return trio.SSLStream(_Transport(raw), context, server_side=True)
 

@@ -19,7 +19,7 @@ from swarmlet.api.calls import (
     BODY_SECONDS,
     ApiCall,
     ApiResponse,
-    error_answer,
+    error_response,
     parse_query,
 )
 from swarmlet.api.elsewhere import ContainerRouter, ProxyTarget, is_inspection
@@ -28,12 +28,18 @@ from swarmlet.api.freshness import stale_reason
 from swarmlet.api.http1 import HttpLimits, HttpServer
 from swarmlet.api.metrics import MetricsExporter
 from swarmlet.api.proxy import EngineProxy
-from swarmlet.api.routes import Route, find, is_ours
-from swarmlet.api.versions import NEWEST, OF_RELEASE, check_version, demand_known, split_version
+from swarmlet.api.routes import Route, find_route, is_swarm_path
+from swarmlet.api.versions import (
+    NEWEST,
+    OF_RELEASE,
+    check_version,
+    require_supported,
+    split_version,
+)
 from swarmlet.engine import older
 from swarmlet.engine.gate import EngineHttpClient
 from swarmlet.engine.tunnel import RawHeaders
-from swarmlet.engine.versions import ApiVersion, clamp, dotted
+from swarmlet.engine.versions import ApiVersion, clamp, format_version
 from swarmlet.errors import InvalidInput, NotFound, SwarmletError, Unavailable, first_of
 from swarmlet.pacing import Pacer
 
@@ -53,7 +59,7 @@ class Api:
         self._backend = backend
         self._engine = engine
         system = platform.system().lower().encode()
-        api_version = dotted(NEWEST).encode()
+        api_version = format_version(NEWEST).encode()
         self._proxy = EngineProxy(patches={b"api-version": api_version})
         #: What every answer of our own begins with.
         self._first_headers: RawHeaders = [
@@ -70,12 +76,12 @@ class Api:
     async def __call__(self, exchange: Exchange) -> None:
         """Answer one exchange."""
         try:
-            with plain_errors():
+            with unwrap_errors():
                 await self._dispatch(exchange)
         except SwarmletError as exc:
             if exchange.started:  # the client is told by a cut, and the log why
                 raise ResponseTruncated(exc.message) from exc
-            await self._respond(exchange, error_answer(exc))
+            await self._respond(exchange, error_response(exc))
 
     async def _dispatch(self, exchange: Exchange) -> None:
         path, _, query = exchange.request.target.partition(b"?")
@@ -89,8 +95,8 @@ class Api:
                 await self._forward_to_node(exchange, node_target, version, query)
                 return
             segments = _segments(path)
-        matched = find(exchange.request.method, segments)
-        if matched is None and not is_ours(segments):
+        matched = find_route(exchange.request.method, segments)
+        if matched is None and not is_swarm_path(segments):
             location = self._remote_containers.place(segments) or ProxyTarget("", path.decode())
             if exchange.request.method == "GET" and is_inspection(segments):
                 call = self._call(exchange, version, {"id": segments[1]}, query)
@@ -134,13 +140,18 @@ class Api:
         query: bytes,
         body: bytes | None = None,
     ) -> None:
-        features = older.of_query(
+        features = older.query_features(
             exchange.request.method, unquote(path.decode("latin-1")), query.decode("latin-1")
         )
-        await demand_known(self._engine, version, features)
+        await require_supported(self._engine, version, features)
         engine_version = clamp(version, await self._engine.versions())
-        query = older.query_for(engine_version, path, query)
-        target = b"/v" + dotted(engine_version).encode() + path + (b"?" + query if query else b"")
+        query = older.translate_query(engine_version, path, query)
+        target = (
+            b"/v"
+            + format_version(engine_version).encode()
+            + path
+            + (b"?" + query if query else b"")
+        )
         await self._proxy.forward(exchange, self._engine, target, body)
 
     async def _inspect(self, call: ApiCall, location: ProxyTarget, query: bytes) -> ApiResponse:
@@ -159,7 +170,9 @@ class Api:
                 engine = await self._backend.engine_of(location.node_id)
             else:
                 version = clamp(version, await engine.versions())
-            target = f"/v{dotted(version)}{location.path}{'?' * bool(query)}{query.decode()}"
+            target = (
+                f"/v{format_version(version)}{location.path}{'?' * bool(query)}{query.decode()}"
+            )
             answer = await engine.ask("GET", target, seconds=COMMAND_SECONDS)
         except Unavailable as exc:
             if requested_task is None:
@@ -170,7 +183,7 @@ class Api:
             call, details, task if location.node_id else None
         )
         if requested_task is not None:
-            details = shapes.task(requested_task, self._backend.view()) | details
+            details = shapes.task_to_json(requested_task, self._backend.view()) | details
         return ApiResponse(details)
 
     async def _forward_to_node(
@@ -178,7 +191,9 @@ class Api:
     ) -> None:
         """Pass a call on to another node's engine, which is asked in a version that it speaks."""
         engine = await self._backend.engine_of(location.node_id)
-        target = f"/v{dotted(version)}{location.path}".encode() + (b"?" + query if query else b"")
+        target = f"/v{format_version(version)}{location.path}".encode() + (
+            b"?" + query if query else b""
+        )
         if not (exchange.request.method == "POST" and location.makes_command):
             await self._proxy.forward(exchange, engine, target)
             return
@@ -234,7 +249,7 @@ def _segments(path: bytes) -> tuple[str, ...]:
 
 
 @contextmanager
-def plain_errors() -> Iterator[None]:
+def unwrap_errors() -> Iterator[None]:
     """Take what happened out of the group that a nursery of the daemon wrapped it in.
 
     A client that has gone comes first: nobody is left to tell of the rest. So it is when the

@@ -8,16 +8,16 @@ from swarmlet.api.shapes import rfc3339
 from swarmlet.api.streaming import Fragments, json_array, json_object
 from swarmlet.control import health
 from swarmlet.control.health import SlotProblem, SlotProblemCause
-from swarmlet.control.lacking import lacking
+from swarmlet.control.lacking import unmet_requirements
 from swarmlet.model.objects import Service, Task
 from swarmlet.state.store import StoreView
 
 Json = dict[str, Any]
 
 
-def counts(service: Service, view: StoreView) -> health.Steps[Json]:
+def task_counts_to_json(service: Service, view: StoreView) -> health.Steps[Json]:
     """How many tasks a service has and wants (``status=true``)."""
-    task_counts = yield from health.count(view, service)
+    task_counts = yield from health.count_tasks(view, service)
     return {
         "RunningTasks": task_counts.running,
         "DesiredTasks": task_counts.wanted,
@@ -25,12 +25,12 @@ def counts(service: Service, view: StoreView) -> health.Steps[Json]:
     }
 
 
-def document(service: Service, view: StoreView, *, detailed: bool) -> Fragments:
+def health_to_json(service: Service, view: StoreView, *, detailed: bool) -> Fragments:
     """Where a service stands, and why (``health=true``, which is not Docker's).
 
     ``detailed`` (``health=why``) looks at all nodes for those tasks that have no place.
     """
-    status = yield from health.judge(view, service)
+    status = yield from health.evaluate_health(view, service)
     fields = {
         "State": status.state,
         "RunningTasks": status.counts.running,
@@ -59,7 +59,7 @@ def _reasons(
         key = reason.task.spec_version, reason.task.node_id
         placeless = detailed and reason.cause is SlotProblemCause.NO_PLACE
         if placeless and key not in shortages:
-            shortages[key] = yield from lacking(view, reason.task)
+            shortages[key] = yield from unmet_requirements(view, reason.task)
         yield _reason(reason, view) | {"Lacking": shortages[key] if placeless else ()}
 
 

@@ -20,20 +20,25 @@ from swarmlet.api import (
 )
 from swarmlet.api.attachments import RequestedNetworks, with_changed_networks, with_network_ids
 from swarmlet.api.calls import ApiCall, ApiResponse, Json
-from swarmlet.api.freshness import cluster_of, fresh_view
+from swarmlet.api.freshness import fresh_view, require_cluster
 from swarmlet.api.older_clients import with_newer_fields
 from swarmlet.control import constraints
-from swarmlet.control.updater import MANUAL_ROLLBACK, previous_spec, rolled_back, updated
+from swarmlet.control.updater import (
+    MANUAL_ROLLBACK,
+    previous_spec,
+    with_new_spec,
+    with_previous_spec,
+)
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, OutOfSequence
-from swarmlet.manager.proposer import written_anew
+from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model import host_access
-from swarmlet.model.nicknames import nickname
+from swarmlet.model.nicknames import generate_name
 from swarmlet.model.objects import Service
 from swarmlet.model.revisions import Author
 from swarmlet.model.specs import ResourceRequirements, ServiceSpec
 from swarmlet.model.validate import (
     FieldProblem,
-    refuse,
+    raise_problems,
     service_change_problems,
     service_problems,
     service_warnings,
@@ -57,21 +62,23 @@ _HAS_SWAP: Final = (1, 52)
 _LIST_CACHE: Final = WeakKeyDictionary[Service, bytes]()
 
 
-async def listing(call: ApiCall) -> ApiResponse:
+async def list_services(call: ApiCall) -> ApiResponse:
     """``GET /services``."""
-    criteria = filters.parse(call.query.get("filters", ""), filters.SERVICE_FILTERS)
+    criteria = filters.parse_filters(call.query.get("filters", ""), filters.SERVICE_FILTERS)
     view = await fresh_view(call)
     entries = _list_entries(view, criteria, with_status=call.checked_flag("status"))
-    return await streaming.answer(call, streaming.json_array(entries))
+    return await streaming.respond_json(call, streaming.json_array(entries))
 
 
 def _list_entries(
     view: StoreView, criteria: filters.Filters, *, with_status: bool
 ) -> Iterator[Json | None]:
-    for service in sorted(filters.services(view, criteria), key=attrgetter("id")):
+    for service in sorted(filters.filter_services(view, criteria), key=attrgetter("id")):
         encoded = _list_entry(service, view)
         if with_status:
-            status = msgspec.json.encode((yield from service_status.counts(service, view)))
+            status = msgspec.json.encode(
+                (yield from service_status.task_counts_to_json(service, view))
+            )
             encoded = b'%s,"ServiceStatus":%s}' % (encoded.removesuffix(b"}"), status)
         yield msgspec.Raw(encoded)
 
@@ -80,37 +87,43 @@ def _list_entry(service: Service, view: StoreView) -> bytes:
     """Only the service itself counts: networks keep their subnets."""
     encoded = _LIST_CACHE.get(service)
     if encoded is None:
-        encoded = _LIST_CACHE[service] = msgspec.json.encode(shapes.service(service, view))
+        encoded = _LIST_CACHE[service] = msgspec.json.encode(shapes.service_to_json(service, view))
     return encoded
 
 
-async def inspect(call: ApiCall) -> ApiResponse:
+async def inspect_service(call: ApiCall) -> ApiResponse:
     """``GET /services/{id}``; with ``health=true``, which Docker has not, how it stands."""
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
-    response = shapes.service(service, view, with_defaults=call.checked_flag("insertDefaults"))
+    response = shapes.service_to_json(
+        service, view, with_defaults=call.checked_flag("insertDefaults")
+    )
     if call.flag("health"):
         detailed = call.query["health"] == "why"
-        response["Health"] = service_status.document(service, view, detailed=detailed)
-        return await streaming.answer(call, streaming.json_object(response))
+        response["Health"] = service_status.health_to_json(service, view, detailed=detailed)
+        return await streaming.respond_json(call, streaming.json_object(response))
     return ApiResponse(response)
 
 
-async def create(call: ApiCall) -> ApiResponse:
+async def create_service(call: ApiCall) -> ApiResponse:
     """``POST /services/create``."""
     backend = call.backend
     backend.view()  # a node that is no manager says so before anything else
     ident = backend.new_id()
     spec = _with_default_name(await call.body(ServiceSpec), ident, backend.view())
-    refuse(problems(spec))
+    raise_problems(spec_problems(spec))
     _require_storable(backend.view(), spec)
     await _require_privileges_allowed(call, spec)
     network_fields = await call.body(RequestedNetworks)
     spec = with_changed_networks(spec, network_fields, ServiceSpec(), backend.view())
     spec = await with_network_ids(call, spec)
-    spec, port_warnings = await port_conflicts.settled(backend, spec)
-    service = Service(id=ident, spec=shapes.accepted(spec), registry_auth=_registry_auth(call))
-    await backend.propose(PutService(service=service, expect=0, author=await callers.author(call)))
+    spec, port_warnings = await port_conflicts.resolve_port_conflicts(backend, spec)
+    service = Service(
+        id=ident, spec=shapes.strip_client_defaults(spec), registry_auth=_registry_auth(call)
+    )
+    await backend.propose(
+        PutService(service=service, expect=0, author=await callers.identify_author(call))
+    )
     warnings = [*_warnings(spec, await call.raw_body()), *port_warnings]
     extra = {"Warnings": warnings} if warnings else {}
     return ApiResponse({"ID": service.id, **extra}, 201)
@@ -120,19 +133,19 @@ def _with_default_name(spec: ServiceSpec, ident: str, view: StoreView) -> Servic
     """The spec with a name, if only one that says nothing."""
     if spec.name:
         return spec
-    name = nickname(ident)
+    name = generate_name(ident)
     name_taken = view.service_named(name) is not None
     return replace(spec, name=f"{name}_{ident[:5]}" if name_taken else name)
 
 
-async def update(call: ApiCall) -> ApiResponse:
+async def update_service(call: ApiCall) -> ApiResponse:
     """``POST /services/{id}/update``: replaces the whole spec, or goes back to the previous one."""
     call.backend.view()  # a node that is no manager says so before anything else
     version = call.object_version()
     rollback = _rollback(call)
     requested = await call.body(ServiceSpec)
-    author = await callers.author(call)
-    return await written_anew(
+    author = await callers.identify_author(call)
+    return await retry_on_conflict(
         lambda: _write(call, version, requested, author, rollback), tries=_TRIES
     )
 
@@ -151,11 +164,11 @@ async def _write(
             MANUAL_ROLLBACK if rollback == _PREVIOUS else f"{MANUAL_ROLLBACK} to version {rollback}"
         )
         revision_spec = (
-            None if rollback == _PREVIOUS else history.spec_of(view, service, int(rollback))
+            None if rollback == _PREVIOUS else history.spec_at_version(view, service, int(rollback))
         )
         spec, changed = (
             service.spec,
-            rolled_back(service, call.backend.now(), revision_spec, reason),
+            with_previous_spec(service, call.backend.now(), revision_spec, reason),
         )
         await _require_privileges_allowed(call, changed.spec)
     else:
@@ -163,7 +176,7 @@ async def _write(
         requested = with_newer_fields(requested, service.spec, body, call.version)
         if call.version < _HAS_SWAP:
             requested = _with_swap(requested, service.spec)
-        refuse(problems(requested) + service_change_problems(service.spec, requested))
+        raise_problems(spec_problems(requested) + service_change_problems(service.spec, requested))
         _require_storable(view, requested)
         await _require_privileges_allowed(call, requested)
         network_fields = await call.body(RequestedNetworks)
@@ -171,11 +184,15 @@ async def _write(
             requested, network_fields, service.spec, call.backend.view()
         )
         requested = await with_network_ids(call, requested)
-        requested, port_warnings = await port_conflicts.settled(call.backend, requested, service)
+        requested, port_warnings = await port_conflicts.resolve_port_conflicts(
+            call.backend, requested, service
+        )
         view = call.backend.view()
         spec, changed = (
             requested,
-            updated(service, shapes.accepted(requested), view, call.backend.now()),
+            with_new_spec(
+                service, shapes.strip_client_defaults(requested), view, call.backend.now()
+            ),
         )
         changed = replace(changed, registry_auth=_auth_of_update(call, service))
     await call.backend.propose(
@@ -203,18 +220,18 @@ def _with_swap(requested: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
 
 def _require_storable(view: StoreView, spec: ServiceSpec) -> None:
     """Raise FailedPrecondition for what managers of an older release would leave out."""
-    if names := formats.lost(spec, view.format):
+    if names := formats.dropped_fields(spec, view.format):
         raise FailedPrecondition(
             f"{', '.join(names)}: a manager with an older release of swarmlet cannot store this",
             advice="upgrade swarmlet on all managers, then try again",
         )
 
 
-def problems(spec: ServiceSpec) -> list[FieldProblem]:
+def spec_problems(spec: ServiceSpec) -> list[FieldProblem]:
     """Everything that is wrong with a spec, constraints included (the scheduler reads those)."""
     return service_problems(spec) + [
         FieldProblem("TaskTemplate.Placement.Constraints", text)
-        for text in constraints.problems(spec.task_template.where.constraints)
+        for text in constraints.constraint_problems(spec.task_template.where.constraints)
     ]
 
 
@@ -226,11 +243,11 @@ def _warnings(spec: ServiceSpec, body: bytes) -> list[str]:
 
 async def _require_privileges_allowed(call: ApiCall, spec: ServiceSpec) -> None:
     """Raise NotAllowed for a service that wants power over hosts where no service may have it."""
-    powers = host_access.read(spec.template.container.labels).powers
+    powers = host_access.parse_host_access(spec.template.container.labels).powers
     if not powers:
         return
     await fresh_view(call)
-    if not host_access.allowed(cluster_of(call.backend).spec.labels):
+    if not host_access.is_allowed(require_cluster(call.backend).spec.labels):
         raise NotAllowed(
             f"service {spec.name} asks for {', '.join(powers)}, which this swarm does not "
             "allow; swarmlet update --allow-privileged allows it to everybody who can create "
@@ -238,7 +255,7 @@ async def _require_privileges_allowed(call: ApiCall, spec: ServiceSpec) -> None:
         )
 
 
-async def remove(call: ApiCall) -> ApiResponse:
+async def remove_service(call: ApiCall) -> ApiResponse:
     """``DELETE /services/{id}``."""
     service = find_service(await fresh_view(call), call.params["id"])
     await call.backend.propose(DeleteService(id=service.id))

@@ -134,7 +134,7 @@ def _tls_of(description: NodeDescription, cluster: Cluster) -> Json:
 # --- node ---------------------------------------------------------------------------------------
 
 
-def node(node: Node, cluster: Cluster | None, health: dict[str, ManagerHealth]) -> Json:
+def node_to_json(node: Node, cluster: Cluster | None, health: dict[str, ManagerHealth]) -> Json:
     """A node."""
     status = {"State": node.status.state.value}
     status |= {"Message": node.status.message} if node.status.message else {}
@@ -176,12 +176,15 @@ def _manager_status(node: Node, health: ManagerHealth | None) -> Json:
 # --- service ------------------------------------------------------------------------------------
 
 
-def service(service: Service, view: StoreView, *, with_defaults: bool = False) -> Json:
+def service_to_json(service: Service, view: StoreView, *, with_defaults: bool = False) -> Json:
     """A service; ``with_defaults`` fills what its spec leaves open (``insertDefaults``)."""
-    document = {**_head(service), "Spec": service_spec(service.spec, with_defaults=with_defaults)}
+    document = {
+        **_head(service),
+        "Spec": service_spec_to_json(service.spec, with_defaults=with_defaults),
+    }
     document["Version"] = {"Index": service.written or service.version}
     if service.previous_spec is not None:
-        document["PreviousSpec"] = service_spec(service.previous_spec)
+        document["PreviousSpec"] = service_spec_to_json(service.previous_spec)
     document["Endpoint"] = _endpoint(service, view)
     if service.update_status is not None:
         document["UpdateStatus"] = _update_status(service.update_status)
@@ -197,7 +200,7 @@ def _index(number: int) -> Json:
     return {"Index": number} if number else {}
 
 
-def service_spec(spec: ServiceSpec, *, with_defaults: bool = False) -> Json:
+def service_spec_to_json(spec: ServiceSpec, *, with_defaults: bool = False) -> Json:
     """A service's spec."""
     document = _spec(spec)
     template = replace(spec.task_template, networks=spec.joined)  # where the newest clients look
@@ -320,7 +323,7 @@ def _update_status(status: UpdateStatus) -> Json:
 # --- task ---------------------------------------------------------------------------------------
 
 
-def task(task: Task, view: StoreView) -> Json:
+def task_to_json(task: Task, view: StoreView) -> Json:
     """A task."""
     return TaskSerializer(view).shape(task)
 
@@ -335,7 +338,7 @@ class TaskSerializer:
 
     def shape(self, task: Task) -> Json:
         """A task."""
-        task = lost_nodes.shown(self._view, task)
+        task = lost_nodes.displayed_task(self._view, task)
         resources = [_spec(resource) for resource in task.generic_resources]
         document = {
             **_head(task),
@@ -397,7 +400,7 @@ def _swarm_network(network: Network) -> Json:
     }
 
 
-def ipam_config(network: Network) -> Json:
+def ipam_config_to_json(network: Network) -> Json:
     """The addresses of a network."""
     requested = network.spec.addresses
     return {
@@ -426,7 +429,7 @@ def _task_status(status: TaskStatus, ports: tuple[PortConfig, ...]) -> Json:
 # --- secret, config -----------------------------------------------------------------------------
 
 
-def file(obj: Secret | Config) -> Json:
+def file_to_json(obj: Secret | Config) -> Json:
     """A secret, without its data, or a config, with it."""
     spec = _spec(obj.spec)
     if isinstance(obj, Config):
@@ -437,7 +440,7 @@ def file(obj: Secret | Config) -> Json:
 # --- swarm --------------------------------------------------------------------------------------
 
 
-def event(event: ClusterEvent) -> Json:
+def event_to_json(event: ClusterEvent) -> Json:
     """An event. Go's encoder sorts attributes, and so do we."""
     return {
         "Type": event.kind,
@@ -449,7 +452,7 @@ def event(event: ClusterEvent) -> Json:
     }
 
 
-def cluster_spec(spec: ClusterSpec) -> Json:
+def cluster_spec_to_json(spec: ClusterSpec) -> Json:
     """The cluster's spec: every section is always there."""
     document = _spec(spec)
     return {
@@ -457,7 +460,7 @@ def cluster_spec(spec: ClusterSpec) -> Json:
         "Labels": spec.labels,
         "Orchestration": {"TaskHistoryRetentionLimit": defaults.history_limit(spec)},
         "Raft": {**_RAFT, **document.get("Raft", {})},
-        "Dispatcher": {"HeartbeatPeriod": defaults.heartbeat(spec)},
+        "Dispatcher": {"HeartbeatPeriod": defaults.heartbeat_period(spec)},
         "CAConfig": {**document.get("CAConfig", {}), "NodeCertExpiry": defaults.cert_expiry(spec)},
         "TaskDefaults": document.get("TaskDefaults", {}),
         "EncryptionConfig": {"AutoLockManagers": False, **document.get("EncryptionConfig", {})},
@@ -468,16 +471,16 @@ def raft_warnings(spec: ClusterSpec) -> list[str]:
     """For ``/info``: the answer to an update of the cluster has no place for a warning."""
     return [
         f"WARNING: the swarm's setting Raft.{name} has no effect in swarmlet"
-        for name, value in cluster_spec(spec)["Raft"].items()
+        for name, value in cluster_spec_to_json(spec)["Raft"].items()
         if value != _RAFT[name]
     ]
 
 
-def cluster(cluster: Cluster) -> Json:
+def cluster_to_json(cluster: Cluster) -> Json:
     """The cluster, without its secrets (``/info``)."""
     return {
         **_head(cluster),
-        "Spec": cluster_spec(cluster.spec),
+        "Spec": cluster_spec_to_json(cluster.spec),
         "TLSInfo": _tls_info(cluster.root_ca.cert, (cluster.next_ca or cluster.root_ca).cert),
         "RootRotationInProgress": cluster.next_ca is not None,
         "DefaultAddrPool": cluster.address_pools or None,
@@ -486,13 +489,13 @@ def cluster(cluster: Cluster) -> Json:
     }
 
 
-def swarm(stored: Cluster) -> Json:
+def swarm_to_json(stored: Cluster) -> Json:
     """The cluster with its join tokens (``GET /swarm``)."""
     tokens = {"Worker": stored.tokens.worker, "Manager": stored.tokens.manager}
-    return {**cluster(stored), "JoinTokens": tokens}
+    return {**cluster_to_json(stored), "JoinTokens": tokens}
 
 
-def swarm_info(local: LocalState, view: StoreView | None) -> Json:
+def swarm_info_to_json(local: LocalState, view: StoreView | None) -> Json:
     """The ``Swarm`` section of ``/info``; ``view`` is None on a node that is no manager."""
     managers = [{"NodeID": node_id, "Addr": addr} for node_id, addr in local.managers]
     document: Json = {
@@ -508,11 +511,11 @@ def swarm_info(local: LocalState, view: StoreView | None) -> Json:
         document["Nodes"] = len(nodes)
         document["Managers"] = sum(n.role is Role.MANAGER for n in nodes)
         if view.cluster is not None:
-            document["Cluster"] = cluster(view.cluster)
+            document["Cluster"] = cluster_to_json(view.cluster)
     return document
 
 
-def accepted(spec: ServiceSpec) -> ServiceSpec:
+def strip_client_defaults(spec: ServiceSpec) -> ServiceSpec:
     """A spec as it is stored: the words that clients add to every update mean what "" means.
 
     The stock client sends back what it read, ``Isolation`` and ``Runtime`` included; stored as
@@ -528,4 +531,4 @@ def accepted(spec: ServiceSpec) -> ServiceSpec:
         runtime="" if template.runtime == "container" else template.runtime,
         placement=template.where,
     )
-    return defaults.normalized(replace(spec, task_template=template))
+    return defaults.normalize_spec(replace(spec, task_template=template))

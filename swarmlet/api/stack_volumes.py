@@ -41,7 +41,7 @@ class VolumeRemoval(msgspec.Struct, rename="pascal"):
     error: str = ""
 
 
-async def remove(call: ApiCall) -> ApiResponse:
+async def remove_stack_volumes(call: ApiCall) -> ApiResponse:
     """Remove them; what is in use, or on a node that does not answer, is told with the reason."""
     stack = call.params["name"]
     view = await fresh_view(call)

@@ -50,7 +50,7 @@ def json_object(fields: Mapping[str, Json | Fragments]) -> Fragments:
     yield b"}"
 
 
-def in_order(
+def sort_incrementally(
     objects: Iterable[T], key: Callable[[T], Any] = attrgetter("id")
 ) -> Iterator[T | None]:
     """Copy objects in one step and sort them in many; None stands for such a step."""
@@ -62,22 +62,24 @@ def in_order(
     yield from heapq.merge(*runs, key=key)
 
 
-def joined(document: Fragments) -> bytes:
+def join_fragments(document: Fragments) -> bytes:
     """A whole document at once, for a caller without an event loop."""
     return b"".join(filter(None, document))
 
 
-async def answer(call: ApiCall, document: Fragments) -> ApiResponse:
+async def respond_json(call: ApiCall, document: Fragments) -> ApiResponse:
     """Answer with a document. It ends with a newline, as those of Go's encoder do."""
     fragments = chain(document, (b"\n",))
     first, has_more = await _next_chunk(call, fragments)
     if not has_more:
         return ApiResponse(first)
     headers = [(b"Content-Type", b"application/json")]
-    return ApiResponse(headers=headers, stream=lambda: send(call, chain((first,), fragments)))
+    return ApiResponse(
+        headers=headers, stream=lambda: send_fragments(call, chain((first,), fragments))
+    )
 
 
-async def send(call: ApiCall, fragments: Fragments) -> None:
+async def send_fragments(call: ApiCall, fragments: Fragments) -> None:
     """Send fragments in an answer that has begun.
 
     Raises ResponseTruncated if the client stops reading.

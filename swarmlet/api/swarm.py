@@ -6,14 +6,14 @@ from msgspec.structs import replace
 from swarmlet.api import shapes
 from swarmlet.api.backend import InitRequest, JoinRequest
 from swarmlet.api.calls import ApiCall, ApiResponse
-from swarmlet.api.freshness import cluster_of, demand_unedited, fresh_view
+from swarmlet.api.freshness import fresh_view, require_cluster, require_unedited
 from swarmlet.errors import InvalidInput
-from swarmlet.manager.proposer import written_anew
+from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model.naming import docker_name
 from swarmlet.model.networks import DEFAULT_DATA_PORT, DEFAULT_POOLS, DEFAULT_SUBNET_SIZE
 from swarmlet.model.objects import Cluster
 from swarmlet.model.specs import Availability, ClusterSpec, EncryptionConfig
-from swarmlet.model.validate import cluster_problems, refuse
+from swarmlet.model.validate import cluster_problems, raise_problems
 from swarmlet.model.validate_network import pool_problems
 from swarmlet.security import ca_rotation, keyring
 from swarmlet.state.commands import PutCluster
@@ -52,10 +52,10 @@ def _availability(word: str) -> Availability:
         raise InvalidInput(f'invalid Availability: "{word}"') from None
 
 
-async def inspect(call: ApiCall) -> ApiResponse:
+async def inspect_swarm(call: ApiCall) -> ApiResponse:
     """``GET /swarm``."""
     await fresh_view(call)
-    return ApiResponse(shapes.swarm(cluster_of(call.backend)))
+    return ApiResponse(shapes.swarm_to_json(require_cluster(call.backend)))
 
 
 def _spec_with_autolock(body: InitBody) -> ClusterSpec:
@@ -77,11 +77,11 @@ def _pools(body: InitBody) -> tuple[str, ...]:
     return tuple(pool for pool in body.default_addr_pool if pool)
 
 
-async def init(call: ApiCall) -> ApiResponse:
+async def init_swarm(call: ApiCall) -> ApiResponse:
     """``POST /swarm/init``."""
     body = await call.body(InitBody)
     pools = _pools(body)
-    refuse(
+    raise_problems(
         cluster_problems(body.spec) + pool_problems(pools, body.subnet_size, body.data_path_port)
     )
     request = InitRequest(
@@ -98,7 +98,7 @@ async def init(call: ApiCall) -> ApiResponse:
     return ApiResponse(await call.backend.init(request))
 
 
-async def join(call: ApiCall) -> ApiResponse:
+async def join_swarm(call: ApiCall) -> ApiResponse:
     """``POST /swarm/join``."""
     body = await call.body(JoinBody)
     if not body.remote_addrs:
@@ -119,7 +119,7 @@ async def join(call: ApiCall) -> ApiResponse:
     return ApiResponse()
 
 
-async def leave(call: ApiCall) -> ApiResponse:
+async def leave_swarm(call: ApiCall) -> ApiResponse:
     """``POST /swarm/leave``."""
     await call.backend.leave(force=call.flag("force"))
     return ApiResponse()
@@ -127,40 +127,40 @@ async def leave(call: ApiCall) -> ApiResponse:
 
 def _settings(cluster: Cluster) -> tuple[object, ...]:
     """What an update can change, but for the tokens; equal for what is shown alike."""
-    return shapes.cluster_spec(cluster.spec), cluster.next_ca, cluster.unlock_key
+    return shapes.cluster_spec_to_json(cluster.spec), cluster.next_ca, cluster.unlock_key
 
 
-async def update(call: ApiCall) -> ApiResponse:
+async def update_swarm(call: ApiCall) -> ApiResponse:
     """``POST /swarm/update``: settings and the CA, then tokens."""
     version = call.object_version()
     worker, manager = map(call.checked_flag, ("rotateWorkerToken", "rotateManagerToken"))
     spec = await call.body(ClusterSpec)
-    refuse(cluster_problems(spec))
-    await written_anew(lambda: _write(call, version, spec))
+    raise_problems(cluster_problems(spec))
+    await retry_on_conflict(lambda: _write(call, version, spec))
     if worker or manager:
-        await written_anew(lambda: call.backend.rotate_tokens(worker=worker, manager=manager))
+        await retry_on_conflict(lambda: call.backend.rotate_tokens(worker=worker, manager=manager))
     return ApiResponse()
 
 
 async def _write(call: ApiCall, version: int, spec: ClusterSpec) -> None:
     """Raises OutOfSequence, also when only what managers noted is news."""
     view = await fresh_view(call)
-    cluster = cluster_of(call.backend)
-    demand_unedited(view, cluster, version)
+    cluster = require_cluster(call.backend)
+    require_unedited(view, cluster, version)
     named_spec = replace(spec, name=spec.name or "default")
     rotate = call.checked_flag("rotateManagerUnlockKey")
     changed = replace(
-        ca_rotation.requested(cluster, named_spec, call.backend.now()),
+        ca_rotation.apply_ca_config(cluster, named_spec, call.backend.now()),
         unlock_key=keyring.unlock_key_for(spec, cluster.unlock_key, rotate=rotate),
     )
     if _settings(changed) != _settings(cluster):
         await call.backend.propose(PutCluster(cluster=changed, expect=cluster.version))
 
 
-async def unlock_key(call: ApiCall) -> ApiResponse:
+async def get_unlock_key(call: ApiCall) -> ApiResponse:
     """``GET /swarm/unlockkey``: "" while autolock is off."""
     await fresh_view(call)
-    return ApiResponse({"UnlockKey": cluster_of(call.backend).unlock_key})
+    return ApiResponse({"UnlockKey": require_cluster(call.backend).unlock_key})
 
 
 class UnlockBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
@@ -169,7 +169,7 @@ class UnlockBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
     unlock_key: str = ""
 
 
-async def unlock(call: ApiCall) -> ApiResponse:
+async def unlock_swarm(call: ApiCall) -> ApiResponse:
     """``POST /swarm/unlock``."""
     await call.backend.unlock((await call.body(UnlockBody)).unlock_key)
     return ApiResponse()

@@ -12,7 +12,7 @@ from swarmlet import __version__
 from swarmlet.api import shapes
 from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.versions import NEWEST, OLDEST
-from swarmlet.engine.versions import ApiVersion, EngineVersions, dotted
+from swarmlet.engine.versions import ApiVersion, EngineVersions, format_version
 from swarmlet.errors import EngineError, EngineUnavailable, Unavailable
 from swarmlet.model.specs import Role
 from swarmlet.obs.metrics import CONTENT_TYPE
@@ -20,8 +20,8 @@ from swarmlet.state.store import StoreView
 
 Json = dict[str, Any]
 
-_NEWEST: Final = dotted(NEWEST)
-_OLDEST: Final = dotted(OLDEST)
+_NEWEST: Final = format_version(NEWEST)
+_OLDEST: Final = format_version(OLDEST)
 
 
 async def ping(call: ApiCall) -> ApiResponse:
@@ -30,7 +30,7 @@ async def ping(call: ApiCall) -> ApiResponse:
         (b"Content-Type", b"text/plain; charset=utf-8"),
         (b"Cache-Control", b"no-cache, no-store, must-revalidate"),
         (b"Pragma", b"no-cache"),
-        (b"Swarm", swarm_word(call).encode()),
+        (b"Swarm", swarm_header(call).encode()),
     ]
     engine = await _engine(call)
     if engine is not None and engine.experimental:
@@ -41,7 +41,7 @@ async def ping(call: ApiCall) -> ApiResponse:
     return ApiResponse(body, headers=headers)
 
 
-def swarm_word(call: ApiCall) -> str:
+def swarm_header(call: ApiCall) -> str:
     """The ``Swarm`` header: ``active/manager``, ``inactive`` and so on."""
     local = call.backend.local()
     if local.state != "active":
@@ -56,7 +56,7 @@ async def _engine(call: ApiCall) -> EngineVersions | None:
         return None
 
 
-async def version(call: ApiCall) -> ApiResponse:
+async def get_version(call: ApiCall) -> ApiResponse:
     """The engine's version with ours in it: clients print both."""
     try:
         body = await _engine_json(call, "/version")
@@ -89,14 +89,14 @@ def _fallback_version() -> Json:
     }
 
 
-async def info(call: ApiCall) -> ApiResponse:
+async def get_info(call: ApiCall) -> ApiResponse:
     """The engine's information with our ``Swarm`` section."""
     try:
         body = await _engine_json(call, "/info", call.version)
     except EngineUnavailable as exc:
         body = _fallback_info(exc.message)
     view = manager_view(call)
-    body["Swarm"] = shapes.swarm_info(call.backend.local(), view)
+    body["Swarm"] = shapes.swarm_info_to_json(call.backend.local(), view)
     if view is not None and view.cluster and (warnings := shapes.raft_warnings(view.cluster.spec)):
         body["Warnings"] = [*(body.get("Warnings") or ()), *warnings]
     return ApiResponse(body)
@@ -127,6 +127,6 @@ async def _engine_json(call: ApiCall, target: str, version: ApiVersion | None = 
     return msgspec.json.decode(answer.body, type=Json)
 
 
-async def metrics(call: ApiCall) -> ApiResponse:
+async def get_metrics(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/metrics``, on every node."""
     return ApiResponse(await call.metrics(), headers=[(b"Content-Type", CONTENT_TYPE.encode())])

@@ -10,17 +10,17 @@ from swarmlet.state.lookup import find_node, find_service, find_task
 from swarmlet.state.store import StoreView
 
 
-async def listing(call: ApiCall) -> ApiResponse:
+async def list_tasks(call: ApiCall) -> ApiResponse:
     """``GET /tasks``."""
-    criteria = dict(filters.parse(call.query.get("filters", ""), filters.TASK_FILTERS))
+    criteria = dict(filters.parse_filters(call.query.get("filters", ""), filters.TASK_FILTERS))
     view = await fresh_view(call)
     if "service" in criteria:
         criteria["service"] = tuple(_service_id(view, name) for name in criteria["service"])
     if "node" in criteria:
         criteria["node"] = tuple(find_node(view, name).id for name in criteria["node"])
     shape = shapes.TaskSerializer(view).shape
-    tasks = (task and shape(task) for task in filters.tasks(view, criteria))
-    return await streaming.answer(call, streaming.json_array(tasks))
+    tasks = (task and shape(task) for task in filters.filter_tasks(view, criteria))
+    return await streaming.respond_json(call, streaming.json_array(tasks))
 
 
 def _service_id(view: StoreView, name: str) -> str:
@@ -33,7 +33,7 @@ def _service_id(view: StoreView, name: str) -> str:
         raise
 
 
-async def restart(call: ApiCall) -> ApiResponse:
+async def restart_task(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/tasks/{id}/restart``: stop it; its service gets another one in its place."""
     task = find_task(await fresh_view(call), call.params["id"])
     if not task.wanted:
@@ -45,8 +45,8 @@ async def restart(call: ApiCall) -> ApiResponse:
     return ApiResponse()
 
 
-async def inspect(call: ApiCall) -> ApiResponse:
+async def inspect_task(call: ApiCall) -> ApiResponse:
     """``GET /tasks/{id}``."""
     view = await fresh_view(call)
     task = await call.pacer.call(lambda: find_task(view, call.params["id"]))
-    return ApiResponse(shapes.task(task, view))
+    return ApiResponse(shapes.task_to_json(task, view))

@@ -7,7 +7,7 @@ from typing import Final
 from swarmlet.api import wording
 from swarmlet.engine import older
 from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.versions import ApiVersion, dotted, parse_version
+from swarmlet.engine.versions import ApiVersion, format_version, parse_version
 from swarmlet.errors import InvalidInput
 
 #: The range of API versions that is implemented, whatever the engine speaks (``engine.older``):
@@ -37,15 +37,21 @@ def check_version(requested: ApiVersion | None) -> ApiVersion:
     if requested is None:
         return NEWEST
     if requested > NEWEST:
-        raise InvalidInput(wording.TOO_NEW.format(asked=dotted(requested), newest=dotted(NEWEST)))
+        raise InvalidInput(
+            wording.TOO_NEW.format(asked=format_version(requested), newest=format_version(NEWEST))
+        )
     if requested < OLDEST:
-        raise InvalidInput(wording.TOO_OLD.format(asked=dotted(requested), oldest=dotted(OLDEST)))
+        raise InvalidInput(
+            wording.TOO_OLD.format(asked=format_version(requested), oldest=format_version(OLDEST))
+        )
     return requested
 
 
-async def demand_known(
+async def require_supported(
     engine: EngineHttpClient, client: ApiVersion, features: Iterable[older.ApiFeature]
 ) -> None:
     """Raise InvalidInput for what a client's version has, and the engine would ignore."""
-    if unsupported := older.ignored(features, client, (await engine.versions()).newest):
+    if unsupported := older.unsupported_features(
+        features, client, (await engine.versions()).newest
+    ):
         raise InvalidInput("; ".join(unsupported))

@@ -42,14 +42,14 @@ class _Disk(msgspec.Struct, rename="pascal"):
     volumes: list[_Volume] | None = None
 
 
-async def create(call: ApiCall) -> ApiResponse | None:
+async def create_volume(call: ApiCall) -> ApiResponse | None:
     """``POST /volumes/create``."""
     if (await call.body(_CreateVolumeBody)).cluster_volume_spec is not None:
         _refuse()
     return None
 
 
-async def update(call: ApiCall) -> ApiResponse:
+async def update_volume(call: ApiCall) -> ApiResponse:
     """``PUT /volumes/{name}``: only cluster volumes can be changed."""
     del call
     _refuse()
@@ -63,7 +63,7 @@ def _refuse() -> NoReturn:
     )
 
 
-async def prune(call: ApiCall) -> ApiResponse | None:
+async def prune_volumes(call: ApiCall) -> ApiResponse | None:
     """``POST /volumes/prune``: the engine's, if it means the same by it as the client."""
     newest = (await call.engine.versions()).newest
     if call.version < _SPARES_NAMED or newest >= _SPARES_NAMED:

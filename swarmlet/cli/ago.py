@@ -7,7 +7,7 @@ from typing import Final
 _FORM: Final = re.compile(r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(\.\d+)?(Z|[+-]\d\d:\d\d)")
 
 
-def parse(stamp: str) -> dt.datetime | None:
+def parse_timestamp(stamp: str) -> dt.datetime | None:
     """The time of an API timestamp (nanoseconds are dropped); None for none."""
     match = _FORM.fullmatch(stamp)
     if match is None or stamp.startswith("0001-"):
@@ -16,16 +16,16 @@ def parse(stamp: str) -> dt.datetime | None:
     return dt.datetime.fromisoformat(f"{match[1]}{(match[2] or '')[:7]}{zone}")
 
 
-def age(stamp: str, now: dt.datetime | None = None) -> str:
+def format_age(stamp: str, now: dt.datetime | None = None) -> str:
     """``3 seconds ago``; "" when the stamp is none."""
-    moment = parse(stamp)
+    moment = parse_timestamp(stamp)
     if moment is None:
         return ""
     seconds = ((now or dt.datetime.now(dt.UTC)) - moment).total_seconds()
-    return f"{span(max(0, int(seconds)))} ago"
+    return f"{format_elapsed(max(0, int(seconds)))} ago"
 
 
-def span(seconds: int) -> str:
+def format_elapsed(seconds: int) -> str:
     """A length of time in Docker's rough words."""
     if seconds < 1:
         return "less than a second"

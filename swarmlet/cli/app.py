@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from swarmlet.cli import contexts
-from swarmlet.cli.problems import NotConfirmed, plain
+from swarmlet.cli.problems import NotConfirmed, strip_control_chars
 from swarmlet.client import TIMEOUT, Client, DaemonAddress
 
 Json = Any
@@ -64,7 +64,7 @@ class App:
         """Where the daemon is; or several managers, of which one will do."""
         if self._path and not (self.given.host or self.given.context):
             return (self._path,)
-        return contexts.places(self.given, os.environ)
+        return contexts.resolve_addresses(self.given, os.environ)
 
     @property
     def path(self) -> DaemonAddress:
@@ -139,7 +139,7 @@ class App:
 
     def warn(self, text: str) -> None:
         """Print one line that the user should not miss."""
-        line = f"{self.paint('warning:', 'yellow', err=True)} {plain(text)}"
+        line = f"{self.paint('warning:', 'yellow', err=True)} {strip_control_chars(text)}"
         if self._capture is None:
             click.echo(line, err=True, color=True)
         else:
@@ -171,7 +171,9 @@ class App:
             raise NotConfirmed(
                 question, why="there is no terminal to confirm it", advice="add --yes"
             )
-        if not click.confirm(f"{plain(question)}  Continue?", err=True, default=False):
+        if not click.confirm(
+            f"{strip_control_chars(question)}  Continue?", err=True, default=False
+        ):
             raise NotConfirmed("nothing was changed", advice="answer y, or add --yes")
 
     def _warn_stale(self, reason: str) -> None:
@@ -202,9 +204,9 @@ def example(*lines: str) -> str:
     return "\b\nExample:\n" + "\n".join(f"  {line}" for line in lines)
 
 
-def each(app: App, names: Sequence[str], action: Callable[[str], None]) -> None:
+def for_each_name(app: App, names: Sequence[str], action: Callable[[str], None]) -> None:
     """Do something to each name; report failures as they come, then fail if there were any."""
-    from swarmlet.cli.problems import PartialFailure, render
+    from swarmlet.cli.problems import PartialFailure, render_error
     from swarmlet.errors import SwarmletError
 
     failed: list[SwarmletError] = []
@@ -215,6 +217,6 @@ def each(app: App, names: Sequence[str], action: Callable[[str], None]) -> None:
             if len(names) == 1:
                 raise
             failed.append(error)
-            click.echo(render(error, color=app.colorful(err=True)), err=True, color=True)
+            click.echo(render_error(error, color=app.colorful(err=True)), err=True, color=True)
     if failed:
         raise PartialFailure(f"{len(failed)} of {len(names)} failed", advice="see the errors above")

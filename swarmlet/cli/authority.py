@@ -8,8 +8,8 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.options import DETACH, HUSH, TIMEOUT
-from swarmlet.cli.problems import DidNotConverge, UsageError, plain
-from swarmlet.cli.settings import nanos, seconds
+from swarmlet.cli.problems import DidNotConverge, UsageError, strip_control_chars
+from swarmlet.cli.settings import parse_duration_option, parse_timeout
 from swarmlet.cli.waiting import POLL, RetryingPoller
 
 Json = Any
@@ -53,7 +53,7 @@ def ca(app: App, /, **given: Json) -> None:
     certificates of clients are not valid any more (see client ls).
     """
     change = {name: given[name] for name in ("ca_cert", "ca_key", "cert_expiry") if given[name]}
-    limit = seconds(given["timeout"])
+    limit = parse_timeout(given["timeout"])
     if not given["rotate"]:
         if change:
             raise UsageError("these options replace the CA", advice="add --rotate")
@@ -84,7 +84,11 @@ def _show(app: App) -> None:
     """The root alone on the standard output; beside it, whether it is being replaced."""
     app.out(str(app.client.get("/swarm")["TLSInfo"]["TrustRoot"]).rstrip())
     if line := _rotation_status(app):
-        app.note(plain(f"The CA is being replaced; swarmlet ca --wait shows the progress.\n{line}"))
+        app.note(
+            strip_control_chars(
+                f"The CA is being replaced; swarmlet ca --wait shows the progress.\n{line}"
+            )
+        )
 
 
 def _ca_config(
@@ -97,7 +101,7 @@ def _ca_config(
         )
     config: Json = {}
     if cert_expiry:
-        config["NodeCertExpiry"] = nanos("--cert-expiry", cert_expiry)
+        config["NodeCertExpiry"] = parse_duration_option("--cert-expiry", cert_expiry)
     if ca_cert and ca_key:
         config |= {"SigningCACert": ca_cert.read_text(), "SigningCAKey": ca_key.read_text()}
     return config
@@ -115,7 +119,7 @@ def _wait(app: App, limit: float | None) -> bool:
             return bool(before)
         if line is not None and line != before:
             before = line
-            app.note(plain(line))
+            app.note(strip_control_chars(line))
         if limit is not None and app.monotonic() - started > limit:
             raise DidNotConverge(
                 f"the CA was not replaced within {limit:g} s",

@@ -13,11 +13,11 @@ from typing import Final
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.cluster import ADVERTISE, DATA_PATH, FORMING, LISTEN, tell_formed
+from swarmlet.cli.cluster import ADVERTISE, DATA_PATH, FORMING, LISTEN, print_new_cluster
 from swarmlet.cli.options import FILE, FORMAT, YES
-from swarmlet.cli.output import writable, write
-from swarmlet.cli.problems import BadValue, NotConfirmed, plain
-from swarmlet.cli.unlocking import tell_key
+from swarmlet.cli.output import check_writable, write_private_file
+from swarmlet.cli.problems import BadValue, NotConfirmed, strip_control_chars
+from swarmlet.cli.unlocking import print_unlock_key
 
 _PASSPHRASE: Final = click.option(
     "--passphrase-file",
@@ -45,12 +45,12 @@ def backup(app: App, file: str, secret: str | None) -> None:
     """
     from swarmlet.security import backups
 
-    path = writable(file)
+    path = check_writable(file)
     state = base64.b64decode(app.client_with(timeout=FORMING).get("/swarmlet/backup")["State"])
     taken_at = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
     passphrase = _passphrase(secret, confirm=True)
     with app.slowly("computing the key from the passphrase; this is slow on purpose …"):
-        write(path, backups.seal(state, passphrase, taken_at=taken_at))
+        write_private_file(path, backups.seal(state, passphrase, taken_at=taken_at))
     app.note(
         f"The cluster was saved in {path}. Keep the passphrase elsewhere: nothing else opens the "
         "file."
@@ -84,7 +84,7 @@ def restore(app: App, /, file: str, secret: str | None, **rest: str | bool) -> N
     from swarmlet.security import backups
 
     raw = _read(Path(file))
-    label = backups.read_label(raw)
+    label = backups.read_header(raw)
     if rest["force"]:
         app.confirm(
             "--force makes a second cluster: services that still run in the old one run twice.",
@@ -100,14 +100,14 @@ def restore(app: App, /, file: str, secret: str | None, **rest: str | bool) -> N
     }
     with app.slowly("looking for managers of the old cluster, then creating the new one …"):
         done = app.client_with(timeout=FORMING).post("/swarmlet/restore", body)
-    app.note(f"The cluster is as it was at {plain(label.taken)}. Its nodes were:\n")
+    app.note(f"The cluster is as it was at {strip_control_chars(label.taken)}. Its nodes were:\n")
     for node in done["Former"]:
         labels = " ".join(f"{name}={value}" for name, value in (node["Labels"] or {}).items())
-        app.note(plain(f"    {node['Hostname']}  {node['Role']}  {labels}".rstrip()))
+        app.note(strip_control_chars(f"    {node['Hostname']}  {node['Role']}  {labels}".rstrip()))
     app.note("\nOn each of them that still runs: sudo swarmlet leave --force, then join again.\n")
-    tell_formed(app, str(done["NodeID"]), style=str(rest["style"]) or app.style)
+    print_new_cluster(app, str(done["NodeID"]), style=str(rest["style"]) or app.style)
     if (app.client.get("/swarm")["Spec"].get("EncryptionConfig") or {}).get("AutoLockManagers"):
-        app.note(f"\n    {tell_key(app)}")
+        app.note(f"\n    {print_unlock_key(app)}")
 
 
 def _read(path: Path) -> bytes:

@@ -7,12 +7,12 @@ from typing import Any, Final
 
 import click
 
-from swarmlet.cli.app import App, each, example, pass_app
-from swarmlet.cli.options import CLIENT, FOLDER, lists
+from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.options import CLIENT, FOLDER, list_options
 from swarmlet.cli.problems import BadValue
-from swarmlet.cli.settings import nanos
-from swarmlet.cli.table import Column, show
-from swarmlet.client import segment
+from swarmlet.cli.settings import parse_duration_option
+from swarmlet.cli.table import Column, print_table
+from swarmlet.client import quote_segment
 
 Json = Any
 
@@ -51,7 +51,7 @@ def create(app: App, name: str, out: str | None, expiry: str | None) -> None:
     from swarmlet.security import ca
 
     directory = Path(out or name).expanduser()
-    body = {"Name": name, "Life": nanos("--expiry", expiry) if expiry else 0}
+    body = {"Name": name, "Life": parse_duration_option("--expiry", expiry) if expiry else 0}
     with _new_directory(directory):
         key = ca.new_key()
         _write(directory / _KEY, key)
@@ -100,7 +100,7 @@ def _write(file: Path, data: bytes) -> None:
 
 
 @click.command(epilog=example("swarmlet client ls"))
-@lists()
+@list_options()
 @pass_app
 def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
     """List the clients that have a certificate.
@@ -117,7 +117,7 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
         for client in app.client.get("/swarmlet/clients") or ()
     ]
     names = [row["Name"] for row in rows] if quiet or app.quiet else None
-    show(app, COLUMNS, rows, style=style, ids=names, no_trunc=no_trunc)
+    print_table(app, COLUMNS, rows, style=style, ids=names, no_trunc=no_trunc)
 
 
 @click.command(epilog=example("swarmlet client rm laptop"))
@@ -127,7 +127,7 @@ def rm(app: App, name: tuple[str, ...]) -> None:
     """Revoke the certificates of clients. Their connections end within a second."""
 
     def remove(client_name: str) -> None:
-        app.client.delete(f"/swarmlet/clients/{segment(client_name)}")
+        app.client.delete(f"/swarmlet/clients/{quote_segment(client_name)}")
         app.out(client_name)
 
-    each(app, name, remove)
+    for_each_name(app, name, remove)

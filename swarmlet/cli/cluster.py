@@ -12,9 +12,9 @@ import msgspec
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.options import AUTOLOCK, FORMAT, YES
 from swarmlet.cli.problems import BadValue
-from swarmlet.cli.settings import CERT_EXPIRY, HEARTBEAT, HISTORY, first_spec
-from swarmlet.cli.unlocking import tell_key
-from swarmlet.client import segment
+from swarmlet.cli.settings import CERT_EXPIRY, HEARTBEAT, HISTORY, initial_cluster_spec
+from swarmlet.cli.unlocking import print_unlock_key
+from swarmlet.client import quote_segment
 from swarmlet.clock import Instant
 from swarmlet.errors import SwarmletError
 
@@ -118,7 +118,7 @@ def init(
         "SubnetSize": rest["size"],
         "DataPathPort": rest["data_port"],
         "AutoLockManagers": bool(rest["autolock"]),
-        "Spec": first_spec(
+        "Spec": initial_cluster_spec(
             rest["task_history_limit"],
             dispatcher_heartbeat=rest["dispatcher_heartbeat"],
             cert_expiry=rest["cert_expiry"],
@@ -126,18 +126,18 @@ def init(
     }
     with app.slowly("creating the cluster …"):
         node_id = str(app.client_with(timeout=FORMING).post("/swarm/init", body))
-    tell_formed(app, node_id, style=str(rest["style"]) or app.style)
+    print_new_cluster(app, node_id, style=str(rest["style"]) or app.style)
     if force:
         app.note("\nThe other managers are workers now, also when they return.")
         app.note("Run swarmlet node promote or swarmlet node rm for each of them.")
     if rest["autolock"]:
         app.note("")
-        app.note(f"\n    {tell_key(app)}")
+        app.note(f"\n    {print_unlock_key(app)}")
 
 
-def tell_formed(app: App, node_id: str, *, style: str) -> None:
+def print_new_cluster(app: App, node_id: str, *, style: str) -> None:
     """Show a new cluster, and the command that joins it."""
-    node = app.client.get(f"/nodes/{segment(node_id)}")
+    node = app.client.get(f"/nodes/{quote_segment(node_id)}")
     tokens = app.client.get("/swarm")["JoinTokens"]
     address = str(node.get("ManagerStatus", {}).get("Addr", ""))
     name = str(node.get("Description", {}).get("Hostname", ""))
@@ -232,7 +232,7 @@ def _warn_of_routes(app: App) -> None:
     except (SwarmletError, msgspec.ValidationError):
         return  # it joined, and the doctor can be asked later
     case = checks.CheckContext(facts, Instant(0), "")
-    for verdict in checks.judge(case, selected=("addresses",)):
+    for verdict in checks.run_checks(case, selected=("addresses",)):
         if verdict.result != checks.OK:
             app.warn(f"{verdict.detail}; {verdict.fix}")
 
@@ -290,7 +290,7 @@ def join_token(app: App, role: str, *, rotate: bool, quiet: bool) -> None:
     if quiet or app.quiet:
         app.out(token)
         return
-    node = app.client.get(f"/nodes/{segment(app.client.node_id())}")
+    node = app.client.get(f"/nodes/{quote_segment(app.client.node_id())}")
     address = str((node.get("ManagerStatus") or {}).get("Addr") or f"{node['Status']['Addr']}:2377")
     app.note(f"To add a {role}, run on the other machine:\n")
     line = join_command(token, address)

@@ -37,7 +37,9 @@ class _QuietApp(App):
         """Say nothing."""
 
 
-def offers(ctx: click.Context, kinds: Sequence[str], incomplete: str) -> list[CompletionItem]:
+def complete_names(
+    ctx: click.Context, kinds: Sequence[str], incomplete: str
+) -> list[CompletionItem]:
     """Texts that begin so and stand for something of these kinds."""
     if kinds[0] in ("file", "dir"):  # the shell knows those better
         return [CompletionItem(incomplete, type=kinds[0])]
@@ -51,7 +53,9 @@ def offers(ctx: click.Context, kinds: Sequence[str], incomplete: str) -> list[Co
     ]
 
 
-def filter_offers(ctx: click.Context, keys: Sequence[str], incomplete: str) -> list[CompletionItem]:
+def complete_filters(
+    ctx: click.Context, keys: Sequence[str], incomplete: str
+) -> list[CompletionItem]:
     """The keys of ``-f``; behind one of them, its values."""
     key, equals, value = incomplete.partition("=")
     if not equals:
@@ -62,7 +66,7 @@ def filter_offers(ctx: click.Context, keys: Sequence[str], incomplete: str) -> l
     else:
         path = ctx.command_path.split()
         kind = path[-2] if key == "name" and len(path) > 1 else key
-        values = offers(ctx, (kind,), value) if kind in _KINDS else []
+        values = complete_names(ctx, (kind,), value) if kind in _KINDS else []
     return [
         CompletionItem(f"{key}={completion.value}", type=completion.type, help=completion.help)
         for completion in values
@@ -107,13 +111,16 @@ def _read_with_timeout(read: Callable[[], Iterable[Completion]]) -> list[Complet
 
 
 def _services(app: App) -> Iterable[Completion]:
-    for service in services.fetch(app):
-        yield service["Spec"]["Name"], f"{services.replicas(service)} {services.image(service)}"
+    for service in services.fetch_services(app):
+        yield (
+            service["Spec"]["Name"],
+            f"{services.format_replicas(service)} {services.format_image(service)}",
+        )
 
 
 def _scales(app: App) -> Iterable[Completion]:
-    for service in services.fetch(app):
-        yield f"{service['Spec']['Name']}=", services.replicas(service)
+    for service in services.fetch_services(app):
+        yield f"{service['Spec']['Name']}=", services.format_replicas(service)
 
 
 def _nodes(app: App) -> Iterable[Completion]:
@@ -125,7 +132,7 @@ def _nodes(app: App) -> Iterable[Completion]:
 
 def _tasks(app: App) -> Iterable[Completion]:
     names = tasks.NameCache(app)
-    for task in tasks.ordered(tasks.fetch(app, {}), names):
+    for task in tasks.sort_tasks(tasks.fetch_tasks(app, {}), names):
         if task["DesiredState"] == "running":
             slot = task.get("Slot") or names.node(task)
             service = names.services.get(task["ServiceID"], task["ServiceID"])
@@ -136,7 +143,7 @@ def _tasks(app: App) -> Iterable[Completion]:
 
 
 def _stacks(app: App) -> Iterable[Completion]:
-    labels = [service["Spec"].get("Labels") or {} for service in services.fetch(app)]
+    labels = [service["Spec"].get("Labels") or {} for service in services.fetch_services(app)]
     counts = Counter(
         service_labels[STACK_LABEL] for service_labels in labels if STACK_LABEL in service_labels
     )
@@ -154,7 +161,7 @@ def _files(path: str) -> Callable[[App], Iterable[Completion]]:
         from swarmlet.cli import ago
 
         for obj in app.client.get(path):
-            yield obj["Spec"]["Name"], f"created {ago.age(obj['CreatedAt'])}"
+            yield obj["Spec"]["Name"], f"created {ago.format_age(obj['CreatedAt'])}"
 
     return read
 
@@ -166,7 +173,7 @@ def _clients(app: App) -> Iterable[Completion]:
 
 def _contexts(app: App) -> Iterable[Completion]:
     del app
-    store = contexts.store(os.environ)
+    store = contexts.open_context_store(os.environ)
     yield contexts.DEFAULT, "this machine's daemon"
     for name in store.names():
         context = store.get(name)

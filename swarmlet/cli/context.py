@@ -7,11 +7,11 @@ from typing import Any, Final
 import click
 
 from swarmlet.cli import contexts, hosts
-from swarmlet.cli.app import App, each, example, pass_app
-from swarmlet.cli.options import CONTEXT, FOLDER, INSPECT_FORMAT, lists
+from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.options import CONTEXT, FOLDER, INSPECT_FORMAT, list_options
 from swarmlet.cli.problems import BadValue
 from swarmlet.cli.settings import print_objects
-from swarmlet.cli.table import Column, show
+from swarmlet.cli.table import Column, print_table
 from swarmlet.dial import DEFAULT_SOCKET, TlsAddress
 
 Json = Any
@@ -47,15 +47,15 @@ def create(app: App, name: str, host: tuple[str, ...], certs: str, description: 
     HOST is tcp://HOST:2376, ssh://USER@HOST or unix://PATH. If you name several managers, commands
     use the first one that answers.
     """
-    folder = contexts.certificates(certs or app.given.certs, os.environ)
-    addresses = [hosts.place(url, folder) for url in host]
+    folder = contexts.find_certs_dir(certs or app.given.certs, os.environ)
+    addresses = [hosts.parse_host(url, folder) for url in host]
     files = (
         _certificates(folder)
         if any(isinstance(address, TlsAddress) for address in addresses)
         else {}
     )
-    texts = [hosts.text(address) for address in addresses]
-    contexts.store(os.environ).create(name, texts, description, files)
+    texts = [hosts.format_host(address) for address in addresses]
+    contexts.open_context_store(os.environ).create(name, texts, description, files)
     app.out(name)
     app.note(f"For one command: swarmlet --context {name} …; for all: swarmlet context use {name}")
 
@@ -71,7 +71,7 @@ def _certificates(folder: Path) -> dict[str, bytes]:
 @pass_app
 def use(app: App, name: str) -> None:
     """Set the current context. The context default is the daemon of this machine."""
-    contexts.store(os.environ).use(name)
+    contexts.open_context_store(os.environ).use(name)
     app.out(name)
     if choice := _overridden(app):
         app.warn(f"{choice.by} is set, and takes precedence over the current context")
@@ -79,12 +79,14 @@ def use(app: App, name: str) -> None:
 
 def _overridden(app: App) -> contexts.ContextSelection | None:
     """What counts instead of the context that ``context use`` was given."""
-    choice = contexts.chosen(app.given, os.environ, contexts.store(os.environ).current())
+    choice = contexts.select_context(
+        app.given, os.environ, contexts.open_context_store(os.environ).current()
+    )
     return choice if choice.by in ("SWARMLET_HOST", "SWARMLET_CONTEXT") else None
 
 
 @click.command(epilog=example("swarmlet context ls", "swarmlet context ls -q"))
-@lists()
+@list_options()
 @pass_app
 def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
     """List contexts, and show which one is used and why.
@@ -92,15 +94,17 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
     The first of these that is set decides: -H, --context, SWARMLET_HOST, SWARMLET_CONTEXT,
     context use. If none is set, commands go to the daemon of this machine.
     """
-    store = contexts.store(os.environ)
-    choice = contexts.chosen(app.given, os.environ, store.current())
-    default_host = choice.host or os.environ.get("SWARMLET_HOST") or hosts.text(DEFAULT_SOCKET)
+    store = contexts.open_context_store(os.environ)
+    choice = contexts.select_context(app.given, os.environ, store.current())
+    default_host = (
+        choice.host or os.environ.get("SWARMLET_HOST") or hosts.format_host(DEFAULT_SOCKET)
+    )
     rows = [_row(contexts.DEFAULT, default_host, "", choice)]
     for name in store.names():
         context = store.get(name)
         rows.append(_row(name, ", ".join(context.hosts), context.description, choice))
     names = [row["Name"] for row in rows] if quiet or app.quiet else None
-    show(app, COLUMNS, rows, style=style, ids=names, no_trunc=no_trunc)
+    print_table(app, COLUMNS, rows, style=style, ids=names, no_trunc=no_trunc)
 
 
 def _row(
@@ -116,7 +120,7 @@ def _row(
 @pass_app
 def inspect(app: App, name: tuple[str, ...], style: str) -> None:
     """Show details of contexts, without their keys."""
-    selected = map(contexts.store(os.environ).get, name)
+    selected = map(contexts.open_context_store(os.environ).get, name)
     documents = [
         {
             "Name": context.name,
@@ -135,7 +139,7 @@ def inspect(app: App, name: tuple[str, ...], style: str) -> None:
 @pass_app
 def rm(app: App, name: tuple[str, ...], *, force: bool) -> None:
     """Remove contexts with their certificates. Their clusters continue."""
-    store = contexts.store(os.environ)
+    store = contexts.open_context_store(os.environ)
 
     def remove(context_name: str) -> None:
         if context_name == store.current() != contexts.DEFAULT and not force:
@@ -146,4 +150,4 @@ def rm(app: App, name: tuple[str, ...], *, force: bool) -> None:
         store.remove(context_name)
         app.out(context_name)
 
-    each(app, name, remove)
+    for_each_name(app, name, remove)

@@ -42,7 +42,7 @@ class Context(NamedTuple):
     @property
     def places(self) -> tuple[DaemonAddress, ...]:
         """Where its managers are."""
-        return tuple(hosts.place(host, self.folder) for host in self.hosts)
+        return tuple(hosts.parse_host(host, self.folder) for host in self.hosts)
 
 
 class ConnectionFlags(NamedTuple):
@@ -61,7 +61,9 @@ class ContextSelection(NamedTuple):
     by: str
 
 
-def chosen(flags: ConnectionFlags, env: Mapping[str, str], current: str) -> ContextSelection:
+def select_context(
+    flags: ConnectionFlags, env: Mapping[str, str], current: str
+) -> ContextSelection:
     """The first that says something: flags, the environment, ``context use``. Pure.
 
     In either of the first two a host comes before a context, as in Docker.
@@ -82,7 +84,7 @@ def chosen(flags: ConnectionFlags, env: Mapping[str, str], current: str) -> Cont
     return ContextSelection(current, "", "" if current == DEFAULT else "context use")
 
 
-def certificates(option: str, env: Mapping[str, str]) -> Path:
+def find_certs_dir(option: str, env: Mapping[str, str]) -> Path:
     """The directory that ``--certs``, the environment or Docker's habit names."""
     candidates = (option, *map(env.get, ("SWARMLET_CERT_PATH", "DOCKER_CERT_PATH")))
     return Path(next(filter(None, candidates), "~/.docker")).expanduser()
@@ -202,18 +204,18 @@ def _write(path: Path, data: bytes) -> None:
     durable.replace_file(path, data)
 
 
-def store(env: Mapping[str, str]) -> ContextStore:
+def open_context_store(env: Mapping[str, str]) -> ContextStore:
     """The contexts of who runs this."""
     base = env.get("XDG_CONFIG_HOME") or "~/.config"
     return ContextStore(Path(base).expanduser() / "swarmlet")
 
 
-def places(flags: ConnectionFlags, env: Mapping[str, str]) -> tuple[DaemonAddress, ...]:
+def resolve_addresses(flags: ConnectionFlags, env: Mapping[str, str]) -> tuple[DaemonAddress, ...]:
     """Where a command goes: one place, or several managers of which one will do."""
-    context_store = store(env)
-    choice = chosen(flags, env, context_store.current())
+    context_store = open_context_store(env)
+    choice = select_context(flags, env, context_store.current())
     if choice.context != DEFAULT:
         return context_store.get(choice.context).places
     if choice.host:
-        return (hosts.place(choice.host, certificates(flags.certs, env)),)
+        return (hosts.parse_host(choice.host, find_certs_dir(flags.certs, env)),)
     return (DEFAULT_SOCKET,)

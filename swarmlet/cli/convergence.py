@@ -7,7 +7,7 @@ from typing import Any
 
 from swarmlet.cli import ago
 from swarmlet.cli.tasks import ORDER
-from swarmlet.client import Client, filters, segment
+from swarmlet.client import Client, encode_filters, quote_segment
 
 Json = Any
 
@@ -103,13 +103,15 @@ class ServiceProgress:
         return f"{self.running} of {self.wanted} tasks {'have completed' if self.job else 'run'}"
 
 
-def read(client: Client, name: str, *, detailed: bool = False) -> tuple[Json, ServiceProgress]:
+def fetch_progress(
+    client: Client, name: str, *, detailed: bool = False
+) -> tuple[Json, ServiceProgress]:
     """A service and where it stands."""
     query = {"health": "why" if detailed else "true"}
-    service = client.get(f"/services/{segment(name)}", query)
+    service = client.get(f"/services/{quote_segment(name)}", query)
     if "Health" not in service:
         service["Health"] = _legacy_health(client, service)
-    return service, standing(service)
+    return service, parse_progress(service)
 
 
 def _legacy_health(client: Client, service: Json) -> Json:
@@ -119,12 +121,12 @@ def _legacy_health(client: Client, service: Json) -> Json:
     owned = {"service": [service["ID"]]}
     # Outdated tasks count only during an update, and after one that failed.
     completed = service.get("UpdateStatus", {}).get("State", "completed") == "completed"
-    others = () if completed else client.get("/tasks", filters(**owned))
-    up_to_date = client.get("/tasks", filters(**owned, **{"_up-to-date": ["true"]}))
+    others = () if completed else client.get("/tasks", encode_filters(**owned))
+    up_to_date = client.get("/tasks", encode_filters(**owned, **{"_up-to-date": ["true"]}))
     return health_of(service, client.get("/nodes"), up_to_date, others)
 
 
-def standing(service: Json) -> ServiceProgress:
+def parse_progress(service: Json) -> ServiceProgress:
     """What a manager says of a service that was asked for with its health."""
     health, spec = service["Health"], service["Spec"]
     mode, job = spec.get("Mode") or {}, service.get("JobStatus") is not None
@@ -153,7 +155,7 @@ def standing(service: Json) -> ServiceProgress:
         idle=(mode.get("Replicated") or {}).get("Replicas") == 0,
         remarks=_group_warnings(str(spec["Name"]), health["Remarks"]),
         unheard=health["UnheardNodes"],
-        since=ago.parse(health["Since"]),
+        since=ago.parse_timestamp(health["Since"]),
     )
 
 

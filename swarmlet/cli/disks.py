@@ -48,7 +48,7 @@ class PruneOptions(NamedTuple):
     keep: frozenset[str] = frozenset()
 
 
-def total(usages: Iterable[DiskUsage]) -> DiskUsage:
+def sum_usage(usages: Iterable[DiskUsage]) -> DiskUsage:
     """All of these together."""
     combined = DiskUsage()
     for usage in usages:
@@ -56,7 +56,7 @@ def total(usages: Iterable[DiskUsage]) -> DiskUsage:
     return combined
 
 
-def used(disk: Json) -> DiskUsage:
+def used_space(disk: Json) -> DiskUsage:
     """Everything that is there. Layers that images share count once."""
     images = disk.get("Images") or ()
     return DiskUsage(
@@ -67,7 +67,7 @@ def used(disk: Json) -> DiskUsage:
     )
 
 
-def unused(disk: Json, live: Collection[str], options: PruneOptions) -> DiskUsage:
+def reclaimable_space(disk: Json, live: Collection[str], options: PruneOptions) -> DiskUsage:
     """What a prune would remove. ``live`` are tasks that have not ended: theirs stays."""
     prunable = [
         container

@@ -16,23 +16,23 @@ from swarmlet.cli.network_doctor import (
     COLUMNS,
     LOOKING,
     ChecksFailed,
-    ask_all,
+    check_all_networks,
     check_network,
-    nodes_of,
+    list_check_targets,
+    query_nodes,
 )
-from swarmlet.cli.network_doctor import examine as examine_networks
 from swarmlet.cli.options import FORMAT
-from swarmlet.cli.problems import BadValue, plain
-from swarmlet.cli.table import render, show
-from swarmlet.cli.tasks import NameCache, error_of, fetch
+from swarmlet.cli.problems import BadValue, strip_control_chars
+from swarmlet.cli.table import print_table, render_table
+from swarmlet.cli.tasks import NameCache, error_of, fetch_tasks
 from swarmlet.cli.verdicts import CheckResult, CheckTarget, QueryFailure
 from swarmlet.client import (
     DaemonUnreachable,
     RemoteError,
     SocketDenied,
     TlsAddress,
-    filters,
-    segment,
+    encode_filters,
+    quote_segment,
 )
 from swarmlet.clock import wall_clock
 from swarmlet.config import DEFAULT_FILE, load
@@ -124,11 +124,11 @@ def _validate_checks(names: Sequence[str], available: Collection[str] = CHECKS) 
     return names
 
 
-def examine(app: App) -> Sequence[CheckResult]:
+def check_hosts(app: App) -> Sequence[CheckResult]:
     """All that can be found out from here: on a manager of all nodes, else of this one."""
     if (app.client.get("/info").get("Swarm") or {}).get("ControlAvailable"):
         return _cluster(app, ())
-    return [*_check_local(app, (), ()), *examine_networks(app)]
+    return [*_check_local(app, (), ()), *check_all_networks(app)]
 
 
 # --- this machine --------------------------------------------------------------------------------
@@ -143,8 +143,8 @@ def _check_local(app: App, to_fix: Sequence[str], selected: Sequence[str]) -> li
 
 
 def _run_checks(facts: HostFacts, selected: Collection[str] = ()) -> list[HostCheckResult]:
-    program = str(unit.program())
-    return checks.judge(CheckContext(facts, wall_clock(), __version__, program), selected)
+    program = str(unit.program_path())
+    return checks.run_checks(CheckContext(facts, wall_clock(), __version__, program), selected)
 
 
 def _facts(app: App) -> HostFacts:
@@ -170,7 +170,7 @@ def _collect_facts() -> HostFacts:
 
     from swarmlet.host import looking
 
-    return trio.run(looking.look_alone, load({}, os.environ, DEFAULT_FILE).config)
+    return trio.run(looking.gather_facts_offline, load({}, os.environ, DEFAULT_FILE).config)
 
 
 def _apply_fixes(app: App, names: Sequence[str], results: Sequence[HostCheckResult]) -> None:
@@ -193,9 +193,9 @@ def _apply_fixes(app: App, names: Sequence[str], results: Sequence[HostCheckResu
 
 def _cluster(app: App, selected: Sequence[str]) -> list[CheckResult]:
     """What nodes find on themselves, what managers say of all, and then their networks."""
-    nodes = nodes_of(app)
+    nodes = list_check_targets(app)
     up = [node for node in nodes if node.up]
-    replies, silent = ask_all(app, up, lambda node: _query_node(app, node))
+    replies, silent = query_nodes(app, up, lambda node: _query_node(app, node))
     facts = {ident: host for ident, (host, _) in replies.items() if host is not None}
     networks = {
         i: report for i, (_, report) in replies.items() if not isinstance(report, QueryFailure)
@@ -214,7 +214,7 @@ def _cluster(app: App, selected: Sequence[str]) -> list[CheckResult]:
             for node in up
             if node.id in replies.keys() - facts.keys()
         ),
-        *verdicts.judge(nodes, networks, silent),
+        *verdicts.evaluate_network_checks(nodes, networks, silent),
         *_volume_findings(app),
     ]
     available = dict.fromkeys(
@@ -253,7 +253,9 @@ def _node_findings(
 
 def _volume_findings(app: App) -> Iterator[CheckResult]:
     """What agents said of volumes when they started tasks."""
-    running = [t for t in fetch(app, filters(**{"desired-state": ["running"]})) if error_of(t)]
+    running = [
+        t for t in fetch_tasks(app, encode_filters(**{"desired-state": ["running"]})) if error_of(t)
+    ]
     names = NameCache(app) if running else None
     warnings = {
         (names.node(task), error_of(task))
@@ -275,7 +277,7 @@ def _query_node(app: App, node: CheckTarget) -> tuple[HostFacts | None, Json | Q
     """
     client, facts = app.client_with(timeout=LOOKING), None
     try:
-        response = client.get(f"/swarmlet/nodes/{segment(node.id)}/swarmlet/host")
+        response = client.get(f"/swarmlet/nodes/{quote_segment(node.id)}/swarmlet/host")
         facts = msgspec.convert(response, HostFacts)
     except RemoteError as error:
         if error.status not in {403, 404}:
@@ -299,24 +301,26 @@ def _print_findings(
     if style in {"", "table"}:
         _table(app, rows)
     else:
-        show(app, COLUMNS, rows, style=style)
+        print_table(app, COLUMNS, rows, style=style)
     if PROBLEM in results:
-        raise ChecksFailed(checks.counted(results), advice="the lines above say what to do")
+        raise ChecksFailed(
+            checks.summarize_results(results), advice="the lines above say what to do"
+        )
     end = "" if changed else " Nothing was changed."
     number = "1 check" if len(findings) == 1 else f"{len(findings)} checks"
-    app.note(f"{number}, {checks.counted(results)}.{end}")
+    app.note(f"{number}, {checks.summarize_results(results)}.{end}")
 
 
 def _table(app: App, rows: Sequence[Mapping[str, str]]) -> None:
     """A line for each check, and one below it with the way out: those are long."""
     visible = [row for row in rows if row["Result"] != OK] if len(rows) > SHOWN else rows
     columns = (_RESULT, *([_WHERE] if len({row["Where"] for row in rows}) > 1 else []), _CHECK)
-    lines = render((*columns, _DETAIL), visible, width=None, color=app.colorful())
+    lines = render_table((*columns, _DETAIL), visible, width=None, color=app.colorful())
     if visible:
         app.out(lines[0])
     for line, row in zip(lines[1:], visible, strict=True):
         app.out(line)
         if row["Fix"]:
-            app.out(f"          fix: {plain(row['Fix'])}")
+            app.out(f"          fix: {strip_control_chars(row['Fix'])}")
     if hidden := len(rows) - len(visible):
         app.note(f"{hidden} more checks are ok; --format json shows them")

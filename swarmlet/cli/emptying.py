@@ -10,7 +10,7 @@ from swarmlet.cli.problems import DidNotConverge
 POLL: Final = 0.2
 
 
-def until_gone(
+def wait_until_gone(
     app: App,
     count: Callable[[], int],
     *,
@@ -32,6 +32,6 @@ def until_gone(
         app.sleep(POLL)
 
 
-def tasks(count: int) -> str:
+def format_task_count(count: int) -> str:
     """``1 task`` or ``2 tasks``."""
     return f"{count} task{'s' if count != 1 else ''}"

@@ -7,8 +7,8 @@ import click
 from swarmlet.cli import services
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.options import FORMAT, SERVICE
-from swarmlet.cli.table import Column, TableRow, show
-from swarmlet.client import filters
+from swarmlet.cli.table import Column, TableRow, print_table
+from swarmlet.client import encode_filters
 
 Json = Any
 
@@ -39,15 +39,15 @@ def endpoints(app: App, service: str, style: str) -> None:
     CONNECTIONS is the present number of TCP connections of a task, or "?" if its node does not
     answer.
     """
-    details = services.get(app, service)
+    details = services.get_service(app, service)
     names = {str(n["Id"]): str(n["Name"]) for n in app.client.get("/networks") or ()}
     nodes = {str(n["ID"]): n for n in app.client.get("/nodes") or ()}
-    tasks = app.client.get("/tasks", filters(service=[str(details["ID"])])) or ()
+    tasks = app.client.get("/tasks", encode_filters(service=[str(details["ID"])])) or ()
     counts = app.client.get(f"/swarmlet/services/{details['ID']}/connections")["Connections"]
     rows = [*_vip_rows(details, names), *_published_rows(details)]
     for task in sorted(tasks, key=lambda t: (t.get("Slot", 0), t["ID"])):
         rows += _task_rows(task, str(details["Spec"]["Name"]), nodes, counts)
-    show(app, COLUMNS, rows, style=style)
+    print_table(app, COLUMNS, rows, style=style)
 
 
 def _row(network: str, address: str, endpoint: str, *extra_cells: str) -> TableRow:
@@ -72,7 +72,7 @@ def _vip_rows(service: Json, names: dict[str, str]) -> list[TableRow]:
 
 def _published_rows(service: Json) -> list[TableRow]:
     name = str(service["Spec"]["Name"])
-    ports = services.ports(service)
+    ports = services.format_ports(service)
     return [
         _row("(nodes)", text.removesuffix(" host"), name, "", "host" if " host" in text else "all")
         for text in (ports.split(", ") if ports else ())

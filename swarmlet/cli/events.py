@@ -9,9 +9,9 @@ import click
 
 from swarmlet.cli import template
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.options import FORMAT, FilterValues, filtered, query
-from swarmlet.cli.problems import plain
-from swarmlet.cli.times import since_1970
+from swarmlet.cli.options import FORMAT, FilterValues, filter_option, filters_query
+from swarmlet.cli.problems import strip_control_chars
+from swarmlet.cli.times import to_unix_time
 
 Json = Any
 
@@ -31,22 +31,24 @@ FILTERS: Final = (
     "--since", default="", metavar="TIME", help="Show events since this time: 10m (ago), or a date."
 )
 @click.option("--until", default="", metavar="TIME", help="Show events until this time, then end.")
-@filtered(*FILTERS)
+@filter_option(*FILTERS)
 @FORMAT
 @pass_app
 def events(app: App, since: str, until: str, wanted: FilterValues, style: str) -> None:
     """Show events as they happen: of the cluster, and of containers on this node."""
-    params = query(wanted)
+    params = filters_query(wanted)
     for name, text in (("since", since), ("until", until)):
         if text:
-            params[name] = since_1970(f"--{name}", text)
+            params[name] = to_unix_time(f"--{name}", text)
     style = style or app.style
-    compiled = template.parse(style) if style not in ("", "table", "json") else None
+    compiled = template.parse_template(style) if style not in ("", "table", "json") else None
     for event in _stream_events(app, params):
         if compiled:
             app.out(compiled.render(event))
         else:
-            app.out(json.dumps(event) if style == "json" else plain(line(event)))
+            app.out(
+                json.dumps(event) if style == "json" else strip_control_chars(format_event(event))
+            )
 
 
 def _stream_events(app: App, query: Mapping[str, str]) -> Iterator[Json]:
@@ -56,7 +58,7 @@ def _stream_events(app: App, query: Mapping[str, str]) -> Iterator[Json]:
         yield from map(json.loads, filter(None, complete))
 
 
-def line(event: Json) -> str:
+def format_event(event: Json) -> str:
     """Docker's line for an event: time, type, action, identifier, and what else is known."""
     actor = event.get("Actor") or {}
     attributes = ", ".join(f"{k}={v}" for k, v in sorted((actor.get("Attributes") or {}).items()))

@@ -14,7 +14,7 @@ from swarmlet.cli import places, service_values
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.options import ObjectNameType
 from swarmlet.cli.problems import BadValue, UsageError
-from swarmlet.client import segment
+from swarmlet.client import quote_segment
 from swarmlet.errors import SwarmletError, Unavailable
 
 Json = Any
@@ -79,9 +79,9 @@ def execute(app: App, /, task: str, command: tuple[str, ...], **given: Json) -> 
     }
     if tty and sys.stdout.isatty():
         body["ConsoleSize"] = _size()  # engines before 23.0 learn it by a resize only
-    running_task = places.running(app, task)
-    exec_path = f"/containers/{segment(running_task['ID'] if running_task else task)}/exec"
-    path = f"/exec/{segment(str(app.client.post(exec_path, body)['Id']))}"
+    running_task = places.find_running_task(app, task)
+    exec_path = f"/containers/{quote_segment(running_task['ID'] if running_task else task)}/exec"
+    path = f"/exec/{quote_segment(str(app.client.post(exec_path, body)['Id']))}"
     _run(app, path, interactive=interactive, tty=tty)
     return _exit_status(app, path, may_detach=interactive and tty)
 
@@ -98,7 +98,7 @@ def _streams(interactive: bool, tty: bool | None) -> tuple[bool, bool]:  # noqa:
 
 def _environment(texts: tuple[str, ...]) -> list[str]:
     try:
-        return [service_values.env(text) for text in texts]
+        return [service_values.parse_env(text) for text in texts]
     except ValueError as exc:
         raise BadValue(f"--env: {exc}") from exc
 
@@ -112,9 +112,9 @@ def _run(app: App, path: str, *, interactive: bool, tty: bool) -> None:
     start: Json = {"Detach": False, "Tty": tty}
     with ExitStack() as after, app.client.upgraded(f"{path}/start", start) as connection:
         if source is not None and tty:
-            after.enter_context(terminal.raw(source))
+            after.enter_context(terminal.raw_mode(source))
         if tty and sys.stdout.isatty():
-            bells[after.enter_context(terminal.resizes())] = partial(_resize, app, path)
+            bells[after.enter_context(terminal.watch_resizes())] = partial(_resize, app, path)
         deliver = app.pour if tty else partial(_demultiplex, app, MultiplexedLogDecoder())
         terminal.relay(app.client, connection, deliver, source=source, bells=bells)
 

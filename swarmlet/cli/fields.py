@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.problems import plain
+from swarmlet.cli.problems import strip_control_chars
 from swarmlet.model.differences import FieldDiff
 from swarmlet.model.naming import IMAGE_LABEL
 
@@ -31,17 +31,17 @@ _FORCED: Final = "TaskTemplate.ForceUpdate"
 def show_fields(app: App, changed: Iterable[FieldDiff]) -> None:
     """Print each field with what it was and what it is."""
     for difference in changed:
-        app.out(plain(f"  {difference.path}"))
+        app.out(strip_control_chars(f"  {difference.path}"))
         for sign, value, colour in (
             ("-", difference.before, "red"),
             ("+", difference.after, "green"),
         ):
             if value is not None:
                 text = json.dumps(value, ensure_ascii=False)
-                app.out(app.paint(plain(f"    {sign} {text}"), colour))
+                app.out(app.paint(strip_control_chars(f"    {sign} {text}"), colour))
 
 
-def in_words(changed: Iterable[FieldDiff]) -> str:
+def summarize_fields(changed: Iterable[FieldDiff]) -> str:
     """``image nginx:1.28 → nginx:1.29, replicas 2 → 3, Env``."""
     by_path = {
         difference.path: difference

@@ -9,21 +9,21 @@ from typing import Any, Final
 import click
 
 from swarmlet.cli import ago
-from swarmlet.cli.app import App, each, example, pass_app
+from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.options import (
     FILE,
     INSPECT_FORMAT,
     FilterValues,
     ObjectNameType,
-    lists,
-    pairs,
-    query,
+    filters_query,
+    list_options,
+    parse_pairs,
 )
-from swarmlet.cli.pretty import facts_of_file
-from swarmlet.cli.problems import BadValue, NoSuchObject, harmless
+from swarmlet.cli.pretty import describe_file_object
+from swarmlet.cli.problems import BadValue, NoSuchObject, sanitize_line
 from swarmlet.cli.settings import print_objects
-from swarmlet.cli.table import Column, show
-from swarmlet.client import segment
+from swarmlet.cli.table import Column, print_table
+from swarmlet.client import quote_segment
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
 
 Json = Any
@@ -46,7 +46,7 @@ def create_body(name: str, data: bytes, labels: Mapping[str, str], driver: str) 
     return body | ({"Templating": {"Name": driver}} if driver else {})
 
 
-def data_of(file: str) -> bytes:
+def read_data(file: str) -> bytes:
     """What a file holds; stdin is "-". Raises BadValue."""
     try:
         if file == "-":
@@ -65,19 +65,19 @@ def data_of(file: str) -> bytes:
     return data
 
 
-def identify(app: App, spec: Json) -> None:
+def resolve_references(app: App, spec: Json) -> None:
     """Give a service's references the identifiers of what they name. Raises NoSuchObject."""
     container = spec["TaskTemplate"].get("ContainerSpec") or {}
     for kind in (SECRET, CONFIG):
         for reference in container.get(kind.field) or ():
             if not reference.get(kind.ident):
-                stored = get(app, kind, reference[kind.name])
+                stored = get_file_object(app, kind, reference[kind.name])
                 reference |= {kind.ident: stored["ID"], kind.name: stored["Spec"]["Name"]}
 
 
-def get(app: App, kind: FileObjectKind, name: str) -> Json:
+def get_file_object(app: App, kind: FileObjectKind, name: str) -> Json:
     """One that must be there. Raises NoSuchObject."""
-    stored = app.client.find(f"{kind.path}/{segment(name)}")
+    stored = app.client.find(f"{kind.path}/{quote_segment(name)}")
     if stored is None:
         raise NoSuchObject(
             f"there is no {kind.noun} {name}",
@@ -110,14 +110,14 @@ def _create(kind: FileObjectKind) -> click.Command:
     def create(
         app: App, name: str, file: str, label: tuple[str, ...], template_driver: str
     ) -> None:
-        labels = pairs("--label", label)
+        labels = parse_pairs("--label", label)
         if kind is SECRET and file == "-" and sys.stdin.isatty():
             typed = click.prompt(name, hide_input=True, confirmation_prompt=True, err=True)
             data = str(typed).encode()
         else:
             if file == "-" and sys.stdin.isatty():
                 app.note("type the data, then press ctrl-d on an empty line")
-            data = data_of(file)
+            data = read_data(file)
         body = create_body(name, data, labels, template_driver)
         app.out(str(app.client.post(f"{kind.path}/create", body)["ID"]))
 
@@ -130,21 +130,21 @@ def _ls(kind: FileObjectKind) -> click.Command:
         help=f"List {kind.noun}s.",
         epilog=example(f"swarmlet {kind.noun} ls -f label=team=shop"),
     )
-    @lists(*FILTERS)
+    @list_options(*FILTERS)
     @pass_app
     def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
-        objects = app.client.get(kind.path, query(wanted) or None) or ()
+        objects = app.client.get(kind.path, filters_query(wanted) or None) or ()
         rows = [
             {
                 "ID": obj["ID"],
                 "Name": obj["Spec"]["Name"],
-                "CreatedAt": ago.age(obj["CreatedAt"]),
-                "UpdatedAt": ago.age(obj["UpdatedAt"]),
+                "CreatedAt": ago.format_age(obj["CreatedAt"]),
+                "UpdatedAt": ago.format_age(obj["UpdatedAt"]),
             }
             for obj in sorted(objects, key=lambda f: str(f["Spec"]["Name"]))
         ]
         ids = [row["ID"] for row in rows] if quiet or app.quiet else None
-        show(app, COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+        print_table(app, COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
 
     return ls
 
@@ -166,7 +166,7 @@ def _inspect(kind: FileObjectKind) -> click.Command:
     @INSPECT_FORMAT
     @pass_app
     def inspect(app: App, names: tuple[str, ...], style: str, *, pretty: bool) -> None:
-        objects = [get(app, kind, name) for name in names]
+        objects = [get_file_object(app, kind, name) for name in names]
         if not pretty:
             print_objects(app, objects, style or app.style)
             return
@@ -178,13 +178,13 @@ def _inspect(kind: FileObjectKind) -> click.Command:
 
 def _print_pretty(app: App, obj: Json) -> None:
     """What is known of one, and the data of a config."""
-    for line in facts_of_file(obj):
+    for line in describe_file_object(obj):
         app.out(line)
     if "Data" in obj["Spec"]:
         data = base64.b64decode(obj["Spec"]["Data"])
         app.out("Data:")
         if app.terminal():
-            data = b"".join(map(harmless, data.splitlines()))
+            data = b"".join(map(sanitize_line, data.splitlines()))
         app.pour(data)
 
 
@@ -202,10 +202,10 @@ def _rm(kind: FileObjectKind) -> click.Command:
     @pass_app
     def rm(app: App, names: tuple[str, ...]) -> None:
         def remove(name: str) -> None:
-            app.client.delete(f"{kind.path}/{segment(name)}")
+            app.client.delete(f"{kind.path}/{quote_segment(name)}")
             app.out(name)
 
-        each(app, names, remove)
+        for_each_name(app, names, remove)
 
     return rm
 

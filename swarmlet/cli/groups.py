@@ -68,7 +68,7 @@ class LazyGroup(click.Group):
     def _find(self, name: str) -> click.Command | None:
         entry = self.tree.get(name)
         if isinstance(entry, GroupEntry):
-            return branch(name, entry)
+            return build_group(name, entry)
         path = f"{self.prefix} {name}".strip()
         if entry is not None:
             return _load(path, entry)
@@ -109,7 +109,7 @@ class LazyGroup(click.Group):
             formatter.write_dl(rows)
 
 
-def branch(name: str, entry: GroupEntry) -> LazyGroup:
+def build_group(name: str, entry: GroupEntry) -> LazyGroup:
     """The group of a noun."""
     return LazyGroup(
         name=name,

@@ -22,7 +22,7 @@ _TCP_FORM: Final = rf"{_HOST}/*"
 _SSH_FORM: Final = rf"(?P<user>[\w.+-]+@)?{_HOST}(?P<path>/.*)?"
 
 
-def place(host: str, certs: Path) -> DaemonAddress:
+def parse_host(host: str, certs: Path) -> DaemonAddress:
     """What a host stands for; ``certs`` are for ``tcp://``. Raises BadValue."""
     if host.startswith(_TCP):
         return _remote(host, certs)
@@ -31,7 +31,7 @@ def place(host: str, certs: Path) -> DaemonAddress:
     return _socket(host)
 
 
-def text(address: DaemonAddress) -> str:
+def format_host(address: DaemonAddress) -> str:
     """How a user writes it."""
     return f"{_UNIX}{address}" if isinstance(address, Path) else str(address)
 

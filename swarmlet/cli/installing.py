@@ -51,7 +51,7 @@ class InstallPaths(NamedTuple):
 
     def found(self) -> Iterator[Path]:
         """What is there of it."""
-        links = (link for link in self.links if leads_to_us(link))
+        links = (link for link in self.links if is_swarmlet_link(link))
         files = (self.unit, self.manual, *self.completions.values(), self.settings)
         yield from links
         yield from (path for path in (*files, self.state, self.socket) if path.exists())
@@ -62,12 +62,12 @@ class InstallPaths(NamedTuple):
         yield from self.manual.parent.glob(f"{self.manual.stem}-*.1")
 
 
-def leads_to_us(link: Path) -> bool:
+def is_swarmlet_link(link: Path) -> bool:
     """Whether this is a link to a swarmlet, of whichever environment."""
     return link.is_symlink() and link.readlink().name == _PROGRAM
 
 
-def here() -> InstallPaths:
+def local_install_paths() -> InstallPaths:
     """The places of this machine, by the daemon's settings."""
     from swarmlet import config
     from swarmlet.host.mending import SYSCTL_FILE
@@ -113,10 +113,12 @@ def systemctl(*words: str) -> None:
         raise CliError(f"systemctl {' '.join(words)} failed", why=done.stderr.strip())
 
 
-def refuse_others(app: App, command: str, socket: Path) -> None:
+def require_local_host(app: App, command: str, socket: Path) -> None:
     """Who is at work on another machine, or on a playground's host, does not mean this one."""
-    choice = contexts.chosen(app.given, os.environ, contexts.store(os.environ).current())
-    if choice.by and contexts.places(app.given, os.environ) != (socket,):
+    choice = contexts.select_context(
+        app.given, os.environ, contexts.open_context_store(os.environ).current()
+    )
+    if choice.by and contexts.resolve_addresses(app.given, os.environ) != (socket,):
         raise NotConfirmed(
             f"{command} changes only this machine",
             why=f"{choice.by} sends commands to {choice.host or choice.context}",
@@ -132,11 +134,11 @@ def install(app: App) -> None:
 
     Run it again after an upgrade. It restarts no daemon.
     """
-    program = unit.program()
+    program = unit.program_path()
     if os.geteuid() != 0:
         raise NotConfirmed("only root can install the service", advice=f"sudo {program} install")
-    paths = here()
-    refuse_others(app, "install", paths.socket)
+    paths = local_install_paths()
+    require_local_host(app, "install", paths.socket)
     Installer(app, paths, program, systemctl).run()
 
 
@@ -188,12 +190,12 @@ class Installer:
         link = next((link for link in links if str(link.parent) in search_path), links[0])
         if self._program in links:
             return []
-        if os.path.lexists(link) and not leads_to_us(link):
+        if os.path.lexists(link) and not is_swarmlet_link(link):
             raise CliError(
                 f"{link} is another program",
                 advice=f"remove or rename {link}, then repeat the command",
             )
-        return [path for path in links if path == link or leads_to_us(path)]
+        return [path for path in links if path == link or is_swarmlet_link(path)]
 
     def _refuse_without_systemd(self) -> None:
         if shutil.which("systemctl") is None:
@@ -237,12 +239,12 @@ class Installer:
 
         for page in self._paths.pages():  # of commands that there may be no more
             page.unlink()
-        man.write(self._paths.manual.parent)
+        man.write_pages(self._paths.manual.parent)
         installed = [shell for shell in self._paths.completions if shutil.which(shell)]
         for shell in installed:
             script = self._paths.completions[shell]
             script.parent.mkdir(parents=True, exist_ok=True)
-            script.write_text(f"{shells.source(cli, shell)}\n")
+            script.write_text(f"{shells.completion_script(cli, shell)}\n")
         self._app.note(f"installed man pages, and completion for {', '.join(installed)}")
 
     def _start(self, *, running: bool) -> None:

@@ -10,7 +10,7 @@ from rich.live import Live as RichLive
 from rich.text import Text
 
 from swarmlet.cli.convergence import ServiceProgress
-from swarmlet.cli.problems import plain
+from swarmlet.cli.problems import strip_control_chars
 
 BAR: Final = 20
 #: Above this many services only the unfinished ones are drawn, as far as they fit.
@@ -43,15 +43,17 @@ class LiveProgress:
     def show(self, statuses: Sequence[ServiceProgress], *, stable_in: float | None) -> None:
         """Draw the bars."""
         unicode = self._console.encoding.lower().startswith("utf")
-        text = draw(statuses, stable_in=stable_in, height=self._console.height, unicode=unicode)
+        text = render_progress(
+            statuses, stable_in=stable_in, height=self._console.height, unicode=unicode
+        )
         self._live.update(text, refresh=True)
 
     def say(self, text: str) -> None:
         """Print one line above the bars."""
-        self._console.print(Text(plain(text)))
+        self._console.print(Text(strip_control_chars(text)))
 
 
-def draw(
+def render_progress(
     statuses: Sequence[ServiceProgress],
     *,
     stable_in: float | None,
@@ -70,11 +72,11 @@ def draw(
         share = 1.0 if status.wanted == 0 else min(1.0, status.progress / status.wanted)
         done = int(BAR * share)
         style = "red" if status.failed else ("green" if status.converged else "blue")
-        text.append(f"service {plain(status.name):<{name}}  ")
+        text.append(f"service {strip_control_chars(status.name):<{name}}  ")
         text.append(full * done + empty * (BAR - done), style=style)
         text.append(f" {status.line}\n")
         for problem in status.troubles[:SHOWN_TROUBLES]:
-            text.append(f"  {plain(str(problem))}\n", style="yellow")
+            text.append(f"  {strip_control_chars(str(problem))}\n", style="yellow")
     if len(visible) < len(statuses):
         text.append(f"… and {len(statuses) - len(visible)} more\n")
     if stable_in is not None:

@@ -16,7 +16,7 @@ class TaskLogLine(NamedTuple):
     text: bytes
 
 
-def read(line: log_lines.LogLine) -> TaskLogLine:
+def parse_log_line(line: log_lines.LogLine) -> TaskLogLine:
     """A line that was asked for with details and timestamps."""
     time, _, rest = line.text.partition(b" ")
     details, _, text = rest.partition(b" ")

@@ -8,9 +8,9 @@ from typing import Final
 from swarmlet.api.log_lines import SYSTEM_ERROR
 from swarmlet.cli.app import App
 from swarmlet.cli.log_lines import TaskLogLine
-from swarmlet.cli.problems import PartialFailure, harmless, plain
+from swarmlet.cli.problems import PartialFailure, sanitize_line, strip_control_chars
 from swarmlet.cli.tasks import NameCache
-from swarmlet.client import segment
+from swarmlet.client import quote_segment
 
 #: Colours of tasks, in the order in which they speak up.
 COLOURS: Final = ("cyan", "yellow", "green", "magenta", "blue", "bright_cyan", "bright_yellow")
@@ -51,14 +51,14 @@ class LogPrinter:
     def _format_line(self, line: TaskLogLine, *, err: bool) -> bytes:
         head = self._head(line, err=err) if self._show_names and line.task else ""
         time = line.time + b" " if self._timestamps and line.time else b""
-        text = harmless(line.text) if self._app.terminal(err=err) else line.text
+        text = sanitize_line(line.text) if self._app.terminal(err=err) else line.text
         return head.encode() + time + text
 
     def _head(self, line: TaskLogLine, *, err: bool) -> str:
         """``web.1@wrk-1 | ``, as wide as the widest so far."""
         if line.task not in self._heads:
             colour = COLOURS[len(self._heads) % len(COLOURS)]
-            self._heads[line.task] = (plain(self._name(line)), colour)
+            self._heads[line.task] = (strip_control_chars(self._name(line)), colour)
         name, colour = self._heads[line.task]
         width = max(len(other) for other, _ in self._heads.values())
         return self._app.paint(f"{name:<{width}} | ", colour, err=err)
@@ -66,5 +66,5 @@ class LogPrinter:
     def _name(self, line: TaskLogLine) -> str:
         self._names = self._names or NameCache(self._app)
         node = self._names.node({"NodeID": line.node})
-        task = self._app.client.find(f"/tasks/{segment(line.task)}")
+        task = self._app.client.find(f"/tasks/{quote_segment(line.task)}")
         return f"{self._names.task(task) if task else line.task}@{node}"

@@ -17,9 +17,9 @@ from swarmlet.cli.log_lines import TaskLogLine
 from swarmlet.cli.log_view import LogPrinter
 from swarmlet.cli.options import SERVICE, STACK, TASK, F
 from swarmlet.cli.problems import BadValue
-from swarmlet.cli.stack import present
-from swarmlet.cli.times import since_1970
-from swarmlet.client import segment
+from swarmlet.cli.stack import require_stack_services
+from swarmlet.cli.times import to_unix_time
+from swarmlet.client import quote_segment
 from swarmlet.errors import SwarmletError
 
 Json = Any
@@ -69,7 +69,7 @@ def _options(function: F) -> F:
 @pass_app
 def service(app: App, /, service: tuple[str, ...], **how: Json) -> None:
     """Show the logs of services, from all nodes."""
-    _show(app, [of_service(services.get(app, name)) for name in service], how)
+    _show(app, [service_log_source(services.get_service(app, name)) for name in service], how)
 
 
 @click.command(epilog=example("swarmlet stack logs -f --tail 10 shop"))
@@ -78,7 +78,7 @@ def service(app: App, /, service: tuple[str, ...], **how: Json) -> None:
 @pass_app
 def stack(app: App, /, stack: str, **how: Json) -> None:
     """Show the logs of all tasks of a stack."""
-    _show(app, [of_service(service) for service in present(app, stack)], how)
+    _show(app, [service_log_source(service) for service in require_stack_services(app, stack)], how)
 
 
 @click.command(epilog=example("swarmlet task logs web.1", "swarmlet task logs q3x0f8c1a2"))
@@ -87,19 +87,24 @@ def stack(app: App, /, stack: str, **how: Json) -> None:
 @pass_app
 def task(app: App, /, task: tuple[str, ...], **how: Json) -> None:
     """Show the logs of tasks, also of tasks that have ended."""
-    _show(app, [of_task(places.latest(app, name)) for name in task], how, show_names=len(task) > 1)
-
-
-def of_service(service: Json) -> LogSource:
-    """The log of a service."""
-    return LogSource(
-        f"/services/{segment(service['ID'])}/logs", _tty(service["Spec"]["TaskTemplate"])
+    _show(
+        app,
+        [task_log_source(places.find_latest_task(app, name)) for name in task],
+        how,
+        show_names=len(task) > 1,
     )
 
 
-def of_task(task: Json) -> LogSource:
+def service_log_source(service: Json) -> LogSource:
+    """The log of a service."""
+    return LogSource(
+        f"/services/{quote_segment(service['ID'])}/logs", _tty(service["Spec"]["TaskTemplate"])
+    )
+
+
+def task_log_source(task: Json) -> LogSource:
     """The log of a task."""
-    return LogSource(f"/tasks/{segment(task['ID'])}/logs", _tty(task["Spec"]))
+    return LogSource(f"/tasks/{quote_segment(task['ID'])}/logs", _tty(task["Spec"]))
 
 
 def _tty(template: Json) -> bool:
@@ -117,7 +122,7 @@ def _show(
         **EVERYTHING,
         "follow": str(int(options["follow"])),
         "tail": options["tail"],
-        "since": since_1970("--since", options["since"]),
+        "since": to_unix_time("--since", options["since"]),
     }
     view = LogPrinter(
         app, timestamps=options["timestamps"], show_names=show_names and not options["raw"]
@@ -139,7 +144,7 @@ def last_lines(app: App, task: str, count: int) -> list[str]:
     """The last lines of a task, by its identifier; none where they cannot be had."""
     query = {"stdout": "1", "stderr": "1", "details": "1", "timestamps": "1", "tail": str(count)}
     try:
-        source = of_task(app.client.get(f"/tasks/{segment(task)}"))
+        source = task_log_source(app.client.get(f"/tasks/{quote_segment(task)}"))
         entries = [line for lines in _lines(app, source, query) for line in lines if line.task]
     except SwarmletError:
         return []
@@ -149,15 +154,15 @@ def last_lines(app: App, task: str, count: int) -> list[str]:
 
 def _lines(app: App, source: LogSource, query: Mapping[str, str]) -> Iterator[list[TaskLogLine]]:
     """A log, in pieces as they come."""
-    return lines_of(source, app.client.stream(source.path, query))
+    return read_log_lines(source, app.client.stream(source.path, query))
 
 
-def lines_of(source: LogSource, pieces: Iterable[bytes]) -> Iterator[list[TaskLogLine]]:
+def read_log_lines(source: LogSource, pieces: Iterable[bytes]) -> Iterator[list[TaskLogLine]]:
     """The lines of a log that was asked for with :data:`EVERYTHING`."""
     splitter = TtyLogDecoder() if source.tty else MultiplexedLogDecoder()
     for piece in pieces:
-        yield [log_lines.read(line) for line in splitter.feed(piece)]
-    yield [log_lines.read(line) for line in splitter.rest()]
+        yield [log_lines.parse_log_line(line) for line in splitter.feed(piece)]
+    yield [log_lines.parse_log_line(line) for line in splitter.rest()]
 
 
 def _read_concurrently(

@@ -18,7 +18,7 @@ from swarmlet.cli.app import App, example, wants_color
 from swarmlet.cli.contexts import ConnectionFlags
 from swarmlet.cli.groups import GROUP_EXAMPLES, LazyGroup
 from swarmlet.cli.options import CONTEXT, FOLDER, OpenChoiceType
-from swarmlet.cli.problems import CliError, exit_status_of, from_click, render
+from swarmlet.cli.problems import CliError, exit_status_of, from_click, render_error
 from swarmlet.cli.tree import COMPLETING, ROOT
 from swarmlet.errors import SwarmletError
 
@@ -128,7 +128,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     if COMPLETING in os.environ:
         from swarmlet.cli import shells
 
-        shells.answer(cli, os.environ[COMPLETING])
+        shells.print_completions(cli, os.environ[COMPLETING])
         sys.exit(0)
     args = list(sys.argv[1:] if argv is None else argv)
     status = run(args)
@@ -174,7 +174,7 @@ def run(args: Sequence[str], *, app: App | None = None) -> int:
 def _fail(error: SwarmletError, args: Sequence[str], *, debug: bool) -> int:
     color = wants_color(_color_choice(args), terminal=sys.stderr.isatty())
     with contextlib.suppress(OSError):  # the exit status says it too
-        click.echo(render(error, color=color), err=True, color=True)
+        click.echo(render_error(error, color=color), err=True, color=True)
         cause = error.__cause__ if debug else None
         while cause is not None:
             click.echo(f"  caused by: {type(cause).__name__}: {cause}", err=True)

@@ -40,7 +40,7 @@ ENVIRONMENT: Final = (
 CommandWithContext = tuple[click.Context, click.Command]
 
 
-def commands(context: click.Context, command: click.Command) -> Iterator[CommandWithContext]:
+def walk_commands(context: click.Context, command: click.Command) -> Iterator[CommandWithContext]:
     """A command and all below it, but for the hidden ones."""
     yield context, command
     if not isinstance(command, click.Group):
@@ -49,7 +49,7 @@ def commands(context: click.Context, command: click.Command) -> Iterator[Command
         inner = command.get_command(context, name)
         if inner is not None and not inner.hidden and name in _visible_commands(context, command):
             settings = {"info_name": name, **inner.context_settings}
-            yield from commands(click.Context(inner, context, **settings), inner)
+            yield from walk_commands(click.Context(inner, context, **settings), inner)
 
 
 def _visible_commands(context: click.Context, group: click.Group) -> Sequence[str]:
@@ -57,7 +57,7 @@ def _visible_commands(context: click.Context, group: click.Group) -> Sequence[st
     return [item.value for item in group.shell_complete(context, "")]
 
 
-def page(context: click.Context, command: click.Command) -> str:
+def render_page(context: click.Context, command: click.Command) -> str:
     """The source of a page. Pure."""
     name = _file(context)
     summary, *paragraphs = inspect.cleandoc(command.help or "").split("\n\n")
@@ -120,7 +120,7 @@ def _text(text: str) -> str:
 def man(app: App, folder: str) -> None:
     """Write the man pages of all commands into FOLDER."""
     try:
-        pages = write(Path(folder))
+        pages = write_pages(Path(folder))
     except OSError as exc:
         raise CliError(
             f"{folder} cannot be written",
@@ -131,15 +131,15 @@ def man(app: App, folder: str) -> None:
         app.out(str(path))
 
 
-def write(folder: Path) -> list[Path]:
+def write_pages(folder: Path) -> list[Path]:
     """Write all pages. Return where they are. Raises OSError."""
     from swarmlet.cli.main import cli
 
     root = click.Context(cli, info_name="swarmlet", **cli.context_settings)
     folder.mkdir(parents=True, exist_ok=True)
     pages = {
-        folder / f"{_file(context)}.1": page(context, command)
-        for context, command in commands(root, cli)
+        folder / f"{_file(context)}.1": render_page(context, command)
+        for context, command in walk_commands(root, cli)
     }
     for path, text in pages.items():
         path.write_text(text, encoding="utf-8")

@@ -5,20 +5,20 @@ from typing import Any, Final
 
 import click
 
-from swarmlet.cli.app import App, each, example, pass_app
+from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.options import (
     INSPECT_FORMAT,
     NETWORK,
     F,
     FilterValues,
-    filtered,
-    lists,
-    pairs,
-    query,
+    filter_option,
+    filters_query,
+    list_options,
+    parse_pairs,
 )
 from swarmlet.cli.settings import print_objects
-from swarmlet.cli.table import Column, show
-from swarmlet.client import RemoteError, segment
+from swarmlet.cli.table import Column, print_table
+from swarmlet.client import RemoteError, quote_segment
 
 Json = Any
 
@@ -74,8 +74,8 @@ def create(app: App, /, name: str, **given: Json) -> None:
         "Attachable": given["attachable"],
         "Internal": given["internal"],
         "Ingress": given["ingress"],
-        "Options": pairs("--opt", given["options"]),
-        "Labels": pairs("--label", given["labels"]),
+        "Options": parse_pairs("--opt", given["options"]),
+        "Labels": parse_pairs("--label", given["labels"]),
         "CheckDuplicate": True,
     }
     answer = app.client.post("/networks/create", body)
@@ -92,7 +92,7 @@ def _ranges(options: Json) -> list[Json]:
         {name: options[key][i] for name, key in fields if i < len(options[key])}
         for i in range(count)
     ]
-    aux = pairs("--aux-address", options["aux"])
+    aux = parse_pairs("--aux-address", options["aux"])
     if aux:
         configs = configs or [{}]
         configs[0]["AuxiliaryAddresses"] = aux
@@ -100,11 +100,11 @@ def _ranges(options: Json) -> list[Json]:
 
 
 @click.command(epilog=example("swarmlet network ls", "swarmlet network ls -f scope=swarm"))
-@lists(*FILTERS)
+@list_options(*FILTERS)
 @pass_app
 def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
     """List networks: of the cluster, and of this node's engine."""
-    networks = app.client.get("/networks", query(wanted) or None) or ()
+    networks = app.client.get("/networks", filters_query(wanted) or None) or ()
     rows = [
         {
             "ID": network["Id"] if no_trunc else network["Id"][:SHORT_ID],
@@ -116,7 +116,7 @@ def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: boo
         for network in sorted(networks, key=lambda n: str(n["Name"]))
     ]
     ids = [row["ID"] for row in rows] if quiet or app.quiet else None
-    show(app, COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+    print_table(app, COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
 
 
 @click.command(
@@ -129,7 +129,7 @@ def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: boo
 def inspect(app: App, network: tuple[str, ...], style: str, *, verbose: bool) -> None:
     """Show details of networks."""
     params = {"verbose": "true"} if verbose else None
-    networks = [app.client.get(f"/networks/{segment(name)}", params) for name in network]
+    networks = [app.client.get(f"/networks/{quote_segment(name)}", params) for name in network]
     print_objects(app, networks, style or app.style)
 
 
@@ -143,22 +143,24 @@ def rm(app: App, network: tuple[str, ...], *, force: bool) -> None:
     def remove(name: str) -> None:
         try:
             with app.slowly(f"waiting for the last tasks to leave {name} …"):
-                app.client_with(timeout=REMOVING).delete(f"/networks/{segment(name)}")
+                app.client_with(timeout=REMOVING).delete(f"/networks/{quote_segment(name)}")
         except RemoteError as error:
             if not (force and error.status == 404):
                 raise
         app.out(name)
 
-    each(app, network, remove)
+    for_each_name(app, network, remove)
 
 
 @click.command(epilog=example("swarmlet network prune --force --filter until=24h"))
-@filtered("until", "label", "label!", flags=("--filter",))
+@filter_option("until", "label", "label!", flags=("--filter",))
 @click.option("-y", "-f", "--yes", "--force", is_flag=True, help="Do not ask for confirmation.")
 @pass_app
 def prune(app: App, wanted: FilterValues, *, yes: bool) -> None:
     """Remove all unused networks: of the cluster, and of this node's engine."""
     app.confirm("This removes every network that no service and no container uses.", assume_yes=yes)
-    answer = app.client_with(timeout=REMOVING).post("/networks/prune", query=query(wanted) or None)
+    answer = app.client_with(timeout=REMOVING).post(
+        "/networks/prune", query=filters_query(wanted) or None
+    )
     for name in (answer or {}).get("NetworksDeleted") or ():
         app.out(str(name))

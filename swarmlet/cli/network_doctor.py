@@ -9,9 +9,9 @@ import click
 from swarmlet.cli import verdicts
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.options import FORMAT
-from swarmlet.cli.problems import CliError, plain
+from swarmlet.cli.problems import CliError, strip_control_chars
 from swarmlet.cli.settings import print_object
-from swarmlet.cli.table import Column, show
+from swarmlet.cli.table import Column, print_table
 from swarmlet.cli.verdicts import CheckResult, CheckTarget, QueryFailure
 from swarmlet.errors import SwarmletError
 from swarmlet.model.objects import HEARD_BY_OTHERS, STATE_DIFFERS
@@ -60,7 +60,7 @@ def plan(app: App, style: str) -> None:
         print_object(app, response, style)
         return
     for line in str(response["Text"]).splitlines():
-        app.out(plain(line))
+        app.out(strip_control_chars(line))
 
 
 @click.command(epilog=example("swarmlet network doctor", "swarmlet network doctor --fix"))
@@ -73,17 +73,17 @@ def doctor(app: App, style: str, *, fix: bool) -> None:
     A manager checks all nodes and all connections between them. A worker checks itself and its own
     connections.
     """
-    _print_findings(app, examine(app, fix=fix), style=style or app.style)
+    _print_findings(app, check_all_networks(app, fix=fix), style=style or app.style)
 
 
-def examine(app: App, *, fix: bool = False) -> Sequence[CheckResult]:
+def check_all_networks(app: App, *, fix: bool = False) -> Sequence[CheckResult]:
     """Ask all nodes that this one can ask."""
     info = app.client.get("/info")
     swarm_info = info.get("Swarm") or {}
     if swarm_info.get("ControlAvailable"):
-        nodes = nodes_of(app)
+        nodes = list_check_targets(app)
         up = [node for node in nodes if node.up]
-        reports, silent = ask_all(app, up, lambda node: check_network(app, node.id, fix=fix))
+        reports, silent = query_nodes(app, up, lambda node: check_network(app, node.id, fix=fix))
     else:
         own_node = CheckTarget(
             str(swarm_info.get("NodeID", "")),
@@ -93,10 +93,10 @@ def examine(app: App, *, fix: bool = False) -> Sequence[CheckResult]:
         report = check_network(app, fix=fix)
         nodes = [own_node, *(_peer(peer) for peer in report["Peers"])]
         reports, silent = {own_node.id: report}, dict[str, QueryFailure]()
-    return verdicts.judge(nodes, reports, silent, fixed=fix)
+    return verdicts.evaluate_network_checks(nodes, reports, silent, fixed=fix)
 
 
-def nodes_of(app: App) -> list[CheckTarget]:
+def list_check_targets(app: App) -> list[CheckTarget]:
     """All nodes of the cluster, as a manager lists them."""
     return [_node(node) for node in app.client.get("/nodes") or ()]
 
@@ -129,7 +129,7 @@ def check_network(app: App, node: str = "", *, fix: bool = False) -> Json:
     return client.post(_CHECK, query=query) if fix else client.get(_CHECK, query)
 
 
-def ask_all(
+def query_nodes(
     app: App,
     nodes: Sequence[CheckTarget],
     ask: Callable[[CheckTarget], T],
@@ -168,7 +168,7 @@ def ask_all(
             raise answer
         else:
             reports[node.id] = answer
-        app.note(plain(f"{done} {node.name} ({number} of {len(nodes)})"))
+        app.note(strip_control_chars(f"{done} {node.name} ({number} of {len(nodes)})"))
     return reports, silent
 
 
@@ -180,9 +180,11 @@ def _print_findings(app: App, findings: Sequence[CheckResult], *, style: str) ->
     if style in {"", "table"} and len(rows) > SHOWN:
         rows = [row for row in rows if row["Result"] != verdicts.OK]
         hidden = len(findings) - len(rows)
-    show(app, COLUMNS, rows, style=style, no_trunc=True)
+    print_table(app, COLUMNS, rows, style=style, no_trunc=True)
     if hidden:
         app.note(f"{hidden} more checks are ok; --format json shows them")
     if any(finding.result == verdicts.PROBLEM for finding in findings):
-        raise ChecksFailed(verdicts.count(findings), advice="the last column says what to do")
+        raise ChecksFailed(
+            verdicts.format_problem_count(findings), advice="the last column says what to do"
+        )
     app.note(f"{len(findings)} checks, no problem.")

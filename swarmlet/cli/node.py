@@ -6,10 +6,17 @@ import click
 
 from swarmlet.cli import tasks
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.options import INSPECT_FORMAT, NO_RESOLVE, NODE, FilterValues, lists, query
+from swarmlet.cli.options import (
+    INSPECT_FORMAT,
+    NO_RESOLVE,
+    NODE,
+    FilterValues,
+    filters_query,
+    list_options,
+)
 from swarmlet.cli.settings import print_objects
-from swarmlet.cli.table import Column, TableRow, show
-from swarmlet.client import filters, segment
+from swarmlet.cli.table import Column, TableRow, print_table
+from swarmlet.client import encode_filters, quote_segment
 
 Json = Any
 
@@ -25,17 +32,17 @@ FILTERS: Final = ("id", "label", "membership", "name", "node.label", "role")
 
 
 @click.command(epilog=example("swarmlet node ls", "swarmlet node ls -f role=manager"))
-@lists(*FILTERS)
+@list_options(*FILTERS)
 @pass_app
 def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
     """List nodes. The star marks the node that answers this command."""
-    nodes = list(app.client.get("/nodes", query(wanted) or None) or ())
+    nodes = list(app.client.get("/nodes", filters_query(wanted) or None) or ())
     own_id = app.client.node_id()
     nodes.sort(key=lambda n: (str((n.get("Description") or {}).get("Hostname", "")), n["ID"]))
     style = style or app.style or "table"
     cells = [_row(node, own_id, mark=style == "table") for node in nodes]
     ids = [str(node["ID"]) for node in nodes] if quiet or app.quiet else None
-    show(app, COLUMNS, cells, style=style, ids=ids, no_trunc=no_trunc)
+    print_table(app, COLUMNS, cells, style=style, ids=ids, no_trunc=no_trunc)
 
 
 def _row(node: Json, own_id: str, *, mark: bool) -> TableRow:
@@ -63,23 +70,23 @@ def _manager(node: Json) -> str:
 
 @click.command(epilog=example("swarmlet node ps", "swarmlet node ps wrk-1"))
 @click.argument("node", nargs=-1, type=NODE)
-@lists("id", "name", "label", "desired-state")
+@list_options("id", "name", "label", "desired-state")
 @NO_RESOLVE
 @pass_app
 def ps(app: App, /, node: tuple[str, ...], wanted: FilterValues, style: str, **how: bool) -> None:
     """List the tasks of nodes (default: this node)."""
     node_tasks = []
     for name in node or ("self",):
-        node_id = resolve(app, name)["ID"]
-        node_tasks += tasks.fetch(app, filters(**wanted, node=[node_id]))
+        node_id = resolve_node(app, name)["ID"]
+        node_tasks += tasks.fetch_tasks(app, encode_filters(**wanted, node=[node_id]))
     tasks.print_tasks(app, node_tasks, style=style, **how)
 
 
-def resolve(app: App, name: str) -> Json:
+def resolve_node(app: App, name: str) -> Json:
     """A node by name, identifier or unique beginning of one; ``self`` is the one that answers."""
     if name == "self":
         name = app.client.node_id() or name
-    return app.client.get(f"/nodes/{segment(name)}")
+    return app.client.get(f"/nodes/{quote_segment(name)}")
 
 
 @click.command(epilog=example("swarmlet node inspect self", "swarmlet node inspect wrk-1 --pretty"))
@@ -89,7 +96,7 @@ def resolve(app: App, name: str) -> Json:
 @pass_app
 def inspect(app: App, node: tuple[str, ...], style: str, *, pretty: bool) -> None:
     """Show details of nodes."""
-    nodes = [resolve(app, name) for name in node]
+    nodes = [resolve_node(app, name) for name in node]
     if not pretty:
         print_objects(app, nodes, style or app.style)
         return

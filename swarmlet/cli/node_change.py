@@ -6,12 +6,12 @@ from typing import Any, Final
 import click
 
 from swarmlet.cli import emptying, tasks
-from swarmlet.cli.app import App, each, example, pass_app
-from swarmlet.cli.node import resolve
+from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.node import resolve_node
 from swarmlet.cli.options import NODE, TIMEOUT
 from swarmlet.cli.problems import BadValue, DidNotConverge, UsageError
-from swarmlet.cli.settings import seconds
-from swarmlet.client import RemoteError, filters, segment
+from swarmlet.cli.settings import parse_timeout
+from swarmlet.client import RemoteError, encode_filters, quote_segment
 from swarmlet.errors import OutOfSequence
 
 Json = Any
@@ -21,25 +21,25 @@ ATTEMPTS: Final = 5
 NODES: Final = click.argument("node", nargs=-1, required=True, type=NODE)
 
 
-def change(app: App, name: str, edit: Callable[[Json], bool]) -> bool:
+def edit_node(app: App, name: str, edit: Callable[[Json], bool]) -> bool:
     """Read a node, edit its spec, write it back. ``edit`` says whether there is a change."""
     for attempt in range(ATTEMPTS):
-        node = resolve(app, name)
+        node = resolve_node(app, name)
         spec = node["Spec"]
         if not edit(spec):
             return False
         query = {"version": str(node["Version"]["Index"])}
         try:
-            app.client.post(f"/nodes/{segment(node['ID'])}/update", spec, query)
+            app.client.post(f"/nodes/{quote_segment(node['ID'])}/update", spec, query)
         except RemoteError as error:
-            if not out_of_sequence(error) or attempt == ATTEMPTS - 1:
+            if not is_out_of_sequence(error) or attempt == ATTEMPTS - 1:
                 raise
         else:
             return True
     return False
 
 
-def out_of_sequence(error: RemoteError) -> bool:
+def is_out_of_sequence(error: RemoteError) -> bool:
     """Whether an update was refused because the object changed meanwhile."""
     return error.remote_code == OutOfSequence.code or "update out of sequence" in error.message
 
@@ -69,7 +69,7 @@ def update(app: App, /, node: str, **given: Json) -> None:
         _edit(spec, given)
         return True
 
-    change(app, node, edit)
+    edit_node(app, node, edit)
     app.out(node)
 
 
@@ -95,10 +95,10 @@ def _set(key: str, value: str) -> Callable[[Json], bool]:
 
 def _role(app: App, names: tuple[str, ...], role: str) -> None:
     def set_role(name: str) -> None:
-        changed = change(app, name, _set("Role", role))
+        changed = edit_node(app, name, _set("Role", role))
         app.out(f"Node {name} {'is now' if changed else 'was already'} a {role}.")
 
-    each(app, names, set_role)
+    for_each_name(app, names, set_role)
 
 
 @click.command(epilog=example("swarmlet node promote wrk-1"))
@@ -122,7 +122,7 @@ def demote(app: App, node: tuple[str, ...]) -> None:
 @pass_app
 def lead(app: App, node: str) -> None:
     """Make a manager the leader, for example before you stop the present leader."""
-    app.client.post(f"/swarmlet/nodes/{segment(resolve(app, node)['ID'])}/lead")
+    app.client.post(f"/swarmlet/nodes/{quote_segment(resolve_node(app, node)['ID'])}/lead")
     app.out(f"Node {node} is the leader.")
 
 
@@ -135,25 +135,25 @@ def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
     """Move all tasks to other nodes, and run no new tasks on these nodes."""
 
     def drain_node(name: str) -> None:
-        change(app, name, _set("Availability", "drain"))
+        edit_node(app, name, _set("Availability", "drain"))
         if wait:
-            _wait_empty(app, name, seconds(timeout))
+            _wait_empty(app, name, parse_timeout(timeout))
         app.out(f"Node {name} is {'empty' if wait else 'draining'}.")
 
-    each(app, node, drain_node)
+    for_each_name(app, node, drain_node)
 
 
 def _wait_empty(app: App, name: str, limit: float | None) -> None:
-    node_id = resolve(app, name)["ID"]
+    node_id = resolve_node(app, name)["ID"]
 
     def live() -> int:
-        node_tasks = tasks.fetch(app, filters(node=[node_id]))
+        node_tasks = tasks.fetch_tasks(app, encode_filters(node=[node_id]))
         return sum(1 for t in node_tasks if (t.get("Status") or {}).get("State") in LIVE)
 
-    emptying.until_gone(
+    emptying.wait_until_gone(
         app,
         live,
-        describe=lambda remaining: f"{name}: {emptying.tasks(remaining)} still running",
+        describe=lambda remaining: f"{name}: {emptying.format_task_count(remaining)} still running",
         late=lambda remaining: DidNotConverge(
             f"{name} still runs {remaining} tasks", advice=f"swarmlet node ps {name}"
         ),
@@ -172,10 +172,10 @@ def activate(app: App, node: tuple[str, ...]) -> None:
     """Let drained or paused nodes run new tasks again."""
 
     def activate_node(name: str) -> None:
-        change(app, name, _set("Availability", "active"))
+        edit_node(app, name, _set("Availability", "active"))
         app.out(f"Node {name} is active.")
 
-    each(app, node, activate_node)
+    for_each_name(app, node, activate_node)
 
 
 @click.command(epilog=example("swarmlet node rm wrk-2", "swarmlet node rm --force wrk-2"))
@@ -186,7 +186,9 @@ def rm(app: App, node: tuple[str, ...], *, force: bool) -> None:
     """Remove nodes from the cluster that have left or are down."""
 
     def remove(name: str) -> None:
-        app.client.delete(f"/nodes/{segment(resolve(app, name)['ID'])}", {"force": str(int(force))})
+        app.client.delete(
+            f"/nodes/{quote_segment(resolve_node(app, name)['ID'])}", {"force": str(int(force))}
+        )
         app.out(name)
 
-    each(app, node, remove)
+    for_each_name(app, node, remove)

@@ -8,7 +8,7 @@ import click
 
 from swarmlet.cli.app import App
 from swarmlet.cli.problems import BadValue
-from swarmlet.client import filters
+from swarmlet.client import encode_filters
 
 if TYPE_CHECKING:  # only completion needs it
     from click.shell_completion import CompletionItem
@@ -33,7 +33,7 @@ class ObjectNameType(click.types.StringParamType):
         from swarmlet.cli import completion
 
         del param
-        return completion.offers(ctx, self.names, incomplete)
+        return completion.complete_names(ctx, self.names, incomplete)
 
 
 class OpenChoiceType(click.types.StringParamType):
@@ -102,7 +102,7 @@ PROFILE: Final = click.option(
 )  # fmt: skip
 
 
-def filtered(*keys: str, flags: Sequence[str] = ("-f", "--filter")) -> Callable[[F], F]:
+def filter_option(*keys: str, flags: Sequence[str] = ("-f", "--filter")) -> Callable[[F], F]:
     """Give a command ``-f KEY=VALUE``; what it is handed is :data:`FilterValues`."""
     return click.option(
         *flags, "wanted", multiple=True, metavar="KEY=VALUE",
@@ -112,7 +112,7 @@ def filtered(*keys: str, flags: Sequence[str] = ("-f", "--filter")) -> Callable[
     )  # fmt: skip
 
 
-def lists(*keys: str) -> Callable[[F], F]:
+def list_options(*keys: str) -> Callable[[F], F]:
     """Give a list command what all have: a form, ``-q``, ``--no-trunc``, ``-w``, and filters."""
 
     def decorate(function: F) -> F:
@@ -120,12 +120,12 @@ def lists(*keys: str) -> Callable[[F], F]:
         def run(*args: Any, watch: bool, **kwargs: Any) -> object:  # noqa: ANN401 - click's
             if not watch:
                 return function(*args, **kwargs)
-            from swarmlet.cli.watching import watch as go_on
+            from swarmlet.cli.watching import watch as watch_list
 
-            go_on(partial(function, *args), kwargs)
+            watch_list(partial(function, *args), kwargs)
             return None
 
-        options = (FORMAT, QUIET, NO_TRUNC, WATCH, *((filtered(*keys),) if keys else ()))
+        options = (FORMAT, QUIET, NO_TRUNC, WATCH, *((filter_option(*keys),) if keys else ()))
         for option in options:
             run = option(run)
         return run  # type: ignore[return-value]  # the same, with -w
@@ -133,12 +133,12 @@ def lists(*keys: str) -> Callable[[F], F]:
     return decorate
 
 
-def pairs(flag: str, texts: Sequence[str]) -> dict[str, str]:
+def parse_pairs(flag: str, texts: Sequence[str]) -> dict[str, str]:
     """What an option of ``KEY=VALUE`` was given."""
-    from swarmlet.cli.service_values import pair  # dear, and lists do without
+    from swarmlet.cli.service_values import parse_pair  # dear, and lists do without
 
     try:
-        return dict(pair(text) for text in texts)
+        return dict(parse_pair(text) for text in texts)
     except ValueError as exc:
         raise BadValue(f"{flag}: {exc}") from exc
 
@@ -163,9 +163,9 @@ def _filter_offers(
 ) -> "list[CompletionItem]":
     from swarmlet.cli import completion
 
-    return completion.filter_offers(ctx, keys, incomplete)
+    return completion.complete_filters(ctx, keys, incomplete)
 
 
-def query(criteria: FilterValues) -> dict[str, str]:
+def filters_query(criteria: FilterValues) -> dict[str, str]:
     """The ``filters`` parameter of the API; none where nothing is wanted."""
-    return filters(**criteria) if criteria else {}
+    return encode_filters(**criteria) if criteria else {}

@@ -6,7 +6,7 @@ from pathlib import Path
 from swarmlet.cli.problems import BadValue
 
 
-def writable(file: str) -> Path:
+def check_writable(file: str) -> Path:
     """Where a file is to be written: known to be impossible before anything is asked for it.
 
     Raises BadValue.
@@ -21,7 +21,7 @@ def writable(file: str) -> Path:
     return path
 
 
-def write(path: Path, data: bytes) -> None:
+def write_private_file(path: Path, data: bytes) -> None:
     """Write it, for its owner only. Raises BadValue."""
     from swarmlet import durable
 

@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 from swarmlet.cli.app import App
 from swarmlet.client import Client, DaemonTimeout, RemoteError
-from swarmlet.model.naming import tagged
+from swarmlet.model.naming import familiar_image_name
 
 Json = Any
 RegistryHeaders = Mapping[str, str]
@@ -48,10 +48,12 @@ def is_pinned(image: str) -> bool:
 
 def same_name(image: str, other: str) -> bool:
     """Whether two images have the same name and tag, whatever their digests."""
-    return tagged(image.partition("@")[0]) == tagged(other.partition("@")[0])
+    return familiar_image_name(image.partition("@")[0]) == familiar_image_name(
+        other.partition("@")[0]
+    )
 
 
-def ask(app: App, images: Mapping[str, RegistryHeaders]) -> dict[str, DigestResult]:
+def resolve_digests(app: App, images: Mapping[str, RegistryHeaders]) -> dict[str, DigestResult]:
     """Ask the registries for images; ``images`` has the login for each. Pinned ones are skipped."""
     open_ = {image: headers for image, headers in images.items() if image and not is_pinned(image)}
     client = app.client_with(timeout=PATIENCE)
@@ -65,7 +67,7 @@ def ask(app: App, images: Mapping[str, RegistryHeaders]) -> dict[str, DigestResu
 
 
 def _resolve_digest(client: Client, image: str, headers: RegistryHeaders) -> DigestResult:
-    name = tagged(image)
+    name = familiar_image_name(image)
     path = f"/distribution/{quote(name, safe='/:')}/json"
     try:
         distribution = client.call("GET", path, headers=headers)
@@ -87,7 +89,7 @@ def _platform(platform: Json) -> Json:
     return {"Architecture": platform.get("architecture", ""), "OS": platform.get("os", "")}
 
 
-def put(spec: Json, answer: DigestResult | None) -> None:
+def pin_image(spec: Json, answer: DigestResult | None) -> None:
     """Write an answer about a spec's image into the spec.
 
     The platforms of another image go in any case: they would keep the new one from its nodes.
@@ -102,7 +104,7 @@ def put(spec: Json, answer: DigestResult | None) -> None:
             }
 
 
-def unknown(image: str, answer: UnresolvedImage, *, keeps_digest: bool = False) -> str:
+def unresolved_warning(image: str, answer: UnresolvedImage, *, keeps_digest: bool = False) -> str:
     """What to warn of when a digest is not known.
 
     ``keeps_digest`` when an older one goes on to count.
@@ -112,4 +114,7 @@ def unknown(image: str, answer: UnresolvedImage, *, keeps_digest: bool = False) 
         if keeps_digest
         else "nodes may run different versions of it"
     )
-    return f"image {tagged(image)} could not be accessed on a registry: {effect} ({answer.why})"
+    return (
+        f"image {familiar_image_name(image)} could not be accessed on a registry: {effect} "
+        f"({answer.why})"
+    )

@@ -6,7 +6,7 @@ from typing import Any, Final
 from swarmlet.cli import tasks
 from swarmlet.cli.app import App
 from swarmlet.cli.problems import NoSuchObject
-from swarmlet.client import RemoteError, filters, segment
+from swarmlet.client import RemoteError, encode_filters, quote_segment
 
 Json = Any
 
@@ -14,7 +14,7 @@ Json = Any
 RUNNING: Final = ("starting", "running")
 
 
-def running(app: App, reference: str) -> Json | None:
+def find_running_task(app: App, reference: str) -> Json | None:
     """The task that is meant; None for what only an engine can know: a container.
 
     A service stands for one of its tasks. Raises NoSuchObject when it has none that runs.
@@ -22,7 +22,7 @@ def running(app: App, reference: str) -> Json | None:
     return _find(app, reference, runs=True)
 
 
-def latest(app: App, reference: str) -> Json:
+def find_latest_task(app: App, reference: str) -> Json:
     """The task that is meant, also one that has ended. Raises NoSuchObject."""
     task = _find(app, reference, runs=False)
     if task is None:
@@ -35,13 +35,13 @@ def latest(app: App, reference: str) -> Json:
 def _find(app: App, reference: str, *, runs: bool) -> Json | None:
     service, _, slot = reference.partition(".")
     if "." in slot:  # web.1.IDENTIFIER
-        return _get(app, f"/tasks/{segment(slot.rpartition('.')[2])}")
-    owner = _get(app, f"/services/{segment(service)}")
+        return _get(app, f"/tasks/{quote_segment(slot.rpartition('.')[2])}")
+    owner = _get(app, f"/services/{quote_segment(service)}")
     if owner is None or service not in (owner["ID"], owner["Spec"]["Name"]):
-        return _get(app, f"/tasks/{segment(reference)}")
-    candidates = tasks.fetch(app, filters(service=[owner["ID"]]))
+        return _get(app, f"/tasks/{quote_segment(reference)}")
+    candidates = tasks.fetch_tasks(app, encode_filters(service=[owner["ID"]]))
     by_name = slot and not slot.isdigit()
-    task = best(candidates, slot, tasks.NameCache(app).nodes if by_name else {}, runs=runs)
+    task = newest_task(candidates, slot, tasks.NameCache(app).nodes if by_name else {}, runs=runs)
     if task is None:
         problem = "does not run" if runs else "has no tasks"
         raise NoSuchObject(
@@ -50,7 +50,7 @@ def _find(app: App, reference: str, *, runs: bool) -> Json | None:
     return task
 
 
-def best(
+def newest_task(
     candidates: Sequence[Json], slot: str, hostnames: Mapping[str, str], *, runs: bool
 ) -> Json | None:
     """The newest task in a slot, or on a node by name or identifier; "" is anywhere. Pure.

@@ -4,14 +4,14 @@ from collections.abc import Mapping
 from typing import Any
 
 from swarmlet.cli import ago, services
-from swarmlet.cli.problems import plain
+from swarmlet.cli.problems import strip_control_chars
 from swarmlet.stack import quantities
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
 
 Json = Any
 
 
-def facts(service: Json) -> list[str]:
+def describe_service(service: Json) -> list[str]:
     """What a service is, a line each; what is not set is left out."""
     spec = service["Spec"]
     template = spec.get("TaskTemplate") or {}
@@ -24,7 +24,7 @@ def facts(service: Json) -> list[str]:
         "ID": service["ID"],
         "Name": spec["Name"],
         "Labels": _pairs(spec.get("Labels")),
-        "Mode": services.mode(spec),
+        "Mode": services.format_mode(spec),
         "Replicas": ((spec.get("Mode") or {}).get("Replicated") or {}).get("Replicas", ""),
         "Update": f"{status.get('State', '')} {status.get('Message', '')}".strip(),
         "Image": container.get("Image", ""),
@@ -42,12 +42,12 @@ def facts(service: Json) -> list[str]:
         "Limits": _amounts((template.get("Resources") or {}).get("Limits")),
         "Reserved": _amounts((template.get("Resources") or {}).get("Reservations")),
         "Restart": _restart(template.get("RestartPolicy") or {}),
-        "Ports": services.ports(service),
+        "Ports": services.format_ports(service),
     }
     return _lines(values)
 
 
-def facts_of_file(obj: Json) -> list[str]:
+def describe_file_object(obj: Json) -> list[str]:
     """What a secret or a config is, but for its data."""
     spec = obj["Spec"]
     values = {
@@ -55,14 +55,18 @@ def facts_of_file(obj: Json) -> list[str]:
         "Name": spec["Name"],
         "Labels": _pairs(spec.get("Labels")),
         "Template": (spec.get("Templating") or {}).get("Name", ""),
-        "Created": ago.age(obj["CreatedAt"]),
-        "Updated": ago.age(obj["UpdatedAt"]),
+        "Created": ago.format_age(obj["CreatedAt"]),
+        "Updated": ago.format_age(obj["UpdatedAt"]),
     }
     return _lines(values)
 
 
 def _lines(values: Mapping[str, Json]) -> list[str]:
-    return [plain(f"{name + ':':<14}{value}") for name, value in values.items() if str(value) != ""]
+    return [
+        strip_control_chars(f"{name + ':':<14}{value}")
+        for name, value in values.items()
+        if str(value) != ""
+    ]
 
 
 def _files(container: Json, kind: FileObjectKind) -> str:
@@ -89,7 +93,7 @@ def _amounts(resources: Json) -> str:
     if resources.get("NanoCPUs"):
         parts.append(f"{resources['NanoCPUs'] / quantities.NANOS:g} CPUs")
     if resources.get("MemoryBytes"):
-        parts.append(quantities.short_size(resources["MemoryBytes"]))
+        parts.append(quantities.format_size(resources["MemoryBytes"]))
     if resources.get("Pids"):
         parts.append(f"{resources['Pids']} processes")
     for generic in resources.get("GenericResources") or ():
@@ -103,7 +107,7 @@ def _restart(policy: Json) -> str:
         return ""
     parts = [policy.get("Condition") or "any"]
     if policy.get("Delay") is not None:
-        parts.append(f"after {quantities.short_duration(policy['Delay'])}")
+        parts.append(f"after {quantities.format_duration(policy['Delay'])}")
     if policy.get("MaxAttempts"):
         parts.append(f"{policy['MaxAttempts']} attempts")
     return ", ".join(parts)

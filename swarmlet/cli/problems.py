@@ -97,18 +97,18 @@ def code_of(error: SwarmletError) -> str:
     return error.remote_code if isinstance(error, RemoteError) else error.code
 
 
-def render(error: SwarmletError, *, color: bool) -> str:
+def render_error(error: SwarmletError, *, color: bool) -> str:
     """An error in four lines: what, why, fix, code. A line with nothing to say is left out."""
     code = code_of(error)
     reason = str(getattr(error, "why", ""))
     # How a command is typed is no way out for a file that cannot be read.
     fix = error.advice or ("" if reason and code == UsageError.code else _ADVICE.get(code, ""))
     head = click.style("error:", fg="red", bold=True) if color else "error:"
-    lines = [f"{head} {plain(ours(error.message))}"]
+    lines = [f"{head} {strip_control_chars(rewrite_docker_message(error.message))}"]
     if reason:
-        lines.append(f"  why:  {plain(reason)}")
+        lines.append(f"  why:  {strip_control_chars(reason)}")
     if fix:
-        lines.append(f"  fix:  {plain(fix)}")
+        lines.append(f"  fix:  {strip_control_chars(fix)}")
     lines.append(f"  code: {code}   exit status {exit_status_of(error)}")
     return "\n".join(lines)
 
@@ -134,7 +134,7 @@ def from_click(error: click.ClickException) -> CliError:
     return UsageError(message, advice=fix)
 
 
-def ours(message: str) -> str:
+def rewrite_docker_message(message: str) -> str:
     """A message of the API, which speaks Docker's words for Docker's clients, in our words."""
     message = _GRPC.sub("", message)
     return message.replace("docker swarm ", "swarmlet ")
@@ -148,7 +148,7 @@ def _tail(command_path: str) -> str:
     return command_path.partition(" ")[2]
 
 
-def plain(text: str) -> str:
+def strip_control_chars(text: str) -> str:
     """Text from elsewhere without control characters: nothing may steer the user's terminal."""
     return "".join(c if c.isprintable() else " " for c in text)
 
@@ -157,8 +157,10 @@ def plain(text: str) -> str:
 _COLOUR: Final = re.compile(r"(\x1b\[[0-9;]*m|\t)")
 
 
-def harmless(text: bytes) -> bytes:
+def sanitize_line(text: bytes) -> bytes:
     """A line for a terminal: coloured perhaps, but no more than a line."""
     parts = _COLOUR.split(text.decode(errors="replace").rstrip("\r\n"))
-    sanitized = "".join(part if i % 2 else plain(part) for i, part in enumerate(parts))
+    sanitized = "".join(
+        part if i % 2 else strip_control_chars(part) for i, part in enumerate(parts)
+    )
     return (f"{sanitized}\x1b[0m\n" if "\x1b" in sanitized else f"{sanitized}\n").encode()

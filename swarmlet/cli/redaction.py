@@ -82,13 +82,13 @@ _SECRET_PATTERNS: Final = tuple(
 )
 
 
-def shown(document: Json) -> Json:
+def redact(document: Json) -> Json:
     """An answer of the API with what is harmless of it. Of variables and labels the names stay."""
     if isinstance(document, list):
-        return [shown(element) for element in document]
+        return [redact(element) for element in document]
     if not isinstance(document, dict):
         return document
-    return {k: shown(v) if k in SHOWN else _names(k, v) for k, v in document.items()}
+    return {k: redact(v) if k in SHOWN else _names(k, v) for k, v in document.items()}
 
 
 def _names(key: str, value: Json) -> Json:
@@ -148,7 +148,7 @@ class Redactor:
         return text
 
     def tree(self, document: Json, *, key: str = "") -> Json:
-        """What :func:`shown` left, with its texts cleaned.
+        """What :func:`redact` left, with its texts cleaned.
 
         Names are not: a service may be called as one of its variables says.
         """

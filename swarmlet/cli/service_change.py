@@ -6,19 +6,19 @@ from typing import Any, Final
 import click
 
 from swarmlet.cli import files, service_edit, service_flags, services
-from swarmlet.cli.app import App, each, example, pass_app
-from swarmlet.cli.node_change import out_of_sequence
+from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.node_change import is_out_of_sequence
 from swarmlet.cli.options import DETACH, HUSH, SERVICE, TIMEOUT, ObjectNameType
-from swarmlet.cli.problems import BadValue, UsageError, plain
-from swarmlet.cli.settings import seconds
-from swarmlet.client import RemoteError, segment
+from swarmlet.cli.problems import BadValue, UsageError, strip_control_chars
+from swarmlet.cli.settings import parse_timeout
+from swarmlet.client import RemoteError, quote_segment
 
 Json = Any
 #: The manager itself changes services too (the state of an update): then the change is repeated.
 ATTEMPTS: Final = 5
 
 
-def settle(
+def wait_unless_detached(
     app: App,
     ids: list[str],
     *,
@@ -27,12 +27,17 @@ def settle(
     follow: str,
     unchanged: Container[str] = (),
 ) -> None:
-    """Wait for services, unless ``-d`` was given; see :func:`swarmlet.cli.waiting.wait`."""
+    """Wait for services, unless ``-d`` was given.
+
+    See :func:`swarmlet.cli.waiting.wait_for_convergence`.
+    """
     if detach or not ids:
         return
-    from swarmlet.cli.waiting import wait
+    from swarmlet.cli.waiting import wait_for_convergence
 
-    for status in wait(app, ids, timeout=timeout, follow=follow, unchanged=unchanged):
+    for status in wait_for_convergence(
+        app, ids, timeout=timeout, follow=follow, unchanged=unchanged
+    ):
         if status.wanted == 0 and not status.updating:
             app.note(
                 f"service {status.name}: "
@@ -45,10 +50,10 @@ def settle(
         for problem in status.troubles if status.released else ():
             app.warn(f"{problem}; it starts when a node has room")
         for warning in status.remarks:
-            app.warn(plain(str(warning)))
+            app.warn(strip_control_chars(str(warning)))
 
 
-def pass_on_warnings(app: App, answer: Json) -> None:
+def print_warnings(app: App, answer: Json) -> None:
     """Tell what the daemon warns of when it takes a service."""
     for warning in (answer or {}).get("Warnings") or ():
         if str(warning).partition(": ")[2] not in app.explained:
@@ -60,16 +65,16 @@ def _create(context: click.Context, /, image: str, args: tuple[str, ...], **give
     """Create a service, and wait until it runs."""
     app = context.ensure_object(App)
     app.quiet = app.quiet or given["quiet"]
-    timeout = seconds(given["timeout"])
-    spec = service_edit.created(image, args, given)
-    files.identify(app, spec)
+    timeout = parse_timeout(given["timeout"])
+    spec = service_edit.build_spec(image, args, given)
+    files.resolve_references(app, spec)
     headers = service_edit.registry_headers(image, with_auth=given["with_registry_auth"])
     _pin(app, {**given, "image": image})(spec)
     answer = app.client.post("/services/create", spec, headers=headers)
-    pass_on_warnings(app, answer)
+    print_warnings(app, answer)
     app.out(str(answer["ID"]))
     name = spec.get("Name") or answer["ID"]
-    settle(
+    wait_unless_detached(
         app,
         [str(answer["ID"])],
         detach=given["detach"],
@@ -97,17 +102,17 @@ def _update(context: click.Context, /, service: str, **given: Json) -> None:
     """Change a service, and wait until the change is through."""
     app = context.ensure_object(App)
     app.quiet = app.quiet or given["quiet"]
-    timeout = seconds(given["timeout"])
+    timeout = parse_timeout(given["timeout"])
     if given["rollback"]:
-        if service_edit.anything(given):
+        if service_edit.changes_spec(given):
             app.warn("other changes have no effect with --rollback; give them in a second update")
         _roll_back(app, service)
     else:
-        if not service_edit.anything(given):
+        if not service_edit.changes_spec(given):
             raise UsageError(
                 "nothing to change", advice="give at least one option; --help lists them"
             )
-        change(app, service, _with_network_ids(app, given))
+        edit_service(app, service, _with_network_ids(app, given))
     app.out(service)
     _wait_for_service(app, service, detach=given["detach"], timeout=timeout)
 
@@ -130,7 +135,7 @@ def _with_network_ids(app: App, options: Json) -> Json:
     from swarmlet.cli import service_values
 
     def ident(name: str) -> str:
-        network = app.client.find(f"/networks/{segment(name)}", {"scope": "swarm"})
+        network = app.client.find(f"/networks/{quote_segment(name)}", {"scope": "swarm"})
         # the daemon knows whether a service can join another one, and says why not
         return str(network["Id"]) if network else name
 
@@ -145,28 +150,28 @@ def _with_network_ids(app: App, options: Json) -> Json:
     return changed
 
 
-def change(app: App, name: str, options: Json) -> None:
+def edit_service(app: App, name: str, options: Json) -> None:
     """Read a service, apply options to its spec, write it back."""
     pin = _pin(app, options)
     for attempt in range(ATTEMPTS):
-        service = services.get(app, name)
-        spec = service_edit.updated(service["Spec"], options)
-        files.identify(app, spec)
+        service = services.get_service(app, name)
+        spec = service_edit.update_spec(service["Spec"], options)
+        files.resolve_references(app, spec)
         image = service_edit.image_of(spec)
         headers = service_edit.registry_headers(image, with_auth=options.get("with_registry_auth"))
         pin(spec)
         query = {"version": str(service["Version"]["Index"]), "registryAuthFrom": "spec"}
         try:
             answer = app.client.post(
-                f"/services/{segment(service['ID'])}/update", spec, query, headers
+                f"/services/{quote_segment(service['ID'])}/update", spec, query, headers
             )
         except RemoteError as error:
-            if not out_of_sequence(error) or attempt == ATTEMPTS - 1:
+            if not is_out_of_sequence(error) or attempt == ATTEMPTS - 1:
                 raise
         else:
             for warning in service_edit.removal_warnings(service["Spec"], options):
                 app.warn(warning)
-            pass_on_warnings(app, answer)
+            print_warnings(app, answer)
             return
 
 
@@ -179,17 +184,17 @@ def _pin(app: App, options: Json) -> Callable[[Json], None]:
 
     headers = service_edit.registry_headers(image, with_auth=options.get("with_registry_auth"))
     images = {} if options.get("no_resolve_image") else {image: headers}
-    answer = pinning.ask(app, images).get(image)
+    answer = pinning.resolve_digests(app, images).get(image)
     if isinstance(answer, pinning.UnresolvedImage):
-        app.warn(pinning.unknown(image, answer))
-    return lambda spec: pinning.put(spec, answer)
+        app.warn(pinning.unresolved_warning(image, answer))
+    return lambda spec: pinning.pin_image(spec, answer)
 
 
 def _wait_for_service(app: App, name: str, *, detach: bool, timeout: float | None) -> None:
     if not detach:
-        service_id = str(services.get(app, name)["ID"])
+        service_id = str(services.get_service(app, name)["ID"])
         follow = f"swarmlet service ps {name}"
-        settle(app, [service_id], detach=False, timeout=timeout, follow=follow)
+        wait_unless_detached(app, [service_id], detach=False, timeout=timeout, follow=follow)
 
 
 @click.command(epilog=example("swarmlet service scale web=5 worker=2"))
@@ -201,7 +206,7 @@ def _wait_for_service(app: App, name: str, *, detach: bool, timeout: float | Non
 @pass_app
 def scale(app: App, scales: tuple[str, ...], timeout: str, *, detach: bool) -> None:
     """Set the number of replicas of services, and wait until they run."""
-    limit = seconds(timeout)
+    limit = parse_timeout(timeout)
     replicas: dict[str, str] = {}
     for argument in scales:
         name, equals, number = argument.rpartition("=")
@@ -213,12 +218,12 @@ def scale(app: App, scales: tuple[str, ...], timeout: str, *, detach: bool) -> N
     done: list[str] = []
 
     def scale_service(name: str) -> None:
-        change(app, name, {"replicas": replicas[name]})
+        edit_service(app, name, {"replicas": replicas[name]})
         app.out(f"{name} scaled to {replicas[name]}")
-        done.append(str(services.get(app, name)["ID"]))
+        done.append(str(services.get_service(app, name)["ID"]))
 
-    each(app, list(replicas), scale_service)
-    settle(app, done, detach=detach, timeout=limit, follow="swarmlet service ls")
+    for_each_name(app, list(replicas), scale_service)
+    wait_unless_detached(app, done, detach=detach, timeout=limit, follow="swarmlet service ls")
 
 
 @click.command(
@@ -234,17 +239,17 @@ def scale(app: App, scales: tuple[str, ...], timeout: str, *, detach: bool) -> N
 @pass_app
 def rollback(app: App, service: str, to: int | None, timeout: str, *, detach: bool) -> None:
     """Return to the previous version of a service, or to an earlier one."""
-    limit = seconds(timeout)
+    limit = parse_timeout(timeout)
     _roll_back(app, service, to)
     app.out(service)
     _wait_for_service(app, service, detach=detach, timeout=limit)
 
 
 def _roll_back(app: App, name: str, revision: int | None = None) -> None:
-    service = services.get(app, name)
+    service = services.get_service(app, name)
     target = "previous" if revision is None else str(revision)
     query = {"version": str(service["Version"]["Index"]), "rollback": target}
-    app.client.post(f"/services/{segment(service['ID'])}/update", service["Spec"], query)
+    app.client.post(f"/services/{quote_segment(service['ID'])}/update", service["Spec"], query)
 
 
 @click.command(epilog=example("swarmlet service rm web"))
@@ -254,7 +259,7 @@ def rm(app: App, service: tuple[str, ...]) -> None:
     """Remove services and stop their tasks."""
 
     def remove(name: str) -> None:
-        app.client.delete(f"/services/{segment(name)}")
+        app.client.delete(f"/services/{quote_segment(name)}")
         app.out(name)
 
-    each(app, service, remove)
+    for_each_name(app, service, remove)

@@ -14,9 +14,9 @@ from swarmlet.cli.service_flags import (
     SCALARS,
     SWITCHES,
     RepeatedFlag,
-    keyword,
+    param_name,
 )
-from swarmlet.cli.service_values import capability, env, words
+from swarmlet.cli.service_values import capability, parse_command, parse_env
 from swarmlet.stack import quantities
 
 Json = Any
@@ -35,7 +35,7 @@ _MODES: Final = {
 }
 
 
-def created(image: str, args: Sequence[str], options: FlagValues) -> Json:
+def build_spec(image: str, args: Sequence[str], options: FlagValues) -> Json:
     """The spec of a new service."""
     container: dict[str, Json] = {"Image": image}
     if args:
@@ -55,7 +55,7 @@ def created(image: str, args: Sequence[str], options: FlagValues) -> Json:
     return spec
 
 
-def updated(before: Json, options: FlagValues) -> Json:
+def update_spec(before: Json, options: FlagValues) -> Json:
     """A spec with the options of an update applied."""
     spec = copy.deepcopy(before)
     container = _ensure_path(spec, CONTAINER)
@@ -65,9 +65,9 @@ def updated(before: Json, options: FlagValues) -> Json:
     if options.get("image") is not None:
         container["Image"] = options["image"]
     if options.get("args") is not None:
-        container["Args"] = _read("--args", words, options["args"])
+        container["Args"] = _read("--args", parse_command, options["args"])
     for list_flag in MANY:
-        _remove(spec, list_flag, options.get(keyword(list_flag.flag + "-rm")) or ())
+        _remove(spec, list_flag, options.get(param_name(list_flag.flag + "-rm")) or ())
     _remove_superseded(spec, options)
     _apply(spec, options)
     if options.get("force"):
@@ -80,19 +80,22 @@ def _remove_superseded(spec: Json, options: FlagValues) -> None:
     """Remove old values that would defeat the new ones."""
     container = _ensure_path(spec, CONTAINER)
     for flag, opposite in (("--cap-add", "CapabilityDrop"), ("--cap-drop", "CapabilityAdd")):
-        names = {_read(flag, capability, text) for text in options.get(keyword(flag)) or ()}
+        names = {_read(flag, capability, text) for text in options.get(param_name(flag)) or ()}
         if names and container.get(opposite):
             old = container[opposite]
             container[opposite] = [n for n in old if _read(flag, capability, n) not in names]
     logging = spec["TaskTemplate"].get("LogDriver") or {}
-    if logging.get("Name") and options.get(keyword("--log-driver")) not in (None, logging["Name"]):
+    if logging.get("Name") and options.get(param_name("--log-driver")) not in (
+        None,
+        logging["Name"],
+    ):
         logging.pop("Options", None)  # another driver would refuse them
 
 
 def removal_warnings(spec: Json, options: FlagValues) -> Iterator[str]:
     """A warning for each ``-rm`` option that names something which the service does not have."""
     for list_flag in MANY:
-        for text in options.get(keyword(f"{list_flag.flag}-rm")) or ():
+        for text in options.get(param_name(f"{list_flag.flag}-rm")) or ():
             items = _ensure_path(copy.deepcopy(spec), list_flag.path)
             keys = items if list_flag.is_map else map(list_flag.rm_key or list_flag.key, items)
             if _read(f"{list_flag.flag}-rm", list_flag.rm, text) not in keys:
@@ -100,7 +103,7 @@ def removal_warnings(spec: Json, options: FlagValues) -> Iterator[str]:
                 yield f"{list_flag.flag}-rm {text} has no effect: the service has no such {noun}"
 
 
-def anything(options: FlagValues) -> bool:
+def changes_spec(options: FlagValues) -> bool:
     """Whether an update was given an option that changes the spec."""
     return any(
         value not in (None, (), False) or (value is False and key.startswith("f_"))
@@ -117,7 +120,7 @@ def image_of(spec: Json) -> str:
 def _apply_scalars(spec: Json, options: FlagValues) -> None:
     absent = [section for section in ("UpdateConfig", "RollbackConfig") if not spec.get(section)]
     for scalar in SCALARS:
-        text = options.get(keyword(scalar.flag))
+        text = options.get(param_name(scalar.flag))
         if text is not None:
             _ensure_path(spec, scalar.path[:-1])[scalar.path[-1]] = _read(
                 scalar.flag, scalar.parse, text
@@ -130,7 +133,7 @@ def _apply_scalars(spec: Json, options: FlagValues) -> None:
 def _apply(spec: Json, options: FlagValues) -> None:
     _apply_scalars(spec, options)
     for flag, path, _ in SWITCHES:
-        switch = options.get(keyword(flag))
+        switch = options.get(param_name(flag))
         if switch is not None:
             _ensure_path(spec, path[:-1])[path[-1]] = switch
     _apply_labels(spec, options)
@@ -138,7 +141,7 @@ def _apply(spec: Json, options: FlagValues) -> None:
         _add(spec, MANY[0], _env_file(name))
     for list_flag in MANY:
         for suffix in ("", "-add"):
-            _add(spec, list_flag, options.get(keyword(list_flag.flag + suffix)) or ())
+            _add(spec, list_flag, options.get(param_name(list_flag.flag + suffix)) or ())
     if options.get("no_healthcheck"):
         _disable_healthcheck(spec, options)
     if options.get("replicas") is not None:
@@ -150,7 +153,7 @@ def _apply(spec: Json, options: FlagValues) -> None:
 def _apply_labels(spec: Json, options: FlagValues) -> None:
     """Options that are labels of the containers; several values are one, with commas."""
     for flag, label, _, _ in LABELS:
-        value = options.get(keyword(flag))
+        value = options.get(param_name(flag))
         if value in (None, ()):
             continue
         text = ",".join(value) if isinstance(value, tuple) else "true" if value else ""
@@ -167,7 +170,7 @@ def _disable_healthcheck(spec: Json, options: FlagValues) -> None:
 
 
 def _replicas(spec: Json, text: str) -> None:
-    number = _read("--replicas", quantities.count, text)
+    number = _read("--replicas", quantities.parse_count, text)
     mode = spec.setdefault("Mode", {})
     if mode.get("ReplicatedJob") is not None:
         mode["ReplicatedJob"]["TotalCompletions"] = number
@@ -187,7 +190,7 @@ def _set_max_concurrent(spec: Json, text: str) -> None:
             "--max-concurrent is only for replicated jobs",
             advice="create the service with --mode replicated-job",
         )
-    job["MaxConcurrent"] = _read("--max-concurrent", quantities.count, text)
+    job["MaxConcurrent"] = _read("--max-concurrent", quantities.parse_count, text)
 
 
 def _ensure_path(spec: Json, path: Sequence[str]) -> Json:
@@ -244,7 +247,7 @@ def _env_file(name: str) -> list[str]:
     lines = (line.strip() for line in text.splitlines())
     entries = (line for line in lines if line and not line.startswith("#"))
     # A name alone that is not set here is left out, as by Docker.
-    return [_read(name, env, e) for e in entries if not e.isidentifier() or e in os.environ]
+    return [_read(name, parse_env, e) for e in entries if not e.isidentifier() or e in os.environ]
 
 
 def registry_headers(image: str, *, with_auth: bool | None) -> dict[str, str]:

@@ -55,7 +55,7 @@ class RepeatedFlag(NamedTuple):
 
 
 def _time(flag: str, path: tuple[str, ...], help_: str) -> ScalarFlag:
-    return ScalarFlag(flag, path, quantities.duration, "TIME", help_)
+    return ScalarFlag(flag, path, quantities.parse_duration, "TIME", help_)
 
 
 def _update(prefix: str, section: str) -> tuple[ScalarFlag, ...]:
@@ -63,15 +63,16 @@ def _update(prefix: str, section: str) -> tuple[ScalarFlag, ...]:
     undone = ("rollback",) if operation == "update" else ()
     after = values.OneOf("pause", "continue", *undone)
     return (
-        ScalarFlag(f"{prefix}-parallelism", (section, "Parallelism"), quantities.count, "N",
+        ScalarFlag(f"{prefix}-parallelism", (section, "Parallelism"), quantities.parse_count, "N",
             f"Tasks to replace at the same time during the {operation}; 0 is all."),
         _time(f"{prefix}-delay", (section, "Delay"), "Pause between two batches of tasks."),
         _time(f"{prefix}-monitor", (section, "Monitor"),
               "Time during which a new task is watched for failures."),
         ScalarFlag(f"{prefix}-failure-action", (section, "FailureAction"), after, "WORD",
             f"What to do after a failure: {', '.join(after.words)}."),
-        ScalarFlag(f"{prefix}-max-failure-ratio", (section, "MaxFailureRatio"), quantities.ratio,
-            "RATIO", f"Share of tasks that may fail during the {operation}: 0 to 1."),
+        ScalarFlag(f"{prefix}-max-failure-ratio", (section, "MaxFailureRatio"),
+            quantities.parse_ratio, "RATIO",
+            f"Share of tasks that may fail during the {operation}: 0 to 1."),
         ScalarFlag(f"{prefix}-order", (section, "Order"), values.OneOf("stop-first", "start-first"),
             "WORD", "stop-first (old task, then new one) or start-first."),
     )  # fmt: skip
@@ -79,7 +80,7 @@ def _update(prefix: str, section: str) -> tuple[ScalarFlag, ...]:
 
 def _files(kind: references.FileObjectKind) -> RepeatedFlag:
     return RepeatedFlag(
-        f"--{kind.noun}", (*CONTAINER, kind.field), values.file_reference(kind),
+        f"--{kind.noun}", (*CONTAINER, kind.field), values.file_reference_parser(kind),
         values.file_target, "OPTIONS",
         f"{kind.noun.capitalize()} for the tasks: NAME, or "
         "source=NAME,target=PATH,uid=0,gid=0,mode=0400.",
@@ -92,9 +93,9 @@ SCALARS: Final = (
     ScalarFlag("--user", (*CONTAINER, "User"), str, "NAME[:GROUP]", "User in the containers."),
     ScalarFlag("--workdir", (*CONTAINER, "Dir"), str, "PATH",
         "Working directory in the containers."),
-    ScalarFlag("--entrypoint", (*CONTAINER, "Command"), values.words, "COMMAND",
+    ScalarFlag("--entrypoint", (*CONTAINER, "Command"), values.parse_command, "COMMAND",
         "Entry point of the containers."),
-    ScalarFlag("--oom-score-adj", (*CONTAINER, "OomScoreAdj"), values.whole, "N",
+    ScalarFlag("--oom-score-adj", (*CONTAINER, "OomScoreAdj"), values.parse_integer, "N",
         "Which containers are killed first if memory is full: -1000 (last) to 1000."),
     ScalarFlag("--log-driver", ("TaskTemplate", "LogDriver", "Name"), str, "NAME",
         "Log driver, such as json-file."),
@@ -102,33 +103,33 @@ SCALARS: Final = (
         "Signal that stops the containers."),
     _time("--stop-grace-period", (*CONTAINER, "StopGracePeriod"),
           "Time for containers to stop before they are killed."),
-    ScalarFlag("--limit-cpu", (*_LIMITS, "NanoCPUs"), quantities.cpus, "N",
+    ScalarFlag("--limit-cpu", (*_LIMITS, "NanoCPUs"), quantities.parse_cpus, "N",
         "Maximum CPUs of a task."),
-    ScalarFlag("--limit-memory", (*_LIMITS, "MemoryBytes"), quantities.size, "SIZE",
+    ScalarFlag("--limit-memory", (*_LIMITS, "MemoryBytes"), quantities.parse_size, "SIZE",
         "Maximum memory of a task."),
-    ScalarFlag("--memory-swap", ("TaskTemplate", "Resources", "SwapBytes"), values.swap, "SIZE",
-        "Maximum swap of a task, beside its memory; -1 is no limit, '' as much as memory."),
+    ScalarFlag("--memory-swap", ("TaskTemplate", "Resources", "SwapBytes"), values.parse_swap,
+        "SIZE", "Maximum swap of a task, beside its memory; -1 is no limit, '' as much as memory."),
     ScalarFlag("--memory-swappiness", ("TaskTemplate", "Resources", "MemorySwappiness"),
-        values.whole, "N",
+        values.parse_integer, "N",
         "How readily memory is swapped out: 0 to 100; -1 is the host's own value."),
-    ScalarFlag("--limit-pids", (*_LIMITS, "Pids"), quantities.count, "N",
+    ScalarFlag("--limit-pids", (*_LIMITS, "Pids"), quantities.parse_count, "N",
         "Maximum number of processes of a task."),
-    ScalarFlag("--reserve-cpu", (*_RESERVED, "NanoCPUs"), quantities.cpus, "N",
+    ScalarFlag("--reserve-cpu", (*_RESERVED, "NanoCPUs"), quantities.parse_cpus, "N",
         "CPUs reserved for a task."),
-    ScalarFlag("--reserve-memory", (*_RESERVED, "MemoryBytes"), quantities.size, "SIZE",
+    ScalarFlag("--reserve-memory", (*_RESERVED, "MemoryBytes"), quantities.parse_size, "SIZE",
         "Memory reserved for a task."),
-    ScalarFlag("--replicas-max-per-node", (*_PLACEMENT, "MaxReplicas"), quantities.count, "N",
+    ScalarFlag("--replicas-max-per-node", (*_PLACEMENT, "MaxReplicas"), quantities.parse_count, "N",
         "Maximum number of tasks on one node."),
     ScalarFlag("--restart-condition", (*_RESTART, "Condition"),
         values.OneOf("none", "on-failure", "any"), "WORD",
         "When a task that ended is replaced: none (never), on-failure, any."),
     _time("--restart-delay", (*_RESTART, "Delay"), "Pause before a task is replaced."),
-    ScalarFlag("--restart-max-attempts", (*_RESTART, "MaxAttempts"), quantities.count, "N",
+    ScalarFlag("--restart-max-attempts", (*_RESTART, "MaxAttempts"), quantities.parse_count, "N",
         "Maximum number of replacements; 0 is no limit."),
     _time("--restart-window", (*_RESTART, "Window"), "Time in which replacements are counted."),
     *_update("--update", "UpdateConfig"),
     *_update("--rollback", "RollbackConfig"),
-    ScalarFlag("--health-cmd", (*_HEALTH, "Test"), values.health_command, "COMMAND",
+    ScalarFlag("--health-cmd", (*_HEALTH, "Test"), values.parse_health_command, "COMMAND",
         "Command that checks whether a container is healthy."),
     _time("--health-interval", (*_HEALTH, "Interval"), "Time between two checks."),
     _time("--health-timeout", (*_HEALTH, "Timeout"), "Maximum time for one check."),
@@ -136,7 +137,7 @@ SCALARS: Final = (
           "Time after the start in which failed checks do not count."),
     _time("--health-start-interval", (*_HEALTH, "StartInterval"),
           "Time between two checks during the start period."),
-    ScalarFlag("--health-retries", (*_HEALTH, "Retries"), quantities.count, "N",
+    ScalarFlag("--health-retries", (*_HEALTH, "Retries"), quantities.parse_count, "N",
         "Failed checks in a row after which a container is unhealthy."),
     ScalarFlag("--endpoint-mode", ("EndpointSpec", "Mode"), values.OneOf("vip", "dnsrr"), "WORD",
         "How clients reach tasks: vip (virtual address) or dnsrr (DNS round-robin)."),
@@ -150,40 +151,41 @@ SWITCHES: Final = (
 )
 
 MANY: Final = (
-    RepeatedFlag("--env", (*CONTAINER, "Env"), values.env, values.before_equals, "KEY=VALUE",
+    RepeatedFlag("--env", (*CONTAINER, "Env"), values.parse_env, values.env_key, "KEY=VALUE",
         "Environment variable.", short="-e"),
-    RepeatedFlag("--label", ("Labels",), values.pair, values.first, "KEY=VALUE",
+    RepeatedFlag("--label", ("Labels",), values.parse_pair, values.pair_key, "KEY=VALUE",
         "Label of the service.", is_map=True, short="-l"),
-    RepeatedFlag("--container-label", (*CONTAINER, "Labels"), values.pair, values.first,
+    RepeatedFlag("--container-label", (*CONTAINER, "Labels"), values.parse_pair, values.pair_key,
         "KEY=VALUE", "Label of the containers.", is_map=True),
-    RepeatedFlag("--constraint", (*_PLACEMENT, "Constraints"), values.constraint, values.squeezed,
-        "EXPRESSION", "Nodes that may run tasks, such as node.role==worker.", rm=values.squeezed),
-    RepeatedFlag("--placement-pref", (*_PLACEMENT, "Preferences"), values.preference,
+    RepeatedFlag("--constraint", (*_PLACEMENT, "Constraints"), values.constraint,
+        values.constraint_key, "EXPRESSION", "Nodes that may run tasks, such as node.role==worker.",
+        rm=values.constraint_key),
+    RepeatedFlag("--placement-pref", (*_PLACEMENT, "Preferences"), values.parse_preference,
         values.preference_key, "spread=LABEL", "Spread tasks over the values of this label.",
         rm=values.preference_rm),
-    RepeatedFlag("--generic-resource", (*_RESERVED, "GenericResources"), values.generic_resource,
-        values.generic_kind, "KIND=N", "Resource reserved for a task, such as gpu=1.",
-        rm=values.generic_rm),
-    RepeatedFlag("--mount", (*CONTAINER, "Mounts"), values.mount, values.mount_target, "OPTIONS",
-        "Mount: type=volume|bind|tmpfs,source=…,target=…[,readonly]."),
+    RepeatedFlag("--generic-resource", (*_RESERVED, "GenericResources"),
+        values.parse_generic_resource, values.generic_kind, "KIND=N",
+        "Resource reserved for a task, such as gpu=1.", rm=values.generic_rm),
+    RepeatedFlag("--mount", (*CONTAINER, "Mounts"), values.parse_mount, values.mount_target,
+        "OPTIONS", "Mount: type=volume|bind|tmpfs,source=…,target=…[,readonly]."),
     *(_files(kind) for kind in (references.SECRET, references.CONFIG)),
-    RepeatedFlag("--publish", ("EndpointSpec", "Ports"), values.port, values.port_key, "OPTIONS",
-        "Port: published=8080,target=80,mode=host, or 8080:80.", short="-p", rm=values.port_rm,
-        rm_key=values.port_target),
-    RepeatedFlag("--network", ("TaskTemplate", "Networks"), values.network, values.network_target,
-        "NAME", "Network to join: NAME, or name=NAME,alias=OTHER."),
+    RepeatedFlag("--publish", ("EndpointSpec", "Ports"), values.parse_port, values.port_key,
+        "OPTIONS", "Port: published=8080,target=80,mode=host, or 8080:80.", short="-p",
+        rm=values.port_rm, rm_key=values.port_target),
+    RepeatedFlag("--network", ("TaskTemplate", "Networks"), values.parse_network,
+        values.network_target, "NAME", "Network to join: NAME, or name=NAME,alias=OTHER."),
     RepeatedFlag("--cap-add", (*CONTAINER, "CapabilityAdd"), values.capability, str, "NAME",
         "Capability to add."),
     RepeatedFlag("--cap-drop", (*CONTAINER, "CapabilityDrop"), values.capability, str, "NAME",
         "Capability to drop."),
     RepeatedFlag("--group", (*CONTAINER, "Groups"), str, str, "NAME",
         "Additional group of the user."),
-    RepeatedFlag("--log-opt", ("TaskTemplate", "LogDriver", "Options"), values.pair, values.first,
-        "KEY=VALUE", "Option of the log driver.", is_map=True),
-    RepeatedFlag("--ulimit", (*CONTAINER, "Ulimits"), values.ulimit, values.name_of,
+    RepeatedFlag("--log-opt", ("TaskTemplate", "LogDriver", "Options"), values.parse_pair,
+        values.pair_key, "KEY=VALUE", "Option of the log driver.", is_map=True),
+    RepeatedFlag("--ulimit", (*CONTAINER, "Ulimits"), values.parse_ulimit, values.ulimit_key,
         "NAME=SOFT[:HARD]", "Resource limit."),
-    RepeatedFlag("--sysctl", (*CONTAINER, "Sysctls"), values.pair, values.first, "KEY=VALUE",
-        "Kernel parameter.", is_map=True),
+    RepeatedFlag("--sysctl", (*CONTAINER, "Sysctls"), values.parse_pair, values.pair_key,
+        "KEY=VALUE", "Kernel parameter.", is_map=True),
     RepeatedFlag("--dns", (*_DNS, "Nameservers"), str, str, "ADDRESS", "Name server."),
     RepeatedFlag("--dns-search", (*_DNS, "Search"), str, str, "DOMAIN", "Search domain."),
     RepeatedFlag("--dns-option", (*_DNS, "Options"), str, str, "OPTION", "Resolver option."),
@@ -216,7 +218,7 @@ _SAME_ON_UPDATE: Final = ("--cap-add", "--cap-drop", "--log-opt")
 _SHORT_FLAGS: Final = {"--user": "-u", "--workdir": "-w", "--tty": "-t"}
 
 
-def keyword(flag: str) -> str:
+def param_name(flag: str) -> str:
     """The parameter that click makes of a flag; ``f_`` keeps clear of Python's own names."""
     return "f_" + flag.strip("-").replace("-", "_")
 
@@ -228,7 +230,7 @@ def _short(flag: str) -> list[str]:
 def _scalar_options() -> list[click.Option]:
     options = [
         click.Option(
-            [*_short(s.flag), s.flag, keyword(s.flag)],
+            [*_short(s.flag), s.flag, param_name(s.flag)],
             metavar=s.metavar,
             help=s.help,
             type=OpenChoiceType(*s.parse.words) if isinstance(s.parse, values.OneOf) else None,
@@ -237,14 +239,14 @@ def _scalar_options() -> list[click.Option]:
     ]
     options += [
         click.Option(
-            [*_short(flag), f"{flag}/--no-{flag.strip('-')}", keyword(flag)],
+            [*_short(flag), f"{flag}/--no-{flag.strip('-')}", param_name(flag)],
             default=None,
             help=help_,
         )
         for flag, _, help_ in SWITCHES
     ]
     for flag, _, metavar, help_ in LABELS:
-        names = [flag if metavar else f"{flag}/--no-{flag.strip('-')}", keyword(flag)]
+        names = [flag if metavar else f"{flag}/--no-{flag.strip('-')}", param_name(flag)]
         multiple = bool(metavar)
         options.append(
             click.Option(
@@ -287,7 +289,7 @@ def _common_options() -> list[click.Option]:
 
 
 def _list_option(list_flag: RepeatedFlag, suffix: str = "", help_: str = "") -> click.Option:
-    names = [list_flag.flag + suffix, keyword(list_flag.flag + suffix)]
+    names = [list_flag.flag + suffix, param_name(list_flag.flag + suffix)]
     if list_flag.short and not suffix:
         names.insert(0, list_flag.short)
     metavar = "KEY" if suffix == "-rm" else list_flag.metavar

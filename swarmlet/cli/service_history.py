@@ -8,12 +8,12 @@ import click
 
 from swarmlet.cli import ago
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.fields import in_words, show_fields
+from swarmlet.cli.fields import show_fields, summarize_fields
 from swarmlet.cli.options import FORMAT, SERVICE
-from swarmlet.cli.problems import NoSuchObject, UsageError, plain
+from swarmlet.cli.problems import NoSuchObject, UsageError, strip_control_chars
 from swarmlet.cli.services import SHORT_ID
-from swarmlet.cli.table import Column, TableRow, show
-from swarmlet.client import segment
+from swarmlet.cli.table import Column, TableRow, print_table
+from swarmlet.client import quote_segment
 from swarmlet.model.differences import FieldDiff
 
 Json = Any
@@ -74,21 +74,21 @@ def history(app: App, service: str | None, diff: str | None, style: str) -> None
         for entry in revisions:
             app.out(json.dumps(entry))
     elif diff is None:
-        show(app, COLUMNS, [_row(entry) for entry in revisions], style=style)
+        print_table(app, COLUMNS, [_row(entry) for entry in revisions], style=style)
     else:
         _show_details(app, revisions)
 
 
 def _path(service: str) -> str:
-    return f"/swarmlet/services/{segment(service)}/history"
+    return f"/swarmlet/services/{quote_segment(service)}/history"
 
 
-def latest(app: App, service: str) -> list[str]:
+def recent_changes(app: App, service: str) -> list[str]:
     """The last changes of a service, a line each; none from a daemon that keeps none."""
     revisions = (app.client.find(_path(service)) or [])[:_LATEST]
     return [
-        plain(
-            f"{ago.age(revision['At'])} by {_format_author(revision['Author'])}: "
+        strip_control_chars(
+            f"{ago.format_age(revision['At'])} by {_format_author(revision['Author'])}: "
             f"{_summarize(revision)}"
         )
         for revision in revisions
@@ -98,7 +98,7 @@ def latest(app: App, service: str) -> list[str]:
 def _row(change: Json) -> TableRow:
     return {
         "Version": str(change["Version"]["Index"]),
-        "When": ago.age(change["At"]),
+        "When": ago.format_age(change["At"]),
         "Who": _format_author(change["Author"]),
         "From": _place(change["Author"]),
         "With": _program(change["Author"]),
@@ -135,7 +135,7 @@ def _fields(change: Json) -> list[FieldDiff]:
 def _summarize(change: Json) -> str:
     if change["Action"] == "create":
         return "created"
-    summary = _NOT_STORED if change["Differences"] is None else in_words(_fields(change))
+    summary = _NOT_STORED if change["Differences"] is None else summarize_fields(_fields(change))
     return f"rolled back: {summary}" if change["Action"] == "rollback" else summary
 
 
@@ -145,9 +145,13 @@ def _show_details(app: App, changes: Sequence[Json]) -> None:
         author = change["Author"]
         parts = {"by": _format_author(author), "from": _place(author), "with": _program(author)}
         heading = " ".join(f"{word} {text}" for word, text in parts.items() if text)
-        app.out(plain(f"version {change['Version']['Index']}, {ago.age(change['At'])}, {heading}"))
+        app.out(
+            strip_control_chars(
+                f"version {change['Version']['Index']}, {ago.format_age(change['At'])}, {heading}"
+            )
+        )
         if change["Reason"]:
-            app.out(plain(f"  {change['Reason']}"))
+            app.out(strip_control_chars(f"  {change['Reason']}"))
         if change["Differences"] is None:
             app.out(f"  {_NOT_STORED}")
         else:

@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from swarmlet.cli.app import App
-from swarmlet.cli.table import Column, TableRow, show
-from swarmlet.client import RemoteError, segment
+from swarmlet.cli.table import Column, TableRow, print_table
+from swarmlet.client import RemoteError, quote_segment
 
 Json = Any
 
@@ -24,15 +24,15 @@ FILTERS: Final = ("id", "label", "mode", "name")
 _PUBLISH_ADDRESS: Final = "swarmlet.publish.address"
 
 
-def fetch(app: App, query: Mapping[str, str] | None = None) -> list[Json]:
+def fetch_services(app: App, query: Mapping[str, str] | None = None) -> list[Json]:
     """Services with their counts, sorted by name as people sort (web2 before web10)."""
     services = app.client.get("/services", {"status": "true", **(query or {})})
     return sorted(services or (), key=lambda s: _natural(str(s["Spec"]["Name"])))
 
 
-def get(app: App, name: str) -> Json:
+def get_service(app: App, name: str) -> Json:
     """One service by name, identifier or unique beginning of one."""
-    return app.client.get(f"/services/{segment(name)}")
+    return app.client.get(f"/services/{quote_segment(name)}")
 
 
 def _natural(name: str) -> list[tuple[int, str]]:
@@ -45,7 +45,7 @@ def print_services(
     """Print services as a list command prints them."""
     cells = [_row(service, no_trunc=no_trunc) for service in services]
     ids = [row["ID"] for row in cells] if quiet or app.quiet else None
-    show(app, COLUMNS, cells, style=style, ids=ids, no_trunc=no_trunc)
+    print_table(app, COLUMNS, cells, style=style, ids=ids, no_trunc=no_trunc)
 
 
 def _row(service: Json, *, no_trunc: bool) -> TableRow:
@@ -53,14 +53,14 @@ def _row(service: Json, *, no_trunc: bool) -> TableRow:
     return {
         "ID": service["ID"] if no_trunc else service["ID"][:SHORT_ID],
         "Name": spec["Name"],
-        "Mode": mode(spec),
-        "Replicas": replicas(service),
-        "Image": image(service, with_digest=no_trunc),
-        "Ports": ports(service),
+        "Mode": format_mode(spec),
+        "Replicas": format_replicas(service),
+        "Image": format_image(service, with_digest=no_trunc),
+        "Ports": format_ports(service),
     }
 
 
-def image(service: Json, *, with_digest: bool = False) -> str:
+def format_image(service: Json, *, with_digest: bool = False) -> str:
     """What its containers are made of; the digest only if ``with_digest`` is set."""
     template = service["Spec"].get("TaskTemplate") or {}
     name = str((template.get("ContainerSpec") or {}).get("Image", ""))
@@ -75,7 +75,7 @@ def port_conflicts(app: App) -> Json:
         return ()
 
 
-def mode(spec: Json) -> str:
+def format_mode(spec: Json) -> str:
     """Docker's word for the mode of a service."""
     mode_spec = spec.get("Mode") or {}
     mode_names = {"Global": "global", "ReplicatedJob": "replicated job", "GlobalJob": "global job"}
@@ -84,12 +84,12 @@ def mode(spec: Json) -> str:
     )
 
 
-def replicas(service: Json) -> str:
+def format_replicas(service: Json) -> str:
     """``2/3``, and the limit a node if there is one; of a job, how much of it is completed."""
     status = service.get("ServiceStatus") or {}
     desired = status.get("DesiredTasks", 0)
     text = f"{status.get('RunningTasks', 0)}/{desired}"
-    if mode(service["Spec"]).endswith("job"):
+    if format_mode(service["Spec"]).endswith("job"):
         done = status.get("CompletedTasks", 0)
         job = service["Spec"]["Mode"].get("ReplicatedJob") or {}
         return f"{text} ({done}/{job.get('TotalCompletions', desired + done)} completed)"
@@ -98,7 +98,7 @@ def replicas(service: Json) -> str:
     return f"{text} (max {limit} per node)" if limit else text
 
 
-def ports(service: Json) -> str:
+def format_ports(service: Json) -> str:
     """``*:8080->80/tcp``; for a port that is bound on the tasks' nodes only, ``… host``.
 
     Instead of the star there is the address that the service keeps its ports to. Those side by side
@@ -109,12 +109,15 @@ def ports(service: Json) -> str:
     if endpoint is None:
         endpoint = (service["Spec"].get("EndpointSpec") or {}).get("Ports")
     formatted = []
-    for run in side_by_side(endpoint or ()):
+    for run in group_port_ranges(endpoint or ()):
         first, last = run[0], run[-1]
         # the engine binds it, and knows no such label
         address = "*" if first.bound else publish_address
-        published = span(first.published, last.published) if first.published else ""
-        text = f"{address}:{published}->{span(first.target, last.target)}/{first.protocol}"
+        published = format_port_range(first.published, last.published) if first.published else ""
+        text = (
+            f"{address}:{published}->"
+            f"{format_port_range(first.target, last.target)}/{first.protocol}"
+        )
         formatted.append(f"{text} host" if first.bound else text)
     return ", ".join(formatted)
 
@@ -137,7 +140,7 @@ def _port(port: Json) -> ServicePort:
     )
 
 
-def side_by_side(ports: Sequence[Json]) -> list[list[ServicePort]]:
+def group_port_ranges(ports: Sequence[Json]) -> list[list[ServicePort]]:
     """Runs of ports that lead each to the next target, or all to one."""
     runs: list[list[ServicePort]] = []
     for port in sorted(map(_port, ports)):
@@ -155,6 +158,6 @@ def side_by_side(ports: Sequence[Json]) -> list[list[ServicePort]]:
     return runs
 
 
-def span(first: int, last: int) -> str:
+def format_port_range(first: int, last: int) -> str:
     """``8000``, or ``8000-8009``."""
     return str(first) if first == last else f"{first}-{last}"

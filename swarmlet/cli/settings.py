@@ -10,7 +10,7 @@ from swarmlet import __version__
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.options import AUTOLOCK, FORMAT
 from swarmlet.cli.problems import BadValue, UsageError
-from swarmlet.cli.unlocking import tell_key
+from swarmlet.cli.unlocking import print_unlock_key
 from swarmlet.errors import SwarmletError
 from swarmlet.model import host_access
 from swarmlet.stack import quantities
@@ -31,14 +31,14 @@ CERT_EXPIRY: Final = click.option(
 )
 
 
-def nanos(flag: str, text: str) -> int:
+def parse_duration_option(flag: str, text: str) -> int:
     """The value of an option that is a length of time."""
-    return _parse_flag(flag, text, quantities.duration)
+    return _parse_flag(flag, text, quantities.parse_duration)
 
 
-def seconds(timeout: str) -> float | None:
+def parse_timeout(timeout: str) -> float | None:
     """The value of ``--timeout``; None for no limit."""
-    return nanos("--timeout", timeout) / 1e9 if timeout else None
+    return parse_duration_option("--timeout", timeout) / 1e9 if timeout else None
 
 
 def _parse_flag(flag: str, text: str, parse: Callable[[str], int]) -> int:
@@ -101,7 +101,7 @@ def update(
     app.client.post("/swarm/update", spec, {"version": str(swarm["Version"]["Index"])})
     app.note("The cluster's settings were changed.")
     if autolock:
-        app.out(tell_key(app))
+        app.out(print_unlock_key(app))
 
 
 def _warn_of_times(app: App, spec: Json) -> None:
@@ -113,7 +113,7 @@ def _warn_of_times(app: App, spec: Json) -> None:
         app.warn(f"--down-after is shorter than --suspect-after: {suspect}s is used for both")
 
 
-def first_spec(history: int | None, **options: str | None) -> Json:
+def initial_cluster_spec(history: int | None, **options: str | None) -> Json:
     """The settings of a new cluster."""
     spec: Json = {}
     _set_history_limit(spec, history)
@@ -124,7 +124,7 @@ def first_spec(history: int | None, **options: str | None) -> Json:
 
 def _times(options: Mapping[str, str | None]) -> dict[str, int]:
     return {
-        key: nanos("--" + key.replace("_", "-"), value)
+        key: parse_duration_option("--" + key.replace("_", "-"), value)
         for key, value in options.items()
         if value is not None
     }
@@ -217,7 +217,7 @@ def completion(app: App, shell: str) -> None:
     from swarmlet.cli import shells
     from swarmlet.cli.main import cli
 
-    app.out(shells.source(cli, shell))
+    app.out(shells.completion_script(cli, shell))
 
 
 def print_object(app: App, value: Json, style: str) -> None:
@@ -227,7 +227,7 @@ def print_object(app: App, value: Json, style: str) -> None:
         return
     from swarmlet.cli import template
 
-    app.out(template.parse(style).render(value))
+    app.out(template.parse_template(style).render(value))
 
 
 def print_objects(app: App, values: list[Json], style: str) -> None:

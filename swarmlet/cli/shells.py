@@ -122,12 +122,12 @@ SHELLS: Final[dict[str, type[ShellComplete]]] = {
 }
 
 
-def source(cli: click.Command, shell: str) -> str:
+def completion_script(cli: click.Command, shell: str) -> str:
     """The script that a shell reads when it starts."""
     return SHELLS[shell](cli, {}, "swarmlet", COMPLETING).source().rstrip()
 
 
-def answer(cli: click.Command, instruction: str) -> None:
+def print_completions(cli: click.Command, instruction: str) -> None:
     """Print what a shell may offer, or nothing: it is no place for errors."""
     kind = SHELLS.get(instruction.partition("_")[0])
     with suppress(Exception):

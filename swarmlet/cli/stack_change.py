@@ -5,7 +5,7 @@ from typing import Any, Final
 from swarmlet.cli import pinning
 from swarmlet.cli.service_edit import image_of
 from swarmlet.model.defaults import ON_CHANGE, RERUN_LABEL
-from swarmlet.model.differences import comparable, differences
+from swarmlet.model.differences import comparable, diff_specs
 from swarmlet.model.naming import IMAGE_LABEL
 
 Json = Any
@@ -23,14 +23,16 @@ def runs_again(spec: Json) -> bool:
 
 def replaces_tasks(before: Json, after: Json) -> bool:
     """Whether tasks that run are replaced; those of a job are not, it is carried out anew."""
-    paths = [difference.path for difference in differences(before, after)]
+    paths = [difference.path for difference in diff_specs(before, after)]
     ports = any(path.startswith("EndpointSpec.Ports") for path in paths)
     return ports or any(
         path.startswith("TaskTemplate.") and not path.startswith(_PLACEMENT) for path in paths
     )
 
 
-def kept(spec: Json, before: Json, answer: pinning.DigestResult | None = None) -> Json:
+def preserve_unmanaged_fields(
+    spec: Json, before: Json, answer: pinning.DigestResult | None = None
+) -> Json:
     """The spec to send: with what others set and a file cannot say.
 
     Without a digest from a registry the image stays the pinned one while the file's word for it is
@@ -39,10 +41,10 @@ def kept(spec: Json, before: Json, answer: pinning.DigestResult | None = None) -
     desired = comparable(spec)
     template, old = desired["TaskTemplate"], before.get("TaskTemplate") or {}
     if isinstance(answer, pinning.PinnedImage):
-        pinning.put(desired, answer)
+        pinning.pin_image(desired, answer)
     elif keeps_image(spec, before):
         platforms = (old.get("Placement") or {}).get("Platforms") or []
-        pinning.put(desired, pinning.PinnedImage(image_of(before), platforms))
+        pinning.pin_image(desired, pinning.PinnedImage(image_of(before), platforms))
     if old.get("ForceUpdate"):
         template["ForceUpdate"] = old["ForceUpdate"]
     return desired

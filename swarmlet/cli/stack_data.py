@@ -10,7 +10,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from swarmlet.cli.files import create_body, data_of
+from swarmlet.cli.files import create_body, read_data
 from swarmlet.cli.problems import BadValue
 from swarmlet.cli.stack_files import VERSION_LABEL, DesiredFile
 from swarmlet.model.specs import ConfigSpec, Driver, SecretSpec
@@ -25,7 +25,7 @@ Json = Any
 _DIGEST: Final = 5
 
 
-def contents(
+def read_contents(
     files: Sequence[StackFileObject], variables: Mapping[str, str]
 ) -> tuple[list[bytes], list[Diagnostic]]:
     """What each file holds (nothing for those that must exist), some of which may be in variables.
@@ -47,7 +47,7 @@ def contents(
     return payloads, problems
 
 
-def wanted(files: Sequence[StackFileObject], data: Sequence[bytes]) -> list[DesiredFile]:
+def desired_files(files: Sequence[StackFileObject], data: Sequence[bytes]) -> list[DesiredFile]:
     """What a stack wants of the cluster."""
     return [
         _desired_object(file, payload)
@@ -62,7 +62,7 @@ def _data(origin: DataSource, variables: Mapping[str, str]) -> bytes:
     if origin.source == "content":
         return origin.text.encode()
     if origin.source == "file":
-        return data_of(origin.text)
+        return read_data(origin.text)
     if origin.text not in variables:
         raise BadValue(f"the variable {origin.text} is not set")
     return os.fsencode(variables[origin.text])  # the environment's own bytes
@@ -71,13 +71,13 @@ def _data(origin: DataSource, variables: Mapping[str, str]) -> bytes:
 def _desired_object(file: StackFileObject, data: bytes) -> DesiredFile:
     name, labels = file.name, dict(file.labels)
     if not file.fixed:
-        name = f"{name}.{digest(file, data)}"
+        name = f"{name}.{content_digest(file, data)}"
         labels[VERSION_LABEL] = file.name
     body = create_body(name, data, labels, file.driver)
     return DesiredFile(file.kind, file.name, name, body, fixed=file.fixed)
 
 
-def digest(file: StackFileObject, data: bytes) -> str:
+def content_digest(file: StackFileObject, data: bytes) -> str:
     """What tells two contents of a file apart.
 
     Names are shown to many. That of a password must cost who guesses it: 40 ms a guess.

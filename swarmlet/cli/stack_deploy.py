@@ -17,12 +17,12 @@ from swarmlet.cli import (
 )
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.options import DETACH, ENV_FILE, FILE, HUSH, PROFILE, STACK
-from swarmlet.cli.service_change import settle
-from swarmlet.cli.settings import seconds
-from swarmlet.cli.stack import of_stack
-from swarmlet.cli.stack_file import LoadedStack, StackInputs, read
-from swarmlet.cli.stack_powers import permitted
-from swarmlet.client import segment
+from swarmlet.cli.service_change import wait_unless_detached
+from swarmlet.cli.settings import parse_timeout
+from swarmlet.cli.stack import list_stack_services
+from swarmlet.cli.stack_file import LoadedStack, StackInputs, load_stack
+from swarmlet.cli.stack_powers import drop_forbidden_privileges
+from swarmlet.client import quote_segment
 
 Json = Any
 
@@ -68,22 +68,24 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
 
     Services that others depend on start first; the command waits for them even with --detach.
     """
-    limit = seconds(timeout)
+    limit = parse_timeout(timeout)
     start = app.monotonic()
     dry = how["dry_run"] or how["diff"]
     sources = StackInputs(files, how["env_files"], how["profiles"])
-    loaded = read(app, sources, name, after="nothing was deployed.", deploys=True)
+    loaded = load_stack(app, sources, name, after="nothing was deployed.", deploys=True)
     stack = loaded.stack
-    existing = {s["Spec"]["Name"]: s for s in of_stack(app, name)}
-    ports = stack_ports.givers(app, stack.services, existing, prune=how["prune"])
-    specs = permitted(app, _prepare_specs(app, loaded, name, dry=dry))
-    desired = stack_rollout.wishes(app, specs, existing, when=how["when"], auth=how["auth"])
+    existing = {s["Spec"]["Name"]: s for s in list_stack_services(app, name)}
+    ports = stack_ports.port_holders(app, stack.services, existing, prune=how["prune"])
+    specs = drop_forbidden_privileges(app, _prepare_specs(app, loaded, name, dry=dry))
+    desired = stack_rollout.desired_services(
+        app, specs, existing, when=how["when"], auth=how["auth"]
+    )
     obsolete = {
         service_name: existing[service_name]
         for service_name in sorted(existing.keys() - desired.keys())
     }
     if dry:
-        stack_rollout.explain(app, desired, fields=how["diff"])
+        stack_rollout.print_plan(app, desired, fields=how["diff"])
         for service_name in obsolete if how["prune"] else ():
             app.out(f"service {service_name}  would be removed")
         return
@@ -92,14 +94,14 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
         for service_name in set(chain(*ports.values())) & obsolete.keys()
     }
     _leave(app, first, prune=True)
-    after = stack_ports.sequence(stack.after, ports)
+    after = stack_ports.with_port_dependencies(stack.after, ports)
     rollout = stack_rollout.Rollout(app, name, desired, after, limit)
     ids = rollout.run()
     _leave(app, obsolete, prune=how["prune"])
     if how["detach"]:
         app.note(f"follow it with: swarmlet stack ps {name}")
         return
-    settle(
+    wait_unless_detached(
         app,
         ids,
         detach=False,
@@ -107,29 +109,33 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
         follow=f"swarmlet stack ps {name}",
         unchanged=rollout.unchanged,
     )
-    services = of_stack(app, name)
-    stack_files.prune(app, name, services)
+    services = list_stack_services(app, name)
+    stack_files.prune_files(app, name, services)
     count = f"{len(ids)} service{'s' if len(ids) != 1 else ''}"
     app.note(f"{name}: {count} converged in {app.monotonic() - start:.0f} s")
-    for line in stack_ports.doors(services):
+    for line in stack_ports.describe_published_ports(services):
         app.note(line)
 
 
 def _prepare_specs(app: App, loaded: LoadedStack, name: str, *, dry: bool) -> list[Json]:
     """The specs of a stack's services, having made what they need, unless it is a ``dry`` run."""
     stack = loaded.stack
-    desired = stack_data.wanted(stack.files, loaded.data)
-    networks, files = stack_externals.find(app, stack.networks, desired)
-    files |= stack_files.make(app, desired, dry=dry)
-    networks |= stack_networks.make(app, name, stack.networks, dry=dry)
-    return stack_networks.joined(stack_files.joined(stack.services, files), networks)
+    desired = stack_data.desired_files(stack.files, loaded.data)
+    networks, files = stack_externals.resolve_externals(app, stack.networks, desired)
+    files |= stack_files.ensure_files(app, desired, dry=dry)
+    networks |= stack_networks.ensure_networks(app, name, stack.networks, dry=dry)
+    return stack_networks.with_network_ids(
+        stack_files.with_file_references(stack.services, files), networks
+    )
 
 
 def _leave(app: App, obsolete: Mapping[str, Json], *, prune: bool) -> None:
     """Remove services that are not in the files any more, or name them."""
     for name, service in obsolete.items():
         if prune:
-            if stack_sharing.remove(app.client, f"/services/{segment(service['ID'])}"):
+            if stack_sharing.remove_if_present(
+                app.client, f"/services/{quote_segment(service['ID'])}"
+            ):
                 app.note(f"service {name}  removed")
         else:
             app.note(f"service {name}  is not in the file; --prune would remove it")

@@ -6,13 +6,13 @@ from typing import Any
 from swarmlet.cli import stack_files, stack_networks
 from swarmlet.cli.app import App
 from swarmlet.cli.problems import NoSuchObject
-from swarmlet.client import segment
+from swarmlet.client import quote_segment
 from swarmlet.stack.references import FileObjectKind
 
 Json = Any
 
 
-def find(
+def resolve_externals(
     app: App,
     networks: Sequence[stack_networks.DesiredNetwork],
     files: Sequence[stack_files.DesiredFile],
@@ -25,7 +25,7 @@ def find(
     ids: dict[str, str] = {}
     for network in networks:
         if network.body is None:
-            path = f"/networks/{segment(network.name)}"
+            path = f"/networks/{quote_segment(network.name)}"
             if existing := app.client.find(path, {"scope": "swarm"}):
                 ids[network.name] = str(existing["Id"])
             else:
@@ -33,7 +33,7 @@ def find(
     references: dict[tuple[FileObjectKind, str], Json] = {}
     for file in files:
         if file.body is None:
-            if existing := app.client.find(f"{file.kind.path}/{segment(file.name)}"):
+            if existing := app.client.find(f"{file.kind.path}/{quote_segment(file.name)}"):
                 references[file.kind, file.called] = file.reference(existing["ID"])
             else:
                 noun = file.kind.noun

@@ -17,8 +17,8 @@ from swarmlet.cli import stack_data
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.options import ENV_FILE, FILE, PROFILE
 from swarmlet.cli.problems import BadValue, InvalidSpec
-from swarmlet.stack.check import checked, namespace_checked
-from swarmlet.stack.dump import dumped
+from swarmlet.stack.check import validate_namespace, validate_stack
+from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.files import StackFileObject
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.plan import Stack
@@ -46,7 +46,7 @@ class LoadedStack(NamedTuple):
     data: list[bytes]
 
 
-def read(
+def load_stack(
     app: App,
     sources: StackInputs,
     name: str,
@@ -63,10 +63,10 @@ def read(
     """
     data: list[bytes] = []
     try:
-        namespace_checked(name)
+        validate_namespace(name)
     except ValueError as exc:
         raise BadValue(f"the name of the stack: {exc}") from exc
-    with explained(app, after=after):
+    with report_stack_errors(app, after=after):
         project = load_project(
             [*chain.from_iterable(map(_split_file_list, sources.files))],
             os.environ,
@@ -76,14 +76,14 @@ def read(
         )
 
         def data_problems(files: Sequence[StackFileObject]) -> Sequence[Diagnostic]:
-            payloads, problems = stack_data.contents(files, project.variables)
+            payloads, problems = stack_data.read_contents(files, project.variables)
             data.extend(payloads)
             if deploys:
                 return problems
             project.findings.warnings.extend(problems)
             return ()
 
-        stack = checked(project, name, data_problems)
+        stack = validate_stack(project, name, data_problems)
     for warning in stack.warnings:
         app.warn(warning.line)
         app.explained.add(warning.message)
@@ -97,7 +97,7 @@ def _split_file_list(files: str) -> list[str]:
 
 
 @contextmanager
-def explained(app: App, *, after: str) -> Generator[None]:
+def report_stack_errors(app: App, *, after: str) -> Generator[None]:
     """Print every problem of stack files, each at its place, then fail with Unfit."""
     try:
         yield
@@ -129,7 +129,7 @@ def validate(
     """Check stack files without a cluster. Several files are merged into one stack."""
     if not (files := (*file, *more)):
         raise click.UsageError("Missing argument 'FILE...'.")
-    loaded = read(app, StackInputs(files, **how), UNNAMED, after="nothing would be deployed")
+    loaded = load_stack(app, StackInputs(files, **how), UNNAMED, after="nothing would be deployed")
     count = len(loaded.stack.services)
     app.note(f"valid: {count} service{'s' if count != 1 else ''}")
 
@@ -153,10 +153,10 @@ def config(app: App, /, name: str, **given: tuple[str, ...]) -> None:
 
     With --format json: the services of the stack NAME, in the form of the API.
     """
-    loaded = read(
+    loaded = load_stack(
         app, StackInputs(**given), name or UNNAMED, after="nothing to show", has_name=bool(name)
     )
     if app.style == "json":
         app.out(json.dumps(loaded.stack.services, indent=4, ensure_ascii=False))
     else:
-        app.out(dumped(loaded.root).rstrip())
+        app.out(dump_stack(loaded.root).rstrip())

@@ -10,7 +10,7 @@ from swarmlet.cli import stack_sharing
 from swarmlet.cli.app import App
 from swarmlet.cli.problems import InvalidSpec
 from swarmlet.cli.stack_networks import LABEL
-from swarmlet.client import RemoteError, filters, segment
+from swarmlet.client import RemoteError, encode_filters, quote_segment
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
 
 Json = Any
@@ -37,7 +37,7 @@ class DesiredFile(NamedTuple):
         return {self.kind.ident: str(ident), self.kind.name: self.name}
 
 
-def make(
+def ensure_files(
     app: App, objects: Sequence[DesiredFile], *, dry: bool = False
 ) -> dict[tuple[FileObjectKind, str], Json]:
     """Make what is missing; references to each by the stack's name for it.
@@ -60,14 +60,16 @@ def _ensure_file(app: App, desired: DesiredFile, *, dry: bool) -> Json:
         return ""
     if existing is None:
         lookup = partial(_find_file, app, desired)
-        created, existing = stack_sharing.create(app.client, f"{path}/create", desired.body, lookup)
+        created, existing = stack_sharing.create_or_get(
+            app.client, f"{path}/create", desired.body, lookup
+        )
         if created is not None:
             app.note(f"{desired.kind.noun} {desired.name}  created")
             return created["ID"]
     if desired.fixed and not dry:
         version = {"version": str(existing["Version"]["Index"])}
         try:
-            app.client.post(f"{path}/{segment(existing['ID'])}/update", desired.body, version)
+            app.client.post(f"{path}/{quote_segment(existing['ID'])}/update", desired.body, version)
         except RemoteError as error:
             raise InvalidSpec(
                 f"the {desired.kind.noun} {desired.name} cannot be changed as the file says: "
@@ -79,13 +81,15 @@ def _ensure_file(app: App, desired: DesiredFile, *, dry: bool) -> Json:
 
 def _find_file(app: App, desired: DesiredFile) -> Json:
     """The one that has its name already, or None."""
-    candidates = app.client.get(desired.kind.path, filters(name=[desired.name]))
+    candidates = app.client.get(desired.kind.path, encode_filters(name=[desired.name]))
     return next(
         (candidate for candidate in candidates if candidate["Spec"]["Name"] == desired.name), None
     )
 
 
-def joined(specs: Sequence[Json], ids: Mapping[tuple[FileObjectKind, str], Json]) -> list[Json]:
+def with_file_references(
+    specs: Sequence[Json], ids: Mapping[tuple[FileObjectKind, str], Json]
+) -> list[Json]:
     """Specs with secrets and configs as the cluster knows them."""
     resolved = copy.deepcopy(list(specs))
     for spec in resolved:
@@ -95,27 +99,27 @@ def joined(specs: Sequence[Json], ids: Mapping[tuple[FileObjectKind, str], Json]
     return resolved
 
 
-def of_stack(app: App, stack: str) -> list[tuple[FileObjectKind, Json]]:
+def list_stack_files(app: App, stack: str) -> list[tuple[FileObjectKind, Json]]:
     """The secrets and configs of a stack."""
-    label = filters(label=[f"{LABEL}={stack}"])
+    label = encode_filters(label=[f"{LABEL}={stack}"])
     return [(k, obj) for k in (SECRET, CONFIG) for obj in app.client.get(k.path, label) or ()]
 
 
-def remove(app: App, files: Sequence[tuple[FileObjectKind, Json]]) -> None:
+def remove_files(app: App, files: Sequence[tuple[FileObjectKind, Json]]) -> None:
     """Remove secrets and configs, but for those that somebody else removed meanwhile."""
     for kind, obj in files:
-        if stack_sharing.remove(app.client, f"{kind.path}/{segment(obj['ID'])}"):
+        if stack_sharing.remove_if_present(app.client, f"{kind.path}/{quote_segment(obj['ID'])}"):
             app.note(f"Removing {kind.noun} {obj['Spec']['Name']}")
 
 
-def prune(app: App, stack: str, services: Sequence[Json]) -> None:
+def prune_files(app: App, stack: str, services: Sequence[Json]) -> None:
     """Remove versions that no service of the stack has, nor would have after a rollback."""
     specs = [service.get(key) or {} for service in services for key in ("Spec", "PreviousSpec")]
     containers = [(spec.get("TaskTemplate") or {}).get("ContainerSpec") or {} for spec in specs]
-    for kind, obj in of_stack(app, stack):
+    for kind, obj in list_stack_files(app, stack):
         used_ids = {
             file[kind.ident] for container in containers for file in container.get(kind.field) or ()
         }
         if VERSION_LABEL in obj["Spec"]["Labels"] and obj["ID"] not in used_ids:
             with suppress(RemoteError):  # a service of others has it
-                remove(app, [(kind, obj)])
+                remove_files(app, [(kind, obj)])

@@ -7,7 +7,7 @@ from typing import Any, Final, Protocol
 
 from swarmlet.cli import stack_sharing
 from swarmlet.cli.app import App
-from swarmlet.client import RemoteError, filters, segment
+from swarmlet.client import RemoteError, encode_filters, quote_segment
 from swarmlet.model.naming import STACK_LABEL
 
 Json = Any
@@ -38,13 +38,15 @@ class DesiredNetwork(Protocol):
         ...
 
 
-def of_stack(app: App, name: str) -> list[Json]:
+def list_stack_networks(app: App, name: str) -> list[Json]:
     """The networks of a stack, sorted by name."""
-    networks = app.client.get("/networks", filters(label=[f"{LABEL}={name}"], scope=["swarm"]))
+    networks = app.client.get(
+        "/networks", encode_filters(label=[f"{LABEL}={name}"], scope=["swarm"])
+    )
     return sorted(networks or (), key=lambda n: str(n["Name"]))
 
 
-def make(
+def ensure_networks(
     app: App, name: str, networks: Sequence[DesiredNetwork], *, dry: bool = False
 ) -> dict[str, str]:
     """Make the networks of the stack that are missing; identifiers by name.
@@ -52,7 +54,7 @@ def make(
     A ``dry`` run only says what it would make.
     """
     ids: dict[str, str] = {}
-    existing = {n["Name"]: n for n in of_stack(app, name)}
+    existing = {n["Name"]: n for n in list_stack_networks(app, name)}
     for desired in networks:
         if desired.body is None:
             continue
@@ -62,7 +64,7 @@ def make(
             continue
         if actual is None:
             lookup = partial(_find_network, app, name, desired.name)
-            created, actual = stack_sharing.create(
+            created, actual = stack_sharing.create_or_get(
                 app.client, "/networks/create", desired.body, lookup
             )
             if created is not None:
@@ -82,7 +84,9 @@ def make(
 
 def _find_network(app: App, stack: str, name: str) -> Json:
     """The stack's network of that name, or None."""
-    return next((network for network in of_stack(app, stack) if network["Name"] == name), None)
+    return next(
+        (network for network in list_stack_networks(app, stack) if network["Name"] == name), None
+    )
 
 
 def _network_differs(body: Json, actual: Json) -> bool:
@@ -93,7 +97,7 @@ def _network_differs(body: Json, actual: Json) -> bool:
     return any(actual_ipam.get(key) != value for key, value in desired_ipam.items())
 
 
-def joined(specs: Sequence[Json], ids: Mapping[str, str]) -> list[Json]:
+def with_network_ids(specs: Sequence[Json], ids: Mapping[str, str]) -> list[Json]:
     """Specs with networks by identifier, as the cluster keeps them."""
     resolved = copy.deepcopy(list(specs))
     for spec in resolved:
@@ -102,13 +106,13 @@ def joined(specs: Sequence[Json], ids: Mapping[str, str]) -> list[Json]:
     return resolved
 
 
-def remove(app: App, networks: Sequence[Json]) -> None:
+def remove_networks(app: App, networks: Sequence[Json]) -> None:
     """Remove networks, all that can be; raises the first refusal."""
     errors: list[RemoteError] = []
     for network in networks:
         client = app.client_with(timeout=REMOVING)
         try:
-            if stack_sharing.remove(client, f"/networks/{segment(network['Id'])}"):
+            if stack_sharing.remove_if_present(client, f"/networks/{quote_segment(network['Id'])}"):
                 app.note(f"Removing network {network['Name']}")
         except RemoteError as error:
             errors.append(error)

@@ -7,13 +7,13 @@ from typing import Any
 from swarmlet.cli import services
 from swarmlet.cli.app import App
 from swarmlet.cli.problems import InvalidSpec
-from swarmlet.stack.sequence import Dependency, waves
+from swarmlet.stack.sequence import Dependency, deployment_stages
 
 Json = Any
 ProtocolPort = tuple[str, int]
 
 
-def givers(
+def port_holders(
     app: App, specs: Sequence[Json], existing: Mapping[str, Json], *, prune: bool
 ) -> dict[str, list[str]]:
     """For services of a stack, which others of it have a port now that they ask for.
@@ -29,7 +29,7 @@ def givers(
     if all(ports.items() <= current.get(name, {}).items() for name, ports in desired.items()):
         return {}  # as every time but the first
     owners: dict[ProtocolPort, list[tuple[str, str]]] = {}
-    for other in services.fetch(app):
+    for other in services.fetch_services(app):
         for port, mode in _published_ports(
             other.get("Endpoint") or other["Spec"].get("EndpointSpec")
         ):
@@ -57,12 +57,12 @@ def givers(
     return previous_owners
 
 
-def doors(deployed: Sequence[Json]) -> Iterator[str]:
+def describe_published_ports(deployed: Sequence[Json]) -> Iterator[str]:
     """For people who deployed: where to find each service that published ports on every node."""
     for service in deployed:
-        runs = services.side_by_side((service.get("Endpoint") or {}).get("Ports") or ())
+        runs = services.group_port_ranges((service.get("Endpoint") or {}).get("Ports") or ())
         ports = [
-            services.span(run[0].published, run[-1].published)
+            services.format_port_range(run[0].published, run[-1].published)
             + ("" if run[0].protocol == "tcp" else f"/{run[0].protocol}")
             for run in runs
             if run[0].published and not run[0].bound
@@ -80,7 +80,7 @@ def _published_ports(endpoint: Json) -> Iterator[tuple[ProtocolPort, str]]:
             yield (port.get("Protocol") or "tcp", number), port.get("PublishMode") or "ingress"
 
 
-def sequence(
+def with_port_dependencies(
     after: Mapping[str, Sequence[Dependency]], previous_owners: Mapping[str, Sequence[str]]
 ) -> Mapping[str, Sequence[Dependency]]:
     """What each service waits for: also for those that have its ports, unless they wait for it."""
@@ -93,7 +93,7 @@ def sequence(
         for name in names
     }
     try:
-        waves(
+        deployment_stages(
             [
                 *combined,
                 *{dependency.service for waits in combined.values() for dependency in waits},

@@ -10,7 +10,7 @@ from swarmlet.model import host_access
 Json = Any
 
 
-def permitted(app: App, specs: Sequence[Json]) -> list[Json]:
+def drop_forbidden_privileges(app: App, specs: Sequence[Json]) -> list[Json]:
     """Specs without what the cluster would refuse them for.
 
     Swarm ignores ``privileged``, ``devices`` and the like, so many stack files have them and do
@@ -33,8 +33,8 @@ def permitted(app: App, specs: Sequence[Json]) -> list[Json]:
 
 
 def _powers(spec: Json) -> list[str]:
-    return host_access.read(spec["TaskTemplate"]["ContainerSpec"]["Labels"]).powers
+    return host_access.parse_host_access(spec["TaskTemplate"]["ContainerSpec"]["Labels"]).powers
 
 
 def _allows_privileges(app: App) -> bool:
-    return host_access.allowed(app.client.get("/swarm")["Spec"].get("Labels") or {})
+    return host_access.is_allowed(app.client.get("/swarm")["Spec"].get("Labels") or {})

@@ -8,16 +8,21 @@ from swarmlet.cli import pinning, service_edit, stack_sharing
 from swarmlet.cli.app import App
 from swarmlet.cli.convergence import ServiceProgress
 from swarmlet.cli.fields import show_fields
-from swarmlet.cli.node_change import out_of_sequence
+from swarmlet.cli.node_change import is_out_of_sequence
 from swarmlet.cli.problems import DidNotConverge
-from swarmlet.cli.service_change import ATTEMPTS, pass_on_warnings
+from swarmlet.cli.service_change import ATTEMPTS, print_warnings
 from swarmlet.cli.service_edit import image_of
-from swarmlet.cli.stack import of_stack
-from swarmlet.cli.stack_change import keeps_image, kept, replaces_tasks, runs_again
-from swarmlet.cli.waiting import wait
-from swarmlet.client import RemoteError, segment
-from swarmlet.model.differences import comparable, differences
-from swarmlet.stack.sequence import Dependency, DependencyCondition, waves
+from swarmlet.cli.stack import list_stack_services
+from swarmlet.cli.stack_change import (
+    keeps_image,
+    preserve_unmanaged_fields,
+    replaces_tasks,
+    runs_again,
+)
+from swarmlet.cli.waiting import wait_for_convergence
+from swarmlet.client import RemoteError, quote_segment
+from swarmlet.model.differences import comparable, diff_specs
+from swarmlet.stack.sequence import Dependency, DependencyCondition, deployment_stages
 
 Json = Any
 
@@ -37,7 +42,7 @@ class DesiredService(NamedTuple):
     def changed(self) -> Json:
         """The spec to send for one that is there; None if that would change nothing."""
         before = comparable(self.found["Spec"])
-        desired = kept(self.spec, self.found["Spec"], self.answer)
+        desired = preserve_unmanaged_fields(self.spec, self.found["Spec"], self.answer)
         return None if desired == before and not (self.paused or self.runs_again) else desired
 
     @property
@@ -51,7 +56,7 @@ class DesiredService(NamedTuple):
         return (self.found.get("UpdateStatus") or {}).get("State") in ("paused", "rollback_paused")
 
 
-def wishes(
+def desired_services(
     app: App, specs: Sequence[Json], existing: Mapping[str, Json], *, when: str, auth: bool
 ) -> dict[str, DesiredService]:
     """By name, with digests of images from the registries; warns of images that are not known.
@@ -74,10 +79,10 @@ def wishes(
                 current is not None and same_image and pinning.is_pinned(image_of(current["Spec"]))
             )
             keeps_digest[image] = keeps_digest.get(image, True) and pinned
-    answers = pinning.ask(app, {image: headers[image] for image in to_resolve.values()})
+    answers = pinning.resolve_digests(app, {image: headers[image] for image in to_resolve.values()})
     for image, answer in answers.items():
         if isinstance(answer, pinning.UnresolvedImage):
-            app.warn(pinning.unknown(image, answer, keeps_digest=keeps_digest[image]))
+            app.warn(pinning.unresolved_warning(image, answer, keeps_digest=keeps_digest[image]))
     return {
         spec["Name"]: DesiredService(
             spec,
@@ -92,7 +97,7 @@ def wishes(
 # --- what would be done -------------------------------------------------------------------------
 
 
-def explain(app: App, changes: Mapping[str, DesiredService], *, fields: bool) -> None:
+def print_plan(app: App, changes: Mapping[str, DesiredService], *, fields: bool) -> None:
     """Print what would become of each service; with ``fields`` what changes in it."""
     for name, change in changes.items():
         if change.found is None:
@@ -106,7 +111,7 @@ def explain(app: App, changes: Mapping[str, DesiredService], *, fields: bool) ->
             effect = f"be updated, {tasks} would be replaced"
             app.out(f"service {name}  would {'run again' if change.runs_again else effect}")
             if fields:
-                show_fields(app, differences(before, changed))
+                show_fields(app, diff_specs(before, changed))
 
 
 # --- doing it -----------------------------------------------------------------------------------
@@ -151,7 +156,7 @@ class Rollout:
         Those that others depend on are waited for; when one fails, the others stay as they were.
         """
         ids: dict[str, str] = {}
-        for wave in waves([*self._changes], self._dependencies):
+        for wave in deployment_stages([*self._changes], self._dependencies):
             ids |= {name: self._apply(name) for name in wave}
             for name in wave:
                 self._await(name, ids[name])
@@ -174,7 +179,7 @@ class Rollout:
 
         try:
             follow = f"swarmlet stack ps {self._stack}"
-            wait(
+            wait_for_convergence(
                 self._app,
                 [ident],
                 timeout=self.left,
@@ -199,7 +204,7 @@ class Rollout:
 
     def _find_service(self, name: str) -> Json:
         """The stack's service of that name, or None."""
-        stack_services = of_stack(self._app, self._stack)
+        stack_services = list_stack_services(self._app, self._stack)
         return next(
             (service for service in stack_services if service["Spec"]["Name"] == name), None
         )
@@ -208,17 +213,17 @@ class Rollout:
         """Create or update one service; returns its identifier."""
         app, change = self._app, self._changes[name]
         if change.found is None:
-            pinning.put(change.spec, change.answer)
+            pinning.pin_image(change.spec, change.answer)
             lookup = partial(self._find_service, name)
-            created, existing = stack_sharing.create(
+            created, existing = stack_sharing.create_or_get(
                 app.client, "/services/create", change.spec, lookup, change.headers
             )
             if created is not None:
-                pass_on_warnings(app, created)
+                print_warnings(app, created)
                 app.note(f"service {name}  created")
                 return str(created["ID"])
             change = change._replace(found=existing)
-        path = f"/services/{segment(change.found['ID'])}"
+        path = f"/services/{quote_segment(change.found['ID'])}"
         for attempt in range(ATTEMPTS):
             desired = change.changed
             if desired is None:
@@ -229,11 +234,11 @@ class Rollout:
             try:
                 answer = app.client.post(f"{path}/update", desired, query, change.headers)
             except RemoteError as error:
-                if not out_of_sequence(error) or attempt == ATTEMPTS - 1:
+                if not is_out_of_sequence(error) or attempt == ATTEMPTS - 1:
                     raise
                 change = change._replace(found=app.client.get(path))
             else:
-                pass_on_warnings(app, answer)
+                print_warnings(app, answer)
                 app.note(f"service {name}  {'runs again' if change.runs_again else 'updated'}")
                 break
         return str(change.found["ID"])

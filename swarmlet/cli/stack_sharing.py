@@ -9,7 +9,7 @@ from swarmlet.errors import AlreadyExists
 Json = Any
 
 
-def create(
+def create_or_get(
     client: Client,
     path: str,
     body: Json,
@@ -29,7 +29,7 @@ def create(
         return None, existing
 
 
-def remove(client: Client, path: str) -> bool:
+def remove_if_present(client: Client, path: str) -> bool:
     """Remove an object; whether it was there still. Raises RemoteError."""
     try:
         client.delete(path)

@@ -4,7 +4,7 @@ from typing import Any, Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.problems import PartialFailure
-from swarmlet.client import segment
+from swarmlet.client import quote_segment
 
 Json = Any
 
@@ -15,13 +15,13 @@ PATIENCE: Final = 60.0
 _POLL: Final = 0.5
 
 
-def remove(app: App, stack: str, limit: float | None) -> None:
+def remove_volumes(app: App, stack: str, limit: float | None) -> None:
     """Remove them. Raises PartialFailure with what is left, when the time is over."""
     client = app.client_with(timeout=PATIENCE)
     start = app.monotonic()
     while True:
         failed = []
-        for outcome in client.delete(f"/swarmlet/stacks/{segment(stack)}/volumes"):
+        for outcome in client.delete(f"/swarmlet/stacks/{quote_segment(stack)}/volumes"):
             if outcome["Error"]:
                 failed.append(outcome)
             else:

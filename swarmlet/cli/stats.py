@@ -10,8 +10,8 @@ import click
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.options import FORMAT, NO_TRUNC, ObjectNameType
 from swarmlet.cli.problems import NoSuchObject
-from swarmlet.cli.table import Column, TableRow, show
-from swarmlet.model.sizes import amount
+from swarmlet.cli.table import Column, TableRow, print_table
+from swarmlet.model.sizes import format_bytes
 
 Json = Any
 
@@ -44,7 +44,7 @@ _OTHER_LINES: Final = 3
 def stats(app: App, names: tuple[str, ...], style: str, *, no_stream: bool, no_trunc: bool) -> None:
     """Show the resource usage of tasks: processor, memory, network and disk."""
     usage, stale_reason = StatsTable(), ""
-    for board in boards(app):
+    for board in stream_boards(app):
         usage.take(board)
         if board.get("doubt", "") not in {"", stale_reason}:
             app.warn(f"this may be old: {board['doubt']}")
@@ -56,14 +56,14 @@ def stats(app: App, names: tuple[str, ...], style: str, *, no_stream: bool, no_t
         max_rows = shutil.get_terminal_size().lines - _OTHER_LINES if redraw else len(rows)
         if redraw:
             app.pour(_CLEAR_SCREEN)
-        show(app, COLUMNS, rows[:max_rows], style=style, no_trunc=no_trunc)
+        print_table(app, COLUMNS, rows[:max_rows], style=style, no_trunc=no_trunc)
         if len(rows) > max_rows:
             app.note(f"… and {len(rows) - max_rows} more")
         if no_stream:
             return
 
 
-def boards(app: App) -> Iterator[Json]:
+def stream_boards(app: App) -> Iterator[Json]:
     """The lines of the board, as they come."""
     rest = b""
     for piece in app.client.stream("/swarmlet/board"):
@@ -127,11 +127,11 @@ class StatsTable:
         if usage is None:  # its node does not answer, or has not looked yet
             return row | dict.fromkeys(("CPUPerc", "MemUsage", "NetIO", "BlockIO"), "-")
         cpu, memory, received, sent, read, written = usage
-        limit = f" / {amount(task['memory'])}" if task.get("memory") else ""
+        limit = f" / {format_bytes(task['memory'])}" if task.get("memory") else ""
         return {
             **row,
             "CPUPerc": f"{cpu / 1e7:.1f}%",
-            "MemUsage": amount(memory) + limit,
-            "NetIO": f"{amount(received)}/s / {amount(sent)}/s",
-            "BlockIO": f"{amount(read)}/s / {amount(written)}/s",
+            "MemUsage": format_bytes(memory) + limit,
+            "NetIO": f"{format_bytes(received)}/s / {format_bytes(sent)}/s",
+            "BlockIO": f"{format_bytes(read)}/s / {format_bytes(written)}/s",
         }

@@ -18,7 +18,7 @@ import click
 from swarmlet.cli import doctor, redaction, stats
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.options import FILE
-from swarmlet.cli.output import writable, write
+from swarmlet.cli.output import check_writable, write_private_file
 from swarmlet.cli.problems import CliError
 
 Json = Any
@@ -56,11 +56,11 @@ def bundle(app: App, file: str, log: str | None) -> None:
 
     The file contains no secrets, tokens, keys or values of variables. Check it before you send it.
     """
-    path = writable(file)
+    path = check_writable(file)
     collected, missing = _Collector(app, log).collect()
     summary = "\n".join(f"missing: {part}" for part in missing) or "Nothing is missing."
     collected = {"README.txt": _README.format(summary), **collected}
-    write(path, _archive(collected, now=dt.datetime.now(dt.UTC)))
+    write_private_file(path, _archive(collected, now=dt.datetime.now(dt.UTC)))
     for part in missing:
         app.warn(f"missing in the bundle: {part}")
     app.out(file)
@@ -132,11 +132,11 @@ class _Collector:
         ]
 
     def _answer(self, path: str) -> str:
-        redacted = redaction.shown(self._app.client.get(path))
+        redacted = redaction.redact(self._app.client.get(path))
         return json.dumps(self._cleaner.tree(redacted), indent=1)
 
     def _board(self) -> str:
-        board = next(iter(stats.boards(self._app)))
+        board = next(iter(stats.stream_boards(self._app)))
         events = [
             {**event, "text": self._cleaner.text(event["text"])}
             for event in board.get("events", ())
@@ -150,7 +150,7 @@ class _Collector:
 
     def _findings(self) -> str:
         return self._cleaner.text(
-            "\n".join("\t".join(finding) for finding in doctor.examine(self._app))
+            "\n".join("\t".join(finding) for finding in doctor.check_hosts(self._app))
         )
 
     def _metrics(self) -> str:

@@ -12,14 +12,14 @@ import click
 from swarmlet.cli import disks
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.disks import DiskAmount, DiskUsage, PruneOptions
-from swarmlet.cli.network_doctor import ask_all, nodes_of
+from swarmlet.cli.network_doctor import list_check_targets, query_nodes
 from swarmlet.cli.options import FORMAT
 from swarmlet.cli.problems import PartialFailure
-from swarmlet.cli.table import Column, render, show
+from swarmlet.cli.table import Column, print_table, render_table
 from swarmlet.cli.verdicts import CheckTarget, QueryFailure
-from swarmlet.client import Client, segment
-from swarmlet.model.naming import tagged
-from swarmlet.model.sizes import amount
+from swarmlet.client import Client, quote_segment
+from swarmlet.model.naming import familiar_image_name
+from swarmlet.model.sizes import format_bytes
 
 Json = Any
 T = TypeVar("T")
@@ -69,15 +69,16 @@ def df(app: App, style: str) -> None:
     """
     by_node, missing = _query_nodes(app, _disk, "measured")
     live, options = _live(app), PruneOptions(every=True, volumes=True, keep=_images(app))
-    usage = {name: disks.used(disk) for name, disk in by_node.items()}
-    free = {name: disks.unused(disk, live, options) for name, disk in by_node.items()}
+    usage = {name: disks.used_space(disk) for name, disk in by_node.items()}
+    free = {name: disks.reclaimable_space(disk, live, options) for name, disk in by_node.items()}
     rows = [
-        _row(name, usage) | {"Unused": amount(free[name].size)} for name, usage in usage.items()
+        _row(name, usage) | {"Unused": format_bytes(free[name].size)}
+        for name, usage in usage.items()
     ]
     if len(rows) > 1 and (style or app.style or "table") == "table":
-        size = disks.total(free.values()).size
-        rows.append(_row("all", disks.total(usage.values())) | {"Unused": amount(size)})
-    show(app, _USAGE_COLUMNS, rows, style=style)
+        size = disks.sum_usage(free.values()).size
+        rows.append(_row("all", disks.sum_usage(usage.values())) | {"Unused": format_bytes(size)})
+    print_table(app, _USAGE_COLUMNS, rows, style=style)
     _name_missing(app, missing)
 
 
@@ -112,11 +113,11 @@ def prune(app: App, style: str, *, every: bool, volumes: bool, yes: bool) -> Non
             "Networks": str(len(usage.networks)),
             "Volumes": str(len(usage.volumes)),
             "Images": str(len(usage.images)),
-            "Freed": amount(usage.size),
+            "Freed": format_bytes(usage.size),
         }
         for name, usage in reclaimed.items()
     ]
-    show(app, _RECLAIMED_COLUMNS, rows, style=style)
+    print_table(app, _RECLAIMED_COLUMNS, rows, style=style)
     _name_missing(app, missing)
 
 
@@ -124,13 +125,13 @@ def _preview(app: App, options: PruneOptions) -> None:
     """Show what would go, and ask. Raises Refused."""
     by_node, missing = _query_nodes(app, _disk, "measured")
     live = _live(app)
-    usages = {name: disks.unused(disk, live, options) for name, disk in by_node.items()}
+    usages = {name: disks.reclaimable_space(disk, live, options) for name, disk in by_node.items()}
     rows = [_row(name, usage) for name, usage in usages.items()]
-    for line in render(_UNUSED, rows, width=app.width()):
+    for line in render_table(_UNUSED, rows, width=app.width()):
         app.note(line)
     for name, reason in missing.items():
         app.warn(f"{name} does not answer, so nothing is removed there: {reason.message}")
-    size = amount(disks.total(usages.values()).size)
+    size = format_bytes(disks.sum_usage(usages.values()).size)
     app.confirm(f"This removes all of the above ({size}), and unused networks.", assume_yes=False)
 
 
@@ -145,11 +146,11 @@ def _query_nodes(
     client = app.client_with(timeout=WORKING)
     if not (info.get("Swarm") or {}).get("ControlAvailable"):
         return {str(info.get("Name", "")): ask(client, "")}, {}
-    nodes = sorted(nodes_of(app), key=lambda node: (node.name, node.id))
-    replies, silent = ask_all(
+    nodes = sorted(list_check_targets(app), key=lambda node: (node.name, node.id))
+    replies, silent = query_nodes(
         app,
         [node for node in nodes if node.up],
-        lambda node: ask(client, f"/swarmlet/nodes/{segment(node.id)}"),
+        lambda node: ask(client, f"/swarmlet/nodes/{quote_segment(node.id)}"),
         done=done,
     )
     silent |= {node.id: QueryFailure("it is down", "") for node in nodes if not node.up}
@@ -186,9 +187,9 @@ def _images(app: App) -> frozenset[str]:
         for spec in filter(None, (service["Spec"], service.get("PreviousSpec"))):
             image = str((spec["TaskTemplate"].get("ContainerSpec") or {}).get("Image", ""))
             name, _, digest = image.partition("@")
-            images.add(tagged(name))
+            images.add(familiar_image_name(name))
             if digest:
-                images.add(f"{tagged(name).rpartition(':')[0]}@{digest}")
+                images.add(f"{familiar_image_name(name).rpartition(':')[0]}@{digest}")
     return frozenset(images)
 
 
@@ -233,12 +234,12 @@ def _row(name: str, usage: DiskUsage) -> dict[str, str]:
         "Images": _amount(usage.images),
         "Volumes": _amount(usage.volumes),
         "BuildCache": _amount(usage.cache),
-        "Size": amount(usage.size),
+        "Size": format_bytes(usage.size),
     }
 
 
 def _amount(total: DiskAmount) -> str:
-    return f"{total.number} ({amount(total.size)})" if total.number else "0"
+    return f"{total.number} ({format_bytes(total.size)})" if total.number else "0"
 
 
 def _name_missing(app: App, missing: Mapping[str, QueryFailure]) -> None:

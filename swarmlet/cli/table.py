@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.cli import template
 from swarmlet.cli.app import App
-from swarmlet.cli.problems import plain
+from swarmlet.cli.problems import strip_control_chars
 
 GAP: Final = 3
 #: A shrunk cell keeps this much, or its title.
@@ -49,7 +49,7 @@ class Column(NamedTuple):
 TableRow = Mapping[str, str]
 
 
-def show(
+def print_table(
     app: App,
     columns: Sequence[Column],
     rows: Sequence[TableRow],
@@ -65,23 +65,23 @@ def show(
     style = style or app.style or "table"
     if ids is not None:
         for ident in ids:
-            app.out(plain(ident))
+            app.out(strip_control_chars(ident))
     elif style == "json":
         for row in rows:
             app.out(json.dumps(dict(row)))
     elif style == "table":
         width = None if no_trunc else app.width()
-        for line in render(columns, rows, width=width, color=app.colorful()):
+        for line in render_table(columns, rows, width=width, color=app.colorful()):
             app.out(line)
     else:
         _render_template(app, columns, rows, style)
 
 
-def render(
+def render_table(
     columns: Sequence[Column], rows: Sequence[TableRow], *, width: int | None, color: bool = False
 ) -> list[str]:
     """The lines of a table no wider than ``width``. Nothing wraps; the name shrinks last."""
-    cells = [[plain(row.get(c.field, "")) for c in columns] for row in rows]
+    cells = [[strip_control_chars(row.get(c.field, "")) for c in columns] for row in rows]
     widths = [max([len(c.title), *(len(line[i]) for line in cells)]) for i, c in enumerate(columns)]
     if width is not None:
         _shrink(columns, widths, width)
@@ -128,7 +128,7 @@ def _render_template(
 ) -> None:
     r"""``{{.Name}}\t{{.Image}}`` a row; with ``table`` before it, aligned and with titles."""
     aligned = style.startswith("table ")
-    compiled = template.parse(style.removeprefix("table ") if aligned else style)
+    compiled = template.parse_template(style.removeprefix("table ") if aligned else style)
     if not aligned:
         for row in rows:
             app.out(compiled.render(row))

@@ -3,20 +3,27 @@
 import click
 
 from swarmlet.cli import places, tasks
-from swarmlet.cli.app import App, each, example, pass_app
-from swarmlet.cli.options import INSPECT_FORMAT, NO_RESOLVE, TASK, FilterValues, lists, query
+from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.options import (
+    INSPECT_FORMAT,
+    NO_RESOLVE,
+    TASK,
+    FilterValues,
+    filters_query,
+    list_options,
+)
 from swarmlet.cli.problems import UsageError
 from swarmlet.cli.settings import print_objects
-from swarmlet.client import segment
+from swarmlet.client import quote_segment
 
 
 @click.command(epilog=example("swarmlet task ls", "swarmlet task ls -f desired-state=running"))
-@lists(*tasks.FILTERS)
+@list_options(*tasks.FILTERS)
 @NO_RESOLVE
 @pass_app
 def ls(app: App, /, wanted: FilterValues, style: str, **how: bool) -> None:
     """List the tasks of all services."""
-    matches = tasks.fetch(app, query(wanted))
+    matches = tasks.fetch_tasks(app, filters_query(wanted))
     tasks.print_tasks(app, matches, style=style, **how)
 
 
@@ -27,16 +34,16 @@ def restart(app: App, task: tuple[str, ...]) -> None:
     """Stop tasks and start new ones in their place, perhaps on other nodes."""
 
     def restart_task(name: str) -> None:
-        latest = places.latest(app, name)
+        latest = places.find_latest_task(app, name)
         if "." not in name and not latest["ID"].startswith(name):
             raise UsageError(
                 f"{name} is a service, not one of its tasks",
                 advice=f"swarmlet service update --force {name} replaces all of them",
             )
-        app.client.post(f"/swarmlet/tasks/{segment(latest['ID'])}/restart")
+        app.client.post(f"/swarmlet/tasks/{quote_segment(latest['ID'])}/restart")
         app.out(name)
 
-    each(app, task, restart_task)
+    for_each_name(app, task, restart_task)
 
 
 @click.command(epilog=example("swarmlet task inspect web.1", "swarmlet task inspect q3x0f8c1a2"))
@@ -45,5 +52,5 @@ def restart(app: App, task: tuple[str, ...]) -> None:
 @pass_app
 def inspect(app: App, task: tuple[str, ...], style: str) -> None:
     """Show details of tasks."""
-    documents = [places.latest(app, reference) for reference in task]
+    documents = [places.find_latest_task(app, reference) for reference in task]
     print_objects(app, documents, style or app.style)

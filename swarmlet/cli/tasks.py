@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from swarmlet.cli import ago
 from swarmlet.cli.app import App
-from swarmlet.cli.table import Column, TableRow, show
+from swarmlet.cli.table import Column, TableRow, print_table
 from swarmlet.errors import SwarmletError
 
 Json = Any
@@ -71,12 +71,12 @@ def _hostname(node: Json) -> str:
     return str((node.get("Description") or {}).get("Hostname") or node["ID"])
 
 
-def fetch(app: App, query: Mapping[str, str]) -> list[Json]:
+def fetch_tasks(app: App, query: Mapping[str, str]) -> list[Json]:
     """Tasks that fit a query, sorted as Docker sorts them."""
     return list(app.client.get("/tasks", dict(query) or None) or ())
 
 
-def ordered(tasks: Sequence[Json], names: NameCache) -> list[Json]:
+def sort_tasks(tasks: Sequence[Json], names: NameCache) -> list[Json]:
     """By name, and the newest of a slot first (a global service names its tasks by node)."""
     newest = sorted(tasks, key=lambda t: str(t.get("CreatedAt", "")), reverse=True)
     return sorted(newest, key=lambda t: _natural(names.task(t)))
@@ -87,11 +87,11 @@ def _natural(name: str) -> tuple[str, int]:
     return (head, int(tail)) if tail.isdigit() else (name, 0)
 
 
-def rows(tasks: Sequence[Json], names: NameCache, *, no_trunc: bool = False) -> list[TableRow]:
+def task_rows(tasks: Sequence[Json], names: NameCache, *, no_trunc: bool = False) -> list[TableRow]:
     """Cells of tasks; earlier tasks of the same slot are drawn below it with a branch."""
     result: list[TableRow] = []
     before = ""
-    for task in ordered(tasks, names):
+    for task in sort_tasks(tasks, names):
         name = names.task(task)
         label = f" \\_ {name}" if name == before else name
         before = name
@@ -102,9 +102,9 @@ def rows(tasks: Sequence[Json], names: NameCache, *, no_trunc: bool = False) -> 
 def _row(task: Json, name: str, node: str, *, no_trunc: bool) -> TableRow:
     status = task.get("Status") or {}
     state = str(status.get("State", "")).capitalize()
-    since = ago.age(str(status.get("Timestamp", "")))
+    since = ago.format_age(str(status.get("Timestamp", "")))
     error = error_of(task)
-    image = str(container(task).get("Image", ""))
+    image = str(container_spec(task).get("Image", ""))
     if not no_trunc:
         image = image.partition("@sha256:")[0]
         if len(error) > ERROR_CELLS:
@@ -121,7 +121,7 @@ def _row(task: Json, name: str, node: str, *, no_trunc: bool) -> TableRow:
     }
 
 
-def container(task: Json) -> Json:
+def container_spec(task: Json) -> Json:
     """The container spec of a task."""
     return ((task.get("Spec") or {}).get("ContainerSpec")) or {}
 
@@ -157,17 +157,17 @@ def print_tasks(
     names = NameCache(app, resolve=not no_resolve)
     if no_trunc and not quiet:
         tasks = _with_shortages(app, _with_log_tails(app, tasks, names))
-    cells = rows(tasks, names, no_trunc=no_trunc)
+    cells = task_rows(tasks, names, no_trunc=no_trunc)
     ids = [row["ID"] for row in cells] if quiet or app.quiet else None
     columns = COLUMNS if any(row["Ports"] for row in cells) else COLUMNS[:-1]
-    show(app, columns, cells, style=style, ids=ids, no_trunc=no_trunc)
+    print_table(app, columns, cells, style=style, ids=ids, no_trunc=no_trunc)
 
 
 def _with_log_tails(app: App, tasks: Sequence[Json], names: NameCache) -> list[Json]:
     """The tasks; the last ones that failed say how their logs end."""
     from swarmlet.cli.logs import last_lines  # it costs, and is rarely needed
 
-    failed = {names.task(t): t["ID"] for t in reversed(ordered(tasks, names)) if _has_failed(t)}
+    failed = {names.task(t): t["ID"] for t in reversed(sort_tasks(tasks, names)) if _has_failed(t)}
     selected = list(failed.values())[:ASKED]
     annotated: list[Json] = []
     for task in tasks:

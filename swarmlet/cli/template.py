@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from swarmlet.cli.problems import BadValue, plain
+from swarmlet.cli.problems import BadValue, strip_control_chars
 
 Json = Any
 _ACTION: Final = re.compile(r"\{\{-?\s*(.*?)\s*-?\}\}", re.DOTALL)
@@ -48,7 +48,7 @@ class FormatTemplate:
         return "".join(p if isinstance(p, str) else _text(p(data)) for p in self._parts)
 
 
-def parse(source: str) -> FormatTemplate:
+def parse_template(source: str) -> FormatTemplate:
     """Parse a template. Raises BadValue with what is not understood."""
     source = source.replace("\\t", "\t").replace("\\n", "\n")
     parts: list[str | PipelineStep] = []
@@ -126,7 +126,9 @@ def _function(name: str, args: list[str], source: str) -> PipelineStep:
 
 def _text(value: Json) -> str:
     if isinstance(value, str):
-        return "\t".join("\n".join(map(plain, p.split("\n"))) for p in value.split("\t"))
+        return "\t".join(
+            "\n".join(map(strip_control_chars, p.split("\n"))) for p in value.split("\t")
+        )
     if value is None:
         return ""
     return json.dumps(value)

@@ -18,7 +18,7 @@ _EXIT_SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP)
 
 
 @contextmanager
-def raw(fd: int) -> Generator[None]:
+def raw_mode(fd: int) -> Generator[None]:
     """Pass every key on, ^C too. The terminal is as it was afterwards, however this ends."""
     before = termios.tcgetattr(fd)
     handlers = {number: signal.signal(number, _leave) for number in _EXIT_SIGNALS}
@@ -37,7 +37,7 @@ def _leave(number: int, frame: object) -> None:
 
 
 @contextmanager
-def resizes() -> Generator[int]:
+def watch_resizes() -> Generator[int]:
     """A file from which a byte can be read at first, and whenever the terminal changes its size."""
     read_end, write_end = os.pipe()
     os.write(write_end, b".")

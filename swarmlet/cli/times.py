@@ -10,7 +10,7 @@ from swarmlet.stack import quantities
 _SECONDS: Final = re.compile(r"\d{1,11}(?:\.\d{1,9})?")
 
 
-def since_1970(flag: str, text: str, now: dt.datetime | None = None) -> str:
+def to_unix_time(flag: str, text: str, now: dt.datetime | None = None) -> str:
     """A point in time in seconds, as the API takes it; "" for none.
 
     A date without a zone is one of this machine. Raises BadValue.
@@ -20,7 +20,7 @@ def since_1970(flag: str, text: str, now: dt.datetime | None = None) -> str:
     if _SECONDS.fullmatch(text):
         return text
     try:
-        ago = dt.timedelta(microseconds=quantities.duration(text) / 1000)
+        ago = dt.timedelta(microseconds=quantities.parse_duration(text) / 1000)
         return f"{((now or dt.datetime.now(dt.UTC)) - ago).timestamp():.6f}"
     except ValueError:
         pass  # it is no length of time
@@ -28,6 +28,6 @@ def since_1970(flag: str, text: str, now: dt.datetime | None = None) -> str:
         return f"{dt.datetime.fromisoformat(text).timestamp():.6f}"
     except (ValueError, OverflowError, OSError) as exc:
         raise BadValue(
-            f"{flag}: {quantities.quoted(text)} is not a time",
+            f"{flag}: {quantities.quote_input(text)} is not a time",
             advice="use 10m (ago), 2026-01-31, 2026-01-31T12:30:00 or 2026-01-31T12:30:00Z",
         ) from exc

@@ -14,7 +14,7 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster import FORMING
-from swarmlet.cli.installing import InstallPaths, here, refuse_others, systemctl
+from swarmlet.cli.installing import InstallPaths, local_install_paths, require_local_host, systemctl
 from swarmlet.cli.options import YES
 from swarmlet.cli.problems import CliError, NotConfirmed
 from swarmlet.client import Client, DaemonUnreachable, SocketDenied
@@ -37,8 +37,8 @@ def uninstall(app: App, *, force: bool, yes: bool) -> None:
     """
     if os.geteuid() != 0:
         raise NotConfirmed("only root can remove swarmlet", advice="sudo swarmlet uninstall")
-    paths = here()
-    refuse_others(app, "uninstall", paths.socket)
+    paths = local_install_paths()
+    require_local_host(app, "uninstall", paths.socket)
     Uninstaller(app, paths, systemctl).run(force=force, assume_yes=yes)
 
 

@@ -8,7 +8,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.problems import CliError
 
 
-def tell_key(app: App) -> str:
+def print_unlock_key(app: App) -> str:
     """Say what the unlock key is for; returns it."""
     app.note(
         "After a restart, a manager is locked until you run  sudo swarmlet unlock  with this key."
@@ -38,7 +38,7 @@ def unlock_key(app: App, *, rotate: bool, quiet: bool) -> None:
     if rotate:
         app.note("The key was replaced. A manager that is off now still needs the old key.")
         app.note("Keep the old key until swarmlet node ls shows all managers as Reachable.")
-    app.out(tell_key(app))
+    app.out(print_unlock_key(app))
 
 
 @click.command(epilog=example("sudo swarmlet unlock", "sudo swarmlet unlock < key.txt"))

@@ -67,7 +67,7 @@ class QueryFailure(NamedTuple):
 NodePair = tuple[CheckTarget, CheckTarget, Json, Json]
 
 
-def judge(
+def evaluate_network_checks(
     nodes: Sequence[CheckTarget],
     reports: Mapping[str, Json],
     silent: Mapping[str, QueryFailure],
@@ -126,7 +126,7 @@ def _describe_reachability(
         yield f"{', '.join(names)} {'can' if reachable else 'cannot'} reach it"
 
 
-def count(findings: Sequence[CheckResult]) -> str:
+def format_problem_count(findings: Sequence[CheckResult]) -> str:
     """How many problems there are, in words."""
     number = sum(1 for finding in findings if finding.result == PROBLEM)
     return f"{number} problem{'' if number == 1 else 's'}"

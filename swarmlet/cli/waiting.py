@@ -10,8 +10,8 @@ from types import TracebackType
 from typing import Any, Final, Protocol, Self, TypeVar
 
 from swarmlet.cli.app import App
-from swarmlet.cli.convergence import ServiceProgress, TaskProblem, read
-from swarmlet.cli.problems import DidNotConverge, plain
+from swarmlet.cli.convergence import ServiceProgress, TaskProblem, fetch_progress
+from swarmlet.cli.problems import DidNotConverge, strip_control_chars
 from swarmlet.client import DaemonUnreachable, RemoteError
 
 Json = Any
@@ -105,14 +105,14 @@ class PlainProgress:
         key = (problem.task, _DIGITS.sub("", problem.words), problem.times.bit_length())
         if key not in self._printed:
             self._printed.add(key)
-            self._app.note(plain(f"  {problem}"))
+            self._app.note(strip_control_chars(f"  {problem}"))
 
     def say(self, text: str) -> None:
         """Print one line."""
-        self._app.note(plain(text))
+        self._app.note(strip_control_chars(text))
 
 
-def wait(
+def wait_for_convergence(
     app: App,
     ids: Sequence[str],
     *,
@@ -137,12 +137,12 @@ def wait(
             view.say(f"the change continues; follow it with: {follow}")
             raise
         except DidNotConverge:
-            for line in last_words(app, watch.troubles()):
+            for line in failure_log_tail(app, watch.troubles()):
                 view.say(line)
             raise
 
 
-def last_words(app: App, problems: Iterable[TaskProblem]) -> list[str]:
+def failure_log_tail(app: App, problems: Iterable[TaskProblem]) -> list[str]:
     """What the task said last that failed last, if it can be had."""
     idents = [problem.ident for problem in problems if problem.ident]
     if not idents:
@@ -340,7 +340,7 @@ class _ConvergenceWatcher:
                 continue
             key = (service_id, problem.words)
             if key not in self._shortages:
-                detailed = read(self.app.client, service_id, detailed=True)[1].troubles
+                detailed = fetch_progress(self.app.client, service_id, detailed=True)[1].troubles
                 shortages = (other.lacking for other in detailed if other.task == problem.task)
                 self._shortages[key] = next(shortages, ())
             problems[index] = replace(
@@ -352,7 +352,7 @@ class _ConvergenceWatcher:
         now = dt.datetime.now(dt.UTC)
         statuses, monitors = [], []
         for service_id in self.ids:
-            service, status = read(self.app.client, service_id)
+            service, status = fetch_progress(self.app.client, service_id)
             status = self._with_shortages(service_id, status)
             if service_id in self._unchanged_ids:
                 # What was rolled back was another's; and more room is not asked for.
@@ -411,4 +411,11 @@ def _timeout_error(
     )
 
 
-__all__ = ["POLL", "PlainProgress", "ProgressView", "RetryingPoller", "last_words", "wait"]
+__all__ = [
+    "POLL",
+    "PlainProgress",
+    "ProgressView",
+    "RetryingPoller",
+    "failure_log_tail",
+    "wait_for_convergence",
+]

@@ -10,7 +10,7 @@ import click
 
 from swarmlet.cli import template
 from swarmlet.cli.app import App, CapturedOutput
-from swarmlet.cli.problems import plain
+from swarmlet.cli.problems import strip_control_chars
 from swarmlet.cli.waiting import RetryingPoller
 
 Json = Any
@@ -72,7 +72,9 @@ class LiveRegion:
 
 
 def _follow(app: App, read: Callable[[], object], style: str, options: Mapping[str, Json]) -> None:
-    compiled = None if style.startswith("table") or style == "json" else template.parse(style)
+    compiled = (
+        None if style.startswith("table") or style == "json" else template.parse_template(style)
+    )
     quiet = options["quiet"] or app.quiet
     retry = RetryingPoller(app, app.note)
     before: dict[str, Json] = {}
@@ -84,16 +86,16 @@ def _follow(app: App, read: Callable[[], object], style: str, options: Mapping[s
                 warnings = output.warnings
                 click.echo("\n".join(warnings or ["the warning does not apply any more"]), err=True)
             current = {_ident(row): row for row in map(json.loads, output.data)}
-            for row in changes(before, current):
+            for row in diff_rows(before, current):
                 if quiet:
-                    app.out(plain(_ident(row)))
+                    app.out(strip_control_chars(_ident(row)))
                 else:
                     app.out(compiled.render(row) if compiled else json.dumps(row))
             before = current
         app.sleep(PERIOD)
 
 
-def changes(before: Mapping[str, Json], current: Mapping[str, Json]) -> list[Json]:
+def diff_rows(before: Mapping[str, Json], current: Mapping[str, Json]) -> list[Json]:
     """Rows that are new, other than before, or gone, each with that as ``Change``. Pure."""
     changed_rows = [
         {**row, "Change": "removed"} for key, row in before.items() if key not in current

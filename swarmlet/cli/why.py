@@ -7,11 +7,11 @@ import click
 
 from swarmlet.cli import ago, places, services
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.convergence import ServiceProgress, read
+from swarmlet.cli.convergence import ServiceProgress, fetch_progress
 from swarmlet.cli.options import SERVICE, TASK
-from swarmlet.cli.problems import plain
+from swarmlet.cli.problems import strip_control_chars
 from swarmlet.cli.tasks import NameCache, error_of
-from swarmlet.cli.waiting import last_words
+from swarmlet.cli.waiting import failure_log_tail
 
 Json = Any
 
@@ -21,17 +21,17 @@ Json = Any
 @pass_app
 def service(app: App, name: str) -> None:
     """Explain why a service does not run as asked."""
-    details, status = read(app.client, name, detailed=True)
-    for line in [*told(status, details), *last_words(app, status.troubles)]:
-        app.out(plain(line))
+    details, status = fetch_progress(app.client, name, detailed=True)
+    for line in [*explanation_lines(status, details), *failure_log_tail(app, status.troubles)]:
+        app.out(strip_control_chars(line))
     if any(reason["Cause"] == "restarting" for reason in details["Health"]["Reasons"]):
         app.out("The command of a service must keep running. To run it once: --mode replicated-job")
     for conflict in services.port_conflicts(app):
         if conflict["ServiceID"] == details["ID"]:
-            app.out(plain(f"Its {conflict['Conflict']}."))
+            app.out(strip_control_chars(f"Its {conflict['Conflict']}."))
 
 
-def told(status: ServiceProgress, details: Json) -> list[str]:
+def explanation_lines(status: ServiceProgress, details: Json) -> list[str]:
     """The explanation, a line each."""
     warnings = (f"  {warning}" for warning in status.remarks)
     return [*_explain_status(status, details), *warnings, *_explain_unreachable(status)]
@@ -42,7 +42,7 @@ def _explain_status(status: ServiceProgress, details: Json) -> list[str]:
     if status.converged and status.wanted and not status.endings and not status.released:
         return [f"{name} {'is complete' if status.job else 'runs as asked'}: {status.count}."]
     if status.converged and not status.wanted and not status.endings:
-        mode = services.mode(details["Spec"])
+        mode = services.format_mode(details["Spec"])
         if mode.startswith("global"):
             return [f"{name} is global, and no node can run it: check its constraints and node ls."]
         return [f"{name} runs as asked: it is set to 0 tasks."]
@@ -109,22 +109,24 @@ def _explain_unreachable(status: ServiceProgress) -> Iterator[str]:
 @pass_app
 def task(app: App, name: str) -> None:
     """Explain the state of a task."""
-    details = places.latest(app, name)
+    details = places.find_latest_task(app, name)
     names = NameCache(app)
     status = details.get("Status") or {}
     node_name = names.node(details)
     app.out(
-        plain(f"{names.task(details)} ({details['ID']}){f' on {node_name}' if node_name else ''}")
+        strip_control_chars(
+            f"{names.task(details)} ({details['ID']}){f' on {node_name}' if node_name else ''}"
+        )
     )
-    since = ago.age(str(status.get("Timestamp", "")))
+    since = ago.format_age(str(status.get("Timestamp", "")))
     duration = f" for {since.removesuffix(' ago')}" if since else ""
-    app.out(plain(f"It has been {status.get('State')}{duration}."))
-    app.out(plain(f"It should be {details.get('DesiredState')}."))
+    app.out(strip_control_chars(f"It has been {status.get('State')}{duration}."))
+    app.out(strip_control_chars(f"It should be {details.get('DesiredState')}."))
     for message in (status.get("Message"), error_of(details)):
         if message:
-            app.out(plain(f"  {message}"))
+            app.out(strip_control_chars(f"  {message}"))
     container = status.get("ContainerStatus") or {}
     if container.get("ContainerID"):
         code = container.get("ExitCode")
         exit_text = f", exit code {code}" if code is not None and not container.get("PID") else ""
-        app.out(plain(f"Container {container['ContainerID'][:12]}{exit_text}"))
+        app.out(strip_control_chars(f"Container {container['ContainerID'][:12]}{exit_text}"))

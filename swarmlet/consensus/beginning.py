@@ -11,7 +11,9 @@ from swarmlet.consensus.snapshot import RaftSnapshot, SnapshotStore, encode_snap
 from swarmlet.consensus.wal import LogPosition, RaftConfiguration, Wal
 
 
-def begin_with(state: bytes, index: int, *, member: str, directory: Path, key: bytes) -> None:
+def bootstrap_from_state(
+    state: bytes, index: int, *, member: str, directory: Path, key: bytes
+) -> None:
     """Write a snapshot, and the log that stands on it. Blocks. Raises DiskFailed."""
     mark = LogPosition(index, 0)
     snapshot = RaftSnapshot(mark, RaftConfiguration(index, (member,)), [], state)

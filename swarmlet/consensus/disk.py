@@ -147,7 +147,7 @@ class FileDisk:
         except OSError as exc:
             self._failed = DiskFailed(
                 f"cannot {operation} in {self.directory}: {exc.strerror or exc}",
-                advice=durable.way_out(exc),
+                advice=durable.disk_advice(exc),
             )
             raise self._failed from exc
 

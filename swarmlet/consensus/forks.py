@@ -16,7 +16,7 @@ from swarmlet.consensus.wal import Wal
 FORSAKEN_TERMS: Final = 1 << 20
 
 
-def fork_from(forks: Sequence[int], term: int) -> int | None:
+def fork_term(forks: Sequence[int], term: int) -> int | None:
     """The last term that one who is in ``term`` shares with a cluster; None if it is of it."""
     return next((fork for fork in forks if term < fork + FORSAKEN_TERMS), None)
 

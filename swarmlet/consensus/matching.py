@@ -27,7 +27,7 @@ class AppendMatch(NamedTuple):
     hint: int | None
 
 
-def has_lost(wal: Wal, term: int, message: AppendEntries | SnapshotChunk) -> bool:
+def has_lost_entries(wal: Wal, term: int, message: AppendEntries | SnapshotChunk) -> bool:
     """Whether this log lacks what it acknowledged to the very leader of ``message``.
 
     An acknowledgement leaves once the disk has the entries and the term; until that term is over
@@ -44,7 +44,7 @@ def has_lost(wal: Wal, term: int, message: AppendEntries | SnapshotChunk) -> boo
     return wal.at(message.prev_index)[2] != message.prev_term
 
 
-def fit(wal: Wal, commit: int, message: AppendEntries) -> AppendMatch:
+def match_append(wal: Wal, commit: int, message: AppendEntries) -> AppendMatch:
     """Fit a leader's append to this log; raise Damaged if it contradicts what is committed."""
     prev, prev_term, entries = message.prev_index, message.prev_term, message.entries
     end = prev + len(entries)

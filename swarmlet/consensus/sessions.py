@@ -54,7 +54,7 @@ class ApplyFailed(Damaged):
         )
 
 
-def attempt(machine: StateMachine, index: int, command: bytes) -> ProposalResult:
+def apply_command(machine: StateMachine, index: int, command: bytes) -> ProposalResult:
     """Apply a command. Raises Damaged if that fails, for whatever reason.
 
     Others may have applied it: who skipped it, or has a half of it, would differ from them for

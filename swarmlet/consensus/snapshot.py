@@ -126,7 +126,7 @@ class SavedSnapshot(NamedTuple):
     blob: bytes
 
 
-def take(
+def take_snapshot(
     store: SnapshotStore, snapshot: RaftSnapshot, encode: Callable[[], bytes]
 ) -> SavedSnapshot:
     """Encode a frozen state and store it. Blocks; runs in a worker thread, beside the rounds."""

@@ -38,8 +38,8 @@ from swarmlet.consensus.entries import (
     encode_members,
     encode_proposals,
 )
-from swarmlet.consensus.forks import FORSAKEN_TERMS, fork_from, has_own_writes
-from swarmlet.consensus.matching import fit, has_lost
+from swarmlet.consensus.forks import FORSAKEN_TERMS, fork_term, has_own_writes
+from swarmlet.consensus.matching import has_lost_entries, match_append
 from swarmlet.consensus.messages import (
     AppendEntries,
     AppendResponse,
@@ -62,7 +62,7 @@ from swarmlet.consensus.messages import (
 from swarmlet.consensus.port import ReadRequester, StateMachine
 from swarmlet.consensus.replication import MESSAGE_BYTES, Progress, SnapshotTransfer
 from swarmlet.consensus.resealing import reseal
-from swarmlet.consensus.sessions import ClientSessions, ProposalResult, attempt
+from swarmlet.consensus.sessions import ClientSessions, ProposalResult, apply_command
 from swarmlet.consensus.settings import RaftSettings
 from swarmlet.consensus.snapshot import (
     RaftSnapshot,
@@ -71,7 +71,7 @@ from swarmlet.consensus.snapshot import (
     SnapshotStore,
     decode_snapshot,
     encode_snapshot,
-    take,
+    take_snapshot,
 )
 from swarmlet.consensus.syncobj_seam import FOLLOWER, LEADER, RaftPeer, RawMessage, SyncObjAdapter
 from swarmlet.consensus.wal import LogPosition, RaftConfiguration, Wal
@@ -645,7 +645,7 @@ class RaftCore(SyncObjAdapter):
     def _on_append(self, peer: RaftPeer, m: AppendEntries) -> None:
         if self._is_old(peer, m.term) or self._has_lost_entries(peer, m):
             return
-        log_match = fit(self.wal, self.commit, m)
+        log_match = match_append(self.wal, self.commit, m)
         if log_match.hint is not None:
             self._follow_leader(peer, m.term)
             self._answer(peer, log_match.hint, m.sent, matched=False)
@@ -697,7 +697,7 @@ class RaftCore(SyncObjAdapter):
         It is sure once the leader has confirmed it. A message alone may be one that was sent to an
         earlier member of this name (a node that was demoted and promoted again), and came late.
         """
-        if not has_lost(self.wal, self.term, m):
+        if not has_lost_entries(self.wal, self.term, m):
             return False
         if m.lost and m.lost == self._lost_at:
             raise Damaged(
@@ -735,7 +735,7 @@ class RaftCore(SyncObjAdapter):
             self._record_removal(index, decode_members(command) or ())
         answers: list[ProposalResult] = []
         if command[0] == REGULAR:
-            apply = partial(attempt, self._machine, index)
+            apply = partial(apply_command, self._machine, index)
             answers = [self._sessions.once(p, apply) for p in decode_proposals(command)]
         if term == self._last_led_term:
             self._results.append(AppliedEntry(index, answers))
@@ -756,7 +756,7 @@ class RaftCore(SyncObjAdapter):
         configurations = [c for c in self.wal.configurations if c.index <= mark.index]
         configuration = configurations[-1] if configurations else self._store.configuration
         frozen = RaftSnapshot(mark, configuration, self._sessions.freeze(), b"")
-        return partial(take, self._store, frozen, self._machine.snapshot())
+        return partial(take_snapshot, self._store, frozen, self._machine.snapshot())
 
     def _snapshot_due(self) -> bool:
         entries = self.applied_index - self._store.mark.index
@@ -973,7 +973,7 @@ class RaftCore(SyncObjAdapter):
         return notice is not None
 
     def _on_removed(self, peer: RaftPeer, m: MemberRemoved) -> None:
-        since, fork = self._member_since(), fork_from(m.forks, self.wal.last_term)
+        since, fork = self._member_since(), fork_term(m.forks, self.wal.last_term)
         if since is None:
             return
         if fork is None:
@@ -1010,7 +1010,7 @@ class RaftCore(SyncObjAdapter):
         Their terms and this cluster's must never mix.
         """
         is_member = member in self.configuration.members or RaftPeer(member) in self.learners
-        return not is_member and fork_from(self.wal.forks, term) is not None
+        return not is_member and fork_term(self.wal.forks, term) is not None
 
     # -- connectivity
 

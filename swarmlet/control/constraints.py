@@ -40,17 +40,17 @@ class Constraint(msgspec.Struct, frozen=True):
         value = self.value.casefold()
         actual = _VALUES[self.key](node, self.label).casefold()
         if self.key == "node.platform.arch":
-            value, actual = architecture(value), architecture(actual)
+            value, actual = normalize_architecture(value), normalize_architecture(actual)
         return (value == actual) == self.equal
 
 
-def architecture(name: str) -> str:
+def normalize_architecture(name: str) -> str:
     """The one name for an architecture that has several."""
     name = name.casefold()
     return _ARCHITECTURES.get(name, name)
 
 
-def parse(expression: str) -> Constraint | str:
+def parse_constraint(expression: str) -> Constraint | str:
     """The constraint, or what is wrong with the expression (swarmkit's words)."""
     key, operator, value = _split(expression)
     if not operator:
@@ -65,9 +65,9 @@ def parse(expression: str) -> Constraint | str:
     return Constraint(key=normalized, label=label, equal=operator == "==", value=value)
 
 
-def problems(expressions: Iterable[str]) -> list[str]:
+def constraint_problems(expressions: Iterable[str]) -> list[str]:
     """What is wrong with these expressions, all of it; empty when nothing is."""
-    return [text for text in map(parse, expressions) if isinstance(text, str)]
+    return [text for text in map(parse_constraint, expressions) if isinstance(text, str)]
 
 
 def preference_warnings(placement: Placement) -> list[str]:
@@ -84,7 +84,7 @@ def preference_warnings(placement: Placement) -> list[str]:
     ]
 
 
-def satisfied(expressions: tuple[str, ...], node: Node) -> bool:
+def node_matches(expressions: tuple[str, ...], node: Node) -> bool:
     """Whether a node satisfies all of them. One that cannot be parsed is satisfied by no node."""
     return all(
         not isinstance(constraint, str) and constraint.matches(node)
@@ -95,7 +95,7 @@ def satisfied(expressions: tuple[str, ...], node: Node) -> bool:
 @functools.lru_cache(maxsize=1024)
 def _parse_cached(expressions: tuple[str, ...]) -> tuple[Constraint | str, ...]:
     """Tasks of a service share their expressions: parse them once."""
-    return tuple(map(parse, expressions))
+    return tuple(map(parse_constraint, expressions))
 
 
 def _split(expression: str) -> tuple[str, str, str]:
@@ -120,7 +120,7 @@ def _normalize_key(key: str) -> tuple[str, str]:
     return normalized, ""
 
 
-def value_of(key: str, node: Node) -> str:
+def node_attribute(key: str, node: Node) -> str:
     """What a node has for a key, ``node.labels.zone`` or another one; "" when it has nothing."""
     normalized, label = _normalize_key(key)
     return _VALUES[normalized](node, label) if normalized in _VALUES else ""

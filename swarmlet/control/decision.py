@@ -59,7 +59,7 @@ class WakeupTimers:
         return self._queue[0][0] if self._queue else None
 
 
-def decision(commands: Sequence[AnyCommand], wakeups: Mapping[DirtyKey, Instant]) -> Decision:
+def build_decision(commands: Sequence[AnyCommand], wakeups: Mapping[DirtyKey, Instant]) -> Decision:
     """A decision that wakes at the earliest of ``wakeups``."""
     return Decision(tuple(commands), min(wakeups.values(), default=None), wakeups)
 
@@ -71,7 +71,7 @@ def earlier(instant: Instant | None, other: Instant | None) -> Instant | None:
     return min(instant, other)
 
 
-def changing(changes: list[TaskChange]) -> tuple[AnyCommand, ...]:
+def change_commands(changes: list[TaskChange]) -> tuple[AnyCommand, ...]:
     """One command for these changes, or none."""
     return (ChangeTasks(changes=tuple(changes)),) if changes else ()
 

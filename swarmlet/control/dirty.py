@@ -1,12 +1,12 @@
 """What each decider must look at again after a change of the store: cost grows with the change."""
 
 from swarmlet.control.enforcer import keeps_tasks
-from swarmlet.control.filters import belongs
+from swarmlet.control.filters import is_eligible
 from swarmlet.model.objects import Task, TaskState
 from swarmlet.state.store import ChangeSet, SlotKey, StoreView
 
 
-def take_part(view: StoreView, backlog: ChangeSet, limit: int) -> ChangeSet:
+def take_batch(view: StoreView, backlog: ChangeSet, limit: int) -> ChangeSet:
     """Take out of a change a part that concerns about ``limit`` tasks, or one larger object."""
     part = ChangeSet()
     part.cluster, backlog.cluster = backlog.cluster, False
@@ -33,7 +33,7 @@ def touched_slots(view: StoreView, change: ChangeSet) -> set[SlotKey]:
     return keys
 
 
-def nodes(view: StoreView, change: ChangeSet) -> set[str]:
+def dirty_nodes(view: StoreView, change: ChangeSet) -> set[str]:
     """Nodes for :mod:`.enforcer`: those that changed, and those that may not suit a new task.
 
     The latter because a node may have changed between a placement and its commit.
@@ -49,13 +49,13 @@ def nodes(view: StoreView, change: ChangeSet) -> set[str]:
 def _is_node_eligible(view: StoreView, task: Task) -> bool:
     """Whether the node of a task is known to suit it, without a look at its other tasks."""
     node, service = view.node(task.node_id), view.service(task.service_id)
-    if node is None or not keeps_tasks(node) or not belongs(task.spec, node):
+    if node is None or not keeps_tasks(node) or not is_eligible(task.spec, node):
         return False
     is_current = service is None or service.spec_version == task.spec_version
     return is_current or task.status.state > TaskState.ASSIGNED
 
 
-def slots(view: StoreView, change: ChangeSet) -> set[SlotKey]:
+def dirty_slots(view: StoreView, change: ChangeSet) -> set[SlotKey]:
     """Slots for :mod:`.reaper`. A change of the cluster may be one of the history limit."""
     keys = touched_slots(view, change)
     others = (service.id for service in view.services()) if change.cluster else ()

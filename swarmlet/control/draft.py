@@ -5,7 +5,7 @@ from itertools import islice
 from typing import Final
 
 from swarmlet.clock import Instant
-from swarmlet.control.decision import changing, earlier, shut_down
+from swarmlet.control.decision import change_commands, earlier, shut_down
 from swarmlet.control.slot_index import SlotIndex
 from swarmlet.control.slot_status import SlotCondition, SlotStatus
 from swarmlet.model.objects import Service, Task, TaskState
@@ -48,7 +48,7 @@ class BaseReconciler:
 
     def commands(self) -> list[AnyCommand]:
         """The decision. Stops come first: a slot must never have two wanted tasks."""
-        commands = list(changing(self._changes))
+        commands = list(change_commands(self._changes))
         if self._new:
             commands.append(
                 CreateTasks(

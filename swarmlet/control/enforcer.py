@@ -11,8 +11,8 @@ from typing import Final
 
 from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.control import lost_nodes
-from swarmlet.control.decision import Decision, DirtyKey, changing, decision, shut_down
-from swarmlet.control.filters import belongs
+from swarmlet.control.decision import Decision, DirtyKey, build_decision, change_commands, shut_down
+from swarmlet.control.filters import is_eligible
 from swarmlet.control.template import TaskTemplate
 from swarmlet.model.objects import Node, NodeState, Task, TaskState, TaskStatus
 from swarmlet.model.specs import Availability, TaskSpec
@@ -44,7 +44,7 @@ def decide(view: StoreView, nodes: Iterable[str], now: Instant) -> Decision:
             changes += [
                 TaskChange(id=task.id, status=orphaned) for task in _active_tasks(view, node_id)
             ]
-    return decision(changing(changes), wakeups)
+    return build_decision(change_commands(changes), wakeups)
 
 
 def _orphan_deadline(view: StoreView, node_id: str) -> Instant | None:
@@ -84,15 +84,15 @@ def _tasks_to_evict(
         task
         for task in wanted_tasks
         if task.id in overcommitted
-        or not belongs(_placement_spec(view, task, templates), node)
-        or (lost_nodes.is_down(node) and not lost_nodes.waits_for(node, task, now))
+        or not is_eligible(_placement_spec(view, task, templates), node)
+        or (lost_nodes.is_down(node) and not lost_nodes.awaits_reconnect(node, task, now))
     ]
 
 
 def _overcommitted_tasks(view: StoreView, node: Node) -> set[str]:
     """Tasks that hold generic resources which their node no longer has, the youngest first."""
     claimants = [task for task in _active_tasks(view, node.id) if task.generic_resources]
-    inventory = claims.inventory(node)
+    inventory = claims.node_inventory(node)
     return {
         task.id
         for task in sorted(claimants, key=lambda task: (task.created_at, task.id))

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.control.constraints import architecture, satisfied
+from swarmlet.control.constraints import node_matches, normalize_architecture
 from swarmlet.control.nodeset import NodeInfo, host_ports
 from swarmlet.model.objects import Node, Task
 from swarmlet.model.specs import Platform, Resources, TaskSpec
@@ -84,9 +84,9 @@ class TaskRequirements(msgspec.Struct, frozen=True):
         """What the node is not, however empty it is."""
         if self.plugins and not _has_plugins(self.plugins, node):
             return FilterReason.PLUGIN
-        if self.constraints and not satisfied(self.constraints, node):
+        if self.constraints and not node_matches(self.constraints, node):
             return FilterReason.CONSTRAINT
-        if self.platforms and not runs_on(self.platforms, node):
+        if self.platforms and not matches_platform(self.platforms, node):
             return FilterReason.PLATFORM
         if self.encrypted and not _can_encrypt(node):
             return FilterReason.ENCRYPTION
@@ -117,7 +117,7 @@ def explain(reasons: Iterable[FilterReason]) -> str:
     return f"no suitable node ({'; '.join(parts)})" if parts else "no suitable node"
 
 
-def runs_on(platforms: tuple[Platform, ...], node: Node) -> bool:
+def matches_platform(platforms: tuple[Platform, ...], node: Node) -> bool:
     """Whether a node is one of these platforms; an empty field matches any, no platform all."""
     if not platforms:
         return True
@@ -128,15 +128,18 @@ def runs_on(platforms: tuple[Platform, ...], node: Node) -> bool:
         (not platform.os or platform.os.casefold() == node_platform.os.casefold())
         and (
             not platform.architecture
-            or architecture(platform.architecture) == architecture(node_platform.architecture)
+            or normalize_architecture(platform.architecture)
+            == normalize_architecture(node_platform.architecture)
         )
         for platform in platforms
     )
 
 
-def belongs(spec: TaskSpec, node: Node) -> bool:
+def is_eligible(spec: TaskSpec, node: Node) -> bool:
     """Whether a task may stay where it is: what a node *is*, not how full it is."""
-    return satisfied(spec.where.constraints, node) and runs_on(spec.where.platforms, node)
+    return node_matches(spec.where.constraints, node) and matches_platform(
+        spec.where.platforms, node
+    )
 
 
 def _can_encrypt(node: Node) -> bool:

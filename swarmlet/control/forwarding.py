@@ -7,7 +7,7 @@ networks are told to all: there are few, and they change seldom.
 
 from typing import Final
 
-from swarmlet.model.expansion import TemplateContext, fill
+from swarmlet.model.expansion import TemplateContext, expand_text
 from swarmlet.model.forwarding import (
     MAX_WEIGHT,
     PUBLISH_ADDRESS_LABEL,
@@ -42,7 +42,7 @@ PUBLISHED: Final = "*published"
 _REACH: Final = {NodeState.DOWN: Reachability.LOST, NodeState.DISCONNECTED: Reachability.SUSPECT}
 
 
-def peer(node: Node) -> PeerRecord | None:
+def peer_record(node: Node) -> PeerRecord | None:
     """A node that packets can be sent to; None before its address is known."""
     if not node.number or not node.status.addr:
         return None
@@ -57,7 +57,7 @@ def peer(node: Node) -> PeerRecord | None:
     )
 
 
-def network(network: Network) -> NetworkRecord:
+def network_record(network: Network) -> NetworkRecord:
     """A network."""
     return NetworkRecord(
         id=network.id,
@@ -72,7 +72,7 @@ def network(network: Network) -> NetworkRecord:
     )
 
 
-def service(service: Service) -> ServiceRecord | None:
+def service_record(service: Service) -> ServiceRecord | None:
     """A service that has a network; None for others."""
     if not service.attachments:
         return None
@@ -91,7 +91,7 @@ def service(service: Service) -> ServiceRecord | None:
     )
 
 
-def task(view: StoreView, task: Task) -> TaskRecord | None:
+def task_record(view: StoreView, task: Task) -> TaskRecord | None:
     """A task that has addresses and has not ended; None for others."""
     host = view.node(task.node_id)
     if host is None or task.status.state.ended or not any(a.address for a in task.attachments):
@@ -104,18 +104,18 @@ def task(view: StoreView, task: Task) -> TaskRecord | None:
         node=host.number,
         hostname=_hostname(view, task, host) or _default_hostname(task),
         attachments=task.attachments,
-        serving=serves(task),
+        serving=is_serving(task),
         weight=_weight(task),
     )
 
 
-def container(view: StoreView, attached: AttachedContainer) -> TaskRecord | None:
+def container_record(view: StoreView, attached: AttachedContainer) -> TaskRecord | None:
     """An attached container; all is ready for it before it runs."""
     host = view.node(attached.node_id)
-    return container_on(attached, host.number) if host else None
+    return container_record_on(attached, host.number) if host else None
 
 
-def container_on(attached: AttachedContainer, number: int) -> TaskRecord:
+def container_record_on(attached: AttachedContainer, number: int) -> TaskRecord:
     """An attached container on the node of that number."""
     return TaskRecord(
         id=attached.id,
@@ -148,7 +148,7 @@ def _hostname(view: StoreView, task: Task, host: Node) -> str:
         job=task.job_iteration is not None,
     )
     try:
-        return fill(hostname, TemplateScope(facts.fields))
+        return expand_text(hostname, TemplateScope(facts.fields))
     except BadTemplate:
         return ""  # no container comes of it
 
@@ -158,7 +158,7 @@ def _default_hostname(task: Task) -> str:
     return task.container_id[:SHORT_ID]
 
 
-def serves(task: Task) -> bool:
+def is_serving(task: Task) -> bool:
     """Whether new connections may go to a task: it runs, is healthy, and shall go on."""
     runs = task.status.state is TaskState.RUNNING and not task.status.halted
     return runs and task.desired <= TaskState.RUNNING
@@ -192,18 +192,18 @@ def is_published(service: Service | None) -> bool:
     return service is not None and any(port.publish_mode != "host" for port in service.ports)
 
 
-def record(view: StoreView, ident: str) -> ForwardingRecord | None:
+def find_record(view: StoreView, ident: str) -> ForwardingRecord | None:
     """The record of an object of any kind, if it has one."""
     if stored_task := view.task(ident):
-        return task(view, stored_task)
+        return task_record(view, stored_task)
     if attached := view.container(ident):
-        return container(view, attached)
+        return container_record(view, attached)
     if stored_service := view.service(ident):
-        return service(stored_service)
+        return service_record(stored_service)
     if node := view.node(ident):
-        return peer(node)
+        return peer_record(node)
     overlay = view.network(ident)
-    return network(overlay) if overlay else None
+    return network_record(overlay) if overlay else None
 
 
 def topics(view: StoreView, record: ForwardingRecord) -> tuple[str, ...]:

@@ -15,8 +15,8 @@ import msgspec
 
 from swarmlet.clock import Instant
 from swarmlet.control import lost_nodes, restart, updater
-from swarmlet.control.filters import belongs
-from swarmlet.control.places import is_placeless
+from swarmlet.control.filters import is_eligible
+from swarmlet.control.places import is_unschedulable
 from swarmlet.control.template import TaskTemplate
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import Service, Task, TaskState
@@ -121,7 +121,7 @@ class ServiceHealth(msgspec.Struct, frozen=True, kw_only=True):
         return max(reasons, key=lambda reason: _is_failure(reason.task), default=None)
 
 
-def count(view: StoreView, service: Service) -> Steps[TaskCounts]:
+def count_tasks(view: StoreView, service: Service) -> Steps[TaskCounts]:
     """How many tasks of a service run, and how many shall."""
     if service.job_status is not None:
         counts, _ = yield from _execution(view, service)
@@ -140,7 +140,7 @@ def _count(view: StoreView, service: Service, steady: int, slots: _Slots) -> Ste
     return TaskCounts(running, desired)
 
 
-def judge(view: StoreView, service: Service) -> Steps[ServiceHealth]:
+def evaluate_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
     """Where a service stands, and why."""
     if service.job_status is not None:
         return (yield from _job_health(view, service))
@@ -203,7 +203,7 @@ def _state(
     service: Service, counts: TaskCounts, ended: int, causes: Sequence[SlotProblemCause]
 ) -> ServiceState:
     missing = counts.wanted - counts.running - ended
-    if updater.paused(service):
+    if updater.is_paused(service):
         return ServiceState.PAUSED
     if updater.in_progress(service):
         return ServiceState.UPDATING
@@ -250,7 +250,10 @@ def _sort_slots(service: Service, keys: Iterable[SlotKey]) -> list[SlotKey]:
 def _slot_tasks(view: StoreView, key: SlotKey) -> list[Task]:
     """The tasks of a slot. One on a node that is down does not count as wanted."""
     down = view.down_nodes()
-    return [lost_nodes.shown(view, t) if t.node_id in down else t for t in view.tasks_in_slot(key)]
+    return [
+        lost_nodes.displayed_task(view, t) if t.node_id in down else t
+        for t in view.tasks_in_slot(key)
+    ]
 
 
 def _counted_slots(
@@ -266,7 +269,7 @@ def _counted_slots(
     for tasks, is_live in zip(slots, live, strict=True):
         if is_live:
             counted_slots.append(tasks)
-        elif (last := restart.newest(tasks)) and restart.ended_by_itself(last):
+        elif (last := restart.newest_attempt(tasks)) and restart.ended_by_itself(last):
             if _may_return(view, service, tasks) if service.spec.is_global else vacancies > 0:
                 counted_slots.append(tasks)
             vacancies -= 1
@@ -285,14 +288,14 @@ def _should_have_task(view: StoreView, service: Service, tasks: Sequence[Task]) 
         return False
     if any(task.wanted for task in tasks):
         return True
-    last = restart.newest(tasks)
+    last = restart.newest_attempt(tasks)
     exited = last is not None and restart.ended_by_itself(last)
     return exited and not _is_finished(service, tasks) and _may_return(view, service, tasks)
 
 
 def _may_return(view: StoreView, service: Service, tasks: Sequence[Task]) -> bool:
     node = view.node(tasks[0].node_id)
-    return node is not None and node.schedulable and belongs(service.spec.task_template, node)
+    return node is not None and node.schedulable and is_eligible(service.spec.task_template, node)
 
 
 def _is_finished(service: Service, tasks: Iterable[Task]) -> bool:
@@ -306,14 +309,14 @@ def _is_finished(service: Service, tasks: Iterable[Task]) -> bool:
 
 def _starting_task(tasks: Iterable[Task]) -> Task | None:
     """The newest task of a slot that is wanted and does not run."""
-    return restart.newest(task for task in tasks if task.wanted and not _runs(task))
+    return restart.newest_attempt(task for task in tasks if task.wanted and not _runs(task))
 
 
 def _slot_state(service: Service, tasks: Sequence[Task]) -> str:
     """What a slot does."""
     if any(map(_runs, tasks)):
         return "running"
-    starting, last = _starting_task(tasks), restart.newest(tasks)
+    starting, last = _starting_task(tasks), restart.newest_attempt(tasks)
     if starting is not None:
         return starting.status.state.word
     if last is None or not _is_finished(service, tasks):
@@ -326,12 +329,12 @@ def _reasons(service: Service, tasks: Sequence[Task]) -> Iterator[SlotProblem]:
     starting = _starting_task(tasks)
     if starting is None and any(map(_runs, tasks)) and not service.spec.is_job:
         return
-    last = restart.newest(tasks)
+    last = restart.newest_attempt(tasks)
     attempts = [task for task in tasks if task.spec_version == service.spec_version]
     failures = [task for task in attempts if _is_failure(task)]
     exits = [task for task in attempts if task.status.state is TaskState.COMPLETE]
     if starting is not None and starting.status.err:
-        placeless = is_placeless(starting)
+        placeless = is_unschedulable(starting)
         yield SlotProblem(
             SlotProblemCause.NO_PLACE if placeless else SlotProblemCause.STARTING, starting
         )
@@ -342,7 +345,7 @@ def _reasons(service: Service, tasks: Sequence[Task]) -> Iterator[SlotProblem]:
             last,
             max(1, len(failures)),
         )
-    elif last := restart.newest(failures + exits):
+    elif last := restart.newest_attempt(failures + exits):
         cause, similar = (
             (SlotProblemCause.FAILING, failures)
             if _is_failure(last)
@@ -357,7 +360,7 @@ def _is_failure(task: Task) -> bool:
 
 def _last_failure(tasks: Iterable[Task]) -> Iterator[SlotProblem]:
     """After a rollback the tasks that failed are of a version that is no more."""
-    if last := restart.newest(filter(_is_failure, tasks)):
+    if last := restart.newest_attempt(filter(_is_failure, tasks)):
         yield SlotProblem(SlotProblemCause.FAILING, last)
 
 
@@ -389,7 +392,7 @@ def _execution(view: StoreView, service: Service) -> Steps[tuple[TaskCounts, _Sl
     ), open_
 
 
-def total(service: Service, counts: TaskCounts) -> int:
+def total_completions(service: Service, counts: TaskCounts) -> int:
     """How many tasks of a job shall complete."""
     job = service.spec.mode.replicated_job
     return counts.wanted + counts.completed if job is None else job.total_completions or 0
@@ -399,10 +402,10 @@ def _job_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
     """A job is where it shall be when a task of each slot has completed."""
     counts, open_ = yield from _execution(view, service)
     others, reasons = yield from _explain(service, open_)
-    others["waiting"] += max(0, total(service, counts) - counts.completed - len(open_))
+    others["waiting"] += max(0, total_completions(service, counts) - counts.completed - len(open_))
     causes = [reason.cause for reason in reasons]
     state = ServiceState.STARTING
-    if counts.completed >= total(service, counts):
+    if counts.completed >= total_completions(service, counts):
         state = ServiceState.COMPLETE
     elif SlotProblemCause.FAILED in causes:
         state = ServiceState.FAILED

@@ -6,13 +6,13 @@ Docker's words only count the nodes that refuse a task (:func:`.filters.explain`
 from collections.abc import Iterator
 from typing import Final
 
-from swarmlet.control.constraints import satisfied
+from swarmlet.control.constraints import node_matches
 from swarmlet.control.filters import FilterReason, TaskRequirements
 from swarmlet.control.health import Steps
 from swarmlet.control.nodeset import NodeInfo, load_of
-from swarmlet.model.generic import amounts
+from swarmlet.model.generic import count_by_kind
 from swarmlet.model.objects import Task
-from swarmlet.model.sizes import amount
+from swarmlet.model.sizes import format_bytes
 from swarmlet.model.specs import Resources
 from swarmlet.state.store import StoreView
 
@@ -20,14 +20,14 @@ _MEMORY: Final = "memory"
 _PROCESSORS: Final = "processors"
 
 
-def lacking(view: StoreView, task: Task) -> Steps[tuple[str, ...]]:
+def unmet_requirements(view: StoreView, task: Task) -> Steps[tuple[str, ...]]:
     """In a line each; nothing where the count of nodes says all."""
     needs = TaskRequirements.of(task)
     if not any(node.schedulable for node in view.nodes()):
         return ("no node takes new tasks: see swarmlet node ls",)
     nodes = [view.node(task.node_id)] if task.node_id else view.nodes()
     loads = [NodeInfo(node) for node in nodes if node is not None and node.schedulable]
-    fit = [load for load in loads if satisfied(needs.constraints, load.node)]
+    fit = [load for load in loads if node_matches(needs.constraints, load.node)]
     if not fit:
         return tuple(_unmet(needs.constraints, loads))
     if needs.reservations == Resources():
@@ -43,7 +43,7 @@ def lacking(view: StoreView, task: Task) -> Steps[tuple[str, ...]]:
 def _unmet(constraints: tuple[str, ...], loads: list[NodeInfo]) -> Iterator[str]:
     """Constraints that no node meets; if each is met by some, how many meet each."""
     match_counts = {
-        constraint: sum(satisfied((constraint,), load.node) for load in loads)
+        constraint: sum(node_matches((constraint,), load.node) for load in loads)
         for constraint in constraints
     }
     if not all(match_counts.values()):
@@ -79,9 +79,13 @@ def _free(load: NodeInfo) -> dict[str, float]:
 
 
 def _amounts(resources: Resources) -> dict[str, float]:
-    generic = amounts(resources.generic_resources)
+    generic = count_by_kind(resources.generic_resources)
     return {_MEMORY: resources.memory_bytes, _PROCESSORS: resources.nano_cpus / 1e9, **generic}
 
 
 def _quantity(kind: str, quantity: float) -> str:
-    return f"{amount(quantity)} of memory" if kind == _MEMORY else f"{round(quantity, 2):g} {kind}"
+    return (
+        f"{format_bytes(quantity)} of memory"
+        if kind == _MEMORY
+        else f"{round(quantity, 2):g} {kind}"
+    )

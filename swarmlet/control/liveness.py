@@ -25,7 +25,7 @@ from typing import Final
 import msgspec
 
 from swarmlet.clock import SECOND, Instant, Seconds
-from swarmlet.model.defaults import HEARTBEAT, failure_times, heartbeat
+from swarmlet.model.defaults import HEARTBEAT, failure_timeouts, heartbeat_period
 from swarmlet.model.objects import HEARD_BY_OTHERS, NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
 
@@ -61,8 +61,10 @@ class LivenessTimeouts(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, spec: ClusterSpec, nodes: int = 0) -> "LivenessTimeouts":
         """Those of a cluster with so many nodes."""
-        suspect, down = failure_times(spec, nodes)
-        return cls(suspect / SECOND, down / SECOND, heartbeat(ClusterSpec(), nodes) / HEARTBEAT)
+        suspect, down = failure_timeouts(spec, nodes)
+        return cls(
+            suspect / SECOND, down / SECOND, heartbeat_period(ClusterSpec(), nodes) / HEARTBEAT
+        )
 
 
 class SessionState(enum.Enum):

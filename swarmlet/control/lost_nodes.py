@@ -38,7 +38,7 @@ def is_down(node: Node | None) -> bool:
     return node is not None and node.status.state is NodeState.DOWN
 
 
-def may_go_on(node: Node | None, task: Task) -> bool:
+def may_resume(node: Node | None, task: Task) -> bool:
     """Whether a task may run on a node that is down, and is wanted there when that comes back.
 
     What had not begun to run there has nothing to lose.
@@ -59,28 +59,28 @@ def _has_left(node: Node) -> bool:
     return node.description is not None and node.description.credentials == Credentials()
 
 
-def waits_for(node: Node, task: Task, now: Instant) -> bool:
+def awaits_reconnect(node: Node, task: Task, now: Instant) -> bool:
     """Whether a task stays wanted on a node that is down, unless a successor settles."""
     in_time = task.job_iteration is None or now < node.status.since + JOB_PATIENCE
-    return in_time and may_go_on(node, task)
+    return in_time and may_resume(node, task)
 
 
-def settled_at(task: Task, successor: Task) -> Instant | None:
+def replacement_final_at(task: Task, successor: Task) -> Instant | None:
     """When ``successor`` has the slot of a lost task for good; None while it does not run."""
     if not _is_up(successor):
         return None
-    if age(successor) < age(task):
+    if age_rank(successor) < age_rank(task):
         return successor.running_at  # it is the original, and back
     return Instant(successor.running_at + SETTLED_AFTER)
 
 
-def merit(task: Task) -> tuple[bool, int, str]:
+def survivor_rank(task: Task) -> tuple[bool, int, str]:
     """Which of two tasks in a slot stays, if both are up to date: the greater."""
-    created_at, ident = age(task)
+    created_at, ident = age_rank(task)
     return (_is_up(task), -created_at, ident)
 
 
-def age(task: Task) -> tuple[Instant, str]:
+def age_rank(task: Task) -> tuple[Instant, str]:
     """The older, the less."""
     return (task.created_at, task.id)
 
@@ -95,7 +95,7 @@ def stop_ended(view: StoreView, node_id: str, running: Collection[str]) -> list[
         TaskChange(id=task.id, desired=TaskState.SHUTDOWN, status=replace(task.status, halted=True))
         for task in view.tasks_on_node(node_id)
         if task.id not in running
-        and may_go_on(node, task)
+        and may_resume(node, task)
         and any(_replaces(view, other, task) for other in view.tasks_in_slot(task.slot_key))
     ]
 
@@ -113,12 +113,12 @@ def _is_up(task: Task) -> bool:
     return task.status.state is TaskState.RUNNING and not task.status.halted
 
 
-def shown(view: StoreView, task: Task) -> Task:
+def displayed_task(view: StoreView, task: Task) -> Task:
     """A task as users see it: on a node that is down, it is to stop until that is back.
 
     So clients send nobody to it, and count its successor alone.
     """
-    if not may_go_on(view.node(task.node_id), task):
+    if not may_resume(view.node(task.node_id), task):
         return task
     status = replace(task.status, err=task.status.err or MAY_RUN)
     return replace(task, desired=TaskState.SHUTDOWN, status=status)

@@ -7,7 +7,7 @@ is the same (tests/property). So it can be thrown away at any time, and a new le
 from typing import Final, TypeVar
 
 from swarmlet.clock import Instant
-from swarmlet.model.generic import amounts, names
+from swarmlet.model.generic import count_by_kind, named_resources
 from swarmlet.model.objects import Node, Task, TaskState
 from swarmlet.model.specs import NamedResource, PortConfig, Resources
 from swarmlet.state.store import ChangeSet, StoreView
@@ -62,14 +62,14 @@ class NodeInfo:
             return False
         if not reservations.generic_resources:
             return True
-        owned = amounts(capacity.generic_resources)
-        if requested_names := names(reservations.generic_resources):
-            free = names(capacity.generic_resources) - self.named.keys()
+        owned = count_by_kind(capacity.generic_resources)
+        if requested_names := named_resources(reservations.generic_resources):
+            free = named_resources(capacity.generic_resources) - self.named.keys()
             if not requested_names <= free:
                 return False
         return all(
             count <= owned.get(kind, 0) - self.generic.get(kind, 0)
-            for kind, count in amounts(reservations.generic_resources).items()
+            for kind, count in count_by_kind(reservations.generic_resources).items()
         )
 
     def take(self, task: Task, sign: int = 1) -> None:
@@ -88,9 +88,9 @@ class NodeInfo:
         self.cpus += sign * reservations.nano_cpus
         self.memory += sign * reservations.memory_bytes
         if reservations.generic_resources:
-            for kind, amount in amounts(reservations.generic_resources).items():
+            for kind, amount in count_by_kind(reservations.generic_resources).items():
                 _add(self.generic, kind, sign * amount)
-            for name in names(task.generic_resources or reservations.generic_resources):
+            for name in named_resources(task.generic_resources or reservations.generic_resources):
                 _add(self.named, name, sign)
         for port in host_ports(task.ports) if task.ports else ():
             _add(self.ports, port, sign)

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from swarmlet.clock import Instant
 from swarmlet.control import dirty
-from swarmlet.control.decision import Decision, DirtyKey, decision
+from swarmlet.control.decision import Decision, DirtyKey, build_decision
 from swarmlet.control.draft import BaseReconciler
 from swarmlet.control.jobs import GlobalJobReconciler, ReplicatedJobReconciler
 from swarmlet.control.nodeset import host_ports
@@ -95,7 +95,7 @@ class Orchestrator:
             budget -= plan.size
             if plan.wake_at is not None:
                 wakeups[service_id] = plan.wake_at
-        return replace(decision(commands, wakeups), deferred=frozenset(deferred))
+        return replace(build_decision(commands, wakeups), deferred=frozenset(deferred))
 
     def _forget(self, service_id: str) -> int:
         """Free a part of the index of a service; returns how many slots that were."""

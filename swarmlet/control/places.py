@@ -15,12 +15,12 @@ from swarmlet.model.objects import Task, TaskState
 from swarmlet.state.store import StoreView
 
 
-def is_placeless(task: Task) -> bool:
+def is_unschedulable(task: Task) -> bool:
     """Whether the scheduler looked for a node for a task, and found none."""
     return task.wanted and task.status.state <= TaskState.PENDING and bool(task.status.err)
 
 
-def replaced(view: StoreView, attempts: Iterable[Task]) -> Task | None:
+def replaced_task(view: StoreView, attempts: Iterable[Task]) -> Task | None:
     """The task of a slot that an update stopped, or is about to, while no later one has run.
 
     Its place is its successor's. None if nothing ran in the slot, or if what ran there is gone for
@@ -43,25 +43,25 @@ def replaced(view: StoreView, attempts: Iterable[Task]) -> Task | None:
     return None if is_lost else last
 
 
-def precedence(view: StoreView, task: Task) -> tuple[bool, int]:
+def scheduling_priority(view: StoreView, task: Task) -> tuple[bool, int]:
     """Who is placed first, the lower the sooner: who replaces what an update stops, the last first.
 
     So the room that a task frees is its successor's, not that of others who wait for any.
     """
-    last = replaced(view, view.tasks_in_slot(task.slot_key))
+    last = replaced_task(view, view.tasks_in_slot(task.slot_key))
     return (True, 0) if last is None else (False, -last.version)
 
 
-def loses_nothing(view: StoreView, task: Task) -> bool | None:
+def was_already_unschedulable(view: StoreView, task: Task) -> bool | None:
     """Whether a task has no place, and the present update is not the reason.
 
     After an earlier update others may have taken the room. Then the answer is None: it depends on
     whether this version fits at all (:func:`fits_instead`).
     """
-    if not is_placeless(task):
+    if not is_unschedulable(task):
         return False
     attempts = list(view.tasks_in_slot(task.slot_key))
-    last = replaced(view, attempts)
+    last = replaced_task(view, attempts)
     if last is None:
         return True
     has_intermediate = any(

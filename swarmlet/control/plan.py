@@ -104,7 +104,7 @@ class ServiceReconciler(BaseReconciler):
 
     def _update(self) -> None:
         """Replace what is not up to date, as far as the update goes by now."""
-        if updater.paused(self.service):
+        if updater.is_paused(self.service):
             return
         self._skip_feasible()
         if not updater.in_progress(self.service):
@@ -129,7 +129,7 @@ class ServiceReconciler(BaseReconciler):
         """Whether the update has reached every slot, and watched it for long enough."""
         if self.new_slots or self._count(SlotCondition.UNFINISHED):
             return False
-        until = self.index.last_through(self.cutoff) + updater.terms_of(self.service).monitor
+        until = self.index.last_through(self.cutoff) + updater.active_policy(self.service).monitor
         if until > self.now:
             self.look_again(Instant(until))
         return until <= self.now
@@ -153,7 +153,7 @@ class ServiceReconciler(BaseReconciler):
         self._stop_for_replacement()
         for slot in self.first(SlotCondition.EXPENDABLE):
             self._replace(_task(slot))
-        terms = updater.terms_of(self.service)
+        terms = updater.active_policy(self.service)
         busy = self._count(SlotCondition.BUSY) + self.new_slots
         queue = chain(self._queued_slots(terms.parallelism), self.index.slots(SlotCondition.RETRY))
         for slot in islice(queue, self.limit):

@@ -8,8 +8,8 @@ from collections.abc import Iterable
 
 from swarmlet.clock import Instant
 from swarmlet.control import restart, updater
-from swarmlet.control.decision import Decision, DirtyKey, decision, earlier
-from swarmlet.control.lost_nodes import may_go_on
+from swarmlet.control.decision import Decision, DirtyKey, build_decision, earlier
+from swarmlet.control.lost_nodes import may_resume
 from swarmlet.model.defaults import HISTORY_LIMIT, history_limit, restart_policy
 from swarmlet.model.objects import NodeState, Service, Task, TaskState
 from swarmlet.state.commands import AnyCommand, ChangeTasks, DeleteTasks, TaskChange
@@ -45,7 +45,7 @@ def decide(view: StoreView, slots: Iterable[SlotKey], now: Instant) -> Decision:
         commands.append(ChangeTasks(changes=tuple(orphans)))
     if deletable:
         commands.append(DeleteTasks(ids=tuple(deletable)))
-    return decision(commands, wakeups)
+    return build_decision(commands, wakeups)
 
 
 def _is_history(view: StoreView, task: Task) -> bool:
@@ -74,9 +74,9 @@ def _history(
         key=lambda task: (task.created_at, task.id),
         reverse=True,
     )
-    is_vacant = not any(t.wanted and not may_go_on(view.node(t.node_id), t) for t in tasks)
+    is_vacant = not any(t.wanted and not may_resume(view.node(t.node_id), t) for t in tasks)
     keep = _retention_limit(service, limit if is_vacant or limit <= 0 else limit - 1)
-    needed_by_update = updater.needed(view, service, tasks, now)
+    needed_by_update = updater.tasks_to_retain(view, service, tasks, now)
     wake_at: Instant | None = None
     for index, task in enumerate(ended_tasks):
         orphan = view.node(task.node_id) is None and task.node_id != ""

@@ -27,7 +27,7 @@ def ended_by_itself(task: Task) -> bool:
     return task.status.state in _BY_ITSELF
 
 
-def newest(attempts: Iterable[Task]) -> Task | None:
+def newest_attempt(attempts: Iterable[Task]) -> Task | None:
     """The latest attempt at a slot."""
     return max(attempts, key=_age, default=None)
 
@@ -49,15 +49,15 @@ def next_start(
     if not history or not ended_by_itself(history[-1]):
         return now
     last = history[-1]
-    if not wants_another(policy, last) or _is_exhausted(policy, history):
+    if not should_restart(policy, last) or _is_exhausted(policy, history):
         return None
     # A rejected task ended while it was prepared, where its successor would end as well and at
     # once: that one is not made before its time, so the delay counts from the end, not from now.
-    since = min(last.status.at, now) if rejected(last) or from_end else now
+    since = min(last.status.at, now) if was_rejected(last) or from_end else now
     return Instant(max(since + policy.delay, _backoff_until(history, now), now))
 
 
-def rejected(task: Task) -> bool:
+def was_rejected(task: Task) -> bool:
     """Whether a task could not even be prepared (no such image, a bad mount)."""
     return task.status.state is TaskState.REJECTED
 
@@ -66,7 +66,7 @@ def _age(task: Task) -> tuple[int, Instant, str]:
     return (task.spec_version, task.created_at, task.id)
 
 
-def wants_another(policy: EffectiveRestartPolicy, last: Task) -> bool:
+def should_restart(policy: EffectiveRestartPolicy, last: Task) -> bool:
     """Whether the policy's condition asks for a successor to a task that ended by itself."""
     if policy.condition == "on-failure":
         return last.status.state is not TaskState.COMPLETE

@@ -31,32 +31,32 @@ def quorum(managers: int) -> int:
     return managers // 2 + 1
 
 
-def acting_role(node: Node) -> Role:
+def effective_role(node: Node) -> Role:
     """The role that a node shall act in: a demoted manager acts until Raft has let it go."""
     manager = Role.MANAGER in (node.spec.role, node.role)
     return Role.MANAGER if manager else Role.WORKER
 
 
-def members(view: StoreView) -> list[Node]:
+def current_managers(view: StoreView) -> list[Node]:
     """The managers of today: nodes whose certificate says so."""
     return [node for node in view.nodes() if node.role is Role.MANAGER]
 
 
-def refusal(view: StoreView, node_id: str, reachable: AbstractSet[str]) -> str | None:
+def demotion_refusal(view: StoreView, node_id: str, reachable: AbstractSet[str]) -> str | None:
     """Why this manager may not be demoted or removed; None when it may.
 
     ``reachable`` are the managers that answer the leader, itself included. What counts is the
     cluster without this manager: a dead one may go when the others still have a quorum.
     """
     node = view.node(node_id)
-    if node is None or acting_role(node) is not Role.MANAGER:
+    if node is None or effective_role(node) is not Role.MANAGER:
         return None
     managers = [other for other in view.nodes() if other.spec.role is Role.MANAGER]
     if not any(other.id != node_id for other in managers):
         return LAST_MANAGER
     if node.role is not Role.MANAGER:
         return None  # a promotion taken back: it is no member yet
-    rest = [other.id for other in members(view) if other.id != node_id]
+    rest = [other.id for other in current_managers(view) if other.id != node_id]
     if not rest:
         return LAST_MANAGER
     if sum(other in reachable for other in rest) < quorum(len(rest)):
@@ -66,13 +66,13 @@ def refusal(view: StoreView, node_id: str, reachable: AbstractSet[str]) -> str |
 
 def check_demotion(view: StoreView, node_id: str, reachable: AbstractSet[str]) -> None:
     """Raise FailedPrecondition, in Docker's words, if the cluster cannot lose this manager."""
-    if reason := refusal(view, node_id, reachable):
+    if reason := demotion_refusal(view, node_id, reachable):
         raise FailedPrecondition(_PRECONDITION + reason)
 
 
 def check_removal(node: Node, *, force: bool) -> None:
     """Raise FailedPrecondition, in Docker's words, if this node may not be removed."""
-    if acting_role(node) is Role.MANAGER:
+    if effective_role(node) is Role.MANAGER:
         raise FailedPrecondition(
             f"{_PRECONDITION}node {node.id} is a cluster manager and is a member of the raft "
             "cluster. It must be demoted to worker before removal"

@@ -12,18 +12,18 @@ from collections.abc import Iterable, Sequence
 from typing import Final, Protocol
 
 from swarmlet.clock import SECOND, Instant
-from swarmlet.control.constraints import value_of
-from swarmlet.control.decision import Decision, changing
+from swarmlet.control.constraints import node_attribute
+from swarmlet.control.decision import Decision, change_commands
 from swarmlet.control.filters import FilterReason, TaskRequirements, explain
 from swarmlet.control.lost_nodes import is_down
 from swarmlet.control.nodeset import NodeInfo, NodeSet
-from swarmlet.control.places import precedence
-from swarmlet.model.generic import names
+from swarmlet.control.places import scheduling_priority
+from swarmlet.model.generic import named_resources
 from swarmlet.model.objects import Task, TaskState, TaskStatus
 from swarmlet.state import ingress
 from swarmlet.state.addresses import REST
 from swarmlet.state.commands import TaskChange
-from swarmlet.state.endpoints import full_for_services
+from swarmlet.state.endpoints import network_full_message
 from swarmlet.state.store import StoreView
 
 #: A node on which a version of a service failed this often within the period comes last
@@ -58,7 +58,7 @@ def decide(
     round_.undo()
     # An address that was given back rests before it is given again: nothing else tells its end.
     wake_at = Instant(now + REST) if round_.full else None
-    return Decision(changing(round_.changes), wake_at)
+    return Decision(change_commands(round_.changes), wake_at)
 
 
 def _pending_tasks(view: StoreView, tasks: Iterable[str] | None) -> list[Task]:
@@ -76,7 +76,7 @@ def _pending_tasks(view: StoreView, tasks: Iterable[str] | None) -> list[Task]:
 
 def priority(view: StoreView, task: Task) -> Priority:
     """The lower, the sooner a task is placed."""
-    return (*precedence(view, task), task.created_at, task.service_id, task.slot, task.id)
+    return (*scheduling_priority(view, task), task.created_at, task.service_id, task.slot, task.id)
 
 
 def _tasks_being_replaced(view: StoreView, waiting: Iterable[Task]) -> list[Task]:
@@ -98,7 +98,8 @@ def _groups(tasks: Iterable[Task]) -> Iterable[list[Task]]:
     for task in tasks:
         groups.setdefault((task.service_id, task.spec_version), []).append(task)
     return sorted(
-        groups.values(), key=lambda group: not names(group[0].spec.reservations.generic_resources)
+        groups.values(),
+        key=lambda group: not named_resources(group[0].spec.reservations.generic_resources),
     )
 
 
@@ -148,7 +149,9 @@ class _SchedulingPass:
         for attachment in task.attachments:
             network_id = attachment.network_id
             if network_id not in self._free_addresses:
-                self._free_addresses[network_id] = ingress.room(self._view, network_id, self._now)
+                self._free_addresses[network_id] = ingress.free_capacity(
+                    self._view, network_id, self._now
+                )
             network = self._view.network(network_id)
             if (
                 not attachment.address
@@ -156,7 +159,7 @@ class _SchedulingPass:
                 and network is not None
             ):
                 self.full.add(network_id)
-                self._refuse(task, full_for_services(self._view, network))
+                self._refuse(task, network_full_message(self._view, network))
                 return False
         return True
 
@@ -317,7 +320,7 @@ def _grow(loads: Sequence[NodeInfo], levels: Sequence[str], leaf: _LeafFactory) 
         return leaf(loads)
     values: dict[str, list[NodeInfo]] = {}
     for load in loads:
-        values.setdefault(value_of(levels[0], load.node), []).append(load)
+        values.setdefault(node_attribute(levels[0], load.node), []).append(load)
     return _Branch(
         [
             (

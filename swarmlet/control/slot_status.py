@@ -14,8 +14,8 @@ from swarmlet.clock import Instant
 from swarmlet.control import lost_nodes, restart, updater
 from swarmlet.control.decision import earlier, shut_down
 from swarmlet.control.enforcer import keeps_tasks
-from swarmlet.control.filters import belongs
-from swarmlet.control.places import is_placeless, loses_nothing
+from swarmlet.control.filters import is_eligible
+from swarmlet.control.places import is_unschedulable, was_already_unschedulable
 from swarmlet.control.template import TaskTemplate
 from swarmlet.model.defaults import LAST_GRACE, restart_policy
 from swarmlet.model.objects import Service, Task, TaskState
@@ -109,7 +109,7 @@ class SlotEvaluator:
         self._global = service.spec.is_global
         self._policy = restart_policy(service.spec.task_template)
         self._template = TaskTemplate(view, service)
-        self._terms = updater.terms_of(service)
+        self._terms = updater.active_policy(service)
         self._updating = updater.in_progress(service)
 
     def evaluate(self, key: SlotKey, *, feasible: bool = False) -> SlotStatus | None:
@@ -152,7 +152,7 @@ class SlotEvaluator:
 
     def _is_node_eligible(self, node_id: str) -> bool:
         node, template = self._view.node(node_id), self._service.spec.task_template
-        return node is not None and keeps_tasks(node) and belongs(template, node)
+        return node is not None and keeps_tasks(node) and is_eligible(template, node)
 
     def _job_conditions(self, slot: SlotStatus, tasks: list[Task]) -> Iterator[SlotCondition]:
         """Earlier executions go, and so do further tries of what a lost node has completed."""
@@ -179,18 +179,18 @@ class SlotEvaluator:
             if task.late_at:
                 self._is_due(slot, task.late_at)
             if task.wanted:
-                is_lost = task.node_id in self._down and lost_nodes.may_go_on(
+                is_lost = task.node_id in self._down and lost_nodes.may_resume(
                     self._view.node(task.node_id), task
                 )
                 (lost if is_lost else wanted_tasks).append(task)
         self._choose(slot, wanted_tasks)
         attempts = [task for task in tasks if task.spec_version == self._service.spec_version]
         if slot.task is None:
-            yield from self._empty_slot_conditions(slot, restart.newest(tasks), attempts)
+            yield from self._empty_slot_conditions(slot, restart.newest_attempt(tasks), attempts)
             if lost:
                 yield SlotCondition.LOST
         else:
-            slot.runs_on = slot.task.node_id if runs(slot.task) else ""
+            slot.runs_on = slot.task.node_id if is_running(slot.task) else ""
             yield SlotCondition.RUNNING if slot.runs_on else SlotCondition.STARTING
             yield from self._filled_slot_conditions(slot, slot.task, attempts, feasible=feasible)
             slot.followups = tuple(self._followups(slot, slot.task, lost))
@@ -205,9 +205,9 @@ class SlotEvaluator:
             groups: tuple[list[Task], list[Task]] = ([], [])
             for task in wanted_tasks:
                 groups[self._template.fits(task)].append(task)
-            old, new = (max(group, key=lost_nodes.merit, default=None) for group in groups)
+            old, new = (max(group, key=lost_nodes.survivor_rank, default=None) for group in groups)
             slot.task = new or old
-            if old is not None and new is not None and runs(old) and not runs(new):
+            if old is not None and new is not None and is_running(old) and not is_running(new):
                 slot.task = old  # its turn in the update comes
                 slot.beside = new if self._terms.start_first else None
         if self._global and slot.task is not None and not self._is_node_eligible(slot.task.node_id):
@@ -229,7 +229,7 @@ class SlotEvaluator:
             ):
                 yield TaskChange(id=candidate.id, desired=TaskState.RUNNING)
         for predecessor in lost:
-            if self._is_due(slot, lost_nodes.settled_at(predecessor, task)):
+            if self._is_due(slot, lost_nodes.replacement_final_at(predecessor, task)):
                 yield shut_down(predecessor.id)
 
     def _empty_slot_conditions(
@@ -241,7 +241,7 @@ class SlotEvaluator:
         if start is None and last is not None and last.status.state is TaskState.COMPLETE:
             return  # its work is done
         # The successor of a rejected task would be rejected while it waits.
-        rejected = last is not None and restart.rejected(last)
+        rejected = last is not None and restart.was_rejected(last)
         restarts = start is not None and slot.rank < SlotRank.FREE
         if restarts and (not rejected or self._is_due(slot, start)):
             yield SlotCondition.STARTABLE
@@ -263,8 +263,8 @@ class SlotEvaluator:
     ) -> Iterator[SlotCondition]:
         updatable = self._is_updatable(task)
         outdated = updatable and self._is_outdated(task)
-        down = updatable and not runs(task)
-        lossless = down and loses_nothing(self._view, task)
+        down = updatable and not is_running(task)
+        lossless = down and was_already_unschedulable(self._view, task)
         skipped = feasible if lossless is None else lossless
         if skipped:
             yield SlotCondition.SKIPPED
@@ -272,7 +272,7 @@ class SlotEvaluator:
             yield SlotCondition.SKIPPED_IF_FEASIBLE
         starting = task if down and not outdated else slot.beside
         if starting is not None and self._may_keep_waiting(slot, starting):
-            if is_placeless(starting) and not skipped:
+            if is_unschedulable(starting) and not skipped:
                 yield SlotCondition.WAITING
             if starting.spec_version != self._service.spec_version:
                 attempts = [*attempts, starting]
@@ -289,7 +289,7 @@ class SlotEvaluator:
         """Whether the update replaces a task; also one that an earlier update gave up."""
         if task.spec_version == self._service.spec_version:
             return False
-        given_up = updater.is_late(task, self._now) and not runs(task)
+        given_up = updater.missed_deadline(task, self._now) and not is_running(task)
         return given_up or not self._template.fits(task)
 
     def _may_keep_waiting(self, slot: SlotStatus, starting: Task) -> bool:
@@ -300,11 +300,13 @@ class SlotEvaluator:
         """
         if not self._updating:
             return True
-        if updater.is_late(starting, self._now) and starting is slot.beside:
+        if updater.missed_deadline(starting, self._now) and starting is slot.beside:
             slot.stops += (shut_down(starting.id),)
             slot.beside = None
             return False
-        if not starting.late_at and self._is_due(slot, updater.overdue(self._service, starting)):
+        if not starting.late_at and self._is_due(
+            slot, updater.progress_deadline(self._service, starting)
+        ):
             late_at = Instant(self._now + LAST_GRACE)
             slot.stops += (TaskChange(id=starting.id, late_at=late_at),)
             slot.expires_at = earlier(slot.expires_at, late_at)
@@ -317,8 +319,8 @@ class SlotEvaluator:
 
         A slot that failed is given up, or it would hold up the others for ever.
         """
-        proof = slot.proof = updater.proof(attempts, self._now)
-        slot.through = updater.through(proof, self._now) if proof else None
+        proof = slot.proof = updater.deciding_attempt(attempts, self._now)
+        slot.through = updater.decided_at(proof, self._now) if proof else None
         if proof or required:
             yield SlotCondition.IN_SCOPE
             if slot.through is None and not (proof and skipped):
@@ -334,14 +336,14 @@ class SlotEvaluator:
 
     def _update_conditions(self, slot: SlotStatus, task: Task) -> Iterator[SlotCondition]:
         """When the update replaces an outdated task."""
-        if runs(task):
+        if is_running(task):
             yield SlotCondition.OUTDATED
         if slot.beside is not None:
-            if is_placeless(slot.beside):
+            if is_unschedulable(slot.beside):
                 yield SlotCondition.BLOCKED
         elif self._global and not self._takes_tasks(slot.key):
             return
-        elif not runs(task):
+        elif not is_running(task):
             yield SlotCondition.EXPENDABLE
         elif slot.proof is None:
             yield SlotCondition.QUEUED
@@ -354,7 +356,7 @@ def is_occupied(view: StoreView, key: SlotKey, *retained: Task | None) -> bool:
     return any(task not in retained and may_run(view, task) for task in view.tasks_in_slot(key))
 
 
-def runs(task: Task) -> bool:
+def is_running(task: Task) -> bool:
     """Whether a task is up."""
     return task.status.state is TaskState.RUNNING
 

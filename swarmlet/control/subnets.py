@@ -10,9 +10,9 @@ from swarmlet.model.networks import (
     DEFAULT_SUBNET_SIZE,
     NODE_POOL,
     NetworkSpec,
-    overlapping,
+    find_overlap,
 )
-from swarmlet.state.addresses import first_free_subnet, kept_clear
+from swarmlet.state.addresses import first_free_subnet, subnets_to_avoid
 from swarmlet.state.store import StoreView
 
 #: A link has no more addresses than such a subnet; what is wider, a host routes to many places.
@@ -26,7 +26,7 @@ class _HostSubnet(NamedTuple):
     hostname: str
 
 
-def avoided(view: StoreView, spec: NetworkSpec) -> tuple[str, ...]:
+def reserved_subnets(view: StoreView, spec: NetworkSpec) -> tuple[str, ...]:
     """The subnets of nodes that the cluster keeps clear of when it chooses one for a network.
 
     Raises FailedPrecondition when that leaves none, and names who is in the way.
@@ -38,7 +38,9 @@ def avoided(view: StoreView, spec: NetworkSpec) -> tuple[str, ...]:
     size = cluster.subnet_size if cluster else DEFAULT_SUBNET_SIZE
     foreign = list(_foreign(view))
     networks = [network.subnet for network in view.networks()]
-    avoided_subnets = kept_clear(pools, size, sorted({route.subnet for route in foreign}), networks)
+    avoided_subnets = subnets_to_avoid(
+        pools, size, sorted({route.subnet for route in foreign}), networks
+    )
     if first_free_subnet(pools, size, [*networks, *avoided_subnets, NODE_POOL]):
         return avoided_subnets
     reason = f"no free /{size} is left in {', '.join(pools)} for network {spec.name}"
@@ -46,7 +48,7 @@ def avoided(view: StoreView, spec: NetworkSpec) -> tuple[str, ...]:
     conflicts = [
         route
         for route in foreign
-        if route.subnet in avoided_subnets and overlapping(route.subnet, [*pools])
+        if route.subnet in avoided_subnets and find_overlap(route.subnet, [*pools])
     ]
     if not conflicts:
         raise FailedPrecondition(reason, advice=f"remove unused networks, or {advice}")
@@ -57,14 +59,14 @@ def avoided(view: StoreView, spec: NetworkSpec) -> tuple[str, ...]:
     )
 
 
-def hidden_from(view: StoreView, spec: NetworkSpec) -> list[str]:
+def overlap_warnings(view: StoreView, spec: NetworkSpec) -> list[str]:
     """Warnings of nodes that route the subnet elsewhere that a user chose for a network.
 
     Raises FailedPrecondition for one that would cut a node off from what it has itself. What an
     older network has, the state machine refuses with that network's name.
     """
     subnet = spec.addresses.subnet
-    hits = [route for route in _foreign(view) if subnet and overlapping(subnet, [route.subnet])]
+    hits = [route for route in _foreign(view) if subnet and find_overlap(subnet, [route.subnet])]
     for overlap, hostname in hits:
         length = int(overlap.partition("/")[2])
         if length >= min(_LINK, ipaddress.IPv4Network(subnet).prefixlen):

@@ -15,8 +15,8 @@ from collections.abc import Iterable
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.control.filters import belongs
-from swarmlet.model.naming import tagged
+from swarmlet.control.filters import is_eligible
+from swarmlet.model.naming import familiar_image_name
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.specs import DnsConfig, TaskSpec
 from swarmlet.model.validate_container import is_name_server
@@ -43,7 +43,7 @@ class TaskTemplate:
         if not self._is_equivalent(task):
             return False
         node = self._view.node(task.node_id)
-        return node is not None and belongs(self._service.spec.task_template, node)
+        return node is not None and is_eligible(self._service.spec.task_template, node)
 
     def count(self, tasks: Iterable[Task]) -> int:
         """How many of these tasks are up to date. For most versions one task tells."""
@@ -102,7 +102,7 @@ def _without_placement(spec: TaskSpec) -> object:
     container = replace(
         spec.container,
         dns_config=replace(dns, nameservers=tuple(filter(is_name_server, dns.nameservers))),
-        image=tagged(spec.container.image),
+        image=familiar_image_name(spec.container.image),
         secrets=tuple(sorted(spec.container.secrets, key=repr)),
         configs=tuple(sorted(spec.container.configs, key=repr)),
     )

@@ -15,10 +15,10 @@ from msgspec.structs import replace
 
 from swarmlet.clock import Instant
 from swarmlet.control import restart
-from swarmlet.control.places import replaced
+from swarmlet.control.places import replaced_task
 from swarmlet.control.template import TaskTemplate
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.defaults import UpdatePolicy, come_up_limit, restart_policy, update_terms
+from swarmlet.model.defaults import UpdatePolicy, progress_timeout, restart_policy, update_policy
 from swarmlet.model.objects import Service, Task, TaskState, UpdateState, UpdateStatus
 from swarmlet.model.revisions import THE_CLUSTER
 from swarmlet.model.specs import ServiceSpec
@@ -48,7 +48,7 @@ _PAUSES: Final = {
 }
 
 
-def updated(service: Service, spec: ServiceSpec, view: StoreView, now: Instant) -> Service:
+def with_new_spec(service: Service, spec: ServiceSpec, view: StoreView, now: Instant) -> Service:
     """The service with a new spec."""
     return replace(
         service,
@@ -93,7 +93,7 @@ def previous_spec(service: Service) -> ServiceSpec:
     return service.previous_spec
 
 
-def rolled_back(
+def with_previous_spec(
     service: Service, now: Instant, spec: ServiceSpec | None = None, message: str = MANUAL_ROLLBACK
 ) -> Service:
     """The service with its previous spec and the current one exchanged.
@@ -109,7 +109,7 @@ def rolled_back(
         registry_auth=service.registry_auth if spec else service.previous_registry_auth,
         previous_registry_auth=service.registry_auth,
         # A job has no tasks to take back: with its spec all is done.
-        update_status=ended(status, now) if service.spec.is_job else status,
+        update_status=final_status(status, now) if service.spec.is_job else status,
     )
 
 
@@ -125,23 +125,23 @@ def in_progress(service: Service) -> bool:
     return service.update_status is not None and service.update_status.state.in_progress
 
 
-def paused(service: Service) -> bool:
+def is_paused(service: Service) -> bool:
     """Whether an update or a rollback of the service waits for a user."""
     return service.update_status is not None and service.update_status.state.paused
 
 
-def ended(status: UpdateStatus, now: Instant) -> UpdateStatus:
+def final_status(status: UpdateStatus, now: Instant) -> UpdateStatus:
     """How an update or a rollback that is in progress looks when it has ended well."""
     state, message = _ENDS[status.state]
     return replace(status, state=state, completed_at=now, message=message)
 
 
-def terms_of(service: Service) -> UpdatePolicy:
+def active_policy(service: Service) -> UpdatePolicy:
     """What the user asks of the present update, or of the rollback."""
     status = service.update_status
     if status is not None and status.state in _ROLLBACK_STATES:
-        return update_terms(service.spec.rollback_config)
-    return update_terms(service.spec.update_config)
+        return update_policy(service.spec.rollback_config)
+    return update_policy(service.spec.update_config)
 
 
 _ROLLBACK_STATES: Final = frozenset(
@@ -149,34 +149,34 @@ _ROLLBACK_STATES: Final = frozenset(
 )
 
 
-def overdue(service: Service, task: Task) -> Instant | None:
+def progress_deadline(service: Service, task: Task) -> Instant | None:
     """When there was no news of a task for too long; None while nobody works on it.
 
     A task that no node has room for is not overdue: the update says what it waits for.
     """
     if not TaskState.ASSIGNED <= task.status.state < TaskState.RUNNING:
         return None
-    limit = come_up_limit(service.spec.task_template)
+    limit = progress_timeout(service.spec.task_template)
     return Instant(max(task.updated_at, task.not_before) + limit)
 
 
-def is_late(task: Task, now: Instant) -> bool:
+def missed_deadline(task: Task, now: Instant) -> bool:
     """Whether an update has given a task up."""
     return 0 < task.late_at <= now
 
 
-def proof(attempts: Sequence[Task], now: Instant) -> Task | None:
+def deciding_attempt(attempts: Sequence[Task], now: Instant) -> Task | None:
     """The attempt of a slot that shows what the new template is worth; see above."""
     if len(attempts) < 2:
         return next(iter(attempts), None)
     history = sorted(attempts, key=lambda task: (task.created_at, task.id))
-    decided_tasks = (task for task in history if through(task, now) is not None)
+    decided_tasks = (task for task in history if decided_at(task, now) is not None)
     return next(decided_tasks, history[-1] if history else None)
 
 
-def through(task: Task, now: Instant) -> Instant | None:
+def decided_at(task: Task, now: Instant) -> Instant | None:
     """When it was decided what an attempt is worth."""
-    times = [task.late_at] if is_late(task, now) else []
+    times = [task.late_at] if missed_deadline(task, now) else []
     if task.running_at or task.status.state is TaskState.RUNNING:
         times.append(task.running_at or task.created_at)
     if restart.ended_by_itself(task):
@@ -186,15 +186,15 @@ def through(task: Task, now: Instant) -> Instant | None:
 
 def has_failed(service: Service, task: Task, now: Instant) -> bool:
     """Whether the proof of a slot counts as a failure of the update."""
-    if is_late(task, now):
+    if missed_deadline(task, now):
         return True
     if not restart.ended_by_itself(task):
         return False
     policy = restart_policy(service.spec.task_template)
-    if task.status.state is TaskState.COMPLETE and not restart.wants_another(policy, task):
+    if task.status.state is TaskState.COMPLETE and not restart.should_restart(policy, task):
         return False  # it was to end like this
     ended_at = task.ended_at or task.status.at
-    return not task.running_at or ended_at - task.running_at <= terms_of(service).monitor
+    return not task.running_at or ended_at - task.running_at <= active_policy(service).monitor
 
 
 class UpdateStep:
@@ -202,7 +202,7 @@ class UpdateStep:
 
     def __init__(self, service: Service, now: Instant, *, view: StoreView) -> None:
         self.service = service
-        self.terms = terms_of(service)
+        self.terms = active_policy(service)
         self._now = now
         self._view = view
 
@@ -219,7 +219,9 @@ class UpdateStep:
         status = self._status
         if action == "rollback" and status.state is UpdateState.UPDATING and self._can_roll_back():
             rollback = self._rollback_command(f"update rolled back {reason}")
-            refusal = endpoints.obstacle(self._view, rollback.service, self.service, self._now)
+            refusal = endpoints.allocation_refusal(
+                self._view, rollback.service, self.service, self._now
+            )
             if refusal is None:
                 return rollback
             detail = refusal.message.rpartition(" desc = ")[2]  # without what clients match
@@ -229,7 +231,7 @@ class UpdateStep:
 
     def completed(self, skipped: Iterable[Task], count: int) -> AnyCommand:
         """End the update. Its message names the first of ``count`` tasks that it passed over."""
-        status = ended(self._status, self._now)
+        status = final_status(self._status, self._now)
         if count and status.state is UpdateState.COMPLETED:
             message = f"{status.message}; {self._without_place(skipped, count)}"
             status = replace(status, message=message)
@@ -264,7 +266,7 @@ class UpdateStep:
         return self.service.update_status
 
     def _error_suffix(self, task: Task) -> str:
-        if is_late(task, self._now):
+        if missed_deadline(task, self._now):
             return ": it did not start in time"
         return f": {task.status.err}" if task.status.err else ""
 
@@ -285,7 +287,7 @@ class UpdateStep:
         before = self.service
         status = replace(self._status, state=UpdateState.ROLLBACK_STARTED, message=message)
         after = replace(
-            rolled_back(before, status.started_at),
+            with_previous_spec(before, status.started_at),
             previous_spec=None,
             previous_registry_auth="",
             update_status=status,
@@ -293,10 +295,12 @@ class UpdateStep:
         return PutService(service=after, expect=before.version, author=THE_CLUSTER, reason=message)
 
 
-def needed(view: StoreView, service: Service, tasks: Sequence[Task], now: Instant) -> set[str]:
+def tasks_to_retain(
+    view: StoreView, service: Service, tasks: Sequence[Task], now: Instant
+) -> set[str]:
     """Tasks of one slot that updates still count with, by identifier."""
-    needed_tasks = [replaced(view, tasks)]
+    needed_tasks = [replaced_task(view, tasks)]
     if in_progress(service):
         current_tasks = [task for task in tasks if task.spec_version == service.spec_version]
-        needed_tasks.append(proof(current_tasks, now))
+        needed_tasks.append(deciding_attempt(current_tasks, now))
     return {task.id for task in needed_tasks if task is not None}

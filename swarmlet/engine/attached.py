@@ -66,7 +66,7 @@ class EndpointRequest(msgspec.Struct, frozen=True, kw_only=True):
 # --- what an engine shows -----------------------------------------------------------------------
 
 
-def found(summary: Mapping[str, Json]) -> PlainContainer | None:
+def parse_listed_container(summary: Mapping[str, Json]) -> PlainContainer | None:
     """One entry of ``GET /containers/json``; None for a task's."""
     labels = summary.get("Labels") or {}
     if TASK_LABEL in labels:
@@ -82,7 +82,7 @@ def found(summary: Mapping[str, Json]) -> PlainContainer | None:
     )
 
 
-def inspected(container: PlainContainer, details: Mapping[str, Json]) -> PlainContainer:
+def with_inspection(container: PlainContainer, details: Mapping[str, Json]) -> PlainContainer:
     """What ``GET /containers/ID/json`` knows better than a list: whether it runs, and its name."""
     return replace(
         container,
@@ -105,89 +105,91 @@ def _address(endpoint: Mapping[str, Json]) -> str:
 # --- what a user asks for -----------------------------------------------------------------------
 
 
-def named(body: Mapping[str, Json]) -> list[str]:
+def requested_networks(body: Mapping[str, Json]) -> list[str]:
     """The networks that the body of a create names, that of the network mode first."""
     mode, endpoints = network_mode(body), _endpoints(body)
-    primary = [mode] if mode in endpoints or not is_mode(mode) else []
+    primary = [mode] if mode in endpoints or not is_builtin_mode(mode) else []
     return list(dict.fromkeys([*primary, *endpoints]))
 
 
 def network_mode(body: Mapping[str, Json]) -> str:
     """The mode that a create asks for, which may be the name of a network."""
-    return str(field(_host_config(body), "NetworkMode") or "")
+    return str(get_field(_host_config(body), "NetworkMode") or "")
 
 
-def is_mode(name: str) -> bool:
+def is_builtin_mode(name: str) -> bool:
     """Whether it is a mode or network of every engine, and never one of the cluster."""
     return name in _MODES or name.startswith("container:")
 
 
-def place(body: Mapping[str, Json], network: str) -> EndpointRequest:
+def requested_endpoint(body: Mapping[str, Json], network: str) -> EndpointRequest:
     """What the body of a create asks for in a network that it names."""
-    return asked(network, _endpoints(body).get(network))
+    return parse_endpoint_config(network, _endpoints(body).get(network))
 
 
-def asked(network: str, config: Json) -> EndpointRequest:
+def parse_endpoint_config(network: str, config: Json) -> EndpointRequest:
     """What an ``EndpointConfig`` asks for."""
     config = _object(config)
-    ipam = _object(field(config, "IPAMConfig"))
-    aliases = field(config, "Aliases")
+    ipam = _object(get_field(config, "IPAMConfig"))
+    aliases = get_field(config, "Aliases")
     return EndpointRequest(
         network=network,
-        address=str(field(ipam, "IPv4Address") or ""),
+        address=str(get_field(ipam, "IPv4Address") or ""),
         aliases=tuple(map(str, aliases)) if isinstance(aliases, list) else (),
     )
 
 
-def hostname(body: Mapping[str, Json]) -> str:
+def requested_hostname(body: Mapping[str, Json]) -> str:
     """The host name that a create asks for, or ""."""
-    return str(field(body, "Hostname") or "")
+    return str(get_field(body, "Hostname") or "")
 
 
-def dns(body: Mapping[str, Json]) -> tuple[str, ...]:
+def requested_dns(body: Mapping[str, Json]) -> tuple[str, ...]:
     """The name servers that a create asks for."""
-    servers = field(_host_config(body), "Dns")
+    servers = get_field(_host_config(body), "Dns")
     return tuple(map(str, servers)) if isinstance(servers, list) else ()
 
 
-def too_new(body: Mapping[str, Json], api: ApiVersion, client: ApiVersion) -> str:
+def required_features(body: Mapping[str, Json], api: ApiVersion, client: ApiVersion) -> str:
     """What a create must not go without, on an engine that would ignore it; see convert.
 
     ``client`` is the version that its client speaks.
     """
     for mount in _mounts(body):
-        volume, bind = (_object(field(mount, f"{kind}Options")) for kind in ("Volume", "Bind"))
+        volume, bind = (_object(get_field(mount, f"{kind}Options")) for kind in ("Volume", "Bind"))
         if reason := mount_too_new(
             api,
-            subpath=bool(field(volume, "Subpath")),
-            read_only=bool(field(bind, "ReadOnlyForceRecursive")),
+            subpath=bool(get_field(volume, "Subpath")),
+            read_only=bool(get_field(bind, "ReadOnlyForceRecursive")),
         ):
             return reason
     required = [
         feature for config in _endpoints(body).values() for feature in _required_features(config)
     ]
-    if any(field(mount, "Type") == "image" for mount in _mounts(body)):
+    if any(get_field(mount, "Type") == "image" for mount in _mounts(body)):
         required.append(ApiFeature((1, 48), "a mount of an image"))
-    return "; ".join(older.ignored(required, client, api))
+    return "; ".join(older.unsupported_features(required, client, api))
 
 
-def without_effect(body: Mapping[str, Json], api: ApiVersion, client: ApiVersion) -> list[str]:
+def ignored_features(body: Mapping[str, Json], api: ApiVersion, client: ApiVersion) -> list[str]:
     """What a create goes without on an older engine, as clients are warned of it."""
-    host, health = _host_config(body), _object(field(body, "Healthcheck"))
+    host, health = _host_config(body), _object(get_field(body, "Healthcheck"))
     features = [
         feature for config in _endpoints(body).values() for feature in _optional_features(config)
     ]
-    features += [ApiFeature((1, 43), "an annotation")] if field(host, "Annotations") else []
+    features += [ApiFeature((1, 43), "an annotation")] if get_field(host, "Annotations") else []
     features += (
-        [ApiFeature((1, 44), "health-start-interval")] if field(health, "StartInterval") else []
+        [ApiFeature((1, 44), "health-start-interval")] if get_field(health, "StartInterval") else []
     )
-    if any(field(_object(field(mount, "TmpfsOptions")), "Options") for mount in _mounts(body)):
+    if any(
+        get_field(_object(get_field(mount, "TmpfsOptions")), "Options") for mount in _mounts(body)
+    ):
         features.append(ApiFeature((1, 46), "an option of a tmpfs beside its size and mode"))
-    ignored = older.ignored(dict.fromkeys(features), client, api)
+    ignored = older.unsupported_features(dict.fromkeys(features), client, api)
     return [f"{reason}, and has no effect on this node" for reason in ignored]
 
 
-def of_connect(config: Json) -> list[ApiFeature]:
+def connect_features(config: Json) -> list[ApiFeature]:
     """What a container asks for that joins one more network; the answer can warn of nothing.
 
     A MAC address is not among it: clients have sent one since API 1.25, and engines accept it.
@@ -195,9 +197,9 @@ def of_connect(config: Json) -> list[ApiFeature]:
     return [*_required_features(config), *_optional_features(config)]
 
 
-def of_update(body: Mapping[str, Json]) -> list[ApiFeature]:
+def update_features(body: Mapping[str, Json]) -> list[ApiFeature]:
     """What a change of a container's limits asks for."""
-    has_limits = any(field(body, name) for name in _DEVICE_LIMITS)
+    has_limits = any(get_field(body, name) for name in _DEVICE_LIMITS)
     return (
         [ApiFeature((1, 55), "a limit for a block device of a running container")]
         if has_limits
@@ -206,16 +208,16 @@ def of_update(body: Mapping[str, Json]) -> list[ApiFeature]:
 
 
 def _required_features(endpoint: Json) -> list[ApiFeature]:
-    options = _object(field(_object(endpoint), "DriverOpts"))
+    options = _object(get_field(_object(endpoint), "DriverOpts"))
     return [ApiFeature((1, 48), "the name of an interface")] if _INTERFACE in options else []
 
 
 def _optional_features(endpoint: Json) -> list[ApiFeature]:
     config = _object(endpoint)
-    options = _object(field(config, "DriverOpts"))
+    options = _object(get_field(config, "DriverOpts"))
     return [
         *([ApiFeature((1, 46), "a sysctl of one interface")] if _SYSCTLS in options else []),
-        *([ApiFeature((1, 48), "gw-priority")] if field(config, "GwPriority") else []),
+        *([ApiFeature((1, 48), "gw-priority")] if get_field(config, "GwPriority") else []),
     ]
 
 
@@ -240,18 +242,20 @@ def create_body(
         for reference, name in names.items()
     }
     labels = {
-        **_object(field(body, "Labels")),
+        **_object(get_field(body, "Labels")),
         ATTACHED_LABEL: ident,
-        **({DNS_LABEL: ",".join(dns(body))} if dns(body) else {}),
+        **({DNS_LABEL: ",".join(requested_dns(body))} if requested_dns(body) else {}),
     }
     host = _host_config(body)
     first = names.get(network_mode(body), next(iter(configs)))
     gateways = list(dict.fromkeys(endpoint.gateway for endpoint in endpoints.values()))
-    host = replaced(host, NetworkMode=first, Dns=gateways)
-    networking = replaced(
-        _object(field(body, "NetworkingConfig")), EndpointsConfig={first: configs.pop(first)}
+    host = replace_fields(host, NetworkMode=first, Dns=gateways)
+    networking = replace_fields(
+        _object(get_field(body, "NetworkingConfig")), EndpointsConfig={first: configs.pop(first)}
     )
-    return replaced(body, Labels=labels, HostConfig=host, NetworkingConfig=networking), configs
+    return replace_fields(
+        body, Labels=labels, HostConfig=host, NetworkingConfig=networking
+    ), configs
 
 
 def before_1_44(body: Mapping[str, Json]) -> tuple[Json, dict[str, Json]]:
@@ -265,45 +269,45 @@ def before_1_44(body: Mapping[str, Json]) -> tuple[Json, dict[str, Json]]:
     mode = network_mode(body)
     first = mode if mode in configs else next(iter(configs))
     primary = configs.pop(first)
-    networking = replaced(
-        _object(field(body, "NetworkingConfig")), EndpointsConfig={first: primary}
+    networking = replace_fields(
+        _object(get_field(body, "NetworkingConfig")), EndpointsConfig={first: primary}
     )
-    mac = field(_object(primary), "MacAddress") or field(body, "MacAddress")
+    mac = get_field(_object(primary), "MacAddress") or get_field(body, "MacAddress")
     mac_field = {"MacAddress": mac} if mac else {}
-    return replaced(body, NetworkingConfig=networking, **mac_field), configs
+    return replace_fields(body, NetworkingConfig=networking, **mac_field), configs
 
 
 def with_address(config: Json, address: str) -> Json:
     """An ``EndpointConfig`` at this address."""
     config = _object(config)
-    ipam = _object(field(config, "IPAMConfig"))
-    return replaced(config, IPAMConfig=replaced(ipam, IPv4Address=address))
+    ipam = _object(get_field(config, "IPAMConfig"))
+    return replace_fields(config, IPAMConfig=replace_fields(ipam, IPv4Address=address))
 
 
-def field(document: Mapping[str, Json], name: str) -> Json:
+def get_field(document: Mapping[str, Json], name: str) -> Json:
     """A field as Go's decoder finds it: spelled so, else in any case of letters."""
     if name in document:
         return document[name]
     return next((v for k, v in document.items() if k.casefold() == name.casefold()), None)
 
 
-def replaced(document: Mapping[str, Json], **fields: Json) -> dict[str, Json]:
+def replace_fields(document: Mapping[str, Json], **fields: Json) -> dict[str, Json]:
     """The object with these fields, and none of their other spellings."""
     folded_names = {name.casefold() for name in fields}
     return {k: v for k, v in document.items() if k.casefold() not in folded_names} | fields
 
 
 def _host_config(body: Mapping[str, Json]) -> dict[str, Json]:
-    return _object(field(body, "HostConfig"))
+    return _object(get_field(body, "HostConfig"))
 
 
 def _mounts(body: Mapping[str, Json]) -> list[dict[str, Json]]:
-    mounts = field(_host_config(body), "Mounts")
+    mounts = get_field(_host_config(body), "Mounts")
     return [_object(mount) for mount in mounts] if isinstance(mounts, list) else []
 
 
 def _endpoints(body: Mapping[str, Json]) -> dict[str, Json]:
-    return _object(field(_object(field(body, "NetworkingConfig")), "EndpointsConfig"))
+    return _object(get_field(_object(get_field(body, "NetworkingConfig")), "EndpointsConfig"))
 
 
 def _object(value: Json) -> dict[str, Json]:

@@ -21,7 +21,7 @@ from swarmlet.engine.gate import EngineHttpClient
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.engine.networks import NETWORK_LABEL, network_body
 from swarmlet.engine.request import READ_TIMEOUT, EngineRequest, Json
-from swarmlet.engine.tunnel import FOREVER, at_socket
+from swarmlet.engine.tunnel import FOREVER, unix_connector
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.model.forwarding import NetworkRecord
 
@@ -53,7 +53,7 @@ class Engine:
     def __init__(self, socket_path: Path | str, *, api: Path | None = None) -> None:
         self.socket_path = Path(socket_path)
         self.api = api
-        self._connect = at_socket(socket_path)
+        self._connect = unix_connector(socket_path)
         #: For what needs more than the calls below: the API's proxy, and managers of other nodes.
         self.gate = EngineHttpClient(self._connect)
         self.doings = OwnEventFilter()
@@ -86,13 +86,13 @@ class Engine:
     async def incarnation(self) -> Incarnation:
         """Which life of the engine this is; see :mod:`swarmlet.engine.incarnation`."""
         if not (await self.dialect()).holds_containers:
-            return await trio.to_thread.run_sync(incarnation.of_host)
+            return await trio.to_thread.run_sync(incarnation.host_incarnation)
         stream = await self._connect()
         async with stream:
             raw = stream.socket.getsockopt(
                 socket.SOL_SOCKET, socket.SO_PEERCRED, incarnation.UCRED.size
             )
-        return await trio.to_thread.run_sync(incarnation.read, raw)
+        return await trio.to_thread.run_sync(incarnation.engine_incarnation, raw)
 
     # --- images ---------------------------------------------------------------------------------
 

@@ -69,9 +69,9 @@ def create_body(
     spec = task.spec.container
     body: Json = {
         "Image": spec.image,
-        "Labels": labels(task),
+        "Labels": container_labels(task),
         "Hostname": spec.hostname,
-        "Env": [*spec.env, *generic.environment(task.generic_resources)],
+        "Env": [*spec.env, *generic.resource_env(task.generic_resources)],
         "WorkingDir": spec.dir,
         "User": spec.user,
         "Tty": spec.tty,
@@ -108,7 +108,7 @@ def networks_of(details: Json) -> set[str]:
     return {str(endpoint.get("NetworkID") or "") for endpoint in endpoints.values()}
 
 
-def labels(task: Assignment) -> dict[str, str]:
+def container_labels(task: Assignment) -> dict[str, str]:
     """The user's labels, then those that say whose container it is; the latter win."""
     return {
         **task.spec.container.labels,
@@ -126,7 +126,7 @@ def _host_config(
     task: Assignment, spec: ContainerSpec, files: Sequence[tuple[str, str]], api: str
 ) -> Json:
     limits = task.spec.limits
-    access = host_access.read(spec.labels)
+    access = host_access.parse_host_access(spec.labels)
     dns = spec.dns_config
     config: Json = {
         "RestartPolicy": {"Name": "no"},  # a task that ended stays ended: managers decide
@@ -411,7 +411,7 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-def container(details: Json) -> Container:
+def parse_container(details: Json) -> Container:
     """Read the answer to ``GET /containers/ID/json``."""
     state = details.get("State") or {}
     config = details.get("Config") or {}
@@ -427,9 +427,9 @@ def container(details: Json) -> Container:
         error=state.get("Error", ""),
         health=_health_of(state, check),
         check=check,
-        checked_at=instant(checks[-1].get("Start", "")) if checks else Instant(0),
-        started_at=instant(state.get("StartedAt", "")),
-        finished_at=instant(state.get("FinishedAt", "")),
+        checked_at=parse_instant(checks[-1].get("Start", "")) if checks else Instant(0),
+        started_at=parse_instant(state.get("StartedAt", "")),
+        finished_at=parse_instant(state.get("FinishedAt", "")),
         memory_limit=(details.get("HostConfig") or {}).get("Memory", 0),
     )
 
@@ -466,7 +466,7 @@ def _check(config: Json) -> HealthCheck | None:
     )
 
 
-def instant(text: str) -> Instant:
+def parse_instant(text: str) -> Instant:
     """Read the engine's RFC 3339 time with up to nine decimals; its year 1 means never."""
     if not text or text.startswith("0001-"):
         return Instant(0)
@@ -492,12 +492,12 @@ def _offset(text: str) -> int:
     return sign(int(hours) * 3600 + int(minutes) * 60)
 
 
-def task_of(summary: Mapping[str, Any]) -> str:
+def task_id_of(summary: Mapping[str, Any]) -> str:
     """The task of one entry of ``GET /containers/json``, "" when it is not swarmlet's."""
     return str((summary.get("Labels") or {}).get(TASK_LABEL, ""))
 
 
-def stranger(summary: Mapping[str, Any]) -> tuple[str, str, str]:
+def orphan_slot(summary: Mapping[str, Any]) -> tuple[str, str, str]:
     """``(service id, service name, slot or node)`` of a listed container, from its labels."""
     marks = summary.get("Labels") or {}
     service = marks.get(f"{_SWARM_PREFIX}service.name", "")

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import ClassVar, Final
 
 from swarmlet.clock import SECOND
-from swarmlet.engine.convert import instant
+from swarmlet.engine.convert import parse_instant
 from swarmlet.engine.request import EngineRequest, Json
 from swarmlet.engine.versions import ApiVersion
 from swarmlet.model.networks import MTU
@@ -122,7 +122,7 @@ class PodmanDialect(EngineDialect):
         Podman shows 0, and as its end that of an earlier run, or none.
         """
         state = details["State"]
-        started_at, finished_at = (instant(state[key]) for key in ("StartedAt", "FinishedAt"))
+        started_at, finished_at = (parse_instant(state[key]) for key in ("StartedAt", "FinishedAt"))
         if state["Status"] != "exited" or finished_at >= started_at - _LATE_START:
             return details
         return details | {"State": state | {"ExitCode": 255, "FinishedAt": ""}}
@@ -173,12 +173,12 @@ class PodmanDialect(EngineDialect):
         }
 
 
-def of(server: str) -> EngineDialect:
+def detect_dialect(server: str) -> EngineDialect:
     """By the header ``Server`` of any answer."""
     return PodmanDialect() if server.startswith("Libpod/") else EngineDialect()
 
 
-def unit(socket: Path) -> str:
+def systemd_unit(socket: Path) -> str:
     """The unit of systemd that is to answer at a socket, as long as nobody does."""
     return "podman.socket" if "podman" in str(socket) else "docker"
 

@@ -20,9 +20,9 @@ import trio
 from swarmlet.clock import Seconds
 from swarmlet.engine import convert
 from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.joining import join
+from swarmlet.engine.joining import splice
 from swarmlet.engine.tunnel import CHUNK, Connector
-from swarmlet.engine.versions import clamp, dotted, parse_version
+from swarmlet.engine.versions import clamp, format_version, parse_version
 from swarmlet.errors import InvalidInput, NotAllowed, NotFound, SwarmletError
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.naming import STACK_LABEL
@@ -134,7 +134,7 @@ class RemoteEngineProxy:
                 version = version and clamp(version, await self._gate.versions())
                 engine = await self._gate.connect()
             if version is not None:
-                target = f"/v{dotted(version)}{target}"
+                target = f"/v{format_version(version)}{target}"
         except SwarmletError as exc:
             await _refuse(stream, exc)
             return
@@ -144,7 +144,7 @@ class RemoteEngineProxy:
             close_header = "" if _RAW.search(path) else "Connection: close\r\n"
             line = f"{method} {target} HTTP/1.1\r\n{close_header}"
             await engine.send_all(line.encode("latin-1") + rest)
-            await join(stream, engine)
+            await splice(stream, engine)
         finally:
             await trio.aclose_forcefully(engine)
 
@@ -161,7 +161,7 @@ class RemoteEngineProxy:
             container = msgspec.convert(
                 await self._engine.command(container), _ExecBody
             ).ContainerID
-        if not convert.container(await self._engine.inspect(container)).task_id:
+        if not convert.parse_container(await self._engine.inspect(container)).task_id:
             raise NotFound(f"No such container: {container}")
 
     async def _check_volume(self, name: str | None) -> None:

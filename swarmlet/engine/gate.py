@@ -26,7 +26,7 @@ from swarmlet.engine.versions import (
     ApiVersion,
     EngineVersions,
     clamp,
-    dotted,
+    format_version,
     parse_version,
 )
 from swarmlet.errors import (
@@ -110,12 +110,12 @@ class EngineHttpClient:
     @property
     def api_version(self) -> str:
         """The API version that swarmlet's own calls use (``1.41``), "" before the first one."""
-        return dotted(clamp(NEWEST_API, self._versions)) if self._versions else ""
+        return format_version(clamp(NEWEST_API, self._versions)) if self._versions else ""
 
     @property
     def dialect(self) -> EngineDialect:
         """How the engine that answered last differs from others."""
-        return dialect.of(dict(self._release).get(b"server", b"").decode("latin-1"))
+        return dialect.detect_dialect(dict(self._release).get(b"server", b"").decode("latin-1"))
 
     async def versions(self, within: Seconds = _PING_SECONDS) -> EngineVersions:
         """What the engine speaks; asked once for each release of it that answers.
@@ -140,7 +140,7 @@ class EngineHttpClient:
         if newest < OLDEST_API:
             raise EngineError(
                 f"the Docker Engine offers API {reported.ApiVersion}, "
-                f"swarmlet needs {dotted(OLDEST_API)} (Docker 20.10) or newer",
+                f"swarmlet needs {format_version(OLDEST_API)} (Docker 20.10) or newer",
                 status=400,
             )
         return EngineVersions(
@@ -245,7 +245,7 @@ class EngineHttpClient:
         target = request.path + (f"?{urlencode(request.query)}" if request.query else "")
         if request.version is not None:
             versions = await self.versions(request.silence)
-            target = f"/v{dotted(clamp(request.version, versions))}{target}"
+            target = f"/v{format_version(clamp(request.version, versions))}{target}"
         content = b"" if request.body is None else msgspec.json.encode(request.body)
         headers = {"Host": "docker", **(request.headers or {})}
         if request.method != "GET":

@@ -17,7 +17,7 @@ _NONE: Final = ("host", "none", "container:")
 _WILDCARDS: Final = frozenset({"", "0.0.0.0"})  # noqa: S104 - compared, not listened on
 
 
-def taken(
+def find_port_conflict(
     host_config: Mapping[str, Json], services: Sequence[ServiceRecord]
 ) -> tuple[str, ServiceRecord] | None:
     """The first port (``ADDRESS:PORT``) that a service has already, and which.

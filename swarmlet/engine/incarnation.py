@@ -29,7 +29,7 @@ class Incarnation(msgspec.Struct, frozen=True):
     started_at: Instant
 
 
-def read(peer: bytes) -> Incarnation:
+def engine_incarnation(peer: bytes) -> Incarnation:
     """Name the engine whose socket has these peer credentials."""
     boot = _boot()
     pid, _, _ = UCRED.unpack(peer)
@@ -44,7 +44,7 @@ def read(peer: bytes) -> Incarnation:
     )
 
 
-def of_host() -> Incarnation:
+def host_incarnation() -> Incarnation:
     """Name the life of this host."""
     return Incarnation(name=_boot(), started_at=_boot_offset_to_instant(0))
 

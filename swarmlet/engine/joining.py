@@ -22,7 +22,7 @@ class _CopyResult(enum.Enum):
     TARGET_BROKE = enum.auto()
 
 
-async def join(client: Stream, engine: Stream) -> None:
+async def splice(client: Stream, engine: Stream) -> None:
     """Copy both ways until both sides have ended, or one is broken.
 
     A connection that breaks is no end of what is sent over it, and not passed on as one: the caller

@@ -53,7 +53,7 @@ def network_body(
     }
 
 
-def fits(network: Json, record: NetworkRecord, bridge: str) -> bool:
+def network_matches(network: Json, record: NetworkRecord, bridge: str) -> bool:
     """Whether the engine's network is the one that :func:`network_body` asks for."""
     pools = (network.get("IPAM") or {}).get("Config") or [{}]
     options = network.get("Options") or {}
@@ -65,12 +65,12 @@ def fits(network: Json, record: NetworkRecord, bridge: str) -> bool:
     )
 
 
-def mtu(network: Json) -> str:
+def network_mtu(network: Json) -> str:
     """The size of packets that an engine's network was made for, "" if it does not say."""
     return str((network.get("Options") or {}).get(MTU, ""))
 
 
-def plugged(container: Json) -> dict[str, tuple[str, str]]:
+def container_endpoints(container: Json) -> dict[str, tuple[str, str]]:
     """What the engine gave a container, by its networks' identifiers: IPv4 and hardware addresses.
 
     Of a container as it is listed or inspected. What is not plugged into a network is left out.
@@ -89,7 +89,7 @@ def plugged(container: Json) -> dict[str, tuple[str, str]]:
     }
 
 
-def process(details: Json) -> int:
+def container_pid(details: Json) -> int:
     """The process of a container, 0 if it has none."""
     state = details.get("State") or {}
     return int(state.get("Pid") or 0) if state.get("Running") else 0

@@ -70,7 +70,7 @@ _OPTIONS: Final = (
 )
 
 
-def of_query(method: str, path: str, query: str) -> list[ApiFeature]:
+def query_features(method: str, path: str, query: str) -> list[ApiFeature]:
     """What a request asks for outside its body. ``path`` is decoded, without a version."""
     request = f"{method} {path}"
     params = parse_qs(query)
@@ -81,7 +81,9 @@ def of_query(method: str, path: str, query: str) -> list[ApiFeature]:
     ]
 
 
-def ignored(features: Iterable[ApiFeature], client: ApiVersion, engine: ApiVersion) -> list[str]:
+def unsupported_features(
+    features: Iterable[ApiFeature], client: ApiVersion, engine: ApiVersion
+) -> list[str]:
     """What an engine would ignore though the client's version has it, each as a sentence."""
     return [
         f"{feature.what} needs Docker Engine {_RELEASES[feature.since]} or newer"
@@ -90,7 +92,7 @@ def ignored(features: Iterable[ApiFeature], client: ApiVersion, engine: ApiVersi
     ]
 
 
-def query_for(engine: ApiVersion, path: bytes, query: bytes) -> bytes:
+def translate_query(engine: ApiVersion, path: bytes, query: bytes) -> bytes:
     """A query with the words that an engine knows."""
     if path != b"/build/prune" or engine >= _RESERVES:
         return query

@@ -15,7 +15,7 @@ import h11
 import trio
 
 from swarmlet.clock import Seconds
-from swarmlet.engine.dialect import unit
+from swarmlet.engine.dialect import systemd_unit
 from swarmlet.errors import EngineUnavailable
 
 #: Bytes taken from a socket at once: the size of a pipe's buffer, past which nothing gets faster.
@@ -154,7 +154,7 @@ class EngineConnection:
 Connector = Callable[[], Awaitable[trio.abc.HalfCloseableStream]]
 
 
-def at_socket(path: str | Path) -> Callable[[], Awaitable[trio.SocketStream]]:
+def unix_connector(path: str | Path) -> Callable[[], Awaitable[trio.SocketStream]]:
     """How to connect to the engine that listens on a unix socket."""
 
     async def connect() -> trio.SocketStream:
@@ -163,7 +163,8 @@ def at_socket(path: str | Path) -> Callable[[], Awaitable[trio.SocketStream]]:
         except OSError as exc:
             raise EngineUnavailable(
                 f"cannot connect to the Docker Engine at {path}: {exc.strerror or exc}",
-                advice=f"start the engine (systemctl start {unit(Path(path))}); swarmlet then "
+                advice=f"start the engine (systemctl start {systemd_unit(Path(path))}); swarmlet "
+                "then "
                 "connects by itself",
             ) from exc
 

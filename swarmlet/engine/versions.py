@@ -36,6 +36,6 @@ def parse_version(text: str) -> ApiVersion:
     return int(major), int(minor)
 
 
-def dotted(version: ApiVersion) -> str:
+def format_version(version: ApiVersion) -> str:
     """(1, 41) as ``1.41``."""
     return "{}.{}".format(*version)

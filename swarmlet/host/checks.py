@@ -17,8 +17,8 @@ from swarmlet.model.networks import (
     NODE_ADDRESSES,
     NODE_POOL,
 )
-from swarmlet.model.sizes import amount
-from swarmlet.state.addresses import first_free_subnet, kept_clear
+from swarmlet.model.sizes import format_bytes
+from swarmlet.state.addresses import first_free_subnet, subnets_to_avoid
 
 OK: Final = "ok"
 WARNING: Final = "warning"
@@ -90,7 +90,7 @@ class CheckContext(NamedTuple):
 CheckOutcome = tuple[str, str, str] | None
 
 
-def judge(case: CheckContext, selected: Collection[str] = ()) -> list[HostCheckResult]:
+def run_checks(case: CheckContext, selected: Collection[str] = ()) -> list[HostCheckResult]:
     """Every check that says something, or only the ``selected`` ones."""
     return [
         HostCheckResult(name, *outcome)
@@ -99,28 +99,28 @@ def judge(case: CheckContext, selected: Collection[str] = ()) -> list[HostCheckR
     ]
 
 
-def hindrances(facts: HostFacts) -> list[HostCheckResult]:
+def blocking_problems(facts: HostFacts) -> list[HostCheckResult]:
     """What would keep this machine from being a node of any cluster."""
-    verdicts = judge(CheckContext(facts, Instant(0), ""), selected=_REQUIRED_CHECKS)
+    verdicts = run_checks(CheckContext(facts, Instant(0), ""), selected=_REQUIRED_CHECKS)
     return [verdict for verdict in verdicts if verdict.result == PROBLEM]
 
 
-def counted(results: Sequence[str]) -> str:
+def summarize_results(results: Sequence[str]) -> str:
     """``1 problem, 2 warnings``, or ``no problem``."""
     numbers = {kind: results.count(kind) for kind in (PROBLEM, WARNING)}
     parts = [f"{n} {kind}{'' if n == 1 else 's'}" for kind, n in numbers.items() if n]
     return ", ".join(parts) or "no problem"
 
 
-def say_address(*, installed: bool) -> str:
+def advertise_advice(*, installed: bool) -> str:
     """How a member gets another address, if the unit of swarmletd is installed, or not."""
     return (
         'set the address in /etc/swarmlet/swarmletd.toml: advertise_addr = "ADDRESS" (it is the '
-        f"--advertise-addr of swarmlet daemon); then {unit.restart(installed=installed)}"
+        f"--advertise-addr of swarmlet daemon); then {unit.restart_command(installed=installed)}"
     )
 
 
-def cannot_listen(address: str, reason: str, option: str = "--listen-addr") -> tuple[str, str]:
+def listen_failure(address: str, reason: str, option: str = "--listen-addr") -> tuple[str, str]:
     """That a port of ours is not to be had, and the way out."""
     return (
         f"cannot listen on {address}: {reason}",
@@ -155,7 +155,7 @@ def _programs(case: CheckContext) -> CheckOutcome:
     if missing := [name for name in PROGRAMS if name in case.facts.missing]:
         # Engines that make no rules of their own do without iptables, and so do we.
         result = WARNING if missing == ["iptables"] else PROBLEM
-        fix = packages.install(missing, case.facts.packager)
+        fix = packages.install_command(missing, case.facts.packager)
         return result, f"not installed: {', '.join(missing)}", fix
     return OK, f"{', '.join(PROGRAMS)} are installed", ""
 
@@ -192,7 +192,7 @@ def _wireguard(case: CheckContext) -> CheckOutcome:
     required = ["wg"] if in_kernel else list(WIREGUARD)
     if missing := [name for name in required if name in case.facts.missing]:
         detail = f"not installed: {', '.join(missing)}; encrypted networks need it"
-        return WARNING, detail, packages.install(missing, case.facts.packager)
+        return WARNING, detail, packages.install_command(missing, case.facts.packager)
     if in_kernel:
         return OK, "the kernel has WireGuard", ""
     return OK, "wireguard-go is used, because the kernel has no WireGuard", ""
@@ -247,14 +247,14 @@ def _disk(case: CheckContext) -> CheckOutcome:
 def _format_free(disk: DiskFacts) -> str:
     if 0 <= disk.files < FEW_FILES:
         return f"room for {disk.files} more files"
-    return f"{amount(disk.free)} left"
+    return f"{format_bytes(disk.free)} left"
 
 
 def _memory(case: CheckContext) -> CheckOutcome:
     facts = case.facts
     if not facts.memory:
         return None
-    detail = f"{amount(facts.memory_free)} of {amount(facts.memory)} are free"
+    detail = f"{format_bytes(facts.memory_free)} of {format_bytes(facts.memory)} are free"
     if facts.memory_free < LOW_MEMORY:
         fix = "run less on this machine, or move its tasks away: swarmlet node drain NODE"
         return WARNING, detail, fix
@@ -325,7 +325,7 @@ def _port(case: CheckContext, port: PortFacts, protocol: str, option: str) -> Ch
         return OK, f"this node uses {port.number}/{protocol}", ""
     if port.taken_by:
         port_name = f"{port.number}/{protocol}"
-        return PROBLEM, *cannot_listen(port_name, f"{port.taken_by} uses it", option)
+        return PROBLEM, *listen_failure(port_name, f"{port.taken_by} uses it", option)
     return OK, f"{port.number}/{protocol} is free", ""
 
 
@@ -375,7 +375,7 @@ def _addresses(case: CheckContext) -> CheckOutcome:
         return PROBLEM, detail, fix
     pools = facts.pools or DEFAULT_POOLS
     pool_list = ", ".join(pools)
-    clear = kept_clear(pools, DEFAULT_SUBNET_SIZE, facts.subnets)
+    clear = subnets_to_avoid(pools, DEFAULT_SUBNET_SIZE, facts.subnets)
     is_member = facts.member.inside
     fix = (
         "choose the subnet of each new network: swarmlet network create --subnet SUBNET NAME"
@@ -402,7 +402,7 @@ def _addresses(case: CheckContext) -> CheckOutcome:
 
 
 def _log(case: CheckContext) -> str:
-    return f"{unit.log(installed=case.facts.unit)} says why"
+    return f"{unit.log_command(installed=case.facts.unit)} says why"
 
 
 def _daemon(case: CheckContext) -> CheckOutcome:
@@ -428,7 +428,11 @@ def _daemon(case: CheckContext) -> CheckOutcome:
             f"swarmletd has version {facts.daemon}, but this command line has version "
             f"{case.version}"
         )
-        return WARNING, detail, f"{unit.restart(installed=facts.unit)} (no container is touched)"
+        return (
+            WARNING,
+            detail,
+            f"{unit.restart_command(installed=facts.unit)} (no container is touched)",
+        )
     return OK, f"swarmletd {facts.daemon} answers", ""
 
 
@@ -444,7 +448,7 @@ def _membership(case: CheckContext) -> CheckOutcome:
 def _advertised_address(case: CheckContext) -> CheckOutcome:
     member = case.facts.member
     if member.address_trouble:
-        return PROBLEM, member.address_trouble, say_address(installed=case.facts.unit)
+        return PROBLEM, member.address_trouble, advertise_advice(installed=case.facts.unit)
     return (OK, f"other nodes reach this node at {member.address}", "") if member.address else None
 
 

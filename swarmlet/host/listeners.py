@@ -36,19 +36,19 @@ class ListeningSocket(NamedTuple):
     inode: str
 
 
-async def tell(stream: trio.abc.SendStream) -> None:
+async def send_listeners(stream: trio.abc.SendStream) -> None:
     """Say who listens, to whoever asks this node."""
-    await stream.send_all(msgspec.json.encode(await trio.to_thread.run_sync(listeners)))
+    await stream.send_all(msgspec.json.encode(await trio.to_thread.run_sync(list_listeners)))
 
 
-def listeners() -> tuple[Listener, ...]:
+def list_listeners() -> tuple[Listener, ...]:
     """Those of this host, without what containers have; it takes some milliseconds."""
     sockets = set[ListeningSocket]()
     for protocol in _OPEN:
         for family in ("", "6"):
             with suppress(OSError):
                 table = Path(f"/proc/net/{protocol}{family}").read_text("ascii")
-                sockets.update(bound(table, protocol))
+                sockets.update(parse_sockets(table, protocol))
     programs = _programs({sock.inode for sock in sockets})
     unique = {
         Listener(sock.protocol, sock.port, programs.get(sock.inode, _KERNEL), sock.address)
@@ -73,7 +73,7 @@ def _is_for_containers(listener: Listener) -> bool:
     )
 
 
-def bound(table: str, protocol: str) -> Iterator[ListeningSocket]:
+def parse_sockets(table: str, protocol: str) -> Iterator[ListeningSocket]:
     """Read ``/proc/net/tcp`` or its like. What is bound to an IPv6 address is in nobody's way."""
     for line in table.splitlines()[1:]:
         fields = line.split()

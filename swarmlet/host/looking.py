@@ -18,7 +18,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet import packages, unit
-from swarmlet.agent.subnets import node_like_addresses, own_subnets
+from swarmlet.agent.subnets import addresses_in_vtep_range, own_subnets
 from swarmlet.config import DaemonConfig
 from swarmlet.engine import dialect
 from swarmlet.engine.client import Engine
@@ -30,11 +30,11 @@ from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
 from swarmlet.net.commands import CommandRunner
 from swarmlet.net.facts import HostNetworkFacts
-from swarmlet.net.firewall import packets
-from swarmlet.net.foreign_firewalls import refusals
+from swarmlet.net.firewall import required_packets
+from swarmlet.net.foreign_firewalls import find_firewall_blocks
 from swarmlet.net.nft import LIBRARY, open_nft
-from swarmlet.net.plan import plan
-from swarmlet.net.ruleset import replacement
+from swarmlet.net.plan import build_plan
+from swarmlet.net.ruleset import replace_script
 
 #: Where root finds programs; a user's PATH may lack the latter two.
 _PATH: Final = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
@@ -62,7 +62,7 @@ _TIMEX_BYTES: Final = 512
 _LISTENING: Final = "0A"
 
 
-async def essentials(
+async def gather_essential_facts(
     engine: Engine, state_dir: Path, *, data_port: int = DEFAULT_DATA_PORT
 ) -> HostFacts:
     """What no node can do without, and little more: ``init`` and ``join`` wait for it.
@@ -73,12 +73,12 @@ async def essentials(
     return await trio.to_thread.run_sync(_essential_facts, engine_facts, state_dir, data_port)
 
 
-async def look_alone(config: DaemonConfig) -> HostFacts:
+async def gather_facts_offline(config: DaemonConfig) -> HostFacts:
     """The same where no daemon answers, by the settings that it would have."""
-    return await look(Engine(config.engine_socket), Path(config.state_dir))
+    return await gather_facts(Engine(config.engine_socket), Path(config.state_dir))
 
 
-async def look(
+async def gather_facts(
     engine: Engine,
     state_dir: Path,
     *,
@@ -86,7 +86,7 @@ async def look(
     data_port: int = DEFAULT_DATA_PORT,
 ) -> HostFacts:
     """Everything about the machine; its part in a cluster is for the daemon to add."""
-    facts = await essentials(engine, state_dir, data_port=data_port)
+    facts = await gather_essential_facts(engine, state_dir, data_port=data_port)
     blocked, suspects = await _firewalls(control_port, data_port)
     rest = await trio.to_thread.run_sync(_rest, facts, control_port)
     return replace(rest, refusals=blocked, suspects=suspects)
@@ -94,14 +94,14 @@ async def look(
 
 async def _engine_facts(engine: Engine) -> EngineFacts:
     """What the engine says of itself, or why it says nothing."""
-    serving = dialect.unit(engine.socket_path)
+    serving = dialect.systemd_unit(engine.socket_path)
     if not engine.socket_path.exists() and serving != "docker":
         return EngineFacts(
             error=f"cannot reach the engine: there is no {engine.socket_path}",
             advice=f"install it, then run sudo systemctl enable --now {serving}",
         )
     if not engine.socket_path.exists():
-        docker = packages.install(["dockerd"], packages.manager())
+        docker = packages.install_command(["dockerd"], packages.detect_package_manager())
         return EngineFacts(
             error=f"cannot reach the Docker Engine: there is no {engine.socket_path}",
             advice=f"if Docker is not installed, run {docker}; if it is, "
@@ -146,10 +146,10 @@ def _essential_facts(engine: EngineFacts, state_dir: Path, data_port: int) -> Ho
             number=data_port, taken_by=_owner("udp", data_port) if data_port else ""
         ),
         disks=tuple(_disks(filter(None, (str(state_dir), engine.root_dir)))),
-        taken_addresses=node_like_addresses(),
+        taken_addresses=addresses_in_vtep_range(),
         remains=_has_member(state_dir),
-        unit=unit.installed(),
-        packager=packages.manager(),
+        unit=unit.is_installed(),
+        packager=packages.detect_package_manager(),
     )
 
 
@@ -188,7 +188,9 @@ def _missing_programs(programs: Iterable[str]) -> tuple[str, ...]:
 
 def _try_kernel() -> dict[str, str] | None:
     """What the kernel does not make, and what was said; None where nothing can be tried."""
-    rules = replacement(plan(ForwardingTables(me=1), HostNetworkFacts(underlay="eth0")).rules)
+    rules = replace_script(
+        build_plan(ForwardingTables(me=1), HostNetworkFacts(underlay="eth0")).rules
+    )
     try:
         done = subprocess.run(  # noqa: S603  # no shell of ours: a text that does not change
             ["unshare", "--net", "sh", "-c", _TRIAL],  # noqa: S607  # by PATH, as all programs
@@ -201,10 +203,10 @@ def _try_kernel() -> dict[str, str] | None:
         )
     except (OSError, subprocess.TimeoutExpired):
         return None
-    return outcome(done.stdout)
+    return parse_probe_output(done.stdout)
 
 
-def outcome(printed: str) -> dict[str, str] | None:
+def parse_probe_output(printed: str) -> dict[str, str] | None:
     """Read what the trial printed; None if it did not come to its end."""
     *failures, end = printed.split("\036")
     if end != "done":
@@ -217,9 +219,9 @@ async def _firewalls(
     control_port: int, data_port: int
 ) -> tuple[tuple[FirewallBlock, ...], tuple[str, ...]]:
     """Who refuses, or may refuse, what comes from other nodes; nobody where it cannot be read."""
-    samples = packets(data_port=data_port, control_port=control_port, underlay="")
+    samples = required_packets(data_port=data_port, control_port=control_port, underlay="")
     try:
-        return await refusals(open_nft(CommandRunner()), samples)
+        return await find_firewall_blocks(open_nft(CommandRunner()), samples)
     except ForwardingFailed:
         return (), ()
 
@@ -227,13 +229,13 @@ async def _firewalls(
 def _owner(protocol: str, number: int) -> str:
     """The program that has a port, or nothing. VXLAN devices share theirs, and are no programs."""
     tables = (_read(f"/proc/net/{protocol}{family}") for family in ("", "6"))
-    inode = next(filter(None, (holder(table, protocol, number) for table in tables)), "")
+    inode = next(filter(None, (find_socket_inode(table, protocol, number) for table in tables)), "")
     if not inode:
         return ""
     return _program(inode) or ("" if protocol == "udp" else "another program")
 
 
-def holder(table: str, protocol: str, number: int) -> str:
+def find_socket_inode(table: str, protocol: str, number: int) -> str:
     """The inode of the socket that has a port, by ``/proc/net/tcp`` and its like; or nothing."""
     for line in table.splitlines()[1:]:
         fields = line.split()

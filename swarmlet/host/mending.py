@@ -30,7 +30,7 @@ class FixFailed(SwarmletError):
     code = "not-mended"
 
 
-def ip_forward(file: Path = SYSCTL_FILE, setting: Path = _IP_FORWARD) -> str:
+def enable_ip_forward(file: Path = SYSCTL_FILE, setting: Path = _IP_FORWARD) -> str:
     """Let the kernel pass packets on, now and after each boot."""
     try:
         file.write_text("# By swarmlet doctor --fix ip-forward.\nnet.ipv4.ip_forward = 1\n")
@@ -71,7 +71,7 @@ def detect_engine(config_file: Path) -> str:
 def engine_unit(config_file: Path, environ: Mapping[str, str]) -> str:
     """The full name of the systemd unit that serves the engine's socket."""
     # The package podman-docker makes Docker's socket a link to Podman's.
-    name = dialect.unit(Path(load({}, environ, config_file).config.engine_socket).resolve())
+    name = dialect.systemd_unit(Path(load({}, environ, config_file).config.engine_socket).resolve())
     return name if "." in name else f"{name}.service"
 
 
@@ -82,9 +82,10 @@ def _engine() -> str:
 
 
 def _daemon() -> str:
-    if not unit.installed():
+    if not unit.is_installed():
         raise FixFailed(
-            "this machine has no service swarmletd", advice=f"run sudo {unit.program()} install"
+            "this machine has no service swarmletd",
+            advice=f"run sudo {unit.program_path()} install",
         )
     _run("systemctl", "enable", "swarmletd.service")
     _run("systemctl", "restart", "swarmletd.service")  # it may hang, and no container is touched
@@ -117,7 +118,7 @@ _BY_HAND: Final = (
 #: What mends a check, by the check's name; it returns what it did. Raises FixFailed.
 MENDERS: Final[Mapping[str, Callable[[], str]]] = {
     "engine": _engine,
-    "ip-forward": ip_forward,
+    "ip-forward": enable_ip_forward,
     "clock": _clock,
     "daemon": _daemon,
 }

@@ -41,7 +41,7 @@ class Divergence(NamedTuple):
     sure: bool
 
 
-def judge(digests: Mapping[str, bytes], leader: str, *, voters: int) -> Divergence:
+def find_divergence(digests: Mapping[str, bytes], leader: str, *, voters: int) -> Divergence:
     """Find managers that differ; ``voters`` counts those as well that did not answer."""
     common, count = Counter(digests.values()).most_common(1)[0]
     has_majority = 2 * count > voters
@@ -98,7 +98,7 @@ class ConsistencyChecker:
         async with trio.open_nursery() as nursery:
             for other in others:
                 nursery.start_soon(self._fetch_digest, other, index, digests)
-        verdict = judge(digests, self._own_id, voters=len(voters))
+        verdict = find_divergence(digests, self._own_id, voters=len(voters))
         await self._settle(digests, verdict)
         pending = verdict.sure and verdict.odd - self._resynced_members
         if len(digests) == len(others) + 1 and not pending:

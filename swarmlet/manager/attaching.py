@@ -51,7 +51,9 @@ class AttachmentHandler:
                 )
                 return Done()
             case TellContainers():
-                await self._proposer.propose(*hearing.observations(caller.node_id, request.reports))
+                await self._proposer.propose(
+                    *hearing.container_report_commands(caller.node_id, request.reports)
+                )
                 return Done()
             case AskContainers():
                 await self._proposer.barrier()
@@ -65,10 +67,10 @@ class AttachmentHandler:
 
     def _network(self, reference: str) -> NetworkRecord | None:
         network = lookup.find_network(self._replica.view, reference)
-        return forwarding.network(network) if network else None
+        return forwarding.network_record(network) if network else None
 
     async def _attach(self, request: AskAttach, node_id: str) -> ContainersAre:
-        command = hearing.attachment(node_id, request.container)
+        command = hearing.attach_command(node_id, request.container)
         container = command.container
         try:
             await self._proposer.propose(command)

@@ -17,19 +17,19 @@ from swarmlet.state.store import StoreView
 MAX_ASSIGNMENTS: Final = 4 << 20
 
 
-def managers(view: StoreView) -> tuple[Peer, ...]:
+def manager_peers(view: StoreView) -> tuple[Peer, ...]:
     """The managers that agents may turn to."""
     peers = [Peer(node.id, node.manager_addr) for node in view.nodes() if node.manager_addr]
     return tuple(sorted(peers, key=lambda peer: peer.id))
 
 
-def settings_of(view: StoreView) -> dict[Role, SessionSettings]:
+def session_settings(view: StoreView) -> dict[Role, SessionSettings]:
     """What agents are told, by the role that their node shall act in."""
     spec = view.cluster.spec if view.cluster else ClusterSpec()
     size = defaults.cluster_size(len(view.nodes()))
-    heartbeat = defaults.heartbeat(spec, size)
-    peers = managers(view)
-    due = ca_rotation.due(view.cluster) if view.cluster else None
+    heartbeat = defaults.heartbeat_period(spec, size)
+    peers = manager_peers(view)
+    due = ca_rotation.desired_credentials(view.cluster) if view.cluster else None
     return {
         role: SessionSettings(
             heartbeat=heartbeat, managers=peers, role=role, credentials=due, cluster_size=size
@@ -38,12 +38,12 @@ def settings_of(view: StoreView) -> dict[Role, SessionSettings]:
     }
 
 
-def sendable(task: Task) -> bool:
+def is_dispatchable(task: Task) -> bool:
     """A task that the scheduler has placed. One that is only preassigned still waits for it."""
     return task.status.state >= TaskState.ASSIGNED
 
 
-def assignment(view: StoreView, task: Task) -> Assignment:
+def build_assignment(view: StoreView, task: Task) -> Assignment:
     """What an agent needs to know of a task."""
     service = view.service(task.service_id)
     spec = task.spec if task.wanted or service is None else _with_time_to_stop(task.spec, service)
@@ -86,7 +86,7 @@ def _with_defaults(view: StoreView, spec: TaskSpec) -> TaskSpec:
     return replace(spec, log_driver=defaults.log_driver)
 
 
-def pieces(tasks: Sequence[Assignment]) -> Iterator[tuple[Assignment, ...]]:
+def chunk_assignments(tasks: Sequence[Assignment]) -> Iterator[tuple[Assignment, ...]]:
     """Tasks cut into messages that fit in a frame; one empty piece when there are none."""
     piece: list[Assignment] = []
     capacity = MAX_ASSIGNMENTS

@@ -122,7 +122,7 @@ class Dispatcher:
         self.hosts: dict[str, str] = {}
         self._started = trio.Event()
         self._stopped = False
-        self._settings = briefing.settings_of(replica.view)
+        self._settings = briefing.session_settings(replica.view)
         #: The commit of each node's newest report.
         self._last_report: dict[str, trio.Event] = {}
         self.sessions: dict[str, DispatcherSession] = {}
@@ -152,14 +152,14 @@ class Dispatcher:
         view = self._replica.view
         if reset or change.nodes or change.cluster:
             before = self._settings
-            settings = self._settings = briefing.settings_of(view)
+            settings = self._settings = briefing.session_settings(view)
             affected = self.sessions if reset or settings != before else change.nodes
             for session in filter(None, map(self.sessions.get, affected)):
                 node = view.node(session.node_id)
                 if node is None:
                     session.scope.cancel()  # removed: its next connection is told so
                 else:
-                    session.set_settings(settings[roles.acting_role(node)])
+                    session.set_settings(settings[roles.effective_role(node)])
 
     async def serve(
         self, stream: trio.abc.Stream, node_id: str, host: str, *, caller: str = ""
@@ -169,7 +169,7 @@ class Dispatcher:
         ``host`` is where others reach the node, ``caller`` where this connection comes from.
         """
         channel: Channel[AgentMessage] = Channel(
-            stream, AgentMessage, peer=node_id, salvage=hearing.salvaged
+            stream, AgentMessage, peer=node_id, salvage=hearing.decode_known_statuses
         )
         try:
             await self._serve(channel, node_id, host, caller or host)
@@ -272,7 +272,7 @@ class Dispatcher:
         if node is None:
             await session.channel.send(_REMOVED)
             return
-        settings = briefing.settings_of(view)[roles.acting_role(node)]
+        settings = briefing.session_settings(view)[roles.effective_role(node)]
         session.set_settings(settings)
         await session.channel.send(
             Welcome(
@@ -336,7 +336,7 @@ class Dispatcher:
         self, session: DispatcherSession, description: NodeDescription, nursery: trio.Nursery
     ) -> None:
         """Take what a node says of itself. Raises RemoteProtocolError."""
-        hearing.check_description(description, session.node_id)
+        hearing.validate_description(description, session.node_id)
         session.described = description
         if not session.describing:
             nursery.start_soon(self._describe, session)
@@ -413,7 +413,9 @@ class Dispatcher:
         previous = self._last_report.get(node_id)
         if previous is None or previous.is_set():  # otherwise the state is about to change
             report = hearing.without_recorded(view, report)
-        commits = [self._committer.submit(c) for c in hearing.commands(view, node_id, report)]
+        commits = [
+            self._committer.submit(c) for c in hearing.report_commands(view, node_id, report)
+        ]
         if commits:
             self._last_report[node_id] = commits[-1]
             await commits[-1].wait()
@@ -476,7 +478,7 @@ class Dispatcher:
 async def _hello(channel: Channel[AgentMessage]) -> Hello:
     """The first message of a session. Raises ConnectionLost or RemoteProtocolError."""
     with trio.move_on_after(HELLO_TIMEOUT):
-        return hearing.checked_hello(await channel.receive(), channel.peer)
+        return hearing.validate_hello(await channel.receive(), channel.peer)
     raise ConnectionLost(f"{channel.peer} did not say hello in time")
 
 

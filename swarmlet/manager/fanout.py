@@ -21,7 +21,7 @@ from swarmlet.manager.withdrawals import DrainTracker
 from swarmlet.model.objects import NodeState, Task
 from swarmlet.pacing import Pacer
 from swarmlet.rpc.messages import SessionMessage, SessionSettings
-from swarmlet.state.store import StoreView, everything
+from swarmlet.state.store import StoreView, full_change_set
 
 log = structlog.get_logger()
 
@@ -181,7 +181,7 @@ class Fanout:
             return
         change, reset = self._watch.take()
         if reset:
-            change = everything(view)
+            change = full_change_set(view)
             self._other_backlog.update(self._table.records)
         self._task_backlog.update(change.tasks)
         self._other_backlog.update(

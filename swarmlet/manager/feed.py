@@ -227,7 +227,7 @@ class ForwardingSync:
 
 
 def _encode(view: StoreView, ident: str, exposure: tuple[str, ...]) -> EncodedRecord | None:
-    record = forwarding.record(view, ident)
+    record = forwarding.find_record(view, ident)
     if record is None:
         return None
     topics = forwarding.topics(view, record)

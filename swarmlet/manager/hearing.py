@@ -41,11 +41,11 @@ MAX_NAME: Final = 255
 _IDENT: Final = re.compile(r"[0-9a-z]{25}")
 
 
-def checked_hello(message: AgentMessage, peer: str) -> Hello:
+def validate_hello(message: AgentMessage, peer: str) -> Hello:
     """The first message of a session, if it is one. Raises RemoteProtocolError."""
     if not isinstance(message, Hello):
         raise RemoteProtocolError(f"{peer} did not say hello")
-    check_description(message.description, peer)
+    validate_description(message.description, peer)
     if not 0 < message.listen_port < 65_536:
         raise RemoteProtocolError(f"{peer} sent an invalid port: {message.listen_port}")
     if message.addr and not _is_address(message.addr):
@@ -60,7 +60,7 @@ def _is_address(text: str) -> bool:
         return False
 
 
-def check_description(description: NodeDescription, peer: str) -> None:
+def validate_description(description: NodeDescription, peer: str) -> None:
     """Refuse one that is too long. Raises RemoteProtocolError."""
     if _size(description) > MAX_DESCRIPTION:
         raise RemoteProtocolError(f"{peer} sent a description that is too long")
@@ -96,7 +96,7 @@ class _Statuses(msgspec.Struct, tag="Report"):
     statuses: tuple[tuple[str, msgspec.Raw], ...]
 
 
-def salvaged(message: bytes) -> StatusReport | None:
+def decode_known_statuses(message: bytes) -> StatusReport | None:
     """A report without the statuses that only a later release understands.
 
     An agent repeats what is not acknowledged: as a whole it would keep all others back for ever.
@@ -128,7 +128,7 @@ def without_recorded(view: StoreView, report: StatusReport) -> StatusReport:
     return replace(report, statuses=tuple(changed))
 
 
-def commands(view: StoreView, node_id: str, report: StatusReport) -> list[ReportTasks]:
+def report_commands(view: StoreView, node_id: str, report: StatusReport) -> list[ReportTasks]:
     """A report as commands that fit in the log, whatever the agent said: of its own tasks only."""
     reports = [
         TaskReport(id_, _truncate_status(_with_own_container(view, id_, status)))
@@ -163,7 +163,7 @@ def _truncate(text: str) -> str:
     return text.encode()[:MAX_TEXT].decode(errors="ignore")
 
 
-def attachment(node_id: str, requested: AttachedContainer) -> AttachContainer:
+def attach_command(node_id: str, requested: AttachedContainer) -> AttachContainer:
     """What a node asks for a container, as a command about its own. Raises InvalidInput."""
     container = AttachedContainer(
         id=requested.id,
@@ -184,7 +184,9 @@ def attachment(node_id: str, requested: AttachedContainer) -> AttachContainer:
     return AttachContainer(container=container)
 
 
-def observations(node_id: str, reports: Sequence[ContainerReport]) -> list[ReportContainers]:
+def container_report_commands(
+    node_id: str, reports: Sequence[ContainerReport]
+) -> list[ReportContainers]:
     """What a node says of its attached containers, as commands. Raises InvalidInput."""
     for report in reports:
         if max(len(report.id), len(report.name), len(report.container_id)) > MAX_NAME:

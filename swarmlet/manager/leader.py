@@ -143,8 +143,8 @@ class Leader:
         services = orchestrator.Orchestrator(lambda: ids.new_id(self._rng), STEP_ITEMS)
         return [
             LoopSpec("orchestrator", services.update, services.decide, batch=SERVICES_PER_STEP),
-            LoopSpec("enforcer", dirty.nodes, enforcer.decide, batch=NODES_PER_STEP),
-            LoopSpec("reaper", dirty.slots, reaper.decide),
+            LoopSpec("enforcer", dirty.dirty_nodes, enforcer.decide, batch=NODES_PER_STEP),
+            LoopSpec("reaper", dirty.dirty_slots, reaper.decide),
             _succession(self._rng),
             _scheduler_rule(TaskQueue()),
         ]
@@ -153,7 +153,7 @@ class Leader:
         """Have the cluster write the newest format as soon as all managers read it."""
         while self._replica.view.format < FORMAT:
             view = self._replica.view
-            level = min(formats.readable(view.nodes(), self.dispatcher.reads()), FORMAT)
+            level = min(formats.common_format(view.nodes(), self.dispatcher.reads()), FORMAT)
             if level > view.format:
                 with suppress(SwarmletError):
                     await self._proposer.adopt_format(level)

@@ -17,14 +17,14 @@ from msgspec.structs import replace
 
 from swarmlet.clock import Instant, WallClock
 from swarmlet.control.decision import Decision, DirtyKey, WakeupTimers
-from swarmlet.control.dirty import take_part
+from swarmlet.control.dirty import take_batch
 from swarmlet.errors import NoQuorum, SwarmletError
 from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica, Watch
 from swarmlet.model.objects import Task
 from swarmlet.pacing import Pacer
 from swarmlet.state.commands import AnyCommand, ChangeTasks, CreateTasks, DeleteTasks
-from swarmlet.state.store import ChangeSet, StoreView, everything
+from swarmlet.state.store import ChangeSet, StoreView, full_change_set
 
 log = structlog.get_logger()
 
@@ -135,11 +135,11 @@ class ReconcileLoop:
             change, reset = watch.take()
             backlog.merge(change)
             if reset:
-                backlog.merge(everything(view, tasks=False))
+                backlog.merge(full_change_set(view, tasks=False))
                 unseen[:] = view.tasks()
             backlog.tasks.update((task.id, task) for task in unseen[-PART_ITEMS:])
             del unseen[-PART_ITEMS:]
-            dirty.update(rule.dirty(view, take_part(view, backlog, PART_ITEMS)))
+            dirty.update(rule.dirty(view, take_batch(view, backlog, PART_ITEMS)))
             result = None
             if not backlog and not unseen:
                 dirty.update(alarms.due(now, rule.batch))
@@ -158,7 +158,7 @@ class ReconcileLoop:
     async def _propose(self, commands: Sequence[AnyCommand]) -> bool:
         """Whether all was accepted."""
         accepted = True
-        for batch in batches(commands):
+        for batch in split_batches(commands):
             try:
                 outcomes = await self._proposer.outcomes(*batch)
             except NoQuorum:
@@ -173,7 +173,7 @@ class ReconcileLoop:
         return accepted
 
 
-def batches(commands: Sequence[AnyCommand]) -> Iterator[tuple[AnyCommand, ...]]:
+def split_batches(commands: Sequence[AnyCommand]) -> Iterator[tuple[AnyCommand, ...]]:
     """Cut commands into proposals of at most MAX_ITEMS items each."""
     batch: list[AnyCommand] = []
     size = 0

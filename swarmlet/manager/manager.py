@@ -13,7 +13,7 @@ from swarmlet.control import roles
 from swarmlet.errors import FailedPrecondition, NotAllowed, SwarmletError, Unavailable
 from swarmlet.manager.agreement import ConsistencyChecker
 from swarmlet.manager.attaching import AttachmentHandler
-from swarmlet.manager.briefing import managers
+from swarmlet.manager.briefing import manager_peers
 from swarmlet.manager.dispatcher import DEFAULT_PORT
 from swarmlet.manager.leader import Leader
 from swarmlet.manager.links import ManagerConnectionPool, ManagerDialer
@@ -262,7 +262,7 @@ class Manager:
         ):
             node = self.replica.view.node(ident)
             if node is not None:
-                event = events.of_leader(node, self._now(), leads=leads)
+                event = events.leader_event(node, self._now(), leads=leads)
                 self.replica.chronicle.tell(event)
 
     async def _lead(self, scope: trio.CancelScope, previous: str) -> None:
@@ -317,7 +317,7 @@ class Manager:
 
     def _redirect(self) -> Redirect:
         view = self.replica.view
-        peers = managers(view)
+        peers = manager_peers(view)
         leader_id = self.member.leadership.leader
         leader = next((peer for peer in peers if peer.id == leader_id), None)
         is_self = leader is not None and leader.id == self.node_id
@@ -408,7 +408,7 @@ class Manager:
         if view.cluster is None:
             return True  # this member is new and knows nobody yet: the certificate must do
         node = view.node(node_id)
-        return node is not None and roles.acting_role(node) is Role.MANAGER
+        return node is not None and roles.effective_role(node) is Role.MANAGER
 
     async def _disconnect_former_managers(self) -> None:
         """End the streams of members that are managers no more, as soon as the state says so."""

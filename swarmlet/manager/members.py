@@ -26,8 +26,8 @@ from swarmlet.errors import (
     SwarmletError,
     Unavailable,
 )
-from swarmlet.manager.briefing import managers
-from swarmlet.manager.proposer import Proposer, written_anew
+from swarmlet.manager.briefing import manager_peers
+from swarmlet.manager.proposer import Proposer, retry_on_conflict
 from swarmlet.manager.replica import Replica
 from swarmlet.model import defaults, ids
 from swarmlet.model.objects import Cluster, JoinTokens, Node, NodeState, NodeStatus
@@ -165,7 +165,7 @@ class MembershipServer:
             role=role,
             cert=cert,
             ca=cluster.root_ca.cert,
-            managers=managers(self._replica.view),
+            managers=manager_peers(self._replica.view),
         )
 
     async def undo_failed_joins(self) -> None:
@@ -238,7 +238,7 @@ class MembershipServer:
                 await self._become_member(request, caller)
             case RemoveMember():
                 await self._remove_member(request.member)
-                await written_anew(lambda: self._retire(request.member))
+                await retry_on_conflict(lambda: self._retire(request.member))
             case LeaveRaft():
                 await self._ensure_removed(caller.node_id)
             case HandOver():
@@ -250,7 +250,7 @@ class MembershipServer:
     def demand_manager(self, caller: RemoteNode) -> None:
         """Refuse whoever is not a manager, by its certificate and by the store's word."""
         node = self._replica.view.node(caller.node_id)
-        trusted = node is not None and roles.acting_role(node) is Role.MANAGER
+        trusted = node is not None and roles.effective_role(node) is Role.MANAGER
         if caller.role is not Role.MANAGER or not trusted:
             raise NotAllowed(f"node {caller.node_id} is not a manager")
 
@@ -259,7 +259,7 @@ class MembershipServer:
         node = self._replica.view.node(caller.node_id)
         if node is None:
             raise NotAllowed("this node was removed from the cluster")
-        role = roles.acting_role(node)
+        role = roles.effective_role(node)
         cluster = self._cluster()
         cert = self._issue(cluster, request.csr, node.id, role)
         if node.role is not role:
@@ -339,9 +339,9 @@ class MembershipServer:
         """
         await self._proposer.barrier()
         for node in list(self._replica.view.nodes()):
-            if node.id != own_id and roles.acting_role(node) is Role.MANAGER:
-                await written_anew(partial(self._retire, node.id))
-        await written_anew(partial(self._become_sole_manager, own_id, addr))
+            if node.id != own_id and roles.effective_role(node) is Role.MANAGER:
+                await retry_on_conflict(partial(self._retire, node.id))
+        await retry_on_conflict(partial(self._become_sole_manager, own_id, addr))
 
     async def _become_sole_manager(self, own_id: str, addr: str) -> None:
         node = self._node(own_id)

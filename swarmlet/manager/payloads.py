@@ -54,7 +54,7 @@ class PayloadSync:
 
 def _payload_ids(task: Task | None) -> frozenset[str]:
     """A task that was placed needs its payloads until it has ended: its host may go down and up."""
-    if task is None or not briefing.sendable(task) or task.status.state.ended:
+    if task is None or not briefing.is_dispatchable(task) or task.status.state.ended:
         return frozenset()
     return payloads_of(task.spec.container)
 

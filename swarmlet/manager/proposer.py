@@ -248,7 +248,7 @@ def raise_refusal(refusal: Refusal) -> NoReturn:
     raise REFUSALS.get(refusal.code, FailedPrecondition)(refusal.message)
 
 
-async def written_anew(write: Callable[[], Awaitable[T]], *, tries: int = WRITE_TRIES) -> T:
+async def retry_on_conflict(write: Callable[[], Awaitable[T]], *, tries: int = WRITE_TRIES) -> T:
     """What ``write`` returns, which reads the state and changes it; again if others were faster.
 
     Raises OutOfSequence when the last of the tries is too late as well.

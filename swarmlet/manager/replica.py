@@ -67,7 +67,7 @@ class Replica:
         if not batch.commands:
             self._digest_checkpoint = index, snapshot.digest(self._store, _release_gil)
         for before, after in self._store.take_written():
-            self.chronicle.tell(events.of(before, after, batch.at))
+            self.chronicle.tell(events.object_event(before, after, batch.at))
         change = self._store.take_change()
         if change:
             for watch in self._watches:
@@ -76,7 +76,7 @@ class Replica:
 
     def snapshot(self) -> Callable[[], bytes]:
         """Freeze the state; the result encodes it."""
-        return snapshot.freeze(self._store, _release_gil)
+        return snapshot.snapshot_store(self._store, _release_gil)
 
     def take_marked(self) -> tuple[int, Callable[[], bytes]] | None:
         """The last entry without commands, and what computes a digest of the state there; once."""
@@ -85,9 +85,9 @@ class Replica:
 
     def load(self, state: bytes) -> None:
         """Replace the state."""
-        old, self._store = self._store, snapshot.thaw(state)
+        old, self._store = self._store, snapshot.restore_store(state)
         self._store.take_written()  # what is in a snapshot happened some time before
-        for event in events.between(old, self._store) if old.index else ():
+        for event in events.events_between(old, self._store) if old.index else ():
             self.chronicle.tell(event)
         change = self._store.take_change()
         for watch in self._watches:

@@ -109,7 +109,7 @@ class DispatcherSession:
         replaces = len(view.tasks_in_slot(task.slot_key)) > 1
         if replaces or task.id in self._sent or task.desired is not TaskState.RUNNING:
             self.touch(task.id)
-        elif briefing.sendable(task):
+        elif briefing.is_dispatchable(task):
             self._dirty[task.id] = None
             size = self._settings.cluster_size if self._settings else 0
             self._wake(self._assigned_at + min(START_SPACING * size, MAX_START_SPACING))
@@ -148,13 +148,15 @@ class DispatcherSession:
 
         ``holds`` says whether the node must not learn yet that a task is to stop.
         """
-        sendable = [t for t in view.tasks_on_node(self.node_id) if briefing.sendable(t)]
+        sendable = [t for t in view.tasks_on_node(self.node_id) if briefing.is_dispatchable(t)]
         deferred_ids = [task.id for task in sendable if holds(task.id)]
         tasks = [task for task in sendable if not holds(task.id)]
         self._sent = dict.fromkeys(deferred_ids, TaskState.RUNNING) | {
             t.id: t.desired for t in tasks
         }
-        first, *rest = briefing.pieces([briefing.assignment(view, task) for task in tasks])
+        first, *rest = briefing.chunk_assignments(
+            [briefing.build_assignment(view, task) for task in tasks]
+        )
         others = (*deferred_ids, *(task.task_id for piece in rest for task in piece))
         payloads = self._payloads.next(view, [task.id for task in sendable])
         return chain(
@@ -175,7 +177,9 @@ class DispatcherSession:
             messages.append(Assignments(full=False, gone=update.gone))
         if update.tasks:
             self._assigned_at = trio.current_time()
-            messages += [Assignments(full=False, tasks=p) for p in briefing.pieces(update.tasks)]
+            messages += [
+                Assignments(full=False, tasks=p) for p in briefing.chunk_assignments(update.tasks)
+            ]
         needs_records = any(task.attachments for task in update.tasks)
         if not needs_records and self._records_due > trio.current_time():
             return messages
@@ -200,7 +204,7 @@ class DispatcherSession:
             if task is None:
                 if self._sent.pop(task_id, None) is not None:
                     removed.append(task_id)
-            elif briefing.sendable(task) and self._sent.get(task_id) is not task.desired:
+            elif briefing.is_dispatchable(task) and self._sent.get(task_id) is not task.desired:
                 self._sent[task_id] = task.desired
-                tasks.append(briefing.assignment(view, task))
+                tasks.append(briefing.build_assignment(view, task))
         return Assignments(full=False, tasks=tuple(tasks), gone=tuple(removed))

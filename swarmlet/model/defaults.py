@@ -29,7 +29,7 @@ MONITOR: Final = Nanos(5 * SECOND)
 
 #: How long a task that an update waits for may stay in one state before it counts as failed: long
 #: enough for a large image on a slow line. The time that its health check and the end of its
-#: predecessor may take comes on top (see :func:`come_up_limit`).
+#: predecessor may take comes on top (see :func:`progress_timeout`).
 COME_UP: Final = Nanos(10 * 60 * SECOND)
 #: And then so much more: after a time without a quorum, news of it may be on the way.
 LAST_GRACE: Final = Nanos(30 * SECOND)
@@ -90,7 +90,7 @@ class UpdatePolicy(msgspec.Struct, frozen=True):
     start_first: bool
 
 
-def update_terms(config: UpdateConfig | None) -> UpdatePolicy:
+def update_policy(config: UpdateConfig | None) -> UpdatePolicy:
     """One task at a time, stop-first, watched for 5 s, paused by a failure; see UpdateConfig."""
     update = UpdateConfig(parallelism=1) if config is None else config
     return UpdatePolicy(
@@ -103,17 +103,17 @@ def update_terms(config: UpdateConfig | None) -> UpdatePolicy:
     )
 
 
-def drain(container: ContainerSpec) -> Nanos:
+def drain_period(container: ContainerSpec) -> Nanos:
     """How long the clients of a task that is to stop are waited for."""
     text = container.labels.get(DRAIN_LABEL, "")
     seconds = int(text) if text.isascii() and text.isdigit() else DEFAULT_DRAIN
     return Nanos(min(seconds, MAX_DRAIN) * SECOND)
 
 
-def come_up_limit(template: TaskSpec) -> Nanos:
+def progress_timeout(template: TaskSpec) -> Nanos:
     """How long a task may be on its way to RUNNING without any news of it."""
     container = template.container
-    limit = COME_UP + drain(container) + stop_grace(container)
+    limit = COME_UP + drain_period(container) + stop_grace(container)
     health = container.healthcheck
     if health is not None and health.test[:1] != ("NONE",):
         check_time = (health.interval or HEALTH_PERIOD) + (health.timeout or HEALTH_PERIOD)
@@ -153,7 +153,7 @@ def cluster_size(nodes: int) -> int:
     return nodes - nodes % SIZE_STEP
 
 
-def heartbeat(cluster: ClusterSpec, nodes: int = 0) -> Nanos:
+def heartbeat_period(cluster: ClusterSpec, nodes: int = 0) -> Nanos:
     """Time between two heartbeats of an agent; stretched in large clusters.
 
     Beats must not drown the leader.
@@ -169,12 +169,12 @@ def cert_expiry(cluster: ClusterSpec) -> Nanos:
     return Nanos(expiry) if expiry else CERT_EXPIRY
 
 
-def failure_times(cluster: ClusterSpec, nodes: int = 0) -> tuple[Nanos, Nanos]:
+def failure_timeouts(cluster: ClusterSpec, nodes: int = 0) -> tuple[Nanos, Nanos]:
     """Silence after which a node is (suspect, down). Never less than the heartbeat allows.
 
     One beat may be late without suspicion, so the periods scale with the heartbeat.
     """
-    beat = heartbeat(cluster, nodes)
+    beat = heartbeat_period(cluster, nodes)
     scale = beat / HEARTBEAT
     suspect = _seconds(cluster.labels.get(SUSPECT_LABEL), default=Nanos(int(SUSPECT_AFTER * scale)))
     down = _seconds(cluster.labels.get(DOWN_LABEL), default=Nanos(int(DOWN_AFTER * scale)))
@@ -188,7 +188,7 @@ def _seconds(text: str | None, *, default: Nanos) -> Nanos:
     return Nanos(int(float(text) * SECOND))  # validated when the label was set
 
 
-def normalized(spec: ServiceSpec) -> ServiceSpec:
+def normalize_spec(spec: ServiceSpec) -> ServiceSpec:
     """Fill what every reader needs to see: how many tasks, and types of ports and mounts."""
     mode = spec.mode
     if mode.replicated_job is not None:

@@ -33,7 +33,7 @@ class FieldDiff(NamedTuple):
     after: Json
 
 
-def differences(before: Json, after: Json, path: str = "") -> Iterator[FieldDiff]:
+def diff_specs(before: Json, after: Json, path: str = "") -> Iterator[FieldDiff]:
     """Each field in which two specs differ, at its depth. A spec may be None: it was not there."""
     if before == after:
         return
@@ -41,7 +41,7 @@ def differences(before: Json, after: Json, path: str = "") -> Iterator[FieldDiff
         before, after = before or {}, after or {}
         for key in sorted({*before, *after}):
             key_path = f"{path}.{key}" if path else key
-            yield from differences(before.get(key), after.get(key), key_path)
+            yield from diff_specs(before.get(key), after.get(key), key_path)
     elif path.rpartition(".")[2] in _ITEMS and isinstance(before or after, list):
         yield FieldDiff(path, *_without_common(before or [], after or []))
     else:

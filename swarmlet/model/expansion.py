@@ -83,25 +83,25 @@ def _texts(container: ContainerSpec) -> Iterator[tuple[str, str]]:
                 yield f"{path}.VolumeOptions.DriverConfig.Options.{name}", text
 
 
-def expanded(container: ContainerSpec, facts: TemplateContext) -> ContainerSpec:
+def expand_spec(container: ContainerSpec, facts: TemplateContext) -> ContainerSpec:
     """The spec with its templates filled in. Raises BadTemplate."""
     scope = TemplateScope(facts.fields)
     return replace(
         container,
-        hostname=fill(container.hostname, scope),
+        hostname=expand_text(container.hostname, scope),
         env=tuple(_entry(entry, scope) for entry in container.env),
         mounts=tuple(_mount(mount, scope) for mount in container.mounts),
     )
 
 
-def fill(text: str, scope: TemplateScope) -> str:
+def expand_text(text: str, scope: TemplateScope) -> str:
     """A text, filled in if it is a template. Raises BadTemplate."""
     return Template(text).fill(scope) if is_template(text) else text
 
 
 def _entry(entry: str, scope: TemplateScope) -> str:
     name, equals, text = entry.partition("=")
-    return f"{name}{equals}{fill(text, scope)}"
+    return f"{name}{equals}{expand_text(text, scope)}"
 
 
 def _mount(mount: Mount, scope: TemplateScope) -> Mount:
@@ -115,11 +115,11 @@ def _mount(mount: Mount, scope: TemplateScope) -> Mount:
         )
     return replace(
         mount,
-        source=fill(mount.source, scope),
-        target=fill(mount.target, scope),
+        source=expand_text(mount.source, scope),
+        target=expand_text(mount.target, scope),
         volume_options=volume,
     )
 
 
 def _expand_all(texts: Mapping[str, str], scope: TemplateScope) -> dict[str, str]:
-    return {name: fill(text, scope) for name, text in texts.items()}
+    return {name: expand_text(text, scope) for name, text in texts.items()}

@@ -18,7 +18,7 @@ _PREFIX: Final = "DOCKER_RESOURCE_"
 
 
 @functools.lru_cache(maxsize=1024)
-def amounts(resources: tuple[GenericResource, ...]) -> Mapping[str, int]:
+def count_by_kind(resources: tuple[GenericResource, ...]) -> Mapping[str, int]:
     """How many there are of each kind, none of them 0: a named one is one.
 
     Remembered: all tasks of a service ask for the same, and many nodes have the same.
@@ -65,7 +65,7 @@ class ResourceInventory:
 
         Of those that have names the first are chosen.
         """
-        requested_names = names(requests)
+        requested_names = named_resources(requests)
         if any(name.value not in self._names.get(name.kind, {}) for name in requested_names):
             return None
         # In the order of what was asked: every member must choose the same, in the same order.
@@ -75,7 +75,7 @@ class ResourceInventory:
             if request.named_resource_spec is not None
         ]
         numbers = tuple(request for request in requests if request.named_resource_spec is None)
-        for kind, count in amounts(numbers).items():
+        for kind, count in count_by_kind(numbers).items():
             free = (NamedResource(kind=kind, value=name) for name in self._names.get(kind, ()))
             selected = list(islice((name for name in free if name not in requested_names), count))
             claimed += [GenericResource(named_resource_spec=name) for name in selected]
@@ -88,7 +88,7 @@ class ResourceInventory:
         return tuple(claimed)
 
 
-def names(resources: Iterable[GenericResource]) -> frozenset[NamedResource]:
+def named_resources(resources: Iterable[GenericResource]) -> frozenset[NamedResource]:
     """The resources that have a name: two tasks never use one at a time."""
     return frozenset(
         resource.named_resource_spec
@@ -97,7 +97,7 @@ def names(resources: Iterable[GenericResource]) -> frozenset[NamedResource]:
     )
 
 
-def environment(resources: Iterable[GenericResource]) -> list[str]:
+def resource_env(resources: Iterable[GenericResource]) -> list[str]:
     """How a container learns what it has: ``DOCKER_RESOURCE_GPU=UUID1,UUID2``."""
     values: dict[str, list[str]] = {}
     for resource in resources:

@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from swarmlet.model.sizes import quoted, size
+from swarmlet.model.sizes import parse_size, quote_input
 
 PRIVILEGED: Final = "swarmlet.privileged"
 DEVICES: Final = "swarmlet.devices"
@@ -57,11 +57,11 @@ class HostAccess(NamedTuple):
 
 def _parse_bool(text: str) -> bool:
     if text not in {"true", "false"}:
-        raise ValueError(f"true or false is wanted, not {quoted(text)}")
+        raise ValueError(f"true or false is wanted, not {quote_input(text)}")
     return text == "true"
 
 
-def allowed(labels: Mapping[str, str]) -> bool:
+def is_allowed(labels: Mapping[str, str]) -> bool:
     """Whether the labels of a cluster let services have power over hosts."""
     return labels.get(ALLOWED) == "true"
 
@@ -72,14 +72,14 @@ def _devices(text: str) -> tuple[Device, ...]:
         fits = _DEVICE.fullmatch(part)
         if fits is None:
             raise ValueError(
-                f"/dev/x, /dev/x:/dev/y or /dev/x:/dev/y:rwm is wanted, not {quoted(part)}"
+                f"/dev/x, /dev/x:/dev/y or /dev/x:/dev/y:rwm is wanted, not {quote_input(part)}"
             )
         devices.append(Device(fits[1], fits[2] or fits[1], fits[3] or "rwm"))
     return tuple(devices)
 
 
 def _shm_size(text: str) -> int:
-    shm_bytes = size(text)
+    shm_bytes = parse_size(text)
     if not shm_bytes:
         raise ValueError("a size above 0 is wanted")
     return shm_bytes
@@ -101,7 +101,7 @@ def _security_option(text: str) -> str:
             return f"{name}={value}"
     raise ValueError(
         "no-new-privileges, seccomp=unconfined, apparmor=PROFILE or label=OPTION is wanted, "
-        f"not {quoted(text)}"
+        f"not {quote_input(text)}"
     )
 
 
@@ -109,7 +109,7 @@ def _gpus(text: str) -> int:
     if text == "all":
         return ALL_GPUS
     if not re.fullmatch(r"[1-9][0-9]{0,3}", text):
-        raise ValueError(f"all or a number is wanted, not {quoted(text)}")
+        raise ValueError(f"all or a number is wanted, not {quote_input(text)}")
     return int(text)
 
 
@@ -126,12 +126,12 @@ _READERS: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {
 }
 
 
-def of_labels(labels: Mapping[str, str]) -> dict[str, str]:
+def select_labels(labels: Mapping[str, str]) -> dict[str, str]:
     """Those labels that are about this."""
     return {label: labels[label] for label in _READERS if label in labels}
 
 
-def checked(label: str, text: str) -> str:
+def validate_label(label: str, text: str) -> str:
     """The value of a label as it is. Raises ValueError when it cannot be read."""
     _READERS[label][1](text)
     return text
@@ -139,19 +139,19 @@ def checked(label: str, text: str) -> str:
 
 def problems(labels: Mapping[str, str]) -> Iterator[tuple[str, str]]:
     """Each label that cannot be read, and why."""
-    for label, text in of_labels(labels).items():
+    for label, text in select_labels(labels).items():
         try:
-            checked(label, text)
+            validate_label(label, text)
         except ValueError as exc:
             yield label, str(exc)
 
 
-def read(labels: Mapping[str, str]) -> HostAccess:
+def parse_host_access(labels: Mapping[str, str]) -> HostAccess:
     """What the labels ask for. What cannot be read was never accepted, and grants nothing."""
     invalid = dict(problems(labels))
     fields: dict[str, Any] = {
         _READERS[label][0]: _READERS[label][1](text)
-        for label, text in of_labels(labels).items()
+        for label, text in select_labels(labels).items()
         if label not in invalid
     }
     return HostAccess(**fields)

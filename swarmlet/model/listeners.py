@@ -72,7 +72,7 @@ class PortConflict(NamedTuple):
         )
 
 
-def conflicts(
+def find_conflicts(
     ports: Collection[tuple[str, int]], hosts: Iterable[HostListeners], *, address: str = ""
 ) -> list[PortConflict]:
     """Who loses these ports (each a protocol and a number), published at one address or ("") all.

@@ -31,7 +31,7 @@ _WORDS: Final = {
 }
 
 
-def tagged(image: str) -> str:
+def familiar_image_name(image: str) -> str:
     """The name of an image as clients write it: without the default registry, and with a tag."""
     for hub in _HUB:
         if image.startswith(hub):

@@ -95,12 +95,12 @@ class NetworkSpec(Spec, frozen=True):
     def mtu(self) -> int:
         """The size of its largest packet, 0 for as much as fits; also if nobody can read it."""
         try:
-            return read_mtu(self.options.get(MTU, "0"))
+            return parse_mtu(self.options.get(MTU, "0"))
         except ValueError:
             return 0  # of a network from before it was looked at
 
 
-def read_mtu(text: str) -> int:
+def parse_mtu(text: str) -> int:
     """The value of that option, 0 for as much as fits. Raises ValueError."""
     if not (text.isascii() and text.isdigit()):
         raise ValueError(text)
@@ -131,7 +131,7 @@ def node_address(number: int, location: NodeAddressKind = NodeAddressKind.OVERLA
 _FIRST_ADDRESS: Final = int(ipaddress.IPv4Network(NODE_POOL)[0])
 
 
-def overlapping(subnet: str, others: list[str]) -> str:
+def find_overlap(subnet: str, others: list[str]) -> str:
     """The first of ``others`` that overlaps ``subnet``, or nothing."""
     network = ipaddress.IPv4Network(subnet)
     return next((o for o in others if network.overlaps(ipaddress.IPv4Network(o))), "")

@@ -14,7 +14,7 @@ _NOUNS: Final = (
 )
 
 
-def nickname(ident: str) -> str:
+def generate_name(ident: str) -> str:
     """``calm_otter``: one of some thousand names, the same for the same identifier."""
     adjectives, nouns = _ADJECTIVES.split(), _NOUNS.split()
     rest, noun_index = divmod(int(ident, 36), len(nouns))

@@ -24,7 +24,7 @@ class FieldProblem(msgspec.Struct, frozen=True):
         return f"{self.path}: {self.message}" if self.path else self.message
 
 
-def refuse(problems: Sequence[FieldProblem]) -> None:
+def raise_problems(problems: Sequence[FieldProblem]) -> None:
     """Raise InvalidInput with all problems in one message, if there are any."""
     if problems:
         raise InvalidInput("; ".join(str(problem) for problem in problems))
@@ -33,7 +33,7 @@ def refuse(problems: Sequence[FieldProblem]) -> None:
 FieldProblems = Iterator[FieldProblem]
 
 
-def only_if(condition: bool, path: str, message: str) -> FieldProblems:  # noqa: FBT001 - reads as a sentence
+def problem_if(condition: bool, path: str, message: str) -> FieldProblems:  # noqa: FBT001 - reads as a sentence
     """One problem, if it is one."""
     if condition:
         yield FieldProblem(path, message)
@@ -53,7 +53,7 @@ def name_problems(name: str) -> FieldProblems:
 
 def label_problems(path: str, labels: Labels) -> FieldProblems:
     """Problems of a set of labels."""
-    yield from only_if(any(not key.strip() for key in labels), path, "a label needs a name")
+    yield from problem_if(any(not key.strip() for key in labels), path, "a label needs a name")
 
 
 def api_name(struct: msgspec.Struct, field: str) -> str:
@@ -62,7 +62,7 @@ def api_name(struct: msgspec.Struct, field: str) -> str:
     return dict(names)[field]
 
 
-def whole(
+def integer_problems(
     path: str, struct: msgspec.Struct | None, *fields: str, option: str | None = None
 ) -> FieldProblems:
     """Numbers that must be whole, not negative and fit 63 bits.

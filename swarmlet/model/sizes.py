@@ -13,18 +13,18 @@ _UNITS: Final = ("B", "KiB", "MiB", "GiB", "TiB")
 SIZE_WORDS: Final = "a size such as 64M, 1.5G or a number of bytes"
 
 
-def size(text: str) -> int:
+def parse_size(text: str) -> int:
     """Bytes of ``64M``, ``1.5GiB``, ``4096``; powers of 1024, as Docker takes them."""
     match = _SIZE.fullmatch(text.strip())
     if match is None:
-        raise ValueError(f"{SIZE_WORDS} is wanted, not {quoted(text)}")
+        raise ValueError(f"{SIZE_WORDS} is wanted, not {quote_input(text)}")
     total = float(match[1]) * 1024 ** " kmgtp".index(match[2].lower() or " ")
     if total > LARGEST:
-        raise ValueError(f"{quoted(text)} is more than any machine has")
+        raise ValueError(f"{quote_input(text)} is more than any machine has")
     return int(total)
 
 
-def amount(size: float) -> str:
+def format_bytes(size: float) -> str:
     """Bytes as people read them: ``12B``, ``1.5GiB``."""
     power = 0
     while size >= 1024 and power < len(_UNITS) - 1:
@@ -32,6 +32,6 @@ def amount(size: float) -> str:
     return f"{round(size, 1 if size < 100 else None):g}{_UNITS[power]}"
 
 
-def quoted(text: str) -> str:
+def quote_input(text: str) -> str:
     """What the user wrote, cut to a sane length, for a message."""
     return f'"{text if len(text) <= 40 else text[:39] + "…"}"'

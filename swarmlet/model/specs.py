@@ -434,7 +434,7 @@ class ServiceSpec(Spec, frozen=True):
         template = self.task_template
         if self.joined != template.networks:
             template = replace(template, networks=self.joined)
-        access_labels = host_access.of_labels(self.labels)
+        access_labels = host_access.select_labels(self.labels)
         if access_labels:
             labelled = replace(template.container, labels=access_labels | template.container.labels)
             template = replace(template, container_spec=labelled)

@@ -18,11 +18,11 @@ from swarmlet.model.problems import (
     NOT_YET,
     FieldProblem,
     FieldProblems,
+    integer_problems,
     label_problems,
     name_problems,
-    only_if,
-    refuse,
-    whole,
+    problem_if,
+    raise_problems,
 )
 from swarmlet.model.specs import (
     ClusterSpec,
@@ -46,8 +46,8 @@ __all__ = [
     "FieldProblem",
     "cluster_problems",
     "node_problems",
-    "refuse",
-    "restart_doubt",
+    "raise_problems",
+    "restart_limit_warning",
     "service_change_problems",
     "service_problems",
     "service_warnings",
@@ -84,8 +84,10 @@ def service_change_problems(old: ServiceSpec, new: ServiceSpec) -> list[FieldPro
     """What an update may not change."""
     return list(
         chain(
-            only_if(old.name != new.name, "", "renaming services is not supported"),
-            only_if(_modes(old.mode) != _modes(new.mode), "", "service mode change is not allowed"),
+            problem_if(old.name != new.name, "", "renaming services is not supported"),
+            problem_if(
+                _modes(old.mode) != _modes(new.mode), "", "service mode change is not allowed"
+            ),
         )
     )
 
@@ -114,15 +116,15 @@ def _job(spec: ServiceSpec) -> FieldProblems:
     """A job is not updated task by task, but carried out anew."""
     if spec.is_job:
         prefix = "Jobs may not have"
-        yield from only_if(spec.update_config is not None, "", f"{prefix} an update config")
-        yield from only_if(spec.rollback_config is not None, "", f"{prefix} a rollback config")
+        yield from problem_if(spec.update_config is not None, "", f"{prefix} an update config")
+        yield from problem_if(spec.rollback_config is not None, "", f"{prefix} a rollback config")
     rerun = spec.labels.get(defaults.RERUN_LABEL, defaults.ALWAYS)
-    yield from only_if(
+    yield from problem_if(
         rerun not in {defaults.ALWAYS, defaults.ON_CHANGE},
         f"Labels.{defaults.RERUN_LABEL}",
         f'"{rerun}": {defaults.ALWAYS} or {defaults.ON_CHANGE} is needed',
     )
-    yield from only_if(
+    yield from problem_if(
         defaults.RERUN_LABEL in spec.task_template.container.labels,
         f"TaskTemplate.ContainerSpec.Labels.{defaults.RERUN_LABEL}",
         ON_THE_SERVICE,
@@ -134,17 +136,17 @@ def _job(spec: ServiceSpec) -> FieldProblems:
 
 def _template(task: TaskSpec) -> FieldProblems:
     path = "TaskTemplate"
-    yield from only_if(
+    yield from problem_if(
         task.plugin_spec is not None or task.runtime == "plugin",
         f"{path}.PluginSpec",
         f"plugins are {NOT_YET}",
     )
-    yield from only_if(
+    yield from problem_if(
         task.network_attachment_spec is not None or task.runtime == "attachment",
         f"{path}.NetworkAttachmentSpec",
         f"network attachments are {NOT_YET}",
     )
-    yield from only_if(
+    yield from problem_if(
         task.runtime not in {"", "container", "plugin", "attachment"},
         f"{path}.Runtime",
         f'unknown runtime "{task.runtime}"',
@@ -155,19 +157,19 @@ def _template(task: TaskSpec) -> FieldProblems:
         yield from container_problems(f"{path}.ContainerSpec", task.container_spec)
     yield from resource_problems(f"{path}.Resources", task.resources)
     yield from _restart(f"{path}.RestartPolicy", task.restart_policy)
-    yield from whole(f"{path}.Placement", task.placement, "max_replicas")
-    yield from whole(path, task, "force_update")
+    yield from integer_problems(f"{path}.Placement", task.placement, "max_replicas")
+    yield from integer_problems(path, task, "force_update")
 
 
 def _restart(path: str, policy: RestartPolicy | None) -> FieldProblems:
-    yield from whole(path, policy, "delay", "max_attempts", "window", option="restart")
+    yield from integer_problems(path, policy, "delay", "max_attempts", "window", option="restart")
 
 
 # --- update, warnings ---------------------------------------------------------------------------
 
 
 def _update(path: str, config: UpdateConfig | None, option: str) -> FieldProblems:
-    yield from whole(path, config, "parallelism", "delay", "monitor", option=option)
+    yield from integer_problems(path, config, "parallelism", "delay", "monitor", option=option)
     if config is not None and not 0 <= config.max_failure_ratio <= 1:
         message = f"{option}-maxfailureratio cannot be less than 0 or bigger than 1"
         yield FieldProblem(f"{path}.MaxFailureRatio", message)
@@ -199,11 +201,11 @@ def _reservation_warnings(spec: ServiceSpec) -> Iterator[str]:
 
 
 def _restart_warnings(spec: ServiceSpec) -> Iterator[str]:
-    if warning := restart_doubt(spec):
+    if warning := restart_limit_warning(spec):
         yield f"TaskTemplate.RestartPolicy.Window: {warning}"
 
 
-def restart_doubt(spec: ServiceSpec) -> str:
+def restart_limit_warning(spec: ServiceSpec) -> str:
     """Why the limit of restarts can never be reached; "" if it can, or if there is none.
 
     The delay comes before each restart that counts; of a job, only between them.
@@ -269,7 +271,7 @@ def cluster_problems(spec: ClusterSpec) -> list[FieldProblem]:
 
 
 def _allowance(spec: ClusterSpec) -> FieldProblems:
-    yield from only_if(
+    yield from problem_if(
         spec.labels.get(host_access.ALLOWED, "true") not in {"true", "false"},
         f"Labels.{host_access.ALLOWED}",
         "true or false is needed",
@@ -278,19 +280,19 @@ def _allowance(spec: ClusterSpec) -> FieldProblems:
 
 def _times(spec: ClusterSpec) -> FieldProblems:
     period = spec.dispatcher.heartbeat_period if spec.dispatcher else 0
-    yield from only_if(
+    yield from problem_if(
         period != 0 and not _HEARTBEAT_MIN <= period <= INT64_MAX,
         "Dispatcher.HeartbeatPeriod",
         "heartbeat period must be at least 100ms",
     )
     for label in (defaults.SUSPECT_LABEL, defaults.DOWN_LABEL):
         text = spec.labels.get(label)
-        yield from only_if(
+        yield from problem_if(
             text is not None and not re.fullmatch(r"\d{1,6}(\.\d{1,9})?", text),
             f"Labels.{label}",
             f'"{text}" is not a number of seconds',
         )
-    yield from whole(
+    yield from integer_problems(
         "Raft",
         spec.raft,
         "snapshot_interval",
@@ -301,25 +303,25 @@ def _times(spec: ClusterSpec) -> FieldProblems:
 
 def _authority(spec: ClusterSpec) -> FieldProblems:
     ca = spec.ca_config
-    yield from whole("CAConfig", ca, "force_rotate")
+    yield from integer_problems("CAConfig", ca, "force_rotate")
     if ca is not None:
-        yield from only_if(
+        yield from problem_if(
             ca.node_cert_expiry != 0 and not _CERT_MIN <= ca.node_cert_expiry <= INT64_MAX,
             "CAConfig.NodeCertExpiry",
             "minimum certificate expiry time is: 1h0m0s",
         )
-        yield from only_if(
+        yield from problem_if(
             bool(ca.external_cas),
             "CAConfig.ExternalCAs",
             "external CAs are not supported by swarmlet: use a CA of your own with --ca-cert "
             "and --ca-key",
         )
-        yield from only_if(
+        yield from problem_if(
             bool(ca.signing_ca_key) and not ca.signing_ca_cert,
             "CAConfig.SigningCACert",
             "if a signing CA key is provided, the signing CA cert must also be provided",
         )
-        yield from only_if(
+        yield from problem_if(
             bool(ca.signing_ca_cert) and not ca.signing_ca_key and not ca.external_cas,
             "CAConfig.SigningCAKey",
             "the managers sign with the CA: its key must be provided too",

@@ -14,9 +14,9 @@ from swarmlet.model.problems import (
     FieldProblem,
     FieldProblems,
     api_name,
+    integer_problems,
     label_problems,
-    only_if,
-    whole,
+    problem_if,
 )
 from swarmlet.model.specs import (
     AppArmor,
@@ -61,7 +61,7 @@ def container_problems(path: str, container: ContainerSpec) -> FieldProblems:
     yield from _mounts(f"{path}.Mounts", container.mounts)
     yield from file_problems(path, container)
     yield from _health(f"{path}.Healthcheck", container.healthcheck)
-    yield from whole(path, container, "stop_grace_period")
+    yield from integer_problems(path, container, "stop_grace_period")
     yield from _name_servers(f"{path}.DNSConfig", container.dns_config)
     yield from _settings(path, container)
     yield from _security(f"{path}.Privileges", container.privileges)
@@ -75,14 +75,14 @@ def _image(path: str, image: str) -> FieldProblems:
 
 
 def _unsupported_fields(path: str, container: ContainerSpec) -> FieldProblems:
-    yield from only_if(
+    yield from problem_if(
         container.isolation not in {"", "default"},
         f"{path}.Isolation",
         f'"{container.isolation[:40]}" exists only on Windows, and nodes of swarmlet run Linux',
     )
     yield from template_problems(path, container)
     privileges = container.privileges
-    yield from only_if(
+    yield from problem_if(
         privileges is not None and privileges.credential_spec is not None,
         f"{path}.Privileges.CredentialSpec",
         f"credential specs are {NOT_YET}",
@@ -100,7 +100,7 @@ def is_name_server(text: str) -> bool:
 
 def _name_servers(path: str, config: DnsConfig | None) -> FieldProblems:
     for i, server in enumerate(config.nameservers if config else ()):
-        yield from only_if(
+        yield from problem_if(
             not is_name_server(server),
             f"{path}.Nameservers[{i}]",
             f'"{server[:80]}": a name server needs an IP address',
@@ -110,28 +110,32 @@ def _name_servers(path: str, config: DnsConfig | None) -> FieldProblems:
 def _settings(path: str, container: ContainerSpec) -> FieldProblems:
     for i, entry in enumerate(container.env):
         name = entry.partition("=")[0]
-        yield from only_if(not name or "\0" in entry, f"{path}.Env[{i}]", "a variable needs a name")
+        yield from problem_if(
+            not name or "\0" in entry, f"{path}.Env[{i}]", "a variable needs a name"
+        )
     for i, line in enumerate(container.hosts):
         names = len(line.replace(":", " ", 1).split()) > 1
-        yield from only_if(not names, f"{path}.Hosts[{i}]", f'"{line}": ADDRESS NAME... is needed')
-    yield from only_if(
+        yield from problem_if(
+            not names, f"{path}.Hosts[{i}]", f'"{line}": ADDRESS NAME... is needed'
+        )
+    yield from problem_if(
         bool(container.stop_signal) and not _SIGNAL.fullmatch(container.stop_signal),
         f"{path}.StopSignal",
         f'invalid signal: "{container.stop_signal[:40]}"',
     )
     for i, ulimit in enumerate(container.ulimits):
         is_invalid = not ulimit.name or (ulimit.hard != -1 and ulimit.soft > ulimit.hard)
-        yield from only_if(is_invalid, f"{path}.Ulimits[{i}]", "needs a name, and soft <= hard")
-    yield from only_if(
+        yield from problem_if(is_invalid, f"{path}.Ulimits[{i}]", "needs a name, and soft <= hard")
+    yield from problem_if(
         not is_template(container.hostname)
         and (len(container.hostname) > 63 or " " in container.hostname),
         f"{path}.Hostname",
         f'"{container.hostname[:80]}" is not a host name',
     )
-    yield from only_if(
+    yield from problem_if(
         bool(container.dir) and not container.dir.startswith("/"), f"{path}.Dir", "must be absolute"
     )
-    yield from only_if(
+    yield from problem_if(
         not -1000 <= container.oom_score_adj <= 1000,
         f"{path}.OomScoreAdj",
         "must be between -1000 and 1000",
@@ -140,23 +144,23 @@ def _settings(path: str, container: ContainerSpec) -> FieldProblems:
 
 def _security(path: str, privileges: Privileges | None) -> FieldProblems:
     seccomp = (privileges and privileges.seccomp) or Seccomp()
-    yield from only_if(
+    yield from problem_if(
         seccomp.mode not in {"", "default", "unconfined", "custom"},
         f"{path}.Seccomp.Mode",
         f'"{seccomp.mode}": default, unconfined or custom is needed',
     )
-    yield from only_if(
+    yield from problem_if(
         seccomp.mode == "custom" and not _is_profile(seccomp.profile),
         f"{path}.Seccomp.Profile",
         "a custom profile must be JSON in base64",
     )
-    yield from only_if(
+    yield from problem_if(
         seccomp.mode != "custom" and bool(seccomp.profile),
         f"{path}.Seccomp.Profile",
         "a profile needs the mode custom",
     )
     apparmor = (privileges and privileges.app_armor) or AppArmor()
-    yield from only_if(
+    yield from problem_if(
         apparmor.mode not in {"", "default", "disabled"},
         f"{path}.AppArmor.Mode",
         f'"{apparmor.mode}": default or disabled is needed',
@@ -175,37 +179,39 @@ def _mounts(path: str, mounts: Sequence[Mount]) -> FieldProblems:
     for i, mount in enumerate(mounts):
         yield from _mount(f"{path}[{i}]", mount)
         target = mount.target.rstrip("/")
-        yield from only_if(
+        yield from problem_if(
             bool(target) and target in targets, f"{path}[{i}]", f"duplicate mount point: {target}"
         )
         targets.add(target)
 
 
 def _mount(path: str, mount: Mount) -> FieldProblems:
-    yield from only_if(  # a named pipe is of Windows: its service waits for such a node
+    yield from problem_if(  # a named pipe is of Windows: its service waits for such a node
         mount.type != "npipe" and not mount.target.startswith("/"),
         f"{path}.Target",
         f'invalid mount target, must be an absolute path: "{mount.target}"',
     )
-    yield from only_if(
+    yield from problem_if(
         mount.type in {"cluster", "image"}, f"{path}.Type", f"{mount.type} is {NOT_YET}"
     )
     kind = mount.type or "bind"
-    yield from only_if(
+    yield from problem_if(
         mount.type == "tmpfs" and bool(mount.source), f"{path}.Source", "a tmpfs has no source"
     )
     if mount.type == "volume" and mount.source and not is_template(mount.source):
         fits = re.fullmatch(r"[a-zA-Z0-9][a-zA-Z0-9_.-]*", mount.source)
-        yield from only_if(not fits, f"{path}.Source", f'invalid volume name: "{mount.source}"')
+        yield from problem_if(not fits, f"{path}.Source", f'invalid volume name: "{mount.source}"')
     for other, options in _mount_options(mount):
-        yield from only_if(
+        yield from problem_if(
             options is not None and other != kind,
             path,
             f"{other} options need a mount of type {other}",
         )
-    yield from whole(f"{path}.TmpfsOptions", mount.tmpfs_options, "size_bytes")
+    yield from integer_problems(f"{path}.TmpfsOptions", mount.tmpfs_options, "size_bytes")
     mode = mount.tmpfs_options.mode if mount.tmpfs_options else 0
-    yield from only_if(not 0 <= mode <= MODE_MAX, f"{path}.TmpfsOptions.Mode", f"cannot be {mode}")
+    yield from problem_if(
+        not 0 <= mode <= MODE_MAX, f"{path}.TmpfsOptions.Mode", f"cannot be {mode}"
+    )
 
 
 def mount_warnings(mounts: tuple[Mount, ...]) -> list[str]:
@@ -239,21 +245,21 @@ def _health(path: str, health: HealthConfig | None) -> FieldProblems:
         return
     for field in ("interval", "timeout", "start_period", "start_interval"):
         value, name = getattr(health, field), api_name(health, field)
-        yield from only_if(
+        yield from problem_if(
             value != 0 and not _HEALTH_MIN <= value <= INT64_MAX,
             f"{path}.{name}",
             f"{name} in HealthConfig cannot be less than 1ms",
         )
-    yield from only_if(
+    yield from problem_if(
         health.retries < 0, f"{path}.Retries", "Retries in HealthConfig cannot be negative"
     )
     kind, command = health.test[:1], health.test[1:]
-    yield from only_if(
+    yield from problem_if(
         bool(kind) and kind[0] not in {"NONE", "CMD", "CMD-SHELL"},
         f"{path}.Test",
         f'unknown health check type "{"".join(kind)}": NONE, CMD or CMD-SHELL is needed',
     )
-    yield from only_if(
+    yield from problem_if(
         kind in {("CMD",), ("CMD-SHELL",)} and not command, f"{path}.Test", "a command is needed"
     )
 
@@ -265,23 +271,23 @@ def resource_problems(path: str, needs: ResourceRequirements | None) -> FieldPro
     for name, amounts in (("Limits", needs.limits), ("Reservations", needs.reservations)):
         if amounts is not None:
             yield from _amounts(f"{path}.{name}", amounts)
-    yield from only_if(
+    yield from problem_if(
         needs.limits is not None and bool(needs.limits.generic_resources),
         f"{path}.Limits.GenericResources",
         "can be reserved, not limited",
     )
     swap, swappiness = needs.swap_bytes, needs.memory_swappiness
-    yield from only_if(
+    yield from problem_if(
         swap is not None and not -1 <= swap <= INT64_MAX,
         f"{path}.SwapBytes",
         "needs a size, or -1 for no limit",
     )
-    yield from only_if(
+    yield from problem_if(
         swap is not None and not (needs.limits and needs.limits.memory_bytes),
         f"{path}.SwapBytes",
         "memory swap provided, but no memory-limit was set",
     )
-    yield from only_if(
+    yield from problem_if(
         swappiness is not None and not -1 <= swappiness <= 100,
         f"{path}.MemorySwappiness",
         f"invalid value {swappiness}: 0 to 100 is needed, or -1 for the host's own",
@@ -290,17 +296,17 @@ def resource_problems(path: str, needs: ResourceRequirements | None) -> FieldPro
 
 def _amounts(path: str, amounts: Resources) -> FieldProblems:
     cpus, memory = amounts.nano_cpus, amounts.memory_bytes
-    yield from only_if(
+    yield from problem_if(
         cpus != 0 and not _CPU_MIN <= cpus <= INT64_MAX,
         "",
         f"invalid cpu value {cpus / 1e9:g}: Must be at least {_CPU_MIN / 1e9:g}",
     )
-    yield from only_if(
+    yield from problem_if(
         memory != 0 and not _MEMORY_MIN <= memory <= INT64_MAX,
         "",
         f"invalid memory value {memory}: Must be at least 4MiB",
     )
-    yield from only_if(not -1 <= amounts.pids <= INT64_MAX, f"{path}.Pids", "cannot be negative")
+    yield from problem_if(not -1 <= amounts.pids <= INT64_MAX, f"{path}.Pids", "cannot be negative")
     for i, resource in enumerate(amounts.generic_resources):
         yield from _generic(f"{path}.GenericResources[{i}]", resource)
 
@@ -310,7 +316,7 @@ def _generic(path: str, resource: GenericResource) -> FieldProblems:
     if spec is None:
         yield FieldProblem(path, "a DiscreteResourceSpec or a NamedResourceSpec is needed")
         return
-    yield from only_if(
+    yield from problem_if(
         not spec.kind or any(c in spec.kind for c in "=\n\0"), f"{path}.Kind", "needs a name"
     )
-    yield from whole(path, resource.discrete_resource_spec, "value")
+    yield from integer_problems(path, resource.discrete_resource_spec, "value")

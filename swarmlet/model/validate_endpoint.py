@@ -14,7 +14,7 @@ from swarmlet.model.forwarding import (
 )
 from swarmlet.model.listeners import OVERRIDE_LABEL
 from swarmlet.model.networks import NODE_LOCAL
-from swarmlet.model.problems import FieldProblem, FieldProblems, only_if
+from swarmlet.model.problems import FieldProblem, FieldProblems, problem_if
 from swarmlet.model.specs import EndpointSpec, NetworkAttachment, PortConfig, ServiceSpec
 
 #: Where a label has an effect that was found on the container.
@@ -39,12 +39,12 @@ def node_local_problems(spec: ServiceSpec) -> FieldProblems:
     local = [target for target in targets if target in NODE_LOCAL]
     if not local:
         return
-    yield from only_if(
+    yield from problem_if(
         len(targets) > 1,
         "TaskTemplate.Networks",
         f"tasks in network {local[0]}, which is local to each node, cannot be in other networks",
     )
-    yield from only_if(
+    yield from problem_if(
         any(port.publish_mode != "host" for port in spec.ports),
         "EndpointSpec.Ports",
         f"tasks in network {local[0]}, which is local to each node, can publish ports only with "
@@ -69,9 +69,9 @@ def endpoint_warnings(spec: ServiceSpec) -> list[str]:
 
 def _networks(path: str, networks: tuple[NetworkAttachment, ...]) -> FieldProblems:
     for i, network in enumerate(networks):
-        yield from only_if(not network.target, f"{path}[{i}].Target", "a network must be named")
+        yield from problem_if(not network.target, f"{path}[{i}].Target", "a network must be named")
         for alias in network.aliases:
-            yield from only_if(
+            yield from problem_if(
                 not alias or alias != alias.strip(),
                 f"{path}[{i}].Aliases",
                 f'"{alias}" is not a valid name',
@@ -84,14 +84,14 @@ def _ports(endpoint: EndpointSpec) -> FieldProblems:
         path = f"EndpointSpec.Ports[{i}]"
         yield from _port(path, port)
         key = (port.protocol or "tcp", port.published_port)
-        yield from only_if(
+        yield from problem_if(
             port.published_port != 0 and key in used_ports,
             path,
             f"duplicate published ports provided: {port.published_port}/{key[0]}",
         )
         used_ports.add(key)
     ingress = any(port.publish_mode != "host" for port in endpoint.ports)
-    yield from only_if(
+    yield from problem_if(
         ingress and endpoint.mode == "dnsrr",
         "",
         "EndpointSpec: port published with ingress mode can't be used with dnsrr mode",
@@ -99,12 +99,12 @@ def _ports(endpoint: EndpointSpec) -> FieldProblems:
 
 
 def _port(path: str, port: PortConfig) -> FieldProblems:
-    yield from only_if(
+    yield from problem_if(
         not 1 <= port.target_port <= 65_535,
         f"{path}.TargetPort",
         f"invalid port {port.target_port}: must be between 1 and 65535",
     )
-    yield from only_if(
+    yield from problem_if(
         not 0 <= port.published_port <= 65_535,
         f"{path}.PublishedPort",
         f"invalid port {port.published_port}: must be between 0 and 65535",
@@ -115,7 +115,7 @@ def _labels(spec: ServiceSpec) -> FieldProblems:
     return chain(
         _sticky(spec.labels.get(STICKY_LABEL)),
         _publish_address(spec.labels.get(PUBLISH_ADDRESS_LABEL), spec.ports),
-        only_if(
+        problem_if(
             spec.labels.get(OVERRIDE_LABEL, "true") != "true",
             f"Labels.{OVERRIDE_LABEL}",
             'the value must be "true"; remove the label if you do not want it',
@@ -129,13 +129,13 @@ def _labels(spec: ServiceSpec) -> FieldProblems:
 def _misplaced_labels(spec: ServiceSpec) -> FieldProblems:
     """Where they stand they would have no effect."""
     for name in (WEIGHT_LABEL, DRAIN_LABEL):
-        yield from only_if(
+        yield from problem_if(
             name in spec.labels,
             f"Labels.{name}",
             "belongs on the container (--container-label, labels in a stack file)",
         )
     for name in (STICKY_LABEL, PUBLISH_ADDRESS_LABEL, OVERRIDE_LABEL):
-        yield from only_if(
+        yield from problem_if(
             name in spec.task_template.container.labels,
             f"TaskTemplate.ContainerSpec.Labels.{name}",
             ON_THE_SERVICE,
@@ -150,7 +150,7 @@ def _sticky(text: str | None) -> FieldProblems:
 def _publish_address(text: str | None, ports: tuple[PortConfig, ...]) -> FieldProblems:
     if text is None:
         return
-    yield from only_if(
+    yield from problem_if(
         any(port.publish_mode == "host" for port in ports),
         "EndpointSpec.Ports",
         "a port in mode host is open at every address of its node; use mode ingress (the "
@@ -170,7 +170,7 @@ def _integer_label(spec: ServiceSpec, name: str, maximum: int) -> FieldProblems:
     if text is None:
         return
     is_integer = text.isascii() and text.isdigit() and len(text) <= len(str(maximum))
-    yield from only_if(
+    yield from problem_if(
         not is_integer or int(text) > maximum,
         f"TaskTemplate.ContainerSpec.Labels.{name}",
         f'"{text}": a whole number between 0 and {maximum} is needed',

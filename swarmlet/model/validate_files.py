@@ -4,7 +4,7 @@ import re
 from itertools import chain
 from typing import Final
 
-from swarmlet.model.problems import NOT_YET, FieldProblem, FieldProblems, label_problems, only_if
+from swarmlet.model.problems import NOT_YET, FieldProblem, FieldProblems, label_problems, problem_if
 from swarmlet.model.specs import ConfigSpec, Driver, SecretSpec
 from swarmlet.model.templates import LOOKUPS, BadTemplate, Template
 
@@ -24,7 +24,7 @@ def secret_problems(spec: SecretSpec, data: bytes) -> list[FieldProblem]:
         chain(
             _name(spec.name),
             label_problems("Labels", spec.labels),
-            only_if(spec.driver is not None, "Driver", f"secret drivers are {NOT_YET}"),
+            problem_if(spec.driver is not None, "Driver", f"secret drivers are {NOT_YET}"),
             _template_problems(spec.templating, data),
             _size("secret", data, SECRET_BYTES),
         )
@@ -70,7 +70,7 @@ def _template_problems(driver: Driver | None, data: bytes) -> FieldProblems:
 
 
 def _size(kind: str, data: bytes, limit: int) -> FieldProblems:
-    yield from only_if(
+    yield from problem_if(
         not 0 < len(data) < limit,
         "",
         f"{kind} data must be larger than 0 and less than {limit} bytes",

@@ -18,7 +18,7 @@ from swarmlet.model.networks import (
     NODE_LOCAL,
     IpamConfig,
     NetworkSpec,
-    read_mtu,
+    parse_mtu,
 )
 from swarmlet.model.problems import (
     NOT_YET,
@@ -26,7 +26,7 @@ from swarmlet.model.problems import (
     FieldProblems,
     label_problems,
     name_problems,
-    only_if,
+    problem_if,
 )
 
 __all__ = ["network_problems", "network_warnings", "pool_problems"]
@@ -57,23 +57,23 @@ def network_problems(spec: NetworkSpec) -> list[FieldProblem]:
         chain(
             name_problems(spec.name),
             label_problems("Labels", spec.labels),
-            only_if(
+            problem_if(
                 spec.driver not in {"", "overlay"},
                 "Driver",
                 f'"{spec.driver}" networks of the swarm are {NOT_YET}: the driver must be overlay',
             ),
-            only_if(
+            problem_if(
                 spec.scope not in {"", "swarm"},
                 "Scope",
                 "cannot downgrade network scope for overlay networks",
             ),
-            only_if(spec.enable_ipv6, "EnableIPv6", f"IPv6 in overlay networks is {NOT_YET}"),
-            only_if(
+            problem_if(spec.enable_ipv6, "EnableIPv6", f"IPv6 in overlay networks is {NOT_YET}"),
+            problem_if(
                 spec.ingress and spec.attachable,
                 "Attachable",
                 "ingress network cannot be attachable",
             ),
-            only_if(spec.config_only, "ConfigOnly", f"config-only networks are {NOT_YET}"),
+            problem_if(spec.config_only, "ConfigOnly", f"config-only networks are {NOT_YET}"),
             _mtu(spec),
             _ipam(spec),
         )
@@ -90,7 +90,7 @@ def network_warnings(spec: NetworkSpec) -> list[str]:
 def _mtu(spec: NetworkSpec) -> FieldProblems:
     text = spec.options.get(MTU, "0")
     try:
-        read_mtu(text)
+        parse_mtu(text)
     except ValueError:
         reason = f'invalid MTU "{text}": it must be from {LEAST_MTU} to {MOST_MTU} bytes'
         yield FieldProblem(f"Options.{MTU}", reason)
@@ -103,12 +103,12 @@ def _ipam(spec: NetworkSpec) -> FieldProblems:
     ipam = spec.ipam
     if ipam is None:
         return
-    yield from only_if(
+    yield from problem_if(
         ipam.driver not in {"", "default"},
         "IPAM.Driver",
         f'"{ipam.driver}": IPAM drivers are {NOT_YET}',
     )
-    yield from only_if(
+    yield from problem_if(
         len(ipam.config) > 1, "IPAM.Config", f"several subnets in one network are {NOT_YET}"
     )
     for i, config in enumerate(ipam.config[:1]):
@@ -118,7 +118,9 @@ def _ipam(spec: NetworkSpec) -> FieldProblems:
 def _range(prefix: str, config: IpamConfig) -> FieldProblems:
     if not config.subnet:
         needs_subnet = config.gateway or config.ip_range or config.auxiliary_addresses
-        yield from only_if(bool(needs_subnet), f"{prefix}.Subnet", "Invalid subnet: one is needed")
+        yield from problem_if(
+            bool(needs_subnet), f"{prefix}.Subnet", "Invalid subnet: one is needed"
+        )
         return
     try:
         subnet = _network(config.subnet)
@@ -137,14 +139,14 @@ def _range(prefix: str, config: IpamConfig) -> FieldProblems:
     for name, address in sorted(config.auxiliary_addresses.items()):
         path = f"{prefix}.AuxiliaryAddresses.{name}"
         yield from _address(path, subnet, "auxiliary address", address)
-        yield from only_if(
+        yield from problem_if(
             address == (config.gateway or str(subnet[1])), path, f"{address} is the gateway"
         )
 
 
 def _special_range_problems(path: str, subnet: ipaddress.IPv4Network) -> FieldProblems:
     for special_range in _SPECIAL_RANGES:
-        yield from only_if(
+        yield from problem_if(
             special_range.overlaps(subnet),
             path,
             f"subnet {subnet} overlaps {special_range}, which is not for addresses of hosts",
@@ -176,7 +178,7 @@ def _part(path: str, subnet: ipaddress.IPv4Network, text: str) -> FieldProblems:
     except ValueError as exc:
         yield FieldProblem(path, f"ipam configuration: invalid range {text}{exc}")
         return
-    yield from only_if(
+    yield from problem_if(
         not part.subnet_of(subnet),
         path,
         f"ipam configuration: subnet {subnet} does not contain range {text}",
@@ -190,7 +192,7 @@ def _address(path: str, subnet: ipaddress.IPv4Network, kind: str, text: str) -> 
         yield FieldProblem(path, f"ipam configuration: invalid {kind} {text}")
         return
     usable = subnet.network_address < address < subnet.broadcast_address
-    yield from only_if(
+    yield from problem_if(
         not usable, path, f"ipam configuration: subnet {subnet} does not contain {kind} {text}"
     )
 
@@ -204,7 +206,7 @@ def pool_problems(pools: tuple[str, ...], size: int, port: int) -> list[FieldPro
 
 
 def _pools(pools: tuple[str, ...], size: int) -> FieldProblems:
-    yield from only_if(
+    yield from problem_if(
         not 0 <= size <= NARROWEST, "SubnetSize", f"subnet size is out of range: {size}"
     )
     length = size or DEFAULT_SUBNET_SIZE
@@ -215,7 +217,7 @@ def _pools(pools: tuple[str, ...], size: int) -> FieldProblems:
         except ValueError as exc:
             yield FieldProblem("DefaultAddrPool", f"invalid CIDR address: {pool}{exc}")
             continue
-        yield from only_if(
+        yield from problem_if(
             network.prefixlen > length,
             "DefaultAddrPool",
             f'invalid CIDR: "{pool}". Subnet size is too small for pool: {length}',
@@ -235,7 +237,7 @@ def _overlaps(
 
 
 def _data_port(port: int) -> FieldProblems:
-    yield from only_if(
+    yield from problem_if(
         port != 0 and port not in _DATA_PORTS,
         "DataPathPort",
         f"Datapath port number is not in valid range ({_DATA_PORTS[0]}-{_DATA_PORTS[-1]}) : {port}",

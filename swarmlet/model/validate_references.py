@@ -3,7 +3,7 @@
 from typing import Final
 
 from swarmlet.model.files import path_of
-from swarmlet.model.problems import NOT_YET, FieldProblem, FieldProblems, only_if
+from swarmlet.model.problems import NOT_YET, FieldProblem, FieldProblems, problem_if
 from swarmlet.model.specs import ConfigReference, ContainerSpec, FileTarget, SecretReference
 
 #: The last identifier of a user or a group; the next one means nobody (chown(2)).
@@ -48,18 +48,18 @@ def _config(path: str, reference: ConfigReference) -> FieldProblems:
 
 
 def _target(kind: str, path: str, file: FileTarget) -> FieldProblems:
-    yield from only_if(
+    yield from problem_if(
         not file.name, "", f"malformed file {kind} reference, invalid target file name provided"
     )
-    yield from only_if(
+    yield from problem_if(
         "\0" in file.name or file.name.endswith(("/", "/.", "/..")) or file.name in {".", ".."},
         f"{path}.Name",
         f'"{file.name[:200]}" is not the name of a file',
     )
     for field, text in (("UID", file.uid), ("GID", file.gid)):
         is_valid = not text or (text.isascii() and text.isdigit() and int(text[:20]) <= _ID_MAX)
-        yield from only_if(not is_valid, f"{path}.{field}", f'"{text[:40]}": a number is needed')
-    yield from only_if(not 0 <= file.mode <= MODE_MAX, f"{path}.Mode", f"cannot be {file.mode}")
+        yield from problem_if(not is_valid, f"{path}.{field}", f'"{text[:40]}": a number is needed')
+    yield from problem_if(not 0 <= file.mode <= MODE_MAX, f"{path}.Mode", f"cannot be {file.mode}")
 
 
 def _conflicts(kind: str, references: list[tuple[str, FileTarget | None]]) -> FieldProblems:
@@ -82,5 +82,5 @@ def _collisions(prefix: str, container: ContainerSpec) -> FieldProblems:
     for reference in references:
         path = path_of(reference)
         kind = "Secrets" if isinstance(reference, SecretReference) else "Configs"
-        yield from only_if(path in targets, f"{prefix}.{kind}", f"duplicate mount point: {path}")
+        yield from problem_if(path in targets, f"{prefix}.{kind}", f"duplicate mount point: {path}")
         targets.add(path)

@@ -24,7 +24,7 @@ class WeightedBackend(NamedTuple):
 
 
 @functools.lru_cache(maxsize=4096)
-def redirect(backends: tuple[WeightedBackend, ...], *, sticky: bool, port: int = 0) -> str:
+def dnat_statement(backends: tuple[WeightedBackend, ...], *, sticky: bool, port: int = 0) -> str:
     """The nft statement that sends a connection to one of ``backends``; ``port`` 0 keeps its port.
 
     Cached: of many services only few change at a time.
@@ -34,11 +34,11 @@ def redirect(backends: tuple[WeightedBackend, ...], *, sticky: bool, port: int =
     if sticky:
         slots = rendezvous(backends)
         choice = f"jhash ip saddr mod {len(slots)} seed {SEED:#x}"
-        ranges = runs(slots)
+        ranges = slot_ranges(slots)
     else:
-        backends = reduced(backends)
+        backends = reduce_weights(backends)
         choice = f"numgen random mod {sum(b.weight for b in backends)}"
-        ranges = shares(backends)
+        ranges = weight_ranges(backends)
     suffix = f" . {port}" if port else ""
     family = "ip " if port else ""
     elements = ", ".join(
@@ -48,7 +48,7 @@ def redirect(backends: tuple[WeightedBackend, ...], *, sticky: bool, port: int =
     return f"dnat {family}to {choice} map {{ {elements} }}"
 
 
-def reduced(backends: Sequence[WeightedBackend]) -> tuple[WeightedBackend, ...]:
+def reduce_weights(backends: Sequence[WeightedBackend]) -> tuple[WeightedBackend, ...]:
     """The same shares in the smallest whole numbers."""
     divisor = math.gcd(*(b.weight for b in backends))
     if divisor == 1:
@@ -56,7 +56,7 @@ def reduced(backends: Sequence[WeightedBackend]) -> tuple[WeightedBackend, ...]:
     return tuple(WeightedBackend(b.address, b.weight // divisor) for b in backends)
 
 
-def shares(backends: Sequence[WeightedBackend]) -> Iterator[tuple[int, int, str]]:
+def weight_ranges(backends: Sequence[WeightedBackend]) -> Iterator[tuple[int, int, str]]:
     """Ranges of numbers, as long as each backend's weight: first, last, address."""
     start = 0
     for backend in backends:
@@ -90,7 +90,7 @@ def _slot_scores(address: str, count: int) -> tuple[float, ...]:
     )
 
 
-def runs(slots: Sequence[str]) -> Iterator[tuple[int, int, str]]:
+def slot_ranges(slots: Sequence[str]) -> Iterator[tuple[int, int, str]]:
     """Neighbouring slots of the same address as one range: first, last, address."""
     first = 0
     for index in range(1, len(slots) + 1):

@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 import trio
 
 from swarmlet.net.commands import CommandRunner
-from swarmlet.net.flows import dump, tracking, who_answers
-from swarmlet.net.netlink import attributes
+from swarmlet.net.flows import conntrack_socket, dump_flows, reply_source
+from swarmlet.net.netlink import parse_attributes
 
 # linux/netfilter/nfnetlink_conntrack.h, linux/netfilter/nf_conntrack_tcp.h
 _PROTOCOL_INFO: Final = 4
@@ -41,7 +41,9 @@ class ConnectionCounts(NamedTuple):
     busy: int = 0
 
 
-async def count(commands: CommandRunner, addresses: Collection[str]) -> dict[str, ConnectionCounts]:
+async def count_connections(
+    commands: CommandRunner, addresses: Collection[str]
+) -> dict[str, ConnectionCounts]:
     """Those to each of ``addresses``. Raises ForwardingFailed."""
     return await trio.to_thread.run_sync(_count, addresses, limiter=commands.reading)
 
@@ -49,11 +51,11 @@ async def count(commands: CommandRunner, addresses: Collection[str]) -> dict[str
 def _count(addresses: Collection[str]) -> dict[str, ConnectionCounts]:
     by_packed = {socket.inet_aton(address): address for address in addresses}
     counts = dict.fromkeys(addresses, ConnectionCounts())
-    with tracking() as sock:
+    with conntrack_socket() as sock:
         # In whole seconds, rounded down: within the first of them it is one less.
         fresh = {int(path.read_bytes()) - 1 - n for path in _REMEMBERED for n in range(QUIET)}
-        for entry in dump(sock):
-            address = by_packed.get(who_answers(entry))
+        for entry in dump_flows(sock):
+            address = by_packed.get(reply_source(entry))
             if address is not None and is_established(entry):
                 is_active = int.from_bytes(entry.get(_TIMEOUT, b""), "big") in fresh
                 number, busy = counts[address]
@@ -63,5 +65,5 @@ def _count(addresses: Collection[str]) -> dict[str, ConnectionCounts]:
 
 def is_established(entry: dict[int, bytes]) -> bool:
     """Whether a flow is an open TCP connection."""
-    info = dict(attributes(entry.get(_PROTOCOL_INFO, b"")))
-    return dict(attributes(info.get(_TCP, b""))).get(_STATE) == bytes([_ESTABLISHED])
+    info = dict(parse_attributes(entry.get(_PROTOCOL_INFO, b"")))
+    return dict(parse_attributes(info.get(_TCP, b""))).get(_STATE) == bytes([_ESTABLISHED])

@@ -151,7 +151,7 @@ class DnsServer:
                     if forwards is not None and self._forwards.take(peer[0]):
                         forwards.start_soon(self._forward_udp, sock, peer, answer)
                         continue
-                    answer = dns_messages.failure(answer.question, dns.rcode.SERVFAIL)
+                    answer = dns_messages.error_response(answer.question, dns.rcode.SERVFAIL)
                 _send(sock, answer, peer)
 
     async def _forward_udp(
@@ -197,7 +197,7 @@ class DnsServer:
 
     async def _forward_for(self, forward: "_ForwardedQuery", host: str) -> bytes:
         if not self._forwards.take(host):
-            return dns_messages.failure(forward.question, dns.rcode.SERVFAIL)
+            return dns_messages.error_response(forward.question, dns.rcode.SERVFAIL)
         try:
             return await self._forward(forward, tcp=True)
         finally:
@@ -211,22 +211,22 @@ class DnsServer:
         frame = self._frames.get(key)
         if frame is not None:
             return frame.fill(wire[:2], self._rng)
-        question = dns_messages.read(wire)
+        question = dns_messages.parse_query(wire)
         if question is None:
             return b""
         client = self._names.asker(host)
         if client is None:  # who is not in our networks has other resolvers
-            return dns_messages.failure(question, dns.rcode.REFUSED)
+            return dns_messages.error_response(question, dns.rcode.REFUSED)
         refusal = question.refusal
         if client.closed and not question.ours:  # nothing of internal networks goes out
             refusal = refusal or dns.rcode.REFUSED
         if refusal:
-            return dns_messages.failure(question, refusal)
+            return dns_messages.error_response(question, refusal)
         answer = self._names.answer(client, question.name, question.rtype)
         if answer.kind is DnsAnswerKind.FOREIGN or not question.ours:
             return _ForwardedQuery(wire, question, client)
         limit = dns_messages.TCP_LARGEST if tcp else question.udp_size
-        frame = dns_messages.frame(question, answer, limit)
+        frame = dns_messages.response_template(question, answer, limit)
         if len(wire) <= LONGEST_KEPT:
             if len(self._frames) >= MOST_FRAMES:
                 self._frames.clear()
@@ -237,7 +237,7 @@ class DnsServer:
         servers = self._upstreams.choose(forward.asker.nameservers, self._table.listen)
         question = forward.question
         answer = await self._upstreams.ask(forward.wire, question.end, servers, tcp=tcp)
-        return answer or dns_messages.failure(question, dns.rcode.SERVFAIL)
+        return answer or dns_messages.error_response(question, dns.rcode.SERVFAIL)
 
 
 class _ForwardedQuery:

@@ -20,7 +20,7 @@ import dns.rdatatype
 import msgspec
 
 from swarmlet.clock import Rng
-from swarmlet.net.names import DnsAnswer, DnsAnswerKind, pick
+from swarmlet.net.names import DnsAnswer, DnsAnswerKind, random_sample
 
 HEADER: Final = 12
 
@@ -75,7 +75,7 @@ class DnsQuery:
         return min(max(self.message.payload, UDP_SMALL), UDP_LARGE)
 
 
-def read(wire: bytes) -> DnsQuery | None:
+def parse_query(wire: bytes) -> DnsQuery | None:
     """Read a question; None if it is none, which is dropped: an answer might start a loop."""
     if len(wire) > LARGEST_QUESTION:
         return None
@@ -106,13 +106,13 @@ class ResponseTemplate(msgspec.Struct, frozen=True, gc=False):
             fit = bytes_left // len(records[0])
             if fit < len(records):
                 flags |= _TRUNCATED
-            records = tuple(pick(records, fit, rng))
+            records = tuple(random_sample(records, fit, rng))
         extra = 1 if self.tail else 0
         counts = struct.pack("!HHHHH", flags, 1, len(records), 0, extra)
         return b"".join((ident, counts, self.question, *records, self.tail))
 
 
-def frame(question: DnsQuery, answer: DnsAnswer, limit: int) -> ResponseTemplate:
+def response_template(question: DnsQuery, answer: DnsAnswer, limit: int) -> ResponseTemplate:
     """What answers ``question``; not for answers that others have (FOREIGN)."""
     reply = _reply(question)
     reply.flags |= dns.flags.AA
@@ -130,14 +130,14 @@ def frame(question: DnsQuery, answer: DnsAnswer, limit: int) -> ResponseTemplate
     )
 
 
-def failure(question: DnsQuery, rcode: int) -> bytes:
+def error_response(question: DnsQuery, rcode: int) -> bytes:
     """An answer that says that there is none."""
     reply = _reply(question)
     reply.set_rcode(dns.rcode.Rcode(rcode))
     return reply.to_wire()
 
 
-def answers(question: bytes, end: int, wire: bytes) -> bool:
+def is_response_to(question: bytes, end: int, wire: bytes) -> bool:
     """Whether ``wire`` is an answer to ``question``, whose question section ends at ``end``.
 
     Names may come back in another case. A server that refuses may leave the question out.
@@ -145,11 +145,11 @@ def answers(question: bytes, end: int, wire: bytes) -> bool:
     if len(wire) < HEADER or wire[:2] != question[:2] or not wire[2] & 0x80:
         return False
     if wire[4:6] == b"\0\0":
-        return failed(wire)
+        return is_server_failure(wire)
     return wire[4:6] == b"\0\1" and wire[HEADER:end].lower() == question[HEADER:end].lower()
 
 
-def failed(wire: bytes) -> bool:
+def is_server_failure(wire: bytes) -> bool:
     """Whether an answer says that the server could not answer, so that the next one may."""
     return wire[3] & 0x0F in _NO_ANSWER
 

@@ -64,7 +64,7 @@ FROM_TUNNEL: Final = "from_tunnel"
 FROM_TASK: Final = "from_task"
 
 
-def published(ports: Iterable[BridgePort]) -> NftChain:
+def published_ports_chain(ports: Iterable[BridgePort]) -> NftChain:
     """Connections to an address of this host: to services, then to the containers at these ports.
 
     The newest container comes first, because the port of its predecessor may still be listed.
@@ -106,7 +106,7 @@ def ip_chains(
     chains = {
         "refuse": REFUSE,
         "let": LET,
-        "published": published(()),
+        "published": published_ports_chain(()),
         "tunnel": _tunnel(underlay),
         FROM_PEER: _FROM_PEERS,
         FROM_TASK: _FROM_TASKS,

@@ -45,7 +45,7 @@ class Packet(msgspec.Struct, frozen=True):
     fields: Mapping[str, str | int]
 
 
-def packets(
+def required_packets(
     *, data_port: int, control_port: int, underlay: str, encrypted: bool = False
 ) -> list[Packet]:
     """The packets that a node must get, and pass on: from other nodes, and from its tasks.

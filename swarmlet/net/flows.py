@@ -16,7 +16,13 @@ import trio
 
 from swarmlet.errors import ForwardingFailed
 from swarmlet.net.commands import CommandRunner
-from swarmlet.net.netlink import HEADER, NetlinkMessage, attribute, attributes, messages
+from swarmlet.net.netlink import (
+    HEADER,
+    NetlinkMessage,
+    encode_attribute,
+    parse_attributes,
+    parse_messages,
+)
 from swarmlet.net.numbers import TABLE
 
 # linux/netfilter/nfnetlink_conntrack.h, linux/netlink.h
@@ -46,7 +52,9 @@ _IPV4: Final = struct.pack("=BBH", socket.AF_INET, 0, 0)
 
 #: An element of a set of nftables (linux/netfilter/nf_tables.h), and the set where it is sought.
 _GET_ELEMENT: Final = 10 << 8 | 13
-_DATAGRAMS: Final = attribute(1, TABLE.encode() + b"\0") + attribute(2, b"datagrams\0")
+_DATAGRAMS: Final = encode_attribute(1, TABLE.encode() + b"\0") + encode_attribute(
+    2, b"datagrams\0"
+)
 
 #: Seconds: the kernel answers at once.
 _SOCKET_TIMEOUT: Final = 10.0
@@ -75,7 +83,7 @@ class Flow(NamedTuple):
         return self.answers != self.server
 
 
-async def forget(commands: CommandRunner, stale: Callable[[Flow], bool]) -> int:
+async def delete_flows(commands: CommandRunner, stale: Callable[[Flow], bool]) -> int:
     """Delete the flows that are ``stale``, of those that a :class:`Flow` can be; return how many.
 
     The kernel chooses a backend when a flow begins, and a busy UDP client's flow never ends. The
@@ -85,7 +93,7 @@ async def forget(commands: CommandRunner, stale: Callable[[Flow], bool]) -> int:
 
 
 @contextmanager
-def tracking() -> Iterator[socket.socket]:
+def conntrack_socket() -> Iterator[socket.socket]:
     """A socket to the kernel's connection tracking; what fails there is a ForwardingFailed."""
     try:
         with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER) as sock:
@@ -95,53 +103,53 @@ def tracking() -> Iterator[socket.socket]:
         raise ForwardingFailed("connection tracking", str(exc)) from exc
 
 
-async def datagrams(commands: CommandRunner, addresses: Collection[str]) -> set[str]:
+async def udp_destinations(commands: CommandRunner, addresses: Collection[str]) -> set[str]:
     """To which of these UDP flows were redirected, as rules noted it. Raises ForwardingFailed."""
     return await trio.to_thread.run_sync(_datagrams, addresses, limiter=commands.limiter)
 
 
 def _datagrams(addresses: Collection[str]) -> set[str]:
-    with tracking() as sock:
+    with conntrack_socket() as sock:
         return {address for address in addresses if _is_in_set(sock, address)}
 
 
 def _is_in_set(sock: socket.socket, address: str) -> bool:
     """Whether the rules' set has it: to list that takes the kernel longer, however empty it is."""
-    key = attribute(1, attribute(1, socket.inet_aton(address)), nested=True)
-    elements = attribute(3, attribute(1, key, nested=True), nested=True)
+    key = encode_attribute(1, encode_attribute(1, socket.inet_aton(address)), nested=True)
+    elements = encode_attribute(3, encode_attribute(1, key, nested=True), nested=True)
     _send_request(sock, _GET_ELEMENT, _REQUEST, _DATAGRAMS + elements)
-    (answer,) = messages(sock.recv(65_536))
+    (answer,) = parse_messages(sock.recv(65_536))
     if answer.kind != _ERROR:
         return True
     _raise_unless_missing(answer)
     return False
 
 
-def dump(sock: socket.socket) -> Iterator[dict[int, bytes]]:
+def dump_flows(sock: socket.socket) -> Iterator[dict[int, bytes]]:
     """The attributes of each IPv4 flow. Raises OSError."""
     _send_request(sock, _GET, _REQUEST | _DUMP)
     while True:
-        for message in messages(sock.recv(65_536)):
+        for message in parse_messages(sock.recv(65_536)):
             if message.kind == _DONE:
                 return
             if message.kind == _ERROR:
                 code = -int.from_bytes(message.body[:4], "little", signed=True)
                 raise OSError(code, os.strerror(code))
-            yield dict(attributes(message.body[len(_IPV4) :]))
+            yield dict(parse_attributes(message.body[len(_IPV4) :]))
 
 
-def who_answers(entry: dict[int, bytes]) -> bytes:
+def reply_source(entry: dict[int, bytes]) -> bytes:
     """The address that a flow's replies come from, 4 bytes; b"" for another family."""
-    reply = dict(attributes(entry.get(_REPLY, b"")))
-    address = dict(attributes(reply.get(_TUPLE_IP, b""))).get(_IP_SOURCE, b"")
+    reply = dict(parse_attributes(entry.get(_REPLY, b"")))
+    address = dict(parse_attributes(reply.get(_TUPLE_IP, b""))).get(_IP_SOURCE, b"")
     return address if len(address) == 4 else b""
 
 
-def asked(entry: dict[int, bytes]) -> tuple[bytes, int, bytes, int]:
+def original_tuple(entry: dict[int, bytes]) -> tuple[bytes, int, bytes, int]:
     """Who began a flow, and whom it asked: addresses of 4 bytes, each with its port."""
-    original = dict(attributes(entry[_ORIGINAL]))
-    addresses = dict(attributes(original[_TUPLE_IP]))
-    ports = dict(attributes(original[_TUPLE_PROTOCOL]))
+    original = dict(parse_attributes(entry[_ORIGINAL]))
+    addresses = dict(parse_attributes(original[_TUPLE_IP]))
+    ports = dict(parse_attributes(original[_TUPLE_PROTOCOL]))
     source, destination = (
         int.from_bytes(ports[kind], "big") for kind in (_SOURCE_PORT, _DESTINATION_PORT)
     )
@@ -149,8 +157,8 @@ def asked(entry: dict[int, bytes]) -> tuple[bytes, int, bytes, int]:
 
 
 def _forget(stale: Callable[[Flow], bool]) -> int:
-    with tracking() as sock:
-        stale_flows = [flow for flow in filter(None, map(_flow, dump(sock))) if stale(flow)]
+    with conntrack_socket() as sock:
+        stale_flows = [flow for flow in filter(None, map(_flow, dump_flows(sock))) if stale(flow)]
         for flow in stale_flows:
             _send_request(sock, _DELETE, _REQUEST | _ACK, flow.key)
             _read_ack(sock)
@@ -163,7 +171,7 @@ def _send_request(sock: socket.socket, kind: int, flags: int, body: bytes = b"")
 
 
 def _read_ack(sock: socket.socket) -> None:
-    for message in messages(sock.recv(65_536)):
+    for message in parse_messages(sock.recv(65_536)):
         if message.kind == _ERROR:
             # It may have ended by itself meanwhile.
             _raise_unless_missing(message)
@@ -178,19 +186,19 @@ def _raise_unless_missing(refusal: NetlinkMessage) -> None:
 
 def _flow(entry: dict[int, bytes]) -> Flow | None:
     """A flow, if it is of UDP or was redirected."""
-    original = dict(attributes(entry.get(_ORIGINAL, b"")))
-    addresses = dict(attributes(original.get(_TUPLE_IP, b"")))
-    transport = dict(attributes(original.get(_TUPLE_PROTOCOL, b"")))
+    original = dict(parse_attributes(entry.get(_ORIGINAL, b"")))
+    addresses = dict(parse_attributes(original.get(_TUPLE_IP, b"")))
+    transport = dict(parse_attributes(original.get(_TUPLE_PROTOCOL, b"")))
     protocol = int.from_bytes(transport.get(_PROTOCOL_NUMBER, b""), "big")
-    server, answers = addresses.get(_IP_DESTINATION, b""), who_answers(entry)
+    server, answers = addresses.get(_IP_DESTINATION, b""), reply_source(entry)
     if not answers or (server == answers and protocol != socket.IPPROTO_UDP):
         return None
-    reply = dict(attributes(entry[_REPLY]))
-    answering = dict(attributes(reply.get(_TUPLE_PROTOCOL, b"")))
-    key = attribute(_ORIGINAL, entry[_ORIGINAL], nested=True)
+    reply = dict(parse_attributes(entry[_REPLY]))
+    answering = dict(parse_attributes(reply.get(_TUPLE_PROTOCOL, b"")))
+    key = encode_attribute(_ORIGINAL, entry[_ORIGINAL], nested=True)
     for kind in (_ID, _ZONE):
         if kind in entry:
-            key += attribute(kind, entry[kind])
+            key += encode_attribute(kind, entry[kind])
     return Flow(
         protocol=protocol,
         client=socket.inet_ntoa(addresses[_IP_SOURCE]),
@@ -198,7 +206,7 @@ def _flow(entry: dict[int, bytes]) -> Flow | None:
         port=int.from_bytes(transport.get(_DESTINATION_PORT, b""), "big"),
         answers=socket.inet_ntoa(answers),
         answers_from=int.from_bytes(answering.get(_SOURCE_PORT, b""), "big"),
-        seen_client=socket.inet_ntoa(dict(attributes(reply[_TUPLE_IP]))[_IP_DESTINATION]),
+        seen_client=socket.inet_ntoa(dict(parse_attributes(reply[_TUPLE_IP]))[_IP_DESTINATION]),
         mark=int.from_bytes(entry.get(_MARK, b""), "big"),
         key=key,
     )

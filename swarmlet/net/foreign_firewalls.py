@@ -8,7 +8,7 @@ from swarmlet.net.firewall import FirewallRuleset, Packet
 from swarmlet.net.nft import Nft
 
 
-async def refusals(
+async def find_firewall_blocks(
     nft: Nft, samples: Collection[Packet]
 ) -> tuple[tuple[FirewallBlock, ...], tuple[str, ...]]:
     """Chains of other programs that refuse ``samples``; who may refuse other nodes' packets.

@@ -34,20 +34,20 @@ from swarmlet.net.connections import ConnectionCounts
 from swarmlet.net.doubts import ResyncSchedule
 from swarmlet.net.encryption import OverlayEncryption
 from swarmlet.net.facts import BridgePort, HostNetworkFacts, LocalTunnel
-from swarmlet.net.firewall import packets
-from swarmlet.net.flows import forget
+from swarmlet.net.firewall import required_packets
+from swarmlet.net.flows import delete_flows
 from swarmlet.net.journal import ForwardingLogger
 from swarmlet.net.kernel import Kernel, KernelState
-from swarmlet.net.links import LinkChanges, LinkState, changes
-from swarmlet.net.listing import ObservedTable, expected, seen
+from swarmlet.net.links import LinkChanges, LinkState, diff_links
+from swarmlet.net.listing import ObservedTable, expected_listing, parse_listing
 from swarmlet.net.nft import open_nft
 from swarmlet.net.numbers import ENGINE_CHAIN, bridge_name
-from swarmlet.net.owners import PortOwners, Sandbox, strangers
-from swarmlet.net.plan import ForwardingPlan, nothing, plan
-from swarmlet.net.report import ObservedHost, differences, standing
+from swarmlet.net.owners import PortOwners, Sandbox, unowned_ports
+from swarmlet.net.plan import ForwardingPlan, build_plan, empty_plan
+from swarmlet.net.report import ObservedHost, find_drift, without_pending
 from swarmlet.net.routing import bridge_sysctls
-from swarmlet.net.ruleset import removal, replacement, update
-from swarmlet.net.topology import Bridge, bridge_of, new_bridge, within
+from swarmlet.net.ruleset import delete_script, replace_script, update_script
+from swarmlet.net.topology import Bridge, bridge_of, in_subnets, new_bridge
 from swarmlet.net.watch import InterfaceIndexes, KernelChange, watch_links, watch_rules
 
 log = structlog.get_logger()
@@ -115,7 +115,7 @@ class Forwarder:
 
     def planned(self) -> ForwardingPlan:
         """What the records of now want, by what the host was when it was last looked at."""
-        return plan(self._tables, self._facts, self._plan)
+        return build_plan(self._tables, self._facts, self._plan)
 
     @property
     def failure(self) -> str:
@@ -198,7 +198,7 @@ class Forwarder:
         """Take in who is plugged in now. Raises ForwardingFailed."""
         async with self._lock:
             ports = await self._kernel.ports()
-            numbers = await namespaces.numbers(
+            numbers = await namespaces.namespace_ids(
                 self._commands, [guest.namespace for guest in containers]
             )
             namespace_owners = zip(numbers, (guest.places for guest in containers), strict=True)
@@ -292,14 +292,14 @@ class Forwarder:
     async def _await_owners(self) -> None:
         """Without them the rules would be laxer than those that are there."""
         with trio.move_on_after(OWNERS_WITHIN):
-            while strangers(self.ports):
+            while unowned_ports(self.ports):
                 await self.ports_changed()
 
     async def observe(self) -> tuple[ForwardingPlan, ObservedHost]:
         """The plan as the records are now, and what the host holds instead."""
         async with self._lock:
             observed = await self._kernel.look(self._tables)
-            desired = plan(self._tables, self._merge_facts(observed.facts), self._plan)
+            desired = build_plan(self._tables, self._merge_facts(observed.facts), self._plan)
             observed = await self._kernel.look(self._tables, desired.links.sysctls)
             return desired, ObservedHost(
                 observed.links, await self._listings(desired), observed.bridges
@@ -307,17 +307,17 @@ class Forwarder:
 
     async def differences(self) -> list[str]:
         """Each thing in which the host is not as the records want it; it is only looked at."""
-        return differences(*await self.observe())
+        return find_drift(*await self.observe())
 
     async def firewalls(self) -> tuple[tuple[FirewallBlock, ...], tuple[str, ...]]:
         """Chains of other programs that refuse what this node needs, and who may do so."""
-        samples = packets(
+        samples = required_packets(
             data_port=self._tables.data_port,
             control_port=self._tables.control_port,
             underlay=self._facts.underlay,
             encrypted=bool(self.planned().links.tunnels),
         )
-        return await foreign_firewalls.refusals(self._nft, samples)
+        return await foreign_firewalls.find_firewall_blocks(self._nft, samples)
 
     async def repair(self) -> None:
         """Look at everything now, and repair it."""
@@ -327,7 +327,7 @@ class Forwarder:
 
     async def connections(self, addresses: Collection[str]) -> dict[str, ConnectionCounts]:
         """The TCP connections to tasks of this node, by address. Raises ForwardingFailed."""
-        return await connections.count(self._commands, addresses)
+        return await connections.count_connections(self._commands, addresses)
 
     async def clear(self) -> None:
         """Take everything away and put the host's own settings back: the node leaves.
@@ -342,13 +342,13 @@ class Forwarder:
             self._indexes = InterfaceIndexes()
             failures: list[str] = []
             for step in (
-                functools.partial(self._nft.run, removal(nothing().rules.values())),
+                functools.partial(self._nft.run, delete_script(empty_plan().rules.values())),
                 self._unlink,
                 # Without our rules they lead nowhere.
                 functools.partial(
-                    forget,
+                    delete_flows,
                     self._commands,
-                    lambda flow: flow.redirected and within(flow.answers, subnets),
+                    lambda flow: flow.redirected and in_subnets(flow.answers, subnets),
                 ),
                 self._kernel.restore,
             ):
@@ -362,7 +362,7 @@ class Forwarder:
     async def _unlink(self) -> None:
         """Remove all that is ours beside the tables."""
         observed = await self._kernel.look(ForwardingTables())
-        await self._kernel.finish(changes(observed.links, LinkState()))
+        await self._kernel.finish(diff_links(observed.links, LinkState()))
 
     async def _run_watch(self, watch: Callable[[], Awaitable[None]]) -> None:
         """Listen for ever; without it, foreign changes wait for the next minute's look."""
@@ -424,7 +424,7 @@ class Forwarder:
             self._in_sync = was_in_sync
             return
         if not to_check:
-            await self._advance(plan(tables, facts, self._plan))
+            await self._advance(build_plan(tables, facts, self._plan))
             self._planned_by = facts
             return
         self._resync.looking(now)
@@ -432,19 +432,19 @@ class Forwarder:
 
     async def _advance(self, new: ForwardingPlan) -> None:
         """From the plan that the kernel holds to a new one."""
-        todo = changes(self._plan.links, new.links)
-        script = update(self._plan.rules, new.rules)
+        todo = diff_links(self._plan.links, new.links)
+        script = update_script(self._plan.rules, new.rules)
         await self._encryption.make(self._kernel, todo, planned=self._facts)
         await self._kernel.apply(todo)
         full_reload = script is None
         if script != "":
             try:
-                await self._nft.run(replacement(new.rules) if script is None else script)
+                await self._nft.run(replace_script(new.rules) if script is None else script)
             except ForwardingFailed:
                 if full_reload:
                     raise
                 # Somebody changed what the script builds on, and what the tables noted is gone.
-                await self._nft.run(replacement(new.rules))
+                await self._nft.run(replace_script(new.rules))
                 self._repaired_ports, full_reload = frozenset(), True
         await self._end_flows(new, full_reload=full_reload)
         await self._repair_neighbours()
@@ -457,24 +457,24 @@ class Forwarder:
     ) -> None:
         """Look at the host, and make it as planned, whatever it is now."""
         old = self._plan
-        desired = plan(tables, self._facts, old)
+        desired = build_plan(tables, self._facts, old)
         observed = await self._kernel.look(tables, desired.links.sysctls)
         self._journal.engine_chain(self._facts.accept_chain, observed.facts.accept_chain)
         self._owners.forget(observed.facts.ports)
         self._set_facts(facts := self._merge_facts(observed.facts))
         self._indexes = observed.indexes
-        new = plan(tables, facts, desired)
+        new = build_plan(tables, facts, desired)
         listings = await self._listings(new) if KernelChange.RULES in to_check else None
         if in_sync:
             self._report(old, observed, listings)
-        todo = changes(observed.links, new.links)
+        todo = diff_links(observed.links, new.links)
         await self._encryption.make(self._kernel, todo, planned=self._facts)
         await self._kernel.apply(todo)
         full_reload = not in_sync or listings is not None
         if listings is not None and listings == _expected_rules(new):
             pass
-        elif listings is not None or (script := update(old.rules, new.rules)) is None:
-            await self._nft.run(replacement(new.rules))
+        elif listings is not None or (script := update_script(old.rules, new.rules)) is None:
+            await self._nft.run(replace_script(new.rules))
             # While they were others, anybody may have spoken in anybody's name.
             self._repaired_ports, full_reload = frozenset(), True
         elif script:
@@ -491,18 +491,18 @@ class Forwarder:
 
         ``full_reload``: the tables may not know where flows went so far.
         """
-        waiting = await prompting.waiting(self._commands, self._plan, new)
+        waiting = await prompting.stalled_connections(self._commands, self._plan, new)
         if full_reload:
-            await stale_flows.end_all(self._commands, new)
+            await stale_flows.flush_stale_flows(self._commands, new)
         else:
-            await stale_flows.end_changed(
+            await stale_flows.flush_changed_flows(
                 self._commands,
                 self._nft,
                 old=self._plan,
                 new=new,
                 bridge_nf=self._facts.bridge_nf,
             )
-        await prompting.prompt(self._commands, waiting)
+        await prompting.probe_clients(self._commands, waiting)
 
     async def _repair_neighbours(self) -> None:
         """Undo what was said in the names of owners while nobody knew them. Rules are first."""
@@ -517,7 +517,7 @@ class Forwarder:
         for key, table in desired.rules.items():
             listing = await self._nft.listing(f"table {table.ref}")
             if listing is not None:
-                listings[key] = seen(listing, table)
+                listings[key] = parse_listing(listing, table)
         return listings
 
     def _report(
@@ -525,9 +525,9 @@ class Forwarder:
     ) -> None:
         """Name what others changed; what is only newly wanted, or gone, is no difference."""
         rules = _expected_rules(old) if listings is None else listings
-        baseline = standing(old, self._bridges, self._ports & observed.facts.ports.keys())
+        baseline = without_pending(old, self._bridges, self._ports & observed.facts.ports.keys())
         self._journal.repaired(
-            differences(baseline, ObservedHost(observed.links, rules, observed.bridges))
+            find_drift(baseline, ObservedHost(observed.links, rules, observed.bridges))
         )
 
     def _mark_applied(self, number: int) -> None:
@@ -547,4 +547,4 @@ def _own_identity(tables: ForwardingTables) -> tuple[int, str]:
 
 
 def _expected_rules(desired: ForwardingPlan) -> dict[str, ObservedTable]:
-    return {key: expected(table) for key, table in desired.rules.items()}
+    return {key: expected_listing(table) for key, table in desired.rules.items()}

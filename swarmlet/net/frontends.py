@@ -8,7 +8,7 @@ import msgspec
 
 from swarmlet.model.forwarding import PublishedPort, ServiceRecord, TaskRecord
 from swarmlet.model.networks import is_address
-from swarmlet.net.balancing import WeightedBackend, redirect
+from swarmlet.net.balancing import WeightedBackend, dnat_statement
 from swarmlet.net.numbers import EMPTY, PUBLISHED
 from swarmlet.net.ruleset import NftChain
 from swarmlet.net.topology import Topology
@@ -39,7 +39,7 @@ class Frontends(msgspec.Struct, frozen=True, kw_only=True):
     problems: list[str] = msgspec.field(default_factory=list[str])
 
 
-def frontends(
+def build_frontends(
     topology: Topology, service: ServiceRecord | None, tasks: Iterable[TaskAddresses]
 ) -> Frontends:
     """Those of a service, for which these of its tasks may answer."""
@@ -128,14 +128,14 @@ def _published_backends(
 @functools.lru_cache(maxsize=4096)
 def _vip_chain(backends: Backends, *, sticky: bool) -> NftChain:
     """Without backends a virtual address stays what it was sent to, and is refused as not live."""
-    return NftChain((redirect(backends, sticky=sticky),) if backends else ())
+    return NftChain((dnat_statement(backends, sticky=sticky),) if backends else ())
 
 
 @functools.lru_cache(maxsize=4096)
 def _port_chain(port: PublishedPort, backends: Backends, *, sticky: bool) -> NftChain:
     if not backends:
         return NftChain((f"ct mark set ct mark or {EMPTY:#x}",))
-    dnat = redirect(backends, sticky=sticky, port=port.target)
+    dnat = dnat_statement(backends, sticky=sticky, port=port.target)
     return NftChain(
         (f"ct mark set ct mark or {PUBLISHED:#x}", f"meta l4proto {port.protocol} {dnat}")
     )

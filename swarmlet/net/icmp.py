@@ -19,14 +19,14 @@ class Echo(NamedTuple):
     size: int
 
 
-def request(ident: int, number: int, *, size: int) -> bytes:
+def echo_request(ident: int, number: int, *, size: int) -> bytes:
     """A question that makes an IP packet of ``size`` bytes."""
     payload = bytes(max(0, size - IP_HEADER - HEADER.size))
     blank = HEADER.pack(_REQUEST, 0, 0, ident, number)
     return HEADER.pack(_REQUEST, 0, checksum(blank + payload), ident, number) + payload
 
 
-def echo(packet: bytes) -> Echo | None:
+def parse_echo(packet: bytes) -> Echo | None:
     """Read an IP packet; None if it is no echo, nor a question for one."""
     if not packet:
         return None

@@ -36,7 +36,7 @@ class IptablesChains(msgspec.Struct, frozen=True):
     guarded: frozenset[str] = frozenset()
 
 
-async def look(commands: CommandRunner) -> IptablesChains:
+async def read_chains(commands: CommandRunner) -> IptablesChains:
     """Read the chains; none where there is no iptables."""
     rules_by_chain = {}
     for chain in (RAW_CHAIN, INPUT_CHAIN, *ACCEPT_CHAINS):
@@ -46,10 +46,10 @@ async def look(commands: CommandRunner) -> IptablesChains:
             return IptablesChains()
         if output.status == 0:
             rules_by_chain[chain] = output.stdout.decode(errors="replace").splitlines()
-    return judge(rules_by_chain)
+    return evaluate_chains(rules_by_chain)
 
 
-def judge(rules_by_chain: dict[str, list[str]]) -> IptablesChains:
+def evaluate_chains(rules_by_chain: dict[str, list[str]]) -> IptablesChains:
     """What the rules of these chains mean for us."""
     installed = {
         chain
@@ -79,7 +79,7 @@ def _refuses(chain: str, rules: list[str]) -> bool:
     return bool(set(rules) - {f"-A {chain} {_rule(chain)}", f"-P {chain} ACCEPT"})
 
 
-async def accept(commands: CommandRunner, action: str, chain: str) -> list[str]:
+async def change_accept_rule(commands: CommandRunner, action: str, chain: str) -> list[str]:
     """Insert our rule (``-I``) or delete it (``-D``); returns what failed."""
     words = [*_arguments(action, chain), *_rule(chain).split()]
     output = await commands.run("iptables", "-w", *words)

@@ -79,7 +79,7 @@ class Kernel:
         """Read everything that plans are about; of the settings those in ``sysctls``."""
         answers = await self._commands.must("ip", "-j", "-d", "-batch", "-", stdin=_QUESTIONS)
         fdb = await self._commands.must("bridge", "-j", "fdb", "show")
-        chains = await iptables.look(self._commands)
+        chains = await iptables.read_chains(self._commands)
         try:
             documents = _documents(answers + fdb)
             devices = documents[0]
@@ -135,7 +135,7 @@ class Kernel:
             *self.write(changes.sysctls),
         ]
         for chain in changes.accept:
-            failures += await iptables.accept(self._commands, "-I", chain)
+            failures += await iptables.change_accept_rule(self._commands, "-I", chain)
         _raise(failures)
 
     async def finish(self, changes: LinkChanges) -> None:
@@ -144,7 +144,7 @@ class Kernel:
         for change in changes.gone_tunnels:
             await self.wireguard.remove(change.name)
         for chain in changes.no_accept:
-            failures += await iptables.accept(self._commands, "-D", chain)
+            failures += await iptables.change_accept_rule(self._commands, "-D", chain)
         _raise(failures)
 
     def settings(self, keys: Iterable[str]) -> dict[str, str]:
@@ -198,7 +198,7 @@ class Kernel:
 
     async def _ip(self, lines: list[str]) -> list[str]:
         """Mostly they are routes to tasks, which need no program."""
-        failures = await route_socket.change(self._commands, lines) if lines else []
+        failures = await route_socket.apply_routes(self._commands, lines) if lines else []
         return await self._batch("ip", lines) if failures is None else failures
 
     async def _batch(self, program: str, lines: list[str]) -> list[str]:

@@ -101,7 +101,7 @@ class LinkChanges(msgspec.Struct, frozen=True, kw_only=True):
     no_accept: list[str] = msgspec.field(default_factory=list[str])
 
 
-def changes(actual: LinkState, desired: LinkState) -> LinkChanges:
+def diff_links(actual: LinkState, desired: LinkState) -> LinkChanges:
     """Everything that must be done to get from ``actual`` to ``desired``."""
     if actual is desired or actual == desired:
         return LinkChanges()
@@ -198,7 +198,7 @@ def _device(name: str, actual: LinkState, desired: Vxlan) -> tuple[list[str], Li
         *([f"link del {name}"] if existing else []),
         f"link add {name} address {desired.mac} mtu {desired.mtu} {kind}",
         f"link set {name} up",
-    ], without(actual, name)
+    ], without_device(actual, name)
 
 
 def _tunnels(actual: LinkState, desired: LinkState) -> tuple[list[TunnelChange], LinkState]:
@@ -213,7 +213,7 @@ def _tunnels(actual: LinkState, desired: LinkState) -> tuple[list[TunnelChange],
             or replace(existing, mtu=tunnel.mtu, up=True, peers=tunnel.peers) != tunnel
         )
         if recreate:
-            actual = without(actual, name)
+            actual = without_device(actual, name)
         old_peers = {} if existing is None or recreate else existing.peers
         changed.append(
             TunnelChange(
@@ -228,7 +228,7 @@ def _tunnels(actual: LinkState, desired: LinkState) -> tuple[list[TunnelChange],
     return changed, actual
 
 
-def without(links: LinkState, device: str) -> LinkState:
+def without_device(links: LinkState, device: str) -> LinkState:
     """What is left when a device goes: a new one in its place starts with nothing."""
     return replace(
         links,

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from swarmlet.net.ruleset import NftSet, NftTable, digest
+from swarmlet.net.ruleset import NftSet, NftTable, rule_digest
 
 
 class ObservedTable(msgspec.Struct, frozen=True):
@@ -13,7 +13,7 @@ class ObservedTable(msgspec.Struct, frozen=True):
     hooks: frozenset[str] = frozenset()
 
 
-def seen(document: bytes, planned: NftTable) -> ObservedTable:
+def parse_listing(document: bytes, planned: NftTable) -> ObservedTable:
     """Read the listing of a table; what packets filled is none of the plan's business."""
     dynamic_sets = {name for name, elements in planned.sets.items() if elements.filled_by_packets}
     sets: dict[str, dict[str, str]] = {}
@@ -35,11 +35,11 @@ def seen(document: bytes, planned: NftTable) -> ObservedTable:
     )
 
 
-def expected(table: NftTable) -> ObservedTable:
+def expected_listing(table: NftTable) -> ObservedTable:
     """What the listing of a planned table says once it is in the kernel."""
     return ObservedTable(
         {name: _planned_elements(elements) for name, elements in table.sets.items()},
-        {name: tuple(map(digest, chain.rules)) for name, chain in table.chains.items()},
+        {name: tuple(map(rule_digest, chain.rules)) for name, chain in table.chains.items()},
         frozenset(name for name, chain in table.chains.items() if chain.hook),
     )
 

@@ -12,7 +12,7 @@ from swarmlet.net.numbers import (
     ENTRY_SHIFT,
     LANE_DEVICES,
     bridge_name,
-    mac,
+    vtep_mac,
 )
 from swarmlet.net.ruleset import NftSet
 from swarmlet.net.topology import Bridge, Topology
@@ -29,7 +29,7 @@ def _ranges(kind: str, items: Iterable[str]) -> NftSet:
     return NftSet(f"type {kind}; flags interval", dict.fromkeys(items, ""))
 
 
-def sources(local: LocalAddresses) -> dict[str, frozenset[str]]:
+def allowed_sources(local: LocalAddresses) -> dict[str, frozenset[str]]:
     """For each address of a task of this node, all addresses of that task.
 
     A task in several networks answers by its default route, with the address it was asked by.
@@ -48,7 +48,7 @@ def ip_sets(
     """Those of table ``ip swarmlet`` that are the same whatever runs on other nodes."""
     names = [f'"{bridge.name}"' for bridge in bridges]
     input_verdicts = _overlay_inputs(topology) | dict.fromkeys(names, f"goto {FROM_TASK}")
-    hairpins = (f"{a} . {b}" for a, all_ in sources(local).items() for b in all_)
+    hairpins = (f"{a} . {b}" for a, all_ in allowed_sources(local).items() for b in all_)
     sets = _topology_sets(topology) | {
         "bridges": _set("ifname", names),
         "doors": NftSet("type ifname : verdict", input_verdicts),
@@ -75,9 +75,11 @@ def _topology_sets(topology: Topology) -> dict[str, NftSet]:
         "pairs": _ranges("ipv4_addr . ipv4_addr", (f"{s} . {s}" for s in subnets)),
         "internal": _ranges("ipv4_addr", (n.subnet for n in networks if n.internal)),
         "peers": _set("ipv4_addr", (peer.addr for peer in topology.peers.values())),
-        "zones": NftSet("typeof ether saddr : ct original zone", {mac(n): str(n) for n in macs}),
+        "zones": NftSet(
+            "typeof ether saddr : ct original zone", {vtep_mac(n): str(n) for n in macs}
+        ),
         "entries": NftSet(
-            "type ether_addr : mark", {mac(n): f"{n << ENTRY_SHIFT:#x}" for n in macs}
+            "type ether_addr : mark", {vtep_mac(n): f"{n << ENTRY_SHIFT:#x}" for n in macs}
         ),
     }
     if topology.encrypted:
@@ -85,7 +87,7 @@ def _topology_sets(topology: Topology) -> dict[str, NftSet]:
     return sets
 
 
-def live(addresses: Mapping[str, str]) -> dict[str, NftSet]:
+def live_set(addresses: Mapping[str, str]) -> dict[str, NftSet]:
     """Who is not dead."""
     return {"live": NftSet("type ipv4_addr", addresses)}
 
@@ -137,7 +139,7 @@ def bridge_sets(
     topology: Topology, host: HostNetworkFacts, local: LocalAddresses
 ) -> dict[str, NftSet]:
     """Whose a port is, and what it may bring; and what the others may not, or may."""
-    task_sources = sources(local)
+    task_sources = allowed_sources(local)
     owners = {name: port.owner for name, port in sorted(host.ports.items()) if port.owner}
     owned = {owner.address for owner in owners.values()}
     return {

@@ -192,7 +192,7 @@ class DnsIndex:
         return _ABSENT if is_cluster_address else None
 
 
-def pick(items: Sequence[Item], count: int, rng: Rng) -> list[Item]:
+def random_sample(items: Sequence[Item], count: int, rng: Rng) -> list[Item]:
     """``count`` of ``items``, or all, in random order: clients take the first that they get.
 
     Shuffled, not rotated: in a rotation the neighbour of a dead one would get all of its share.

@@ -12,7 +12,7 @@ import trio
 
 from swarmlet.errors import ForwardingFailed
 from swarmlet.net.commands import CommandRunner
-from swarmlet.net.netlink import HEADER, attribute, attributes, messages
+from swarmlet.net.netlink import HEADER, encode_attribute, parse_attributes, parse_messages
 
 # linux/rtnetlink.h, linux/net_namespace.h
 _NETLINK_ROUTE: Final = 0
@@ -31,7 +31,7 @@ _SOCKET_TIMEOUT: Final = 10.0
 UNKNOWN: Final = -1
 
 
-async def numbers(commands: CommandRunner, descriptors: Sequence[int]) -> list[int]:
+async def namespace_ids(commands: CommandRunner, descriptors: Sequence[int]) -> list[int]:
     """The number of each namespace, of which an open file is given, or :data:`UNKNOWN`.
 
     It means that namespace for as long as the file is open. Raises ForwardingFailed.
@@ -49,10 +49,10 @@ def _query_ids(descriptors: Sequence[int]) -> list[int]:
 
 
 def _number(sock: socket.socket, descriptor: int) -> int:
-    body = _GENERAL + attribute(_DESCRIPTOR, _SIGNED.pack(descriptor))
+    body = _GENERAL + encode_attribute(_DESCRIPTOR, _SIGNED.pack(descriptor))
     sock.send(HEADER.pack(HEADER.size + len(body), _GET_NUMBER, _REQUEST, 0, 0) + body)
-    for kind, _, payload in messages(sock.recv(65_536)):
+    for kind, _, payload in parse_messages(sock.recv(65_536)):
         if kind == _NEW_NUMBER:
-            number = dict(attributes(payload[len(_GENERAL) :])).get(_NUMBER, b"")
+            number = dict(parse_attributes(payload[len(_GENERAL) :])).get(_NUMBER, b"")
             return int(_SIGNED.unpack(number)[0]) if len(number) == _SIGNED.size else UNKNOWN
     return UNKNOWN

@@ -22,7 +22,7 @@ class NetlinkMessage(NamedTuple):
     body: bytes
 
 
-def messages(datagram: bytes) -> Iterator[NetlinkMessage]:
+def parse_messages(datagram: bytes) -> Iterator[NetlinkMessage]:
     """The messages of a datagram; what is cut off is left out."""
     offset = 0
     while offset + HEADER.size <= len(datagram):
@@ -33,7 +33,7 @@ def messages(datagram: bytes) -> Iterator[NetlinkMessage]:
         offset += _align(length)
 
 
-def attributes(body: bytes) -> Iterator[tuple[int, bytes]]:
+def parse_attributes(body: bytes) -> Iterator[tuple[int, bytes]]:
     """The attributes of a message's body (behind its fixed part), or of a nested attribute."""
     offset = 0
     while offset + _ATTRIBUTE.size <= len(body):
@@ -44,7 +44,7 @@ def attributes(body: bytes) -> Iterator[tuple[int, bytes]]:
         offset += _align(length)
 
 
-def attribute(kind: int, value: bytes, *, nested: bool = False) -> bytes:
+def encode_attribute(kind: int, value: bytes, *, nested: bool = False) -> bytes:
     """One attribute as bytes."""
     length = _ATTRIBUTE.size + len(value)
     head = _ATTRIBUTE.pack(length, kind | _NESTED if nested else kind)

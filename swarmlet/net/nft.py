@@ -18,8 +18,8 @@ import trio
 
 from swarmlet.errors import ForwardingFailed
 from swarmlet.net.commands import CommandRunner
-from swarmlet.net.netlink import messages
-from swarmlet.net.nft_messages import transaction
+from swarmlet.net.netlink import parse_messages
+from swarmlet.net.nft_messages import encode_transaction
 
 # linux/netlink.h, asm-generic/socket.h
 _NETFILTER: Final = 12
@@ -65,7 +65,7 @@ class NetlinkNft:
 
     async def run(self, script: str) -> None:
         """Do all of ``script``, or nothing of it."""
-        batch = transaction(script)
+        batch = encode_transaction(script)
         if batch is None:
             await self._other.run(script)
         else:
@@ -103,7 +103,7 @@ def _refusals(sock: socket.socket) -> list[str]:
     errors: dict[str, None] = {}
     with contextlib.suppress(BlockingIOError):
         while True:
-            for message in messages(sock.recv(_DATAGRAM)):
+            for message in parse_messages(sock.recv(_DATAGRAM)):
                 if message.kind == _ERROR:
                     code = -int.from_bytes(message.body[:4], sys.byteorder, signed=True)
                     errors[os.strerror(code)] = None

@@ -11,7 +11,7 @@ from functools import lru_cache
 from itertools import islice
 from typing import Final, NamedTuple
 
-from swarmlet.net.netlink import HEADER, attribute
+from swarmlet.net.netlink import HEADER, encode_attribute
 
 # linux/netlink.h, linux/netfilter/nfnetlink.h, linux/netfilter/nf_tables.h
 _REQUEST: Final = 1
@@ -28,7 +28,7 @@ _NEW_SET: Final = 9
 _NEW_ELEMENTS: Final = 12
 _DELETE_ELEMENTS: Final = 14
 _FAMILIES: Final = {"ip": 2, "bridge": 7}
-_GOTO: Final = attribute(1, struct.pack("!i", -4))
+_GOTO: Final = encode_attribute(1, struct.pack("!i", -4))
 
 #: An anonymous map from ranges: anonymous, constant, interval, map.
 _RANGES: Final = 0x0F
@@ -80,10 +80,10 @@ class _Table(NamedTuple):
         """Messages about elements of a set, which the attributes ``set_attrs`` name."""
         rest = iter(encoded)
         while chunk := b"".join(islice(rest, _ELEMENTS_PER_MESSAGE)):
-            yield self.message(kind, flags, set_attrs, attribute(3, chunk, nested=True))
+            yield self.message(kind, flags, set_attrs, encode_attribute(3, chunk, nested=True))
 
 
-def transaction(script: str) -> bytes | None:
+def encode_transaction(script: str) -> bytes | None:
     """Everything that a script says, to be done or refused as one.
 
     None if some of it is not usual, or if it is so long that libnftables reads it faster.
@@ -139,9 +139,11 @@ def _element(key: str, target: str = "") -> bytes:
     word, _, chain = target.partition(" ")
     if word != "goto":
         raise _UnsupportedStatement(target)
-    verdict = attribute(2, _GOTO + _text(2, chain), nested=True)
-    payload = attribute(1, attribute(1, value), nested=True) + attribute(2, verdict, nested=True)
-    return attribute(1, payload, nested=True)
+    verdict = encode_attribute(2, _GOTO + _text(2, chain), nested=True)
+    payload = encode_attribute(1, encode_attribute(1, value), nested=True) + encode_attribute(
+        2, verdict, nested=True
+    )
+    return encode_attribute(1, payload, nested=True)
 
 
 @lru_cache
@@ -149,8 +151,8 @@ def _heads(length: int) -> bytes:
     """What comes before the key in an element that is only a key: it ends where the key does."""
     if length % 4:
         raise _UnsupportedStatement(length)
-    value = attribute(1, bytes(length))
-    return attribute(1, attribute(1, value, nested=True), nested=True)[:-length]
+    value = encode_attribute(1, bytes(length))
+    return encode_attribute(1, encode_attribute(1, value, nested=True), nested=True)[:-length]
 
 
 def _value(text: str) -> bytes:
@@ -205,15 +207,19 @@ def _rule(table: _Table, chain: str, text: str, number: int) -> Iterator[bytes]:
         _NEW_RULE,
         _CREATE | _APPEND,
         _text(2, chain),
-        attribute(4, b"".join(steps), nested=True),
+        encode_attribute(4, b"".join(steps), nested=True),
         # A comment, as libnftables keeps it: its kind, its length, itself.
-        attribute(7, bytes([0, len(match["comment"]) + 1]) + match["comment"].encode() + b"\0"),
+        encode_attribute(
+            7, bytes([0, len(match["comment"]) + 1]) + match["comment"].encode() + b"\0"
+        ),
     )
 
 
 def _set_ct_mark(mark: int) -> tuple[bytes, ...]:
     """Of the connection; the kernel takes marks in the processor's order."""
-    keep, put = (attribute(1, struct.pack("=I", bits)) for bits in (~mark & 0xFFFF_FFFF, mark))
+    keep, put = (
+        encode_attribute(1, struct.pack("=I", bits)) for bits in (~mark & 0xFFFF_FFFF, mark)
+    )
     return (
         _step("ct", (2, 3), (1, 1)),
         _step("bitwise", (1, 1), (2, 1), (6, 0), (3, 4), (4, keep), (5, put)),
@@ -223,18 +229,18 @@ def _set_ct_mark(mark: int) -> tuple[bytes, ...]:
 
 @lru_cache(maxsize=8)
 def _match_protocol(protocol: str) -> tuple[bytes, ...]:
-    number = attribute(1, _PROTOCOLS[protocol])
+    number = encode_attribute(1, _PROTOCOLS[protocol])
     return _step("meta", (2, 16), (1, 1)), _step("cmp", (1, 1), (2, 0), (3, number))
 
 
 def _redirect(address: str, port: str | None) -> tuple[bytes, ...]:
     """To one place."""
-    load = _step("immediate", (1, 1), (2, attribute(1, _pack_scalar(address))))
+    load = _step("immediate", (1, 1), (2, encode_attribute(1, _pack_scalar(address))))
     if port is None:
         return load, _step("nat", (1, 1), (2, 2), (3, 1))
     return (
         load,
-        _step("immediate", (1, 2), (2, attribute(1, _pack_scalar(port)))),
+        _step("immediate", (1, 2), (2, encode_attribute(1, _pack_scalar(port)))),
         _step("nat", (1, 1), (2, 2), (3, 1), (5, 2), (7, 2)),
     )
 
@@ -262,12 +268,12 @@ def _choice(modulus: str | None, slots: str | None, seed: str | None) -> tuple[b
 def _step(name: str, *attrs: tuple[int, int | bytes]) -> bytes:
     """One expression of a rule, with its attributes: numbers, names, or nested ones."""
     body = b"".join(
-        attribute(kind, struct.pack("!I", value))
+        encode_attribute(kind, struct.pack("!I", value))
         if isinstance(value, int)
-        else attribute(kind, value, nested=value is not _ANY_MAP)
+        else encode_attribute(kind, value, nested=value is not _ANY_MAP)
         for kind, value in attrs
     )
-    return attribute(1, _text(1, name) + attribute(2, body, nested=True), nested=True)
+    return encode_attribute(1, _text(1, name) + encode_attribute(2, body, nested=True), nested=True)
 
 
 def _ranges(table: _Table, number: int, ranges: list[tuple[str, str, str, str]]) -> Iterator[bytes]:
@@ -280,29 +286,31 @@ def _ranges(table: _Table, number: int, ranges: list[tuple[str, str, str, str]])
     yield table.message(
         _NEW_SET,
         _CREATE,
-        attribute(2, _ANY_MAP),
+        encode_attribute(2, _ANY_MAP),
         *map(_number, (3, 4, 5, 6, 7, 10), (_RANGES, _INTEGER, 4, *holds, number)),
-        attribute(9, _number(1, 2 * len(ranges)), nested=True),
-        attribute(13, notes),
+        encode_attribute(9, _number(1, 2 * len(ranges)), nested=True),
+        encode_attribute(13, notes),
     )
     end = int(ranges[-1][1] or ranges[-1][0]) + 1
     elements = [
-        attribute(1, _range_key(int(first)) + _range_target(*backend), nested=True)
+        encode_attribute(1, _range_key(int(first)) + _range_target(*backend), nested=True)
         for first, _, *backend in ranges
     ]
-    elements.append(attribute(1, _number(3, 1) + _range_key(end), nested=True))
-    yield from table.elements(_NEW_ELEMENTS, _CREATE, attribute(2, _ANY_MAP) + ident, elements)
+    elements.append(encode_attribute(1, _number(3, 1) + _range_key(end), nested=True))
+    yield from table.elements(
+        _NEW_ELEMENTS, _CREATE, encode_attribute(2, _ANY_MAP) + ident, elements
+    )
 
 
 @lru_cache(maxsize=4096)
 def _range_key(first: int) -> bytes:
-    return attribute(1, _number(1, first), nested=True)
+    return encode_attribute(1, _number(1, first), nested=True)
 
 
 @lru_cache(maxsize=4096)
 def _range_target(address: str, port: str) -> bytes:
     value = _value(f"{address} . {port}" if port else address)
-    return attribute(2, attribute(1, value), nested=True)
+    return encode_attribute(2, encode_attribute(1, value), nested=True)
 
 
 # --- netlink ------------------------------------------------------------------------------------
@@ -310,11 +318,11 @@ def _range_target(address: str, port: str) -> bytes:
 
 @lru_cache(maxsize=4096)
 def _number(kind: int, value: int) -> bytes:
-    return attribute(kind, struct.pack("!I", value))
+    return encode_attribute(kind, struct.pack("!I", value))
 
 
 def _text(kind: int, value: str) -> bytes:
-    return attribute(kind, value.encode() + b"\0")
+    return encode_attribute(kind, value.encode() + b"\0")
 
 
 def _message(kind: int, flags: int, body: bytes) -> bytes:

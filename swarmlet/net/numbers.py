@@ -75,7 +75,7 @@ INPUT_CHAIN: Final = "INPUT"
 RAW_CHAIN: Final = "raw PREROUTING"
 
 
-def mac(number: int) -> str:
+def vtep_mac(number: int) -> str:
     """The hardware address of a node's VXLAN devices."""
     return f"0a:58:64:40:{number >> 8:02x}:{number & 255:02x}"
 

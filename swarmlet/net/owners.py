@@ -66,6 +66,6 @@ class PortOwners:
         }
 
 
-def strangers(ports: Mapping[str, BridgePort]) -> dict[str, BridgePort]:
+def unowned_ports(ports: Mapping[str, BridgePort]) -> dict[str, BridgePort]:
     """Those whose owner is not known."""
     return {name: port for name, port in ports.items() if port.owner is None}

@@ -11,8 +11,8 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.model.forwarding import ForwardingRecord, ForwardingTables, ServiceRecord, TaskRecord
-from swarmlet.net.frontends import Frontends, frontends
-from swarmlet.net.routing import ways
+from swarmlet.net.frontends import Frontends, build_frontends
+from swarmlet.net.routing import next_hops
 from swarmlet.net.topology import Topology
 
 V = TypeVar("V")
@@ -57,7 +57,9 @@ class ServicePlans(msgspec.Struct, frozen=True, kw_only=True):
     disputes: tuple[str, ...] = ()
 
 
-def parts(topology: Topology, tables: ForwardingTables, before: ServicePlans) -> ServicePlans:
+def plan_services(
+    topology: Topology, tables: ForwardingTables, before: ServicePlans
+) -> ServicePlans:
     """The parts of a plan. Only those whose records changed are not taken from ``before``."""
     reusable = before.topology is topology and before.whole.undisputed and not before.disputes
     new_parts = _build_parts(topology, tables, before if reusable else ServicePlans())
@@ -183,8 +185,8 @@ def _part(
     attached = [(task, addresses) for task in tasks if (addresses := topology.places(task))]
     running = [pair for pair in attached if pair[0].id not in halted] if halted else attached
     is_published = service is not None and bool(service.ports)
-    nexthops = ways(topology)
-    answering = frontends(topology, service, running)
+    nexthops = next_hops(topology)
+    answering = build_frontends(topology, service, running)
     return ServicePlan(
         tasks=tuple(task.id for task in tasks),
         addresses={address: "" for _, addresses in attached for address in addresses.values()},

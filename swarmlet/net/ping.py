@@ -36,7 +36,7 @@ class PingResults(NamedTuple):
     heard: dict[str, Connectivity]
 
 
-async def passages(
+async def ping_peers(
     addresses: Sequence[str], *, mtu: int, rng: Rng, device: str = DEVICE
 ) -> PingResults:
     """How packets of ``mtu`` bytes, unfragmented, and small ones pass to each address and back."""
@@ -90,7 +90,7 @@ class _Pinger:
                     return
 
     async def _send(self, address: str, number: int, size: int) -> None:
-        packet = icmp.request(self._ident, number, size=size)
+        packet = icmp.echo_request(self._ident, number, size=size)
         try:
             await self._socket.sendto(packet, (address, 0))
         except OSError:
@@ -102,7 +102,7 @@ class _Pinger:
                 packet, (address, _) = await self._socket.recvfrom(_LARGEST)
             except OSError:
                 continue  # an error that an earlier packet met
-            echo = icmp.echo(packet)
+            echo = icmp.parse_echo(packet)
             if echo is None or address not in self._replies:
                 continue
             if not echo.answer:

@@ -18,8 +18,8 @@ from swarmlet.net.balancing import WeightedBackend
 from swarmlet.net.facts import HostNetworkFacts
 from swarmlet.net.links import LinkState
 from swarmlet.net.numbers import TABLE
-from swarmlet.net.parts import ServicePlans, parts
-from swarmlet.net.routing import links
+from swarmlet.net.parts import ServicePlans, plan_services
+from swarmlet.net.routing import plan_links
 from swarmlet.net.ruleset import NftTable
 from swarmlet.net.topology import Bridge, Topology, bridge_of, checked
 
@@ -72,7 +72,7 @@ class ForwardingPlan(msgspec.Struct, frozen=True, kw_only=True):
 _NO_PLAN: Final = ForwardingPlan()
 
 
-def plan(
+def build_plan(
     tables: ForwardingTables, host: HostNetworkFacts, before: ForwardingPlan = _NO_PLAN
 ) -> ForwardingPlan:
     """The plan of node ``tables.me``; an empty one while that is not known.
@@ -84,7 +84,7 @@ def plan(
         return ForwardingPlan(tables=tables)
     peers, networks = tuple(tables.peers.values()), tuple(tables.networks.values())
     topology = checked(tables.me, tables.data_port, peers, networks, host.tunnel, host.underlay_mtu)
-    new_parts = parts(topology, tables, before.parts)
+    new_parts = plan_services(topology, tables, before.parts)
     tasks = new_parts.whole
     basis = BasePlanInputs(topology, tables.control_port, host, tasks.local, bool(tasks.sealed))
     frame = before.frame if before.frame.basis == basis else _frame(basis)
@@ -99,7 +99,7 @@ def plan(
         rules={
             "ip": replace(
                 frame.ip,
-                sets=frame.ip.sets | members.live(tasks.live) | members.frontend_maps(clients),
+                sets=frame.ip.sets | members.live_set(tasks.live) | members.frontend_maps(clients),
                 chains=frame.ip.chains | clients.chains,
             ),
             "bridge": frame.bridge,
@@ -110,7 +110,7 @@ def plan(
             *topology.problems,
             *new_parts.disputes,
             *clients.problems,
-            *tunnels.troubles(topology, host.no_tunnel, tasks.sealed),
+            *tunnels.tunnel_problems(topology, host.no_tunnel, tasks.sealed),
         ),
         tables=tables,
         frame=frame,
@@ -123,10 +123,10 @@ def _frame(basis: BasePlanInputs) -> BasePlan:
     bridges = {
         n: bridge_of(topology.networks[n], host.underlay_mtu) for n in _local_networks(local)
     }
-    encrypted = tunnels.links(topology, host.underlay_mtu, required=sealed)
+    encrypted = tunnels.plan_tunnel_links(topology, host.underlay_mtu, required=sealed)
     return BasePlan(
         basis=basis,
-        links=links(topology, host, bridges.values(), encrypted),
+        links=plan_links(topology, host, bridges.values(), encrypted),
         ip=NftTable(
             family="ip",
             name=TABLE,
@@ -143,7 +143,7 @@ def _frame(basis: BasePlanInputs) -> BasePlan:
                 ),
                 bridge_nf=host.bridge_nf,
             )
-            | {"published": filtering.published(host.ports.values())},
+            | {"published": filtering.published_ports_chain(host.ports.values())},
         ),
         bridge=NftTable(
             family="bridge",
@@ -160,24 +160,24 @@ def _local_networks(local: members.LocalAddresses) -> list[str]:
     return sorted({network for addresses in local.values() for network in addresses})
 
 
-def nothing() -> ForwardingPlan:
+def empty_plan() -> ForwardingPlan:
     """The plan of a host that is no node: it names the tables, so that they can be taken away."""
     return ForwardingPlan(
         rules={family: NftTable(family=family, name=TABLE) for family in ("ip", "bridge")}
     )
 
 
-def died(old: ForwardingPlan, new: ForwardingPlan) -> AbstractSet[str]:
+def newly_dead_addresses(old: ForwardingPlan, new: ForwardingPlan) -> AbstractSet[str]:
     """Addresses of tasks that were not known to be dead before."""
     return frozenset() if old.live is new.live else old.live.keys() - new.live.keys()
 
 
-def forgotten(old: ForwardingPlan, new: ForwardingPlan) -> set[str]:
+def removed_backends(old: ForwardingPlan, new: ForwardingPlan) -> set[str]:
     """Addresses that UDP flows may have to leave: dead, or no more a backend of what they were.
 
     The kernel chooses a backend when a flow begins, and a busy UDP client's flow never ends.
     """
-    removed = set(died(old, new))
+    removed = set(newly_dead_addresses(old, new))
     for frontend, backends in old.balanced.items():
         current = new.balanced.get(frontend, ())
         if current != backends:
@@ -197,7 +197,7 @@ def udp_mappings(plan: ForwardingPlan) -> set[tuple[str, int]]:
     }
 
 
-def opened(old: ForwardingPlan, new: ForwardingPlan) -> bool:
+def opens_udp_ports(old: ForwardingPlan, new: ForwardingPlan) -> bool:
     """Whether there may be UDP flows to this host that now belong to a service.
 
     A port was published, leads to another port of the backends, or has its first backend.

@@ -16,10 +16,10 @@ import trio
 from swarmlet.model.forwarding import Reachability
 from swarmlet.net.commands import CommandRunner
 from swarmlet.net.connections import is_established
-from swarmlet.net.flows import asked, dump, tracking, who_answers
+from swarmlet.net.flows import conntrack_socket, dump_flows, original_tuple, reply_source
 from swarmlet.net.icmp import checksum
 from swarmlet.net.numbers import PROMPT
-from swarmlet.net.plan import ForwardingPlan, died
+from swarmlet.net.plan import ForwardingPlan, newly_dead_addresses
 
 #: IPv4 without options (the kernel fills in length, number and checksum), and TCP.
 _IP: Final = struct.Struct("!BBHHHBBH4s4s")
@@ -36,20 +36,20 @@ class ConnectionTuple(NamedTuple):
     server_port: int
 
 
-async def waiting(
+async def stalled_connections(
     commands: CommandRunner, old: ForwardingPlan, new: ForwardingPlan
 ) -> list[ConnectionTuple]:
     """The open TCP connections to tasks whose node was lost from one plan to the next.
 
     As their clients know them. Tasks that end close their own. Raises ForwardingFailed.
     """
-    dead_addresses = died(old, new)
+    dead_addresses = newly_dead_addresses(old, new)
     if not dead_addresses or _lost_nodes(new) <= _lost_nodes(old):
         return []
     return await trio.to_thread.run_sync(_clients, dead_addresses, limiter=commands.reading)
 
 
-async def prompt(commands: CommandRunner, ends: Collection[ConnectionTuple]) -> None:
+async def probe_clients(commands: CommandRunner, ends: Collection[ConnectionTuple]) -> None:
     """Make these clients speak, as far as there is a way to them."""
     if ends:
         await trio.to_thread.run_sync(_prompt, ends, limiter=commands.reading)
@@ -61,11 +61,11 @@ def _lost_nodes(plan: ForwardingPlan) -> set[int]:
 
 def _clients(tasks: Collection[str]) -> list[ConnectionTuple]:
     packed_addresses = set(map(socket.inet_aton, tasks))
-    with tracking() as sock:
+    with conntrack_socket() as sock:
         return [
-            ConnectionTuple(*asked(entry))
-            for entry in dump(sock)
-            if who_answers(entry) in packed_addresses and is_established(entry)
+            ConnectionTuple(*original_tuple(entry))
+            for entry in dump_flows(sock)
+            if reply_source(entry) in packed_addresses and is_established(entry)
         ]
 
 
@@ -77,10 +77,10 @@ def _prompt(ends: Iterable[ConnectionTuple]) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, PROMPT)
         for connection in ends:
             with suppress(OSError):
-                sock.sendto(segment(connection), (socket.inet_ntoa(connection.client), 0))
+                sock.sendto(probe_segment(connection), (socket.inet_ntoa(connection.client), 0))
 
 
-def segment(ends: ConnectionTuple) -> bytes:
+def probe_segment(ends: ConnectionTuple) -> bytes:
     """An IP packet from the server to the client that is no part of their conversation."""
     ip = _IP.pack(0x45, 0, 0, 0, 0, 64, socket.IPPROTO_TCP, 0, ends.server, ends.client)
     pseudo = ends.server + ends.client + struct.pack("!HH", socket.IPPROTO_TCP, _TCP.size)

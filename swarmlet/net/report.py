@@ -10,11 +10,11 @@ from msgspec.structs import replace
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import node_address
 from swarmlet.net.links import LinkState, Tunnel
-from swarmlet.net.listing import ObservedTable, expected
-from swarmlet.net.numbers import FIRST_TABLE, mac
+from swarmlet.net.listing import ObservedTable, expected_listing
+from swarmlet.net.numbers import FIRST_TABLE, vtep_mac
 from swarmlet.net.parts import ServicePlans
 from swarmlet.net.plan import BasePlan, ForwardingPlan
-from swarmlet.net.routing import way_back
+from swarmlet.net.routing import return_path_rule
 
 Json = dict[str, Any]
 
@@ -27,12 +27,12 @@ class ObservedHost(msgspec.Struct, frozen=True):
     bridges: frozenset[str]
 
 
-def dump(plan: ForwardingPlan) -> str:
+def format_plan(plan: ForwardingPlan) -> str:
     """The whole plan as text: the same plan gives the same text."""
     return "\n".join(_dump(plan)) + "\n"
 
 
-def as_json(plan: ForwardingPlan) -> Json:
+def plan_to_json(plan: ForwardingPlan) -> Json:
     """The whole plan for programs; the records that it was made from are left out."""
     tables = ForwardingTables(me=plan.tables.me, data_port=plan.tables.data_port)
     stripped = replace(plan, tables=tables, frame=BasePlan(), parts=ServicePlans())
@@ -41,7 +41,7 @@ def as_json(plan: ForwardingPlan) -> Json:
     return document
 
 
-def differences(plan: ForwardingPlan, observed: ObservedHost) -> list[str]:
+def find_drift(plan: ForwardingPlan, observed: ObservedHost) -> list[str]:
     """Each thing in which the host is not as planned, by name."""
     names = _names(plan.tables)
     return [
@@ -51,7 +51,7 @@ def differences(plan: ForwardingPlan, observed: ObservedHost) -> list[str]:
     ]
 
 
-def standing(
+def without_pending(
     plan: ForwardingPlan, bridges: AbstractSet[str], ports: AbstractSet[str]
 ) -> ForwardingPlan:
     """A plan without what it only awaits: bridges and ports come and go with their tasks."""
@@ -187,7 +187,7 @@ def _rule_differences(
         if key not in listings:
             yield f"nft table {table.ref} is missing"
             continue
-        actual, desired = listings[key], expected(table)
+        actual, desired = listings[key], expected_listing(table)
         yield from _set_differences(
             f"nft {key} set", frozenset(actual.sets), frozenset(desired.sets)
         )
@@ -248,10 +248,10 @@ def _names(tables: ForwardingTables) -> dict[str, str]:
     names: dict[str, str] = {}
     for peer in tables.peers.values():
         node = f"node {peer.hostname or peer.addr}"
-        names |= {mac(peer.number): node, node_address(peer.number): node}
+        names |= {vtep_mac(peer.number): node, node_address(peer.number): node}
         reply_label = f"replies by {node}"
         names |= {
-            way_back(peer.number): reply_label,
+            return_path_rule(peer.number): reply_label,
             f"default table {FIRST_TABLE + peer.number}": reply_label,
         }
     for task in tables.tasks.values():

@@ -54,7 +54,7 @@ class ResolverOptions(argparse.Namespace):
     upstream_port: int
 
 
-def parse(argv: Sequence[str]) -> ResolverOptions:
+def parse_args(argv: Sequence[str]) -> ResolverOptions:
     """Read the command line."""
     parser = argparse.ArgumentParser(prog="python -m swarmlet.net.resolver")
     parser.add_argument("--table", type=Path, required=True, help="what to answer, and where")
@@ -72,7 +72,7 @@ def parse(argv: Sequence[str]) -> ResolverOptions:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run until told to end; returns the exit status."""
-    options = parse(sys.argv[1:] if argv is None else argv)
+    options = parse_args(sys.argv[1:] if argv is None else argv)
     logging.basicConfig(
         format="%(asctime)s %(levelname)-7s resolver[%(process)d] %(message)s",
         level=logging.INFO,
@@ -122,7 +122,7 @@ class NameTableWatcher:
         if not self._file.changed():
             return None
         try:
-            return resolver_files.decode(self._file.path.read_bytes())
+            return resolver_files.decode_table(self._file.path.read_bytes())
         except (OSError, BadNameTable) as exc:
             log.warning(
                 "table-not-read file=%s reason=%s consequence=%s",

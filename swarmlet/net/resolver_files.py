@@ -64,13 +64,13 @@ _DECODER: Final = msgspec.msgpack.Decoder(NameTable)
 _RECORD_DECODER: Final = msgspec.json.Decoder(ProcessRecord)
 
 
-def encode(table: NameTable) -> bytes:
+def encode_table(table: NameTable) -> bytes:
     """Format, checksum, msgpack."""
     body = _ENCODER.encode(table)
     return bytes([FORMAT]) + zlib.crc32(body).to_bytes(_CHECKSUM, "big") + body
 
 
-def decode(raw: bytes) -> NameTable:
+def decode_table(raw: bytes) -> NameTable:
     """Read back; raises BadNameTable."""
     if not raw or raw[0] != FORMAT:
         message = (

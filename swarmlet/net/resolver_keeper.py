@@ -103,7 +103,7 @@ class ResolverSupervisor:
         table = NameTable(
             tables=tables, listen=tuple(listen), nameservers=servers_by_task, port=self._port
         )
-        data = resolver_files.encode(table)
+        data = resolver_files.encode_table(table)
         async with self._files:
             if data != self._written or not self._requested.is_set():
                 try:
@@ -155,7 +155,7 @@ class ResolverSupervisor:
             if process.version != self._version:
                 return f"the running resolver has version {process.version}"
             for address in self._listen:
-                if not await answers(address, self._port):
+                if not await is_responding(address, self._port):
                     return f"the resolver (process {process.pid}) does not answer at {address}"
             return ""
 
@@ -236,7 +236,7 @@ class ResolverSupervisor:
                 process.close()
 
 
-async def answers(address: str, port: int) -> bool:
+async def is_responding(address: str, port: int) -> bool:
     """Whether a DNS server of this host says anything; yes also where nobody could listen."""
     with trio.socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         try:

@@ -9,7 +9,7 @@ import struct
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from swarmlet.net.netlink import HEADER, attribute, messages
+from swarmlet.net.netlink import HEADER, encode_attribute, parse_messages
 from swarmlet.net.numbers import PROTOCOL
 
 # linux/netlink.h, linux/rtnetlink.h
@@ -51,7 +51,7 @@ class RouteType(enum.Enum):
     OTHER = enum.auto()
 
 
-def routes(lines: Sequence[str], index: Callable[[str], int]) -> bytes | None:
+def encode_routes(lines: Sequence[str], index: Callable[[str], int]) -> bytes | None:
     """A message for each line, numbered from 0; None if some are not about the way to a task.
 
     ``index`` knows the numbers of devices.
@@ -73,7 +73,7 @@ def routes(lines: Sequence[str], index: Callable[[str], int]) -> bytes | None:
             gateway, device, source, mtu = nexthop_match.groups()
             nexthops[nexthop] = (
                 _address(_GATEWAY, gateway)
-                + attribute(_DEVICE, struct.pack("=I", index(device)))
+                + encode_attribute(_DEVICE, struct.pack("=I", index(device)))
                 + _address(_SOURCE, source)
                 + (_largest(int(mtu)) if mtu else b"")
             )
@@ -82,23 +82,25 @@ def routes(lines: Sequence[str], index: Callable[[str], int]) -> bytes | None:
     return b"".join(requests)
 
 
-def question(address: str) -> bytes:
+def encode_route_query(address: str) -> bytes:
     """Ask which route packets to an address take."""
     return _message(_GET_ROUTE, 0, 0, _ANY + _address(_DESTINATION, address))
 
 
-def destination(answer: bytes) -> RouteType:
+def parse_route_type(answer: bytes) -> RouteType:
     """What that address is."""
-    kinds = (message.body[_TYPE] for message in messages(answer) if message.kind == _NEW_ROUTE)
+    kinds = (
+        message.body[_TYPE] for message in parse_messages(answer) if message.kind == _NEW_ROUTE
+    )
     return {1: RouteType.ELSEWHERE, 2: RouteType.LOCAL}.get(next(kinds, 0), RouteType.OTHER)
 
 
 def _largest(mtu: int) -> bytes:
-    return attribute(_METRICS, attribute(_MTU, struct.pack("=I", mtu)), nested=True)
+    return encode_attribute(_METRICS, encode_attribute(_MTU, struct.pack("=I", mtu)), nested=True)
 
 
 def _address(kind: int, text: str) -> bytes:
-    return attribute(kind, bytes(map(int, text.split("."))))
+    return encode_attribute(kind, bytes(map(int, text.split("."))))
 
 
 def _message(kind: int, flags: int, number: int, body: bytes) -> bytes:

@@ -9,8 +9,13 @@ from typing import Final
 import trio
 
 from swarmlet.net.commands import CommandRunner
-from swarmlet.net.netlink import HEADER, messages
-from swarmlet.net.route_messages import RouteType, destination, question, routes
+from swarmlet.net.netlink import HEADER, parse_messages
+from swarmlet.net.route_messages import (
+    RouteType,
+    encode_route_query,
+    encode_routes,
+    parse_route_type,
+)
 
 # linux/netlink.h, asm-generic/socket.h
 _SO_SNDBUFFORCE: Final = 32
@@ -22,7 +27,7 @@ _DATAGRAM: Final = 65_536
 _REFUSAL: Final = 1024
 
 
-async def change(commands: CommandRunner, lines: Sequence[str]) -> list[str] | None:
+async def apply_routes(commands: CommandRunner, lines: Sequence[str]) -> list[str] | None:
     """Do what lines for ``ip -batch`` say, each whatever becomes of the others.
 
     Returns those that failed, and why; None, and nothing is done, if some are for ``ip`` itself.
@@ -32,7 +37,7 @@ async def change(commands: CommandRunner, lines: Sequence[str]) -> list[str] | N
 
 def _change(port: int, lines: Sequence[str]) -> list[str] | None:
     try:
-        requests = routes(lines, socket.if_nametoindex)
+        requests = encode_routes(lines, socket.if_nametoindex)
         if requests is None:
             return None
         with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK) as sock:
@@ -46,11 +51,11 @@ def _change(port: int, lines: Sequence[str]) -> list[str] | None:
         return None
 
 
-def destination_of(address: str) -> RouteType:
+def lookup_route_type(address: str) -> RouteType:
     """What an address is to this host, as its routes say. Raises OSError."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW) as sock:
-        sock.send(question(address))
-        return destination(sock.recv(_DATAGRAM))
+        sock.send(encode_route_query(address))
+        return parse_route_type(sock.recv(_DATAGRAM))
 
 
 def _refusals(sock: socket.socket) -> list[tuple[int, str]]:
@@ -61,7 +66,7 @@ def _refusals(sock: socket.socket) -> list[tuple[int, str]]:
             datagram = sock.recv(_DATAGRAM)
         except BlockingIOError:
             return errors
-        for message in messages(datagram):
+        for message in parse_messages(datagram):
             if message.kind == _ERROR:
                 code = -int.from_bytes(message.body[:4], sys.byteorder, signed=True)
                 _, _, _, number, _ = HEADER.unpack_from(message.body, 4)

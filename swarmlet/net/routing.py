@@ -18,12 +18,12 @@ from swarmlet.net.numbers import (
     PEER_RULE,
     VNI,
     VXLAN_OVERHEAD,
-    mac,
+    vtep_mac,
 )
-from swarmlet.net.topology import Bridge, Topology, limit_of_replies, way_mtu
+from swarmlet.net.topology import Bridge, Topology, path_mtu, reply_mtu
 
 
-def links(
+def plan_links(
     topology: Topology,
     host: HostNetworkFacts,
     bridges: Iterable[Bridge],
@@ -35,7 +35,7 @@ def links(
         vni=VNI,
         port=topology.data_port,
         local=own_peer.addr if own_peer and host.has_address else "",
-        mac=mac(topology.me),
+        mac=vtep_mac(topology.me),
         mtu=host.underlay_mtu - VXLAN_OVERHEAD,
     )
     sysctls = host_sysctls() | _bridges_sysctls(bridges)
@@ -71,22 +71,22 @@ def _peer_links(topology: Topology) -> LinkState:
     peers = {n: peer for n, peer in topology.peers.items() if n != topology.me}
     vteps = {n: node_address(n) for n in peers}
     routes = {f"{a}/32": f"dev {DEVICE} src {vtep}" for a in vteps.values()}
-    limit = limit_of_replies(topology, encrypted=False)
+    limit = reply_mtu(topology, encrypted=False)
     routes |= {
         f"default table {FIRST_TABLE + n}": f"via {a} dev {DEVICE} onlink{limit}"
         for n, a in vteps.items()
     }
     return LinkState(
         addresses=frozenset([f"{vtep}/32 dev {DEVICE}"]),
-        fdb={f"{mac(n)} dev {DEVICE}": peer.addr for n, peer in peers.items()},
-        neighbours={f"{a} dev {DEVICE}": mac(n) for n, a in vteps.items()},
+        fdb={f"{vtep_mac(n)} dev {DEVICE}": peer.addr for n, peer in peers.items()},
+        neighbours={f"{a} dev {DEVICE}": vtep_mac(n) for n, a in vteps.items()},
         rules=_policy(peers),
         routes=routes,
     )
 
 
 @functools.lru_cache(maxsize=8)
-def ways(topology: Topology) -> dict[str, dict[int, str]]:
+def next_hops(topology: Topology) -> dict[str, dict[int, str]]:
     """How packets of each network get to the nodes whose tasks can be reached, "" to this one.
 
     There is none to a node that is lost: its tasks are refused at once.
@@ -98,7 +98,7 @@ def ways(topology: Topology) -> dict[str, dict[int, str]]:
     by_network = {n: sealed if n in topology.encrypted else unencrypted for n in topology.networks}
     for n, network in topology.networks.items():
         if network.mtu:
-            mtu = way_mtu(network, topology.underlay_mtu)
+            mtu = path_mtu(network, topology.underlay_mtu)
             by_network[n] = {
                 node: nexthop and f"{nexthop} mtu {mtu}" for node, nexthop in by_network[n].items()
             }
@@ -123,10 +123,10 @@ def _policy(peers: Iterable[int]) -> dict[str, str]:
         f"{FIRST_RULE} fwmark 0/{ENTRY:#x}": f"goto {LAST_RULE}",
         f"{LAST_RULE}": "nop",
     }
-    return rules | {way_back(n): f"lookup {FIRST_TABLE + n}" for n in peers}
+    return rules | {return_path_rule(n): f"lookup {FIRST_TABLE + n}" for n in peers}
 
 
-def way_back(number: int) -> str:
+def return_path_rule(number: int) -> str:
     """The rule for replies to clients that came in by a node."""
     return f"{PEER_RULE} fwmark {number << ENTRY_SHIFT:#x}/{ENTRY:#x}"
 

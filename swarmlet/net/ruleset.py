@@ -55,14 +55,14 @@ class NftTable(msgspec.Struct, frozen=True):
 
 
 @functools.lru_cache(maxsize=16_384)
-def digest(rule: str) -> str:
+def rule_digest(rule: str) -> str:
     """The comment that a rule bears."""
     return hashlib.blake2b(rule.encode(), digest_size=6).hexdigest()
 
 
-def replacement(tables: Mapping[str, NftTable]) -> str:
+def replace_script(tables: Mapping[str, NftTable]) -> str:
     """One transaction that puts these tables in place of any of the same name."""
-    lines = list(removal(tables.values()).splitlines())
+    lines = list(delete_script(tables.values()).splitlines())
     for table in tables.values():
         lines.append(f"table {table.ref} {{")
         for name, elements in table.sets.items():
@@ -73,17 +73,17 @@ def replacement(tables: Mapping[str, NftTable]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def removal(tables: Iterable[NftTable]) -> str:
+def delete_script(tables: Iterable[NftTable]) -> str:
     """One transaction that removes these tables, whether they are there or not."""
     # Adding first: deleting what is not there is an error.
     lines = [f"add table {table.ref}\ndelete table {table.ref}" for table in tables]
     return "\n".join(lines) + "\n"
 
 
-def update(old: Mapping[str, NftTable], new: Mapping[str, NftTable]) -> str | None:
+def update_script(old: Mapping[str, NftTable], new: Mapping[str, NftTable]) -> str | None:
     """One transaction that makes ``new`` of ``old``, "" if they are equal.
 
-    None if that is not safe or not worth it: then :func:`replacement` is.
+    None if that is not safe or not worth it: then :func:`replace_script` is.
     """
     if old.keys() != new.keys():
         return None
@@ -163,4 +163,4 @@ def _body(chain: NftChain) -> Iterator[str]:
 
 def _rules(chain: NftChain) -> Iterator[str]:
     for rule in chain.rules:
-        yield f'{rule} comment "{digest(rule)}"'
+        yield f'{rule} comment "{rule_digest(rule)}"'

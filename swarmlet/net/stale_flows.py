@@ -12,40 +12,46 @@ from socket import IPPROTO_UDP
 
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.net.commands import CommandRunner
-from swarmlet.net.flows import Flow, datagrams, forget
+from swarmlet.net.flows import Flow, delete_flows, udp_destinations
 from swarmlet.net.nft import Nft
 from swarmlet.net.numbers import PUBLISHED, TABLE
-from swarmlet.net.plan import ForwardingPlan, died, forgotten, opened, udp_mappings
+from swarmlet.net.plan import (
+    ForwardingPlan,
+    newly_dead_addresses,
+    opens_udp_ports,
+    removed_backends,
+    udp_mappings,
+)
 from swarmlet.net.route_messages import RouteType
-from swarmlet.net.route_socket import destination_of
+from swarmlet.net.route_socket import lookup_route_type
 
 _DNS = 53
 
 
-async def end_all(commands: CommandRunner, new: ForwardingPlan) -> None:
+async def flush_stale_flows(commands: CommandRunner, new: ForwardingPlan) -> None:
     """End the flows to what is no backend or not alive, whoever redirected them and when."""
-    paths, live = UdpRoutes(new, destination_of), new.live
+    paths, live = UdpRoutes(new, lookup_route_type), new.live
 
     def stale(flow: Flow) -> bool:
         if flow.protocol == IPPROTO_UDP:
             return paths.differ(flow)
         return flow.answers not in live and paths.overlay(flow.answers)
 
-    await forget(commands, stale)
+    await delete_flows(commands, stale)
 
 
-async def end_changed(
+async def flush_changed_flows(
     commands: CommandRunner, nft: Nft, *, old: ForwardingPlan, new: ForwardingPlan, bridge_nf: bool
 ) -> None:
     """End the flows that a change gives another way, if there are any: to walk all is not cheap."""
-    removed = forgotten(old, new)
-    active = await datagrams(commands, removed) if removed else removed
+    removed = removed_backends(old, new)
+    active = await udp_destinations(commands, removed) if removed else removed
     # What was redirected inside a bridge cannot be refused in the name of the address that was
     # asked; by its next packet it is a new flow, which can. Elsewhere rules do without this.
-    dead = died(old, new) if bridge_nf else frozenset[str]()
-    if not active and not dead and not opened(old, new):
+    dead = newly_dead_addresses(old, new) if bridge_nf else frozenset[str]()
+    if not active and not dead and not opens_udp_ports(old, new):
         return
-    paths, retained = UdpRoutes(new, destination_of), set[str]()
+    paths, retained = UdpRoutes(new, lookup_route_type), set[str]()
 
     def stale(flow: Flow) -> bool:
         if flow.protocol != IPPROTO_UDP:
@@ -55,7 +61,7 @@ async def end_changed(
         retained.add(flow.answers)
         return False
 
-    await forget(commands, stale)
+    await delete_flows(commands, stale)
     # An address that is still a backend of something may get its next flow at this moment.
     if unused := active - retained - paths.backends:
         await nft.run(f"delete element ip {TABLE} datagrams {{ {', '.join(unused)} }}")

@@ -32,7 +32,7 @@ def _subnet(text: str) -> ipaddress.IPv4Network | None:
         return None
 
 
-def within(address: str, subnets: Iterable[str]) -> bool:
+def in_subnets(address: str, subnets: Iterable[str]) -> bool:
     """Whether an address is in one of these."""
     return is_address(address) and any(
         ipaddress.IPv4Address(address) in network
@@ -41,7 +41,7 @@ def within(address: str, subnets: Iterable[str]) -> bool:
     )
 
 
-def way_mtu(network: NetworkRecord, underlay_mtu: int) -> int:
+def path_mtu(network: NetworkRecord, underlay_mtu: int) -> int:
     """The largest packet of a network that goes to another node.
 
     Wrapped, it is no larger than the network's MTU, by which Docker means just that: who sets it
@@ -51,19 +51,19 @@ def way_mtu(network: NetworkRecord, underlay_mtu: int) -> int:
     return min(network.mtu or underlay_mtu, underlay_mtu) - overhead
 
 
-def limit_of_replies(topology: "Topology", *, encrypted: bool) -> str:
+def reply_mtu(topology: "Topology", *, encrypted: bool) -> str:
     """As a route has it: the largest packet to a client that came in by another node, if limited.
 
     One route serves all networks, so the smallest MTU that somebody has set counts.
     """
     networks = [n for n in topology.networks.values() if n.mtu and n.encrypted is encrypted]
-    limits = [way_mtu(network, topology.underlay_mtu) for network in networks]
+    limits = [path_mtu(network, topology.underlay_mtu) for network in networks]
     return f" mtu {min(limits)}" if limits else ""
 
 
 def bridge_of(network: NetworkRecord, underlay_mtu: int) -> Bridge:
     """A network's bridge, on every node alike but for what fits through its underlay."""
-    fits = way_mtu(replace(network, mtu=0), underlay_mtu)
+    fits = path_mtu(replace(network, mtu=0), underlay_mtu)
     return Bridge(
         network_id=network.id,
         name=bridge_name(network.id),

@@ -29,9 +29,9 @@ from swarmlet.net.numbers import (
     LAST_ENCRYPTED_RULE,
     REFUSING_RULE,
     VXLAN_OVERHEAD,
-    mac,
+    vtep_mac,
 )
-from swarmlet.net.topology import Topology, limit_of_replies
+from swarmlet.net.topology import Topology, reply_mtu
 
 _LANE_PLACES: Final = (NodeAddressKind.FIRST_LANE, NodeAddressKind.SECOND_LANE)
 
@@ -45,7 +45,9 @@ KEEPALIVE: Final = 20
 _UNREACHABLE_ROUTE: Final = f"unreachable {LANE_POOL}"
 
 
-def troubles(topology: Topology, no_tunnel: str, hosting_nodes: AbstractSet[int]) -> Iterator[str]:
+def tunnel_problems(
+    topology: Topology, no_tunnel: str, hosting_nodes: AbstractSet[int]
+) -> Iterator[str]:
     """Why tasks of encrypted networks, on these nodes, are not reached: one sentence for each.
 
     ``no_tunnel`` says why this node has no keys, where it has none.
@@ -65,7 +67,7 @@ def troubles(topology: Topology, no_tunnel: str, hosting_nodes: AbstractSet[int]
 
 
 @functools.lru_cache(maxsize=8)
-def links(topology: Topology, underlay_mtu: int, *, required: bool) -> LinkState:
+def plan_tunnel_links(topology: Topology, underlay_mtu: int, *, required: bool) -> LinkState:
     """What is there for encrypted networks, beside their bridges.
 
     ``required``: packets of them may have to go to other nodes, or come from there.
@@ -80,7 +82,7 @@ def links(topology: Topology, underlay_mtu: int, *, required: bool) -> LinkState
     device = ENCRYPTED_DEVICE
     routes = {_UNREACHABLE_ROUTE: ""}
     routes |= {f"{a}/32": f"dev {device} src {vtep}" for a in vteps.values()}
-    limit = limit_of_replies(topology, encrypted=True)
+    limit = reply_mtu(topology, encrypted=True)
     routes |= {
         f"default table {FIRST_ENCRYPTED_TABLE + n}": f"via {a} dev {device} onlink{limit}"
         for n, a in vteps.items()
@@ -96,7 +98,7 @@ def links(topology: Topology, underlay_mtu: int, *, required: bool) -> LinkState
                 vni=ENCRYPTED_VNI,
                 port=topology.data_port,
                 local="",
-                mac=mac(topology.me),
+                mac=vtep_mac(topology.me),
                 mtu=underlay_mtu - ENCRYPTION_OVERHEAD - VXLAN_OVERHEAD,
             )
         },
@@ -108,11 +110,11 @@ def links(topology: Topology, underlay_mtu: int, *, required: bool) -> LinkState
             if LANE_DEVICES[lane] in tunnels
         },
         fdb={
-            f"{mac(n)} dev {device}": node_address(n, _LANE_PLACES[peer.tunnel.lane])
+            f"{vtep_mac(n)} dev {device}": node_address(n, _LANE_PLACES[peer.tunnel.lane])
             for n, peer in topology.keyed.items()
             if peer.tunnel
         },
-        neighbours={f"{a} dev {device}": mac(n) for n, a in vteps.items()},
+        neighbours={f"{a} dev {device}": vtep_mac(n) for n, a in vteps.items()},
         rules=_policy(topology),
         routes=routes,
     )

@@ -43,7 +43,7 @@ _WITHOUT_FILE: Final[tuple[str, ...]] = ("127.0.0.1",)
 _RELOAD_INTERVAL: Final = 1.0
 
 
-def nameservers(text: str) -> tuple[str, ...]:
+def parse_nameservers(text: str) -> tuple[str, ...]:
     """The name servers of a resolv.conf(5)."""
     servers = []
     for line in text.splitlines():
@@ -121,7 +121,7 @@ class Upstreams:
                     text = self._file.path.read_text(errors="replace")
                 except OSError:
                     text = ""
-                self._host = nameservers(text)
+                self._host = parse_nameservers(text)
         return self._host
 
 
@@ -146,7 +146,7 @@ class _HedgedQuery:
             self.done.add(server)
             if answer and not self.winner:
                 self.answer = answer
-                if not dns_messages.failed(answer):
+                if not dns_messages.is_server_failure(answer):
                     self.winner = server
                     scope.cancel()
         finally:
@@ -159,7 +159,7 @@ class _HedgedQuery:
             await sock.send(self._question)
             while True:
                 answer = await sock.recv(dns_messages.TCP_LARGEST)
-                if dns_messages.answers(self._question, self._end, answer):
+                if dns_messages.is_response_to(self._question, self._end, answer):
                     return answer
 
     async def _query_tcp(self, server: str) -> bytes:
@@ -168,7 +168,7 @@ class _HedgedQuery:
             stream = trio.SocketStream(sock)
             await stream.send_all(len(self._question).to_bytes(2, "big") + self._question)
             answer = await read_framed(stream, largest=dns_messages.TCP_LARGEST)
-            return answer if dns_messages.answers(self._question, self._end, answer) else b""
+            return answer if dns_messages.is_response_to(self._question, self._end, answer) else b""
 
 
 async def read_framed(stream: trio.abc.ReceiveStream, *, largest: int) -> bytes:
@@ -207,4 +207,11 @@ def _family(address: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in address else socket.AF_INET
 
 
-__all__ = ["ANSWER_WITHIN", "NEXT_AFTER", "RESOLV_CONF", "Upstreams", "nameservers", "read_framed"]
+__all__ = [
+    "ANSWER_WITHIN",
+    "NEXT_AFTER",
+    "RESOLV_CONF",
+    "Upstreams",
+    "parse_nameservers",
+    "read_framed",
+]

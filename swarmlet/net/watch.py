@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 import trio
 
-from swarmlet.net.netlink import HEADER, attribute, attributes, messages
+from swarmlet.net.netlink import HEADER, encode_attribute, parse_attributes, parse_messages
 from swarmlet.net.numbers import (
     BRIDGE_PREFIX,
     ENGINE_CHAIN,
@@ -69,12 +69,12 @@ _BUFFER: Final = 8 << 20
 _READ_BATCH: Final = 256
 
 #: The table is the first attribute of every message about nftables.
-_OUR_TABLE: Final = attribute(1, TABLE.encode() + b"\0")
+_OUR_TABLE: Final = encode_attribute(1, TABLE.encode() + b"\0")
 #: What concerns our rules in chains of iptables: these chains, and in table raw our bridges.
 _IPTABLES: Final = (
-    (attribute(1, b"filter\0"), ENGINE_CHAIN.encode() + b"\0"),
-    (attribute(1, b"filter\0"), INPUT_CHAIN.encode() + b"\0"),
-    (attribute(1, b"raw\0"), BRIDGE_PREFIX.encode()),
+    (encode_attribute(1, b"filter\0"), ENGINE_CHAIN.encode() + b"\0"),
+    (encode_attribute(1, b"filter\0"), INPUT_CHAIN.encode() + b"\0"),
+    (encode_attribute(1, b"raw\0"), BRIDGE_PREFIX.encode()),
 )
 
 
@@ -174,11 +174,11 @@ class RuleChangeDecoder:
 
     def read(self, datagram: bytes) -> KernelChange:
         """What others changed by the transaction that ends with this datagram."""
-        first = next(messages(datagram), None)
+        first = next(parse_messages(datagram), None)
         if first is None or first.kind != _NEW_GENERATION:
             self._pending.append(datagram)
             return KernelChange.NONE
-        pid = dict(attributes(first.body[4:])).get(_NFTA_GEN_PROC_PID, b"")
+        pid = dict(parse_attributes(first.body[4:])).get(_NFTA_GEN_PROC_PID, b"")
         pending, self._pending = self._pending, []
         if self._is_own_pid(int.from_bytes(pid, "big")):
             return KernelChange.NONE
@@ -213,7 +213,7 @@ class LinkChangeDecoder:
         """Whether others changed something that concerns us."""
         return any(
             self._is_relevant(kind, body)
-            for kind, pid, body in messages(datagram)
+            for kind, pid, body in parse_messages(datagram)
             if not self._is_own_pid(pid)
         )
 
@@ -223,15 +223,15 @@ class LinkChangeDecoder:
         if kind in _RTM_LINK:
             # Of the underlay: what fits through it may be something else now.
             relevant = index == indexes.underlay or _is_own_link(
-                dict(attributes(body[16:])), indexes
+                dict(parse_attributes(body[16:])), indexes
             )
         elif kind in _RTM_ROUTE:
             relevant = body[5] == PROTOCOL
         elif kind in _RTM_RULE:
-            pref = dict(attributes(body[12:])).get(_FRA_PRIORITY, b"")
+            pref = dict(parse_attributes(body[12:])).get(_FRA_PRIORITY, b"")
             relevant = FIRST_ENCRYPTED_RULE <= int.from_bytes(pref, sys.byteorder) <= LAST_RULE
         elif kind == _RTM_NETCONF:
-            raw_index = dict(attributes(body[4:])).get(_NETCONFA_IFINDEX, b"")
+            raw_index = dict(parse_attributes(body[4:])).get(_NETCONFA_IFINDEX, b"")
             ifindex = int.from_bytes(raw_index, sys.byteorder, signed=True)
             relevant = ifindex in {_NETCONF_ALL, *indexes.devices, *indexes.bridges}
         elif kind in _RTM_ADDR:

@@ -57,11 +57,14 @@ class WireGuard:
     async def unable(self) -> str:
         """Why this host can have no tunnels, and what to do about it; or nothing."""
         if shutil.which("wg") is None:
-            return f"wg is not installed: run {packages.install(['wg'], packages.manager())}"
+            return (
+                "wg is not installed: run "
+                f"{packages.install_command(['wg'], packages.detect_package_manager())}"
+            )
         if await self._kernel_can():
             return ""
         if shutil.which(_PROGRAM) is None:
-            fix = packages.install([_PROGRAM], packages.manager())
+            fix = packages.install_command([_PROGRAM], packages.detect_package_manager())
             return f"this kernel has no WireGuard, and {_PROGRAM} is not installed: run {fix}"
         if not _TUN.exists():
             return f"wireguard-go needs {_TUN}: run modprobe tun"

@@ -35,7 +35,7 @@ _IFF_RUNNING: Final = 0x40
 _HOST: Final = re.compile(r"[A-Za-z0-9_*]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9_])?")
 
 
-def split(addr: str, *, default: int = DEFAULT_PORT) -> tuple[str, int]:
+def split_host_port(addr: str, *, default: int = DEFAULT_PORT) -> tuple[str, int]:
     """``host[:port]`` (IPv6 in brackets) as (host, port). Raises InvalidInput."""
     host, colon, port = addr.rpartition(":")
     if not colon or (host.count(":") > 0 and not host.endswith("]")):
@@ -48,42 +48,42 @@ def split(addr: str, *, default: int = DEFAULT_PORT) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
-def join(host: str, port: int) -> str:
+def join_host_port(host: str, port: int) -> str:
     """``host:port``, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def listen(addr: str) -> tuple[str, int]:
+def parse_listen_addr(addr: str) -> tuple[str, int]:
     """(address to bind, port) of a listen address; "" means every address."""
-    host, port = split(addr or f"0.0.0.0:{DEFAULT_PORT}")
+    host, port = split_host_port(addr or f"0.0.0.0:{DEFAULT_PORT}")
     return _literal(host or "0.0.0.0", "listen"), port  # noqa: S104 - the manager port is meant to be reached
 
 
-def is_anywhere(host: str) -> bool:
+def is_wildcard(host: str) -> bool:
     """Whether who listens there listens at every address of this machine."""
     return ipaddress.ip_address(host).is_unspecified
 
 
-def inside(listen_addr: str) -> str:
+def local_dial_addr(listen_addr: str) -> str:
     """Where this machine itself reaches what listens there."""
-    host, port = split(listen_addr)
-    if is_anywhere(host):
+    host, port = split_host_port(listen_addr)
+    if is_wildcard(host):
         host = "::1" if ":" in host else "127.0.0.1"
-    return join(host, port)
+    return join_host_port(host, port)
 
 
-def advertise(addr: str, port: int) -> str:
+def resolve_advertise_addr(addr: str, port: int) -> str:
     """``host:port`` that other nodes shall use. "" means: the address of the default route."""
     if not addr:
-        return join(_default_source(), port)
-    host, own_port = split(addr) if ":" in addr else (addr, port)
+        return join_host_port(_default_source(), port)
+    host, own_port = split_host_port(addr) if ":" in addr else (addr, port)
     literal = _literal(host, "advertise")
     if ipaddress.ip_address(literal).is_unspecified:
         raise InvalidInput(
             f"cannot advertise {addr}: other nodes cannot reach an unspecified address",
             advice="give an address of this machine with --advertise-addr",
         )
-    return join(literal, own_port)
+    return join_host_port(literal, own_port)
 
 
 def has_link(addr: str) -> bool:
@@ -91,7 +91,7 @@ def has_link(addr: str) -> bool:
 
     The address itself may have gone with the link: then it is whether there is a way out at all.
     """
-    host, _ = split(addr)
+    host, _ = split_host_port(addr)
     if ":" in host:
         return True
     for _, name in socket.if_nameindex():
@@ -110,17 +110,17 @@ def _is_running(name: str) -> bool:
     return bool(int.from_bytes(answer[16:18], sys.byteorder) & _IFF_RUNNING)
 
 
-def asked(addr: str, port: int) -> str:
+def normalize_advertise_setting(addr: str, port: int) -> str:
     """What is kept of an ``--advertise-addr``: an interface as it is, of a name its address.
 
     Raises InvalidInput.
     """
     host = addr.rpartition(":")[0] if addr.count(":") == 1 else addr
-    advertised = advertise(addr, port)
+    advertised = resolve_advertise_addr(addr, port)
     return addr if _is_interface(host) else advertised
 
 
-def warn_of_foreign(host: str) -> None:
+def warn_if_not_local(host: str) -> None:
     """Say in the log that others are told an address that this machine does not have."""
     log.warning(
         "advertised-address-is-not-of-this-machine",
@@ -130,7 +130,7 @@ def warn_of_foreign(host: str) -> None:
     )
 
 
-def data_path(addr: str) -> str:
+def resolve_data_path_addr(addr: str) -> str:
     """The address for packets of overlay networks. "" stays that: no address of their own."""
     if not addr:
         return ""
@@ -177,10 +177,14 @@ def _interface_address(name: str, kind: str) -> str:
     return socket.inet_ntoa(answer[20:24])
 
 
-def managers(text: str) -> tuple[str, ...]:
+def parse_manager_addrs(text: str) -> tuple[str, ...]:
     """``host[:port],…`` of the settings, each as ``host:port``. Raises InvalidInput."""
     try:
-        return tuple(join(*split(addr.strip())) for addr in text.split(",") if addr.strip())
+        return tuple(
+            join_host_port(*split_host_port(addr.strip()))
+            for addr in text.split(",")
+            if addr.strip()
+        )
     except InvalidInput as exc:
         raise InvalidInput(f"managers: {exc.message}", advice=exc.advice) from exc
 

@@ -14,7 +14,7 @@ import trio
 from swarmlet import unit
 from swarmlet.clock import next_tick
 from swarmlet.errors import DiskFailed, ForwardingFailed, InvalidInput
-from swarmlet.host.checks import say_address
+from swarmlet.host.checks import advertise_advice
 from swarmlet.net.commands import CommandRunner
 from swarmlet.node import addresses, interfaces
 from swarmlet.node.files import NodeFileStore
@@ -58,13 +58,13 @@ class AddressAdvertiser:
         if setting in ("", file.setting_addr) or trio.current_time() < self._next_resolve_at:
             return
         self._next_resolve_at = trio.current_time() + ASK_EVERY
-        port = addresses.split(file.listen_addr)[1]
+        port = addresses.split_host_port(file.listen_addr)[1]
         try:
             with trio.fail_after(RESOLVED_WITHIN):
                 resolved = await trio.to_thread.run_sync(
-                    addresses.asked, setting, port, abandon_on_cancel=True
+                    addresses.normalize_advertise_setting, setting, port, abandon_on_cancel=True
                 )
-            addr = addresses.advertise(resolved, port)
+            addr = addresses.resolve_advertise_addr(resolved, port)
         except (InvalidInput, trio.TooSlowError) as exc:
             reason = str(exc) or f"{setting} is not resolved"
             self._report_problem(f"{reason}; other nodes still use {file.advertise_addr}")
@@ -85,8 +85,8 @@ class AddressAdvertiser:
         return self._notes.file.listen_addr
 
     def _can_listen(self) -> bool:
-        host = addresses.split(self._notes.file.listen_addr)[0]
-        return addresses.is_anywhere(host) or interfaces.has(host)
+        host = addresses.split_host_port(self._notes.file.listen_addr)[0]
+        return addresses.is_wildcard(host) or interfaces.has_address(host)
 
     async def run(self) -> None:
         """Follow what becomes of this machine's addresses, until cancelled."""
@@ -100,11 +100,11 @@ class AddressAdvertiser:
 
     async def _check_address(self) -> None:
         file = self._notes.file
-        host, port = addresses.split(file.advertise_addr)
+        host, port = addresses.split_host_port(file.advertise_addr)
         configured = self._configured_address()
         if configured not in ("", file.advertise_addr):
             self._set_address(configured, reason="this machine has the address of --advertise-addr")
-        elif interfaces.has(host):
+        elif interfaces.has_address(host):
             self._candidates = []
             if not file.had_addr:
                 self._notes.change(had_addr=True)
@@ -119,10 +119,12 @@ class AddressAdvertiser:
         if not file.asked_addr:
             return ""
         try:
-            addr = addresses.advertise(file.asked_addr, addresses.split(file.listen_addr)[1])
+            addr = addresses.resolve_advertise_addr(
+                file.asked_addr, addresses.split_host_port(file.listen_addr)[1]
+            )
         except InvalidInput:
             return ""  # an interface that is away, or has no address now
-        return addr if interfaces.has(addresses.split(addr)[0]) else ""
+        return addr if interfaces.has_address(addresses.split_host_port(addr)[0]) else ""
 
     async def _replace(self, lost_addr: str, port: int) -> None:
         """Take another address for one that this machine had, if there is no choice."""
@@ -132,7 +134,7 @@ class AddressAdvertiser:
             return
         if len(candidates) == 1:
             self._set_address(
-                addresses.join(candidates[0], port),
+                addresses.join_host_port(candidates[0], port),
                 reason=f"this machine no longer has {lost_addr}",
             )
             return
@@ -147,24 +149,26 @@ class AddressAdvertiser:
 
     async def _find_candidates(self, lost_addr: str) -> tuple[str, ...]:
         version = 6 if ":" in lost_addr else 4
-        others = [addresses.split(peer.addr)[0] for peer in self._notes.other_managers()]
+        others = [addresses.split_host_port(peer.addr)[0] for peer in self._notes.other_managers()]
         external_addr = "2001:db8::1" if version == 6 else "192.0.2.1"  # RFC 3849, RFC 5737
-        source_addrs = interfaces.sources(others) or interfaces.sources([external_addr])
-        devices = await interfaces.interfaces(self._commands, version=version)
-        return interfaces.fitting(devices, source_addrs)
+        source_addrs = interfaces.source_addresses(others) or interfaces.source_addresses(
+            [external_addr]
+        )
+        devices = await interfaces.list_interfaces(self._commands, version=version)
+        return interfaces.usable_addresses(devices, source_addrs)
 
     def _set_address(self, addr: str, *, reason: str) -> None:
         before, own_id = self._notes.file.advertise_addr, self._notes.node_id
-        host = addresses.split(addr)[0]
-        listen_host, port = addresses.split(self._notes.file.listen_addr)
-        is_local = interfaces.has(host)
+        host = addresses.split_host_port(addr)[0]
+        listen_host, port = addresses.split_host_port(self._notes.file.listen_addr)
+        is_local = interfaces.has_address(host)
         self._candidates, self.trouble = [], ""
         if before == addr:
             return
         self._notes.change(
             advertise_addr=addr,
             had_addr=is_local,
-            listen_addr=addresses.join(
+            listen_addr=addresses.join_host_port(
                 host if is_local and not self._can_listen() else listen_host, port
             ),
             managers=tuple(
@@ -174,7 +178,7 @@ class AddressAdvertiser:
         )
         log.warning("advertised-address-changed", before=before, now=addr, why=reason)
         if not is_local:
-            addresses.warn_of_foreign(host)
+            addresses.warn_if_not_local(host)
         self._changed()
 
     def _report_problem(self, problem: str) -> None:
@@ -183,6 +187,6 @@ class AddressAdvertiser:
             log.warning(
                 "advertised-address-in-doubt",
                 reason=problem,
-                advice=say_address(installed=unit.installed()),
+                advice=advertise_advice(installed=unit.is_installed()),
             )
         self.trouble = problem

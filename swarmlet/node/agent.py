@@ -9,7 +9,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.attachments import AttachmentManager
-from swarmlet.agent.describe import describe
+from swarmlet.agent.describe import describe_node
 from swarmlet.agent.files import PayloadStore
 from swarmlet.agent.keys import TunnelKeyManager
 from swarmlet.agent.lookout import PeerMonitor
@@ -173,7 +173,7 @@ class Agent:
     @property
     def listen_port(self) -> int:
         """Where this node's daemon listens."""
-        return addresses.split(self._notes.file.listen_addr)[1]
+        return addresses.split_host_port(self._notes.file.listen_addr)[1]
 
     def reached_at(self) -> str:
         """The IP address at which other nodes reach this one, "" where others must find out.
@@ -183,16 +183,18 @@ class Agent:
         """
         file = self._notes.file
         if file.asked_addr:
-            return addresses.split(file.advertise_addr)[0]
+            return addresses.split_host_port(file.advertise_addr)[0]
         if not file.data_addr:  # else others know this node's networks by that
             tables = self.networking.tables
             recorded = next((p.addr for p in tables.peers.values() if p.number == tables.me), "")
-            if not recorded or interfaces.has(recorded):
+            if not recorded or interfaces.has_address(recorded):
                 return recorded
-        advertised = addresses.split(file.advertise_addr)[0]  # of a manager it was tried by others
+        advertised = addresses.split_host_port(file.advertise_addr)[
+            0
+        ]  # of a manager it was tried by others
         return (
             advertised
-            if self._identities.identity.role is Role.MANAGER and interfaces.has(advertised)
+            if self._identities.identity.role is Role.MANAGER and interfaces.has_address(advertised)
             else ""
         )
 
@@ -219,10 +221,10 @@ class Agent:
         Raises EngineUnavailable or EngineError.
         """
         if self._description is None:
-            self._description = await describe(self._engine)
+            self._description = await describe_node(self._engine)
         elif not self._worker.engine_away():  # one that hangs would keep this node silent as well
             with suppress(EngineUnavailable, EngineError):
-                self._description = await describe(self._engine)
+                self._description = await describe_node(self._engine)
         if self._worker.engine_away() >= ENGINE_GRACE:
             raise EngineUnavailable("the Docker Engine does not answer")
         return replace(
@@ -276,4 +278,4 @@ def _data_path(host: str) -> str:
 
     That of an address translation is a matter for the leader, who finds out whether it leads here.
     """
-    return host if ":" not in host and interfaces.has(host) else ""
+    return host if ":" not in host and interfaces.has_address(host) else ""

@@ -16,7 +16,7 @@ from swarmlet.engine.client import Engine
 from swarmlet.engine.door import RemoteEngineProxy
 from swarmlet.engine.gate import EngineHttpClient
 from swarmlet.engine.lines import LineSplitter
-from swarmlet.engine.tunnel import at_socket
+from swarmlet.engine.tunnel import unix_connector
 from swarmlet.errors import NotAllowed, SwarmletError, Unavailable
 from swarmlet.host import listeners
 from swarmlet.model.checks import NodeCheck
@@ -69,8 +69,8 @@ class NodeCalls:
         self._proxy = RemoteEngineProxy(
             engine,
             engine.gate,
-            {USAGE_PATH: agent.meter.tell, LISTENERS_PATH: listeners.tell},
-            api=at_socket(engine.api) if engine.api else None,
+            {USAGE_PATH: agent.meter.tell, LISTENERS_PATH: listeners.send_listeners},
+            api=unix_connector(engine.api) if engine.api else None,
         )
         self._dials = RateLimiter(rate=DIAL_RATE, burst=DIAL_BURST)
         self._pacer = Pacer()
@@ -102,7 +102,7 @@ class NodeCalls:
         async def ask(node: Peer) -> None:
             with suppress(SwarmletError, msgspec.MsgspecError):  # an older one refuses
                 if node.id == self._notes.node_id:
-                    by_node[node.id] = await trio.to_thread.run_sync(listeners.listeners)
+                    by_node[node.id] = await trio.to_thread.run_sync(listeners.list_listeners)
                     return
                 gate = EngineHttpClient(partial(self._port.dial_engine, node.id, node.addr))
                 answer = await gate.ask("GET", LISTENERS_PATH, seconds=LISTENERS_WITHIN)

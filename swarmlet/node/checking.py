@@ -13,7 +13,7 @@ from swarmlet.model.checks import Connectivity, NodeCheck, PeerCheck, clock_offs
 from swarmlet.model.forwarding import ForwardingTables, Reachability
 from swarmlet.model.networks import NodeAddressKind, node_address
 from swarmlet.net.numbers import DEVICE, ENCRYPTED_DEVICE
-from swarmlet.net.ping import PingResults, passages
+from swarmlet.net.ping import PingResults, ping_peers
 from swarmlet.rpc.calls import (
     AskCheck,
     AskConnections,
@@ -144,7 +144,7 @@ class NetworkChecker:
     async def _ping(
         self, addresses: Mapping[str, str], mtu: int, results: PingResults, device: str = DEVICE
     ) -> None:
-        replies = await passages(list(addresses.values()), mtu=mtu, rng=self._rng, device=device)
+        replies = await ping_peers(list(addresses.values()), mtu=mtu, rng=self._rng, device=device)
         for ident, address in addresses.items():
             results.both_ways[ident] = replies.both_ways[address]
             results.heard[ident] = replies.heard[address]

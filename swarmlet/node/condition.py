@@ -13,20 +13,20 @@ from swarmlet.host.facts import HostFacts, MembershipFacts
 from swarmlet.manager.manager import Manager
 from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.node import addresses
-from swarmlet.node.managing import health
+from swarmlet.node.managing import manager_health
 from swarmlet.node.standing import MembershipState
 from swarmlet.security import ca
 
 
-async def look(
+async def gather_node_facts(
     config: DaemonConfig, membership_state: MembershipState, local: LocalState, engine: Engine
 ) -> HostFacts:
     """Everything that a doctor asks a machine."""
     membership = membership_state.membership
     data_port = membership.agent.networking.tables.data_port if membership else DEFAULT_DATA_PORT
     listen_addr = membership.file.listen_addr if membership else config.listen_addr
-    _, control_port = addresses.listen(listen_addr)
-    facts = await looking.look(
+    _, control_port = addresses.parse_listen_addr(listen_addr)
+    facts = await looking.gather_facts(
         engine, Path(config.state_dir), control_port=control_port, data_port=data_port
     )
     manager = membership.managing.manager if membership else None
@@ -61,7 +61,7 @@ def _membership(membership_state: MembershipState, local: LocalState) -> Members
 
 def _with_manager_facts(facts: MembershipFacts, manager: Manager) -> MembershipFacts:
     """What only managers know."""
-    managers, view = health(manager).values(), manager.replica.view
+    managers, view = manager_health(manager).values(), manager.replica.view
     return replace(
         facts,
         managers=len(managers),

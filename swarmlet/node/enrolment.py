@@ -12,7 +12,7 @@ from swarmlet.api import wording
 from swarmlet.api.backend import InitRequest, JoinRequest, RestoreRequest, RestoreResult
 from swarmlet.clock import Rng, WallClock
 from swarmlet.config import DaemonConfig
-from swarmlet.consensus.beginning import begin_with
+from swarmlet.consensus.beginning import bootstrap_from_state
 from swarmlet.engine.client import Engine
 from swarmlet.errors import (
     AlreadyInSwarm,
@@ -36,7 +36,7 @@ from swarmlet.node import (
 )
 from swarmlet.node.files import NodeFile, StateDir
 from swarmlet.node.founding import ClusterBootstrap
-from swarmlet.node.managing import health
+from swarmlet.node.managing import manager_health
 from swarmlet.node.membership import Membership
 from swarmlet.node.standing import MembershipState
 from swarmlet.rpc.messages import Peer
@@ -85,14 +85,14 @@ class MembershipOperations:
             if request.force_new_cluster:
                 self._membership_state.demand_unlocked()
             if request.force_new_cluster and self._membership_state.membership is not None:
-                await force_new_cluster.go_on_alone(
+                await force_new_cluster.force_new_cluster(
                     self._membership_state.membership, self._membership_state.manager(), request
                 )
                 return self._membership_state.membership.identity.node_id
             self._require_no_cluster()
             await self._require_host_ready(data_port=request.data_port)
             file = self._addresses(request)
-            founded = founding.found(
+            founded = founding.bootstrap_cluster(
                 request,
                 file.advertise_addr,
                 subnets=own_subnets(),
@@ -108,14 +108,14 @@ class MembershipOperations:
         """
         async with self._lock:
             self._require_no_cluster()
-            store = restoring.read(request.state)
+            store = restoring.read_backup(request.state)
             assert store.cluster is not None, "read refuses a state without one"
             await self._require_host_ready(data_port=store.cluster.data_port)
             if not request.force:
-                await restoring.demand_loss(store)
+                await restoring.require_cluster_lost(store)
             file = self._addresses(request)
             former_nodes = restoring.former_nodes(store)
-            founded = restoring.restore(
+            founded = restoring.restore_cluster(
                 store,
                 file.advertise_addr,
                 hostname=socket.gethostname(),
@@ -126,14 +126,14 @@ class MembershipOperations:
 
     async def _form(self, founded: ClusterBootstrap, file: NodeFile) -> str:
         """Be the first manager of a cluster; what fails leaves nothing."""
-        await port.try_listening(*addresses.split(file.listen_addr))
+        await port.check_port_free(*addresses.split_host_port(file.listen_addr))
         identity = founded.identity
         file = replace(file, managers=(Peer(identity.node_id, file.advertise_addr),))
         self._state.begin()
         try:
             self._save(identity, file)
             if founded.state:
-                begin_with(
+                bootstrap_from_state(
                     founded.state,
                     founded.index,
                     member=identity.node_id,
@@ -161,13 +161,13 @@ class MembershipOperations:
 
     async def _settle(self, membership: Membership) -> None:
         """Wait until this node's agent has found its manager. Raises Unavailable."""
-        host, _ = addresses.split(membership.file.advertise_addr)
-        if not interfaces.has(host):
-            addresses.warn_of_foreign(host)
+        host, _ = addresses.split_host_port(membership.file.advertise_addr)
+        if not interfaces.has_address(host):
+            addresses.warn_if_not_local(host)
         with trio.move_on_after(INIT_TIMEOUT):
             await membership.settled()
             return
-        raise force_new_cluster.unreachable(
+        raise force_new_cluster.unreachable_reason(
             membership.file.advertise_addr, membership.file.listen_addr
         )
 
@@ -177,10 +177,10 @@ class MembershipOperations:
             self._require_no_cluster()
             await self._require_host_ready()
             file = self._addresses(request)
-            await port.try_listening(*addresses.split(file.listen_addr))
+            await port.check_port_free(*addresses.split_host_port(file.listen_addr))
             self._state.begin()
             try:
-                admission = await joining.join(
+                admission = await joining.join_cluster(
                     request.remote_addrs,
                     request.token,
                     addr=file.advertise_addr if file.asked_addr else file.listen_addr,
@@ -212,10 +212,12 @@ class MembershipOperations:
             if membership is None:
                 raise Unavailable(wording.NOT_IN_SWARM)
             if not force:
-                await leaving.settle_demotion(membership.managing)
+                await leaving.wait_for_demotion(membership.managing)
                 if (manager := membership.managing.manager) is not None:
-                    leaving.refuse_manager(list(health(manager).values()))
-            await leaving.leave(membership, notify_managers=not self._membership_state.error)
+                    leaving.refuse_manager(list(manager_health(manager).values()))
+            await leaving.leave_cluster(
+                membership, notify_managers=not self._membership_state.error
+            )
             await self._membership_state.end()
             log.info("left-cluster")
 
@@ -252,8 +254,10 @@ class MembershipOperations:
         Raises EngineUnavailable, or FailedPrecondition with all that is missing: what ``swarmlet
         doctor`` says of it.
         """
-        facts = await looking.essentials(self._engine, self._state.root, data_port=data_port)
-        blockers = checks.hindrances(facts)
+        facts = await looking.gather_essential_facts(
+            self._engine, self._state.root, data_port=data_port
+        )
+        blockers = checks.blocking_problems(facts)
         if not blockers:
             return
         only_engine = len(blockers) == 1 and facts.engine.error
@@ -273,14 +277,16 @@ class MembershipOperations:
         self._state.refuse_remains()
 
     def _addresses(self, request: InitRequest | JoinRequest | RestoreRequest) -> NodeFile:
-        host, port = addresses.listen(request.listen_addr or self._config.listen_addr)
+        host, port = addresses.parse_listen_addr(request.listen_addr or self._config.listen_addr)
         advertised = request.advertise_addr or self._config.advertise_addr
         return NodeFile(
-            listen_addr=addresses.join(host, port),
-            advertise_addr=addresses.advertise(advertised, port),
-            asked_addr=addresses.asked(advertised, port) if advertised else "",
+            listen_addr=addresses.join_host_port(host, port),
+            advertise_addr=addresses.resolve_advertise_addr(advertised, port),
+            asked_addr=addresses.normalize_advertise_setting(advertised, port)
+            if advertised
+            else "",
             setting_addr=self._config.advertise_addr,
-            data_addr=addresses.data_path(request.data_addr),
+            data_addr=addresses.resolve_data_path_addr(request.data_addr),
         )
 
     def _save(self, identity: Identity, file: NodeFile) -> None:

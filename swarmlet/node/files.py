@@ -23,7 +23,7 @@ from swarmlet import durable
 from swarmlet.errors import JOIN_ANEW, Damaged
 from swarmlet.model.specs import Role
 from swarmlet.rpc.messages import Peer
-from swarmlet.security.identity import Identity, IdentityFiles, readable
+from swarmlet.security.identity import Identity, IdentityFiles, identity_errors
 from swarmlet.security.keyring import RESTORE_KEY, Keyring
 
 FORMAT = 1
@@ -131,7 +131,7 @@ class StateDir:
 
     def load_node(self) -> NodeFile:
         """Read ``node.json``. Raises Damaged, or DiskFailed."""
-        with readable(self._node):
+        with identity_errors(self._node):
             node = msgspec.json.decode(self._node.read_bytes(), type=NodeFile)
         if node.format > FORMAT:
             raise Damaged(

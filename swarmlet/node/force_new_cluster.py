@@ -22,7 +22,7 @@ log = structlog.get_logger()
 ANYWHERE: Final = "0.0.0.0:2377"
 
 
-async def go_on_alone(membership: Membership, manager: Manager, request: InitRequest) -> None:
+async def force_new_cluster(membership: Membership, manager: Manager, request: InitRequest) -> None:
     """Make this manager the only one of its cluster. Containers are not touched.
 
     Raises FailedPrecondition or InvalidInput before anything has changed.
@@ -39,23 +39,25 @@ async def go_on_alone(membership: Membership, manager: Manager, request: InitReq
             f"this node keeps its listen address, {file.listen_addr}",
             advice="leave out --listen-addr",
         )
-    if addresses.data_path(request.data_addr) not in ("", file.data_addr):
+    if addresses.resolve_data_path_addr(request.data_addr) not in ("", file.data_addr):
         raise InvalidInput(
             "this node keeps its address for packets of networks",
             advice="leave out --data-path-addr",
         )
     addr = file.advertise_addr
     if request.advertise_addr:
-        addr = addresses.advertise(request.advertise_addr, membership.agent.listen_port)
+        addr = addresses.resolve_advertise_addr(
+            request.advertise_addr, membership.agent.listen_port
+        )
     # Behind address translation it does not: who names that address anew means it.
     confirmed = bool(request.advertise_addr) and addr == file.advertise_addr
     if not confirmed and not await membership.agent.probe(node_id, addr):
-        raise unreachable(addr, file.listen_addr)
+        raise unreachable_reason(addr, file.listen_addr)
     log.warning("going-on-alone", node=node_id, addr=addr)
     await membership.managing.forsake_others(addr)
 
 
-def unreachable(advertised: str, listens: str) -> InvalidInput:
+def unreachable_reason(advertised: str, listens: str) -> InvalidInput:
     """What is wrong with an address at which this node does not find itself."""
     return InvalidInput(
         f"this node cannot connect to itself at {advertised}",

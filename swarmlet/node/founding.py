@@ -11,7 +11,7 @@ from swarmlet.model.specs import ClusterSpec, NodeSpec, Role
 from swarmlet.node import addresses
 from swarmlet.security import ca, ca_rotation, keyring, tokens
 from swarmlet.security.identity import Identity
-from swarmlet.state.addresses import first_free_subnet, kept_clear
+from swarmlet.state.addresses import first_free_subnet, subnets_to_avoid
 from swarmlet.state.commands import AnyCommand, PutCluster, PutNetwork, PutNode
 
 
@@ -27,7 +27,7 @@ class ClusterBootstrap(msgspec.Struct, frozen=True):
     index: int = 0
 
 
-def found(
+def bootstrap_cluster(
     request: InitRequest,
     advertise_addr: str,
     *,
@@ -40,7 +40,7 @@ def found(
     ``subnets`` are those of this machine: the ingress network keeps clear of them if it can.
     """
     cluster_id, node_id = ids.new_id(rng), ids.new_id(rng)
-    root = ca_rotation.first(request.spec, now())
+    root = ca_rotation.initial_root(request.spec, now())
     key = ca.new_key()
     cert = ca.issue(
         root,
@@ -63,7 +63,7 @@ def found(
         id=node_id,
         spec=NodeSpec(role=Role.MANAGER, availability=request.availability),
         role=Role.MANAGER,
-        status=NodeStatus(addr=addresses.split(advertise_addr)[0], since=now()),
+        status=NodeStatus(addr=addresses.split_host_port(advertise_addr)[0], since=now()),
         manager_addr=advertise_addr,
     )
     return ClusterBootstrap(
@@ -83,7 +83,7 @@ def _ingress(cluster: Cluster, subnets: tuple[str, ...], rng: Rng) -> PutNetwork
     the pool, or will (as Docker does, the overlay then hides what it covers).
     """
     pools = cluster.address_pools or DEFAULT_POOLS
-    avoid = kept_clear(pools, cluster.subnet_size, subnets)
+    avoid = subnets_to_avoid(pools, cluster.subnet_size, subnets)
     free_subnet = first_free_subnet(pools, cluster.subnet_size, [*avoid, NODE_POOL])
     network = Network(
         id=ids.new_id(rng), spec=NetworkSpec(name=INGRESS, driver="overlay", ingress=True)

@@ -26,12 +26,14 @@ class Interface(NamedTuple):
     addresses: tuple[str, ...]
 
 
-async def interfaces(commands: CommandRunner, *, version: int) -> list[Interface]:
+async def list_interfaces(commands: CommandRunner, *, version: int) -> list[Interface]:
     """Those of this machine, with their addresses of IPv4 or IPv6. Raises ForwardingFailed."""
-    return read(await commands.must("ip", "-json", "address", "show", "up"), version=version)
+    return parse_interfaces(
+        await commands.must("ip", "-json", "address", "show", "up"), version=version
+    )
 
 
-def read(listing: bytes, *, version: int) -> list[Interface]:
+def parse_interfaces(listing: bytes, *, version: int) -> list[Interface]:
     """Read what ``ip -json address`` says."""
     family = "inet6" if version == 6 else "inet"
     parsed = [
@@ -50,7 +52,7 @@ def read(listing: bytes, *, version: int) -> list[Interface]:
     return [interface for interface in parsed if interface.addresses]
 
 
-def fitting(candidates: Sequence[Interface], sources: Collection[str]) -> tuple[str, ...]:
+def usable_addresses(candidates: Sequence[Interface], sources: Collection[str]) -> tuple[str, ...]:
     """The addresses that other nodes may use.
 
     Where it is known by which of them this machine reaches others, only interfaces with one of
@@ -62,12 +64,12 @@ def fitting(candidates: Sequence[Interface], sources: Collection[str]) -> tuple[
     return tuple(address for interface in routed or candidates for address in interface.addresses)
 
 
-def sources(hosts: Iterable[str]) -> set[str]:
+def source_addresses(hosts: Iterable[str]) -> set[str]:
     """The addresses of this machine that its packets to these hosts carry."""
-    return {source_addr for host in hosts if (source_addr := source(host))}
+    return {source_addr for host in hosts if (source_addr := source_address(host))}
 
 
-def source(host: str) -> str:
+def source_address(host: str) -> str:
     """The same for one address, "" where there is no way. Connecting UDP sends nothing."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
@@ -78,6 +80,6 @@ def source(host: str) -> str:
         return ""
 
 
-def has(host: str) -> bool:
+def has_address(host: str) -> bool:
     """Whether an interface of this machine has an address: packets to itself carry it."""
-    return source(host) == host
+    return source_address(host) == host

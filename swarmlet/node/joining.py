@@ -95,7 +95,7 @@ async def find_alive(managers: Sequence[str], authority: str) -> str:
     return alive_addr
 
 
-def refuse_wrong_clock(cert: str, now: Instant) -> None:
+def check_clock_skew(cert: str, now: Instant) -> None:
     """Refuse a certificate that is over already, or begins later, which older versions refuse.
 
     Certificates are dated back by an hour, so clocks may differ by that. Raises JoinRefused.
@@ -118,7 +118,7 @@ class JoinResult(msgspec.Struct, frozen=True):
     managers: tuple[Peer, ...]
 
 
-async def join(
+async def join_cluster(
     remotes: Sequence[str], token: str, *, addr: str, availability: Availability, now: WallClock
 ) -> JoinResult:
     """Join through the first manager that answers.
@@ -128,7 +128,7 @@ async def join(
     parsed = tokens.parse(token)
     failures: list[str] = []
     for remote in remotes:
-        target = addresses.join(*addresses.split(remote))
+        target = addresses.join_host_port(*addresses.split_host_port(remote))
         try:
             with trio.fail_after(JOIN_TIMEOUT):
                 admission = await _join_via(target, parsed, addr=addr, availability=availability)
@@ -142,7 +142,7 @@ async def join(
                 continue
             raise JoinRefused(exc.message, advice=exc.advice) from exc
         else:
-            refuse_wrong_clock(admission.identity.cert, now())
+            check_clock_skew(admission.identity.cert, now())
             return admission
     raise JoinUnreachable(
         f"no manager answers: {'; '.join(failures)}",

@@ -19,7 +19,7 @@ log = structlog.get_logger()
 MEMBER_TIMEOUT: Final = 5.0
 
 
-async def settle_demotion(manager_role: RoleManager) -> None:
+async def wait_for_demotion(manager_role: RoleManager) -> None:
     """Wait for a demotion that is under way: as a worker the node may go."""
     if manager_role.is_demoted():
         with trio.move_on_after(MEMBER_TIMEOUT):
@@ -52,7 +52,7 @@ def refuse_manager(managers: Sequence[ManagerHealth]) -> NoReturn:
     raise Unavailable(text, advice=advice)
 
 
-async def leave(membership: Membership, *, notify_managers: bool = True) -> None:
+async def leave_cluster(membership: Membership, *, notify_managers: bool = True) -> None:
     """Let the cluster go on without this node, then stop its tasks. Never fails, never hangs.
 
     One that it does not have, as another machine is that node, has ``notify_managers`` off: it says

@@ -465,7 +465,7 @@ class RoleManager:
         )
 
 
-def health(manager: Manager) -> dict[str, ManagerHealth]:
+def manager_health(manager: Manager) -> dict[str, ManagerHealth]:
     """All managers by node identifier, as one of them sees them."""
     leader, ready = manager.member.leadership.leader, manager.members.reachable()
     voters = [status for status in manager.member.members() if status.voter]
@@ -486,7 +486,7 @@ def health(manager: Manager) -> dict[str, ManagerHealth]:
     }
 
 
-def raft(manager: Manager) -> RaftStatus:
+def raft_status(manager: Manager) -> RaftStatus:
     """Consensus as one manager sees it."""
     member = manager.member
     stats, leadership = member.statistics(), member.leadership

@@ -16,7 +16,7 @@ from swarmlet.pacing import Pacer
 from swarmlet.state.store import StoreView
 
 
-async def readings(membership: Membership | None) -> list[MetricSample]:
+async def node_metrics(membership: Membership | None) -> list[MetricSample]:
     """All of a node; None: it is in no cluster."""
     samples = [
         MetricSample(metrics.BUILD, 1, (__version__,)),
@@ -29,7 +29,7 @@ async def readings(membership: Membership | None) -> list[MetricSample]:
         samples += _raft_metrics(manager)
         if manager.leader is not None:
             samples += _leader_metrics(manager.leader)
-            samples += await Pacer().collect(of_cluster(manager.replica.view))
+            samples += await Pacer().collect(cluster_metrics(manager.replica.view))
     return samples
 
 
@@ -77,7 +77,7 @@ def _leader_metrics(leader: Leader) -> Iterator[MetricSample]:
     yield MetricSample(metrics.SESSIONS, len(leader.dispatcher.sessions))
 
 
-def of_cluster(view: StoreView) -> Iterator[MetricSample | None]:
+def cluster_metrics(view: StoreView) -> Iterator[MetricSample | None]:
     """Only the leader tells, so that sums over all managers are right. None is a step of work."""
     nodes = Counter(node.status.state.value for node in view.nodes())
     tasks = Counter(task.status.state for task in view.tasks())
@@ -86,7 +86,7 @@ def of_cluster(view: StoreView) -> Iterator[MetricSample | None]:
     for service in list(view.services()):
         if service.spec.is_job:  # it wants to be done, not to run
             continue
-        counts = yield from health.count(view, service)
+        counts = yield from health.count_tasks(view, service)
         name = (service.spec.name,)
         yield MetricSample(metrics.SERVICE_WANTED, counts.wanted, name)
         yield MetricSample(metrics.SERVICE_RUNNING, counts.running, name)

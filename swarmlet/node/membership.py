@@ -67,7 +67,7 @@ class Membership:
         self.trouble = ""
         self._rebind_requested = trio.Event()
         self._notes = notes = NodeFileStore(
-            state, identity.node_id, addresses.managers(config.managers)
+            state, identity.node_id, addresses.parse_manager_addrs(config.managers)
         )
         saved_addrs = (peer.addr for peer in notes.file.managers if peer.id == identity.node_id)
         #: Where others find this node, whatever address it gets from now on.
@@ -128,7 +128,9 @@ class Membership:
         Raises Damaged, DiskFailed, or NodeRemoved when the cluster has removed this node.
         """
         await self.advertising.heed_setting()
-        listeners = await self._port.listen(*addresses.split(await self.advertising.listen_addr()))
+        listeners = await self._port.listen(
+            *addresses.split_host_port(await self.advertising.listen_addr())
+        )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._serve_port, listeners)
             if await self._is_copy():
@@ -159,7 +161,7 @@ class Membership:
                 while self.file.listen_addr == addr:
                     await self._rebind_requested.wait()
                 nursery.cancel_scope.cancel()
-            listeners = await self._port.listen(*addresses.split(self.file.listen_addr))
+            listeners = await self._port.listen(*addresses.split_host_port(self.file.listen_addr))
 
     async def _is_copy(self) -> bool:
         """Whether this node lives on another machine: then nothing of it may start here.
@@ -168,7 +170,7 @@ class Membership:
         has another address by now, the leader finds out.
         """
         for addr in self._former_addrs:
-            is_local = addresses.split(addr)[0] in own_addresses()
+            is_local = addresses.split_host_port(addr)[0] in own_addresses()
             if not is_local and await self._port.is_answered_elsewhere(self.identity.node_id, addr):
                 return True
         return False
@@ -230,7 +232,7 @@ class Membership:
 
     def _update_self_route(self) -> None:
         file = self._notes.file
-        self._port.own = {file.advertise_addr: addresses.inside(file.listen_addr)}
+        self._port.own = {file.advertise_addr: addresses.local_dial_addr(file.listen_addr)}
 
     def _address_changed(self) -> None:
         """Other nodes shall use another address. The managers are told by :attr:`managing`."""

@@ -42,7 +42,7 @@ from swarmlet.node import addresses, condition, measuring
 from swarmlet.node.agent import Agent
 from swarmlet.node.enrolment import MembershipOperations
 from swarmlet.node.files import StateDir
-from swarmlet.node.managing import health, raft
+from swarmlet.node.managing import manager_health, raft_status
 from swarmlet.node.standing import MembershipState
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.rpc.messages import GoodbyeReason
@@ -58,7 +58,9 @@ class LocalNode:
         self._clock = now
         self._rng = rng
         self._config = config
-        addresses.managers(config.managers)  # a slip is told now, not when this node is a member
+        addresses.parse_manager_addrs(
+            config.managers
+        )  # a slip is told now, not when this node is a member
         state = StateDir(Path(config.state_dir))
         files = PayloadStore(Path(config.socket).with_suffix(".files"))
         self._membership_state = MembershipState(
@@ -92,7 +94,7 @@ class LocalNode:
         if membership is None:
             return LocalState(state="inactive")
         identity = membership.identity
-        host, _ = addresses.split(membership.file.advertise_addr)
+        host, _ = addresses.split_host_port(membership.file.advertise_addr)
         manager = membership.managing.manager
         problem = self._membership_state.error or membership.trouble
         return LocalState(
@@ -145,7 +147,7 @@ class LocalNode:
 
     def manager_health(self) -> dict[str, ManagerHealth]:
         """Managers by node identifier."""
-        return health(self._membership_state.manager())
+        return manager_health(self._membership_state.manager())
 
     async def barrier(self, *, within: float | None = None) -> None:
         """Bring the replica up to now. Raises NoQuorum, LeaderTimeout, or ReplicaBehind."""
@@ -182,15 +184,15 @@ class LocalNode:
 
     def raft(self) -> RaftStatus:
         """Consensus as this manager sees it. Raises NotASwarmManager."""
-        return raft(self._membership_state.manager())
+        return raft_status(self._membership_state.manager())
 
     async def measurements(self) -> Sequence[MetricSample]:
         """What this node counts."""
-        return await measuring.readings(self._membership_state.membership)
+        return await measuring.node_metrics(self._membership_state.membership)
 
     async def condition(self) -> HostFacts:
         """How this machine is, and its part in its cluster."""
-        return await condition.look(
+        return await condition.gather_node_facts(
             self._config, self._membership_state, self.local(), self._engine
         )
 
@@ -247,8 +249,8 @@ class LocalNode:
         plan, failure = member.agent.networking.planned()
         return NetworkPlan(
             node_id=member.identity.node_id,
-            text=report.dump(plan),
-            plan=report.as_json(plan),
+            text=report.format_plan(plan),
+            plan=report.plan_to_json(plan),
             failure=failure,
         )
 

@@ -9,7 +9,7 @@ from typing import Final
 import trio
 
 from swarmlet.errors import EngineUnavailable, InvalidInput, NotAllowed, SwarmletError, Unavailable
-from swarmlet.host.checks import cannot_listen
+from swarmlet.host.checks import listen_failure
 from swarmlet.manager.manager import Manager
 from swarmlet.model.checks import NodeCheck
 from swarmlet.model.specs import Role
@@ -51,7 +51,7 @@ CHECK_TIMEOUT: Final = 90.0
 CALL_TIMEOUT: Final = 35.0
 
 
-async def try_listening(host: str, port: int) -> None:
+async def check_port_free(host: str, port: int) -> None:
     """Find out whether the port is free, before a cluster counts on it. Raises InvalidInput."""
     for listener in await bind(host, port):
         await listener.aclose()
@@ -62,7 +62,7 @@ async def bind(host: str, port: int, *, option: str = "--listen-addr") -> list[t
     try:
         return await trio.open_tcp_listeners(port, host=host or None)
     except OSError as exc:
-        message, advice = cannot_listen(f"{host}:{port}", exc.strerror or str(exc), option)
+        message, advice = listen_failure(f"{host}:{port}", exc.strerror or str(exc), option)
         raise InvalidInput(message, advice=advice) from exc
 
 

@@ -41,7 +41,7 @@ CEILING: Final = 3600.0
 RETRY: Final = 0.5
 
 
-def due(cert_pem: str) -> Instant:
+def renewal_time(cert_pem: str) -> Instant:
     """When a certificate is to be renewed."""
     start, end = ca.validity(cert_pem)
     return Instant(start + int((end - start) * RENEW_AT))
@@ -52,10 +52,10 @@ def _is_due(cert_pem: str, now: Instant) -> bool:
 
     It would be renewed far too late.
     """
-    return not ca.validity(cert_pem)[0] <= now < due(cert_pem)
+    return not ca.validity(cert_pem)[0] <= now < renewal_time(cert_pem)
 
 
-async def renew_in_time(
+async def renew_when_due(
     certificate: Callable[[], str], renew: Callable[[], Awaitable[None]], *, now: WallClock
 ) -> None:
     """Call ``renew`` whenever the present certificate is due, until cancelled."""
@@ -103,7 +103,7 @@ class CertificateRenewer:
 
     async def run(self) -> None:
         """Renew the certificate in time, until cancelled."""
-        await renew_in_time(lambda: self.identity.cert, self.renew, now=self._now)
+        await renew_when_due(lambda: self.identity.cert, self.renew, now=self._now)
 
     def credentials(self) -> Credentials:
         """What the leader compares with those that it gives out."""

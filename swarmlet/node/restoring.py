@@ -23,10 +23,10 @@ from swarmlet.state.commands import AnyCommand, Batch, DeleteNode, PutCluster, P
 from swarmlet.state.store import Store
 
 
-def read(state: bytes) -> Store:
+def read_backup(state: bytes) -> Store:
     """The state in a backup. Raises InvalidInput for one that this version cannot use."""
     try:
-        store = snapshot.thaw(state)
+        store = snapshot.restore_store(state)
     except Damaged as exc:
         raise InvalidInput(
             f"this backup cannot be restored: {exc.message}",
@@ -37,7 +37,7 @@ def read(state: bytes) -> Store:
     return store
 
 
-async def demand_loss(store: Store) -> None:
+async def require_cluster_lost(store: Store) -> None:
     """Refuse while a manager of the cluster that was backed up answers. Raises FailedPrecondition.
 
     Both would run every service, and clients would find the one or the other.
@@ -60,7 +60,7 @@ def former_nodes(store: Store) -> tuple[FormerNode, ...]:
     return tuple(FormerNode(node.hostname, node.role, node.spec.labels) for node in nodes)
 
 
-def restore(
+def restore_cluster(
     store: Store, advertise_addr: str, *, hostname: str, now: WallClock, rng: Rng
 ) -> ClusterBootstrap:
     """Make a cluster of one manager out of the state of another; changes ``store``.
@@ -76,7 +76,7 @@ def restore(
         id=node_id,
         spec=spec,
         role=Role.MANAGER,
-        status=NodeStatus(addr=addresses.split(advertise_addr)[0], since=timestamp),
+        status=NodeStatus(addr=addresses.split_host_port(advertise_addr)[0], since=timestamp),
         manager_addr=advertise_addr,
     )
     commands: tuple[AnyCommand, ...] = (
@@ -87,7 +87,7 @@ def restore(
     outcomes = fsm.apply(store, Batch(store.format, timestamp, commands), store.index + 1)
     assert not any(outcomes), outcomes
     identity = _identity(cluster, node_id, now=now)
-    return ClusterBootstrap(identity, state=snapshot.freeze(store)(), index=store.index)
+    return ClusterBootstrap(identity, state=snapshot.snapshot_store(store)(), index=store.index)
 
 
 def _identity(cluster: Cluster, node_id: str, *, now: WallClock) -> Identity:

@@ -14,20 +14,20 @@ POOLS: Final = (IPv4Network("10.99.0.0/16"), IPv4Network("10.199.0.0/16"))
 GATEWAY_OCTET: Final = 254
 
 
-def candidates() -> Iterator[IPv4Network]:
+def candidate_subnets() -> Iterator[IPv4Network]:
     """Yield the networks a playground may take, best first."""
     for pool in POOLS:
         yield from pool.subnets(new_prefix=24)
 
 
-def choose(used_subnets: Iterable[IPv4Network]) -> IPv4Network:
+def choose_subnet(used_subnets: Iterable[IPv4Network]) -> IPv4Network:
     """Return the first candidate that overlaps nothing taken.
 
     A default route, or one as wide as a whole private range (a VPN's), takes nothing: ours is
     more specific and wins.
     """
     narrow = [net for net in used_subnets if net.prefixlen > 8]
-    for net in candidates():
+    for net in candidate_subnets():
         if not any(net.overlaps(other) for other in narrow):
             return net
     raise FailedPrecondition(
@@ -46,7 +46,9 @@ def host_address(network: IPv4Network, index: int) -> IPv4Address:
     return network[index + 1]
 
 
-def another(network: IPv4Network, used_addresses: Collection[str], requested: str = "") -> str:
+def replacement_address(
+    network: IPv4Network, used_addresses: Collection[str], requested: str = ""
+) -> str:
     """Return an address for a host that changes its own: the one wished for, or the first free."""
     free = [str(address) for address in network.hosts() if address != gateway(network)]
     free = [address for address in free if address not in used_addresses]
@@ -58,4 +60,12 @@ def another(network: IPv4Network, used_addresses: Collection[str], requested: st
     return requested or free[0]
 
 
-__all__ = ["GATEWAY_OCTET", "POOLS", "another", "candidates", "choose", "gateway", "host_address"]
+__all__ = [
+    "GATEWAY_OCTET",
+    "POOLS",
+    "candidate_subnets",
+    "choose_subnet",
+    "gateway",
+    "host_address",
+    "replacement_address",
+]

@@ -58,9 +58,11 @@ class StartupFailed(FailedPrecondition):
         self.add_note("\n".join(f"      | {line}" for line in last))
 
 
-def plug_in(site: PlaygroundLayout, record: PlaygroundRecord, host: HostRecord) -> None:
+def connect_host(site: PlaygroundLayout, record: PlaygroundRecord, host: HostRecord) -> None:
     """Make a host's network namespace, and its cable to the bridge."""
-    for command in commands.plug_in(site, site.spot(host.name), host.address, record.gateway):
+    for command in commands.connect_commands(
+        site, site.spot(host.name), host.address, record.gateway
+    ):
         machine.run(command)
 
 
@@ -85,9 +87,9 @@ def start_engine(site: PlaygroundLayout, record: PlaygroundRecord, paths: HostLa
     _make_run_dir(paths)
     paths.data_dir.mkdir(parents=True, exist_ok=True)
     containerd = paths.run_dir / "exec/containerd/containerd.pid"
-    exited = wait(
+    exited = wait_until(
         CONTAINERD_ENDS_WITHIN,
-        lambda: machine.pid_in(containerd, cgroups.members(paths.processes_cgroup)) is None,
+        lambda: machine.pid_in(containerd, cgroups.list_pids(paths.processes_cgroup)) is None,
     )
     stale = [paths.run_dir / "docker.pid", paths.engine_socket, *([containerd] if exited else [])]
     for path in stale:
@@ -96,7 +98,9 @@ def start_engine(site: PlaygroundLayout, record: PlaygroundRecord, paths: HostLa
     environ = {"PATH": _path(record.engine_of(paths.name)), "HOME": "/root"}
     program = _Program("Docker Engine", paths.engine_pidfile, paths.engine_log, paths.engine_socket)
     with _surviving_namespaces(paths) as namespaces:
-        program.launch(site, paths, commands.engine(record, paths), environ, namespaces=namespaces)
+        program.launch(
+            site, paths, commands.engine_command(record, paths), environ, namespaces=namespaces
+        )
     program.wait_answer(paths, ENGINE_WITHIN)
 
 
@@ -115,7 +119,7 @@ def _surviving_namespaces(paths: HostLayout) -> Iterator[dict[str, int] | None]:
     cleans up by them, as it would on a machine of its own. Descriptors, not a process's id: a
     containerd dies with its engine, a moment later.
     """
-    for pid in sorted(cgroups.members(paths.processes_cgroup)):
+    for pid in sorted(cgroups.list_pids(paths.processes_cgroup)):
         with ExitStack() as stack:
             try:
                 if not Path(f"/proc/{pid}/comm").read_text().startswith(_ENGINE_HELPERS):
@@ -136,7 +140,7 @@ def start_daemon(site: PlaygroundLayout, record: PlaygroundRecord, host: HostRec
     paths = site.spot(host.name)
     paths.state_dir.mkdir(parents=True, exist_ok=True)
     paths.socket.unlink(missing_ok=True)
-    command = commands.daemon(record.daemon or DAEMON, paths, host.address)
+    command = commands.daemon_command(record.daemon or DAEMON, paths, host.address)
     program = _Program("daemon", paths.daemon_pidfile, paths.log, paths.socket)
     program.launch(site, paths, command, daemon_environ())
     program.wait_answer(paths, DAEMON_WITHIN)
@@ -150,7 +154,7 @@ def daemon_environ() -> dict[str, str]:
     return inherited | {"PYTHONPATH": os.pathsep.join(path), "PYTHONUNBUFFERED": "1"}
 
 
-def wait(seconds: float, done: Callable[[], bool]) -> bool:
+def wait_until(seconds: float, done: Callable[[], bool]) -> bool:
     """Wait until ``done()``; False if it is not within the time."""
     deadline = time.monotonic() + seconds
     while not done():
@@ -177,8 +181,8 @@ class _Program:
     ) -> None:
         """Start the program in its host, in these namespaces if any are given."""
         self.pidfile.unlink(missing_ok=True)
-        procs = cgroups.make(paths.processes_cgroup) / "cgroup.procs"
-        argv = commands.inside(
+        procs = cgroups.create(paths.processes_cgroup) / "cgroup.procs"
+        argv = commands.nsenter_command(
             site, paths, command, procs=procs, pidfile=self.pidfile, namespace_fds=namespaces
         )
         machine.launch(
@@ -194,25 +198,25 @@ class _Program:
         started = time.monotonic()
 
         def settled() -> bool:
-            if engines.answers(self.socket):
+            if engines.ping(self.socket):
                 return True
             if not machine.is_written(self.pidfile):
                 return time.monotonic() - started > PIDFILE_WITHIN
-            alive = cgroups.members(paths.processes_cgroup)
+            alive = cgroups.list_pids(paths.processes_cgroup)
             return machine.pid_in(self.pidfile, alive) is None
 
-        wait(within, settled)
-        if not engines.answers(self.socket):
+        wait_until(within, settled)
+        if not engines.ping(self.socket):
             raise StartupFailed(self.what, paths.name, self.socket, self.log)
 
 
 __all__ = [
     "DAEMON",
     "StartupFailed",
+    "connect_host",
     "daemon_environ",
-    "plug_in",
     "start_daemon",
     "start_engine",
-    "wait",
+    "wait_until",
     "wipe_volatile",
 ]

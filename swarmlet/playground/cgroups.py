@@ -30,7 +30,7 @@ def hierarchies() -> list[tuple[Path, str]]:
     return mounts
 
 
-def holder() -> Path:
+def process_hierarchy() -> Path:
     """Return the hierarchy that holds the hosts' processes."""
     mounted = hierarchies()
     for mountpoint, kind in mounted:
@@ -45,17 +45,17 @@ def holder() -> Path:
     )
 
 
-def make(cgroup: str) -> Path:
+def create(cgroup: str) -> Path:
     """Make a cgroup in the holding hierarchy; returns its folder."""
-    folder = holder() / cgroup
+    folder = process_hierarchy() / cgroup
     folder.mkdir(parents=True, exist_ok=True)
     return folder
 
 
-def members(cgroup: str) -> set[int]:
+def list_pids(cgroup: str) -> set[int]:
     """Return the processes in a cgroup and below it."""
     pids: set[int] = set()
-    for folder in _tree(holder() / cgroup):
+    for folder in _tree(process_hierarchy() / cgroup):
         with suppress(OSError):
             pids.update(map(int, (folder / "cgroup.procs").read_text().split()))
     return pids
@@ -69,15 +69,15 @@ def kill(cgroup: str) -> None:
     is let go.
     """
     deadline = time.monotonic() + GONE_WITHIN
-    atomic = holder() / cgroup / "cgroup.kill"
-    while members(cgroup):
+    atomic = process_hierarchy() / cgroup / "cgroup.kill"
+    while list_pids(cgroup):
         if atomic.exists():
             atomic.write_text("1")
         else:
-            _signal(members(cgroup), signal.SIGKILL)
+            _signal(list_pids(cgroup), signal.SIGKILL)
         _thaw(cgroup)
         if time.monotonic() > deadline:
-            survivors = " ".join(map(str, sorted(members(cgroup))))
+            survivors = " ".join(map(str, sorted(list_pids(cgroup))))
             raise FailedPrecondition(
                 f"processes of {cgroup} do not end: {survivors}",
                 advice="they hang in the kernel (state D in ps); try again, or reboot",
@@ -85,17 +85,17 @@ def kill(cgroup: str) -> None:
         time.sleep(0.01)
 
 
-def stop(cgroup: str) -> None:
+def freeze(cgroup: str) -> None:
     """SIGSTOP every process in a cgroup and below it; one may fork until it has its own."""
     stopped: set[int] = set()
-    while new := members(cgroup) - stopped:
+    while new := list_pids(cgroup) - stopped:
         _signal(new, signal.SIGSTOP)
         stopped |= new
 
 
-def go_on(cgroup: str) -> None:
+def thaw(cgroup: str) -> None:
     """SIGCONT every process in a cgroup and below it."""
-    _signal(members(cgroup), signal.SIGCONT)
+    _signal(list_pids(cgroup), signal.SIGCONT)
 
 
 def _signal(pids: Iterable[int], number: signal.Signals) -> None:
@@ -145,5 +145,14 @@ def _tree(folder: Path) -> Iterator[Path]:
         yield Path(path)
 
 
-__all__ = ["GONE_WITHIN", "go_on", "hierarchies", "holder", "kill", "make", "members", "remove"]
-__all__ += ["remove_if_empty", "stop"]
+__all__ = [
+    "GONE_WITHIN",
+    "create",
+    "hierarchies",
+    "kill",
+    "list_pids",
+    "process_hierarchy",
+    "remove",
+    "thaw",
+]
+__all__ += ["freeze", "remove_if_empty"]

@@ -26,7 +26,7 @@ def remove(site: PlaygroundLayout) -> None:
     The order matters: processes hold namespaces and mounts, mounts hold folders; the state file
     goes last. A step that fails does not stop the others.
     """
-    record = records.find(site)
+    record = records.find_record(site)
     directories = {site.data_dir, site.run_dir}
     if record is not None:
         directories.add(Path(record.data_root) / site.name)
@@ -61,7 +61,7 @@ def exists(site: PlaygroundLayout) -> bool:
         or site.data_dir.exists()
         or machine.links(site)
         or machine.namespaces(site)
-        or cgroups.members(site.cgroup)
+        or cgroups.list_pids(site.cgroup)
     )
 
 

@@ -15,7 +15,7 @@ LISTEN: Final = "0.0.0.0:2377"
 READY_WITHIN: Final = 60.0
 
 
-def form(site: PlaygroundLayout, hosts: Sequence[HostRecord]) -> None:
+def form_cluster(site: PlaygroundLayout, hosts: Sequence[HostRecord]) -> None:
     """Make the first host a cluster of one and join the others, managers first.
 
     Managers join one at a time, as Raft changes its membership one member at a time.
@@ -66,4 +66,4 @@ def _ready(nodes: Json) -> set[str]:
     return hostnames
 
 
-__all__ = ["READY_WITHIN", "form", "wait_ready"]
+__all__ = ["READY_WITHIN", "form_cluster", "wait_ready"]

@@ -33,7 +33,7 @@ NAMESPACES: Final = {"net": "net", "uts": "uts", "mnt": "mount"}
 _FOLLOW: Final = 'if [ -n "$1" ]; then echo $$ > "$1"; fi; shift; exec "$@"'
 
 
-def inside(
+def nsenter_command(
     site: PlaygroundLayout,
     paths: HostLayout,
     command: Sequence[str],
@@ -73,7 +73,7 @@ def inside(
     return [*join_script, *namespaces, *enter_script, *command]
 
 
-def engine(record: PlaygroundRecord, paths: HostLayout) -> list[str]:
+def engine_command(record: PlaygroundRecord, paths: HostLayout) -> list[str]:
     """Return the Docker Engine's command.
 
     The empty configuration file keeps the machine's own /etc/docker/daemon.json out: an option
@@ -94,7 +94,7 @@ def engine(record: PlaygroundRecord, paths: HostLayout) -> list[str]:
     ]
 
 
-def daemon(program: Sequence[str], paths: HostLayout, address: str) -> list[str]:
+def daemon_command(program: Sequence[str], paths: HostLayout, address: str) -> list[str]:
     """Return swarmletd's command.
 
     The configuration file is the host's own and need not exist: the machine's is not for it.
@@ -110,7 +110,7 @@ def daemon(program: Sequence[str], paths: HostLayout, address: str) -> list[str]
     ]
 
 
-def plug_in(
+def connect_commands(
     site: PlaygroundLayout, paths: HostLayout, address: str, gateway: str
 ) -> list[list[str]]:
     """Return the commands that make a host's namespace and its cable."""
@@ -127,7 +127,9 @@ def plug_in(
     ]
 
 
-def renumber(paths: HostLayout, before: str, address: str, gateway: str) -> list[list[str]]:
+def renumber_commands(
+    paths: HostLayout, before: str, address: str, gateway: str
+) -> list[list[str]]:
     """Return the commands that give a host that is on another address, as a new lease does."""
     inner = ["ip", "-n", paths.netns]
     return [
@@ -137,7 +139,7 @@ def renumber(paths: HostLayout, before: str, address: str, gateway: str) -> list
     ]
 
 
-def make_bridge(site: PlaygroundLayout, gateway: str) -> list[list[str]]:
+def bridge_commands(site: PlaygroundLayout, gateway: str) -> list[list[str]]:
     """Return the commands that make the bridge between the hosts."""
     return [
         ["ip", "link", "add", site.bridge, "type", "bridge"],
@@ -156,7 +158,7 @@ def forward_rule(site: PlaygroundLayout) -> list[str]:
     return ["FORWARD", "-i", site.bridge, "-o", site.bridge, "-j", "ACCEPT"]
 
 
-def partition(site: PlaygroundLayout, groups: Sequence[Sequence[str]]) -> str:
+def partition_script(site: PlaygroundLayout, groups: Sequence[Sequence[str]]) -> str:
     """Return the nftables script that drops every frame between hosts of different groups."""
     rules: list[str] = []
     for group in groups:
@@ -173,12 +175,12 @@ def _cables(site: PlaygroundLayout, hosts: Sequence[str]) -> str:
 
 
 __all__ = [
-    "daemon",
-    "engine",
+    "bridge_commands",
+    "connect_commands",
+    "daemon_command",
+    "engine_command",
     "forward_rule",
-    "inside",
-    "make_bridge",
-    "partition",
-    "plug_in",
-    "renumber",
+    "nsenter_command",
+    "partition_script",
+    "renumber_commands",
 ]

@@ -30,7 +30,7 @@ def _connect(path: Path, timeout: float) -> http.client.HTTPConnection:
     return connection
 
 
-def answers(path: Path, *, timeout: float = 2.0) -> bool:
+def ping(path: Path, *, timeout: float = 2.0) -> bool:
     """Say whether ``GET /_ping`` on a socket gives 200."""
     try:
         with closing(_connect(path, timeout)) as connection:
@@ -52,7 +52,7 @@ def is_saved_image(tar: Path) -> bool:
         ) from exc
 
 
-def load(path: Path, tar: Path) -> list[str]:
+def load_archive(path: Path, tar: Path) -> list[str]:
     """Load a ``docker save`` archive into an engine; returns the names it holds."""
     lines = _send(path, "/images/load?quiet=1", tar)
     messages = [str(line.get("stream", "")).strip() for line in lines]
@@ -91,4 +91,4 @@ def _json_lines(lines: Iterable[str]) -> Iterable[dict[str, object]]:
             yield decoded
 
 
-__all__ = ["LOAD_TIMEOUT", "answers", "import_root", "is_saved_image", "load"]
+__all__ = ["LOAD_TIMEOUT", "import_root", "is_saved_image", "load_archive", "ping"]

@@ -35,12 +35,12 @@ def build_busybox(target: Path) -> bool:
             [BUSYBOX, "--list"], check=True, capture_output=True, text=True
         ).stdout.split()
         draft = target.with_suffix(".new")
-        draft.write_bytes(archive(_layer(BUSYBOX.read_bytes(), applets), TAGS))
+        draft.write_bytes(build_archive(_layer(BUSYBOX.read_bytes(), applets), TAGS))
         draft.replace(target)
     return True
 
 
-def archive(layer: bytes, tags: Iterable[str]) -> bytes:
+def build_archive(layer: bytes, tags: Iterable[str]) -> bytes:
     """Return a ``docker save`` archive with one layer. Equal input gives equal bytes."""
     config = {
         "architecture": _architecture(),
@@ -107,4 +107,4 @@ def _architecture() -> str:
     return {"x86_64": "amd64", "aarch64": "arm64"}.get(machine, machine)
 
 
-__all__ = ["BUSYBOX", "TAGS", "archive", "build_busybox"]
+__all__ = ["BUSYBOX", "TAGS", "build_archive", "build_busybox"]

@@ -43,9 +43,9 @@ from swarmlet.playground.layout import (
     check_name,
     host_names,
 )
-from swarmlet.playground.progress import NullStepReporter, StepReporter, count
+from swarmlet.playground.progress import NullStepReporter, StepReporter, pluralize
 from swarmlet.playground.records import HostRecord, PlaygroundRecord
-from swarmlet.playground.status import HostStatus, look
+from swarmlet.playground.status import HostStatus, read_host_status
 
 #: Where data goes when not to /var/lib: a larger or faster disk.
 DATA_VARIABLE: Final = "SWARMLET_PLAYGROUND_DIR"
@@ -104,7 +104,7 @@ class Playground:
     ) -> "Playground":
         """Return a playground that was made before; NotFound if there is none."""
         site = PlaygroundLayout(check_name(name), default_roots())
-        record = records.load(site)
+        record = records.load_record(site)
         roots = msgspec.structs.replace(site.roots, data=Path(record.data_root))
         return cls(PlaygroundLayout(site.name, roots), record, progress)
 
@@ -160,23 +160,23 @@ class Playground:
         """Make the hosts that the record names, and start them."""
         names = [host.name for host in self.record.hosts]
         with self.progress.step(
-            f"made network {self.record.network} for {count(len(names), 'host')}"
+            f"made network {self.record.network} for {pluralize(len(names), 'host')}"
         ):
             self.site.run_dir.mkdir(parents=True)
             self.site.resolv_conf.write_text("nameserver 127.0.0.1\n")
             for host in self.record.hosts:
-                boot.plug_in(self.site, self.record, host)
-        with self.progress.step(f"started {count(len(names), 'Docker Engine')}"):
+                boot.connect_host(self.site, self.record, host)
+        with self.progress.step(f"started {pluralize(len(names), 'Docker Engine')}"):
             self._run_on_hosts(names, self._start_engine)
         self._load_busybox(names)
         if self.record.daemon is not None:
-            with self.progress.step(f"started {count(len(names), 'daemon')}"):
+            with self.progress.step(f"started {pluralize(len(names), 'daemon')}"):
                 self._run_on_hosts(names, self._start_daemon)
         if self.record.daemon is not None and init:
-            with self.progress.step(f"formed a cluster of {count(len(names), 'node')}"):
-                cluster.form(self.site, self.record.hosts)
+            with self.progress.step(f"formed a cluster of {pluralize(len(names), 'node')}"):
+                cluster.form_cluster(self.site, self.record.hosts)
         self.record = msgspec.structs.replace(self.record, phase="ready")
-        records.save(self.site, self.record)
+        records.save_record(self.site, self.record)
 
     def _load_busybox(self, names: Sequence[str]) -> None:
         image = self.site.run_dir / "busybox.tar"
@@ -196,7 +196,7 @@ class Playground:
     def host(self, name: str) -> HostStatus:
         """Return one host as it is now; NotFound if there is none of that name."""
         record, paths = self._find(name)
-        return look(record, paths, expects_daemon=self.record.daemon is not None)
+        return read_host_status(record, paths, expects_daemon=self.record.daemon is not None)
 
     def client(self, host: str) -> Client:
         """Return a client of a host's API."""
@@ -249,7 +249,7 @@ class Playground:
         if running.state == "off":
             cgroups.kill(paths.cgroup)  # a shell that `exec` started may be left
             boot.wipe_volatile(paths)
-            boot.plug_in(self.site, self.record, host)
+            boot.connect_host(self.site, self.record, host)
         if running.engine_pid is None:
             self._start_engine(name)
         if running.daemon_pid is None and self.record.daemon is not None:
@@ -271,7 +271,7 @@ class Playground:
         return pid
 
     def _wait_for_end(self, name: str) -> None:
-        if not boot.wait(STOP_WITHIN, lambda: self.host(name).daemon_pid is None):
+        if not boot.wait_until(STOP_WITHIN, lambda: self.host(name).daemon_pid is None):
             raise FailedPrecondition(
                 f"the daemon of {name} did not end within {STOP_WITHIN:g} s of SIGTERM",
                 advice=f"swarmlet playground stop-daemon --kill {name}",
@@ -304,14 +304,14 @@ class Playground:
             for name in plugged:
                 self.cut(name)
             for paths in host_paths:
-                cgroups.stop(paths.cgroup)
+                cgroups.freeze(paths.cgroup)
             time.sleep(seconds)
         finally:
             for name in plugged:
                 if self.host(name).state != "off":  # its power was cut meanwhile
                     self.heal(name)
             for paths in host_paths:
-                cgroups.go_on(paths.cgroup)
+                cgroups.thaw(paths.cgroup)
 
     # -- network ---------------------------------------------------------------------------------
 
@@ -346,7 +346,7 @@ class Playground:
                 "group",
                 advice="for example: swarmlet playground partition m1,m2 m3,w1,w2",
             )
-        machine.run(["nft", "-f", "-"], stdin=commands.partition(self.site, groups))
+        machine.run(["nft", "-f", "-"], stdin=commands.partition_script(self.site, groups))
 
     def renumber(self, name: str, address: str = "") -> str:
         """Give a host another address (a free one, if none is named), and return it.
@@ -354,14 +354,14 @@ class Playground:
         A host that is off has it from its next start on.
         """
         with machine.locked(self.site.roots):
-            self.record = records.load(self.site)
+            self.record = records.load_record(self.site)
             host, paths = self._find(name)
             used_addresses = [other.address for other in self.record.hosts]
-            new_address = addresses.another(
+            new_address = addresses.replacement_address(
                 IPv4Network(self.record.network), used_addresses, address
             )
             if self.host(name).state != "off":
-                for command in commands.renumber(
+                for command in commands.renumber_commands(
                     paths, host.address, new_address, self.record.gateway
                 ):
                     machine.run(command)
@@ -370,7 +370,7 @@ class Playground:
                 for other in self.record.hosts
             )
             self.record = msgspec.structs.replace(self.record, hosts=hosts)
-            records.save(self.site, self.record)
+            records.save_record(self.site, self.record)
         return new_address
 
     # -- use -------------------------------------------------------------------------------------
@@ -380,13 +380,13 @@ class Playground:
         _, paths = self._find(name)
         if self.host(name).state == "off":
             raise HostIsOff(name)
-        procs = cgroups.make(paths.processes_cgroup) / "cgroup.procs"
+        procs = cgroups.create(paths.processes_cgroup) / "cgroup.procs"
         socket = paths.engine_socket if self.record.daemon is None else paths.socket
         address = f"unix://{socket}"
         environ = {**os.environ, "DOCKER_HOST": address, "SWARMLET_HOST": address}
         # sudo leaves a virtual environment out of the PATH.
-        environ["PATH"] = os.pathsep.join([*os.get_exec_path(), str(unit.program().parent)])
-        return commands.inside(self.site, paths, command, procs=procs), environ
+        environ["PATH"] = os.pathsep.join([*os.get_exec_path(), str(unit.program_path().parent)])
+        return commands.nsenter_command(self.site, paths, command, procs=procs), environ
 
     def run(self, name: str, *command: str, check: bool = True) -> subprocess.CompletedProcess[str]:
         """Run a command on a host; returns its output."""
@@ -407,7 +407,9 @@ class Playground:
         def load_on(name: str) -> list[str]:
             engine = self._find(name)[1].engine_socket
             return (
-                engines.load(engine, tar) if saved else engines.import_root(engine, tar, tag or "")
+                engines.load_archive(engine, tar)
+                if saved
+                else engines.import_root(engine, tar, tag or "")
             )
 
         hosts = list(names) or [h.name for h in self.status() if h.engine_pid is not None]
@@ -435,7 +437,7 @@ def _reserve(
                 advice=f"remove it (swarmlet playground down --name {site.name}) "
                 "or choose another --name",
             )
-        network = addresses.choose(machine.networks_in_use())
+        network = addresses.choose_subnet(machine.networks_in_use())
         record = PlaygroundRecord(
             name=site.name,
             network=str(network),
@@ -450,9 +452,9 @@ def _reserve(
             engines=options.engines,
             engine_args=options.engine_args,
         )
-        records.save(site, record)
+        records.save_record(site, record)
         try:
-            for command in commands.make_bridge(site, record.gateway):
+            for command in commands.bridge_commands(site, record.gateway):
                 machine.run(command)
         except BaseException:
             cleanup.remove(site)

@@ -33,7 +33,7 @@ def missing_programs(which: Callable[[str], str | None] = shutil.which) -> list[
     return [name for name in PROGRAMS if which(name) is None]
 
 
-def refusal(uid: int, programs: Iterable[str], *, namespaces: bool) -> CannotRunHere | None:
+def preflight_error(uid: int, programs: Iterable[str], *, namespaces: bool) -> CannotRunHere | None:
     """Return the one error for all that is missing, or None."""
     programs = list(programs)
     unmet: list[str] = []
@@ -43,7 +43,7 @@ def refusal(uid: int, programs: Iterable[str], *, namespaces: bool) -> CannotRun
         fixes.append("run it with sudo")
     if programs:
         unmet.append(f"the programs {', '.join(programs)}")
-        fixes.append(packages.install(programs, packages.manager()))
+        fixes.append(packages.install_command(programs, packages.detect_package_manager()))
     if uid == 0 and not namespaces:
         unmet.append("the right to make network and mount namespaces")
         fixes.append("run it on a machine or VM, or in a privileged container")
@@ -59,7 +59,7 @@ def check() -> None:
     """Raise CannotRunHere unless a playground can run on this machine."""
     uid, programs = os.geteuid(), missing_programs()
     namespaces = uid != 0 or machine.run_quietly(["unshare", "--net", "--mount", "--uts", "true"])
-    error = refusal(uid, programs, namespaces=namespaces)
+    error = preflight_error(uid, programs, namespaces=namespaces)
     if error is not None:
         raise error
 
@@ -72,4 +72,11 @@ def check_root() -> None:
         )
 
 
-__all__ = ["PROGRAMS", "CannotRunHere", "check", "check_root", "missing_programs", "refusal"]
+__all__ = [
+    "PROGRAMS",
+    "CannotRunHere",
+    "check",
+    "check_root",
+    "missing_programs",
+    "preflight_error",
+]

@@ -54,9 +54,9 @@ class ConsoleStepReporter:
         self._stream.flush()
 
 
-def count(number: int, noun: str) -> str:
+def pluralize(number: int, noun: str) -> str:
     """Return ``1 host``, ``2 hosts``."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
-__all__ = ["ConsoleStepReporter", "NullStepReporter", "StepReporter", "count"]
+__all__ = ["ConsoleStepReporter", "NullStepReporter", "StepReporter", "pluralize"]

@@ -41,14 +41,14 @@ class PlaygroundRecord(msgspec.Struct, frozen=True):
         return self.engines.get(host, self.engine)
 
 
-def save(site: PlaygroundLayout, record: PlaygroundRecord) -> None:
+def save_record(site: PlaygroundLayout, record: PlaygroundRecord) -> None:
     """Write the state file so that a crash leaves the old or the new one, never a half."""
     site.state_file.parent.mkdir(parents=True, exist_ok=True)
     text = msgspec.json.format(msgspec.json.encode(record), indent=1) + b"\n"
     durable.replace_file(site.state_file, text, mode=0o644)
 
 
-def load(site: PlaygroundLayout) -> PlaygroundRecord:
+def load_record(site: PlaygroundLayout) -> PlaygroundRecord:
     """Read the state file; NotFound when there is no such playground."""
     try:
         raw = site.state_file.read_bytes()
@@ -67,10 +67,10 @@ def load(site: PlaygroundLayout) -> PlaygroundRecord:
     return record
 
 
-def find(site: PlaygroundLayout) -> PlaygroundRecord | None:
+def find_record(site: PlaygroundLayout) -> PlaygroundRecord | None:
     """Read the state file; None when it is missing or cannot be read (cleaning up goes on)."""
     try:
-        return load(site)
+        return load_record(site)
     except (NotFound, Damaged):
         return None
 
@@ -83,4 +83,4 @@ def _unreadable(site: PlaygroundLayout, reason: str) -> Damaged:
     )
 
 
-__all__ = ["FORMAT", "HostRecord", "PlaygroundRecord", "find", "load", "save"]
+__all__ = ["FORMAT", "HostRecord", "PlaygroundRecord", "find_record", "load_record", "save_record"]

@@ -30,9 +30,9 @@ class HostStatus(msgspec.Struct, frozen=True):
     engine_log: Path
 
 
-def look(record: HostRecord, paths: HostLayout, *, expects_daemon: bool) -> HostStatus:
+def read_host_status(record: HostRecord, paths: HostLayout, *, expects_daemon: bool) -> HostStatus:
     """Return a host as it is now."""
-    alive = cgroups.members(paths.processes_cgroup)
+    alive = cgroups.list_pids(paths.processes_cgroup)
     engine = machine.pid_in(paths.engine_pidfile, alive)
     daemon = machine.pid_in(paths.daemon_pidfile, alive)
     return HostStatus(
@@ -61,4 +61,4 @@ def state_of(engine: int | None, daemon: int | None, *, expects_daemon: bool) ->
     return "daemon stopped" if daemon is None and expects_daemon else "running"
 
 
-__all__ = ["HostState", "HostStatus", "look", "state_of"]
+__all__ = ["HostState", "HostStatus", "read_host_status", "state_of"]

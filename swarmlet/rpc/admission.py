@@ -29,7 +29,7 @@ _HANDSHAKE: Final = b"\x16\x03"
 _MAX_RECORD: Final = 1 << 14
 
 
-async def client_hello(sock: trio.socket.SocketType) -> None:
+async def wait_client_hello(sock: trio.socket.SocketType) -> None:
     """Wait until a caller's first record is there, and leave it there. Raises ConnectionLost."""
     try:
         head = await _peek(sock, _HEAD)

@@ -11,7 +11,7 @@ import structlog
 import trio
 
 from swarmlet.errors import Unavailable, first_of
-from swarmlet.rpc.frames import MAX_FRAME, FrameDecoder, RemoteProtocolError, frame
+from swarmlet.rpc.frames import MAX_FRAME, FrameDecoder, RemoteProtocolError, encode_frame
 
 log = structlog.get_logger()
 
@@ -141,7 +141,7 @@ class Channel(Generic[_In]):
 
     async def send(self, *messages: msgspec.Struct) -> None:
         """Send messages, in one write. Raises ConnectionLost."""
-        data = b"".join([frame(msgspec.msgpack.encode(message)) for message in messages])
+        data = b"".join([encode_frame(msgspec.msgpack.encode(message)) for message in messages])
         # Every heartbeat comes here. Generator-based context managers and the turn of the loop
         # that taking a free lock costs would together take longer than the write.
         with trio.CancelScope(deadline=trio.current_time() + SEND_TIMEOUT):

@@ -18,7 +18,7 @@ class RemoteProtocolError(SwarmletError):
     code = "protocol"
 
 
-def frame(payload: bytes) -> bytes:
+def encode_frame(payload: bytes) -> bytes:
     """One frame. Raises ValueError for a payload that is too large."""
     if len(payload) > MAX_FRAME:
         raise ValueError(f"a message of {len(payload)} bytes is larger than {MAX_FRAME}")

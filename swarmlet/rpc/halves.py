@@ -7,7 +7,7 @@ from typing import Final
 
 import trio
 
-from swarmlet.rpc.frames import FrameDecoder, RemoteProtocolError, frame
+from swarmlet.rpc.frames import FrameDecoder, RemoteProtocolError, encode_frame
 
 #: Bytes in one frame at most, and taken from the stream below at once.
 CHUNK: Final = 65_536
@@ -52,7 +52,7 @@ class FramedDuplexStream(trio.abc.HalfCloseableStream):
         """See trio.abc.SendStream."""
         buffer = memoryview(data)
         for start in range(0, len(buffer), CHUNK):
-            await self._stream.send_all(frame(bytes(buffer[start : start + CHUNK])))
+            await self._stream.send_all(encode_frame(bytes(buffer[start : start + CHUNK])))
 
     async def wait_send_all_might_not_block(self) -> None:
         """See trio.abc.SendStream."""
@@ -60,7 +60,7 @@ class FramedDuplexStream(trio.abc.HalfCloseableStream):
 
     async def send_eof(self) -> None:
         """See trio.abc.HalfCloseableStream."""
-        await self._stream.send_all(frame(b""))
+        await self._stream.send_all(encode_frame(b""))
 
     async def aclose(self) -> None:
         """See trio.abc.AsyncResource."""

@@ -14,10 +14,10 @@ import trio
 from swarmlet.clock import Instant, wall_clock
 from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.model.specs import Role
-from swarmlet.rpc.admission import HandshakeLimiter, client_hello
+from swarmlet.rpc.admission import HandshakeLimiter, wait_client_hello
 from swarmlet.rpc.channel import ConnectionLost, PeerUntrusted, stream_errors
 from swarmlet.rpc.tls_stream import TlsStream
-from swarmlet.security.ca import end_of, subject_of
+from swarmlet.security.ca import not_after, subject_of
 from swarmlet.security.tls import AlpnProtocol
 
 #: Seconds for TCP and TLS to stand. A LAN needs milliseconds; more is a stranger who holds a slot.
@@ -78,7 +78,7 @@ async def serve(
     async def handle_connection(raw: trio.SocketStream) -> None:
         async with limit:
             try:
-                stream, host = await shake_hands(raw, secured, handshakes)
+                stream, host = await handshake(raw, secured, handshakes)
                 async with stream:
                     await _dispatch(stream, host, handlers)
             except* SwarmletError as group:
@@ -114,7 +114,7 @@ class _BatchListener(trio.abc.Listener[trio.SocketStream]):
         await self._listener.aclose()
 
 
-async def shake_hands(
+async def handshake(
     raw: trio.SocketStream,
     secured: Callable[[trio.SocketStream], T],
     handshakes: HandshakeLimiter,
@@ -125,7 +125,7 @@ async def shake_hands(
     """
     with trio.move_on_after(HANDSHAKE_TIMEOUT) as scope, stream_errors("caller"):
         host = str(raw.socket.getpeername()[0])
-        await client_hello(raw.socket)
+        await wait_client_hello(raw.socket)
         async with handshakes.place(host, scope):
             stream = secured(raw)
             await stream.do_handshake()
@@ -147,7 +147,7 @@ def _subject(stream: TlsStream, host: str) -> RemoteNode:
     der = stream.peer_certificate
     if not der:
         return RemoteNode("", None, "", host)
-    subject, end = subject_of(der), end_of(der)
+    subject, end = subject_of(der), not_after(der)
     expired = end if end <= wall_clock() else None
     return RemoteNode(subject.node_id, subject.role, subject.cluster_id, host, expired)
 
@@ -191,11 +191,11 @@ async def dial(addr: str, context: ssl.SSLContext, *, name: str, cluster_id: str
 
 
 def _bound_silence(raw: trio.SocketStream) -> None:
-    ask_silent_peers(raw)
+    enable_keepalive(raw)
     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_FOR)
 
 
-def ask_silent_peers(raw: trio.SocketStream) -> None:
+def enable_keepalive(raw: trio.SocketStream) -> None:
     """Have the kernel ask, where nothing is to be said for hours (a log that is followed)."""
     raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, ASKED_AFTER)

@@ -35,7 +35,7 @@ def issue_client(
 ) -> str:
     """A client's certificate for its signing request. Raises InvalidInput.
 
-    Who gets it while the CA is replaced keeps it afterwards, see :func:`roots`.
+    Who gets it while the CA is replaced keeps it afterwards, see :func:`root_digests`.
     """
     holder = ca.CertificateProfile(
         cluster.id,
@@ -47,19 +47,19 @@ def issue_client(
     return ca.sign(cluster.issuer, csr_pem, holder, now=now, lifetime=lifetime)
 
 
-def roots(cluster: Cluster) -> tuple[str, ...]:
+def root_digests(cluster: Cluster) -> tuple[str, ...]:
     """Digests of the CAs that lead to a certificate of now: the present one, and its successor."""
     return tuple(dict.fromkeys(ca.digest(root.cert) for root in (cluster.root_ca, cluster.issuer)))
 
 
-def is_void(client: ApiClient, cluster: Cluster) -> bool:
+def has_retired_issuer(client: ApiClient, cluster: Cluster) -> bool:
     """Whether the CA was replaced since: no manager accepts the certificate any more."""
     return ca.digest(cluster.root_ca.cert) not in client.roots
 
 
-def counts(client: ApiClient, cluster: Cluster, now: Instant) -> bool:
+def is_authorized(client: ApiClient, cluster: Cluster, now: Instant) -> bool:
     """Whether a client gets in."""
-    return client.expires_at > now and not is_void(client, cluster)
+    return client.expires_at > now and not has_retired_issuer(client, cluster)
 
 
 def server_pair(cluster: Cluster, hosts: Iterable[str], *, now: Instant) -> KeyPair:

@@ -52,7 +52,7 @@ def seal(state: bytes, passphrase: str, *, taken_at: str) -> bytes:
     return line + seal_blob(_key(passphrase, salt), state, context=line)
 
 
-def read_label(raw: bytes) -> BackupHeader:
+def read_header(raw: bytes) -> BackupHeader:
     """What a file says of itself. Raises InvalidInput for one that this version cannot read."""
     line, newline, _ = raw[:_LONGEST_LINE].partition(b"\n")
     try:
@@ -75,7 +75,7 @@ def read_label(raw: bytes) -> BackupHeader:
 
 def open_state(raw: bytes, passphrase: str) -> bytes:
     """The state in a backup's file. Raises InvalidInput, or WrongPassphrase."""
-    label = read_label(raw)
+    label = read_header(raw)
     line, newline, sealed = raw.partition(b"\n")
     try:
         salt = base64.b64decode(label.salt, validate=True)

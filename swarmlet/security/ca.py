@@ -251,7 +251,7 @@ def subject_of(cert_der: bytes) -> CertificateSubject:
     return _subject(x509.load_der_x509_certificate(cert_der).subject)
 
 
-def end_of(cert_der: bytes) -> Instant:
+def not_after(cert_der: bytes) -> Instant:
     """Until when a certificate is valid."""
     end = x509.load_der_x509_certificate(cert_der).not_valid_after_utc
     return Instant(int(end.timestamp()) * 10**9)

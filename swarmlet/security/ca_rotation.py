@@ -24,7 +24,7 @@ _CA_HINT = (
 )
 
 
-def requested(cluster: Cluster, spec: ClusterSpec, now: Instant) -> Cluster:
+def apply_ca_config(cluster: Cluster, spec: ClusterSpec, now: Instant) -> Cluster:
     """The cluster with these settings, and with a successor for its CA if they ask for one.
 
     A successor of before that has not taken over is dropped; naming the present CA does no more
@@ -36,7 +36,7 @@ def requested(cluster: Cluster, spec: ClusterSpec, now: Instant) -> Cluster:
     successor = cluster.next_ca
     if config.signing_ca_cert:
         is_present = _read(config).cert == cluster.root_ca.cert
-        successor = None if is_present else given_root(spec, now, cluster.root_ca)
+        successor = None if is_present else load_external_root(spec, now, cluster.root_ca)
     elif count != before.force_rotate:
         successor = ca.create_root(now)
     if count != config.force_rotate:
@@ -44,10 +44,12 @@ def requested(cluster: Cluster, spec: ClusterSpec, now: Instant) -> Cluster:
     return replace(cluster, spec=without_key(spec), next_ca=successor)
 
 
-def first(spec: ClusterSpec, now: Instant) -> RootCa:
-    """The CA that a new cluster begins with. Raises as :func:`requested` does."""
+def initial_root(spec: ClusterSpec, now: Instant) -> RootCa:
+    """The CA that a new cluster begins with. Raises as :func:`apply_ca_config` does."""
     config = spec.ca_config
-    return given_root(spec, now) if config and config.signing_ca_cert else ca.create_root(now)
+    return (
+        load_external_root(spec, now) if config and config.signing_ca_cert else ca.create_root(now)
+    )
 
 
 def without_key(spec: ClusterSpec) -> ClusterSpec:
@@ -57,7 +59,7 @@ def without_key(spec: ClusterSpec) -> ClusterSpec:
     return replace(spec, ca_config=replace(spec.ca_config, signing_ca_cert="", signing_ca_key=""))
 
 
-def due(cluster: Cluster) -> Credentials:
+def desired_credentials(cluster: Cluster) -> Credentials:
     """What every node shall have now."""
     cross = cluster.issuer.cross
     return Credentials(ca.digest(cluster.root_ca.cert), ca.digest(cross) if cross else "")
@@ -71,7 +73,7 @@ def advance(cluster: Cluster, nodes: Iterable[Node], now: Instant, rng: Rng) -> 
     successor = cluster.next_ca
     if successor is None:
         return None
-    target = due(cluster)
+    target = desired_credentials(cluster)
     reported = [node.description.credentials if node.description else None for node in nodes]
     # who left needs no certificate
     issued = [credentials for credentials in reported if credentials != Credentials()]
@@ -86,12 +88,12 @@ def advance(cluster: Cluster, nodes: Iterable[Node], now: Instant, rng: Rng) -> 
     return replace(cluster, root_ca=successor, next_ca=None, tokens=pair)
 
 
-def given_root(spec: ClusterSpec, now: Instant, present: RootCa | None = None) -> RootCa:
+def load_external_root(spec: ClusterSpec, now: Instant, present: RootCa | None = None) -> RootCa:
     """The CA that an operator brings, to replace the present one if any. Raises InvalidInput."""
     root = _read(spec.ca_config or CaConfig())
     cert = x509.load_pem_x509_certificate(root.cert.encode())
     reason = _root_problem(cert, now, cert_expiry(spec))
-    if not reason and (problem := trial.objection(root, present, now)):
+    if not reason and (problem := trial.handshake_problem(root, present, now)):
         reason = f"would keep all nodes from connecting to each other: {problem}"
     if reason:
         raise InvalidInput(f"the CA certificate {reason}", advice=_CA_HINT)

@@ -48,12 +48,12 @@ class IdentityFiles:
         """
         if not self.node.exists():
             return None
-        with readable(self.node):
+        with identity_errors(self.node):
             key, mark, rest = self.node.read_text().partition("-----BEGIN CERTIFICATE-----")
             cert = mark + rest
             key = "" if locked else _decrypt_key(key, self._passwords())
             subject = ca.subject_of_pem(cert) if locked else ca.subject_of_pair(key, cert)
-        with readable(self.ca):
+        with identity_errors(self.ca):
             authority = self.ca.read_text()
             ca.digest(authority)
         return Identity(subject.node_id, subject.role, subject.cluster_id, key, cert, authority)
@@ -97,7 +97,7 @@ def _reencode_key(
     ).decode()
 
 
-#: The way out for a damaged file that :func:`readable` is for.
+#: The way out for a damaged file that :func:`identity_errors` is for.
 _RESTORE: Final = (
     "restore only this file from a backup; or, if there are other managers, run swarmlet node "
     "demote NODE and swarmlet node rm NODE on one of them, then stop swarmletd here, remove its "
@@ -106,13 +106,13 @@ _RESTORE: Final = (
 
 
 @contextmanager
-def readable(path: Path) -> Iterator[None]:
+def identity_errors(path: Path) -> Iterator[None]:
     """Map what a file raises that says who a node is, or where its managers are.
 
     Raises DiskFailed if the disk fails, or Damaged: an old copy will do, unlike one of the log.
     """
     try:
-        with durable.reading(path):
+        with durable.read_errors(path):
             yield
     except (OSError, ValueError, msgspec.DecodeError, InvalidInput) as exc:
         raise Damaged(f"{path} cannot be read: {exc}", advice=_RESTORE) from exc

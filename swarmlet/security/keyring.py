@@ -153,7 +153,7 @@ class Keyring:
 
     def _read(self) -> bytes:
         try:
-            with durable.reading(self.path):
+            with durable.read_errors(self.path):
                 raw = self.path.read_bytes()
         except FileNotFoundError:
             return b""

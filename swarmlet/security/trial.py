@@ -23,7 +23,7 @@ from swarmlet.security.tls import AlpnProtocol, client_context, server_context
 _TURNS: Final = 3
 
 
-def objection(root: RootCa, present: RootCa | None, now: Instant) -> str:
+def handshake_problem(root: RootCa, present: RootCa | None, now: Instant) -> str:
     """Why nodes would refuse each other under this CA, in OpenSSL's words; "" when they talk.
 
     ``present`` is the CA that it is to replace, if any.
@@ -75,10 +75,10 @@ def _write_identity(
 
 
 def _try_handshake(caller: IdentityFiles, server: IdentityFiles, name: str) -> None:
-    shake_hands(client_context(caller, AlpnProtocol.PROBE), server_context(server), name)
+    handshake_in_memory(client_context(caller, AlpnProtocol.PROBE), server_context(server), name)
 
 
-def shake_hands(caller: ssl.SSLContext, server: ssl.SSLContext, name: str) -> None:
+def handshake_in_memory(caller: ssl.SSLContext, server: ssl.SSLContext, name: str) -> None:
     """A whole handshake in memory, both certificates checked. Raises SSLError."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = (

@@ -10,7 +10,7 @@ def new_key() -> str:
     return base64.b64encode(X25519PrivateKey.generate().private_bytes_raw()).decode()
 
 
-def public_of(private: str) -> str:
+def public_key(private: str) -> str:
     """The public key of a private one. Raises ValueError where that is none."""
     key = X25519PrivateKey.from_private_bytes(base64.b64decode(private, validate=True))
     return base64.b64encode(key.public_key().public_bytes_raw()).decode()

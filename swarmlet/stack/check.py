@@ -8,13 +8,13 @@ import msgspec
 
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.validate import restart_doubt, service_problems
+from swarmlet.model.validate import restart_limit_warning, service_problems
 from swarmlet.model.validate_network import network_problems
 from swarmlet.stack import schema, values
 from swarmlet.stack.files import StackFileObject
 from swarmlet.stack.load import YamlNode
-from swarmlet.stack.plan import Stack, planned
-from swarmlet.stack.problems import Diagnostic, Diagnostics, StackError, in_order
+from swarmlet.stack.plan import Stack, convert_stack
+from swarmlet.stack.problems import Diagnostic, Diagnostics, StackError, sort_diagnostics
 from swarmlet.stack.project import Project
 from swarmlet.stack.reading import FieldReader
 from swarmlet.stack.references import CONFIG, SECRET
@@ -38,7 +38,7 @@ _KEYS: Final = {
 }
 
 
-def checked(
+def validate_stack(
     project: Project,
     namespace: str,
     data_problems: Callable[[Sequence[StackFileObject]], Iterable[Diagnostic]] = lambda _: (),
@@ -48,17 +48,17 @@ def checked(
     ``data_problems`` says what is wrong with the data of secrets and configs, wherever that is.
     """
     root, findings, _ = project
-    schema.judge(root, findings)
-    stack = planned(root, namespace, findings)
+    schema.validate_schema(root, findings)
+    stack = convert_stack(root, namespace, findings)
     _validate_services(root, stack, namespace, findings)
     _validate_networks(root, stack, namespace, findings)
     findings.problems.extend(data_problems(stack.files))
     if findings.problems:
         raise StackError(findings.explained)
-    return stack._replace(warnings=in_order(findings.warnings))
+    return stack._replace(warnings=sort_diagnostics(findings.warnings))
 
 
-def namespace_checked(name: str) -> str:
+def validate_namespace(name: str) -> str:
     """The name of a stack. Raises ValueError."""
     return values.service_name(name)
 
@@ -90,7 +90,7 @@ def _validate_services(root: YamlNode, stack: Stack, namespace: str, findings: D
             continue
         spec = specs[f"{namespace}_{name}"]
         service_spec = msgspec.convert(_with_placeholder_ids(spec), ServiceSpec)
-        if warning := restart_doubt(service_spec):
+        if warning := restart_limit_warning(service_spec):
             policy = reader.sub("deploy").sub("restart_policy")
             findings.warn(policy.mark("window"), policy.at("window"), warning)
         for problem in service_problems(service_spec):

@@ -7,11 +7,11 @@ from typing import Any, Final
 from swarmlet.model import host_access
 from swarmlet.stack import quantities, values
 from swarmlet.stack.files import FileObjectConverter
-from swarmlet.stack.host_devices import device, gpus
+from swarmlet.stack.host_devices import convert_device, convert_gpus
 from swarmlet.stack.merge import HOSTS
 from swarmlet.stack.mounts import MountConverter
-from swarmlet.stack.pieces import split
-from swarmlet.stack.reading import NAMESPACE_LABEL, FieldReader, dropped, sound
+from swarmlet.stack.pieces import split_command
+from swarmlet.stack.reading import NAMESPACE_LABEL, FieldReader, omit_empty, valid_fields
 from swarmlet.stack.references import FileObjectKind
 
 Json = Any
@@ -64,20 +64,20 @@ class ContainerConverter:
             "ReadOnly": reader.flag("read_only") or None,
             "Init": reader.flag("init"),
             "StopSignal": reader.text("stop_signal"),
-            "StopGracePeriod": reader.read("stop_grace_period", quantities.duration),
+            "StopGracePeriod": reader.read("stop_grace_period", quantities.parse_duration),
             "Healthcheck": self._health(),
             "Mounts": self._mounts.of(reader),
             **{kind.field: files.references(reader) for kind, files in self._files.items()},
             "Hosts": self._hosts(),
             "DNSConfig": self._dns(),
             "Sysctls": reader.pairs("sysctls"),
-            "CapabilityAdd": sorted({*reader.each("cap_add", values.capability)}),
-            "CapabilityDrop": sorted({*reader.each("cap_drop", values.capability)}),
+            "CapabilityAdd": sorted({*reader.each("cap_add", values.normalize_capability)}),
+            "CapabilityDrop": sorted({*reader.each("cap_drop", values.normalize_capability)}),
             "Ulimits": self._ulimits(),
             "OomScoreAdj": reader.read("oom_score_adj", int),
             "Isolation": reader.text("isolation"),
         }
-        return dropped(spec)
+        return omit_empty(spec)
 
     def _environment(self) -> list[str]:
         """A name without a value takes the variable away that the image has."""
@@ -89,9 +89,9 @@ class ContainerConverter:
         labels = {host_access.PRIVILEGED: ["true"] if self._reader.flag("privileged") else []}
         for key, label in _LABELLED:
             if self._reader.text(key) != "0":  # the engine's default size
-                labels[label] = self._reader.each(key, partial(host_access.checked, label))
-        labels[host_access.DEVICES] = self._reader.every("devices", device)
-        labels[host_access.GPUS] = gpus(self._reader)
+                labels[label] = self._reader.each(key, partial(host_access.validate_label, label))
+        labels[host_access.DEVICES] = self._reader.every("devices", convert_device)
+        labels[host_access.GPUS] = convert_gpus(self._reader)
         return {label: ",".join(texts) for label, texts in labels.items() if texts}
 
     def _entrypoint(self) -> list[str]:
@@ -107,27 +107,27 @@ class ContainerConverter:
         node = self._reader.fields.get(key)
         if node is not None and isinstance(node.value, list):
             return [argument.text for argument in node.value]
-        return self._reader.read(key, split) or []
+        return self._reader.read(key, split_command) or []
 
     def _dns(self) -> Json:
         reader = self._reader
         fields = (("Nameservers", "dns"), ("Search", "dns_search"), ("Options", "dns_opt"))
-        return dropped({name: [*filter(None, reader.each(key, str))] for name, key in fields})
+        return omit_empty({name: [*filter(None, reader.each(key, str))] for name, key in fields})
 
     def _health(self) -> Json:
         reader = self._reader.sub("healthcheck")
         if reader.flag("disable"):
             return {"Test": ["NONE"]}
-        read: Callable[[str], int | None] = partial(reader.read, parse=quantities.duration)
+        read: Callable[[str], int | None] = partial(reader.read, parse=quantities.parse_duration)
         health = {
             "Test": self._test(reader),
             "Interval": read("interval"),
             "Timeout": read("timeout"),
             "StartPeriod": read("start_period"),
             "StartInterval": read("start_interval"),
-            "Retries": reader.read("retries", quantities.count),
+            "Retries": reader.read("retries", quantities.parse_count),
         }
-        return dropped(health)
+        return omit_empty(health)
 
     @staticmethod
     def _test(reader: FieldReader) -> list[str]:
@@ -144,9 +144,11 @@ class ContainerConverter:
     def _hosts(self) -> list[str]:
         node = self._reader.fields.get(HOSTS)
         if node is None or not isinstance(node.value, dict):
-            hosts = [line.rsplit(" ", 1) for line in self._reader.each(HOSTS, values.extra_host)]
+            hosts = [
+                line.rsplit(" ", 1) for line in self._reader.each(HOSTS, values.parse_extra_host)
+            ]
         else:
-            pairs = sorted(sound(node.value).items())
+            pairs = sorted(valid_fields(node.value).items())
             hosts = [[item.text, name] for name, value in pairs for item in value.items or [value]]
         return [
             f"{address.strip('[] ')} {name}"

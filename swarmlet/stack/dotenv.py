@@ -13,7 +13,7 @@ from collections import ChainMap
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
-from swarmlet.model.sizes import quoted
+from swarmlet.model.sizes import quote_input
 from swarmlet.stack.interpolation import MAX_FILLED, TOO_LONG, substitute
 from swarmlet.stack.problems import (
     Diagnostic,
@@ -64,7 +64,7 @@ class _RawVariable(NamedTuple):
     literal: bool = False
 
 
-def variables(
+def parse_dotenv(
     source: SourceFile,
     text: str,
     environ: Mapping[str, str],
@@ -147,7 +147,7 @@ class _DotenvParser:
         """The variable that begins here. Raises ValueError."""
         key = _KEY.match(self._text, self._position)
         if key is None or not (key["sign"] or _REST.match(self._text, key.end())):
-            raise ValueError(f"KEY=VALUE is wanted, not {quoted(self._line().strip())}")
+            raise ValueError(f"KEY=VALUE is wanted, not {quote_input(self._line().strip())}")
         self._position = key.end()
         if not key["sign"]:
             return _RawVariable(key["name"], None, mark)

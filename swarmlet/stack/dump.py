@@ -16,7 +16,7 @@ from yaml.events import (
     StreamStartEvent,
 )
 
-from swarmlet.stack.load import YamlNode, resolved
+from swarmlet.stack.load import YamlNode, resolve_scalar
 
 EmitterEvent = Any  # PyYAML has no types for its events
 
@@ -26,7 +26,7 @@ _YAML11: Final = yaml.resolver.Resolver()
 _TEXT: Final = "tag:yaml.org,2002:str"
 
 
-def dumped(root: YamlNode) -> str:
+def dump_stack(root: YamlNode) -> str:
     """The text of a stack file that stands for the same stack, wherever and by whom it is read."""
     events = [
         StreamStartEvent(),
@@ -75,7 +75,7 @@ def _events(node: YamlNode) -> Iterator[EmitterEvent]:
 
 def _text(text: str) -> EmitterEvent:
     """A text, in quotes where it would be read as something else."""
-    is_plain = isinstance(resolved(text), str)
+    is_plain = isinstance(resolve_scalar(text), str)
     yaml11_tag = _YAML11.resolve(yaml.ScalarNode, text, (True, False))
     return _scalar(text, plain=is_plain and yaml11_tag == _TEXT)
 

@@ -4,8 +4,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from swarmlet.stack.load import YamlNode
-from swarmlet.stack.merge import merged
-from swarmlet.stack.problems import Diagnostics, StackError, meant
+from swarmlet.stack.merge import merge_trees
+from swarmlet.stack.problems import Diagnostics, StackError, did_you_mean
 
 #: A file and the name of one of its services.
 ServiceKey = tuple[str, str]
@@ -50,7 +50,7 @@ class ExtendsResolver:
         overrides = YamlNode(node.mark, fields, keys=node.keys)
         path = f"services.{name}.extends"
         try:
-            return merged([self._base_service(file, extends), overrides])
+            return merge_trees([self._base_service(file, extends), overrides])
         except ValueError as exc:
             self._findings.report(extends.mark, path, str(exc))
         except StackError as error:
@@ -68,7 +68,7 @@ class ExtendsResolver:
         if file not in self._files:
             self._files[file] = self._services_of(file)
         if service_name.text not in self._files[file].fields:
-            hint = meant(service_name.text, self._files[file].fields)
+            hint = did_you_mean(service_name.text, self._files[file].fields)
             raise ValueError(f"there is no service {service_name.text} in {Path(file).name}{hint}")
         if (file, service_name.text) in self._open:
             raise ValueError(f"the service {service_name.text} extends itself")

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.model import defaults, forwarding, host_access, listeners
 from swarmlet.stack.load import YamlNode
-from swarmlet.stack.problems import meant
+from swarmlet.stack.problems import did_you_mean
 from swarmlet.stack.reading import FieldReader
 
 KEY: Final = "x-swarmlet"
@@ -39,7 +39,7 @@ class ExtensionLabels(NamedTuple):
     container: dict[str, str]
 
 
-def extensions(deploy: FieldReader) -> ExtensionLabels:
+def convert_extensions(deploy: FieldReader) -> ExtensionLabels:
     """The labels of a service and of its containers; what is unknown is reported."""
     labels = ExtensionLabels({}, {})
     node = deploy.fields.get(KEY)
@@ -58,7 +58,7 @@ def extensions(deploy: FieldReader) -> ExtensionLabels:
             supported = sorted(
                 text.removeprefix(_PREFIX) for text in _SERVICE_LABELS | _CONTAINER_LABELS
             )
-            hint = meant(name, supported) or f"; there are {', '.join(supported)}"
+            hint = did_you_mean(name, supported) or f"; there are {', '.join(supported)}"
             path = f"{deploy.at(KEY)}.{name}"
             deploy.findings.report(leaf.mark, path, f"swarmlet has no such setting{hint}")
     return labels

@@ -5,9 +5,9 @@ from typing import Any, Final, NamedTuple
 
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.mounts import external_name
-from swarmlet.stack.problems import SourceLocation, meant
-from swarmlet.stack.reading import NAMESPACE_LABEL, FieldReader, own
-from swarmlet.stack.references import FileObjectKind, reference
+from swarmlet.stack.problems import SourceLocation, did_you_mean
+from swarmlet.stack.reading import NAMESPACE_LABEL, FieldReader, standard_fields
+from swarmlet.stack.references import FileObjectKind, build_reference
 
 Json = Any
 
@@ -56,14 +56,14 @@ class FileObjectConverter:
 
     def _reference(self, node: YamlNode) -> Json:
         """One reference. Raises ValueError."""
-        fields = {key: child.text for key, child in own(node).items()}
+        fields = {key: child.text for key, child in standard_fields(node).items()}
         fields = fields or {"source": node.text}
         key = fields.get("source", "")
         if key not in self._declared:
-            hint = meant(key, self._declared)
+            hint = did_you_mean(key, self._declared)
             noun, nouns = self._kind.noun, self._kind.nouns
             raise ValueError(f'the {noun} "{key}" is not declared below {nouns}{hint}')
-        parsed = reference(self._kind, fields)
+        parsed = build_reference(self._kind, fields)
         if key in self._read:
             self.used[key] = self._read[key]
             parsed[self._kind.name] = self._read[key].name

@@ -4,8 +4,8 @@ from typing import Final
 
 from swarmlet.model import host_access
 from swarmlet.stack.load import YamlNode
-from swarmlet.stack.quantities import quoted
-from swarmlet.stack.reading import FieldReader, own
+from swarmlet.stack.quantities import quote_input
+from swarmlet.stack.reading import FieldReader, standard_fields
 
 #: What GPUs are asked for by, unless only a number is given.
 _GPU: Final = "gpu"
@@ -16,20 +16,20 @@ _CDI_GPU: Final = "nvidia.com/gpu="
 _DEFAULT_CAPABILITIES: Final = frozenset({_GPU, "nvidia", "compute", "utility"})
 
 
-def device(node: YamlNode) -> str | None:
+def convert_device(node: YamlNode) -> str | None:
     """One item of ``devices:``, in either form; None for a GPU. Raises ValueError."""
     if _source(node).text.startswith(_CDI_GPU):
         return None
-    fields = own(node)
+    fields = standard_fields(node)
     parts = [fields[key].text for key in ("source", "target", "permissions") if key in fields]
-    return host_access.checked(host_access.DEVICES, ":".join(parts) if fields else node.text)
+    return host_access.validate_label(host_access.DEVICES, ":".join(parts) if fields else node.text)
 
 
 def _source(node: YamlNode) -> YamlNode:
     return node.fields.get("source", node)
 
 
-def gpus(service: FieldReader) -> list[str]:
+def convert_gpus(service: FieldReader) -> list[str]:
     """How many GPUs a container gets, by ``gpus:`` and by what ``deploy`` reserves."""
     reserved = service.sub("deploy").sub("resources").sub("reservations")
     counts = service.every("gpus", lambda node: _number(node, service, gpu_implied=True))
@@ -48,8 +48,8 @@ def _number(node: YamlNode, reader: FieldReader, *, gpu_implied: bool) -> str:
     Raises ValueError. ``gpu_implied``: it is for GPUs without saying so.
     """
     if not isinstance(node.value, dict):
-        return host_access.checked(host_access.GPUS, node.text)
-    fields = own(node)
+        return host_access.validate_label(host_access.GPUS, node.text)
+    fields = standard_fields(node)
     capabilities = (
         [capability.text for capability in fields["capabilities"].items]
         if "capabilities" in fields
@@ -62,13 +62,13 @@ def _number(node: YamlNode, reader: FieldReader, *, gpu_implied: bool) -> str:
     if _GPU not in capabilities and driver != "nvidia" and (capabilities or not gpu_implied):
         raise ValueError("only GPUs can be reserved: capabilities: [gpu] is wanted")
     if driver not in ("", "nvidia"):
-        raise ValueError(f"only the driver nvidia is known, not {quoted(driver)}")
+        raise ValueError(f"only the driver nvidia is known, not {quote_input(driver)}")
     for capability in sorted({*capabilities} - _DEFAULT_CAPABILITIES):
         message = f"{capability} has no effect; name it in the variable NVIDIA_DRIVER_CAPABILITIES"
         reader.findings.warn(fields["capabilities"].mark, reader.path, message)
     id_count = _count_named(ids, reader) if ids else ""
     count = fields["count"].text if "count" in fields else id_count
-    return "all" if count in _ALL else host_access.checked(host_access.GPUS, count)
+    return "all" if count in _ALL else host_access.validate_label(host_access.GPUS, count)
 
 
 def _count_named(ids: list[YamlNode], section: FieldReader) -> str:

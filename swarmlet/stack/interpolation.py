@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-from swarmlet.model.sizes import quoted
+from swarmlet.model.sizes import quote_input
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.problems import Diagnostic, Diagnostics, StackError
 
@@ -85,7 +85,7 @@ class _Substitution(NamedTuple):
             return "$", start + 1
         if text.startswith("{", start):
             if (end := closings.get(start + 1)) is None:
-                raise NoVariableError(f"{quoted(text[start - 1 :])} has no closing brace")
+                raise NoVariableError(f"{quote_input(text[start - 1 :])} has no closing brace")
             return self._expand_braced(text[start + 1 : end - 1], depth), end
         name = _NAME.match(text, start)
         if name is None:
@@ -134,12 +134,12 @@ def _closings(text: str) -> dict[int, int]:
 
 def _syntax_error(text: str) -> NoVariableError:
     return NoVariableError(
-        f"{quoted(text)} is no variable such as ${{NAME}} or ${{NAME:-default}}; "
+        f"{quote_input(text)} is no variable such as ${{NAME}} or ${{NAME:-default}}; "
         "write $$ for a dollar sign"
     )
 
 
-def interpolated(root: YamlNode, variables: Mapping[str, str], findings: Diagnostics) -> YamlNode:
+def interpolate(root: YamlNode, variables: Mapping[str, str], findings: Diagnostics) -> YamlNode:
     """A tree with its variables filled in; aliases stay shared."""
     return _Interpolator(variables, findings).node(root, "")
 

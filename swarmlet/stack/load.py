@@ -115,10 +115,10 @@ def load_file(path: str, folder: str = "", findings: Diagnostics | None = None) 
 
     Paths in it are meant from ``folder``, which is the file's own unless given.
     """
-    return load_all(read(path), called(path), folder or folder_of(path), findings)
+    return load_all(read_file(path), display_name(path), folder or folder_of(path), findings)
 
 
-def called(path: str) -> str:
+def display_name(path: str) -> str:
     """What a user calls a file: by its way from where the command runs, if it is below."""
     if path == "-":
         return "stdin"
@@ -132,7 +132,7 @@ def folder_of(path: str) -> str:
     return str(Path(path).absolute().parent) if path != "-" else str(Path.cwd())
 
 
-def read(path: str) -> bytes:
+def read_file(path: str) -> bytes:
     """What a small file holds; ``-`` is standard input. Raises StackError."""
     try:
         if path == "-":
@@ -141,10 +141,10 @@ def read(path: str) -> bytes:
             return file.read(MAX_BYTES + 1)
     except (OSError, ValueError) as exc:
         reason = getattr(exc, "strerror", None) or str(exc)
-        raise _file_error(SourceFile(called(path)), f"cannot be read: {reason}") from exc
+        raise _file_error(SourceFile(display_name(path)), f"cannot be read: {reason}") from exc
 
 
-def decoded(raw: bytes, name: str) -> str:
+def decode_text(raw: bytes, name: str) -> str:
     """The text of a file. Raises StackError with the place of what is none."""
     if len(raw) > MAX_BYTES:
         raise _file_error(
@@ -173,7 +173,7 @@ def load_all(
     ``findings`` hear of what does not stop it (a key that is here twice, say); without them
     StackError is raised for that too.
     """
-    text = decoded(raw, name)
+    text = decode_text(raw, name)
     source = SourceFile(name, lines_of(text), folder)
     too_deep = _TOO_DEEP.search(text)
     if too_deep is not None:
@@ -183,7 +183,9 @@ def load_all(
     try:
         roots = _Composer(source, text, collected).documents()
     except yaml.YAMLError as exc:
-        raise StackError([*collected.problems, syntax.problem(exc, source, text)]) from exc
+        raise StackError(
+            [*collected.problems, syntax.describe_yaml_error(exc, source, text)]
+        ) from exc
     if findings is None and collected.problems:
         raise StackError(collected.problems)
     return roots
@@ -267,7 +269,7 @@ class _Composer:
 
     def _scalar(self, event: ParserEvent) -> YamlNode:
         text = str(event.value)
-        value = resolved(text) if event.style is None or event.style == "" else text
+        value = resolve_scalar(text) if event.style is None or event.style == "" else text
         return YamlNode(self._mark(event), value, text)
 
     def _list(self, event: ParserEvent, depth: int) -> YamlNode:
@@ -337,7 +339,7 @@ def _tag(tag: str) -> str:
     return tag.replace("tag:yaml.org,2002:", "!!")[:40]
 
 
-def resolved(text: str) -> YamlScalar:
+def resolve_scalar(text: str) -> YamlScalar:
     """The value of a plain scalar by YAML 1.2's core schema: ``yes``, ``22:22`` stay text."""
     if text in _WORDS:
         return _WORDS[text]

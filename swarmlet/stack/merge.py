@@ -32,7 +32,7 @@ _USER_KEYED: Final = frozenset(
 _SCALAR_OR_LIST: Final = frozenset({"env_file", "label_file", "dns", "dns_search", "tmpfs"})
 
 
-def merged(roots: Iterable[YamlNode], key: str = "") -> YamlNode:
+def merge_trees(roots: Iterable[YamlNode], key: str = "") -> YamlNode:
     """The tree of all, each laid over those before it. Every part keeps its place in its file.
 
     ``key`` leads to it, where it is not a whole file.
@@ -44,7 +44,7 @@ def merged(roots: Iterable[YamlNode], key: str = "") -> YamlNode:
     return result
 
 
-def laid(documents: Sequence[YamlNode]) -> YamlNode:
+def merge_documents(documents: Sequence[YamlNode]) -> YamlNode:
     """The documents of one file as one, which may reset what other files say."""
     return reduce(partial(_merge, ""), documents)
 
@@ -77,13 +77,13 @@ def _merge(key: str, base: YamlNode, override: YamlNode) -> YamlNode:
 def _to_common_form(key: str, base: YamlNode, override: YamlNode) -> tuple[YamlNode, YamlNode]:
     """Both in one form, where there are several that say the same."""
     if key in _PAIRS:
-        return paired(base), paired(override)
+        return pairs_to_mapping(base), pairs_to_mapping(override)
     if key in _SCALAR_OR_LIST:
         return _as_list(base), _as_list(override)
     if key == HOSTS:
         return _hosts_to_common_form(base, override)
     if key in _NAME_LISTS and not isinstance(base.value, list) & isinstance(override.value, list):
-        return named(base, key), named(override, key)
+        return names_to_mapping(base, key), names_to_mapping(override, key)
     return base, override
 
 
@@ -157,7 +157,7 @@ def _as_list(node: YamlNode) -> YamlNode:
     return node if isinstance(node.value, list) else YamlNode(node.mark, [node])
 
 
-def paired(node: YamlNode) -> YamlNode:
+def pairs_to_mapping(node: YamlNode) -> YamlNode:
     """A mapping, also of a list of ``KEY=VALUE``; a key alone has no value."""
     if not isinstance(node.value, list):
         return node
@@ -171,7 +171,7 @@ def paired(node: YamlNode) -> YamlNode:
     return YamlNode(node.mark, fields, keys=keys)
 
 
-def named(node: YamlNode, key: str = "") -> YamlNode:
+def names_to_mapping(node: YamlNode, key: str = "") -> YamlNode:
     """A mapping, also of a list of names. ``key`` leads to it, if it is to be printed."""
     if not isinstance(node.value, list):
         return node

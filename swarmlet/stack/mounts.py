@@ -4,9 +4,9 @@ from typing import Any
 
 from swarmlet.stack import values
 from swarmlet.stack.load import YamlNode
-from swarmlet.stack.pieces import mount_fields, odd_options, tmpfs
-from swarmlet.stack.problems import meant
-from swarmlet.stack.reading import NAMESPACE_LABEL, FieldReader, dropped
+from swarmlet.stack.pieces import convert_tmpfs, mount_fields, unknown_mount_options
+from swarmlet.stack.problems import did_you_mean
+from swarmlet.stack.reading import NAMESPACE_LABEL, FieldReader, omit_empty
 
 Json = Any
 
@@ -22,13 +22,13 @@ class MountConverter:
     def of(self, service: FieldReader) -> list[Json]:
         """The mounts of one service."""
         for node, path in service.items("volumes"):
-            for option, reason in odd_options(node.text).items():
+            for option, reason in unknown_mount_options(node.text).items():
                 service.findings.warn(node.mark, path, f"{option} has no effect: {reason}")
-        return service.every("volumes", self._mount) + service.each("tmpfs", tmpfs)
+        return service.every("volumes", self._mount) + service.each("tmpfs", convert_tmpfs)
 
     def _mount(self, node: YamlNode) -> Json:
         """Raises ValueError."""
-        mount = values.mount_of_fields(mount_fields(node).items())
+        mount = values.mount_from_fields(mount_fields(node).items())
         if mount["Type"] == "volume" and mount.get("Source"):
             self._name(mount, mount["Source"])
         return mount
@@ -36,7 +36,7 @@ class MountConverter:
     def _name(self, mount: Json, name: str) -> None:
         """Give a named volume the stack's name, its driver and its labels. Raises ValueError."""
         if name not in self._declared:
-            hint = meant(name, self._declared)
+            hint = did_you_mean(name, self._declared)
             raise ValueError(f'the volume "{name}" is not declared below volumes{hint}')
         reader = self._volumes.sub(name)
         if (other := external_name(reader, name)) is not None:
@@ -45,7 +45,7 @@ class MountConverter:
         mount["Source"] = reader.text("name") or f"{self._namespace}_{name}"
         options = mount.setdefault("VolumeOptions", {})
         options["Labels"] = reader.pairs("labels") | {NAMESPACE_LABEL: self._namespace}
-        driver = dropped({"Name": reader.text("driver"), "Options": reader.pairs("driver_opts")})
+        driver = omit_empty({"Name": reader.text("driver"), "Options": reader.pairs("driver_opts")})
         if driver:
             options["DriverConfig"] = driver
 

@@ -5,10 +5,10 @@ from typing import Any, Final, NamedTuple
 
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.stack import values
-from swarmlet.stack.merge import named
+from swarmlet.stack.merge import names_to_mapping
 from swarmlet.stack.mounts import external_name
-from swarmlet.stack.problems import meant
-from swarmlet.stack.reading import NAMESPACE_LABEL, FieldReader, dropped
+from swarmlet.stack.problems import did_you_mean
+from swarmlet.stack.reading import NAMESPACE_LABEL, FieldReader, omit_empty
 
 Json = Any
 
@@ -41,20 +41,20 @@ class NetworkConverter:
         """What a service's template says of its networks; its short name is an alias in each."""
         node = service.fields.get("networks")
         section = FieldReader(
-            named(node) if node else None, service.at("networks"), service.findings
+            names_to_mapping(node) if node else None, service.at("networks"), service.findings
         )
         if not section.fields and (node is None or not node.items):
             return [self._attachment(DEFAULT, [name])]
         entries = []
         for network in section.fields:
             if network not in self._declared and network != DEFAULT:
-                hint = meant(network, self._declared)
+                hint = did_you_mean(network, self._declared)
                 message = f'the network "{network}" is not declared below networks{hint}'
                 section.refuse(network, message)
             elif network in self._read:  # else something is wrong with it, which is told already
                 reader = section.sub(network)
                 attachment = self._attachment(network, [*reader.each("aliases", str), name])
-                entries.append(attachment | dropped({"DriverOpts": reader.pairs("driver_opts")}))
+                entries.append(attachment | omit_empty({"DriverOpts": reader.pairs("driver_opts")}))
         return sorted(entries, key=lambda entry: str(entry["Target"]))
 
     def _attachment(self, network: str, aliases: list[str]) -> Json:
@@ -91,7 +91,7 @@ class NetworkConverter:
             "Attachable": reader.flag("attachable") or None,
             "IPAM": _ipam(reader.sub("ipam")),
         }
-        return StackNetwork(full_name, dropped(body))
+        return StackNetwork(full_name, omit_empty(body))
 
 
 def _ipam(reader: FieldReader) -> Json:
@@ -104,5 +104,5 @@ def _ipam(reader: FieldReader) -> Json:
             "Gateway": part.text("gateway"),
             "AuxiliaryAddresses": part.pairs("aux_addresses"),
         }
-        ranges.append(dropped(texts))
-    return dropped({"Driver": reader.text("driver"), "Config": ranges})
+        ranges.append(omit_empty(texts))
+    return omit_empty({"Driver": reader.text("driver"), "Config": ranges})

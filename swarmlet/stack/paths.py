@@ -10,7 +10,7 @@ from swarmlet.stack.problems import Diagnostics
 _RELATIVE: Final = (".", "~")
 
 
-def absolute(root: YamlNode, findings: Diagnostics) -> YamlNode:
+def resolve_paths(root: YamlNode, findings: Diagnostics) -> YamlNode:
     """The tree with whole paths for bind mounts, and for the data of secrets and configs."""
     fields = dict(root.fields)
     for key in ("secrets", "configs"):

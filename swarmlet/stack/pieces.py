@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 
 from swarmlet.stack import quantities, values
 from swarmlet.stack.load import YamlNode
-from swarmlet.stack.reading import own, sound
+from swarmlet.stack.reading import standard_fields, valid_fields
 
 Json = Any
 
@@ -19,7 +19,7 @@ _BACKSLASH: Final = re.compile(r"""\\([^"\\])""", re.DOTALL)
 _COMMENT: Final = re.compile(r"""("(?:\\.|[^"\\])*"|'[^']*'|\\.)|(?<!\S)#[^\n]*""", re.DOTALL)
 
 
-def split(text: str) -> list[str]:
+def split_command(text: str) -> list[str]:
     """Words of a command, as Docker's client cuts them; without comments."""
     try:
         return shlex.split(_COMMENT.sub(_replacement, text))
@@ -44,23 +44,23 @@ class PortBinding(NamedTuple):
 _WILDCARDS: Final = frozenset({"0.0.0.0", "[::]", "::"})  # noqa: S104 - nobody listens here
 
 
-def ports_of(node: YamlNode) -> list[PortBinding]:
+def convert_ports(node: YamlNode) -> list[PortBinding]:
     """The ports of one item of ``ports:``, in its long or its short form. Raises ValueError."""
-    fields = {key: child.text for key, child in own(node).items()}
+    fields = {key: child.text for key, child in standard_fields(node).items()}
     if node.fields and "target" not in fields:
         return []
     if fields:
-        if odd_mode(node):
+        if unknown_port_mode(node):
             fields["mode"] = "ingress"
         address = fields.pop("host_ip", "")
-        specs = values.ports_of_fields(fields)
+        specs = values.ports_from_fields(fields)
     else:
-        address, text = values.port_address(node.text)
-        specs = values.short_port(text)
+        address, text = values.split_port_address(node.text)
+        specs = values.parse_short_port(text)
     return [PortBinding(spec, _address(address)) for spec in specs]
 
 
-def odd_mode(node: YamlNode) -> str:
+def unknown_port_mode(node: YamlNode) -> str:
     """A port's mode, if it is none: Swarm takes it for ingress."""
     mode = node.fields.get("mode")
     return mode.text if mode and mode.text not in ("host", "ingress", "") else ""
@@ -73,10 +73,12 @@ def _address(text: str) -> str:
     try:
         return str(ip_address(text.strip("[]")))
     except ValueError as exc:
-        raise ValueError(f"an address of a node is wanted, not {quantities.quoted(text)}") from exc
+        raise ValueError(
+            f"an address of a node is wanted, not {quantities.quote_input(text)}"
+        ) from exc
 
 
-def restart(text: str) -> Json:
+def convert_restart(text: str) -> Json:
     """``restart:``, which is meant for single containers, as a policy; None for none, as Docker.
 
     Raises ValueError.
@@ -86,14 +88,15 @@ def restart(text: str) -> Json:
         case "always" | "unless-stopped":
             return {"Condition": "any"}
         case "on-failure":
-            attempts = {"MaxAttempts": quantities.count(number)} if number else {}
+            attempts = {"MaxAttempts": quantities.parse_count(number)} if number else {}
             return {"Condition": "on-failure"} | attempts
         case "no" | "":
             return None
         case _:
             pass
     raise ValueError(
-        f"no, always, on-failure[:TIMES] or unless-stopped is wanted, not {quantities.quoted(text)}"
+        "no, always, on-failure[:TIMES] or unless-stopped is wanted, not "
+        f"{quantities.quote_input(text)}"
     )
 
 
@@ -125,33 +128,34 @@ _SHORT_OPTIONS: Final = {
 def mount_fields(node: YamlNode) -> dict[str, str]:
     """One item of ``volumes:``, in either form, as ``--mount`` would say it. Raises ValueError."""
     if not node.fields:
-        return short_mount(node.text)
-    declared = own(node)
+        return parse_short_mount(node.text)
+    declared = standard_fields(node)
     fields = {
         key: child.text
         for key, child in declared.items()
         if not isinstance(child.value, dict) and key != "consistency"
     }
     for (kind, key), option in _MOUNT_OPTIONS.items():
-        inner = sound(declared[kind].fields) if kind in declared else {}
+        inner = valid_fields(declared[kind].fields) if kind in declared else {}
         if key in inner:
             fields[option] = inner[key].text
     return fields
 
 
-def short_mount(text: str) -> dict[str, str]:
+def parse_short_mount(text: str) -> dict[str, str]:
     """``[SOURCE:]TARGET[:ro]``: a path is a bind mount, a name a volume. Raises ValueError.
 
-    Options that mean nothing are passed over, as in Docker; :func:`odd_options` names them.
+    Options that mean nothing are passed over, as in Docker; :func:`unknown_mount_options` names
+    them.
     """
     parts = text.split(":")
     if len(parts) > 3 or not all(parts):
-        raise ValueError(f"SOURCE:TARGET[:ro] is wanted, not {quantities.quoted(text)}")
+        raise ValueError(f"SOURCE:TARGET[:ro] is wanted, not {quantities.quote_input(text)}")
     if len(parts) == 1:
         return {"type": "volume", "target": parts[0]}
     source, target, *_ = parts
     fields = {"type": _mount_type(text), "source": source, "target": target}
-    ignored = odd_options(text)
+    ignored = unknown_mount_options(text)
     for option in _options(text):
         if option not in ignored:
             fields |= _SHORT_OPTIONS[option]
@@ -162,7 +166,7 @@ def _mount_type(text: str) -> str:
     return "bind" if text.startswith(("/", ".", "~")) else "volume"
 
 
-def odd_options(text: str) -> dict[str, str]:
+def unknown_mount_options(text: str) -> dict[str, str]:
     """The options of a mount's short form that have no effect, each with the reason."""
     kind, reasons = _mount_type(text), {}
     for option in _options(text):
@@ -189,7 +193,7 @@ _TMPFS_OPTIONS: Final = frozenset(
 )
 
 
-def tmpfs(text: str) -> Json:
+def convert_tmpfs(text: str) -> Json:
     """The mount of one item of ``tmpfs:``. Raises ValueError."""
     target, _, options = text.partition(":")
     fields = {"type": "tmpfs", "target": target}
@@ -203,8 +207,8 @@ def tmpfs(text: str) -> Json:
         elif key in ("size", "mode"):
             fields[f"tmpfs-{key}"] = value
         elif key != "rw":
-            raise ValueError(f"a tmpfs has no option {quantities.quoted(option)}")
-    mount = values.mount_of_fields(fields.items())
+            raise ValueError(f"a tmpfs has no option {quantities.quote_input(option)}")
+    mount = values.mount_from_fields(fields.items())
     if pairs:
         mount.setdefault("TmpfsOptions", {})["Options"] = pairs
     return mount

@@ -35,7 +35,7 @@ class Stack(NamedTuple):
     warnings: Sequence[Diagnostic] = ()
 
 
-def planned(root: YamlNode, namespace: str, findings: Diagnostics) -> Stack:
+def convert_stack(root: YamlNode, namespace: str, findings: Diagnostics) -> Stack:
     """What a tree stands for. What is wrong with it is left out, and reported."""
     top = FieldReader(root, "", findings)
     networks, mounts = NetworkConverter(top, namespace), MountConverter(top, namespace)

@@ -140,12 +140,12 @@ class StackError(SwarmletError):
     code, http_status, exit_status = "stack-invalid", 400, 8
 
     def __init__(self, problems: Iterable[Diagnostic]) -> None:
-        self.problems = in_order(problems)
+        self.problems = sort_diagnostics(problems)
         count = len(self.problems)
         super().__init__(f"{count} problem{'s' if count != 1 else ''}")
 
 
-def meant(word: str, words: Iterable[str]) -> str:
+def did_you_mean(word: str, words: Iterable[str]) -> str:
     """A question for the end of a message, if one of these is like the word that is not right."""
     by_folded = {_fold_case(candidate): candidate for candidate in words}
     matches = get_close_matches(_fold_case(word), by_folded, n=1)
@@ -156,7 +156,7 @@ def _fold_case(word: str) -> str:
     return normalize("NFKC", word).casefold()
 
 
-def in_order(problems: Iterable[Diagnostic]) -> list[Diagnostic]:
+def sort_diagnostics(problems: Iterable[Diagnostic]) -> list[Diagnostic]:
     """Once each, by their places: an aliased piece is used by many and wrong once."""
     unique: dict[tuple[str, int, int, str], Diagnostic] = {}
     for problem in problems:

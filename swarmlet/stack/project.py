@@ -10,20 +10,20 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from swarmlet.model.sizes import quoted
+from swarmlet.model.sizes import quote_input
 from swarmlet.stack import variables
 from swarmlet.stack.extends import ExtendsResolver
-from swarmlet.stack.interpolation import interpolated
-from swarmlet.stack.load import MAX_NODES, YamlNode, called, folder_of, load_file
-from swarmlet.stack.merge import laid, merged
-from swarmlet.stack.paths import absolute
+from swarmlet.stack.interpolation import interpolate
+from swarmlet.stack.load import MAX_NODES, YamlNode, display_name, folder_of, load_file
+from swarmlet.stack.merge import merge_documents, merge_trees
+from swarmlet.stack.paths import resolve_paths
 from swarmlet.stack.problems import (
     Diagnostic,
     Diagnostics,
     SourceFile,
     SourceLocation,
     StackError,
-    meant,
+    did_you_mean,
 )
 
 #: Files that one stack may be made of; a chain of includes has a few.
@@ -65,8 +65,8 @@ def load_project(
     """
     findings = Diagnostics()
     folder = folder_of(files[0])
-    env_files = [variables.given(file, folder, findings) for file in env_files]
-    environ = variables.environment(folder, env_files, outer, findings)
+    env_files = [variables.locate_env_file(file, folder, findings) for file in env_files]
+    environ = variables.load_environment(folder, env_files, outer, findings)
     if name:
         environ.setdefault(PROJECT_NAME, name)
     root = _ProjectLoader(findings).whole(files, folder, environ)
@@ -78,12 +78,12 @@ def load_project(
             _report_no_services(root, services, findings)
             enabled.bad = True
         _warn_of_unknown_profiles(root, profiles, findings)
-        resolved = variables.with_values(enabled, environ, findings)
+        resolved = variables.inline_env_files(enabled, environ, findings)
         root = root.with_value({**root.fields, "services": resolved})
     if _size(root, {}) > MAX_NODES:
         message = f"more than {MAX_NODES} values, with those of all files that it refers to"
         raise StackError([*findings.problems, Diagnostic(root.mark, "", message)])
-    return Project(absolute(root, findings), findings, environ)
+    return Project(resolve_paths(root, findings), findings, environ)
 
 
 def _enabled_services(services: YamlNode, profiles: Collection[str]) -> YamlNode:
@@ -108,9 +108,11 @@ def _warn_of_unknown_profiles(
     root: YamlNode, profiles: Collection[str], findings: Diagnostics
 ) -> None:
     services = root.fields["services"].fields.values()
-    declared = {name for service in services for name in texts(service.fields.get("profiles"))}
+    declared = {
+        name for service in services for name in string_list(service.fields.get("profiles"))
+    }
     for name in sorted({*profiles} - declared - {EVERY, ""}):
-        message = f"--profile {name} has no effect: no service has it{meant(name, declared)}"
+        message = f"--profile {name} has no effect: no service has it{did_you_mean(name, declared)}"
         findings.warn(root.keys["services"], "services", message)
 
 
@@ -132,7 +134,7 @@ def _size(node: YamlNode, cache: dict[int, int]) -> int:
     return cache[id(node)]
 
 
-def texts(node: YamlNode | None) -> list[str]:
+def string_list(node: YamlNode | None) -> list[str]:
     """A list of texts, or a single one."""
     if node is None:
         return []
@@ -160,7 +162,7 @@ class _ProjectLoader:
                 problems += error.problems
         if problems:
             raise StackError([*self._findings.problems, *problems])
-        return merged(roots)
+        return merge_trees(roots)
 
     def _file(self, file: str, folder: str, environ: Environment) -> YamlNode:
         """A file with its services whole, laid over the files that it includes."""
@@ -177,13 +179,13 @@ class _ProjectLoader:
             if key != "include" or child.value == []
         }
         if "services" in fields:
-            others = merged(included).fields.get("services") if included else None
+            others = merge_trees(included).fields.get("services") if included else None
             extender = ExtendsResolver(self._findings, partial(self._services, environ))
             fields["services"] = extender.extended(
                 str(resolved_path), fields["services"], others.fields if others else {}
             )
         own_tree = root.with_value(fields)
-        return merged([*included, own_tree]) if included else own_tree
+        return merge_trees([*included, own_tree]) if included else own_tree
 
     def _services(self, environ: Environment, file: str) -> YamlNode:
         """The services of a file that others extend."""
@@ -195,11 +197,13 @@ class _ProjectLoader:
         self._count += 1
         if self._count > MAX_FILES or self._values > MAX_READ:
             message = f"more than {MAX_FILES} files, or {MAX_READ} values in them, in one stack"
-            raise StackError([Diagnostic(SourceLocation(SourceFile(called(file))), "", message)])
+            raise StackError(
+                [Diagnostic(SourceLocation(SourceFile(display_name(file))), "", message)]
+            )
         roots = load_file(file, folder, self._findings)
         if self._count > 1:  # one alone is within its limit
             self._values += sum(_size(root, {}) for root in roots)
-        return laid([interpolated(root, environ, self._findings) for root in roots])
+        return merge_documents([interpolate(root, environ, self._findings) for root in roots])
 
     def _load_includes(self, root: YamlNode, environ: Environment) -> list[YamlNode]:
         """The trees of the files that a file includes."""
@@ -217,9 +221,9 @@ class _ProjectLoader:
     def _include(self, entry: YamlNode, environ: Environment) -> YamlNode:
         """The tree of one entry. Raises ValueError, StackError."""
         folder = Path(entry.mark.source.folder)
-        include_paths = texts(entry.fields.get("path", entry))
+        include_paths = string_list(entry.fields.get("path", entry))
         if url := next((text for text in include_paths if "://" in text), None):
-            raise ValueError(f"a file of this machine is wanted, not {quoted(url)}")
+            raise ValueError(f"a file of this machine is wanted, not {quote_input(url)}")
         files = [str(folder / text) for text in include_paths]
         if not files:
             raise ValueError("a file, or path: with one or more, is wanted")
@@ -230,9 +234,9 @@ class _ProjectLoader:
         project_dir = (
             str(folder / directory_node.text) if directory_node is not None else folder_of(files[0])
         )
-        env_files = [str(folder / text) for text in texts(entry.fields.get("env_file"))]
+        env_files = [str(folder / text) for text in string_list(entry.fields.get("env_file"))]
         return self.whole(
             files,
             project_dir,
-            variables.environment(project_dir, env_files, environ, self._findings),
+            variables.load_environment(project_dir, env_files, environ, self._findings),
         )

@@ -6,18 +6,18 @@ The message of each ValueError says what is wanted, for a user.
 import re
 from typing import Final
 
-from swarmlet.model.sizes import LARGEST, quoted, size
+from swarmlet.model.sizes import LARGEST, parse_size, quote_input
 
 __all__ = [
     "NANOS",
-    "count",
-    "cpus",
-    "duration",
-    "quoted",
-    "ratio",
-    "short_duration",
-    "short_size",
-    "size",
+    "format_duration",
+    "format_size",
+    "parse_count",
+    "parse_cpus",
+    "parse_duration",
+    "parse_ratio",
+    "parse_size",
+    "quote_input",
 ]
 
 _UNITS: Final = {
@@ -41,7 +41,7 @@ DURATION_WORDS: Final = "a length of time such as 10s, 1m30s or 500ms"
 CPU_WORDS: Final = "a number of CPUs such as 0.5 or 2"
 
 
-def duration(text: str) -> int:
+def parse_duration(text: str) -> int:
     """Nanoseconds of ``1m30s``; Go's form, with days and weeks. A bare ``0`` is no time at all."""
     if text == "0":
         return 0
@@ -53,36 +53,36 @@ def duration(text: str) -> int:
         total += float(match[1]) * _UNITS[match[2]]
         position = match.end()
     if not text or position < len(text) or total > LARGEST:
-        raise ValueError(f"{DURATION_WORDS} is wanted, not {quoted(text)}")
+        raise ValueError(f"{DURATION_WORDS} is wanted, not {quote_input(text)}")
     return round(total)
 
 
-def cpus(text: str) -> int:
+def parse_cpus(text: str) -> int:
     """Billionths of a core of ``0.5``."""
     if not _CPUS.fullmatch(text.strip()) or float(text) * NANOS > LARGEST:
-        raise ValueError(f"{CPU_WORDS} is wanted, not {quoted(text)}")
+        raise ValueError(f"{CPU_WORDS} is wanted, not {quote_input(text)}")
     return round(float(text) * NANOS)
 
 
-def count(text: str) -> int:
+def parse_count(text: str) -> int:
     """A whole number, zero or more."""
     if not _INTEGER.fullmatch(text.strip()) or len(text) > 18:
-        raise ValueError(f"a whole number is wanted, not {quoted(text)}")
+        raise ValueError(f"a whole number is wanted, not {quote_input(text)}")
     return int(text)
 
 
-def ratio(text: str) -> float:
+def parse_ratio(text: str) -> float:
     """A share between 0 and 1."""
     try:
         number = float(text)
     except ValueError:
         number = -1.0
     if not 0 <= number <= 1:
-        raise ValueError(f"a share between 0 and 1 is wanted, not {quoted(text)}")
+        raise ValueError(f"a share between 0 and 1 is wanted, not {quote_input(text)}")
     return number
 
 
-def short_duration(nanos: int) -> str:
+def format_duration(nanos: int) -> str:
     """``1m30s`` of nanoseconds, Go's way without its zero parts."""
     if nanos == 0:
         return "0s"
@@ -94,7 +94,7 @@ def short_duration(nanos: int) -> str:
     return "".join(parts)
 
 
-def short_size(number: int) -> str:
+def format_size(number: int) -> str:
     """``64MiB`` of bytes."""
     amount = float(number)
     for unit in ("B", "KiB", "MiB", "GiB", "TiB"):

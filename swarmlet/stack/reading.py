@@ -5,7 +5,7 @@ from typing import Any, Final, TypeVar
 
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.stack.load import YamlNode
-from swarmlet.stack.merge import paired
+from swarmlet.stack.merge import pairs_to_mapping
 from swarmlet.stack.problems import Diagnostics, SourceLocation
 
 Json = Any
@@ -14,17 +14,19 @@ T = TypeVar("T")
 NAMESPACE_LABEL: Final = STACK_LABEL
 
 
-def sound(fields: dict[str, YamlNode]) -> dict[str, YamlNode]:
+def valid_fields(fields: dict[str, YamlNode]) -> dict[str, YamlNode]:
     """Fields in which nothing wrong was found."""
     return {key: node for key, node in fields.items() if not node.bad}
 
 
-def own(node: YamlNode) -> dict[str, YamlNode]:
+def standard_fields(node: YamlNode) -> dict[str, YamlNode]:
     """The sound fields of a mapping, without x- keys, which are the user's."""
-    return {key: child for key, child in sound(node.fields).items() if not key.startswith("x-")}
+    return {
+        key: child for key, child in valid_fields(node.fields).items() if not key.startswith("x-")
+    }
 
 
-def dropped(fields: dict[str, Json]) -> dict[str, Json]:
+def omit_empty(fields: dict[str, Json]) -> dict[str, Json]:
     """Without what is not set: None, and empty lists and mappings."""
     return {
         key: value for key, value in fields.items() if value is not None and value not in ([], {})
@@ -35,7 +37,7 @@ class FieldReader:
     """The fields of one mapping. Each is read by its key; ``path`` leads to them."""
 
     def __init__(self, node: YamlNode | None, path: str, findings: Diagnostics) -> None:
-        self.fields = {} if node is None or node.bad else sound(node.fields)
+        self.fields = {} if node is None or node.bad else valid_fields(node.fields)
         self.path = path
         self.findings = findings
         self._keys = node.keys if node is not None else {}
@@ -126,14 +128,14 @@ class FieldReader:
         node = self.fields.get(key)
         if node is None:
             return {}
-        mapping = paired(node)
+        mapping = pairs_to_mapping(node)
         for name, mark in mapping.keys.items():
             if not name.strip():
                 self.findings.report(mark, self.at(key), "KEY=VALUE is wanted")
             elif "${" in name and mapping is node:
                 message = "variables in a key are not filled in; write a list of KEY=VALUE"
                 self.findings.warn(mark, self.at(key), message)
-        return {k: None if v.empty else v.text for k, v in sound(mapping.fields).items()}
+        return {k: None if v.empty else v.text for k, v in valid_fields(mapping.fields).items()}
 
     def pairs(self, key: str) -> dict[str, str]:
         """The same, where nothing is an empty value."""

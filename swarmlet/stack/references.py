@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from swarmlet.stack.quantities import count, quoted
+from swarmlet.stack.quantities import parse_count, quote_input
 
 Json = Any
 
@@ -47,14 +47,14 @@ _OCTAL: Final = re.compile("0o?([0-7]{1,5})")
 _FIELDS: Final = ("source", "target", "uid", "gid", "mode")
 
 
-def reference(kind: FileObjectKind, fields: Mapping[str, str]) -> Json:
+def build_reference(kind: FileObjectKind, fields: Mapping[str, str]) -> Json:
     """A reference by name: ``source``, and perhaps ``target``, ``uid``, ``gid`` and ``mode``.
 
     Raises ValueError.
     """
     for key in fields:
         if key not in _FIELDS:
-            raise ValueError(f"there is no {quoted(key)}, but {', '.join(_FIELDS)}")
+            raise ValueError(f"there is no {quote_input(key)}, but {', '.join(_FIELDS)}")
     source = fields.get("source", "")
     if not source:
         raise ValueError(f"source: the name of a {kind.noun} is missing")
@@ -62,8 +62,8 @@ def reference(kind: FileObjectKind, fields: Mapping[str, str]) -> Json:
         kind.name: source,
         "File": {
             "Name": fields.get("target") or source,
-            "UID": str(count(fields.get("uid", "0"))),
-            "GID": str(count(fields.get("gid", "0"))),
+            "UID": str(parse_count(fields.get("uid", "0"))),
+            "GID": str(parse_count(fields.get("gid", "0"))),
             "Mode": _mode(fields.get("mode", "0444")),
         },
     }
@@ -78,5 +78,5 @@ def _mode(text: str) -> int:
     if match:
         return int(match[1], 8)
     if not re.fullmatch("[1-9][0-9]{0,4}", text):
-        raise ValueError(f"permission bits such as 0440 are wanted, not {quoted(text)}")
+        raise ValueError(f"permission bits such as 0440 are wanted, not {quote_input(text)}")
     return int(text)

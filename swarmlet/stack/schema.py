@@ -11,9 +11,9 @@ from typing import Any, Final
 from jsonschema import Draft202012Validator
 from jsonschema.exceptions import ValidationError
 
-from swarmlet.stack.load import YamlNode, resolved
-from swarmlet.stack.problems import Diagnostics, SourceLocation, meant
-from swarmlet.stack.quantities import quoted
+from swarmlet.stack.load import YamlNode, resolve_scalar
+from swarmlet.stack.problems import Diagnostics, SourceLocation, did_you_mean
+from swarmlet.stack.quantities import quote_input
 
 Json = Any
 
@@ -45,7 +45,7 @@ _BITS: Final = re.compile("[0-7]{1,5}")
 _MISSING_BLANK: Final = re.compile(r"(?:[a-z_]+(?=:)|(?=-))(?P<sign>[:-])(?P<odd>\s?)\S")
 
 
-def judge(root: YamlNode, findings: Diagnostics) -> None:
+def validate_schema(root: YamlNode, findings: Diagnostics) -> None:
     """Report what is wrong, and mark it: whoever reads the tree finds the other problems only.
 
     Texts are numbers and booleans afterwards where those are wanted, and the reverse.
@@ -151,7 +151,7 @@ def _coerce_scalar(node: YamlNode, schema: Mapping[str, Json]) -> YamlNode:
     elif first == "boolean" and isinstance(coerced, str):
         coerced = _SWITCHES.get(coerced.lower(), coerced)
     elif first in ("integer", "number") and isinstance(coerced, str | float):
-        number = resolved(node.text.strip())
+        number = resolve_scalar(node.text.strip())
         if isinstance(number, int | float) and not isinstance(number, bool):
             coerced = int(number) if number == int(number) else number
     if coerced is node.value:
@@ -273,7 +273,7 @@ def _describe_expected(kind: str, types: Json) -> str:
 def _enum(node: YamlNode, allowed: Sequence[str]) -> str:
     choices = [word for word in allowed if word]  # "" is as good as no key: a variable was empty
     choice = " or ".join(filter(None, (", ".join(choices[:-1]), choices[-1])))
-    return f"{choice} is wanted, this is {_describe_value(node)}{meant(node.text, choices)}"
+    return f"{choice} is wanted, this is {_describe_value(node)}{did_you_mean(node.text, choices)}"
 
 
 def _extra(
@@ -302,7 +302,7 @@ def _extra(
                 findings.report(mark, key_path, "a service belongs directly below services:")
                 continue
             with_hint = len(findings.problems) < _MAX_HINTS
-            hint = meant(key, [*allowed, *unused, *unsupported]) if with_hint else ""
+            hint = did_you_mean(key, [*allowed, *unused, *unsupported]) if with_hint else ""
             findings.report(mark, key_path, f"unknown key{hint}" if hint else _unknown(allowed))
 
 
@@ -351,7 +351,7 @@ def _describe_value(node: YamlNode) -> str:
         case str():
             blank = any(c.isspace() for c in node.value) or not node.value
             suffix = " once its variables are filled in" if node.filled else ""
-            return f"the {'text' if blank else 'word'} {quoted(node.value)}{suffix}"
+            return f"the {'text' if blank else 'word'} {quote_input(node.value)}{suffix}"
         case list():
             return "a list" if node.value else "an empty list"
         case dict():

@@ -6,8 +6,8 @@ from graphlib import CycleError, TopologicalSorter
 from itertools import islice
 from typing import Final, NamedTuple
 
-from swarmlet.stack.merge import named
-from swarmlet.stack.problems import meant
+from swarmlet.stack.merge import names_to_mapping
+from swarmlet.stack.problems import did_you_mean
 from swarmlet.stack.reading import FieldReader
 
 #: Circles that are told at once; to look for one takes time.
@@ -68,7 +68,7 @@ def _parse_depends_on(
 ) -> tuple[Dependency, ...]:
     node = service.fields.get("depends_on")
     depends_on = FieldReader(
-        named(node) if node else None, service.at("depends_on"), service.findings
+        names_to_mapping(node) if node else None, service.at("depends_on"), service.findings
     )
     parsed = []
     for name in depends_on.fields:
@@ -78,7 +78,7 @@ def _parse_depends_on(
             condition = DependencyCondition(reader.text("condition") or DependencyCondition.STARTED)
             parsed.append(Dependency(f"{namespace}_{name}", condition, required))
         elif required:
-            hint = meant(name, services.fields)
+            hint = did_you_mean(name, services.fields)
             message = (
                 f"nobody waits for it: there is no service {name}, or its profile is off{hint}"
             )
@@ -96,7 +96,9 @@ def to_complete(after: Mapping[str, Sequence[Dependency]]) -> frozenset[str]:
     )
 
 
-def waves(names: Sequence[str], after: Mapping[str, Sequence[Dependency]]) -> list[list[str]]:
+def deployment_stages(
+    names: Sequence[str], after: Mapping[str, Sequence[Dependency]]
+) -> list[list[str]]:
     """The services in groups: each waits only for those of the groups before it."""
     graph = {
         name: {dependency.service for dependency in after.get(name, ())} & set(names)

@@ -12,10 +12,10 @@ from swarmlet.model.forwarding import PUBLISH_ADDRESS_LABEL
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.stack import quantities, values
 from swarmlet.stack.container import ContainerConverter
-from swarmlet.stack.extensions import extensions
+from swarmlet.stack.extensions import convert_extensions
 from swarmlet.stack.networks import NetworkConverter
-from swarmlet.stack.pieces import PortBinding, odd_mode, ports_of, restart
-from swarmlet.stack.reading import NAMESPACE_LABEL, FieldReader, dropped
+from swarmlet.stack.pieces import PortBinding, convert_ports, convert_restart, unknown_port_mode
+from swarmlet.stack.reading import NAMESPACE_LABEL, FieldReader, omit_empty
 
 Json = Any
 
@@ -48,7 +48,7 @@ class ServiceConverter:
 
         One that others wait for until it ``completes`` is a job, unless its own keys say else.
         """
-        extra_labels = extensions(self._deploy)
+        extra_labels = convert_extensions(self._deploy)
         ports = self._ports()
         labels = self._deploy.pairs("labels") | extra_labels.service | self._address(ports)
         image = self._reader.text("image") or ""
@@ -69,7 +69,7 @@ class ServiceConverter:
             "Mode": self._deploy.text("endpoint_mode"),
             "Ports": [port.spec for port in ports],
         }
-        return spec | dropped({"EndpointSpec": dropped(endpoint)})
+        return spec | omit_empty({"EndpointSpec": omit_empty(endpoint)})
 
     def _template(self, labels: dict[str, str]) -> Json:
         template = {
@@ -80,11 +80,11 @@ class ServiceConverter:
             "Networks": self._networks.attachments(self._name, self._reader),
             "LogDriver": self._log_driver(),
         }
-        return dropped(template)
+        return omit_empty(template)
 
     def _log_driver(self) -> Json:
         reader = self._reader.sub("logging")
-        return dropped({"Name": reader.text("driver"), "Options": reader.pairs("options")})
+        return omit_empty({"Name": reader.text("driver"), "Options": reader.pairs("options")})
 
     # -- resources ---------------------------------------------------------------------------------
 
@@ -99,9 +99,9 @@ class ServiceConverter:
             ),
             "MemorySwappiness": self._reader.read("mem_swappiness", int),
             "Reservations": self._amounts(reservations, _RESERVATIONS)
-            | dropped({"GenericResources": _generic(reservations)}),
+            | omit_empty({"GenericResources": _generic(reservations)}),
         }
-        return dropped(resources)
+        return omit_empty(resources)
 
     def _setting(
         self, section: FieldReader, key: str, legacy_key: str, parse: Callable[[str], int | None]
@@ -118,9 +118,9 @@ class ServiceConverter:
         def read(name: str, parse: Callable[[str], int | None]) -> int | None:
             return self._setting(reader, name, legacy_keys.get(name, ""), parse)
 
-        return dropped(
+        return omit_empty(
             {
-                "NanoCPUs": read("cpus", quantities.cpus),
+                "NanoCPUs": read("cpus", quantities.parse_cpus),
                 "MemoryBytes": read("memory", _memory),
                 "Pids": read("pids", _pids),
             }
@@ -136,16 +136,16 @@ class ServiceConverter:
                 self._reader.findings.warn(
                     self._reader.mark("restart"), self._reader.at("restart"), message
                 )
-            return self._reader.read("restart", restart)
+            return self._reader.read("restart", convert_restart)
         condition = reader.text("condition") or "any"
         if _CONDITIONS.get(self._reader.text("restart") or "", "on-failure") != condition:
             self._reader.ignore("restart", "deploy.restart_policy counts")
-        return dropped(
+        return omit_empty(
             {
                 "Condition": reader.text("condition"),
-                "Delay": reader.read("delay", quantities.duration),
-                "MaxAttempts": reader.read("max_attempts", quantities.count),
-                "Window": reader.read("window", quantities.duration),
+                "Delay": reader.read("delay", quantities.parse_duration),
+                "MaxAttempts": reader.read("max_attempts", quantities.parse_count),
+                "Window": reader.read("window", quantities.parse_duration),
             }
         )
 
@@ -173,13 +173,13 @@ class ServiceConverter:
             FieldReader(node, path, reader.findings) for node, path in reader.items("preferences")
         ]
         spread = [preference.text("spread") for preference in preferences]
-        platform = self._reader.read("platform", values.platform) or []
+        platform = self._reader.read("platform", values.platform_constraints) or []
         placement = {
-            "Constraints": reader.each("constraints", values.constraint) + platform,
+            "Constraints": reader.each("constraints", values.parse_constraint) + platform,
             "Preferences": [{"Spread": {"SpreadDescriptor": label}} for label in spread if label],
-            "MaxReplicas": reader.read("max_replicas_per_node", quantities.count),
+            "MaxReplicas": reader.read("max_replicas_per_node", quantities.parse_count),
         }
-        return dropped(placement)
+        return omit_empty(placement)
 
     def _mode(self, policy: str | None, *, completes: bool) -> Json:
         reader = self._deploy
@@ -199,7 +199,7 @@ class ServiceConverter:
             )
             self._reader.ignore("scale", "a global service has one task on each node")
             return {"GlobalJob" if mode.endswith("job") else "Global": {}}
-        number = self._setting(reader, "replicas", "scale", quantities.count)
+        number = self._setting(reader, "replicas", "scale", quantities.parse_count)
         number = 1 if number is None else number
         if mode.endswith("job"):
             return {"ReplicatedJob": {"MaxConcurrent": number, "TotalCompletions": number}}
@@ -210,12 +210,14 @@ class ServiceConverter:
     def _ports(self) -> list[PortBinding]:
         """In Docker's order: a stack that its client deployed stays as it is."""
         for node, path in self._reader.items("ports"):
-            if warning := odd_mode(node):
+            if warning := unknown_port_mode(node):
                 message = (
                     f"{warning} is no mode: it is published on every node (ingress), as in Docker"
                 )
                 self._reader.findings.warn(node.fields["mode"].mark, f"{path}.mode", message)
-        port_configs = [port for ports in self._reader.every("ports", ports_of) for port in ports]
+        port_configs = [
+            port for ports in self._reader.every("ports", convert_ports) for port in ports
+        ]
         # Ranges may overlap, and a port may be named for 0.0.0.0 and for [::].
         unique = {
             (port.address, frozenset(port.spec.items()))
@@ -248,7 +250,7 @@ class ServiceConverter:
 
 def _memory(text: str) -> int | None:
     """Bytes; None for -1, which is no limit."""
-    return None if text == "-1" else quantities.size(text)
+    return None if text == "-1" else quantities.parse_size(text)
 
 
 def _swap(memory: int | None, text: str) -> int | None:
@@ -265,20 +267,20 @@ def _swap(memory: int | None, text: str) -> int | None:
 
 def _pids(text: str) -> int | None:
     """A number of processes; None for -1, which is no limit."""
-    return None if text == "-1" else quantities.count(text)
+    return None if text == "-1" else quantities.parse_count(text)
 
 
 def _update(reader: FieldReader) -> Json:
     """How tasks are replaced: one at a time unless it says otherwise, as in Docker."""
     config = {
-        "Parallelism": reader.read("parallelism", quantities.count),
-        "Delay": reader.read("delay", quantities.duration),
-        "Monitor": reader.read("monitor", quantities.duration),
-        "MaxFailureRatio": reader.read("max_failure_ratio", quantities.ratio),
+        "Parallelism": reader.read("parallelism", quantities.parse_count),
+        "Delay": reader.read("delay", quantities.parse_duration),
+        "Monitor": reader.read("monitor", quantities.parse_duration),
+        "MaxFailureRatio": reader.read("max_failure_ratio", quantities.parse_ratio),
         "FailureAction": reader.text("failure_action"),
         "Order": reader.text("order"),
     }
-    return {"Parallelism": 1} | dropped(config)
+    return {"Parallelism": 1} | omit_empty(config)
 
 
 def _generic(reservations: FieldReader) -> list[Json]:

@@ -36,7 +36,7 @@ _WORDING: Final = (
 )
 
 
-def problem(exc: YAMLError, source: SourceFile, text: str) -> Diagnostic:
+def describe_yaml_error(exc: YAMLError, source: SourceFile, text: str) -> Diagnostic:
     """The complaint in one line, at the place that has to be corrected."""
     if isinstance(exc, ReaderError):
         mark = LineIndex(source, text).at(exc.position if isinstance(exc.position, int) else 0)

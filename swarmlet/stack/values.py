@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from swarmlet.stack.quantities import count, quoted, size
+from swarmlet.stack.quantities import parse_count, parse_size, quote_input
 
 Json = Any
 
@@ -39,7 +39,7 @@ def service_name(text: str) -> str:
     if len(text) > NAME_LIMIT or not _NAME.fullmatch(text):
         raise ValueError(
             f"a name of letters, digits, - and _ (at most {NAME_LIMIT}) is wanted,"
-            f" not {quoted(text)}"
+            f" not {quote_input(text)}"
         )
     return text
 
@@ -49,22 +49,24 @@ def name_in_stack(namespace: str, name: str) -> str:
     full_name = f"{namespace}_{service_name(name)}"
     if len(full_name) > NAME_LIMIT:
         raise ValueError(
-            f"{quoted(full_name)} has {len(full_name)} characters; at most {NAME_LIMIT} are allowed"
+            f"{quote_input(full_name)} has {len(full_name)} characters; at most "
+            f"{NAME_LIMIT} are allowed"
         )
     return full_name
 
 
-def constraint(text: str) -> str:
+def parse_constraint(text: str) -> str:
     """``node.labels.disk==ssd``, as it was written."""
     match = _CONSTRAINT.fullmatch(text)
     if match is None:
-        raise ValueError(f"KEY==VALUE or KEY!=VALUE is wanted, not {quoted(text)}")
+        raise ValueError(f"KEY==VALUE or KEY!=VALUE is wanted, not {quote_input(text)}")
     key = match["key"].lower()
     if key not in _CONSTRAINT_KEYS and not (
         key.startswith(_CONSTRAINT_PREFIXES) and not key.endswith(".")
     ):
         raise ValueError(
-            f"unknown constraint {quoted(match['key'])}; there are {', '.join(_CONSTRAINT_KEYS)},"
+            f"unknown constraint {quote_input(match['key'])}; there are "
+            f"{', '.join(_CONSTRAINT_KEYS)},"
             " node.labels.NAME and engine.labels.NAME"
         )
     return text
@@ -74,12 +76,12 @@ def constraint(text: str) -> str:
 _MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64", "386": "i686"}
 
 
-def platform(text: str) -> list[str]:
+def platform_constraints(text: str) -> list[str]:
     """The constraints for ``linux/arm64``."""
     system, _, machine = text.partition("/")
     machine = machine.partition("/")[0]
     if not re.fullmatch(r"[a-z0-9]+", system) or not re.fullmatch(r"[a-z0-9_]*", machine):
-        raise ValueError(f"a platform such as linux/arm64 is wanted, not {quoted(text)}")
+        raise ValueError(f"a platform such as linux/arm64 is wanted, not {quote_input(text)}")
     architecture = _MACHINES.get(machine, machine)
     return [
         f"node.platform.os=={system}",
@@ -87,33 +89,33 @@ def platform(text: str) -> list[str]:
     ]
 
 
-def capability(text: str) -> str:
+def normalize_capability(text: str) -> str:
     """``CAP_NET_ADMIN`` of ``net_admin``."""
     name = text.strip().upper()
     if not re.fullmatch(r"[A-Z_]+", name):
-        raise ValueError(f"a capability such as NET_ADMIN is wanted, not {quoted(text)}")
+        raise ValueError(f"a capability such as NET_ADMIN is wanted, not {quote_input(text)}")
     return name if name == "ALL" or name.startswith("CAP_") else f"CAP_{name}"
 
 
-def extra_host(text: str) -> str:
+def parse_extra_host(text: str) -> str:
     """The line of ``/etc/hosts`` for ``name:address`` (or ``name=address``)."""
     name, sep, address = text.partition("=") if "=" in text else text.partition(":")
     address = address.strip().strip("[]")
     if not sep or not name.strip() or not address:
-        raise ValueError(f"NAME:ADDRESS is wanted, not {quoted(text)}")
+        raise ValueError(f"NAME:ADDRESS is wanted, not {quote_input(text)}")
     return f"{address} {name.strip()}"
 
 
 def generic_resource(kind: str, number: str) -> Json:
     """A number of a kind of generic resources, whichever of a node's."""
-    return {"DiscreteResourceSpec": {"Kind": kind, "Value": count(number)}}
+    return {"DiscreteResourceSpec": {"Kind": kind, "Value": parse_count(number)}}
 
 
 def ulimit(name: str, soft: str, hard: str) -> Json:
     """One limit of setrlimit(2); ``-1`` is no limit."""
     if not name.isalpha():
-        raise ValueError(f"the name of a limit such as nofile is wanted, not {quoted(name)}")
-    low, high = (-1 if text.strip() == "-1" else count(text) for text in (soft, hard))
+        raise ValueError(f"the name of a limit such as nofile is wanted, not {quote_input(name)}")
+    low, high = (-1 if text.strip() == "-1" else parse_count(text) for text in (soft, hard))
     if high != -1 and (low == -1 or low > high):
         raise ValueError(f"the soft limit {low} is above the hard limit {high}")
     return {"Name": name, "Soft": low, "Hard": high}
@@ -122,7 +124,7 @@ def ulimit(name: str, soft: str, hard: str) -> Json:
 # --- ports --------------------------------------------------------------------------------------
 
 
-def port_address(text: str) -> tuple[str, str]:
+def split_port_address(text: str) -> tuple[str, str]:
     """The address in ``127.0.0.1:8080:80``, or nothing, and the rest."""
     match = _PORT.fullmatch(text.strip())
     if match is None or match["ip"] is None:
@@ -130,14 +132,14 @@ def port_address(text: str) -> tuple[str, str]:
     return match["ip"], text.strip()[len(match["ip"]) + 1 :]
 
 
-def short_port(text: str) -> list[Json]:
+def parse_short_port(text: str) -> list[Json]:
     """Docker's ``8080:80/tcp``, or ranges of it: always published on every node (ingress)."""
     match = _PORT.fullmatch(text.strip())
     if match is None:
-        raise ValueError(f"PUBLISHED:TARGET such as 8080:80 is wanted, not {quoted(text)}")
+        raise ValueError(f"PUBLISHED:TARGET such as 8080:80 is wanted, not {quote_input(text)}")
     if match["ip"]:
         raise ValueError(
-            f"a port cannot name an address: {quoted(text)}; the label "
+            f"a port cannot name an address: {quote_input(text)}; the label "
             f"swarmlet.publish.address={match['ip']} limits all ports of its service to one"
         )
     targets = _ports(match["target"])
@@ -145,7 +147,7 @@ def short_port(text: str) -> list[Json]:
     if len(targets) == 1:  # many ports that lead to one
         targets *= len(published)
     if len(targets) != len(published):
-        raise ValueError(f"the two ranges in {quoted(text)} are not equally long")
+        raise ValueError(f"the two ranges in {quote_input(text)} are not equally long")
     protocol = _protocol(match["protocol"] or "tcp")
     return [
         {"Protocol": protocol, "TargetPort": t, "PublishedPort": p, "PublishMode": "ingress"}
@@ -153,7 +155,7 @@ def short_port(text: str) -> list[Json]:
     ]
 
 
-def port_of_fields(fields: Mapping[str, str]) -> Json:
+def port_from_fields(fields: Mapping[str, str]) -> Json:
     """The long form: ``target``, ``published``, ``protocol``, ``mode``, ``name``."""
     allowed = {"target", "published", "protocol", "mode", "name", "app_protocol"}
     if extra := sorted(set(fields) - allowed):
@@ -162,7 +164,7 @@ def port_of_fields(fields: Mapping[str, str]) -> Json:
         raise ValueError("the target port is missing")
     mode = fields.get("mode") or "ingress"
     if mode not in ("host", "ingress"):
-        raise ValueError(f"mode host or ingress is wanted, not {quoted(mode)}")
+        raise ValueError(f"mode host or ingress is wanted, not {quote_input(mode)}")
     port: dict[str, Json] = {
         "Protocol": _protocol(fields.get("protocol") or "tcp"),
         "TargetPort": _port(fields["target"]),
@@ -175,20 +177,20 @@ def port_of_fields(fields: Mapping[str, str]) -> Json:
     return port
 
 
-def ports_of_fields(fields: Mapping[str, str]) -> list[Json]:
+def ports_from_fields(fields: Mapping[str, str]) -> list[Json]:
     """The long form, where ``published`` and ``target`` may be equally long ranges."""
     target, published = fields.get("target", ""), fields.get("published", "")
     if "-" not in target + published:
-        return [port_of_fields(fields)]
+        return [port_from_fields(fields)]
     targets = _ports(target)
     numbers = _published_ports(published, targets)
     if len(targets) == 1:  # many ports that lead to one
         targets *= len(numbers)
     if len(numbers) != len(targets):
         raise ValueError(
-            f"the ranges {quoted(published)} and {quoted(target)} are not equally long"
+            f"the ranges {quote_input(published)} and {quote_input(target)} are not equally long"
         )
-    ports = [port_of_fields({**fields, "target": str(t), "published": ""}) for t in targets]
+    ports = [port_from_fields({**fields, "target": str(t), "published": ""}) for t in targets]
     for port, number in zip(ports, numbers, strict=True):
         if number:
             port["PublishedPort"] = number
@@ -205,12 +207,12 @@ def _published_ports(text: str | None, targets: Sequence[int]) -> list[int]:
 
 def _protocol(text: str) -> str:
     if text.lower() not in _PROTOCOLS:
-        raise ValueError(f"tcp, udp or sctp is wanted, not {quoted(text)}")
+        raise ValueError(f"tcp, udp or sctp is wanted, not {quote_input(text)}")
     return text.lower()
 
 
 def _port(text: str) -> int:
-    number = count(text)
+    number = parse_count(text)
     if not 1 <= number <= 65535:
         raise ValueError(f"a port between 1 and 65535 is wanted, not {text}")
     return number
@@ -220,9 +222,9 @@ def _ports(text: str) -> list[int]:
     low, _, high = text.partition("-")
     first, last = _port(low), _port(high or low)
     if last < first:
-        raise ValueError(f"not a range of ports: {quoted(text)}")
+        raise ValueError(f"not a range of ports: {quote_input(text)}")
     if last - first > PORT_RANGE:
-        raise ValueError(f"a range of ports has {PORT_RANGE + 1} at most: {quoted(text)}")
+        raise ValueError(f"a range of ports has {PORT_RANGE + 1} at most: {quote_input(text)}")
     return list(range(first, last + 1))
 
 
@@ -241,7 +243,7 @@ _ALIASES: Final = {
 }
 
 
-def mount_of_fields(raw_fields: Iterable[tuple[str, str]]) -> Json:
+def mount_from_fields(raw_fields: Iterable[tuple[str, str]]) -> Json:
     """A mount of ``type``, ``source``, ``target``, ``readonly`` and the options of its type.
 
     An option may be repeated, as ``volume-opt`` is.
@@ -253,9 +255,9 @@ def mount_of_fields(raw_fields: Iterable[tuple[str, str]]) -> Json:
         raise ValueError("services cannot mount images; copy the files into the service's image")
     target, source = fields.pop("target", ""), fields.pop("source", "")
     if kind not in ("bind", "volume", "tmpfs", "npipe"):
-        raise ValueError(f"type bind, volume or tmpfs is wanted, not {quoted(kind)}")
+        raise ValueError(f"type bind, volume or tmpfs is wanted, not {quote_input(kind)}")
     if kind != "npipe" and not target.startswith("/"):
-        raise ValueError(f"the target of a mount is an absolute path, not {quoted(target)}")
+        raise ValueError(f"the target of a mount is an absolute path, not {quote_input(target)}")
     mount: dict[str, Json] = {"Type": kind, "Target": target}
     if source:
         mount["Source"] = _source(kind, source)
@@ -271,15 +273,17 @@ def mount_of_fields(raw_fields: Iterable[tuple[str, str]]) -> Json:
 
 def _boolean(key: str, text: str) -> bool:
     if text.lower() not in _TRUE + _FALSE:
-        raise ValueError(f"{key} must be true or false, not {quoted(text)}")
+        raise ValueError(f"{key} must be true or false, not {quote_input(text)}")
     return text.lower() in _TRUE
 
 
 def _source(kind: str, source: str) -> str:
     if kind == "bind" and not source.startswith("/"):
-        raise ValueError(f"the source of a bind mount is an absolute path, not {quoted(source)}")
+        raise ValueError(
+            f"the source of a bind mount is an absolute path, not {quote_input(source)}"
+        )
     if kind == "volume" and not _VOLUME.fullmatch(source) and "{{" not in source:
-        raise ValueError(f"the name of a volume is wanted, not {quoted(source)}")
+        raise ValueError(f"the name of a volume is wanted, not {quote_input(source)}")
     if kind == "tmpfs":
         raise ValueError("a tmpfs has no source")
     return source
@@ -313,11 +317,11 @@ def _mount_option(mount: dict[str, Json], kind: str, key: str, value: str) -> No
         case "volume-label":
             options.setdefault("Labels", {})[name] = rest
         case "tmpfs-size":
-            options["SizeBytes"] = size(value)
+            options["SizeBytes"] = parse_size(value)
         case "tmpfs-mode":
             options["Mode"] = _octal(value)
         case _:
-            raise ValueError(f"a {kind} mount has no {quoted(key)}")
+            raise ValueError(f"a {kind} mount has no {quote_input(key)}")
 
 
 def _recursion(text: str) -> dict[str, bool]:
@@ -329,11 +333,11 @@ def _recursion(text: str) -> dict[str, bool]:
         "readonly": {"ReadOnlyForceRecursive": True},
     }
     if text not in choices:
-        raise ValueError(f"recursive must be one of {', '.join(choices)}, not {quoted(text)}")
+        raise ValueError(f"recursive must be one of {', '.join(choices)}, not {quote_input(text)}")
     return choices[text]
 
 
 def _octal(text: str) -> int:
     if not re.fullmatch(r"[0-7]{1,5}", text):
-        raise ValueError(f"permission bits such as 1777 are wanted, not {quoted(text)}")
+        raise ValueError(f"permission bits such as 1777 are wanted, not {quote_input(text)}")
     return int(text, 8)

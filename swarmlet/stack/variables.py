@@ -6,8 +6,8 @@ from typing import Final
 
 from swarmlet.stack import dotenv
 from swarmlet.stack.dotenv import Variable
-from swarmlet.stack.load import MAX_NODES, YamlNode, called, decoded, read
-from swarmlet.stack.merge import merged, paired
+from swarmlet.stack.load import MAX_NODES, YamlNode, decode_text, display_name, read_file
+from swarmlet.stack.merge import merge_trees, pairs_to_mapping
 from swarmlet.stack.problems import (
     Diagnostic,
     Diagnostics,
@@ -28,34 +28,34 @@ _NO: Final = ("false", "no", "n", "off")
 _FILES: Final = (("env_file", "environment"), ("label_file", "labels"))
 
 
-def environment(
+def load_environment(
     folder: str, files: Sequence[str], outer: Environment, findings: Diagnostics
 ) -> dict[str, str]:
     """The variables for the stack files of a folder; those of ``outer`` win. Raises StackError."""
     default = Path(folder, DOTENV)
     values: dict[str, str] = {}
     for file in files or ([str(default)] if default.is_file() else []):
-        lines = dotenv.variables(*_text(file), values | dict(outer), findings, defaults={})
+        lines = dotenv.parse_dotenv(*_text(file), values | dict(outer), findings, defaults={})
         values |= {name: value for name, value, _ in lines if value is not None}
     return values | dict(outer)
 
 
-def given(file: str, folder: str, findings: Diagnostics) -> str:
+def locate_env_file(file: str, folder: str, findings: Diagnostics) -> str:
     """A file of the command line: where the command runs, or else beside the stack file."""
     in_folder = Path(folder, file)
     if Path(file).exists() or not in_folder.exists():
         return file
-    message = f"there is no such file here; {called(str(in_folder))} is taken"
-    findings.warn(SourceLocation(SourceFile(called(file))), "", message)
+    message = f"there is no such file here; {display_name(str(in_folder))} is taken"
+    findings.warn(SourceLocation(SourceFile(display_name(file))), "", message)
     return str(in_folder)
 
 
 def _text(file: str) -> tuple[SourceFile, str]:
-    text = decoded(read(file), called(file))
-    return SourceFile(called(file), lines_of(text)), text
+    text = decode_text(read_file(file), display_name(file))
+    return SourceFile(display_name(file), lines_of(text)), text
 
 
-def with_values(services: YamlNode, environ: Environment, findings: Diagnostics) -> YamlNode:
+def inline_env_files(services: YamlNode, environ: Environment, findings: Diagnostics) -> YamlNode:
     """Services that name no such files any more, and have the values instead.
 
     A key alone has the value of the environment. Without one it has none: then the container does
@@ -88,7 +88,7 @@ class _EnvFileInliner:
             defaults = {
                 name: value.text
                 for name, value in (
-                    paired(inline).fields if inline and values == "environment" else {}
+                    pairs_to_mapping(inline).fields if inline and values == "environment" else {}
                 ).items()
                 if not value.empty
             }
@@ -96,12 +96,12 @@ class _EnvFileInliner:
             if not from_files and inline is None:
                 continue
             keys.setdefault(values, keys.get(files, service.mark))
-            fields[values] = merged([*from_files, *([inline] if inline else [])], values)
+            fields[values] = merge_trees([*from_files, *([inline] if inline else [])], values)
         return YamlNode(service.mark, fields, keys={key: keys[key] for key in fields})
 
     def _inherit_values(self, values: YamlNode) -> YamlNode:
         """The variables, where keys without a value have that of the environment."""
-        mapping = paired(values)
+        mapping = pairs_to_mapping(values)
         inherited = {
             name: YamlNode(node.mark, self._environ[name], self._environ[name])
             for name, node in mapping.fields.items()
@@ -158,7 +158,7 @@ class _EnvFileInliner:
         if (file, raw) in self._file_cache:
             return self._file_cache[file, raw]
         source, text = _text(file)
-        lines = dotenv.variables(
+        lines = dotenv.parse_dotenv(
             source, text, self._environ, self._findings, defaults=defaults, raw=raw
         )
         by_name = {variable.name: variable for variable in lines if variable.value is not None}

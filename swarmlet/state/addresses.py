@@ -173,7 +173,7 @@ def _bounds(subnet: str) -> tuple[int, int]:
     return int(network.network_address), int(network.broadcast_address) + 1
 
 
-def kept_clear(
+def subnets_to_avoid(
     pools: tuple[str, ...], size: int, foreign: Collection[str], used_subnets: Collection[str] = ()
 ) -> tuple[str, ...]:
     """The subnets of hosts (``foreign``) that a new network must not overlap: all if there is room.

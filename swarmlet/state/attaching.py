@@ -10,14 +10,14 @@ from swarmlet.model.forwarding import Attachment
 from swarmlet.model.networks import is_address
 from swarmlet.model.objects import AttachedContainer, Network
 from swarmlet.state.commands import Refusal
-from swarmlet.state.endpoints import hostname, no_address
+from swarmlet.state.endpoints import hostname, no_address_message
 from swarmlet.state.store import Store
 
 #: Attached containers of one node: who has one node must not be able to take all that there is.
 MAX_CONTAINERS: Final = 1000
 
 
-def attach(
+def allocate_attachments(
     store: Store, new: AttachedContainer, old: AttachedContainer | None
 ) -> tuple[Attachment, ...] | Refusal:
     """All places of a container, those that it has and those that ``new`` asks for."""
@@ -112,7 +112,7 @@ def _full(store: Store, network: Network) -> str:
         for owner in store.address_holders(network.id)
         if (container := store.container(owner)) is not None
     )
-    text = no_address(network)
+    text = no_address_message(network)
     if not counts:
         return text
     node_id, max_count = min(counts.items(), key=lambda item: (-item[1], item[0]))

@@ -15,18 +15,20 @@ from swarmlet.state.store import StoreView
 NONE_LEFT: Final = "no suitable node (insufficient resources on 1 node)"
 
 
-def inventory(node: Node | None) -> ResourceInventory:
+def node_inventory(node: Node | None) -> ResourceInventory:
     """All that a node has."""
     description = node.description if node else None
     return ResourceInventory(description.resources.generic_resources if description else ())
 
 
-def claim(store: StoreView, task: Task, node_id: str) -> tuple[GenericResource, ...] | None:
+def claim_resources(
+    store: StoreView, task: Task, node_id: str
+) -> tuple[GenericResource, ...] | None:
     """What a task gets of a node; None when too little of it is free."""
     requests = task.spec.reservations.generic_resources
     if task.generic_resources or not requests:
         return task.generic_resources
-    free = inventory(store.node(node_id))
+    free = node_inventory(store.node(node_id))
     for other in store.tasks_on_node(node_id):
         if not other.status.state.ended:
             free.take(other.generic_resources)

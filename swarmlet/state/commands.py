@@ -307,7 +307,7 @@ _encoder: Final = msgspec.msgpack.Encoder()
 def encode(commands: tuple[AnyCommand, ...], timestamp: Instant, level: int = FORMAT) -> bytes:
     """Encode a proposal for the log, in the format that the cluster writes."""
     if level < FORMAT and formats.SINCE:
-        commands = formats.as_of(commands, level)
+        commands = formats.downgrade(commands, level)
     return _encoder.encode(Batch(level, timestamp, commands))
 
 

@@ -19,7 +19,7 @@ from swarmlet.model.networks import (
     INGRESS,
     NODE_LOCAL,
     NODE_POOL,
-    overlapping,
+    find_overlap,
 )
 from swarmlet.model.objects import Network, Service, Task, TaskState, TaskStatus
 from swarmlet.model.specs import PortConfig, ServiceSpec
@@ -40,7 +40,7 @@ LAST_NUMBER: Final = 4095
 # --- nodes --------------------------------------------------------------------------------------
 
 
-def free_number(store: Store) -> int:
+def free_node_number(store: Store) -> int:
     """The lowest number that no node has; 0 when there is none: such a node has no overlay."""
     used_numbers = {node.number for node in store.nodes()}
     return next((n for n in range(1, LAST_NUMBER + 1) if n not in used_numbers), 0)
@@ -49,13 +49,13 @@ def free_number(store: Store) -> int:
 # --- networks -----------------------------------------------------------------------------------
 
 
-def settle_network(store: Store, network: Network, avoid: tuple[str, ...]) -> Network | Refusal:
+def allocate_network(store: Store, network: Network, avoid: tuple[str, ...]) -> Network | Refusal:
     """The network with a subnet, a gateway and a pool of addresses."""
     name = network.spec.name
     name_taken = store.network_names.taken(name, store.meaning)
     if store.network(network.id) is not None or name_taken:
         return Refusal(AlreadyExists.code, f"network with name {name_taken or name} already exists")
-    present = ingress.networks(store)
+    present = ingress.list_ingress_networks(store)
     if network.spec.ingress and present:
         return Refusal(AlreadyExists.code, f"ingress network ({present[0].id}) is already present")
     requested = network.spec.addresses
@@ -67,7 +67,7 @@ def settle_network(store: Store, network: Network, avoid: tuple[str, ...]) -> Ne
             (used_subnets, _owner_of_subnet),
             ([NODE_POOL], _owner_of_node_pool),
         ):
-            if overlap := overlapping(subnet, others):
+            if overlap := find_overlap(subnet, others):
                 return Refusal(
                     FailedPrecondition.code,
                     f"subnet {subnet} overlaps {overlap} of {describe_owner(store, overlap)}",
@@ -136,7 +136,7 @@ ServiceEndpoint = tuple[tuple[Attachment, ...], tuple[PortConfig, ...]]
 JoinedNetwork = tuple[Network, tuple[str, ...]]
 
 
-def give(store: Store, new: Service, old: Service | None) -> ServiceEndpoint | Refusal:
+def allocate_endpoint(store: Store, new: Service, old: Service | None) -> ServiceEndpoint | Refusal:
     """Virtual addresses and published ports of a service; it keeps those that it has."""
     requested = _resolve_endpoint(store, new, old, store.at)
     if isinstance(requested, Refusal):
@@ -156,12 +156,12 @@ def give(store: Store, new: Service, old: Service | None) -> ServiceEndpoint | R
 
 def _with_address(store: Store, attachment: Attachment, owner: str) -> Attachment:
     """A place with an address."""
-    network_id = ingress.with_room(store, attachment.network_id)
+    network_id = ingress.network_with_capacity(store, attachment.network_id)
     address = store.take_address(network_id, owner)
     return replace(attachment, network_id=network_id, address=address)
 
 
-def obstacle(view: StoreView, new: Service, old: Service, now: Instant) -> Refusal | None:
+def allocation_refusal(view: StoreView, new: Service, old: Service, now: Instant) -> Refusal | None:
     """Why a service could not get now what it asks for; nothing is given."""
     requested = _resolve_endpoint(view, new, old, now)
     return requested if isinstance(requested, Refusal) else None
@@ -174,13 +174,13 @@ def _resolve_endpoint(
     ports = _ports(view, new, old)
     if isinstance(ports, Refusal):
         return ports
-    networks = _networks(view, new.spec, ports, ingress.of_service(view, old, now))
+    networks = _networks(view, new.spec, ports, ingress.ingress_for_service(view, old, now))
     if isinstance(networks, Refusal):
         return networks
     old_addresses = _addresses(old)
     for network, _ in () if _is_dnsrr(new) else networks:
         if not old_addresses.get(network.id) and ingress.is_full(view, network.id, now):
-            return Refusal(FailedPrecondition.code, full_for_services(view, network))
+            return Refusal(FailedPrecondition.code, network_full_message(view, network))
     return networks, ports
 
 
@@ -192,15 +192,15 @@ def _addresses(service: Service | None) -> dict[str, str]:
     return {a.network_id: a.address for a in service.attachments} if service else {}
 
 
-def no_address(network: Network) -> str:
+def no_address_message(network: Network) -> str:
     """Why something waits for an address."""
     return f"network {network.spec.name} has no free address in {network.pool}"
 
 
-def full_for_services(view: StoreView, network: Network) -> str:
+def network_full_message(view: StoreView, network: Network) -> str:
     """The same for a service, which has a way out."""
     hint = "move a service to another network (swarmlet service update --network-add)"
-    return no_address(network) + (f": {hint}" if view.meaning > 5 else "")
+    return no_address_message(network) + (f": {hint}" if view.meaning > 5 else "")
 
 
 def _networks(
@@ -344,22 +344,24 @@ def _free_port(store: StoreView, protocol: str, own_ports: set[PortKey]) -> int:
 # --- tasks --------------------------------------------------------------------------------------
 
 
-def of_task(service: Service) -> tuple[Attachment, ...]:
+def task_attachments(service: Service) -> tuple[Attachment, ...]:
     """The networks of a new task, no addresses yet."""
     return tuple(replace(a, address="") for a in service.attachments)
 
 
-def address(store: Store, task: Task) -> tuple[Attachment, ...] | TaskStatus:
+def allocate_task_addresses(store: Store, task: Task) -> tuple[Attachment, ...] | TaskStatus:
     """A task's attachments with addresses; or, when a network is full, the status that says so."""
     for attachment in task.attachments:
         if not attachment.address and ingress.is_full(store, attachment.network_id, store.at):
             network = store.network(attachment.network_id)
             message = f"network {attachment.network_id} is gone"
-            return waits(store, task, full_for_services(store, network) if network else message)
+            return pending_status(
+                store, task, network_full_message(store, network) if network else message
+            )
     return tuple(a if a.address else _with_address(store, a, task.id) for a in task.attachments)
 
 
-def waits(store: Store, task: Task, text: str) -> TaskStatus:
+def pending_status(store: Store, task: Task, text: str) -> TaskStatus:
     """The status of a task that cannot be placed yet, and says why."""
     if task.status.err == text:
         return task.status  # said once: a new time would wake the scheduler for nothing

@@ -35,7 +35,9 @@ class ClusterEvent(msgspec.Struct, frozen=True, kw_only=True):
     at: Instant
 
 
-def of(before: EventSubject | None, after: EventSubject | None, timestamp: Instant) -> ClusterEvent:
+def object_event(
+    before: EventSubject | None, after: EventSubject | None, timestamp: Instant
+) -> ClusterEvent:
     """The event of an object that was written or removed, one of the two not being there."""
     subject = after or before
     assert subject is not None
@@ -95,7 +97,7 @@ def _changed_attributes(pairs: _Pairs) -> dict[str, str]:
     }
 
 
-def of_leader(node: Node, timestamp: Instant, *, leads: bool) -> ClusterEvent:
+def leader_event(node: Node, timestamp: Instant, *, leads: bool) -> ClusterEvent:
     """The event of a manager that begins or ceases to lead, which no object says."""
     changes = {"leader.old": str(not leads).lower(), "leader.new": str(leads).lower()}
     attributes = {"name": _name(node), **changes}
@@ -104,14 +106,14 @@ def of_leader(node: Node, timestamp: Instant, *, leads: bool) -> ClusterEvent:
     )
 
 
-def between(old: StoreView, new: StoreView) -> list[ClusterEvent]:
+def events_between(old: StoreView, new: StoreView) -> list[ClusterEvent]:
     """What happened while a replica was replaced by a newer one: of each object the sum, by time.
 
     When something was removed is not known: last.
     """
     before, after = _subjects(old), _subjects(new)
     written = [
-        of(before.get(ident), current, current.updated_at)
+        object_event(before.get(ident), current, current.updated_at)
         for ident, current in after.items()
         if ident not in before or before[ident].version != current.version
     ]
@@ -119,7 +121,11 @@ def between(old: StoreView, new: StoreView) -> list[ClusterEvent]:
     last = written[-1].at if written else max((o.updated_at for o in before.values()), default=0)
     return [
         *written,
-        *(of(previous, None, Instant(last)) for i, previous in before.items() if i not in after),
+        *(
+            object_event(previous, None, Instant(last))
+            for i, previous in before.items()
+            if i not in after
+        ),
     ]
 
 

@@ -35,7 +35,7 @@ _REFERENCES: Final[dict[str, Callable[[ServiceSpec], list[FileReference]]]] = {
 }
 
 
-def users(view: StoreView, kind: str, ident: str) -> list[str]:
+def referencing_services(view: StoreView, kind: str, ident: str) -> list[str]:
     """Names of the services that a secret or a config cannot be taken from."""
     references_of = _REFERENCES[kind]
     return sorted(
@@ -45,7 +45,7 @@ def users(view: StoreView, kind: str, ident: str) -> list[str]:
     )
 
 
-def missing(view: StoreView, new: Service, old: Service | None) -> Refusal | None:
+def missing_references(view: StoreView, new: Service, old: Service | None) -> Refusal | None:
     """Why a service cannot be written: it names what is not there.
 
     What it or its previous spec had before is no news: a rollback must not be refused, for whatever

@@ -26,7 +26,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
 _fields: Final = cache(msgspec.structs.fields)
 
 
-def readable(nodes: Iterable[Node], reads: Mapping[str, int]) -> int:
+def common_format(nodes: Iterable[Node], reads: Mapping[str, int]) -> int:
     """The highest format that all managers read, by what those that are connected say.
 
     One that is away may come back with any release that could read the log when it left.
@@ -35,36 +35,36 @@ def readable(nodes: Iterable[Node], reads: Mapping[str, int]) -> int:
     return min((reads.get(ident, FIRST) for ident in managers), default=FIRST)
 
 
-def as_of(value: Any, level: int) -> Any:  # noqa: ANN401 - whatever commands hold
+def downgrade(value: Any, level: int) -> Any:  # noqa: ANN401 - whatever commands hold
     """A value without the fields that a format does not know.
 
     Older managers skip them when they read a command; newer ones must not store them either.
     """
     if isinstance(value, tuple):
-        return tuple(as_of(element, level) for element in value)
+        return tuple(downgrade(element, level) for element in value)
     if not isinstance(value, msgspec.Struct):
         return value
     since = SINCE.get(type(value), {})
     fields = {
         field.name: _default(field)
         if since.get(field.name, FIRST) > level
-        else as_of(getattr(value, field.name), level)
+        else downgrade(getattr(value, field.name), level)
         for field in _fields(type(value))
     }
     return type(value)(**fields)
 
 
-def lost(value: Any, level: int) -> list[str]:  # noqa: ANN401 - whatever commands hold
-    """The fields, as the API spells them, that :func:`as_of` would take out of a value."""
+def dropped_fields(value: Any, level: int) -> list[str]:  # noqa: ANN401 - whatever commands hold
+    """The fields, as the API spells them, that :func:`downgrade` would take out of a value."""
     if isinstance(value, tuple):
-        return [name for element in value for name in lost(element, level)]
+        return [name for element in value for name in dropped_fields(element, level)]
     if not isinstance(value, msgspec.Struct):
         return []
     lost_fields: list[str] = []
     for field in _fields(type(value)):
         field_value = getattr(value, field.name)
         if SINCE.get(type(value), {}).get(field.name, FIRST) <= level:
-            lost_fields += lost(field_value, level)
+            lost_fields += dropped_fields(field_value, level)
         elif field_value != _default(field):
             lost_fields.append(api_name(value, field.name))
     return lost_fields

@@ -105,7 +105,7 @@ def _put_node(store: Store, command: PutNode, now: Instant) -> Outcome:
     if not _fits(old, command.expect):
         return _STALE
     fields = _metadata(store, command.node, old, now)
-    fields["number"] = old.number if old is not None else endpoints.free_number(store)
+    fields["number"] = old.number if old is not None else endpoints.free_node_number(store)
     store.put_node(replace(command.node, **fields))
     return None
 
@@ -162,10 +162,10 @@ def _put_service(store: Store, command: PutService, now: Instant) -> Outcome:
             "rpc error: code = AlreadyExists desc = name conflicts with an existing object: "
             f"service {name_taken} already exists",
         )
-    missing = files.missing(store, new, old)
+    missing = files.missing_references(store, new, old)
     if missing is not None:
         return missing
-    endpoint = endpoints.give(store, new, old)
+    endpoint = endpoints.allocate_endpoint(store, new, old)
     if isinstance(endpoint, Refusal):
         return endpoint
     fields = _metadata(store, new, old, now)
@@ -178,7 +178,7 @@ def _put_service(store: Store, command: PutService, now: Instant) -> Outcome:
     )
     store.put_service(replace(new, **fields))
     if command.author is not None:
-        history.note(store, new, old, command.author, command.reason)
+        history.record_revision(store, new, old, command.author, command.reason)
     return None
 
 
@@ -240,7 +240,7 @@ def _delete_service(store: Store, command: DeleteService, now: Instant) -> Outco
 
 
 def _put_network(store: Store, command: PutNetwork, now: Instant) -> Outcome:
-    network = endpoints.settle_network(store, command.network, command.avoid)
+    network = endpoints.allocate_network(store, command.network, command.avoid)
     if isinstance(network, Refusal):
         return network
     store.put_network(replace(network, **_metadata(store, network, None, now)))
@@ -249,7 +249,7 @@ def _put_network(store: Store, command: PutNetwork, now: Instant) -> Outcome:
 
 def _delete_network(store: Store, command: DeleteNetwork, now: Instant) -> Outcome:
     del now
-    network_ids = ingress.together(store, command.id)
+    network_ids = ingress.removed_together(store, command.id)
     for network_id in network_ids:
         refusal = endpoints.network_in_use(store, network_id)
         if refusal is not None:
@@ -300,7 +300,7 @@ def _delete_named(store: Store, kind: str, table: NamedTable[_N], ident: str) ->
     stored = table.get(ident)
     if stored is None:
         return Refusal(NotFound.code, f"{kind} {ident} not found")
-    users = files.users(store, kind, ident)
+    users = files.referencing_services(store, kind, ident)
     if users:
         services = "service" if len(users) == 1 else "services"
         return Refusal(
@@ -344,7 +344,7 @@ def _task_of(store: Store, service: Service, spec: TaskSpec, new: NewTask, now: 
         spec=spec,
         spec_version=service.spec_version,
         ports=service.ports,
-        attachments=endpoints.of_task(service),
+        attachments=endpoints.task_attachments(service),
         status=TaskStatus(state=TaskState.PENDING, at=now, message="pending task scheduling"),
         desired=new.desired,
         not_before=new.not_before,
@@ -371,10 +371,10 @@ def _applicable_fields(store: Store, task: Task, change: TaskChange) -> dict[str
         fields["late_at"] = task.late_at or change.late_at
     status = change.status
     if change.node_id is not None:
-        claimed = claims.claim(store, task, change.node_id)
+        claimed = claims.claim_resources(store, task, change.node_id)
         if claimed is None:
-            return {**fields, "status": endpoints.waits(store, task, claims.NONE_LEFT)}
-        attachments = endpoints.address(store, task)
+            return {**fields, "status": endpoints.pending_status(store, task, claims.NONE_LEFT)}
+        attachments = endpoints.allocate_task_addresses(store, task)
         if isinstance(attachments, TaskStatus):  # it waits, and says for what
             return {**fields, "status": attachments}
         fields |= {
@@ -415,7 +415,7 @@ def _delete_tasks(store: Store, command: DeleteTasks, now: Instant) -> Outcome:
 def _attach_container(store: Store, command: AttachContainer, now: Instant) -> Outcome:
     new = command.container
     old = store.container(new.id)
-    attachments = attaching.attach(store, new, old)
+    attachments = attaching.allocate_attachments(store, new, old)
     if isinstance(attachments, Refusal):
         return attachments
     if old is None or attachments != old.attachments:

@@ -23,7 +23,9 @@ _encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final = msgspec.msgpack.Decoder(ServiceSpec)
 
 
-def note(store: Store, new: Service, old: Service | None, author: Author, reason: str) -> None:
+def record_revision(
+    store: Store, new: Service, old: Service | None, author: Author, reason: str
+) -> None:
     """Remember a change that was just written, if it is one of the spec."""
     if old is not None and old.spec == new.spec:
         return
@@ -64,7 +66,7 @@ class SpecChange(NamedTuple):
         return self.revision.before == b""
 
 
-def steps(view: StoreView, service: Service) -> Iterator[SpecChange]:
+def spec_changes(view: StoreView, service: Service) -> Iterator[SpecChange]:
     """The changes of a service, the latest first."""
     after: ServiceSpec | None = service.spec
     revisions: Sequence[Revision] = view.history(service.id)

@@ -27,32 +27,32 @@ _SINCE: Final = 6
 _UNLIMITED: Final = 1 << 16
 
 
-def networks(view: StoreView) -> list[Network]:
+def list_ingress_networks(view: StoreView) -> list[Network]:
     """All of them, the first one first."""
     return list(view.ingress_networks())
 
 
-def together(view: StoreView, network_id: str) -> list[str]:
+def removed_together(view: StoreView, network_id: str) -> list[str]:
     """The networks that go with one when it is removed: with the first of these, all."""
-    network_ids = [network.id for network in networks(view)]
+    network_ids = [network.id for network in list_ingress_networks(view)]
     return network_ids if network_ids[:1] == [network_id] else [network_id]
 
 
-def of_service(view: StoreView, old: Service | None, now: Instant) -> Network | None:
+def ingress_for_service(view: StoreView, old: Service | None, now: Instant) -> Network | None:
     """The one for a service: where it is, or where there is room, or the first; None: none is."""
-    candidates = networks(view)
+    candidates = list_ingress_networks(view)
     attached_ids = {attachment.network_id for attachment in old.attachments} if old else set[str]()
     current = next((network for network in candidates if network.id in attached_ids), None)
     return current or view.ingress_with_room(now) or next(iter(candidates), None)
 
 
-def room(view: StoreView, network_id: str, now: Instant) -> int:
+def free_capacity(view: StoreView, network_id: str, now: Instant) -> int:
     """How many addresses can be given to those who are to join a network."""
     if not _has_alternatives(view, network_id):
         return view.free_addresses(network_id, now)
     if _next_subnet(view):
         return _UNLIMITED
-    return sum(view.free_addresses(network.id, now) for network in networks(view))
+    return sum(view.free_addresses(network.id, now) for network in list_ingress_networks(view))
 
 
 def is_full(view: StoreView, network_id: str, now: Instant) -> bool:
@@ -64,7 +64,7 @@ def is_full(view: StoreView, network_id: str, now: Instant) -> bool:
     return view.ingress_with_room(now) is None and not _next_subnet(view)
 
 
-def with_room(store: Store, network_id: str) -> str:
+def network_with_capacity(store: Store, network_id: str) -> str:
     """Where somebody who is to join a network gets an address; there, if nowhere."""
     if not _has_alternatives(store, network_id) or store.free_addresses(network_id, store.at):
         return network_id
@@ -83,7 +83,7 @@ def _has_alternatives(view: StoreView, network_id: str) -> bool:
 
 def _make(store: Store, subnet: str) -> str:
     """Make one more, like the first, and say which."""
-    first = networks(store)[0]
+    first = list_ingress_networks(store)[0]
     names = (f"{first.spec.name}-{number}" for number in count(2))
     name = next(name for name in names if store.network_named(name) is None)
     digest = hashlib.sha256(f"{first.id} {store.index} {name}".encode()).digest()
@@ -103,7 +103,7 @@ def _make(store: Store, subnet: str) -> str:
 
 def _next_subnet(view: StoreView) -> str:
     """The subnet of one more; "" when there can be none."""
-    ingress_networks, cluster = networks(view), view.cluster
+    ingress_networks, cluster = list_ingress_networks(view), view.cluster
     if not ingress_networks or ingress_networks[0].spec.addresses.subnet:
         return ""
     pools = (cluster.address_pools if cluster else ()) or DEFAULT_POOLS

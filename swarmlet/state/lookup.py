@@ -35,15 +35,15 @@ def find_config(view: StoreView, reference: str) -> Config:
 
 def find_network(view: StoreView, reference: str) -> Network | None:
     """The network of that identifier, name or unique prefix of an identifier; None if none."""
-    return network_named(view, reference) or network_of_prefix(view, reference)
+    return network_by_name(view, reference) or network_by_prefix(view, reference)
 
 
-def network_named(view: StoreView, reference: str) -> Network | None:
+def network_by_name(view: StoreView, reference: str) -> Network | None:
     """The network of that whole identifier or name."""
     return view.network(reference) or view.network_named(reference)
 
 
-def network_of_prefix(view: StoreView, prefix: str) -> Network | None:
+def network_by_prefix(view: StoreView, prefix: str) -> Network | None:
     """The network whose identifier begins so; None if there is none."""
     if not any(prefix and network.id.startswith(prefix) for network in view.networks()):
         return None

@@ -67,7 +67,7 @@ _PIECE: Final = 20
 _SORT_RUN: Final = 1_000
 
 
-def freeze(store: Store, pause: Callable[[], None] = lambda: None) -> Callable[[], bytes]:
+def snapshot_store(store: Store, pause: Callable[[], None] = lambda: None) -> Callable[[], bytes]:
     """Copy the tables (objects are immutable); the result encodes them, in any thread.
 
     It calls ``pause`` between small pieces of its work, so that other threads can run.
@@ -89,7 +89,7 @@ def freeze(store: Store, pause: Callable[[], None] = lambda: None) -> Callable[[
 
 
 def digest(store: Store, pause: Callable[[], None] = lambda: None) -> Callable[[], bytes]:
-    """As :func:`freeze`, but the result is a digest of the tables.
+    """As :func:`snapshot_store`, but the result is a digest of the tables.
 
     It is the same on all managers that have applied the same log. An empty table counts for
     nothing: a later release may have more of them.
@@ -189,7 +189,7 @@ def _deduplicate(tasks: Iterator[Task]) -> Iterator[Task]:
         )
 
 
-def thaw(data: bytes) -> Store:
+def restore_store(data: bytes) -> Store:
     """Build a store from a snapshot. Raises Damaged when it cannot be read."""
     snapshot, tasks = _decode(data)
     store = Store()

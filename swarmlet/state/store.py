@@ -248,7 +248,7 @@ class ChangeSet:
         return any(getattr(self, table) for table in self.__slots__)
 
 
-def everything(view: StoreView, *, tasks: bool = True) -> ChangeSet:
+def full_change_set(view: StoreView, *, tasks: bool = True) -> ChangeSet:
     """A change that touches all there is, with or without the tasks: where a loop begins."""
     change = ChangeSet()
     change.cluster = True

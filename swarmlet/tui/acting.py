@@ -26,22 +26,24 @@ _PAGER_COMMANDS: Final = {
 }
 
 
-def act(state: DashboardState, verb: str, table: str, rows: Sequence[Any]) -> UpdateResult:
+def dispatch_action(
+    state: DashboardState, verb: str, table: str, rows: Sequence[Any]
+) -> UpdateResult:
     """Do something to rows of a table, as its key or command would."""
     if not rows:
-        return going.noted(state, "no row is selected", "warn"), ()
+        return going.with_notice(state, "no row is selected", "warn"), ()
     if table == "events":
         return _event(state, rows[0])
     first = rows[0]
     if verb == "logs" or (verb == "open" and table == "tasks"):
-        page = pages.log(table, first, state.shown, state.readers + 1)
+        page = pages.log_page(table, first, state.shown, state.readers + 1)
         kind, ident, _ = page.scope
         return _open_pager(state, page, FollowLog(state.readers + 1, kind, ident))
     if verb == "open":
-        return going.entered(state, pages.of(table, first))
+        return going.push_page(state, pages.object_page(table, first))
     if (table, verb) in _PAGER_COMMANDS:
-        title = tasks.name(state.shown, first) if table == "tasks" else actions.name(first)
-        return told(state, (*_PAGER_COMMANDS[table, verb], first.id), title)
+        title = tasks.task_name(state.shown, first) if table == "tasks" else actions.row_name(first)
+        return show_command_output(state, (*_PAGER_COMMANDS[table, verb], first.id), title)
     return _change(state, verb, table, rows)
 
 
@@ -49,16 +51,18 @@ def _event(state: DashboardState, row: EventRow) -> UpdateResult:
     """Open what an event is about."""
     table = f"{row.event.kind}s"
     target = (
-        row_called(state, table, row.event.name)
+        find_row(state, table, row.event.name)
         if table in pages.INSIDE or table == "tasks"
         else None
     )
     if target is None:
-        return going.noted(state, f"{row.event.name} does not exist any more", "warn"), ()
-    return act(state, "open", table, (target,))
+        return going.with_notice(state, f"{row.event.name} does not exist any more", "warn"), ()
+    return dispatch_action(state, "open", table, (target,))
 
 
-def told(state: DashboardState, command: tuple[str, ...], title: str) -> UpdateResult:
+def show_command_output(
+    state: DashboardState, command: tuple[str, ...], title: str
+) -> UpdateResult:
     """Read what a command prints."""
     reader = Pager(number=state.readers + 1)
     page = Page(name=command[1], title=title, reader=reader)
@@ -68,38 +72,38 @@ def told(state: DashboardState, command: tuple[str, ...], title: str) -> UpdateR
 def _open_pager(
     state: DashboardState, page: Page, effect: FollowLog | CaptureCommand
 ) -> UpdateResult:
-    return going.entered(replace(state, readers=effect.number), page, effect)
+    return going.push_page(replace(state, readers=effect.number), page, effect)
 
 
 def _change(state: DashboardState, verb: str, table: str, rows: Sequence[BoardRow]) -> UpdateResult:
     """What needs managers that answer, and is asked about before."""
     if state.cut_off:
-        return going.noted(
+        return going.with_notice(
             state, "actions are disabled until the managers answer again", "warn"
         ), ()
     if verb == "shell":
         return state, (RunInTerminal(("exec", rows[0].id), pause=False),)
     action = verb if verb in actions.ACTIONS else f"{verb} {table}"
-    dialog = actions.ask(action, state.shown, rows)
+    dialog = actions.build_dialog(action, state.shown, rows)
     if isinstance(dialog, str):
-        return going.noted(state, dialog, "warn"), ()
+        return going.with_notice(state, dialog, "warn"), ()
     return replace(state, dialog=dialog), ()
 
 
-def called(state: DashboardState, table: str) -> dict[str, BoardRow]:
+def rows_by_name(state: DashboardState, table: str) -> dict[str, BoardRow]:
     """The rows of a table by name; of several tasks in a slot the newest."""
     cluster = state.cluster
     if not table:
         return {}
     rows = browsing.TABLES[table].rows(cluster, ListScope())
     if table == "tasks":
-        return {tasks.name(cluster, row): row for row in reversed(rows)}
-    return {actions.name(row): row for row in rows}
+        return {tasks.task_name(cluster, row): row for row in reversed(rows)}
+    return {actions.row_name(row): row for row in rows}
 
 
-def row_called(state: DashboardState, table: str, name: str) -> BoardRow | None:
+def find_row(state: DashboardState, table: str, name: str) -> BoardRow | None:
     """The row that has a name or identifier, or is the only one whose name begins so."""
-    by_name = called(state, table)
+    by_name = rows_by_name(state, table)
     if name in by_name:
         return by_name[name]
     fit = [row for key, row in by_name.items() if key.startswith(name) or row.id == name]

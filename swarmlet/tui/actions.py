@@ -34,17 +34,17 @@ class RowAction(NamedTuple):
     name_wanted: bool = False
 
 
-def name(row: BoardRow) -> str:
+def row_name(row: BoardRow) -> str:
     """What people call a row."""
     return str(getattr(row, "name", row.id))
 
 
-def ask(action: str, cluster: ClusterModel, rows: Sequence[BoardRow]) -> Dialog | str:
+def build_dialog(action: str, cluster: ClusterModel, rows: Sequence[BoardRow]) -> Dialog | str:
     """The dialog for an action, or why it cannot be done."""
     definition = ACTIONS[action]
     for row in rows:
         if reason := definition.refuse(cluster, row):
-            return f"{name(row)}: {reason}"
+            return f"{row_name(row)}: {reason}"
     field = TextInput() if definition.name_wanted else None
     if definition.prompt:
         texts = {definition.given(row) for row in rows}
@@ -54,35 +54,35 @@ def ask(action: str, cluster: ClusterModel, rows: Sequence[BoardRow]) -> Dialog 
     )
 
 
-def title(dialog: Dialog) -> str:
+def dialog_title(dialog: Dialog) -> str:
     """``Drain wrk-2``."""
     verb = ACTIONS[dialog.action].verb
     if len(dialog.rows) == 1:
-        return f"{verb} {name(dialog.rows[0])}"
+        return f"{verb} {row_name(dialog.rows[0])}"
     return f"{verb} {len(dialog.rows)} marked rows"
 
 
-def wanted(dialog: Dialog) -> str:
+def confirmation_text(dialog: Dialog) -> str:
     """What must be typed before it is done; "" for nothing in particular."""
     if not ACTIONS[dialog.action].name_wanted:
         return ""
-    return name(dialog.rows[0]) if len(dialog.rows) == 1 else "all"
+    return row_name(dialog.rows[0]) if len(dialog.rows) == 1 else "all"
 
 
-def commands(dialog: Dialog) -> tuple[tuple[str, ...], ...]:
+def action_commands(dialog: Dialog) -> tuple[tuple[str, ...], ...]:
     """The command lines that do it."""
     definition, text = ACTIONS[dialog.action], dialog.field.text.strip() if dialog.field else ""
     return tuple(definition.command(row, text) for row in dialog.rows)
 
 
-def wrong(dialog: Dialog) -> str:
+def input_error(dialog: Dialog) -> str:
     """Why what was typed will not do; "" if it does."""
     text = dialog.field.text.strip() if dialog.field else ""
     if ACTIONS[dialog.action].prompt and not text:
         return "type a value first"
     if dialog.action == "scale" and not text.isdigit():
         return "type a number"
-    expected = wanted(dialog)
+    expected = confirmation_text(dialog)
     return f"type {expected} to confirm" if text != expected and expected else ""
 
 
@@ -90,7 +90,10 @@ def wrong(dialog: Dialog) -> str:
 
 
 def _replicas(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
-    return [f"{row.name} runs {services.done(cluster, row)} of {row.wanted} tasks" for row in rows]
+    return [
+        f"{row.name} runs {services.ready_count(cluster, row)} of {row.wanted} tasks"
+        for row in rows
+    ]
 
 
 def _images(_: ClusterModel, rows: SelectedRows) -> list[str]:
@@ -107,19 +110,26 @@ def _rollback_effects(_: ClusterModel, rows: SelectedRows) -> list[str]:
 
 
 def _restart_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
-    count = sum(len(services.standing(cluster, row).live) for row in rows)
-    return [f"{amounts.count(count, 'task')} will be replaced, as set in the update settings."]
+    count = sum(len(services.task_summary(cluster, row).live) for row in rows)
+    return [
+        f"{amounts.format_count(count, 'task')} will be replaced, as set in the update settings."
+    ]
 
 
 def _removal_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
-    count = sum(services.health(cluster, row).running for row in rows)
-    return [f"{amounts.count(count, 'running task')} will be stopped. This cannot be undone."]
+    count = sum(services.service_health(cluster, row).running for row in rows)
+    return [
+        f"{amounts.format_count(count, 'running task')} will be stopped. This cannot be undone."
+    ]
 
 
 def _stack_removal_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
     stack_services = [service for row in rows for service in row.services]
     return [
-        f"{amounts.count(len(stack_services), 'service')} will be removed, with their networks.",
+        (
+            f"{amounts.format_count(len(stack_services), 'service')} will be removed, with "
+            "their networks."
+        ),
         *_removal_effects(cluster, stack_services),
     ]
 
@@ -132,18 +142,21 @@ def _drain_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
     affected = [cluster.services[owner] for owner in owners if owner in cluster.services]
     stuck = sorted(service.name for service in affected if service.mode.startswith("global"))
     others = [n for n in cluster.nodes.values() if n.id not in leaving and _takes_tasks(n)]
-    summary = f"{amounts.count(len(moving), 'task')} of {amounts.count(len(owners), 'service')}"
-    lines = [f"{summary} will move to {amounts.count(len(others), 'other node')}."]
+    summary = (
+        f"{amounts.format_count(len(moving), 'task')} of "
+        f"{amounts.format_count(len(owners), 'service')}"
+    )
+    lines = [f"{summary} will move to {amounts.format_count(len(others), 'other node')}."]
     if stuck:
         lines.append(f"! {', '.join(stuck)}: global, so the task here stops and is not replaced")
     if not others:
         return [*lines, "! no other node can run them: they will stay pending"]
-    moving_memory = sum(tasks.usage(cluster, task).memory for task in moving)
-    used_memory = sum(nodes.usage(cluster, node).memory for node in others)
+    moving_memory = sum(tasks.task_usage(cluster, task).memory for task in moving)
+    used_memory = sum(nodes.node_usage(cluster, node).memory for node in others)
     total_memory = sum(node.memory for node in others)
     before, after = (
-        amounts.share(used_memory, total_memory),
-        amounts.share(used_memory + moving_memory, total_memory),
+        amounts.format_percent(used_memory, total_memory),
+        amounts.format_percent(used_memory + moving_memory, total_memory),
     )
     if used_memory and total_memory:
         lines.append(
@@ -161,7 +174,7 @@ def _quorum(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
     """How many managers may fail before and after."""
     current = sum(node.manager for node in cluster.nodes.values())
     after = current + sum(-1 if row.manager else 1 for row in rows)
-    manager_count = amounts.count(current, "manager")
+    manager_count = amounts.format_count(current, "manager")
     return [f"{manager_count} now, {after} afterwards: {max(0, after - 1) // 2} of them may fail."]
 
 

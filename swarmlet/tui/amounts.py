@@ -10,7 +10,7 @@ _HOUR: Final = 60 * _MINUTE
 _DAY: Final = 24 * _HOUR
 
 
-def amount(count: float) -> str:
+def format_bytes(count: float) -> str:
     """Bytes in at most five cells, by 1,024: ``812``, ``4.8G``, ``160M``."""
     if count < 1000:
         return str(int(count))
@@ -23,17 +23,17 @@ def amount(count: float) -> str:
     return f"{count:.0f}{_UNITS[-1]}"
 
 
-def cores(nano_cpus: int) -> str:
+def format_cpu(nano_cpus: int) -> str:
     """CPUs in percent of one, as ``docker stats`` has it: ``122 %``."""
     return f"{nano_cpus / 1e7:.0f} %"
 
 
-def share(part: float, total: float) -> str:
+def format_percent(part: float, total: float) -> str:
     """``43 %``; "" of nothing."""
     return f"{100 * part / total:.0f} %" if total else ""
 
 
-def span(nanos: int) -> str:
+def format_duration(nanos: int) -> str:
     """A length of time in at most six cells: ``3s``, ``1m12s``, ``2d04h``."""
     seconds = max(0, nanos // SECOND)
     if seconds < _MINUTE:
@@ -47,11 +47,11 @@ def span(nanos: int) -> str:
     return f"{seconds // _DAY}d"
 
 
-def age(since: Instant, now: Instant) -> str:
+def format_age(since: Instant, now: Instant) -> str:
     """How long ago something was; "" when it never was."""
-    return span(now - since) if since else ""
+    return format_duration(now - since) if since else ""
 
 
-def count(number: int, noun: str) -> str:
+def format_count(number: int, noun: str) -> str:
     """``1 task``, ``2 tasks``, ``5 000 tasks``."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}".replace(",", " ")

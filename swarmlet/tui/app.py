@@ -21,10 +21,10 @@ from msgspec.structs import replace
 from swarmlet.client import Client, DaemonAddress
 from swarmlet.model.board import Board
 from swarmlet.tui import logs, picture, running, tasks, views
-from swarmlet.tui.cluster import ClusterModel, take
+from swarmlet.tui.cluster import ClusterModel, apply_board
 from swarmlet.tui.feed import BoardSubscription
 from swarmlet.tui.keys import InputDecoder, MouseEvent
-from swarmlet.tui.model import started, update
+from swarmlet.tui.model import init, update
 from swarmlet.tui.state import (
     ActionFinished,
     CaptureCommand,
@@ -61,18 +61,18 @@ _SIGNALS: Final = (*_EXIT_SIGNALS, signal.SIGWINCH, signal.SIGTSTP, signal.SIGCO
 _UNNAMED: Final = re.compile(r"[^\w.-]+")
 
 
-def state(board: Board, view: str, *, readonly: bool) -> DashboardState:
+def initial_state(board: Board, view: str, *, readonly: bool) -> DashboardState:
     """The state that the dashboard begins with."""
     zone = dt.datetime.now().astimezone().tzinfo or dt.UTC
-    return started(take(ClusterModel(zone=zone), board), view, readonly=readonly)
+    return init(apply_board(ClusterModel(zone=zone), board), view, readonly=readonly)
 
 
 def snapshot(state: DashboardState, theme: Theme, width: int | None) -> str:
     """All that a view shows now, as text."""
-    return picture.text(views.whole(state, width or PIPE), theme).rstrip()
+    return picture.to_text(views.render_full_page(state, width or PIPE), theme).rstrip()
 
 
-def show(
+def run_dashboard(
     addresses: Sequence[DaemonAddress], first: DashboardState, theme: Theme, refresh: float
 ) -> None:
     """Show the dashboard on this terminal until the user leaves it."""
@@ -141,7 +141,7 @@ class Dashboard:
     def _handle(self, message: DashboardMessage | MouseEvent) -> bool:
         """Have a message, and all that it causes, happen; returns whether the user waits for it."""
         if isinstance(message, MouseEvent):
-            for translated in views.hit(self._screen, message):
+            for translated in views.hit_test(self._screen, message):
                 self._dispatch(translated)
             return True
         self._dispatch(message)
@@ -158,7 +158,7 @@ class Dashboard:
         """Draw, unless the terminal takes nothing: then later."""
         if self._suspended or not select.select((), (self._terminal.target,), (), 0)[1]:
             return
-        self._screen = views.screen(self._state)
+        self._screen = views.render_screen(self._state)
         self._dispatch(Rendered(self._screen.windows))
         self._terminal.write(self._painter.paint(self._screen.lines).encode())
 
@@ -251,11 +251,11 @@ class Dashboard:
     async def _follow(self, effect: FollowLog, cancel_scope: trio.CancelScope) -> None:
         def name(task: str, node: str) -> str:
             row = self._state.cluster.tasks.get(task)
-            return tasks.name(self._state.cluster, row) if row else f"{task[:12]}@{node[:12]}"
+            return tasks.task_name(self._state.cluster, row) if row else f"{task[:12]}@{node[:12]}"
 
         with cancel_scope:
             name_of = name if effect.kind == "service" else lambda *_: ""
-            await logs.follow(Client(self._feed.place), effect, name_of, self._send)
+            await logs.follow_log(Client(self._feed.place), effect, name_of, self._send)
 
     async def _show_output(self, effect: CaptureCommand) -> None:
         output = await self._run_command(effect.command)
@@ -271,7 +271,7 @@ class Dashboard:
             await self._send.send(ActionFinished(" ".join(words), output.ok))
 
     async def _run_command(self, command: Sequence[str]) -> running.CommandResult:
-        call = partial(running.run, self._feed.place, command)
+        call = partial(running.run_command, self._feed.place, command)
         return await trio.to_thread.run_sync(call, abandon_on_cancel=True)
 
     async def _run_in_terminal(self, effect: RunInTerminal) -> None:
@@ -284,7 +284,7 @@ class Dashboard:
         self._terminal.write(f"$ swarmlet {shlex.join(effect.command)}\n".encode())
         try:
             done = await trio.run_process(
-                running.argv(self._feed.place, effect.command), stdin=None, check=False
+                running.command_argv(self._feed.place, effect.command), stdin=None, check=False
             )
             if effect.pause or done.returncode:
                 self._terminal.write(b"\n[Enter] back to the dashboard ")
@@ -300,7 +300,7 @@ class Dashboard:
         now = dt.datetime.now().astimezone().strftime("%H%M%S")
         stem = f"swarmlet-{_UNNAMED.sub('-', effect.name)}-{now}"
         path = Path(f"{stem}.{'txt' if effect.text else 'svg'}")
-        text = effect.text or picture.svg(
+        text = effect.text or picture.to_svg(
             self._screen.lines, self._painter.theme, title="swarmlet top"
         )
         try:

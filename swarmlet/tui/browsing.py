@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from swarmlet.model.board import BoardRow
 from swarmlet.tui import events, filters, members, networks, nodes, services, stacks, tasks
 from swarmlet.tui.cluster import ClusterModel
-from swarmlet.tui.drawing import wants
+from swarmlet.tui.drawing import content_widths
 from swarmlet.tui.state import Pane
 from swarmlet.tui.table import ColumnSpec, TableSpec
 
@@ -26,12 +26,12 @@ TABLES: Final[dict[str, TableSpec]] = {
 }
 
 
-def arranged(pane: Pane, cluster: ClusterModel) -> Pane:
+def refresh_pane(pane: Pane, cluster: ClusterModel) -> Pane:
     """A pane with the rows that it has now. The cursor stays on its row while that is there."""
     table = TABLES[pane.table]
     all_rows: Sequence[BoardRow] = table.rows(cluster, pane.scope)
     if pane.sought:
-        fits = filters.rows(table, cluster, pane.sought)
+        fits = filters.row_filter(table, cluster, pane.sought)
         all_rows = [row for row in all_rows if fits(row)]
     if pane.troubled:
         all_rows = [row for row in all_rows if table.level(cluster, row)]
@@ -41,7 +41,10 @@ def arranged(pane: Pane, cluster: ClusterModel) -> Pane:
     viewport = pane.look._replace(at=_cursor(table, pane, rows))
     marked = viewport.marks and viewport.marks & {row.id for row in rows}
     return replace(
-        pane, rows=rows, look=viewport._replace(marks=marked), wants=wants(table, cluster, rows)
+        pane,
+        rows=rows,
+        look=viewport._replace(marks=marked),
+        wants=content_widths(table, cluster, rows),
     )
 
 
@@ -64,12 +67,12 @@ def _cursor(table: TableSpec, pane: Pane, rows: Sequence[BoardRow]) -> int:
     return next(matches, max(0, min(cursor, len(rows) - 1)))
 
 
-def to(pane: Pane, index: int) -> Pane:
+def move_cursor_to(pane: Pane, index: int) -> Pane:
     """A pane with the cursor on a row, or as near as there are rows."""
     return replace(pane, look=pane.look._replace(at=max(0, min(index, len(pane.rows) - 1))))
 
 
-def moved(pane: Pane, key: str) -> Pane:
+def move_cursor(pane: Pane, key: str) -> Pane:
     """A pane after a key that moves the cursor."""
     cursor, page = pane.look.at, max(1, pane.height - 1)
     targets = {
@@ -80,24 +83,24 @@ def moved(pane: Pane, key: str) -> Pane:
         "first": 0,
         "last": len(pane.rows) - 1,
     }
-    return to(pane, targets[key])
+    return move_cursor_to(pane, targets[key])
 
 
-def marked(pane: Pane) -> Pane:
+def toggle_mark(pane: Pane) -> Pane:
     """Mark the row under the cursor, or take its mark away, and go on to the next."""
     if pane.row is None:
         return pane
     marks = pane.look.marks ^ {pane.row.id}
-    return moved(replace(pane, look=pane.look._replace(marks=marks)), "down")
+    return move_cursor(replace(pane, look=pane.look._replace(marks=marks)), "down")
 
 
-def chosen(pane: Pane) -> tuple[BoardRow, ...]:
+def selected_rows(pane: Pane) -> tuple[BoardRow, ...]:
     """What an action is done to: all that is marked, else what the cursor is on."""
     marks = tuple(row for row in pane.rows if row.id in pane.look.marks)
     return marks or ((pane.row,) if pane.row else ())
 
 
-def resorted(pane: Pane) -> Pane:
+def cycle_sort(pane: Pane) -> Pane:
     """Sort by the next column; after the last one, in the natural order again."""
     columns: Sequence[ColumnSpec] = TABLES[pane.table].columns
     titles = ["", *(column.title for column in columns if not column.wide or pane.look.wide)]

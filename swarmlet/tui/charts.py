@@ -6,9 +6,9 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from swarmlet.model.board import ResourceUsage
-from swarmlet.tui.amounts import amount, cores, share
+from swarmlet.tui.amounts import format_bytes, format_cpu, format_percent
 from swarmlet.tui.cluster import NOTHING, ClusterModel, UsagePeriod, trend
-from swarmlet.tui.text import Line, Span, beside, chart, fill, length, rule, spark
+from swarmlet.tui.text import Line, Span, chart, fit_line, join_columns, line_width, rule, sparkline
 
 #: States of tasks in the order of the strip: style, glyph, word, and the states it stands for.
 _STRIP: Final = (
@@ -43,18 +43,18 @@ def _disk(usage: ResourceUsage) -> int:
 
 
 def _flow(count: float) -> str:
-    return f"{amount(count)}/s"
+    return f"{format_bytes(count)}/s"
 
 
 def _meters(cluster: ClusterModel) -> tuple[Gauge, ...]:
     usage, nodes = cluster.used, cluster.nodes.values()
     cpus, memory = sum(n.nano_cpus for n in nodes), sum(n.memory for n in nodes)
-    busy, full = share(usage.cpu, cpus), share(usage.memory, memory)
-    flow = f"↓{amount(usage.received)} ↑{amount(usage.sent)}/s"
-    disk = f"r {amount(usage.read)} w {amount(usage.written)}/s"
+    busy, full = format_percent(usage.cpu, cpus), format_percent(usage.memory, memory)
+    flow = f"↓{format_bytes(usage.received)} ↑{format_bytes(usage.sent)}/s"
+    disk = f"r {format_bytes(usage.read)} w {format_bytes(usage.written)}/s"
     return (
         Gauge("CPU", attrgetter("cpu"), f"{busy} of {cpus / 1e9:g} cores", busy, cpus),
-        Gauge("Memory", attrgetter("memory"), f"{full} of {amount(memory)}", full, memory),
+        Gauge("Memory", attrgetter("memory"), f"{full} of {format_bytes(memory)}", full, memory),
         Gauge("Network", _traffic, flow, _flow(_traffic(usage))),
         Gauge("Disk", _disk, disk, _flow(_disk(usage))),
     )
@@ -73,7 +73,7 @@ def cluster_charts(cluster: ClusterModel, width: int, height: int) -> list[Line]
         )
         for meter in _meters(cluster)
     ]
-    return beside(blocks)
+    return join_columns(blocks)
 
 
 def _area(cluster: ClusterModel, meter: Gauge, width: int, height: int) -> list[Line]:
@@ -95,16 +95,16 @@ def cluster_line(cluster: ClusterModel, width: int) -> Line:
     for meter in _meters(cluster):
         cells = max(0, chart_width - len(meter.title) - len(meter.short) - 4)
         values = _values(cluster, meter, cells)
-        bars = spark(values, meter.limit or max(values, default=0))
+        bars = sparkline(values, meter.limit or max(values, default=0))
         spans = (Span(f" {meter.title} ", "title"), Span(bars, "busy"), Span(f" {meter.short}"))
-        line += fill(spans, chart_width)
+        line += fit_line(spans, chart_width)
     return tuple(line)
 
 
 #: What an object uses, a line each: title, part of its usage, and how that is written.
 _PARTS: Final[tuple[tuple[str, Callable[[ResourceUsage], int], Callable[[int], str]], ...]] = (
-    ("CPU", attrgetter("cpu"), cores),
-    ("memory", attrgetter("memory"), amount),
+    ("CPU", attrgetter("cpu"), format_cpu),
+    ("memory", attrgetter("memory"), format_bytes),
     ("in", attrgetter("received"), _flow),
     ("out", attrgetter("sent"), _flow),
     ("read", attrgetter("read"), _flow),
@@ -127,11 +127,11 @@ def usage_lines(
         peak = max(values)
         line = (
             Span(f" {title:<8}", "dim"),
-            Span(spark(values, part(limits) or peak), "busy"),
+            Span(sparkline(values, part(limits) or peak), "busy"),
             Span(f" {formatter(part(current)):>8}"),
             Span(f"  max {formatter(int(peak))}", "dim"),
         )
-        lines.append(fill(line, width))
+        lines.append(fit_line(line, width))
     return lines
 
 
@@ -144,7 +144,7 @@ def _part(
     return trend(cluster, lambda period: part(usage_of(period)), cells)
 
 
-def strip(cluster: ClusterModel, width: int) -> Line:
+def task_state_bar(cluster: ClusterModel, width: int) -> Line:
     """All tasks in one line, by state; of each state there is at least one cell."""
     states: Counter[str] = Counter()
     for health in cluster.standings.values():
@@ -155,7 +155,7 @@ def strip(cluster: ClusterModel, width: int) -> Line:
     ]
     nonzero = [count for count in counts if count[3]]
     legend = [Span(f"  {number} {word}", style) for style, _, word, number in nonzero]
-    bar_width, total = width - length(legend) - 8, sum(number for *_, number in nonzero)
+    bar_width, total = width - line_width(legend) - 8, sum(number for *_, number in nonzero)
     if bar_width < len(nonzero) or not total:
         return (Span(" tasks", "title"), *legend)
     scale = min(1.0, (bar_width - len(nonzero)) / total)

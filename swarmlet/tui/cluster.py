@@ -23,7 +23,7 @@ from swarmlet.model.board import (
     TaskRow,
     UsageSample,
 )
-from swarmlet.tui.standings import ENDED, TaskSummary, judge
+from swarmlet.tui.standings import ENDED, TaskSummary, summarize_tasks
 
 R = TypeVar("R", bound=BoardRow)
 
@@ -74,7 +74,7 @@ class ClusterModel(msgspec.Struct, frozen=True, kw_only=True):
         return reduce(add, self.sample.nodes.values(), NOTHING)
 
 
-def take(before: ClusterModel, board: Board) -> ClusterModel:
+def apply_board(before: ClusterModel, board: Board) -> ClusterModel:
     """The cluster after one more line."""
     old = ClusterModel(zone=before.zone) if board.whole else before
     nodes = _merge_rows(old.nodes, board.rows.nodes, board.gone.nodes)
@@ -127,7 +127,7 @@ def _evaluate_services(
         if task.service in services:
             by_service[task.service].append(task)
     names = {node.id: node.name for node in nodes.values()}
-    return {service: judge(by_service[service], names) for service in services}
+    return {service: summarize_tasks(by_service[service], names) for service in services}
 
 
 def _add_sample(periods: tuple[UsagePeriod, ...], sample: UsageSample) -> tuple[UsagePeriod, ...]:

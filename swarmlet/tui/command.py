@@ -36,15 +36,15 @@ def top(app: App, view: str, refresh: float, *, readonly: bool, once: bool, plai
     if refresh < LEAST:
         raise BadValue(f"--refresh: {refresh:g} is too small", advice=f"use {LEAST:g} or more")
     from swarmlet.tui import app as dashboard
-    from swarmlet.tui.feed import first
+    from swarmlet.tui.feed import fetch_board
     from swarmlet.tui.theme import Theme
 
     unicode = not plain and sys.stdout.encoding.lower().startswith("utf")
     theme = Theme(colours=app.colorful(), ascii=not unicode)
-    board = first(app.client)  # what is wrong from the beginning is told as by any command
-    state = dashboard.state(board, view, readonly=readonly)
+    board = fetch_board(app.client)  # what is wrong from the beginning is told as by any command
+    state = dashboard.initial_state(board, view, readonly=readonly)
     if once or not (app.terminal() and sys.stdin.isatty()):
         app.out(dashboard.snapshot(state, theme, app.width()))
     else:
         addresses = tuple(dict.fromkeys((app.path, *app.places)))  # who answered comes first
-        dashboard.show(addresses, state, theme, refresh)
+        dashboard.run_dashboard(addresses, state, theme, refresh)

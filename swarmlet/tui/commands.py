@@ -11,7 +11,7 @@ from typing import Final
 
 from swarmlet.cli.tree import ROOT, GroupEntry
 from swarmlet.tui import acting, going
-from swarmlet.tui.acting import row_called
+from swarmlet.tui.acting import find_row
 from swarmlet.tui.going import UpdateResult
 from swarmlet.tui.state import VIEWS, DashboardState, Quit, RunInTerminal
 
@@ -41,12 +41,12 @@ ACTS: Final = {
 _READS: Final = frozenset({"logs", "why", "history"})
 
 
-def run(state: DashboardState, text: str) -> UpdateResult:
+def run_typed_command(state: DashboardState, text: str) -> UpdateResult:
     """Do what was typed."""
     try:
         words = shlex.split(text)
     except ValueError as exc:
-        return going.noted(state, f"{text}: {str(exc).lower()}", "bad"), ()
+        return going.with_notice(state, f"{text}: {str(exc).lower()}", "bad"), ()
     words = words[1:] if words[:1] == ["swarmlet"] else words
     return _execute(state, words) if words else (state, ())
 
@@ -56,10 +56,10 @@ def _execute(state: DashboardState, words: list[str]) -> UpdateResult:
         case ["q" | "quit" | "exit"]:
             return state, (Quit(),)
         case [view] if view in VIEWS.values():
-            return going.viewed(state, view)
-        case [noun, name] if noun in NOUNS and (row := row_called(state, NOUNS[noun], name)):
-            after, effects = going.viewed(state, NOUNS[noun])
-            final, more_effects = acting.act(after, "open", NOUNS[noun], (row,))
+            return going.switch_view(state, view)
+        case [noun, name] if noun in NOUNS and (row := find_row(state, NOUNS[noun], name)):
+            after, effects = going.switch_view(state, NOUNS[noun])
+            final, more_effects = acting.dispatch_action(after, "open", NOUNS[noun], (row,))
             return final, effects + more_effects
         case [word, name] if word in ACTS and (word in _READS or not state.readonly):
             return _run_action(state, word, name)
@@ -68,22 +68,22 @@ def _execute(state: DashboardState, words: list[str]) -> UpdateResult:
 
 def _run_action(state: DashboardState, word: str, name: str) -> UpdateResult:
     verb, table = ACTS[word]
-    row = row_called(state, table, name)
+    row = find_row(state, table, name)
     if row is None:
-        return going.noted(state, f"there is no {table[:-1]} {name}", "bad"), ()
-    return acting.act(state, verb, table, (row,))
+        return going.with_notice(state, f"there is no {table[:-1]} {name}", "bad"), ()
+    return acting.dispatch_action(state, verb, table, (row,))
 
 
 def _external_command(state: DashboardState, words: list[str]) -> UpdateResult:
     if words[0] not in ROOT:
         hint = f"{words[0]}: no such view or command; Tab shows the choices"
-        return going.noted(state, hint, "bad"), ()
+        return going.with_notice(state, hint, "bad"), ()
     if state.readonly:
-        return going.noted(state, "this dashboard is read-only (--readonly)", "warn"), ()
+        return going.with_notice(state, "this dashboard is read-only (--readonly)", "warn"), ()
     return state, (RunInTerminal(tuple(words)),)
 
 
-def candidates(state: DashboardState, text: str) -> list[str]:
+def completion_candidates(state: DashboardState, text: str) -> list[str]:
     """What the last word that is being typed may become."""
     *before, prefix = text.split(" ")
     return sorted({word for word in _next(state, before) if word.startswith(prefix)})
@@ -97,13 +97,13 @@ def _next(state: DashboardState, before: list[str]) -> Iterable[str]:
     if len(before) == 1:
         entry = ROOT.get(before[0])
         verbs = entry.verbs if isinstance(entry, GroupEntry) and not state.readonly else ()
-        return [*acting.called(state, table), *verbs]
-    return acting.called(state, table) if table else ()
+        return [*acting.rows_by_name(state, table), *verbs]
+    return acting.rows_by_name(state, table) if table else ()
 
 
-def completed(state: DashboardState, text: str) -> str:
+def complete(state: DashboardState, text: str) -> str:
     """The text with its last word gone on with, as far as there is no choice."""
-    matches = candidates(state, text)
+    matches = completion_candidates(state, text)
     if not matches:
         return text
     head = text[: text.rfind(" ") + 1]

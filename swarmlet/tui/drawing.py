@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from swarmlet.model.board import BoardRow
 from swarmlet.tui.cluster import ClusterModel
 from swarmlet.tui.table import ColumnSpec, TableSpec, Viewport
-from swarmlet.tui.text import CUT, Line, Span, clean, cut, fill, fit, size
+from swarmlet.tui.text import CUT, Line, Span, display_width, fit_line, fit_text, sanitize, truncate
 
 #: Cells between columns, and before the first one: the cursor, a mark or a warning, a blank.
 GAP: Final = 2
@@ -39,18 +39,20 @@ class TableContent(NamedTuple):
     width: int
 
 
-def wants(table: TableSpec, cluster: ClusterModel, rows: Sequence[BoardRow]) -> tuple[int, ...]:
+def content_widths(
+    table: TableSpec, cluster: ClusterModel, rows: Sequence[BoardRow]
+) -> tuple[int, ...]:
     """How wide the texts of each column are."""
     sample = rows[:: len(rows) // MEASURED + 1]
     return tuple(
-        max((size(column.cell(cluster, row).text) for row in sample), default=0)
+        max((display_width(column.cell(cluster, row).text) for row in sample), default=0)
         if column.most
         else column.least
         for column in table.columns
     )
 
 
-def layout(
+def layout_columns(
     table: TableSpec, preferred: Sequence[int], available: int, *, wide: bool
 ) -> ColumnLayout:
     """The columns that fit, and their widths."""
@@ -67,13 +69,15 @@ def layout(
     return [(column, widths[column.title]) for column, _ in visible]
 
 
-def draw(sheet: TableContent, preferred: Sequence[int], height: int) -> RenderedTable:
+def draw_table(sheet: TableContent, preferred: Sequence[int], height: int) -> RenderedTable:
     """A table in at most so many lines: titles, and the rows around the cursor."""
     table, viewport, width = sheet.table, sheet.look, sheet.width
-    columns = layout(table, preferred, width, wide=viewport.wide)
-    head = fill(tuple(_titles(columns, viewport)), width)
+    columns = layout_columns(table, preferred, width, wide=viewport.wide)
+    head = fit_line(tuple(_titles(columns, viewport)), width)
     if not sheet.rows:
-        return RenderedTable([head, fill((Span(" " * MARGIN + table.empty, "dim"),), width)], 0, [])
+        return RenderedTable(
+            [head, fit_line((Span(" " * MARGIN + table.empty, "dim"),), width)], 0, []
+        )
     top = _top(sheet, height - 1)
     lines, numbers = [head], []
     for number in range(top, len(sheet.rows)):
@@ -89,7 +93,7 @@ def _titles(columns: ColumnLayout, viewport: Viewport) -> Iterator[Span]:
     yield Span(" " * (MARGIN - GAP))
     for column, width in columns:
         mark = ("▴" if viewport.backwards else "▾") if column.title == viewport.sort else ""
-        text = fit(column.title + mark, width, right=column.right)
+        text = fit_text(column.title + mark, width, right=column.right)
         yield Span(" " * GAP + text, "sorted" if mark else "head")
 
 
@@ -120,29 +124,29 @@ def _row(sheet: TableContent, columns: ColumnLayout, number: int) -> Line:
     for column, width in columns:
         text, style = column.cell(sheet.cluster, row)
         spans += [Span(_cell(text, width, column), style), Span(" " * GAP)]
-    line = fill(spans, sheet.width)
+    line = fit_line(spans, sheet.width)
     return (Span("".join(span.text for span in line), "cursor"),) if selected else line
 
 
 def _cell(text: str, width: int, column: ColumnSpec) -> str:
-    if column.end and size(text := clean(text)) > width:
-        while text and size(text) >= width:
+    if column.end and display_width(text := sanitize(text)) > width:
+        while text and display_width(text) >= width:
             text = text[1:]
         text = CUT + text
-    return fit(text, width, right=column.right)
+    return fit_text(text, width, right=column.right)
 
 
 def _notes(sheet: TableContent, number: int) -> list[Line]:
     """What is said below a row: one line, or under the cursor all of it."""
     row, selected = sheet.rows[number], number == sheet.look.at
-    note = clean(sheet.table.note(sheet.cluster, row))
+    note = sanitize(sheet.table.note(sheet.cluster, row))
     if not note:
         return []
     style = sheet.table.level(sheet.cluster, row) or "dim"
     text_width = max(1, sheet.width - MARGIN - 2)
-    texts = wrap(note, text_width)[:SAID] if selected else [cut(note, text_width)]
+    texts = wrap(note, text_width)[:SAID] if selected else [truncate(note, text_width)]
     branches = ["└", *" " * (SAID - 1)]
     return [
-        fill((Span(f"{' ' * MARGIN}{branch} {text}", style),), sheet.width)
+        fit_line((Span(f"{' ' * MARGIN}{branch} {text}", style),), sheet.width)
         for branch, text in zip(branches, texts, strict=False)
     ]

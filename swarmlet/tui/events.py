@@ -17,12 +17,12 @@ class EventRow(BoardRow, frozen=True):
     event: BoardEvent
 
 
-def clock(instant: Instant, zone: dt.tzinfo) -> str:
+def format_time(instant: Instant, zone: dt.tzinfo) -> str:
     """A time of the day, where the user is."""
     return dt.datetime.fromtimestamp(instant // 1_000_000_000, zone).strftime("%H:%M:%S")
 
 
-def rows(cluster: ClusterModel, scope: ListScope) -> Sequence[EventRow]:
+def event_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[EventRow]:
     """All that are remembered."""
     del scope
     events = cluster.events
@@ -37,7 +37,7 @@ TABLE: Final[TableSpec] = TableSpec(
     columns=(
         ColumnSpec(
             "TIME",
-            lambda c, r: Span(clock(r.event.at, c.zone), "dim"),
+            lambda c, r: Span(format_time(r.event.at, c.zone), "dim"),
             8,
             key=lambda _, r: -r.event.at,
         ),
@@ -45,7 +45,7 @@ TABLE: Final[TableSpec] = TableSpec(
         ColumnSpec("NAME", lambda _, r: Span(r.event.name, "bold"), 12, 30, 1),
         ColumnSpec("WHAT", lambda _, r: Span(r.event.text, "bad" if r.event.bad else ""), 16, 200),
     ),
-    rows=rows,
+    rows=event_rows,
     words=lambda _, r: f"{r.event.kind} {r.event.name} {r.event.text}",
     level=lambda _, r: "bad" if r.event.bad else "",
     stream=True,

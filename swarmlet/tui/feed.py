@@ -9,7 +9,7 @@ import msgspec
 import trio
 import trio.abc
 
-from swarmlet.cli.problems import ours
+from swarmlet.cli.problems import rewrite_docker_message
 from swarmlet.client import Client, DaemonAddress, DaemonUnreachable, TlsAddress
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.model.board import Board
@@ -39,7 +39,7 @@ class BadBoardStream(Unavailable):
         )
 
 
-def lines(pieces: Iterable[bytes]) -> Iterator[Board]:
+def decode_boards(pieces: Iterable[bytes]) -> Iterator[Board]:
     """The lines of a board as they come in pieces. Raises BadBoardStream."""
     rest = b""
     for piece in pieces:
@@ -50,22 +50,22 @@ def lines(pieces: Iterable[bytes]) -> Iterator[Board]:
             raise BadBoardStream from exc
 
 
-def first(client: Client) -> Board:
+def fetch_board(client: Client) -> Board:
     """The board as it is now. Raises SwarmletError."""
-    first_line = next(lines(client.stream(PATH)), None)
+    first_line = next(decode_boards(client.stream(PATH)), None)
     if first_line is None:
         raise DaemonUnreachable(client.path, "it closed the connection without an answer")
     return first_line
 
 
-def others(daemon: DaemonAddress, addresses: Iterable[str]) -> list[DaemonAddress]:
+def fallback_addresses(daemon: DaemonAddress, addresses: Iterable[str]) -> list[DaemonAddress]:
     """Where the board can be had too. A socket is this machine's only."""
     if not isinstance(daemon, TlsAddress):
         return []
     return [daemon._replace(host=address) for address in addresses if address != daemon.host]
 
 
-async def read(
+async def consume_stream(
     pieces: Callable[[SocketCallback], Iterator[bytes]], use: Callable[[Iterator[bytes]], None]
 ) -> None:
     """Have a thread use an answer until it ends. It is hung up when this is cancelled."""
@@ -106,7 +106,7 @@ class BoardSubscription:
             await self._send.send(Disconnected(reason, trio.current_time() + pause))
             with trio.move_on_after(pause) as self._pause:
                 await trio.sleep_forever()
-            discovered = others(self._configured[0], self._addresses.values())
+            discovered = fallback_addresses(self._configured[0], self._addresses.values())
             candidates = list(dict.fromkeys((*self._configured, *discovered)))
             self.place = candidates[failures % len(candidates)]
 
@@ -116,17 +116,17 @@ class BoardSubscription:
         reason = f"{self.place} has not answered for {SILENCE:g} s"
         try:
             with trio.move_on_after(SILENCE) as self._timeout_scope:
-                await read(
+                await consume_stream(
                     lambda on_open: client.stream(PATH, on_open=on_open), self._forward_lines
                 )
                 reason = f"{self.place} closed the connection"
         except SwarmletError as error:
-            reason = ours(error.message)
+            reason = rewrite_docker_message(error.message)
         return reason, self._lines_received > before
 
     def _forward_lines(self, pieces: Iterator[bytes]) -> None:
         """In the thread: hand on lines. There is no next one before the last one was taken."""
-        for board in lines(pieces):
+        for board in decode_boards(pieces):
             trio.from_thread.run(self._deliver, board)
 
     async def _deliver(self, board: Board) -> None:

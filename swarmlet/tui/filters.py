@@ -16,7 +16,7 @@ from swarmlet.tui.table import ColumnSpec, TableSpec
 TextPredicate = Callable[[str], bool]
 
 
-def rows(table: TableSpec, cluster: ClusterModel, query: str) -> Callable[[BoardRow], bool]:
+def row_filter(table: TableSpec, cluster: ClusterModel, query: str) -> Callable[[BoardRow], bool]:
     """Whether a row fits all words of a filter."""
     tests: list[TextPredicate] = []
     fields: list[Callable[[BoardRow], bool]] = []
@@ -49,7 +49,7 @@ def _matches_label(table: TableSpec, key: str, value: str, row: BoardRow) -> boo
     return table.labels(row).get(key) == value
 
 
-def text(query: str) -> TextPredicate:
+def text_filter(query: str) -> TextPredicate:
     """Whether a line of text fits all words of a filter."""
     tests = [_test(word) for word in query.split()]
 

@@ -6,7 +6,7 @@ from typing import Final
 from swarmlet.tui import amounts, commands, events, going, keymap
 from swarmlet.tui.cluster import ClusterModel
 from swarmlet.tui.state import VIEWS, ClickTarget, DashboardState, KeyPressed
-from swarmlet.tui.text import Line, Span, clean, fill, length, size, spread
+from swarmlet.tui.text import Line, Span, display_width, fit_line, justify, line_width, sanitize
 from swarmlet.tui.typed import TextInput
 
 #: Seconds without a line after which what is shown is called old; they come every two.
@@ -23,12 +23,12 @@ def header(state: DashboardState) -> Line:
     """How the cluster is, and how fresh what one sees."""
     width = state.size[0]
     right = (*freshness(state), Span(" "))
-    left = [Span(" swarmlet ", "tab"), Span(f" {clean(state.shown.name)} ", "bold")]
+    left = [Span(" swarmlet ", "tab"), Span(f" {sanitize(state.shown.name)} ", "bold")]
     for part in _facts(state.shown):
-        if length(left) + length(right) + size(part.text) + 2 > width:
+        if line_width(left) + line_width(right) + display_width(part.text) + 2 > width:
             break
         left += [Span("  "), part]
-    return spread(left, right, width)
+    return justify(left, right, width)
 
 
 def _facts(cluster: ClusterModel) -> Iterator[Span]:
@@ -36,7 +36,7 @@ def _facts(cluster: ClusterModel) -> Iterator[Span]:
     managers = [node for node in cluster.nodes.values() if node.manager]
     reachable = sum(node.reachable for node in managers)
     leader = cluster.nodes.get(cluster.raft.leader)
-    yield Span(f"★ {clean(leader.name)}", "accent") if leader else Span("no leader", "bad")
+    yield Span(f"★ {sanitize(leader.name)}", "accent") if leader else Span("no leader", "bad")
     yield Span(f"{reachable}/{len(managers)} managers", "" if reachable == len(managers) else "bad")
     ready = [node for node in cluster.nodes.values() if node.state == "ready"]
     not_ready = len(cluster.nodes) - len(ready)
@@ -50,7 +50,7 @@ def _facts(cluster: ClusterModel) -> Iterator[Span]:
 
 def freshness(state: DashboardState) -> tuple[Span, ...]:
     """Whether what one sees is true now, and if not, of when it is."""
-    time_text = events.clock(state.shown.at, state.shown.zone)
+    time_text = events.format_time(state.shown.at, state.shown.zone)
     silence = state.clock - state.heard
     if state.lost:
         remaining = max(0, round(state.lost.again - state.clock))
@@ -71,20 +71,22 @@ def tabs(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
     if len(state.pages) > 1:
         names = [root.name.capitalize(), *(page.title for page in state.pages[1:])]
         crumbs = [
-            Span(f" {clean(' › '.join(names[:-1]))} › ", "dim"),
-            Span(clean(names[-1]), "bold"),
+            Span(f" {sanitize(' › '.join(names[:-1]))} › ", "dim"),
+            Span(sanitize(names[-1]), "bold"),
         ]
-        return fill(crumbs, width), [ClickTarget(0, 0, length(crumbs[:1]), KeyPressed("esc"))]
+        return fit_line(crumbs, width), [
+            ClickTarget(0, 0, line_width(crumbs[:1]), KeyPressed("esc"))
+        ]
     spans: list[Span] = []
     hotspots = []
     is_narrow = width < 100
     for key, name in VIEWS.items():
         word = _SHORT_TITLES.get(name, name) if is_narrow else name
         text = f" {key} {word.capitalize()} "
-        start = length(spans)
+        start = line_width(spans)
         hotspots.append(ClickTarget(0, start, start + len(text), KeyPressed(key)))
         spans.append(Span(text, "tab" if name == root.name else "dim"))
-    return fill(spans, width), hotspots
+    return fit_line(spans, width), hotspots
 
 
 def footer(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
@@ -93,9 +95,13 @@ def footer(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
     if state.prompt:
         return _prompt(state), []
     if state.notice:
-        return fill((Span(f" {clean(state.notice.text)}", state.notice.style),), width), []
+        return fit_line((Span(f" {sanitize(state.notice.text)}", state.notice.style),), width), []
     readonly = state.readonly or state.cut_off
-    binds = [bind for bind in keymap.binds(going.place(state), readonly=readonly) if bind.hint]
+    binds = [
+        bind
+        for bind in keymap.bindings_for(going.key_context(state), readonly=readonly)
+        if bind.hint
+    ]
     page_binds, global_binds = binds[:-_FIXED_HINTS], binds[-_FIXED_HINTS:]
     available = width - sum(map(_hint_length, global_binds))
     while sum(map(_hint_length, page_binds)) > available:
@@ -103,37 +109,39 @@ def footer(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
     spans: list[Span] = []
     hotspots = []
     for bind in (*page_binds, *global_binds):
-        start = length(spans)
+        start = line_width(spans)
         spans += [Span(f" {bind.keys[0]}", "key"), Span(f" {bind.hint} ", "dim")]
-        hotspots.append(ClickTarget(0, start, length(spans), KeyPressed(bind.keys[0])))
-    return fill(spans, width), hotspots
+        hotspots.append(ClickTarget(0, start, line_width(spans), KeyPressed(bind.keys[0])))
+    return fit_line(spans, width), hotspots
 
 
 def _hint_length(bind: keymap.KeyBinding) -> int:
-    return size(bind.keys[0]) + len(bind.hint) + 3
+    return display_width(bind.keys[0]) + len(bind.hint) + 3
 
 
-def typed(field: TextInput) -> Sequence[Span]:
+def input_line(field: TextInput) -> Sequence[Span]:
     """Text that is being typed, with the place where one types."""
     return Span(field.before), Span(field.after[:1] or " ", "caret"), Span(field.after[1:])
 
 
 def _prompt(state: DashboardState) -> Line:
-    line = [Span(f" {state.prompt}", "key"), *typed(state.field)]
+    line = [Span(f" {state.prompt}", "key"), *input_line(state.field)]
     if state.prompt == ":":
-        candidates = commands.candidates(state, state.field.text) if state.field.text else []
-        line.append(Span(f"   {'  '.join(map(clean, candidates))}", "dim"))
+        candidates = (
+            commands.completion_candidates(state, state.field.text) if state.field.text else []
+        )
+        line.append(Span(f"   {'  '.join(map(sanitize, candidates))}", "dim"))
     elif not state.field.text:
         line.append(Span("  words, !without, ~pattern, column=word", "dim"))
-    return fill(line, state.size[0])
+    return fit_line(line, state.size[0])
 
 
-def trouble(state: DashboardState) -> tuple[str, list[Line]] | None:
+def outage_banner(state: DashboardState) -> tuple[str, list[Line]] | None:
     """What is to be said, and done, when nothing can be changed: a title and lines."""
-    as_of = amounts.span(int((state.clock - state.heard) * 1e9))
+    as_of = amounts.format_duration(int((state.clock - state.heard) * 1e9))
     if state.lost:
         lines = [
-            (Span(clean(state.lost.why)),),
+            (Span(sanitize(state.lost.why)),),
             (
                 Span(
                     f"This data is {as_of} old. The cluster continues without the dashboard.", "dim"
@@ -144,7 +152,7 @@ def trouble(state: DashboardState) -> tuple[str, list[Line]] | None:
         return "No connection", lines
     if not state.cluster.doubt or state.hidden:
         return None
-    lines = [(Span(clean(state.cluster.doubt)),), ()]
+    lines = [(Span(sanitize(state.cluster.doubt)),), ()]
     lines += [
         _member(state.cluster, node.id) for node in state.cluster.nodes.values() if node.manager
     ]
@@ -165,4 +173,4 @@ def trouble(state: DashboardState) -> tuple[str, list[Line]] | None:
 def _member(cluster: ClusterModel, ident: str) -> Line:
     node = cluster.nodes[ident]
     word = Span("answers", "good") if node.reachable else Span("does not answer", "bad")
-    return (Span(f"{clean(node.name):<16} {node.addr:<22} ", ""), word)
+    return (Span(f"{sanitize(node.name):<16} {node.addr:<22} ", ""), word)

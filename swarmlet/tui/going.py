@@ -14,13 +14,13 @@ UpdateResult = tuple[DashboardState, tuple[Effect, ...]]
 NOTICE: Final = 8.0
 
 
-def place(state: DashboardState) -> str:
+def key_context(state: DashboardState) -> str:
     """What keys are about: the list with the cursor, or ``text``."""
     page = state.page
     return "text" if page.reader else page.panes[page.focus].table
 
 
-def pane(state: DashboardState) -> Pane | None:
+def focused_pane(state: DashboardState) -> Pane | None:
     """The list with the cursor."""
     page = state.page
     return page.panes[page.focus] if page.panes else None
@@ -38,33 +38,35 @@ def with_pane(state: DashboardState, changed: Pane) -> DashboardState:
     return with_page(state, replace(page, panes=panes))
 
 
-def settled(state: DashboardState) -> DashboardState:
+def refresh_state(state: DashboardState) -> DashboardState:
     """The same with the rows of now in all lists that are shown."""
-    return with_page(state, pages.settled(state.page, state.shown))
+    return with_page(state, pages.refresh_page(state.page, state.shown))
 
 
-def entered(state: DashboardState, page: Page, *effects: Effect) -> UpdateResult:
+def push_page(state: DashboardState, page: Page, *effects: Effect) -> UpdateResult:
     """One page further in."""
-    return settled(replace(state, pages=(*state.pages, page))), effects
+    return refresh_state(replace(state, pages=(*state.pages, page))), effects
 
 
-def viewed(state: DashboardState, name: str) -> UpdateResult:
+def switch_view(state: DashboardState, name: str) -> UpdateResult:
     """Another view, as it was left."""
     root = state.pages[0] if state.pages else None
     saved_pages = {**state.left, root.name: root} if root else state.left
     page = (
-        pages.view(name)
+        pages.view_page(name)
         if root and root.name == name
-        else saved_pages.get(name) or pages.view(name)
+        else saved_pages.get(name) or pages.view_page(name)
     )
-    return settled(replace(state, pages=(page,), left=saved_pages)), _close_effects(*state.pages)
+    return refresh_state(replace(state, pages=(page,), left=saved_pages)), _close_effects(
+        *state.pages
+    )
 
 
-def left(state: DashboardState) -> UpdateResult:
+def pop_page(state: DashboardState) -> UpdateResult:
     """One page back."""
     if len(state.pages) < 2:
         return state, ()
-    return settled(replace(state, pages=state.pages[:-1])), _close_effects(state.page)
+    return refresh_state(replace(state, pages=state.pages[:-1])), _close_effects(state.page)
 
 
 def _close_effects(*closed: Page) -> tuple[Effect, ...]:
@@ -72,6 +74,6 @@ def _close_effects(*closed: Page) -> tuple[Effect, ...]:
     return (StopLog(),) if any(page.name == "log" for page in closed) else ()
 
 
-def noted(state: DashboardState, text: str, style: str = "") -> DashboardState:
+def with_notice(state: DashboardState, text: str, style: str = "") -> DashboardState:
     """The same with a line for the user."""
     return replace(state, notice=Notice(text, style, state.clock + NOTICE))

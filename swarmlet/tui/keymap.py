@@ -100,13 +100,13 @@ KEYS: Final = (
 )
 
 
-def written(bind: KeyBinding) -> str:
+def format_keys(bind: KeyBinding) -> str:
     """The keys of an act; a long row of them by its ends."""
     keys = bind.keys
     return " ".join(keys) if len(keys) < 3 else f"{keys[0]} to {keys[-1]}"
 
 
-def binds(context: str, *, readonly: bool) -> list[KeyBinding]:
+def bindings_for(context: str, *, readonly: bool) -> list[KeyBinding]:
     """What keys do in a list (``text`` where one reads), the special ones first."""
     return [
         bind
@@ -115,6 +115,8 @@ def binds(context: str, *, readonly: bool) -> list[KeyBinding]:
     ]
 
 
-def find(key: str, context: str, *, readonly: bool) -> KeyBinding | None:
+def find_binding(key: str, context: str, *, readonly: bool) -> KeyBinding | None:
     """What a key does there."""
-    return next((bind for bind in binds(context, readonly=readonly) if key in bind.keys), None)
+    return next(
+        (bind for bind in bindings_for(context, readonly=readonly) if key in bind.keys), None
+    )

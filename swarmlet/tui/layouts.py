@@ -6,9 +6,9 @@ from typing import Final, NamedTuple
 from swarmlet.tui import amounts, charts, details, events, services, text_view
 from swarmlet.tui.browsing import TABLES
 from swarmlet.tui.cluster import ClusterModel
-from swarmlet.tui.drawing import TableContent, draw
+from swarmlet.tui.drawing import TableContent, draw_table
 from swarmlet.tui.state import ClickTarget, DashboardState, Pager, Pane, RowClicked
-from swarmlet.tui.text import EMPTY, Line, Span, beside, clean, rule
+from swarmlet.tui.text import EMPTY, Line, Span, join_columns, rule, sanitize
 
 #: From so many cells and lines on the overview has nodes and events below its services.
 WIDE: Final = 100
@@ -35,7 +35,7 @@ class Block(NamedTuple):
     spots: tuple[ClickTarget, ...] = ()
 
 
-def page(state: DashboardState, width: int, height: int) -> Block:
+def layout_page(state: DashboardState, width: int, height: int) -> Block:
     """What is between the head and the last line."""
     current = state.page
     if current.reader:
@@ -48,7 +48,7 @@ def page(state: DashboardState, width: int, height: int) -> Block:
     head = (
         _raft(state.shown)
         if current.name == "raft"
-        else details.lines(current.scope, state.shown, width)
+        else details.detail_lines(current.scope, state.shown, width)
     )
     if current.scope.kind and not head and not current.panes[0].rows:
         head = [(Span(f" This {current.scope.kind} does not exist any more.", "warn"),)]
@@ -73,7 +73,7 @@ def _list(state: DashboardState, number: int, width: int, height: int) -> Block:
     pane, focused = current.panes[number], number == current.focus
     viewport = pane.look if focused else pane.look._replace(at=-1)
     sheet = TableContent(TABLES[pane.table], state.shown, pane.rows, viewport, width)
-    drawn = draw(sheet, pane.wants, max(2, height - 1))
+    drawn = draw_table(sheet, pane.wants, max(2, height - 1))
     style = "title" if focused or len(current.panes) == 1 else "quiet"
     head = rule(pane.table.capitalize(), _summary(pane, state.shown), width, style=style)
     hotspots = (
@@ -91,7 +91,7 @@ def _summary(pane: Pane, cluster: ClusterModel) -> str:
     if problem_count and not table.stream:
         parts.append(f"{problem_count} with problems")
     if pane.sought:
-        parts.append(f"filter {clean(pane.sought)}")
+        parts.append(f"filter {sanitize(pane.sought)}")
     if pane.troubled:
         parts.append("only with problems")
     if pane.scope.past:
@@ -108,7 +108,7 @@ def _overview(state: DashboardState, width: int, height: int) -> Block:
     """Charts, services, nodes beside events, and all tasks in one line."""
     cluster = state.shown
     services_need = 3 + sum(
-        2 if services.note(cluster, row) else 1 for row in cluster.services.values()
+        2 if services.service_note(cluster, row) else 1 for row in cluster.services.values()
     )
     lower_need = max(len(cluster.nodes), EVENTS) + 3
     spare = height - 4 - services_need - lower_need
@@ -119,9 +119,9 @@ def _overview(state: DashboardState, width: int, height: int) -> Block:
     upper = [*top.lines, *[EMPTY] * (available - lower - len(top.lines))]
     half = (width - 2) // 2
     nodes, event_block = (_list(state, n, half, lower - 1) for n in (1, 2))
-    bottom = beside([(nodes.lines, half), (event_block.lines, width - 2 - half)])
+    bottom = join_columns([(nodes.lines, half), (event_block.lines, width - 2 - half)])
     bottom += [EMPTY] * (lower - len(bottom))
-    lines = [*head, *upper, *bottom, charts.strip(cluster, width)]
+    lines = [*head, *upper, *bottom, charts.task_state_bar(cluster, width)]
     start = len(head) + len(upper)
     hotspots = [hotspot._replace(y=hotspot.y + len(head)) for hotspot in top.spots]
     hotspots += [hotspot._replace(y=hotspot.y + start) for hotspot in nodes.spots]
@@ -136,7 +136,7 @@ def _small_overview(state: DashboardState, width: int, height: int) -> Block:
     """One list at a time, between a line of charts and the last events."""
     cluster, focus = state.shown, state.page.focus
     head = [charts.cluster_line(cluster, width)]
-    foot = [*_ticker(cluster), charts.strip(cluster, width)] if height > 14 else []
+    foot = [*_ticker(cluster), charts.task_state_bar(cluster, width)] if height > 14 else []
     list_block = _list(state, focus, width, height - len(head) - len(foot))
     rest = height - len(head) - len(foot) - len(list_block.lines)
     block = _with_header(head, list_block)
@@ -148,8 +148,8 @@ def _small_overview(state: DashboardState, width: int, height: int) -> Block:
 def _ticker(cluster: ClusterModel) -> list[Line]:
     lines: list[Line] = []
     for event in islice(reversed(cluster.events), TICKER):
-        time_text = events.clock(event.at, cluster.zone)
-        text = clean(f"{event.name} {event.text}")
+        time_text = events.format_time(event.at, cluster.zone)
+        text = sanitize(f"{event.name} {event.text}")
         lines.append(
             (Span("! " if event.bad else "  ", "bad"), Span(f"{time_text} ", "dim"), Span(text))
         )
@@ -174,11 +174,15 @@ def _raft(cluster: ClusterModel) -> list[Line]:
 def _text(state: DashboardState, reader: Pager, width: int, height: int) -> Block:
     """A log, or what a command said."""
     current = state.page
-    head = details.lines(current.scope, state.shown, width) if current.scope.kind == "task" else []
-    drawn = text_view.draw(reader, width, height - len(head) - 1)
-    parts = [amounts.count(len(reader.lines), "line")]
+    head = (
+        details.detail_lines(current.scope, state.shown, width)
+        if current.scope.kind == "task"
+        else []
+    )
+    drawn = text_view.draw_text(reader, width, height - len(head) - 1)
+    parts = [amounts.format_count(len(reader.lines), "line")]
     if reader.sought:
-        parts.append(f"filter {clean(reader.sought)}")
+        parts.append(f"filter {sanitize(reader.sought)}")
     parts.append(reader.ended or ("following" if reader.top < 0 else "paused: f to follow"))
     title = "Log" if current.name == "log" else current.name.capitalize()
     lines = [*head, rule(title, " · ".join(filter(None, parts)), width), *drawn.lines]

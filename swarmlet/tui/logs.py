@@ -10,8 +10,8 @@ import trio.abc
 
 from swarmlet.api.log_lines import SYSTEM_ERROR
 from swarmlet.cli import log_lines, logs
-from swarmlet.cli.problems import ours
-from swarmlet.client import Client, segment
+from swarmlet.cli.problems import rewrite_docker_message
+from swarmlet.client import Client, quote_segment
 from swarmlet.errors import SwarmletError
 from swarmlet.tui import feed
 from swarmlet.tui.state import DashboardMessage, FollowLog, LinesReceived, PagerLine
@@ -28,23 +28,23 @@ _CONTROL_SEQUENCE: Final = re.compile(
 TaskNamer = Callable[[str, str], str]
 
 
-async def follow(
+async def follow_log(
     client: Client, effect: FollowLog, name: TaskNamer, send: trio.abc.SendChannel[DashboardMessage]
 ) -> None:
     """Hand on a log until it ends, and say why it did."""
 
     def use(source: logs.LogSource, pieces: Iterator[bytes]) -> None:
-        for lines in logs.lines_of(source, pieces):
+        for lines in logs.read_log_lines(source, pieces):
             batch = LinesReceived(effect.number, tuple(_pager_line(line, name) for line in lines))
             trio.from_thread.run(send.send, batch)
 
     try:
         source = await trio.to_thread.run_sync(_source, client, effect, abandon_on_cancel=True)
         query = {**logs.EVERYTHING, "follow": "1", "tail": str(TAIL)}
-        await feed.read(partial(_open, client, source, query), partial(use, source))
+        await feed.consume_stream(partial(_open, client, source, query), partial(use, source))
         end_message = "end of the log"
     except SwarmletError as error:
-        end_message = ours(error.message)
+        end_message = rewrite_docker_message(error.message)
     await send.send(LinesReceived(effect.number, (), end_message))
 
 
@@ -56,8 +56,12 @@ def _open(
 
 def _source(client: Client, effect: FollowLog) -> logs.LogSource:
     """Where the log is, and whether its containers have terminals."""
-    details = client.get(f"/{effect.kind}s/{segment(effect.id)}")
-    return logs.of_service(details) if effect.kind == "service" else logs.of_task(details)
+    details = client.get(f"/{effect.kind}s/{quote_segment(effect.id)}")
+    return (
+        logs.service_log_source(details)
+        if effect.kind == "service"
+        else logs.task_log_source(details)
+    )
 
 
 def _pager_line(line: log_lines.TaskLogLine, name: TaskNamer) -> PagerLine:

@@ -6,7 +6,7 @@ from typing import Final, assert_never
 from msgspec.structs import replace
 
 from swarmlet.tui import acting, browsing, going, keymap, pages, prompts, reading, typed
-from swarmlet.tui.cluster import ClusterModel, take
+from swarmlet.tui.cluster import ClusterModel, apply_board
 from swarmlet.tui.going import UpdateResult
 from swarmlet.tui.state import (
     VIEWS,
@@ -32,10 +32,10 @@ from swarmlet.tui.state import (
 _MOVES: Final = frozenset({"up", "down", "pgup", "pgdn", "first", "last"})
 
 
-def started(cluster: ClusterModel, view: str, *, readonly: bool) -> DashboardState:
+def init(cluster: ClusterModel, view: str, *, readonly: bool) -> DashboardState:
     """The state that the dashboard begins with."""
-    page = pages.view(view)
-    return going.settled(DashboardState(cluster=cluster, pages=(page,), readonly=readonly))
+    page = pages.view_page(view)
+    return going.refresh_state(DashboardState(cluster=cluster, pages=(page,), readonly=readonly))
 
 
 def update(state: DashboardState, message: DashboardMessage) -> UpdateResult:  # noqa: C901, PLR0911 - a case for each
@@ -59,18 +59,18 @@ def update(state: DashboardState, message: DashboardMessage) -> UpdateResult:  #
         case Rendered():
             return _on_drawn(state, message), ()
         case ActionFinished(text=text, ok=ok):
-            return going.noted(state, text, "good" if ok else "bad"), ()
+            return going.with_notice(state, text, "good" if ok else "bad"), ()
         case LinesReceived():
             return _read(state, message), ()
     assert_never(message)
 
 
 def _on_board(state: DashboardState, message: BoardReceived) -> DashboardState:
-    cluster = take(state.cluster, message.board)
+    cluster = apply_board(state.cluster, message.board)
     after = replace(state, cluster=cluster, heard=message.clock, clock=message.clock, lost=None)
     if not cluster.doubt:
         after = replace(after, hidden=False)
-    return after if state.frozen else going.settled(after)
+    return after if state.frozen else going.refresh_state(after)
 
 
 def _on_drawn(state: DashboardState, message: Rendered) -> DashboardState:
@@ -92,7 +92,7 @@ def _on_drawn(state: DashboardState, message: Rendered) -> DashboardState:
 def _read(state: DashboardState, message: LinesReceived) -> DashboardState:
     """More text, for a page that may be below others."""
     updated_pages = tuple(
-        replace(page, reader=reading.more(page.reader, message))
+        replace(page, reader=reading.append_lines(page.reader, message))
         if page.reader and page.reader.number == message.number
         else page
         for page in state.pages
@@ -102,9 +102,11 @@ def _read(state: DashboardState, message: LinesReceived) -> DashboardState:
 
 def _on_paste(state: DashboardState, text: str) -> DashboardState:
     if state.dialog and state.dialog.field:
-        field = typed.put(state.dialog.field, text)
+        field = typed.insert_text(state.dialog.field, text)
         return replace(state, dialog=replace(state.dialog, field=field, wrong=""))
-    return prompts.with_field(state, typed.put(state.field, text)) if state.prompt else state
+    return (
+        prompts.with_field(state, typed.insert_text(state.field, text)) if state.prompt else state
+    )
 
 
 def _on_click(state: DashboardState, message: RowClicked) -> UpdateResult:
@@ -116,7 +118,7 @@ def _on_click(state: DashboardState, message: RowClicked) -> UpdateResult:
     pane = focused.page.panes[message.pane]
     if is_focused and pane.look.at == message.row:
         return _on_key(focused, "enter")
-    return going.with_pane(focused, browsing.to(pane, message.row)), ()
+    return going.with_pane(focused, browsing.move_cursor_to(pane, message.row)), ()
 
 
 # -- keys ------------------------------------------------------------------------------------------
@@ -124,17 +126,17 @@ def _on_click(state: DashboardState, message: RowClicked) -> UpdateResult:
 
 def _on_key(state: DashboardState, key: str) -> UpdateResult:
     if state.dialog:
-        return prompts.answered(state, state.dialog, key)
+        return prompts.handle_dialog_key(state, state.dialog, key)
     if state.prompt:
-        return prompts.pressed(state, key)
+        return prompts.handle_prompt_key(state, key)
     dismiss_notice = state.notice is not None and state.notice.style != "bad"
     return _run_binding(replace(state, notice=None) if dismiss_notice else state, key)
 
 
 def _run_binding(state: DashboardState, key: str) -> UpdateResult:
     """What a key does on a page, by the table of keys."""
-    context = going.place(state)
-    bind = keymap.find(key, context, readonly=state.readonly)
+    context = going.key_context(state)
+    bind = keymap.find_binding(key, context, readonly=state.readonly)
     if bind is None:
         return state, ()
     if bind.act in _ACTS:
@@ -143,10 +145,10 @@ def _run_binding(state: DashboardState, key: str) -> UpdateResult:
         return _reader(state, bind.act), ()
     pane = state.page.panes[state.page.focus]
     if bind.act in _MOVES:
-        return going.with_pane(state, browsing.moved(pane, bind.act)), ()
+        return going.with_pane(state, browsing.move_cursor(pane, bind.act)), ()
     if bind.act in _PANE_ACTIONS:
-        return going.settled(going.with_pane(state, _PANE_ACTIONS[bind.act](pane))), ()
-    return acting.act(state, bind.act, pane.table, browsing.chosen(pane))
+        return going.refresh_state(going.with_pane(state, _PANE_ACTIONS[bind.act](pane))), ()
+    return acting.dispatch_action(state, bind.act, pane.table, browsing.selected_rows(pane))
 
 
 def _reader(state: DashboardState, action: str) -> DashboardState:
@@ -155,9 +157,9 @@ def _reader(state: DashboardState, action: str) -> DashboardState:
     if reader is None:
         return state
     if action in _MOVES:
-        reader = reading.moved(reader, action)
+        reader = reading.scroll(reader, action)
     elif action in ("left", "right"):
-        reader = reading.aside(reader, action)
+        reader = reading.scroll_sideways(reader, action)
     elif action == "follow":
         reader = replace(reader, top=reader.first if reader.top < 0 else -1)
     elif action == "times":
@@ -171,12 +173,12 @@ def _on_escape(state: DashboardState, _: str) -> UpdateResult:
     """Esc takes away what was added last: a filter, a panel, marks, a page."""
     if state.cluster.doubt and not state.hidden:
         return replace(state, hidden=True), ()
-    pane = going.pane(state)
+    pane = going.focused_pane(state)
     if pane and pane.look.marks:
         return going.with_pane(state, replace(pane, look=pane.look._replace(marks=frozenset()))), ()
-    if prompts.sought(state):
-        return prompts.seeking(state, ""), ()
-    return going.left(state)
+    if prompts.current_filter(state):
+        return prompts.with_filter(state, ""), ()
+    return going.pop_page(state)
 
 
 def _next_pane(state: DashboardState, _: str) -> UpdateResult:
@@ -187,28 +189,30 @@ def _next_pane(state: DashboardState, _: str) -> UpdateResult:
 
 def _freeze(state: DashboardState, _: str) -> UpdateResult:
     frozen = None if state.frozen else state.cluster
-    return going.settled(replace(state, frozen=frozen)), ()
+    return going.refresh_state(replace(state, frozen=frozen)), ()
 
 
 def _help(state: DashboardState, _: str) -> UpdateResult:
     if state.page.name == "keys":
-        return going.left(state)
-    return going.entered(state, pages.keys(going.place(state), readonly=state.readonly))
+        return going.pop_page(state)
+    return going.push_page(
+        state, pages.help_page(going.key_context(state), readonly=state.readonly)
+    )
 
 
 def _save(state: DashboardState, _: str) -> UpdateResult:
     page = state.page
     name = "-".join(filter(None, (page.name, page.title)))
-    return state, (SaveFile(name, reading.saved(page.reader) if page.reader else ""),)
+    return state, (SaveFile(name, reading.export_text(page.reader) if page.reader else ""),)
 
 
 _ACTS: Final[dict[str, Callable[[DashboardState, str], UpdateResult]]] = {
-    "view": lambda state, key: going.viewed(state, VIEWS[key]),
+    "view": lambda state, key: going.switch_view(state, VIEWS[key]),
     "leave": _on_escape,
     "pane": _next_pane,
     "freeze": _freeze,
-    "filter": lambda state, _: (prompts.opened(state, "/"), ()),
-    "command": lambda state, _: (prompts.opened(state, ":"), ()),
+    "filter": lambda state, _: (prompts.open_prompt(state, "/"), ()),
+    "command": lambda state, _: (prompts.open_prompt(state, ":"), ()),
     "help": _help,
     "save": _save,
     "redraw": lambda state, _: (state, (Redraw(),)),
@@ -217,8 +221,8 @@ _ACTS: Final[dict[str, Callable[[DashboardState, str], UpdateResult]]] = {
 }
 
 _PANE_ACTIONS: Final[dict[str, Callable[[Pane], Pane]]] = {
-    "mark": browsing.marked,
-    "sort": browsing.resorted,
+    "mark": browsing.toggle_mark,
+    "sort": browsing.cycle_sort,
     "reverse": lambda p: replace(p, look=p.look._replace(backwards=not p.look.backwards)),
     "wide": lambda p: replace(p, look=p.look._replace(wide=not p.look.wide)),
     "troubled": lambda p: replace(p, troubled=not p.troubled),

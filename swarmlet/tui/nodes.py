@@ -6,8 +6,8 @@ from typing import Final
 from swarmlet.model.board import NodeRow, ResourceUsage
 from swarmlet.tui import amounts
 from swarmlet.tui.cluster import NOTHING, ClusterModel, trend
-from swarmlet.tui.table import ColumnSpec, ListScope, TableSpec, figure
-from swarmlet.tui.text import Span, spark
+from swarmlet.tui.table import ColumnSpec, ListScope, TableSpec, numeric_column
+from swarmlet.tui.text import Span, sparkline
 
 TREND: Final = 10
 _PERIODS_PER_CELL: Final = 3
@@ -16,7 +16,7 @@ BUSY: Final = 0.75
 FULL: Final = 0.9
 
 
-def state(cluster: ClusterModel, row: NodeRow) -> Span:
+def node_state(cluster: ClusterModel, row: NodeRow) -> Span:
     """Whether it works, and whether it takes tasks."""
     if row.state != "ready":
         return Span(row.state, "bad" if row.state == "down" else "warn")
@@ -25,34 +25,35 @@ def state(cluster: ClusterModel, row: NodeRow) -> Span:
     return Span("paused", "warn") if row.availability == "pause" else Span("ready", "good")
 
 
-def role(_: ClusterModel, row: NodeRow) -> Span:
+def node_role(_: ClusterModel, row: NodeRow) -> Span:
     """Worker or manager; a star for the leader."""
     if row.manager and not row.reachable:
         return Span("manager, silent", "bad")
     return Span(f"{row.role}{' ★' if row.leader else ''}", "accent" if row.leader else "")
 
 
-def usage(cluster: ClusterModel, row: NodeRow) -> ResourceUsage:
+def node_usage(cluster: ClusterModel, row: NodeRow) -> ResourceUsage:
     """What the whole machine uses now."""
     return cluster.sample.nodes.get(row.id, NOTHING)
 
 
-def loaded(part: float, total: float) -> Span:
+def load_cell(part: float, total: float) -> Span:
     """A share, in the colour of how much that is."""
     if not total or not part:
         return Span("–", "dim")
     ratio = part / total
     return Span(
-        amounts.share(part, total), "bad" if ratio > FULL else "warn" if ratio > BUSY else ""
+        amounts.format_percent(part, total),
+        "bad" if ratio > FULL else "warn" if ratio > BUSY else "",
     )
 
 
 def _trend(cluster: ClusterModel, row: NodeRow) -> Span:
     values = trend(cluster, lambda p: p.nodes.get(row.id, NOTHING).cpu, TREND, _PERIODS_PER_CELL)
-    return Span(spark(values, row.nano_cpus), "busy")
+    return Span(sparkline(values, row.nano_cpus), "busy")
 
 
-def level(_: ClusterModel, row: NodeRow) -> str:
+def node_severity(_: ClusterModel, row: NodeRow) -> str:
     """``bad`` for a machine that is gone, ``warn`` for one that may be."""
     if row.state == "down" or (row.manager and not row.reachable):
         return "bad"
@@ -63,13 +64,13 @@ def _status_note(_: ClusterModel, row: NodeRow) -> str:
     return row.message if row.state != "ready" else ""
 
 
-def rows(cluster: ClusterModel, scope: ListScope) -> Sequence[NodeRow]:
+def node_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[NodeRow]:
     """Managers first, each by name."""
     del scope
     return sorted(cluster.nodes.values(), key=lambda row: (not row.manager, row.name))
 
 
-def labels(row: NodeRow) -> str:
+def format_labels(row: NodeRow) -> str:
     """``disk=ssd zone=a``."""
     return " ".join(f"{key}={value}" for key, value in sorted(row.labels.items()))
 
@@ -78,46 +79,46 @@ TABLE: Final[TableSpec] = TableSpec(
     name="nodes",
     columns=(
         ColumnSpec("NODE", lambda _, r: Span(r.name, "bold"), 10, 40),
-        ColumnSpec("ROLE", role, 9, 15, 5),
-        ColumnSpec("STATE", state, 8, 12, 1),
-        figure(
+        ColumnSpec("ROLE", node_role, 9, 15, 5),
+        ColumnSpec("STATE", node_state, 8, 12, 1),
+        numeric_column(
             "TASKS",
             lambda c, r: Span(str(c.crews.get(r.id, 0))),
             lambda c, r: c.crews.get(r.id, 0),
             rank=2,
         ),
-        figure(
+        numeric_column(
             "CPU",
-            lambda c, r: loaded(usage(c, r).cpu, r.nano_cpus),
-            lambda c, r: usage(c, r).cpu,
+            lambda c, r: load_cell(node_usage(c, r).cpu, r.nano_cpus),
+            lambda c, r: node_usage(c, r).cpu,
             rank=3,
         ),
         ColumnSpec("5 MIN", _trend, TREND, rank=7),
-        figure(
+        numeric_column(
             "MEM",
-            lambda c, r: loaded(usage(c, r).memory, r.memory),
-            lambda c, r: usage(c, r).memory,
+            lambda c, r: load_cell(node_usage(c, r).memory, r.memory),
+            lambda c, r: node_usage(c, r).memory,
             rank=3,
         ),
-        figure(
+        numeric_column(
             "IN",
-            lambda c, r: Span(amounts.amount(usage(c, r).received)),
-            lambda c, r: usage(c, r).received,
+            lambda c, r: Span(amounts.format_bytes(node_usage(c, r).received)),
+            lambda c, r: node_usage(c, r).received,
             rank=8,
         ),
-        figure(
+        numeric_column(
             "OUT",
-            lambda c, r: Span(amounts.amount(usage(c, r).sent)),
-            lambda c, r: usage(c, r).sent,
+            lambda c, r: Span(amounts.format_bytes(node_usage(c, r).sent)),
+            lambda c, r: node_usage(c, r).sent,
             rank=8,
         ),
         ColumnSpec("ADDRESS", lambda _, r: Span(r.addr), 11, 24, 9),
         ColumnSpec("ENGINE", lambda _, r: Span(r.engine, "dim"), 6, 12, 10),
-        ColumnSpec("LABELS", lambda _, r: Span(labels(r), "dim"), 8, 60, 11, wide=True),
+        ColumnSpec("LABELS", lambda _, r: Span(format_labels(r), "dim"), 8, 60, 11, wide=True),
     ),
-    rows=rows,
-    words=lambda _, r: f"{r.name} {r.role} {r.state} {r.availability} {r.addr} {labels(r)}",
-    level=level,
+    rows=node_rows,
+    words=lambda _, r: f"{r.name} {r.role} {r.state} {r.availability} {r.addr} {format_labels(r)}",
+    level=node_severity,
     note=_status_note,
     labels=lambda r: r.labels,
     empty="no nodes",

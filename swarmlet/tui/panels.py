@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from typing import Final
 
 from swarmlet.tui import actions
-from swarmlet.tui.frame import typed
+from swarmlet.tui.frame import input_line
 from swarmlet.tui.state import DashboardState, Dialog
-from swarmlet.tui.text import Line, Span, boxed, clean, laid_over, length
+from swarmlet.tui.text import Line, Span, boxed, line_width, overlay, sanitize
 
 #: Cells that a question takes at most.
 WIDEST: Final = 100
@@ -15,29 +15,32 @@ WIDEST: Final = 100
 SHOWN: Final = 3
 
 
-def over(state: DashboardState, screen: Sequence[Line]) -> list[Line]:
+def overlay_dialog(state: DashboardState, screen: Sequence[Line]) -> list[Line]:
     """A screen with the panel that is open, if there is one."""
     if state.dialog is None:
         return list(screen)
     width, height = state.size
     panel = _question(state.dialog, min(WIDEST, width - 4))
-    left, top = (width - length(panel[0])) // 2, max(0, (height - len(panel)) // 2)
-    return laid_over(screen, panel[:height], top, max(0, left))
+    left, top = (width - line_width(panel[0])) // 2, max(0, (height - len(panel)) // 2)
+    return overlay(screen, panel[:height], top, max(0, left))
 
 
 def _question(dialog: Dialog, width: int) -> list[Line]:
     definition = actions.ACTIONS[dialog.action]
     lines: list[Line] = [
-        (Span(clean(text), "warn" if text[:1] == "!" else ""),) for text in dialog.told
+        (Span(sanitize(text), "warn" if text[:1] == "!" else ""),) for text in dialog.told
     ]
     lines.append(())
     if dialog.field:
-        label = definition.prompt or f"Type {clean(actions.wanted(dialog))} to confirm"
-        lines.append((Span(f"{label}: "), *typed(dialog.field)))
+        label = (
+            definition.prompt or f"Type {sanitize(actions.confirmation_text(dialog))} to confirm"
+        )
+        lines.append((Span(f"{label}: "), *input_line(dialog.field)))
         lines.append((Span(dialog.wrong, "bad"),))
-    commands = actions.commands(dialog)
+    commands = actions.action_commands(dialog)
     lines += [
-        (Span(f"$ swarmlet {clean(shlex.join(command))}", "dim"),) for command in commands[:SHOWN]
+        (Span(f"$ swarmlet {sanitize(shlex.join(command))}", "dim"),)
+        for command in commands[:SHOWN]
     ]
     if len(commands) > SHOWN:
         lines.append((Span(f"  … and {len(commands) - SHOWN} more", "dim"),))
@@ -47,4 +50,4 @@ def _question(dialog: Dialog, width: int) -> list[Line]:
         Span("esc", "key"),
         Span(" cancel"),
     )
-    return boxed(actions.title(dialog), [*lines, (), keys], width)
+    return boxed(actions.dialog_title(dialog), [*lines, (), keys], width)

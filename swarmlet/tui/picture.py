@@ -10,13 +10,13 @@ from swarmlet.tui.text import Line
 from swarmlet.tui.theme import Theme
 
 
-def text(lines: Sequence[Line], theme: Theme) -> str:
+def to_text(lines: Sequence[Line], theme: Theme) -> str:
     """Lines without styles."""
     rows = ("".join(part for part, _ in theme.drawn(line)).rstrip() for line in lines)
     return "".join(f"{row}\n" for row in rows)
 
 
-def svg(lines: Sequence[Line], theme: Theme, *, title: str) -> str:
+def to_svg(lines: Sequence[Line], theme: Theme, *, title: str) -> str:
     """A picture of the lines."""
     width = max(sum(len(part) for part, _ in theme.drawn(line)) for line in lines)
     console = Console(

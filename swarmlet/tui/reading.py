@@ -14,7 +14,7 @@ KEPT: Final = 10_000
 ASIDE: Final = 20
 
 
-def more(reader: Pager, batch: LinesReceived) -> Pager:
+def append_lines(reader: Pager, batch: LinesReceived) -> Pager:
     """A reader with what came."""
     lines = (reader.lines + batch.lines)[-KEPT:]
     lost = len(reader.lines) + len(batch.lines) - len(lines)
@@ -24,17 +24,17 @@ def more(reader: Pager, batch: LinesReceived) -> Pager:
     return replace(reader, lines=lines, top=top, ended=end_message, speakers=sources)
 
 
-def visible(reader: Pager) -> Sequence[PagerLine]:
+def visible_lines(reader: Pager) -> Sequence[PagerLine]:
     """The lines that fit the filter."""
     if not reader.sought:
         return reader.lines
-    fits = filters.text(reader.sought)
+    fits = filters.text_filter(reader.sought)
     return [line for line in reader.lines if fits(f"{line.who} {line.text}")]
 
 
-def moved(reader: Pager, key: str) -> Pager:
+def scroll(reader: Pager, key: str) -> Pager:
     """A reader after a key that moves it."""
-    first, count, page = reader.first, len(visible(reader)), max(1, reader.height - 1)
+    first, count, page = reader.first, len(visible_lines(reader)), max(1, reader.height - 1)
     targets = {
         "up": first - 1,
         "down": first + 1,
@@ -47,15 +47,15 @@ def moved(reader: Pager, key: str) -> Pager:
     return replace(reader, top=-1 if top + reader.height >= count else top)
 
 
-def aside(reader: Pager, key: str) -> Pager:
+def scroll_sideways(reader: Pager, key: str) -> Pager:
     """A reader that shows what is further right, or left."""
     step = ASIDE if key == "right" else -ASIDE
     return replace(reader, left=max(0, reader.left + step))
 
 
-def saved(reader: Pager) -> str:
+def export_text(reader: Pager) -> str:
     """What a file with this text has."""
-    return "".join(f"{' '.join(filter(None, _parts(line)))}\n" for line in visible(reader))
+    return "".join(f"{' '.join(filter(None, _parts(line)))}\n" for line in visible_lines(reader))
 
 
 def _parts(line: PagerLine) -> Iterator[str]:

@@ -9,7 +9,7 @@ import click
 from swarmlet.cli import hosts
 from swarmlet.cli.app import App
 from swarmlet.cli.main import cli
-from swarmlet.cli.problems import from_click, ours
+from swarmlet.cli.problems import from_click, rewrite_docker_message
 from swarmlet.client import DaemonAddress, TlsAddress
 from swarmlet.errors import SwarmletError
 
@@ -46,7 +46,7 @@ class _CapturingApp(App):
         return False
 
 
-def run(path: DaemonAddress, command: Sequence[str]) -> CommandResult:
+def run_command(path: DaemonAddress, command: Sequence[str]) -> CommandResult:
     """Run a command in this thread."""
     listener = _CapturingApp(path)
     try:
@@ -61,11 +61,13 @@ def run(path: DaemonAddress, command: Sequence[str]) -> CommandResult:
 
 
 def _error_output(error: SwarmletError) -> CommandResult:
-    return CommandResult(" · ".join(filter(None, (ours(error.message), error.advice))), ok=False)
+    return CommandResult(
+        " · ".join(filter(None, (rewrite_docker_message(error.message), error.advice))), ok=False
+    )
 
 
-def argv(path: DaemonAddress, command: Sequence[str]) -> list[str]:
+def command_argv(path: DaemonAddress, command: Sequence[str]) -> list[str]:
     """The same as a process of its own, for what needs the terminal."""
-    host_args = ["-H", hosts.text(path)]
+    host_args = ["-H", hosts.format_host(path)]
     certs = ["--certs", str(path.certs)] if isinstance(path, TlsAddress) else []
     return [sys.executable, "-m", "swarmlet", *host_args, *certs, *command]

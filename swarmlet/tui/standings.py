@@ -32,7 +32,7 @@ class TaskSummary(msgspec.Struct, frozen=True, kw_only=True):
     legacy_health: HealthSummary = HealthSummary()
 
 
-def judge(tasks: Iterable[TaskRow], nodes: Mapping[str, str]) -> TaskSummary:
+def summarize_tasks(tasks: Iterable[TaskRow], nodes: Mapping[str, str]) -> TaskSummary:
     """The standing of one service from all its tasks; ``nodes`` are the names of nodes."""
 
     def slot_key(task: TaskRow) -> tuple[int, str]:
@@ -73,9 +73,9 @@ def _slot_error(slot: list[TaskRow]) -> str:
     newest = slot[0]
     if newest.state in ("running", "complete") or _is_stopped(newest):
         return ""
-    return newest.error or last_words(slot[1:])
+    return newest.error or first_error(slot[1:])
 
 
-def last_words(tasks: Iterable[TaskRow]) -> str:
+def first_error(tasks: Iterable[TaskRow]) -> str:
     """What the first of some tasks died of that did not end as it should; "" if all did."""
     return next((task.error or task.state for task in tasks if task.state in BROKEN), "")

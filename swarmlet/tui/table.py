@@ -39,7 +39,7 @@ class ColumnSpec(NamedTuple):
     high_first: bool = False
 
 
-def figure(
+def numeric_column(
     title: str,
     cell: Callable[[ClusterModel, Any], Span],
     key: Callable[[ClusterModel, Any], float],

@@ -25,65 +25,65 @@ Line = tuple[Span, ...]
 EMPTY: Final[Line] = ()
 
 
-def clean(text: str) -> str:
+def sanitize(text: str) -> str:
     """Text that is no more than text: what is not printable becomes a blank."""
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() else " " for c in text)
 
 
-def size(text: str) -> int:
+def display_width(text: str) -> int:
     """Cells that a text takes."""
     return len(text) if text.isascii() else cell_len(text)
 
 
-def cut(text: str, width: int) -> str:
+def truncate(text: str, width: int) -> str:
     """As much of a text as fits, with a mark where it was cut."""
-    text = clean(text)
-    if size(text) <= width:
+    text = sanitize(text)
+    if display_width(text) <= width:
         return text
     return set_cell_size(text, width - 1) + CUT if width > 0 else ""
 
 
-def fit(text: str, width: int, *, right: bool = False) -> str:
+def fit_text(text: str, width: int, *, right: bool = False) -> str:
     """A text in exactly so many cells."""
-    text = cut(text, width)
-    gap = " " * (width - size(text))
+    text = truncate(text, width)
+    gap = " " * (width - display_width(text))
     return gap + text if right else text + gap
 
 
-def length(line: Iterable[Span]) -> int:
+def line_width(line: Iterable[Span]) -> int:
     """Cells that a line takes."""
-    return sum(size(span.text) for span in line)
+    return sum(display_width(span.text) for span in line)
 
 
-def fill(line: Sequence[Span], width: int, *, style: str = "") -> Line:
+def fit_line(line: Sequence[Span], width: int, *, style: str = "") -> Line:
     """A line in exactly so many cells: the end is cut off, or filled."""
-    used_width = length(line)
+    used_width = line_width(line)
     if used_width <= width:
         return (
             (*line, Span(" " * (width - used_width), style)) if used_width < width else tuple(line)
         )
     spans: list[Span] = []
     for span in line:
-        span_width = size(span.text)
+        span_width = display_width(span.text)
         if span_width >= width:
-            spans.append(Span(cut(span.text, width), span.style))
+            spans.append(Span(truncate(span.text, width), span.style))
             break
         spans.append(span)
         width -= span_width
     return tuple(spans)
 
 
-def spread(left: Sequence[Span], right: Sequence[Span], width: int) -> Line:
+def justify(left: Sequence[Span], right: Sequence[Span], width: int) -> Line:
     """Two ends of a line. The left one is cut when both do not fit."""
-    rest = width - length(right)
+    rest = width - line_width(right)
     if rest <= 0:
-        return fill(right, width)
-    return (*fill(left, rest), *right)
+        return fit_line(right, width)
+    return (*fit_line(left, rest), *right)
 
 
-def beside(blocks: Sequence[tuple[Sequence[Line], int]], gap: int = 2) -> list[Line]:
+def join_columns(blocks: Sequence[tuple[Sequence[Line], int]], gap: int = 2) -> list[Line]:
     """Blocks of lines next to each other, each in its width."""
     height = max((len(lines) for lines, _ in blocks), default=0)
     result: list[Line] = []
@@ -92,43 +92,43 @@ def beside(blocks: Sequence[tuple[Sequence[Line], int]], gap: int = 2) -> list[L
         for lines, width in blocks:
             if line:
                 line.append(Span(" " * gap))
-            line += fill(lines[number] if number < len(lines) else EMPTY, width)
+            line += fit_line(lines[number] if number < len(lines) else EMPTY, width)
         result.append(tuple(line))
     return result
 
 
 def rule(title: str, note: str, width: int, *, style: str = "title") -> Line:
     """The head of a section: its title, a line, and what is to be said of all of it."""
-    left = (Span(f" {clean(title)} ", style),)
-    right = (Span(f" {clean(note)} ", "dim"), Span("─", "line")) if note else ()
-    rest = width - length(left) - length(right)
+    left = (Span(f" {sanitize(title)} ", style),)
+    right = (Span(f" {sanitize(note)} ", "dim"), Span("─", "line")) if note else ()
+    rest = width - line_width(left) - line_width(right)
     if rest < 0:
-        return fill(left, width)
+        return fit_line(left, width)
     return (*left, Span("─" * rest, "line"), *right)
 
 
 def boxed(title: str, lines: Sequence[Line], width: int, *, style: str = "title") -> list[Line]:
     """Lines in a frame that is ``width`` cells wide."""
     inner = width - 4
-    head = cut(title, inner - 2)
+    head = truncate(title, inner - 2)
     side = Span("│", "line")
-    line = Span(" " + "─" * (width - size(head) - 5) + "╮", "line")
+    line = Span(" " + "─" * (width - display_width(head) - 5) + "╮", "line")
     top = (Span("╭─ ", "line"), Span(head, style), line)
-    body = [(side, Span(" "), *fill(line, inner), Span(" "), side) for line in lines]
+    body = [(side, Span(" "), *fit_line(line, inner), Span(" "), side) for line in lines]
     return [top, *body, (Span("╰" + "─" * (width - 2) + "╯", "line"),)]
 
 
-def laid_over(screen: Sequence[Line], lines: Sequence[Line], top: int, left: int) -> list[Line]:
+def overlay(screen: Sequence[Line], lines: Sequence[Line], top: int, left: int) -> list[Line]:
     """A screen with a block of lines on it. What is under it keeps what shows of it."""
     result = list(screen)
     for number, line in enumerate(lines, top):
         if 0 <= number < len(result):
             background = result[number]
-            right = left + length(line)
+            right = left + line_width(line)
             result[number] = (
                 *_part(background, 0, left),
                 *line,
-                *_part(background, right, length(background)),
+                *_part(background, right, line_width(background)),
             )
     return result
 
@@ -138,10 +138,10 @@ def _part(line: Line, start: int, end: int) -> Line:
     spans: list[Span] = []
     column = 0
     for text, style in line:
-        if column + size(text) > start and column < end:
-            first, stop = max(0, start - column), min(size(text), end - column)
+        if column + display_width(text) > start and column < end:
+            first, stop = max(0, start - column), min(display_width(text), end - column)
             spans.append(Span(_cells(text, first, stop), style))
-        column += size(text)
+        column += display_width(text)
     return tuple(spans)
 
 
@@ -151,12 +151,12 @@ def _cells(text: str, start: int, end: int) -> str:
     head = set_cell_size(text, end)
     skipped = len(set_cell_size(text, start).rstrip()) if start else 0
     tail = head[skipped:]
-    while size(tail) > end - start:
+    while display_width(tail) > end - start:
         tail = tail[1:]
-    return " " * (end - start - size(tail)) + tail
+    return " " * (end - start - display_width(tail)) + tail
 
 
-def spark(values: Sequence[float], top: float) -> str:
+def sparkline(values: Sequence[float], top: float) -> str:
     """One cell a value, as high as it is against ``top``. Anything above nothing can be seen."""
     if top <= 0:
         return LEVELS[0] * len(values)

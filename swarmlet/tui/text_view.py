@@ -7,7 +7,7 @@ from rich.cells import chop_cells
 
 from swarmlet.tui import reading
 from swarmlet.tui.state import Pager, PagerLine
-from swarmlet.tui.text import Line, Span, clean, fit, size
+from swarmlet.tui.text import Line, Span, display_width, fit_text, sanitize
 
 #: Styles of speakers, in the order in which they begin to speak.
 VOICES: Final = ("voice1", "voice2", "voice3", "voice4", "voice5", "voice6")
@@ -23,11 +23,11 @@ class RenderedText(NamedTuple):
     number: int
 
 
-def draw(reader: Pager, width: int, height: int) -> RenderedText:
+def draw_text(reader: Pager, width: int, height: int) -> RenderedText:
     """As much of a text as fits: from its ``top`` on, or its end."""
-    visible = reading.visible(reader)
+    visible = reading.visible_lines(reader)
     styles = {source: VOICES[n % len(VOICES)] for n, source in enumerate(reader.speakers)}
-    names = min(NAME, max(map(size, reader.speakers), default=0))
+    names = min(NAME, max(map(display_width, reader.speakers), default=0))
     drawn: list[Line] = []
     if reader.top >= 0:
         count = 0
@@ -54,9 +54,9 @@ def _lines(
     if reader.times and line.time:
         head.append(Span(f"{line.time[11:23]} ", "dim"))
     if names:
-        head.append(Span(f"{fit(line.who, names)} │ ", source_style))
-    text_width = max(8, width - sum(size(span.text) for span in head) - 1)
-    text, style = clean(line.text), "warn" if line.err else ""
+        head.append(Span(f"{fit_text(line.who, names)} │ ", source_style))
+    text_width = max(8, width - sum(display_width(span.text) for span in head) - 1)
+    text, style = sanitize(line.text), "warn" if line.err else ""
     if not reader.wrap:
         yield (*head, Span(text[reader.left :], style))
         return

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from rich.color import ColorSystem
 from rich.style import Style
 
-from swarmlet.tui.text import LEVELS, Line, size
+from swarmlet.tui.text import LEVELS, Line, display_width
 
 COLOURS: Final = {
     "": "",
@@ -84,4 +84,4 @@ def to_ascii(text: str) -> str:
     """A text in as many cells, of ASCII only."""
     if text.isascii():
         return text
-    return "".join(c if c.isascii() else _ASCII.get(c, "?" * size(c)) for c in text)
+    return "".join(c if c.isascii() else _ASCII.get(c, "?" * display_width(c)) for c in text)

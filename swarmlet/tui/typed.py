@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.tui.text import clean
+from swarmlet.tui.text import sanitize
 
 
 class TextInput(msgspec.Struct, frozen=True):
@@ -42,13 +42,13 @@ _KEYS: Final[dict[str, Callable[[str, str], tuple[str, str]]]] = {
 }
 
 
-def put(field: TextInput, text: str) -> TextInput:
+def insert_text(field: TextInput, text: str) -> TextInput:
     """Text typed or pasted."""
-    return TextInput(field.before + clean(text), field.after)
+    return TextInput(field.before + sanitize(text), field.after)
 
 
-def press(field: TextInput, key: str) -> TextInput | None:
+def handle_edit_key(field: TextInput, key: str) -> TextInput | None:
     """The field after a key; None for one that is not for it."""
     if key in _KEYS:
         return TextInput(*_KEYS[key](field.before, field.after))
-    return put(field, key) if len(key) == 1 else None
+    return insert_text(field, key) if len(key) == 1 else None

@@ -7,13 +7,13 @@ import trio
 from swarmlet.api.server import Api
 from swarmlet.api.sockets import listening
 from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.tunnel import at_socket
+from swarmlet.engine.tunnel import unix_connector
 
 from tests.fakes.backend import FakeBackend
 
 
 async def main(engine: str, path: str) -> None:
-    api = Api(FakeBackend(works=True), EngineHttpClient(at_socket(engine)))
+    api = Api(FakeBackend(works=True), EngineHttpClient(unix_connector(engine)))
     with listening(Path(path)) as listener:
         sys.stdout.write("listening\n")
         sys.stdout.flush()

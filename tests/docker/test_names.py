@@ -35,7 +35,7 @@ def named_host(engine_host: EngineHost, tmp_path_factory: pytest.TempPathFactory
     """A resolver in the engine's namespace, that listens before the bridges are made."""
     assert engine_host.process is not None
     directory = tmp_path_factory.mktemp("names")
-    resolver_files.replace(directory / TABLE, resolver_files.encode(NAMES))
+    resolver_files.replace(directory / TABLE, resolver_files.encode_table(NAMES))
     (directory / "resolv.conf").write_text("nameserver 127.0.0.1\n")  # where nobody listens
     read_end, write_end = os.pipe()
     running = subprocess.Popen(

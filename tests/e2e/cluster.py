@@ -116,7 +116,7 @@ class Cluster:
     def processes(self, host: str, *words: str) -> list[int]:
         """Processes of a host, containers left out, whose command line has all of some words."""
         found: list[int] = []
-        for pid in sorted(cgroups.members(self._spot(host).processes_cgroup)):
+        for pid in sorted(cgroups.list_pids(self._spot(host).processes_cgroup)):
             with suppress(OSError):
                 line = Path(f"/proc/{pid}/cmdline").read_bytes().decode().split("\0")
                 found += [pid] if set(words) <= set(line) else []

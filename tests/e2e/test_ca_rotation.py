@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 from swarmlet.clock import Nanos, wall_clock
-from swarmlet.node.restoring import read
+from swarmlet.node.restoring import read_backup
 from swarmlet.security import ca
 from swarmlet.security.backups import open_state
 from swarmlet.security.identity import IdentityFiles
@@ -65,7 +65,7 @@ def test_a_cluster_that_was_off_while_its_certificates_expired_comes_back(
     secret, backup = tmp_path / "secret", tmp_path / "backup"
     secret.write_text("long enough")
     cluster.swarmlet("m1", "system", "backup", "--passphrase-file", str(secret), str(backup))
-    known = read(open_state(backup.read_bytes(), "long enough")).cluster
+    known = read_backup(open_state(backup.read_bytes(), "long enough")).cluster
     assert known is not None
     cluster.playground.stop_daemon(*cluster.hosts)
     for host in cluster.hosts:

@@ -77,7 +77,7 @@ def look(hosts: Cluster, host: str) -> Host:
     for kind, options in (("container", ("-a",)), ("volume", ())):
         found[kind] = sorted(hosts.engine(host, kind, "ls", *options, "-q").stdout.split())
     spot = playground.site.spot(host)
-    found["processes"] = sorted(_names(cgroups.members(spot.processes_cgroup)))
+    found["processes"] = sorted(_names(cgroups.list_pids(spot.processes_cgroup)))
     found["state"] = sorted(str(p.relative_to(spot.state_dir)) for p in spot.state_dir.rglob("*"))
     found["run"] = sorted(p.name for p in spot.run_dir.iterdir())
     return found

@@ -146,7 +146,7 @@ def test_a_frozen_host_stands_still_and_is_silent_until_it_continues(
     lab.run("w1", "docker", "run", "-d", "--name=job", "busybox:lab", "sleep", "1000")
 
     def states() -> set[str]:
-        found = cgroups.members(lab.site.spot("w1").cgroup)
+        found = cgroups.list_pids(lab.site.spot("w1").cgroup)
         return {Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] for pid in found}
 
     def still() -> bool:

@@ -33,7 +33,7 @@ from swarmlet.engine.attached import ATTACHED_LABEL
 from swarmlet.engine.doings import OwnEventFilter
 from swarmlet.engine.gate import EngineHttpClient
 from swarmlet.engine.networks import Endpoint
-from swarmlet.engine.tunnel import at_socket
+from swarmlet.engine.tunnel import unix_connector
 from swarmlet.errors import (
     EngineError,
     NoQuorum,
@@ -225,7 +225,7 @@ class FakeBackend:
         for watch in self._watches:
             watch.notify(change)
         for before, after in self.store.take_written():
-            self.told.tell(events.of(before, after, batch.at))
+            self.told.tell(events.object_event(before, after, batch.at))
         for outcome in outcomes:
             if outcome is not None:
                 raise_refusal(outcome)
@@ -257,7 +257,7 @@ class FakeBackend:
         raise NotASwarmManager(word)
 
     def state(self) -> Callable[[], bytes]:
-        return snapshot.freeze(self.view())
+        return snapshot.snapshot_store(self.view())
 
     def stale(self) -> str:
         return self.behind
@@ -311,7 +311,7 @@ class FakeBackend:
     async def engine_of(self, node_id: str) -> EngineHttpClient:
         if node_id in self.silent or self.engine_socket is None:
             raise Unavailable(f"node {node_id} is down")
-        return EngineHttpClient(at_socket(self.engine_socket))
+        return EngineHttpClient(unix_connector(self.engine_socket))
 
     async def propose(self, *commands: AnyCommand) -> None:
         self._need_quorum()
@@ -396,10 +396,10 @@ class FakeBackend:
 
     async def overlay(self, reference: str) -> NetworkRecord | None:
         found = find_network(self.store, reference)
-        return forwarding.network(found) if found else None
+        return forwarding.network_record(found) if found else None
 
     def publishing(self) -> list[ServiceRecord]:
-        records = [forwarding.service(one) for one in self.store.services()]
+        records = [forwarding.service_record(one) for one in self.store.services()]
         return [record for record in records if record is not None]
 
     @asynccontextmanager
@@ -497,7 +497,7 @@ class FakeBackend:
     def _complete(self, service: Service) -> None:
         status = service.update_status
         assert status is not None
-        done = updater.ended(status, self.now())
+        done = updater.final_status(status, self.now())
         self.apply(SetUpdateStatus(id=service.id, expect=service.version, update_status=done))
 
     def start(self, service: Service, slot: int = 1, node_id: str = "") -> Task:

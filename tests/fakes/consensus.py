@@ -21,7 +21,7 @@ from swarmlet.consensus.port import (
     ReadRequester,
     StateMachine,
 )
-from swarmlet.consensus.sessions import ClientSessions, ProposalResult, attempt
+from swarmlet.consensus.sessions import ClientSessions, ProposalResult, apply_command
 from swarmlet.errors import Damaged, FailedPrecondition, InvalidInput, SwarmletError
 
 
@@ -163,7 +163,7 @@ class MemoryConsensus:
 
     def _apply(self, command: bytes) -> ProposalResult:
         try:
-            return attempt(self._machine, self._applied, command)
+            return apply_command(self._machine, self._applied, command)
         except Damaged as exc:
             self._stopped = exc
             self.lose_leadership()

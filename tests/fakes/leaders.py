@@ -40,5 +40,5 @@ class Leaders(World):
 
     def new_leader(self) -> None:
         """It knows what is in the store, and nothing else."""
-        self.store = snapshot.thaw(snapshot.freeze(self.store)())
+        self.store = snapshot.restore_store(snapshot.snapshot_store(self.store)())
         self._crash_at = next(self._crashes, 0)

@@ -9,7 +9,7 @@ from swarmlet.clock import SECOND, Instant
 from swarmlet.control import enforcer, orchestrator, reaper, scheduler
 from swarmlet.control.decision import Decision
 from swarmlet.control.health import Steps
-from swarmlet.control.updater import rolled_back, updated
+from swarmlet.control.updater import with_new_spec, with_previous_spec
 from swarmlet.model.networks import Ipam, IpamConfig, NetworkSpec
 from swarmlet.model.objects import (
     Cluster,
@@ -305,13 +305,13 @@ class World:
     def update(self, service: Service) -> None:
         """Update a service as the API does."""
         old = self.found(service.id)
-        new = updated(old, service.spec, self.store, self.now)
+        new = with_new_spec(old, service.spec, self.store, self.now)
         self.ok(PutService(service=new, expect=old.version))
 
     def roll_back(self, service_id: str = "web") -> None:
         """Go back to the previous spec as the API does."""
         old = self.found(service_id)
-        self.ok(PutService(service=rolled_back(old, self.now), expect=old.version))
+        self.ok(PutService(service=with_previous_spec(old, self.now), expect=old.version))
 
     def found(self, service_id: str = "web") -> Service:
         service = self.store.service(service_id)

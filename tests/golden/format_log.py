@@ -37,7 +37,7 @@ entries = st.tuples(instants, st.lists(commands, min_size=1, max_size=6).map(tup
 
 def digest(store: Store, outcomes: list[Outcome]) -> bytes:
     """Of the state, and of what a proposer was told."""
-    held = snapshot.freeze(store)() + encode_outcomes(outcomes)
+    held = snapshot.snapshot_store(store)() + encode_outcomes(outcomes)
     return hashlib.sha256(held).digest()[:8]
 
 

@@ -96,16 +96,18 @@ def test_every_recorded_service_spec_goes_out_as_it_came_in() -> None:
     specs = [s[key] for s in recorded("services") for key in ("Spec", "PreviousSpec") if key in s]
     checked = 0
     for spec in distinct(iter(specs)):
-        decoded = shapes.accepted(bodies.decode(msgspec.json.encode(spec), ServiceSpec))
-        assert wire(shapes.service_spec(decoded)) == spec
+        decoded = shapes.strip_client_defaults(
+            bodies.decode_body(msgspec.json.encode(spec), ServiceSpec)
+        )
+        assert wire(shapes.service_spec_to_json(decoded)) == spec
         checked += 1
     assert checked > 10
 
 
 def test_every_recorded_task_spec_goes_out_as_it_came_in() -> None:
     for spec in distinct(task["Spec"] for task in recorded("tasks")):
-        decoded = bodies.decode(msgspec.json.encode(spec), TaskSpec)
-        task = shapes.task(a_task(spec=decoded), Store())
+        decoded = bodies.decode_body(msgspec.json.encode(spec), TaskSpec)
+        task = shapes.task_to_json(a_task(spec=decoded), Store())
         assert wire(task["Spec"]) == spec
 
 
@@ -131,14 +133,14 @@ def a_task(*, spec: TaskSpec, **fields: Json) -> Task:
 def test_every_recorded_secret_and_config_goes_out_as_it_came_in() -> None:
     checked = 0
     for body in distinct(recorded("secrets")):
-        spec = bodies.decode(msgspec.json.encode(body["Spec"]), SecretSpec)
-        shaped = wire(shapes.file(Secret(id=body["ID"], spec=spec, data=b"hidden")))
+        spec = bodies.decode_body(msgspec.json.encode(body["Spec"]), SecretSpec)
+        shaped = wire(shapes.file_to_json(Secret(id=body["ID"], spec=spec, data=b"hidden")))
         assert (shaped["Spec"], form(shaped)) == (body["Spec"], form(body))
         checked += 1
     for body in distinct(recorded("configs")):
-        spec_of_config = bodies.decode(msgspec.json.encode(body["Spec"]), ConfigSpec)
+        spec_of_config = bodies.decode_body(msgspec.json.encode(body["Spec"]), ConfigSpec)
         data = base64.b64decode(body["Spec"]["Data"])
-        shaped = wire(shapes.file(Config(id=body["ID"], spec=spec_of_config, data=data)))
+        shaped = wire(shapes.file_to_json(Config(id=body["ID"], spec=spec_of_config, data=data)))
         assert (shaped["Spec"], form(shaped)) == (body["Spec"], form(body))
         checked += 1
     assert checked > 2
@@ -178,7 +180,7 @@ def with_network() -> Store:
 
 def test_a_network_has_the_recorded_form() -> None:
     for real in (n for n in recorded("networks") if n["Name"] == "ov"):
-        shaped = network_shapes.network(a_network())
+        shaped = network_shapes.network_to_json(a_network())
         del real["Options"][VXLAN]
         real["Containers"] = None  # one recording is of a node with a task in it
         real.pop("Peers", None)
@@ -191,29 +193,32 @@ def test_a_task_has_the_recorded_form() -> None:
         for task in recorded("tasks")
         if "NetworksAttachments" in task and "ContainerStatus" in task["Status"]
     )
-    spec = bodies.decode(msgspec.json.encode(real["Spec"]), TaskSpec)
+    spec = bodies.decode_body(msgspec.json.encode(real["Spec"]), TaskSpec)
     del real["NetworksAttachments"][0]["Network"]["DriverState"]["Options"][VXLAN]
     task = a_task(spec=spec, slot=1, node_id="n", attachments=(Attachment("n1", "10.80.0.8"),))
-    assert form(shapes.task(task, with_network())) == form(real)
+    assert form(shapes.task_to_json(task, with_network())) == form(real)
 
 
 def test_a_service_under_update_has_the_recorded_form() -> None:
     real = one("services", "UpdateStatus", "PreviousSpec")
     spec, previous = (
-        bodies.decode(msgspec.json.encode(real[key]), ServiceSpec)
+        bodies.decode_body(msgspec.json.encode(real[key]), ServiceSpec)
         for key in ("Spec", "PreviousSpec")
     )
     service = Service(
         id="s",
-        spec=shapes.accepted(spec),
-        previous_spec=shapes.accepted(previous),
+        spec=shapes.strip_client_defaults(spec),
+        previous_spec=shapes.strip_client_defaults(previous),
         attachments=(Attachment("n1", "10.80.0.6"),),
         update_status=UpdateStatus(
             state=UpdateState.UPDATING, started_at=Instant(1), message="update in progress"
         ),
     )
-    assert form(shapes.service(service, with_network())) == form(real)
-    assert shapes.service(service, Store())["UpdateStatus"].keys() == real["UpdateStatus"].keys()
+    assert form(shapes.service_to_json(service, with_network())) == form(real)
+    assert (
+        shapes.service_to_json(service, Store())["UpdateStatus"].keys()
+        == real["UpdateStatus"].keys()
+    )
 
 
 def test_a_job_and_its_tasks_have_the_recorded_form() -> None:
@@ -221,16 +226,20 @@ def test_a_job_and_its_tasks_have_the_recorded_form() -> None:
     service, task = one("services", "JobStatus"), one("tasks", "JobIteration", "Slot", "NodeID")
     job = Service(
         id="j",
-        spec=shapes.accepted(bodies.decode(msgspec.json.encode(service["Spec"]), ServiceSpec)),
+        spec=shapes.strip_client_defaults(
+            bodies.decode_body(msgspec.json.encode(service["Spec"]), ServiceSpec)
+        ),
         job_status=JobStatus(began_at=Instant(1)),
     )
-    shown = shapes.service(job, Store())
+    shown = shapes.service_to_json(job, Store())
     service["Endpoint"] = shown["Endpoint"]  # recorded before it had one
     assert form(shown) == form(service)
     assert shown["JobStatus"]["JobIteration"] == {}
-    spec = bodies.decode(msgspec.json.encode(task["Spec"]), TaskSpec)
+    spec = bodies.decode_body(msgspec.json.encode(task["Spec"]), TaskSpec)
     second, first = (
-        wire(shapes.task(a_task(spec=spec, slot=slot, node_id="n", job_iteration=0), Store()))
+        wire(
+            shapes.task_to_json(a_task(spec=spec, slot=slot, node_id="n", job_iteration=0), Store())
+        )
         for slot in (2, 1)
     )
     assert {key: type(value).__name__ for key, value in second.items()} == {
@@ -252,7 +261,7 @@ def test_every_recorded_state_of_an_update_has_its_form_and_words() -> None:
             message=real["Message"],
         )
         one = Service(id="s", spec=ServiceSpec(), update_status=status)
-        shown = shapes.service(one, Store())
+        shown = shapes.service_to_json(one, Store())
         assert form(shown["UpdateStatus"]) == form(real)
         assert bool(ended) == (not status.state.in_progress)
         seen.add((real["State"], real["Message"]))
@@ -272,8 +281,8 @@ def test_insert_defaults_fills_what_the_engine_fills() -> None:
     del given["UpdateConfig"], given["RollbackConfig"]
     del given["TaskTemplate"]["RestartPolicy"]
     del given["TaskTemplate"]["ContainerSpec"]["StopGracePeriod"]
-    spec = shapes.accepted(bodies.decode(msgspec.json.encode(given), ServiceSpec))
-    assert wire(shapes.service_spec(spec, with_defaults=True)) == real
+    spec = shapes.strip_client_defaults(bodies.decode_body(msgspec.json.encode(given), ServiceSpec))
+    assert wire(shapes.service_spec_to_json(spec, with_defaults=True)) == real
 
 
 def a_cluster(real: Json) -> Cluster:
@@ -281,7 +290,7 @@ def a_cluster(real: Json) -> Cluster:
         id="c",
         created_at=Instant(1),
         updated_at=Instant(2),
-        spec=bodies.decode(msgspec.json.encode(real["Spec"]), ClusterSpec),
+        spec=bodies.decode_body(msgspec.json.encode(real["Spec"]), ClusterSpec),
         root_ca=RootCa(cert=real["TLSInfo"]["TrustRoot"], key=""),
         tokens=JoinTokens(worker="w", manager="m"),
     )
@@ -289,7 +298,7 @@ def a_cluster(real: Json) -> Cluster:
 
 def test_the_swarm_has_the_recorded_form_and_settings() -> None:
     real = one("swarm", "JoinTokens")
-    shown = shapes.swarm(a_cluster(real))
+    shown = shapes.swarm_to_json(a_cluster(real))
     assert form(shown) == form(real)
     assert shown["Spec"] == real["Spec"]
     assert shown["TLSInfo"] == real["TLSInfo"]
@@ -316,8 +325,10 @@ def test_a_manager_has_the_recorded_form() -> None:
     )
     cluster = a_cluster(one("swarm", "JoinTokens"))
     health = {"n": ManagerHealth(leader=True, reachable=True)}
-    assert form(shapes.node(node, cluster, health)) == form(real)
-    follower = shapes.node(node, cluster, {"n": ManagerHealth(leader=False, reachable=False)})
+    assert form(shapes.node_to_json(node, cluster, health)) == form(real)
+    follower = shapes.node_to_json(
+        node, cluster, {"n": ManagerHealth(leader=False, reachable=False)}
+    )
     assert follower["ManagerStatus"] == {
         "Reachability": "unreachable",
         "Addr": "10.66.0.2:2377",
@@ -332,9 +343,9 @@ def test_the_swarm_section_of_info_has_the_recorded_form() -> None:
     local = LocalState(
         state="active", node_id="n", node_addr="a", role=Role.MANAGER, managers=(("n", "a:1"),)
     )
-    assert form(shapes.swarm_info(local, store)) == form(real)
+    assert form(shapes.swarm_info_to_json(local, store)) == form(real)
     away = next(i["Swarm"] for i in recorded("info") if not i["Swarm"]["ControlAvailable"])
-    assert shapes.swarm_info(LocalState(state="inactive"), None) == away
+    assert shapes.swarm_info_to_json(LocalState(state="inactive"), None) == away
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ import pytest
 import trio
 from swarmlet.api.server import Api
 from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.tunnel import at_socket
+from swarmlet.engine.tunnel import unix_connector
 
 from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import FakeEngine, Visit, fake_engine
@@ -189,7 +189,9 @@ async def replay(folder: Path) -> dict[str, list[str]]:
     async with fake_engine(folder / "engine.sock") as engine:
         passes_on(engine)
         client = Replay(
-            Api(FakeBackend(active=False, works=True), EngineHttpClient(at_socket(engine.path)))
+            Api(
+                FakeBackend(active=False, works=True), EngineHttpClient(unix_connector(engine.path))
+            )
         )
         for name in sorted(path.stem for path in TRACES.glob("*.jsonl")):
             await client.prepare(name)

@@ -3,7 +3,7 @@
 import pytest
 from scripts.benchmarks.hollow import scenarios
 from scripts.benchmarks.hollow.cluster import HollowCluster
-from swarmlet.client import filters
+from swarmlet.client import encode_filters
 from swarmlet.model.defaults import DOWN_LABEL
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
@@ -12,7 +12,7 @@ SIZE = scenarios.ClusterSize(nodes=12, tasks=24)
 
 
 def running_tasks(cluster: HollowCluster) -> set[str]:
-    tasks = cluster.api.get("/tasks", filters(**{"desired-state": ["running"]}))
+    tasks = cluster.api.get("/tasks", encode_filters(**{"desired-state": ["running"]}))
     return {task["ID"] for task in tasks if task["Status"]["State"] == "running"}
 
 

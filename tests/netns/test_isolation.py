@@ -5,7 +5,7 @@ import struct
 import time
 
 import pytest
-from swarmlet.net.numbers import VNI, bridge_name, mac
+from swarmlet.net.numbers import VNI, bridge_name, vtep_mac
 
 from tests.netns.rig import Lan, Namespace, connect, eventually, tcp, udp
 
@@ -182,7 +182,7 @@ def speak(place: Namespace, frame: bytes) -> None:
 
 def vxlan(*, source: str, to: str, entry: int, vni: int = VNI) -> bytes:
     """A datagram in IP, in a frame from node 2 to node ``entry``, in VXLAN."""
-    frame = bytes.fromhex((mac(entry) + mac(2)).replace(":", "")) + b"\x08\x00"
+    frame = bytes.fromhex((vtep_mac(entry) + vtep_mac(2)).replace(":", "")) + b"\x08\x00"
     return struct.pack("!II", 0x08000000, vni << 8) + frame + datagram(source=source, to=to)
 
 

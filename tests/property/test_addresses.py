@@ -65,7 +65,7 @@ def test_an_address_has_one_owner_and_no_address_leaks(log: Log) -> None:
             data = encode((resolved(store, command),), at)
             fsm.apply(store, decode(data), store.index + 1)
             check(store)
-        store = snapshot.thaw(snapshot.freeze(store)())
+        store = snapshot.restore_store(snapshot.snapshot_store(store)())
         check(store)
 
 

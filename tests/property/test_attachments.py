@@ -10,7 +10,7 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from swarmlet.agent.counterparts import differences, identify
+from swarmlet.agent.counterparts import diff_attachments, resolve_container_id
 from swarmlet.control import forwarding
 from swarmlet.engine.attached import PlainContainer
 from swarmlet.model.forwarding import Attachment, TaskRecord
@@ -61,7 +61,7 @@ class Cluster:
 
     def records(self, node: str) -> dict[str, TaskRecord]:
         found = self.store.containers_on_node(node)
-        return {c.id: r for c in found if (r := forwarding.container(self.store, c))}
+        return {c.id: r for c in found if (r := forwarding.container_record(self.store, c))}
 
     def fresh(self) -> str:
         self._count += 1
@@ -85,7 +85,7 @@ class Cluster:
                 self._put(node, self.engines[node][created], [network])
 
     def connect(self, node: str, one: PlainContainer, network: str, *, dies: int) -> None:
-        ident = identify(self.records(node), one.label, one.container_id)
+        ident = resolve_container_id(self.records(node), one.label, one.container_id)
         wanted = AttachedContainer(
             id=ident,
             node_id=node,
@@ -100,7 +100,7 @@ class Cluster:
 
     def _put(self, node: str, one: PlainContainer, networks: list[str]) -> None:
         """The engine puts a container where the cluster has a place for it."""
-        ident = identify(self.records(node), one.label, one.container_id)
+        ident = resolve_container_id(self.records(node), one.label, one.container_id)
         container = self.store.container(ident)
         assert container is not None
         places = {a.network_id: a.address for a in container.attachments}
@@ -111,7 +111,7 @@ class Cluster:
     def compare(self, node: str) -> bool:
         """What the node's agent does; whether all was as it should be."""
         engine, right = self.engines[node], self.right(node)
-        known = differences(self.records(node), engine.values(), NETWORKS, busy=())
+        known = diff_attachments(self.records(node), engine.values(), NETWORKS, busy=())
         for intruder in known.intruders:
             one = engine[intruder.container_id]
             places = {n: a for n, a in one.places.items() if n != intruder.network}

@@ -87,7 +87,9 @@ class Swarm:
             member.answer = self.certified()
 
     def due_for(self, name: str) -> bool:
-        return ca.credentials(*self.members[name].held) != ca_rotation.due(self.cluster)
+        return ca.credentials(*self.members[name].held) != ca_rotation.desired_credentials(
+            self.cluster
+        )
 
     def renew_anyway(self, name: str) -> None:
         """A certificate may also run out."""
@@ -141,7 +143,7 @@ class Swarm:
         self._request(CaConfig(signing_ca_cert=root.cert, signing_ca_key=root.key))
 
     def _request(self, config: CaConfig) -> None:
-        self.cluster = ca_rotation.requested(self.cluster, ClusterSpec(ca_config=config), NOW)
+        self.cluster = ca_rotation.apply_ca_config(self.cluster, ClusterSpec(ca_config=config), NOW)
 
     def check(self) -> None:
         for name, member in self.members.items():

@@ -46,15 +46,15 @@ class Member:
             batch = decode(data)
             assert batch.format <= self.reads, "this member would stop"
             if self.reads < FORMAT:
-                batch = Batch(batch.format, batch.at, formats.as_of(batch.commands, self.reads))
+                batch = Batch(batch.format, batch.at, formats.downgrade(batch.commands, self.reads))
             fsm.apply(self.store, batch, self.applied)
 
     def restart(self, *, upgraded: bool) -> None:
         """Begin again from the own snapshot, perhaps with the other release."""
-        state = snapshot.freeze(self.store)()
+        state = snapshot.snapshot_store(self.store)()
         self.reads = FORMAT if upgraded else FIRST
         assert msgspec.msgpack.decode(state)[0] <= self.reads, "this member would stop"
-        self.store = snapshot.thaw(state)
+        self.store = snapshot.restore_store(state)
 
     def propose(self, log: list[bytes], wish: AnyCommand) -> None:
         """Write a command as this release does, perhaps knowing less than the log holds."""
@@ -88,7 +88,7 @@ class Managers:
         leader = self.members[name]
         leader.apply(self.log)
         reads = {other: self.members[other].reads for other in heard}
-        level = formats.readable(leader.store.nodes(), reads)
+        level = formats.common_format(leader.store.nodes(), reads)
         if leader.reads == FORMAT and level > leader.store.format:
             self.log.append(encode((), START, level))
 
@@ -127,7 +127,7 @@ def test_managers_of_two_releases_hold_the_same_bytes(
         elif what == "upgrade" or not managers.is_raised():
             member.restart(upgraded=what == "upgrade")
     managers.catch_up()
-    assert len({snapshot.freeze(one.store)() for one in managers.members.values()}) == 1
+    assert len({snapshot.snapshot_store(one.store)() for one in managers.members.values()}) == 1
 
     for member in managers.members.values():
         member.restart(upgraded=True)
@@ -136,13 +136,13 @@ def test_managers_of_two_releases_hold_the_same_bytes(
     managers.members["m2"].propose(managers.log, last)
     managers.catch_up()
     assert decode(managers.log[-1]).format == FORMAT
-    assert len({snapshot.freeze(one.store)() for one in managers.members.values()}) == 1
+    assert len({snapshot.snapshot_store(one.store)() for one in managers.members.values()}) == 1
 
 
 def test_a_manager_that_is_away_holds_the_format_back() -> None:
     """It may come back with any release; a worker has no log to read."""
     managers = [replace(a_node(name), role=Role.MANAGER) for name in NAMES]
     nodes = [*managers, a_node("w1")]
-    assert formats.readable(nodes, {"m1": 7, "m2": 6, "m3": 9, "w1": 5}) == 6
-    assert formats.readable(nodes, {"m1": 7, "m2": 6}) == FIRST
-    assert formats.readable([], {}) == FIRST
+    assert formats.common_format(nodes, {"m1": 7, "m2": 6, "m3": 9, "w1": 5}) == 6
+    assert formats.common_format(nodes, {"m1": 7, "m2": 6}) == FIRST
+    assert formats.common_format([], {}) == FIRST

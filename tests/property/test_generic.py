@@ -5,7 +5,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.control.decision import Decision
-from swarmlet.model.generic import amounts, names
+from swarmlet.model.generic import count_by_kind, named_resources
 from swarmlet.model.objects import TaskState
 from swarmlet.state.store import StoreView
 
@@ -20,13 +20,13 @@ def check(store: StoreView) -> None:
     for node in store.nodes():
         living = [t for t in store.tasks_on_node(node.id) if not t.status.state.ended]
         held = [t.generic_resources for t in living]
-        holders = Counter(one for resources in held for one in names(resources))
+        holders = Counter(one for resources in held for one in named_resources(resources))
         assert max(holders.values(), default=1) == 1
-        assert sum(amounts(resources).get("ssd", 0) for resources in held) <= SSDS
+        assert sum(count_by_kind(resources).get("ssd", 0) for resources in held) <= SSDS
     for task in store.tasks():
         if task.status.state >= TaskState.ASSIGNED and task.node_id:
-            wanted = amounts(task.spec.reservations.generic_resources)
-            assert amounts(task.generic_resources) == wanted
+            wanted = count_by_kind(task.spec.reservations.generic_resources)
+            assert count_by_kind(task.generic_resources) == wanted
 
 
 def act(world: World, late: list[Decision], what: str, number: int) -> None:

@@ -6,10 +6,10 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from swarmlet.api import board_rows, service_status, shapes
 from swarmlet.api.legacy_health import health_of
-from swarmlet.api.streaming import joined
+from swarmlet.api.streaming import join_fragments
 from swarmlet.cli import services
-from swarmlet.cli.convergence import standing
-from swarmlet.cli.why import told
+from swarmlet.cli.convergence import parse_progress
+from swarmlet.cli.why import explanation_lines
 from swarmlet.clock import SECOND
 from swarmlet.control import health
 from swarmlet.control.health import ServiceState
@@ -98,34 +98,34 @@ def legacy_health(world: World, shown: dict) -> dict:
     up_to_date = filter(TaskTemplate(store, world.found()).fits, tasks)
     return health_of(
         shown,
-        [shapes.node(node, None, {}) for node in store.nodes()],
-        [shapes.task(task, store) for task in up_to_date],
-        [shapes.task(task, store) for task in tasks],
+        [shapes.node_to_json(node, None, {}) for node in store.nodes()],
+        [shapes.task_to_json(task, store) for task in up_to_date],
+        [shapes.task_to_json(task, store) for task in tasks],
     )
 
 
 def compare(world: World) -> None:
     service = world.found()
-    shown = shapes.service(service, world.store)
-    shown["ServiceStatus"] = result_of(service_status.counts(service, world.store))
-    document = service_status.document(service, world.store, detailed=False)
-    shown["Health"] = msgspec.json.decode(joined(document))
-    now = standing(shown)
-    row = board_rows.service(service, result_of(health.judge(world.store, service)))
+    shown = shapes.service_to_json(service, world.store)
+    shown["ServiceStatus"] = result_of(service_status.task_counts_to_json(service, world.store))
+    document = service_status.health_to_json(service, world.store, detailed=False)
+    shown["Health"] = msgspec.json.decode(join_fragments(document))
+    now = parse_progress(shown)
+    row = board_rows.service_row(service, result_of(health.evaluate_health(world.store, service)))
     no_tasks = ClusterModel()  # the dashboard needs none for its answer
-    assert (now.running, now.wanted) == (dashboard.done(no_tasks, row), row.wanted)
+    assert (now.running, now.wanted) == (dashboard.ready_count(no_tasks, row), row.wanted)
     if not row.update:
         assert dashboard.has_all_tasks(no_tasks, row) == now.converged or now.failed
         reasons = [] if now.running >= now.wanted else [trouble.words for trouble in now.troubles]
-        assert dashboard.note(no_tasks, row) in (reasons or [""])
+        assert dashboard.service_note(no_tasks, row) in (reasons or [""])
     legacy = legacy_health(world, shown)
     for key in ("State", "RunningTasks", "DesiredTasks", "CompletedTasks", "OtherTasks"):
         assert legacy[key] == shown["Health"][key]
-    listed = services.replicas(shown)
+    listed = services.format_replicas(shown)
     assert f"{now.running}/{now.wanted}" in listed
-    lines = told(now, shown)
+    lines = explanation_lines(now, shown)
     assert now.count in lines[0] or (now.wanted == 0 and not now.endings)
-    state = result_of(health.judge(world.store, service)).state
+    state = result_of(health.evaluate_health(world.store, service)).state
     if state is ServiceState.RUNNING and not service.spec.is_job:
         assert now.converged
         assert now.running == now.wanted

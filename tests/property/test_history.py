@@ -28,7 +28,7 @@ def test_the_latest_changes_are_kept_as_they_were_within_bounds(changes: list[in
     assert len(kept) == min(len(changes), history.KEPT)
     assert sum(len(one.before or b"") for one in kept) <= history.SPEC_BYTES
     known = True
-    for number, step in enumerate(history.steps(world.store, world.found())):
+    for number, step in enumerate(history.spec_changes(world.store, world.found())):
         assert step.revision.version == len(changes) - number
         assert step.created == (step.revision.version == 1)
         assert step.after in ((specs[-1 - number],) if known else (None,))

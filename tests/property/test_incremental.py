@@ -30,7 +30,7 @@ class SteppedWorld(World):
 
     def catch_up(self) -> None:
         backlog: ChangeSet = self.store.take_change()
-        while part := dirty.take_part(self.store, backlog, LIMIT):
+        while part := dirty.take_batch(self.store, backlog, LIMIT):
             for cache in (self.services, self.unlimited, self.queue):
                 cache.update(self.store, part)
 

@@ -3,7 +3,13 @@
 import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.agent.lifecycle import ActionFailure, LifecycleStep, ObservedTask, TaskAction, step
+from swarmlet.agent.lifecycle import (
+    ActionFailure,
+    LifecycleStep,
+    ObservedTask,
+    TaskAction,
+    next_step,
+)
 from swarmlet.clock import Instant
 from swarmlet.engine.convert import Container
 from swarmlet.model.objects import TaskState, TaskStatus
@@ -85,7 +91,7 @@ def settle(task: Assignment, known: ObservedTask) -> tuple[ObservedTask, list[Li
     """Step until nothing more happens; fails when that takes too long."""
     steps: list[LifecycleStep] = []
     for _ in range(ENOUGH):
-        decided = step(task, known, NOW)
+        decided = next_step(task, known, NOW)
         steps.append(decided)
         if decided.status is not None:
             known = msgspec.structs.replace(known, status=decided.status)
@@ -109,7 +115,7 @@ def test_deciding_again_after_the_end_changes_nothing(
     task: Assignment, before: ObservedTask
 ) -> None:
     after, _ = settle(task, before)
-    assert step(task, after, NOW) == LifecycleStep(TaskAction.WAIT)
+    assert next_step(task, after, NOW) == LifecycleStep(TaskAction.WAIT)
 
 
 @given(known, st.booleans())
@@ -184,7 +190,7 @@ def test_a_daemon_that_restarts_anywhere_reaches_the_same_end(
     whole, _ = settle(task, before)
     lost = before
     for _ in range(interrupted):
-        decided = step(task, lost, NOW)
+        decided = next_step(task, lost, NOW)
         lost = engine_does(decided.action, lost)
         if decided.status is not None:
             lost = msgspec.structs.replace(lost, status=decided.status)

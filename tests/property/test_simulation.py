@@ -65,7 +65,7 @@ class Sim(World):
 
     def new_leader(self) -> None:
         """All that a new leader has is the replicated state."""
-        self.store = snapshot.thaw(snapshot.freeze(self.store)())
+        self.store = snapshot.restore_store(snapshot.snapshot_store(self.store)())
         self.load = NodeSet()
 
     def check(self) -> None:

@@ -71,18 +71,18 @@ def test_two_replicas_of_one_log_hold_the_same_bytes(log: Log) -> None:
     other = Store()
     for index, entry in enumerate(entries, start=1):
         if index == len(entries) // 2:
-            other = snapshot.thaw(snapshot.freeze(other)())
+            other = snapshot.restore_store(snapshot.snapshot_store(other)())
         fsm.apply(other, decode(entry), index)
-    assert snapshot.freeze(one)() == snapshot.freeze(other)()
+    assert snapshot.snapshot_store(one)() == snapshot.snapshot_store(other)()
     assert snapshot.digest(one)() == snapshot.digest(other)()
 
 
 @given(logs)
 def test_a_snapshot_brings_back_tables_and_indexes(log: Log) -> None:
     store, _ = replay(log)
-    data = snapshot.freeze(store)()
-    again = snapshot.thaw(data)
-    assert snapshot.freeze(again)() == data
+    data = snapshot.snapshot_store(store)()
+    again = snapshot.restore_store(data)
+    assert snapshot.snapshot_store(again)() == data
     for name in _INDEXES:
         assert getattr(again, name) == getattr(store, name), name
     for network in store.networks():
@@ -186,4 +186,4 @@ def test_a_node_set_led_by_changes_equals_one_built_anew(log: Log, stride: int) 
 def test_a_snapshot_reads_as_plain_msgpack(log: Log) -> None:
     """Other tools can look into it: no object needs this package to be read."""
     store, _ = replay(log)
-    assert msgspec.msgpack.decode(snapshot.freeze(store)())[0] == store.format
+    assert msgspec.msgpack.decode(snapshot.snapshot_store(store)())[0] == store.format

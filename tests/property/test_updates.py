@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from swarmlet.clock import SECOND
 from swarmlet.control.lost_nodes import is_down
 from swarmlet.control.template import TaskTemplate
-from swarmlet.model.defaults import update_terms
+from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import NodeState, Service, Task, TaskState, UpdateState
 from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
 from swarmlet.state import snapshot
@@ -150,7 +150,7 @@ class Update(Leaders):
 
     @property
     def start_first(self) -> bool:
-        return update_terms(self.story.config).start_first
+        return update_policy(self.story.config).start_first
 
     def may_miss(self, parallelism: int) -> int:
         return 0 if self.start_first else parallelism
@@ -185,7 +185,7 @@ def undisturbed(story: Story) -> Update:
 
 def check_end(update: Update) -> None:
     """It ended as its terms say."""
-    story, terms = update.story, update_terms(update.story.config)
+    story, terms = update.story, update_policy(update.story.config)
     state, spec, ends = update.outcome()
     bad = [fate for fate in story.fates(update.slots).values() if fate is not None]
     failed = bool(bad) and len(bad) / len(update.slots) > terms.max_failure_ratio
@@ -279,7 +279,7 @@ def test_what_was_decided_is_all_there_is_to_remember(story: Story) -> None:
     update = Update(story, iter(()))
     update.update(update.wish(NEW))
     for _ in range(60):
-        again = snapshot.thaw(snapshot.freeze(update.store)())
+        again = snapshot.restore_store(snapshot.snapshot_store(update.store)())
         first: list[AnyCommand] = list(update.orchestrate().commands)
         store, update.store = update.store, again
         assert kinds(first) == kinds(update.orchestrate().commands)

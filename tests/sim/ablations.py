@@ -8,7 +8,7 @@ from unittest import mock
 from swarmlet.consensus import snapshot, syncobj_core, wal
 from swarmlet.consensus.disk import Disk
 from swarmlet.consensus.entries import Proposal
-from swarmlet.consensus.matching import AppendMatch, fit
+from swarmlet.consensus.matching import AppendMatch, match_append
 from swarmlet.consensus.messages import AppendEntries, VoteGranted
 from swarmlet.consensus.port import ReadRequester
 from swarmlet.consensus.segments import LoadedSegments, load_segments
@@ -20,7 +20,7 @@ from swarmlet.consensus.wal import LogPosition, RaftConfiguration, Wal
 
 def _cut_always(wal: Wal, commit: int, message: AppendEntries) -> AppendMatch:
     """PySyncObj's own rule: what follows the previous entry goes, conflict or not."""
-    found = fit(wal, commit, message)
+    found = match_append(wal, commit, message)
     if found.hint is not None or message.prev_index < wal.first:
         return found
     end = message.prev_index + len(message.entries)
@@ -29,7 +29,7 @@ def _cut_always(wal: Wal, commit: int, message: AppendEntries) -> AppendMatch:
 
 def _claim_all(wal: Wal, commit: int, message: AppendEntries) -> AppendMatch:
     """Acknowledge the whole log, though only its beginning was compared."""
-    found = fit(wal, commit, message)
+    found = match_append(wal, commit, message)
     end = max(wal.last, message.prev_index + len(message.entries))
     return found if found.hint is not None else found._replace(matched=end)
 
@@ -138,8 +138,8 @@ def _believe(disk: Disk, key: bytes) -> LoadedSegments:
 
 #: name -> (where, attribute, replacement). What each one breaks stands in docs/design/consensus.md.
 ABLATIONS: Final[dict[str, tuple[object, str, object]]] = {
-    "no-conflict-truncation": (syncobj_core, "fit", _cut_always),
-    "ack-cap": (syncobj_core, "fit", _claim_all),
+    "no-conflict-truncation": (syncobj_core, "match_append", _cut_always),
+    "ack-cap": (syncobj_core, "match_append", _claim_all),
     "ack-term": (RaftCore, "_is_answer", _any_term),
     "one-change": (RaftCore, "_may_become", _ungated),
     "fsync-first": (RaftCore, "round", _send_at_once),
@@ -156,7 +156,7 @@ ABLATIONS: Final[dict[str, tuple[object, str, object]]] = {
     "sticky-after-boot": (RaftCore, "_prepare", _boot_deaf),
     "log-anew": (wal, "load_segments", _believe),
     "snapshot-before-log": (RaftCore, "round", _log_before_snapshot),
-    "loss-noticed": (syncobj_core, "has_lost", _no),
+    "loss-noticed": (syncobj_core, "has_lost_entries", _no),
 }
 
 

@@ -14,7 +14,7 @@ from swarmlet.consensus.messages import (
 )
 from swarmlet.consensus.port import ReadRequester
 from swarmlet.consensus.settings import RaftSettings
-from swarmlet.consensus.snapshot import RaftSnapshot, encode_snapshot, take
+from swarmlet.consensus.snapshot import RaftSnapshot, encode_snapshot, take_snapshot
 from swarmlet.consensus.wal import LogPosition, RaftConfiguration
 from swarmlet.errors import Damaged, DiskFailed
 
@@ -141,7 +141,7 @@ def dump_then_crash() -> bool:
     a = lab.cores["a"]
     mark = LogPosition(a.applied_index, a.wal.at(a.applied_index)[2])
     frozen = RaftSnapshot(mark, a.configuration, [], b"")
-    take(a._store, frozen, lab.registers["a"].snapshot())
+    take_snapshot(a._store, frozen, lab.registers["a"].snapshot())
     return lab.start("a").wal.last != a.wal.last
 
 

@@ -83,7 +83,7 @@ def test_starts_that_lead_to_nothing_are_held_back_more_and_more(tmp_path: Path)
     """However they ended. One crash is mended at once; so is the next after a life of its own."""
     starts, now, pauses = daemon.StartCounter(tmp_path), 1000.0, []
     for _ in range(12):
-        pauses.append(daemon.pause(starts.note(now)))
+        pauses.append(daemon.start_delay(starts.note(now)))
         now += pauses[-1] + 2
     assert pauses[:4] == [0, 0, 0, 1]
     assert pauses == sorted(pauses)
@@ -100,7 +100,7 @@ def test_a_daemon_that_was_stopped_is_not_held_back(tmp_path: Path) -> None:
         mock.patch.object(time, "sleep", side_effect=lambda _: os.kill(os.getpid(), 15)),
         pytest.raises(SystemExit),
     ):
-        daemon.hold_back(starts)
+        daemon.delay_start(starts)
     assert starts.note(time.monotonic()) == 0
 
 
@@ -114,10 +114,10 @@ def test_a_daemon_that_was_stopped_is_not_held_back(tmp_path: Path) -> None:
 )
 def test_what_the_machine_lacks_is_no_defect_of_the_daemon(error: Exception, lack: str) -> None:
     group = ExceptionGroup("", [KeyError("x"), ExceptionGroup("", [error])])
-    told = daemon.shortage(group)
+    told = daemon.exhausted_resource(group)
     assert told is not None
     assert lack in told.message
-    assert daemon.shortage(ExceptionGroup("", [RuntimeError("a bug"), OSError()])) is None
+    assert daemon.exhausted_resource(ExceptionGroup("", [RuntimeError("a bug"), OSError()])) is None
 
 
 async def test_old_garbage_is_collected_only_after_the_heap_has_grown(

@@ -50,7 +50,7 @@ def test_a_directory_that_cannot_be_made_is_named(tmp_path: Path) -> None:
     """At the first start it is the first thing that a disk refuses."""
     refusing = mock.patch.object(Path, "mkdir", side_effect=OSError(errno.EROFS, "Read-only"))
     with refusing, pytest.raises(DiskFailed, match=f"{tmp_path / 'new'} cannot be made: Read-only"):
-        durable.keep_file(tmp_path / "new" / "file", b"")
+        durable.save_private_file(tmp_path / "new" / "file", b"")
 
 
 def test_a_failed_sync_leaves_the_old_file_and_names_it(tmp_path: Path) -> None:

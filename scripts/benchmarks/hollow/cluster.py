@@ -20,7 +20,7 @@ import msgspec
 from scripts.benchmarks.hollow.remote import ChildProcess
 from scripts.benchmarks.lab import MANAGERS, say, until
 from scripts.benchmarks.steady import cpu_seconds
-from swarmlet.client import Client, filters
+from swarmlet.client import Client, encode_filters
 from swarmlet.playground import machine
 
 #: Seconds for one step of a scenario.
@@ -142,7 +142,7 @@ class HollowCluster:
         """Wait until a running manager leads."""
 
         def leader() -> str | None:
-            for node in self.api.get("/nodes", filters(role=["manager"])):
+            for node in self.api.get("/nodes", encode_filters(role=["manager"])):
                 status = node.get("ManagerStatus") or {}
                 if status.get("Leader"):
                     return next((m for m in self._managers if _addr(m) == status["Addr"]), None)

@@ -236,7 +236,7 @@ class HollowNodes:
     async def _join(self, managers: Sequence[str], token: str) -> joining.JoinResult:
         while True:
             try:
-                return await joining.join(
+                return await joining.join_cluster(
                     managers, token, addr="", availability=Availability.ACTIVE, now=clock.wall_clock
                 )
             except joining.JoinUnreachable:

@@ -104,7 +104,7 @@ def update(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
 
 def heartbeat(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
     """The heartbeat becomes five times as long, and then short again."""
-    period = defaults.heartbeat(ClusterSpec(), size.nodes + len(MANAGERS)) / SECOND
+    period = defaults.heartbeat_period(ClusterSpec(), size.nodes + len(MANAGERS)) / SECOND
     before = len(cluster.declared("disconnected"))
     with cluster.measure("heartbeat") as usage:
         for factor, periods in ((5, 1.5), (1, 6)):

@@ -109,7 +109,7 @@ class Rig:
                 return ContainersAre(containers=tuple(self.world.store.containers_on_node("n1")))
             case AskNetwork():
                 named = self.world.store.network_named(request.wanted)
-                return NetworkIs(network=forwarding.network(named) if named else None)
+                return NetworkIs(network=forwarding.network_record(named) if named else None)
         return Done()
 
     def _do(self, command: AttachContainer | DetachContainers | ReportContainers) -> None:
@@ -127,7 +127,7 @@ class Rig:
     def tables(self) -> ForwardingTables:
         """What managers say now."""
         store = self.world.store
-        records = [forwarding.container(store, c) for c in store.attached()]
+        records = [forwarding.container_record(store, c) for c in store.attached()]
         return ForwardingTables(me=1, tasks={r.id: r for r in records if r is not None})
 
     @property

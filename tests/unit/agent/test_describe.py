@@ -1,6 +1,6 @@
 """What a node says of itself."""
 
-from swarmlet.agent.describe import description
+from swarmlet.agent.describe import parse_node_description
 from swarmlet.model.objects import Plugin
 
 from tests.fakes.world import counted, named
@@ -17,18 +17,22 @@ INFO = {
 
 
 def test_resources_and_platform_come_from_the_engine() -> None:
-    node = description(INFO, "box")
+    node = parse_node_description(INFO, "box")
     assert (node.hostname, node.engine_version) == ("box", "20.10.24")
     assert (node.platform.architecture, node.platform.os) == ("x86_64", "linux")
     assert (node.resources.nano_cpus, node.resources.memory_bytes) == (2_000_000_000, 4096)
 
 
 def test_engine_labels_are_split_once() -> None:
-    assert description(INFO, "box").engine_labels == {"rack": "r1", "bare": "", "odd": "a=b"}
+    assert parse_node_description(INFO, "box").engine_labels == {
+        "rack": "r1",
+        "bare": "",
+        "odd": "a=b",
+    }
 
 
 def test_plugins_are_sorted_by_kind() -> None:
-    assert description(INFO, "box").plugins == (
+    assert parse_node_description(INFO, "box").plugins == (
         Plugin("Network", "bridge"),
         Plugin("Network", "host"),
         Plugin("Volume", "local"),
@@ -41,10 +45,10 @@ def test_generic_resources_are_in_order_and_each_once() -> None:
         {"DiscreteResourceSpec": {"Kind": "ssd", "Value": 3}},
         *({"NamedResourceSpec": {"Kind": "gpu", "Value": name}} for name in "bab"),
     ]
-    node = description({**INFO, "GenericResources": shown}, "box")
+    node = parse_node_description({**INFO, "GenericResources": shown}, "box")
     assert node.resources.generic_resources == (*named("gpu", "a", "b"), *counted("ssd", 3))
 
 
 def test_go_names_of_architectures_become_the_kernels() -> None:
-    node = description({"Architecture": "amd64", "Labels": None, "Plugins": None}, "box")
+    node = parse_node_description({"Architecture": "amd64", "Labels": None, "Plugins": None}, "box")
     assert node.platform.architecture == "x86_64"

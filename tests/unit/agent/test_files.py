@@ -170,11 +170,11 @@ async def test_a_full_file_system_is_said(
 
 async def test_a_directory_on_a_disk_gets_a_memory_of_its_own(tmp_path: Path) -> None:
     place = tmp_path / "files"
-    await memory.make(place)
+    await memory.ensure_tmpfs(place)
     (place / "a").write_bytes(b"x")
-    await memory.make(place)
+    await memory.ensure_tmpfs(place)
     seen = [memory.is_in_memory(place), place.is_mount(), sorted(p.name for p in place.iterdir())]
-    await memory.remove(place)
+    await memory.remove_tmpfs(place)
     assert seen == [True, not memory.is_in_memory(tmp_path), ["a"]]
     assert not is_there(place)
 
@@ -182,7 +182,7 @@ async def test_a_directory_on_a_disk_gets_a_memory_of_its_own(tmp_path: Path) ->
 async def test_what_cannot_be_in_memory_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
     with pytest.raises(PreparationFailed, match="cannot be made: "):
-        await memory.make(tmp_path / "file" / "files")
+        await memory.ensure_tmpfs(tmp_path / "file" / "files")
 
 
 # --- templates ----------------------------------------------------------------------------------

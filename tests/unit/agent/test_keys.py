@@ -13,10 +13,10 @@ from swarmlet.agent.key_rotation import (
     RotationSchedule,
     RotationStep,
     TunnelKeyring,
-    decide,
-    forgot,
-    made,
-    switched,
+    next_rotation_step,
+    with_lane_switched,
+    with_new_key,
+    without_old_key,
 )
 from swarmlet.agent.keys import FILE, LOOK_LATER, TunnelKeyManager
 from swarmlet.clock import SECOND, Instant, Nanos
@@ -40,7 +40,7 @@ def at(seconds: float) -> int:
 
 
 def coming() -> TunnelKeyring:
-    return made(RING, NEW, START)
+    return with_new_key(RING, NEW, START)
 
 
 def taken(ring: TunnelKeyring, step: RotationStep, key: str, now: Instant) -> TunnelKeyring:
@@ -49,16 +49,16 @@ def taken(ring: TunnelKeyring, step: RotationStep, key: str, now: Instant) -> Tu
         case RotationStep.WAIT:
             return ring
         case RotationStep.MAKE:
-            return made(ring, key, now)
+            return with_new_key(ring, key, now)
         case RotationStep.SWITCH:
-            return switched(ring, now)
+            return with_lane_switched(ring, now)
         case RotationStep.FORGET:
-            return forgot(ring)
+            return without_old_key(ring)
 
 
 def test_a_key_serves_for_its_period() -> None:
-    assert decide(RING, ({}, {}), after(12 * 3600 - 1), PACE) is RotationStep.WAIT
-    assert decide(RING, ({}, {}), after(12 * 3600), PACE) is RotationStep.MAKE
+    assert next_rotation_step(RING, ({}, {}), after(12 * 3600 - 1), PACE) is RotationStep.WAIT
+    assert next_rotation_step(RING, ({}, {}), after(12 * 3600), PACE) is RotationStep.MAKE
 
 
 def test_a_new_key_is_used_when_all_who_exchange_packets_have_it() -> None:
@@ -69,33 +69,43 @@ def test_a_new_key_is_used_when_all_who_exchange_packets_have_it() -> None:
         ({2: at(39)}, RotationStep.WAIT),
         ({2: at(39), 3: at(39)}, RotationStep.SWITCH),
     ):
-        assert decide(coming(), (talking | silent, known), after(40), PACE) is step
-    assert decide(coming(), ({}, {}), after(29), PACE) is RotationStep.WAIT
-    assert decide(coming(), ({}, {}), after(30), PACE) is RotationStep.SWITCH
+        assert next_rotation_step(coming(), (talking | silent, known), after(40), PACE) is step
+    assert next_rotation_step(coming(), ({}, {}), after(29), PACE) is RotationStep.WAIT
+    assert next_rotation_step(coming(), ({}, {}), after(30), PACE) is RotationStep.SWITCH
 
 
 def test_a_handshake_by_an_earlier_key_of_the_lane_does_not_count() -> None:
-    assert decide(coming(), ({2: at(35)}, {2: at(-5)}), after(40), PACE) is RotationStep.WAIT
+    assert (
+        next_rotation_step(coming(), ({2: at(35)}, {2: at(-5)}), after(40), PACE)
+        is RotationStep.WAIT
+    )
 
 
 def test_one_that_hears_of_nothing_does_not_keep_the_others_from_new_keys() -> None:
-    assert decide(coming(), ({2: at(1799)}, {}), after(1799), PACE) is RotationStep.WAIT
-    assert decide(coming(), ({2: at(1799)}, {}), after(1800), PACE) is RotationStep.SWITCH
+    assert next_rotation_step(coming(), ({2: at(1799)}, {}), after(1799), PACE) is RotationStep.WAIT
+    assert (
+        next_rotation_step(coming(), ({2: at(1799)}, {}), after(1800), PACE) is RotationStep.SWITCH
+    )
 
 
 def test_an_old_key_is_kept_while_it_is_used() -> None:
-    ring = switched(coming(), START)
+    ring = with_lane_switched(coming(), START)
     assert ring.lanes[ring.lane] == NEW
-    assert decide(ring, ({}, {}), after(599), PACE) is RotationStep.WAIT
-    assert decide(ring, ({2: at(500)}, {}), after(600), PACE) is RotationStep.WAIT
-    assert decide(ring, ({2: at(500)}, {}), after(681), PACE) is RotationStep.FORGET
-    assert decide(ring, ({2: at(12 * 3600)}, {}), after(12 * 3600), PACE) is RotationStep.FORGET
-    assert forgot(ring).lanes == ("", NEW)
+    assert next_rotation_step(ring, ({}, {}), after(599), PACE) is RotationStep.WAIT
+    assert next_rotation_step(ring, ({2: at(500)}, {}), after(600), PACE) is RotationStep.WAIT
+    assert next_rotation_step(ring, ({2: at(500)}, {}), after(681), PACE) is RotationStep.FORGET
+    assert (
+        next_rotation_step(ring, ({2: at(12 * 3600)}, {}), after(12 * 3600), PACE)
+        is RotationStep.FORGET
+    )
+    assert without_old_key(ring).lanes == ("", NEW)
 
 
-@pytest.mark.parametrize("ring", [RING, coming(), switched(coming(), START)])
+@pytest.mark.parametrize("ring", [RING, coming(), with_lane_switched(coming(), START)])
 def test_a_clock_that_was_set_back_keeps_no_key_for_ever(ring: TunnelKeyring) -> None:
-    assert decide(ring, ({2: at(0)}, {2: at(0)}), after(-1), PACE) is not RotationStep.WAIT
+    assert (
+        next_rotation_step(ring, ({2: at(0)}, {2: at(0)}), after(-1), PACE) is not RotationStep.WAIT
+    )
 
 
 @given(
@@ -111,7 +121,7 @@ def test_no_lane_that_is_in_use_is_changed_before_its_time(
     for number, (pause, first, second) in enumerate(moments):
         now = Instant(now + pause * SECOND)
         seen = [dict.fromkeys(nodes, now // SECOND) for nodes in (first, second)]
-        step = decide(ring, seen, now, PACE)
+        step = next_rotation_step(ring, seen, now, PACE)
         new = taken(ring, step, f"key{number}", now)
         assert new.lanes[ring.lane] == ring.lanes[ring.lane]
         if step is RotationStep.SWITCH:
@@ -179,7 +189,7 @@ async def test_only_public_keys_are_told(rig: Rig, nursery: trio.Nursery) -> Non
     assert own is not None
     assert rig.heard == [own.keys] == [keeper.public]
     (secret,) = filter(None, private.values())
-    assert tunnel_keys.public_of(secret) == own.keys.lanes[0]
+    assert tunnel_keys.public_key(secret) == own.keys.lanes[0]
     assert is_key(own.keys.lanes[0])
     path = rig.directory / FILE
     assert secret in path.read_text()
@@ -266,5 +276,5 @@ def test_a_ring_keeps_its_other_fields() -> None:
     """Made, switched, forgot: what is not named stays."""
     ring = replace(coming(), since=after(-5))
     assert ring.since == after(-5)
-    assert made(ring, OLD, START).since == after(-5)
-    assert forgot(ring).since == after(-5)
+    assert with_new_key(ring, OLD, START).since == after(-5)
+    assert without_old_key(ring).since == after(-5)

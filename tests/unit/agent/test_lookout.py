@@ -7,7 +7,7 @@ import pytest
 import trio
 import trio.testing
 from swarmlet.agent.lookout import ALONE_AFTER, PeerMonitor, PeerProbeHistory
-from swarmlet.agent.peers import answering
+from swarmlet.agent.peers import probe_peers
 from swarmlet.clock import Seconds
 from swarmlet.model.forwarding import ForwardingTables, PeerRecord
 
@@ -33,7 +33,7 @@ async def test_a_node_without_a_descriptor_to_ask_with_judges_nobody(
 
     monkeypatch.setattr(trio.socket, "socket", none_left)
     peers = {"p": PeerRecord(id="p", number=2, addr="192.0.2.2")}
-    assert await answering(ForwardingTables(me=1, peers=peers), random.Random(1)) == {}
+    assert await probe_peers(ForwardingTables(me=1, peers=peers), random.Random(1)) == {}
 
 
 class Node:

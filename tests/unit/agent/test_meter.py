@@ -9,7 +9,7 @@ import trio
 import trio.testing
 from swarmlet.agent.counters import UsageCounters
 from swarmlet.agent.kernel_counters import ContainerProcess
-from swarmlet.agent.meter import RunningTask, UsageCollector, pause
+from swarmlet.agent.meter import RunningTask, UsageCollector, delay_until_next_step
 from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.engine.convert import Container
 from swarmlet.errors import EngineUnavailable
@@ -168,7 +168,7 @@ async def test_it_looks_often_while_somebody_watches(
 )
 def test_looks_are_at_the_same_time_on_all_nodes(now: float, least: float, expected: float) -> None:
     moment = Instant(START + round(now * SECOND))
-    waited = pause(moment, Nanos(10 * SECOND), Nanos(round(least * SECOND)))
+    waited = delay_until_next_step(moment, Nanos(10 * SECOND), Nanos(round(least * SECOND)))
     assert waited == pytest.approx(expected)
 
 

@@ -34,7 +34,7 @@ from swarmlet.model.specs import DnsConfig
 from swarmlet.net.connections import ConnectionCounts
 from swarmlet.net.facts import BridgePort, HostNetworkFacts
 from swarmlet.net.owners import Sandbox
-from swarmlet.net.plan import ForwardingPlan, plan
+from swarmlet.net.plan import ForwardingPlan, build_plan
 from swarmlet.rpc.messages import Assignment, ForwardingUpdate
 
 from tests.fakes.fake_engine import FakeEngine, Refusal
@@ -79,7 +79,7 @@ class FakeForwarder:
         self.passing: list[str] = []
 
     def planned(self) -> ForwardingPlan:
-        return plan(self.tables, HostNetworkFacts())
+        return build_plan(self.tables, HostNetworkFacts())
 
     async def differences(self) -> list[str]:
         return [*self.wrong, *(self.passing.pop(0) for _ in self.passing[:1])]

@@ -8,7 +8,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.agent.prober import HealthChecker
-from swarmlet.agent.probing import ContainerHealth, after, forgotten
+from swarmlet.agent.probing import ContainerHealth, health_after_check, unchecked_containers
 from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.engine import convert
 from swarmlet.engine.convert import Container, HealthCheck
@@ -42,7 +42,7 @@ ONE = Container(
     [ONE, replace(ONE, health="starting", checked_at=Instant(0)), replace(ONE, state="paused")],
 )
 def test_what_outlived_the_last_engine_is_forgotten(one: Container) -> None:
-    assert forgotten([one], ENGINE, OLD) == [one]
+    assert unchecked_containers([one], ENGINE, OLD) == [one]
 
 
 @pytest.mark.parametrize(
@@ -55,15 +55,15 @@ def test_what_outlived_the_last_engine_is_forgotten(one: Container) -> None:
     ],
 )
 def test_others_are_not(one: Container) -> None:
-    assert forgotten([one], ENGINE, OLD) == []
+    assert unchecked_containers([one], ENGINE, OLD) == []
 
 
 def test_engines_that_remember_are_left_alone() -> None:
-    assert forgotten([ONE], ENGINE, NEW) == []
+    assert unchecked_containers([ONE], ENGINE, NEW) == []
 
 
 def test_without_its_start_nothing_is_known() -> None:
-    assert forgotten([ONE], replace(ENGINE, started_at=Instant(0)), OLD) == []
+    assert unchecked_containers([ONE], replace(ENGINE, started_at=Instant(0)), OLD) == []
 
 
 @pytest.mark.parametrize(
@@ -77,22 +77,22 @@ def test_without_its_start_nothing_is_known() -> None:
     ],
 )
 def test_a_check_says(health: ContainerHealth, expected: ContainerHealth, *, passed: bool) -> None:
-    assert after(health, CHECK, passed=passed, age=Nanos(0)) == expected
+    assert health_after_check(health, CHECK, passed=passed, age=Nanos(0)) == expected
 
 
 def test_in_the_start_period_failures_do_not_count() -> None:
     """Until the container was healthy once."""
     check = replace(CHECK, start_period=Nanos(10 * SECOND))
     young, old = Nanos(9 * SECOND), Nanos(10 * SECOND)
-    assert after(ContainerHealth("starting"), check, passed=False, age=young) == ContainerHealth(
-        "starting"
-    )
-    assert after(ContainerHealth("starting"), check, passed=False, age=old) == ContainerHealth(
-        "starting", 1
-    )
-    assert after(ContainerHealth("healthy"), check, passed=False, age=young) == ContainerHealth(
-        "healthy", 1
-    )
+    assert health_after_check(
+        ContainerHealth("starting"), check, passed=False, age=young
+    ) == ContainerHealth("starting")
+    assert health_after_check(
+        ContainerHealth("starting"), check, passed=False, age=old
+    ) == ContainerHealth("starting", 1)
+    assert health_after_check(
+        ContainerHealth("healthy"), check, passed=False, age=young
+    ) == ContainerHealth("healthy", 1)
 
 
 @pytest.mark.parametrize(
@@ -109,7 +109,7 @@ def test_in_the_start_period_failures_do_not_count() -> None:
     ],
 )
 def test_the_check_of_a_container(config: dict[str, Any], command: tuple[str, ...] | None) -> None:
-    found = convert.container({"Id": "c1", "Config": config}).check
+    found = convert.parse_container({"Id": "c1", "Config": config}).check
     assert (found and found.command) == command
     if found:
         assert (found.interval, found.timeout, found.retries) == (30 * SECOND, 30 * SECOND, 3)

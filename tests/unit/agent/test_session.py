@@ -11,7 +11,7 @@ import trio.testing
 from structlog.testing import capture_logs
 from swarmlet.agent.session import AgentSession, NodeRemoved, StatusReporter
 from swarmlet.errors import EngineUnavailable, IdentityInUse
-from swarmlet.model.defaults import HEARTBEAT, failure_times, heartbeat
+from swarmlet.model.defaults import HEARTBEAT, failure_timeouts, heartbeat_period
 from swarmlet.model.objects import NodeDescription, TaskState, TaskStatus
 from swarmlet.model.specs import ClusterSpec, Platform, Resources, Role
 from swarmlet.model.tunnels import TunnelKeys
@@ -372,7 +372,7 @@ async def reconnection(seed: int, size: int, role: Role, *, leader_lives: bool =
     async with trio.open_nursery() as nursery:
         nursery.start_soon(session.run)
         leader = await side.calls.receive()
-        period = heartbeat(ClusterSpec(), size)
+        period = heartbeat_period(ClusterSpec(), size)
         await leader.send(Welcome(heartbeat=period, managers=peers, role=role, cluster_size=size))
         await trio.sleep(1)
         await leader.aclose()
@@ -394,7 +394,7 @@ async def test_workers_of_a_large_cluster_reach_a_new_leader_one_after_the_other
 async def test_a_broken_connection_is_replaced_before_the_node_is_suspect(
     autojump_clock: object,
 ) -> None:
-    margin = failure_times(ClusterSpec(), 1000)[0] - heartbeat(ClusterSpec(), 1000)
+    margin = failure_timeouts(ClusterSpec(), 1000)[0] - heartbeat_period(ClusterSpec(), 1000)
     for seed in range(10):
         assert await reconnection(seed, 1000, Role.WORKER, leader_lives=True) < margin / 1e9
 

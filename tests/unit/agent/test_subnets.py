@@ -4,7 +4,7 @@ import ipaddress
 import sys
 
 import pytest
-from swarmlet.agent.subnets import among_nodes, subnets
+from swarmlet.agent.subnets import parse_subnets, parse_vtep_addresses
 from swarmlet.model.networks import NODE_ADDRESSES, NodeAddressKind, node_address
 
 ROUTES = """\
@@ -40,7 +40,7 @@ Main:
 @pytest.mark.skipif(sys.byteorder != "little", reason="the recording is of such a machine")
 def test_a_machine_uses_its_routes_and_addresses_but_not_its_overlays() -> None:
     """Nor its loopback, nor the way out, nor what a VPN routes of the whole Internet."""
-    assert subnets(ROUTES, TRIE) == ("10.9.9.9/32", "10.66.0.0/24", "172.17.0.0/16")
+    assert parse_subnets(ROUTES, TRIE) == ("10.9.9.9/32", "10.66.0.0/24", "172.17.0.0/16")
 
 
 @pytest.mark.skipif(sys.byteorder != "little", reason="the recording is of such a machine")
@@ -48,24 +48,24 @@ def test_a_wide_route_does_not_hide_what_is_inside_of_it() -> None:
     """The machine's own addresses, its networks, and the gateways that it knows."""
     wide = "eth1\t0000000A\t0300090A\t0003\t0\t0\t0\t000000FF\t0\t0\t0\n"
     found = ("10.9.0.3/32", "10.9.9.9/32", "10.66.0.0/24", "10.0.0.0/8", "172.17.0.0/16")
-    assert subnets(ROUTES + wide, TRIE) == found
+    assert parse_subnets(ROUTES + wide, TRIE) == found
 
 
 @pytest.mark.skipif(sys.byteorder != "little", reason="the recording is of such a machine")
 def test_a_bridge_that_comes_or_goes_is_no_foreign_subnet() -> None:
     """It has an address for a moment, and no route."""
-    found = subnets(ROUTES, TRIE, bridge_addresses={ipaddress.IPv4Address("10.9.9.9")})
+    found = parse_subnets(ROUTES, TRIE, bridge_addresses={ipaddress.IPv4Address("10.9.9.9")})
     assert found == ("10.66.0.0/24", "172.17.0.0/16")
 
 
 def test_an_address_that_a_node_may_have_is_noticed() -> None:
     """A provider's, or a VPN's; not one beyond the last node's."""
     trie = TRIE.replace("100.64.0.1", "100.64.64.1").replace("10.9.9.9", "100.64.63.255")
-    assert among_nodes(trie) == (node_address(4095, max(NodeAddressKind)),)
-    assert among_nodes(TRIE.replace("100.64.0.1", "100.101.102.103")) == ()
+    assert parse_vtep_addresses(trie) == (node_address(4095, max(NodeAddressKind)),)
+    assert parse_vtep_addresses(TRIE.replace("100.64.0.1", "100.101.102.103")) == ()
     last = ipaddress.IPv4Address(node_address(4095, max(NodeAddressKind)))
     assert last == ipaddress.IPv4Network(NODE_ADDRESSES)[-1]
 
 
 def test_a_machine_without_routes_uses_none() -> None:
-    assert subnets("Iface\tDestination\n", "Main:\n") == ()
+    assert parse_subnets("Iface\tDestination\n", "Main:\n") == ()

@@ -1,7 +1,7 @@
 """What counts as a changed option of a volume that exists."""
 
 import pytest
-from swarmlet.agent.volumes import differences
+from swarmlet.agent.volumes import mismatched_options
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.specs import Driver, Mount, VolumeOptions
 
@@ -27,7 +27,7 @@ def test_what_differs_is_named_without_its_value(
 ) -> None:
     mount = Mount(type="volume", source="data", volume_options=VolumeOptions(driver_config=wanted))
     volume = {"Driver": driver, "Options": options, "Labels": {"made": "by hand"}}
-    assert differences(mount, volume) == different
+    assert mismatched_options(mount, volume) == different
 
 
 @pytest.mark.parametrize(("stack", "different"), [("shop", ["device", "o", "type"]), ("other", [])])
@@ -35,4 +35,4 @@ def test_options_that_a_stack_file_has_no_more_are_named(stack: str, different: 
     """A volume that somebody else made for it is another matter."""
     mount = Mount(type="volume", source="data", volume_options=VolumeOptions(labels=SHOP))
     volume = {"Driver": "local", "Options": NFS, "Labels": {STACK_LABEL: stack}}
-    assert differences(mount, volume) == different
+    assert mismatched_options(mount, volume) == different

@@ -4,7 +4,7 @@ from pathlib import Path
 import pytest
 from swarmlet.api.server import Api
 from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.tunnel import at_socket
+from swarmlet.engine.tunnel import unix_connector
 
 from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import FakeEngine, fake_engine
@@ -23,4 +23,4 @@ def backend() -> FakeBackend:
 
 @pytest.fixture
 def api(engine: FakeEngine, backend: FakeBackend) -> Api:
-    return Api(backend, EngineHttpClient(at_socket(engine.path)))
+    return Api(backend, EngineHttpClient(unix_connector(engine.path)))

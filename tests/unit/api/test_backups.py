@@ -12,7 +12,7 @@ from tests.unit.api.http_client import ask
 async def test_what_comes_out_goes_in(api: Api, backend: FakeBackend) -> None:
     taken = await ask(api, "GET", "/swarmlet/backup")
     assert isinstance(taken.json, dict)
-    assert base64.b64decode(taken.json["State"]) == snapshot.freeze(backend.store)()
+    assert base64.b64decode(taken.json["State"]) == snapshot.snapshot_store(backend.store)()
     refused = await ask(api, "POST", "/swarmlet/restore", taken.json)
     assert refused.status == 503
     fresh = FakeBackend(active=False)
@@ -23,7 +23,7 @@ async def test_what_comes_out_goes_in(api: Api, backend: FakeBackend) -> None:
     assert done.json["NodeID"] == fresh.local().node_id
     assert done.json["Former"] == [{"Hostname": "n9", "Role": "worker", "Labels": {"disk": "ssd"}}]
     assert fresh.restored is not None
-    assert fresh.restored.state == snapshot.freeze(backend.store)()
+    assert fresh.restored.state == snapshot.snapshot_store(backend.store)()
     assert fresh.restored.advertise_addr == "10.0.0.7"
 
 

@@ -312,7 +312,7 @@ def test_events_are_told_in_words(
     known = {"name": "x", **attributes}
     event = ClusterEvent(kind=kind, action="update", id="1", attributes=known, at=Instant(5))
     told = BoardEvent(at=Instant(5), kind=kind, name="x", text=text, bad=bad)
-    assert happenings.of_event(event, Store()) == told
+    assert happenings.describe_event(event, Store()) == told
 
 
 def test_a_node_that_had_no_name_when_it_joined_is_told_by_the_one_that_it_has(
@@ -322,5 +322,5 @@ def test_a_node_that_had_no_name_when_it_joined_is_told_by_the_one_that_it_has(
     joined = ClusterEvent(
         kind="node", action="create", id=node.id, attributes={"name": ""}, at=Instant(5)
     )
-    assert happenings.of_event(joined, backend.store).name == "w1"
-    assert happenings.of_event(joined, Store()).name == node.id[:12]
+    assert happenings.describe_event(joined, backend.store).name == "w1"
+    assert happenings.describe_event(joined, Store()).name == node.id[:12]

@@ -12,7 +12,7 @@ from swarmlet.clock import Instant
 from swarmlet.engine import attached
 from swarmlet.engine.gate import EngineHttpClient
 from swarmlet.engine.networks import Endpoint
-from swarmlet.engine.tunnel import at_socket
+from swarmlet.engine.tunnel import unix_connector
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.objects import Network, Service
@@ -75,13 +75,13 @@ CONTAINERS = st.fixed_dictionaries(
 def test_any_json_is_a_sound_service_or_a_refusal(value: object) -> None:
     """What is accepted survives the log and can be shown."""
     try:
-        spec = bodies.decode(msgspec.json.encode(value), ServiceSpec)
+        spec = bodies.decode_body(msgspec.json.encode(value), ServiceSpec)
     except InvalidInput:
         return
     if not service_problems(spec):
-        service = Service(id="x", spec=shapes.accepted(spec))
+        service = Service(id="x", spec=shapes.strip_client_defaults(spec))
         decode(encode((PutService(service=service, expect=0),), Instant(1)))
-        msgspec.json.encode(shapes.service(service, Store(), with_defaults=True))
+        msgspec.json.encode(shapes.service_to_json(service, Store(), with_defaults=True))
 
 
 RANGES = st.one_of(
@@ -105,14 +105,14 @@ def test_any_addresses_are_a_sound_network_or_a_refusal(
         "AuxiliaryAddresses": others,
     }
     body = {"Name": "ov", "Driver": "overlay", "IPAM": {"Config": [config]}}
-    spec = bodies.decode(msgspec.json.encode(body), NetworkSpec)
+    spec = bodies.decode_body(msgspec.json.encode(body), NetworkSpec)
     if not network_problems(spec):
         backend = FakeBackend()
         with suppress(FailedPrecondition):
             backend.apply(PutNetwork(network=Network(id="n", spec=spec)))
             network = backend.store.network("n")
             assert network is not None
-            msgspec.json.encode(network_shapes.network(network))
+            msgspec.json.encode(network_shapes.network_to_json(network))
 
 
 #: Nearly a secret or a config, with anything in any place.
@@ -126,7 +126,7 @@ FILES = JSON | st.fixed_dictionaries(
 async def test_any_json_is_a_sound_secret_or_a_refusal(value: object) -> None:
     for kind in ("secrets", "configs"):
         backend = FakeBackend()
-        api = Api(backend, EngineHttpClient(at_socket(Path("/nonexistent"))))
+        api = Api(backend, EngineHttpClient(unix_connector(Path("/nonexistent"))))
         reply = await ask(api, "POST", f"/{kind}/create", value)
         assert reply.status in {201, 400}
         assert (reply.status == 400) is ((await ask(api, "GET", f"/{kind}")).json == [])
@@ -135,19 +135,19 @@ async def test_any_json_is_a_sound_secret_or_a_refusal(value: object) -> None:
 @given(JSON)
 def test_any_json_is_a_sound_cluster_or_a_refusal(value: object) -> None:
     with suppress(InvalidInput):
-        spec = bodies.decode(msgspec.json.encode(value), ClusterSpec)
+        spec = bodies.decode_body(msgspec.json.encode(value), ClusterSpec)
         if not cluster_problems(spec):
-            msgspec.json.encode(shapes.cluster_spec(spec))
+            msgspec.json.encode(shapes.cluster_spec_to_json(spec))
 
 
 @given(CONTAINERS)
 def test_any_json_is_a_container_with_networks_or_without(body: dict[str, object]) -> None:
     """What of it is for the engine to refuse goes there as it came."""
-    names = {name: name for name in attached.named(body)}
-    attached.hostname(body)
+    names = {name: name for name in attached.requested_networks(body)}
+    attached.requested_hostname(body)
     place = Endpoint("f" * 64, "10.9.0.5", "10.9.0.1", "front")
     for name in names:
-        asked = attached.place(body, name)
+        asked = attached.requested_endpoint(body, name)
         msgspec.json.encode((asked.address, asked.aliases))
         own, _ = attached.create_body(body, ident="c", names=names, endpoints={name: place})
         assert own["HostConfig"]["Dns"] == ["10.9.0.1"]
@@ -157,16 +157,16 @@ def test_any_json_is_a_container_with_networks_or_without(body: dict[str, object
 @given(st.binary(max_size=200))
 def test_any_bytes_are_json_or_a_refusal(data: bytes) -> None:
     with suppress(InvalidInput):
-        bodies.decode(data, ServiceSpec)
+        bodies.decode_body(data, ServiceSpec)
 
 
 @given(st.one_of(st.text(max_size=100), JSON.map(lambda v: msgspec.json.encode(v).decode())))
 def test_any_filter_is_understood_or_refused(text: str) -> None:
     view = FakeBackend().view()
     for known, matching in (
-        (filters.NODE_FILTERS, filters.nodes),
-        (filters.SERVICE_FILTERS, filters.services),
-        (filters.TASK_FILTERS, filters.tasks),
+        (filters.NODE_FILTERS, filters.filter_nodes),
+        (filters.SERVICE_FILTERS, filters.filter_services),
+        (filters.TASK_FILTERS, filters.filter_tasks),
     ):
         with suppress(InvalidInput):
-            list(matching(view, filters.parse(text, known)))
+            list(matching(view, filters.parse_filters(text, known)))

@@ -13,7 +13,7 @@ import trio
 import trio.testing
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from swarmlet.api.exchange import answer_head, last_head
+from swarmlet.api.exchange import final_response_head, response_head
 from swarmlet.api.http1 import HttpLimits
 from swarmlet.api.server import Api
 from swarmlet.engine.gate import EngineHttpClient
@@ -243,14 +243,14 @@ def test_the_head_of_a_last_answer_is_the_one_that_h11_writes(
     http.receive_data(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
     assert isinstance(http.next_event(), h11.Request)
     assert isinstance(http.next_event(), h11.EndOfMessage)
-    head = last_head(status, headers, length)
+    head = final_response_head(status, headers, length)
     if head:  # h11 was not asked
         sized = [*headers, (b"content-length", b"%d" % length)]
-        assert head == http.send(answer_head(status, sized))
+        assert head == http.send(response_head(status, sized))
 
 
 def test_h11_is_not_asked_for_the_head_of_a_usual_last_answer() -> None:
     headers = [(b"Content-Type", b"application/json"), (b"Server", b"swarmlet/1 (linux)")]
-    assert last_head(200, headers, 2).endswith(
+    assert final_response_head(200, headers, 2).endswith(
         b"\r\ncontent-length: 2\r\nConnection: close\r\n\r\n"
     )

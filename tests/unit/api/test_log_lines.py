@@ -12,7 +12,9 @@ from swarmlet.engine.lines import LINE_LIMIT
 from swarmlet.errors import EngineUnavailable
 
 TIME = b"2026-11-22T13:10:33.341763070Z"
-OF = log_lines.context((("com.docker.swarm.task.id", "t1"), ("com.docker.swarm.node.id", "n 1")))
+OF = log_lines.format_details(
+    (("com.docker.swarm.task.id", "t1"), ("com.docker.swarm.node.id", "n 1"))
+)
 
 
 def cut(data: bytes, at: list[int]) -> list[bytes]:
@@ -28,7 +30,7 @@ def cut(data: bytes, at: list[int]) -> list[bytes]:
 )
 def test_frames_are_found_however_they_arrive(lines: list[LogLine], at: list[int]) -> None:
     cutter = MultiplexedLogDecoder()
-    data = b"".join(map(log_lines.framed, lines))
+    data = b"".join(map(log_lines.frame_line, lines))
     assert [line for piece in cut(data, at) for line in cutter.feed(piece)] == lines
     assert cutter.rest() == []
 
@@ -68,13 +70,13 @@ def test_a_line_is_worded_as_asked_for(*, details: bool, timestamps: bool, text:
     """Sorted by name, with what the engine knows of the line (moby, daemon/logger)."""
     own = b" z=%2C,a=b" if details else b""
     line = LogLine(2, TIME + own + b" out of two\n")
-    worded = log_lines.worded(line, OF, details=details, timestamps=timestamps)
+    worded = log_lines.format_line(line, OF, details=details, timestamps=timestamps)
     assert worded == LogLine(2, text)
 
 
 def test_a_line_of_which_the_engine_knows_nothing_has_our_details() -> None:
     line = LogLine(1, TIME + b"  out\n")  # two spaces: no details of its own
-    worded = log_lines.worded(line, OF, details=True, timestamps=True)
+    worded = log_lines.format_line(line, OF, details=True, timestamps=True)
     assert worded.text == TIME + b" " + b",".join(sorted(OF)) + b" out\n"
 
 
@@ -87,9 +89,9 @@ def test_a_line_of_which_the_engine_knows_nothing_has_our_details() -> None:
     ],
 )
 def test_a_time_as_since_takes_it(time: bytes, seconds: str) -> None:
-    assert log_lines.unix(time) == seconds
+    assert log_lines.to_unix_timestamp(time) == seconds
 
 
 @pytest.mark.parametrize("time", [b"", b"yesterday", b"\xff", b"2026-11-22T13:10:33"])
 def test_what_is_no_time(time: bytes) -> None:
-    assert log_lines.unix(time) == ""
+    assert log_lines.to_unix_timestamp(time) == ""

@@ -23,7 +23,7 @@ def at(second: int) -> bytes:
 
 def said(second: int, text: bytes, stream: int = 1) -> bytes:
     """A line as the engine sends it."""
-    return log_lines.framed(LogLine(stream, at(second) + b" " + text + b"\n"))
+    return log_lines.frame_line(LogLine(stream, at(second) + b" " + text + b"\n"))
 
 
 def script(*answers: bytes | int) -> Script:
@@ -77,7 +77,7 @@ async def test_details_say_whose_a_line_is(
 ) -> None:
     task = task_of(backend, service)
     line = LogLine(1, at(1) + b" env=prod out\n")
-    engine.scripts[PATH] = script(log_lines.framed(line))
+    engine.scripts[PATH] = script(log_lines.frame_line(line))
     (found,) = await lines(api, "stdout=1&details=1", f"/tasks/{task.id}/logs")
     assert found.text.decode() == (
         f"com.docker.swarm.node.id={task.node_id},com.docker.swarm.service.id={service.id},"

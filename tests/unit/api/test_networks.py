@@ -13,7 +13,7 @@ from swarmlet.api.backend import LocalState
 from swarmlet.api.network_shapes import COPY_LABEL
 from swarmlet.api.server import Api
 from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.tunnel import at_socket
+from swarmlet.engine.tunnel import unix_connector
 from swarmlet.model.objects import Network, NodeState, TaskState
 from swarmlet.model.specs import Role
 from swarmlet.state.commands import (
@@ -380,7 +380,7 @@ async def test_networks_are_filtered(api: Api, backend: FakeBackend, engine: Fak
 async def test_without_an_engine_the_clusters_networks_are_still_there(
     backend: FakeBackend, tmp_path: Any
 ) -> None:
-    api = Api(backend, EngineHttpClient(at_socket(tmp_path / "nobody.sock")))
+    api = Api(backend, EngineHttpClient(unix_connector(tmp_path / "nobody.sock")))
     reply = await ask(api, "GET", "/networks")
     assert isinstance(reply.json, list)
     assert [n["Name"] for n in reply.json] == ["ingress"]

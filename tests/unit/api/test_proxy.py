@@ -8,7 +8,7 @@ import trio
 import trio.testing
 from swarmlet.api.server import Api
 from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.tunnel import at_socket
+from swarmlet.engine.tunnel import unix_connector
 
 from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import FakeEngine, Visit, fake_engine
@@ -275,7 +275,7 @@ async def test_an_answer_that_the_engine_cuts_is_cut_for_the_client(
 
 async def test_no_engine_is_a_503_that_says_so_and_ends_when_it_is_back(tmp_path: Path) -> None:
     path = tmp_path / "engine.sock"
-    api = Api(FakeBackend(), EngineHttpClient(at_socket(path)))
+    api = Api(FakeBackend(), EngineHttpClient(unix_connector(path)))
     reply = await ask(api, "GET", "/images/json")
     assert reply.status == 503
     assert "Docker Engine" in reply.message

@@ -12,14 +12,14 @@ def test_generic_resources_are_shown_of_nodes_and_tasks() -> None:
     world.settle()
     node = world.store.node("n0")
     assert node is not None
-    resources = shapes.node(node, None, {})["Description"]["Resources"]
+    resources = shapes.node_to_json(node, None, {})["Description"]["Resources"]
     assert list(resources["GenericResources"]) == [
         {"NamedResourceSpec": {"Kind": "gpu", "Value": "a"}},
         {"NamedResourceSpec": {"Kind": "gpu", "Value": "b"}},
         {"DiscreteResourceSpec": {"Kind": "ssd", "Value": 3}},
     ]
     (task,) = world.wanted()
-    assert shapes.task(task, world.store)["AssignedGenericResources"] == [
+    assert shapes.task_to_json(task, world.store)["AssignedGenericResources"] == [
         {"NamedResourceSpec": {"Kind": "gpu", "Value": "a"}},
         {"DiscreteResourceSpec": {"Kind": "ssd", "Value": 2}},
     ]

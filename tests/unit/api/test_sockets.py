@@ -10,7 +10,7 @@ import trio
 from swarmlet.api.server import Api
 from swarmlet.api.sockets import listening, open_unix_listener
 from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.tunnel import at_socket
+from swarmlet.engine.tunnel import unix_connector
 from swarmlet.errors import FailedPrecondition
 
 from tests.fakes.backend import FakeBackend
@@ -56,7 +56,7 @@ async def test_an_empty_directory_of_the_engine_gives_way_a_full_one_does_not(
 
 async def test_who_connects_before_it_is_served_is_answered_then(tmp_path: Path) -> None:
     path = tmp_path / "api.sock"
-    api = Api(FakeBackend(), EngineHttpClient(at_socket(tmp_path / "engine.sock")))
+    api = Api(FakeBackend(), EngineHttpClient(unix_connector(tmp_path / "engine.sock")))
     with listening(path) as listener:
         async with await trio.open_unix_socket(str(path)) as client:
             await client.send_all(b"GET /_ping HTTP/1.1\r\nHost: x\r\n\r\n")

@@ -68,7 +68,9 @@ async def test_a_list_shows_the_tasks_of_one_moment(
 ) -> None:
     monkeypatch.setattr(streaming, "CHUNK_BYTES", 100)
     store, body = backend.store, b""
-    before = [shapes.task(task, store) for task in sorted(store.tasks(), key=lambda t: t.id)]
+    before = [
+        shapes.task_to_json(task, store) for task in sorted(store.tasks(), key=lambda t: t.id)
+    ]
     async with trio.open_nursery() as nursery:
         client = await begin_list(api, nursery)
         for task in before:

@@ -259,7 +259,7 @@ def step(backend: FakeBackend) -> None:
     cluster, [node] = backend.store.cluster, backend.store.nodes()
     assert cluster is not None
     assert node.description is not None
-    told = replace(node.description, credentials=ca_rotation.due(cluster))
+    told = replace(node.description, credentials=ca_rotation.desired_credentials(cluster))
     backend.apply(ChangeNodes(changes=(NodeChange(id=node.id, description=told),)))
     changed = ca_rotation.advance(cluster, backend.store.nodes(), backend.now(), Random(1))
     if changed is not None:
@@ -536,7 +536,7 @@ async def test_a_service_without_a_name_gets_one(
     api: Api, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The stock client leaves that to the daemon; a name that is taken is not given again."""
-    monkeypatch.setattr("swarmlet.api.services.nickname", lambda _: "calm_otter")
+    monkeypatch.setattr("swarmlet.api.services.generate_name", lambda _: "calm_otter")
     ids = [await create(api, spec(Name="")) for _ in range(2)]
     names = {s.id: s.spec.name for s in backend.store.services()}
     assert [names[ident] for ident in ids] == ["calm_otter", f"calm_otter_{ids[1][:5]}"]
@@ -801,7 +801,7 @@ async def test_what_no_typed_client_can_read_is_refused_and_not_shown(
     assert text in refused.message
     await create(api)
     stored = service(backend)
-    container = bodies.decode(msgspec.json.encode(part), ContainerSpec)
+    container = bodies.decode_body(msgspec.json.encode(part), ContainerSpec)
     container = replace(
         stored.spec.task_template.container,
         **{name: value for name in ("dns_config", "mounts") if (value := getattr(container, name))},

@@ -7,9 +7,9 @@ import trio
 import trio.testing
 from swarmlet.api.backend import LocalState
 from swarmlet.api.exchange import ResponseTruncated
-from swarmlet.api.server import Api, plain_errors
+from swarmlet.api.server import Api, unwrap_errors
 from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.tunnel import at_socket
+from swarmlet.engine.tunnel import unix_connector
 from swarmlet.errors import Unavailable
 from swarmlet.model.specs import Role
 
@@ -130,7 +130,7 @@ async def test_info_of_a_node_in_no_swarm(api: Api, backend: FakeBackend) -> Non
 
 
 async def test_our_part_answers_without_an_engine(tmp_path: Path) -> None:
-    api = Api(FakeBackend(), EngineHttpClient(at_socket(tmp_path / "none.sock")))
+    api = Api(FakeBackend(), EngineHttpClient(unix_connector(tmp_path / "none.sock")))
     assert (await ask(api, "GET", "/_ping")).status == 200
     assert (await ask(api, "GET", "/nodes")).status == 200
     version, info = await ask(api, "GET", "/version"), await ask(api, "GET", "/info")
@@ -214,7 +214,7 @@ async def test_an_error_that_a_nursery_wrapped_is_told_like_any_other(
 
 async def test_an_answer_that_is_cancelled_has_nobody_left_to_fail_for() -> None:
     """A server that drains must not end with the reason why a client was cut off."""
-    with trio.CancelScope() as scope, plain_errors():
+    with trio.CancelScope() as scope, unwrap_errors():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(trio.sleep_forever)
             scope.cancel()

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from swarmlet.api.server import Api
 from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.tunnel import at_socket
+from swarmlet.engine.tunnel import unix_connector
 
 from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import VERSION, FakeEngine, Visit
@@ -20,7 +20,7 @@ class Spoken:
     """The API in front of an engine of one version, which answers everything alike."""
 
     def __init__(self, engine: FakeEngine, backend: FakeBackend, version: str) -> None:
-        self.api = Api(backend, EngineHttpClient(at_socket(engine.path)))
+        self.api = Api(backend, EngineHttpClient(unix_connector(engine.path)))
         self.version = version
         self.answer: Json = {}
         self.bodies: list[Json] = []

@@ -90,7 +90,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine
     (tmp_path / "root").mkdir()
     machine = Machine(tmp_path / "root")
     for command in (installing, uninstalling):
-        monkeypatch.setattr(command, "here", lambda: machine.places)
+        monkeypatch.setattr(command, "local_install_paths", lambda: machine.places)
         monkeypatch.setattr(command, "systemctl", machine.systemctl)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     yield machine

@@ -39,7 +39,7 @@ def offered(line: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFi
     """What zsh would show: values, each with its description, or its type if it is special."""
     monkeypatch.setenv("COMP_WORDS", f"swarmlet {line}")
     monkeypatch.setenv("COMP_CWORD", str(len(f"swarmlet {line}|".split()) - 1))
-    shells.answer(root, "zsh_complete")
+    shells.print_completions(root, "zsh_complete")
     told = capsys.readouterr().out.rstrip("\n").split("\n")
     items = zip(told[::3], told[1::3], told[2::3], strict=True) if told != [""] else ()
     return "; ".join(

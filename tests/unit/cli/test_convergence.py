@@ -10,7 +10,7 @@ from swarmlet.api.legacy_health import health_of
 from swarmlet.cli import convergence, waiting
 from swarmlet.cli.app import App
 from swarmlet.cli.convergence import ServiceProgress
-from swarmlet.cli.live import draw
+from swarmlet.cli.live import render_progress
 from swarmlet.cli.waiting import PlainProgress
 from swarmlet.model.objects import TaskState
 
@@ -24,7 +24,7 @@ NODES = {n["ID"]: n for n in (swarm.node("mgr-1"), swarm.node("wrk-1"))}
 
 def judged(service: Json, tasks: list[Json], nodes: Json = None) -> ServiceProgress:
     health = health_of(service, (nodes or NODES).values(), tasks)
-    return convergence.standing(service | {"Health": health})
+    return convergence.parse_progress(service | {"Health": health})
 
 
 def test_all_replicas_running_is_converged() -> None:
@@ -179,7 +179,7 @@ def test_what_flaps_does_not_fill_a_pipe(capsys: pytest.CaptureFixture[str]) -> 
 def test_the_live_view_draws_bars_and_reasons() -> None:
     web = swarm.service("[red]web", replicas=4)
     tasks = [swarm.task(web, 1), swarm.task(web, 2, "pending", host="", err="no node")]
-    text = draw([judged(web, tasks)], stable_in=None, height=24).plain
+    text = render_progress([judged(web, tasks)], stable_in=None, height=24).plain
     assert text.splitlines() == [
         "service [red]web  █████░░░░░░░░░░░░░░░ 1/4  1 pending · 2 waiting",
         "  [red]web.2: no node",
@@ -188,7 +188,7 @@ def test_the_live_view_draws_bars_and_reasons() -> None:
 
 def test_the_live_view_fits_the_screen() -> None:
     standings = [ServiceProgress(f"s{i}", 1, i % 2) for i in range(100)]
-    assert len(draw(standings, stable_in=3.0, height=24).plain.splitlines()) <= 24
+    assert len(render_progress(standings, stable_in=3.0, height=24).plain.splitlines()) <= 24
 
 
 # --- waiting without --timeout ------------------------------------------------------------------

@@ -76,7 +76,7 @@ def test_no_error_advises_a_service_that_is_not_there(
     monkeypatch.setattr(unit, "FILE", tmp_path / "swarmletd.service")
     unreachable = partial(DaemonUnreachable, dial.DEFAULT_SOCKET, "it does not run")
     silent = partial(DaemonTimeout, dial.DEFAULT_SOCKET, "no answer")
-    assert f"sudo {unit.program()} install" in (unreachable().advice or "")
+    assert f"sudo {unit.program_path()} install" in (unreachable().advice or "")
     assert "systemctl" not in f"{unreachable().advice} {silent().advice}"
     unit.FILE.touch()
     assert "sudo systemctl start swarmletd" in (unreachable().advice or "")

@@ -4,8 +4,8 @@ import json
 from typing import Any
 
 import pytest
-from swarmlet.cli.fields import in_words
-from swarmlet.model.differences import differences
+from swarmlet.cli.fields import summarize_fields
+from swarmlet.model.differences import diff_specs
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
@@ -128,15 +128,15 @@ def test_a_few_words_name_what_matters_first() -> None:
         "Mode": {"Replicated": {"Replicas": 3}},
         "TaskTemplate": {"ContainerSpec": {"Image": "b", "Env": ["A=2"]}, "ForceUpdate": 1},
     }
-    assert in_words(differences(before, after)) == (
+    assert summarize_fields(diff_specs(before, after)) == (
         "image a → b, replicas 2 → 3, tasks restarted, Labels.zone, Env"
     )
     pinned: Json = {"TaskTemplate": {"ContainerSpec": {"Image": "a@sha256:0"}}}
     newer: Json = {"TaskTemplate": {"ContainerSpec": {"Image": "a@sha256:1"}}}
-    assert in_words(differences(pinned, newer)) == "image a (another digest)"
+    assert summarize_fields(diff_specs(pinned, newer)) == "image a (another digest)"
 
 
 def test_lists_are_compared_by_item_and_a_new_order_is_a_change() -> None:
     one, two, three = ({"Env": env} for env in (["A=1", "B=1"], ["A=1", "B=2"], ["B=1", "A=1"]))
-    assert [(d.before, d.after) for d in differences(one, two)] == [(["B=1"], ["B=2"])]
-    assert [(d.before, d.after) for d in differences(one, three)] == [(one["Env"], three["Env"])]
+    assert [(d.before, d.after) for d in diff_specs(one, two)] == [(["B=1"], ["B=2"])]
+    assert [(d.before, d.after) for d in diff_specs(one, three)] == [(one["Env"], three["Env"])]

@@ -5,8 +5,8 @@ import json
 import pytest
 from swarmlet.cli import ago
 from swarmlet.cli.problems import BadValue
-from swarmlet.cli.table import Column, render
-from swarmlet.cli.template import parse
+from swarmlet.cli.table import Column, render_table
+from swarmlet.cli.template import parse_template
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
@@ -148,23 +148,23 @@ COLUMNS = (Column("NAME", "N", 0), Column("IMAGE", "I", 2), Column("ERROR", "E",
 
 @pytest.mark.parametrize("width", [20, 30, 40, 50, 60, 70, 80])
 def test_no_line_is_wider_than_the_terminal(width: int) -> None:
-    lines = render(COLUMNS, WIDE, width=width)
+    lines = render_table(COLUMNS, WIDE, width=width)
     assert all(len(line) <= width for line in lines)
     assert "shop_api" in lines[1]
 
 
 def test_the_column_that_matters_least_shrinks_first() -> None:
-    assert render(COLUMNS, WIDE, width=55)[1] == (
+    assert render_table(COLUMNS, WIDE, width=55)[1] == (
         "shop_api   registry.example.co…   exit 1: out of memory"
     )
 
 
 def test_a_pipe_gets_everything() -> None:
-    assert WIDE[0]["I"] in render(COLUMNS, WIDE, width=None)[1]
+    assert WIDE[0]["I"] in render_table(COLUMNS, WIDE, width=None)[1]
 
 
 def test_control_characters_in_cells_become_blanks() -> None:
-    [_, line] = render((Column("NAME", "N"),), [{"N": "a\x1b[31mb\nc"}], width=None)
+    [_, line] = render_table((Column("NAME", "N"),), [{"N": "a\x1b[31mb\nc"}], width=None)
     assert line == "a [31mb c"
 
 
@@ -177,7 +177,7 @@ def test_control_characters_in_cells_become_blanks() -> None:
     ],
 )  # fmt: skip
 def test_ages_are_dockers_words(seconds: int, words: str) -> None:
-    assert ago.span(seconds) == words
+    assert ago.format_elapsed(seconds) == words
 
 
 @pytest.mark.parametrize(
@@ -186,7 +186,7 @@ def test_ages_are_dockers_words(seconds: int, words: str) -> None:
     ids=["none", "word", "zero", "bad"],
 )
 def test_no_time_is_no_age(stamp: str) -> None:
-    assert ago.age(stamp) == ""
+    assert ago.format_age(stamp) == ""
 
 
 @pytest.mark.parametrize(
@@ -194,14 +194,14 @@ def test_no_time_is_no_age(stamp: str) -> None:
 )
 def test_a_template_that_is_not_understood_is_refused(source: str) -> None:
     with pytest.raises(BadValue, match="--format does not understand"):
-        parse(source)
+        parse_template(source)
 
 
 def test_templates_reach_into_objects() -> None:
     data = {"Spec": {"Labels": {"zone": "a"}, "Args": ["x", "y"]}, "N": 3}
-    assert parse("{{.Spec.Labels.zone}} {{.N}}").render(data) == "a 3"
-    assert parse('{{join .Spec.Args ","}}').render(data) == "x,y"
-    assert json.loads(parse("{{json .}}").render(data)) == data
+    assert parse_template("{{.Spec.Labels.zone}} {{.N}}").render(data) == "a 3"
+    assert parse_template('{{join .Spec.Args ","}}').render(data) == "x,y"
+    assert json.loads(parse_template("{{json .}}").render(data)) == data
     with pytest.raises(BadValue) as caught:
-        parse("{{.Nmae}}").render(data)
+        parse_template("{{.Nmae}}").render(data)
     assert caught.value.why == "the fields are N, Spec"

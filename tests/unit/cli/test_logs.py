@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from swarmlet.cli.problems import BadValue, harmless
-from swarmlet.cli.times import since_1970
+from swarmlet.cli.problems import BadValue, sanitize_line
+from swarmlet.cli.times import to_unix_time
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi, Pieces, Request
@@ -145,10 +145,10 @@ def test_who_has_read_enough_may_go(
 
 def test_a_log_does_not_steer_the_terminal() -> None:
     """Colours may pass, and end with the line."""
-    assert harmless(b"\x1b[31mred\x1b]0;title\x07\x1b[2J\ttab\r\n") == (
+    assert sanitize_line(b"\x1b[31mred\x1b]0;title\x07\x1b[2J\ttab\r\n") == (
         b"\x1b[31mred ]0;title  [2J\ttab\x1b[0m\n"
     )
-    assert harmless(b"plain \xff\n") == "plain \ufffd\n".encode()
+    assert sanitize_line(b"plain \xff\n") == "plain \ufffd\n".encode()
 
 
 @pytest.mark.parametrize(
@@ -162,12 +162,12 @@ def test_a_log_does_not_steer_the_terminal() -> None:
     ],
 )
 def test_points_in_time(text: str, seconds: float) -> None:
-    assert float(since_1970("--since", text, dt.datetime(2026, 1, 1, tzinfo=dt.UTC))) == seconds
+    assert float(to_unix_time("--since", text, dt.datetime(2026, 1, 1, tzinfo=dt.UTC))) == seconds
 
 
 def test_what_is_no_point_in_time_is_refused(cli: Cli, shop: list[Json]) -> None:
     with pytest.raises(BadValue):
-        since_1970("--since", "yesterday")
+        to_unix_time("--since", "yesterday")
     result = cli("service", "logs", "--since", "yesterday", "shop_web")
     assert result.status == 2
     assert "use 10m (ago), 2026-01-31" in result.err

@@ -11,7 +11,7 @@ from swarmlet.cli import pinning
 from swarmlet.cli.pinning import same_name
 from swarmlet.cli.problems import BadValue
 from swarmlet.cli.registry import auth_header
-from swarmlet.model.naming import tagged
+from swarmlet.model.naming import familiar_image_name
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi, Request
@@ -96,7 +96,7 @@ def _updates(api: FakeApi) -> dict[str, Json]:
     ],
 )
 def test_names_are_written_as_docker_writes_them(image: str, name: str) -> None:
-    assert tagged(image) == name
+    assert familiar_image_name(image) == name
     assert same_name(f"{name}@{DIGEST}", image)
 
 

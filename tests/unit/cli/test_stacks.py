@@ -6,9 +6,9 @@ from typing import Any
 
 import msgspec
 import pytest
-from swarmlet.api.shapes import accepted, service_spec
-from swarmlet.cli.stack_change import kept
-from swarmlet.cli.stack_ports import doors
+from swarmlet.api.shapes import service_spec_to_json, strip_client_defaults
+from swarmlet.cli.stack_change import preserve_unmanaged_fields
+from swarmlet.cli.stack_ports import describe_published_ports
 from swarmlet.model.differences import comparable
 from swarmlet.model.specs import ServiceSpec
 
@@ -175,7 +175,7 @@ def test_an_image_stays_pinned_while_the_file_says_the_same() -> None:
     before = _member("web", "nginx:1.29")["Spec"]
     before["TaskTemplate"]["ContainerSpec"]["Image"] = "nginx:1.29@sha256:abc"
     spec = _member("web", "nginx:1.29")["Spec"]
-    assert kept(spec, before) == comparable(before)
+    assert preserve_unmanaged_fields(spec, before) == comparable(before)
 
 
 #: Parts of which the server fills in the rest, and what it leaves out.
@@ -210,9 +210,9 @@ secrets: {s: {content: x}}
 def test_what_the_server_shows_of_a_spec_says_the_same() -> None:
     """So that the same file deployed again changes nothing."""
     for spec in stack_of(PARTLY_SAID).services:
-        stored = accepted(msgspec.convert(spec, ServiceSpec))
-        shown = json.loads(msgspec.json.encode(service_spec(stored)))
-        assert kept(spec, shown) == comparable(shown)
+        stored = strip_client_defaults(msgspec.convert(spec, ServiceSpec))
+        shown = json.loads(msgspec.json.encode(service_spec_to_json(stored)))
+        assert preserve_unmanaged_fields(spec, shown) == comparable(shown)
 
 
 def test_the_order_of_ports_says_nothing() -> None:
@@ -569,7 +569,9 @@ def test_who_deployed_is_told_where_services_answer() -> None:
         {"TargetPort": 81, "PublishedPort": 81, "PublishMode": "host"},
     ]
     web = swarm.service("shop_web") | {"Endpoint": {"Ports": ports}}
-    assert [*doors([web])] == ["shop_web answers on ports 8000-8002, 53/udp of every node"]
+    assert [*describe_published_ports([web])] == [
+        "shop_web answers on ports 8000-8002, 53/udp of every node"
+    ]
 
 
 def test_files_may_be_a_list_with_commas_and_know_the_stacks_name(

@@ -4,7 +4,7 @@ import json
 from typing import Any
 
 import pytest
-from swarmlet.model.sizes import amount
+from swarmlet.model.sizes import format_bytes
 
 from tests.fakes.api_server import FakeApi, Pieces
 from tests.unit.cli.conftest import Cli
@@ -82,4 +82,4 @@ def test_a_name_that_nothing_has(cli: Cli) -> None:
     [(0, "0B"), (1023, "1023B"), (1536, "1.5KiB"), (200 * MIB, "200MiB"), (5 << 50, "5120TiB")],
 )
 def test_bytes_are_for_people(size: int, text: str) -> None:
-    assert amount(size) == text
+    assert format_bytes(size) == text

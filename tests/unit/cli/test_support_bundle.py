@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from swarmlet.cli.redaction import HIDDEN, Redactor, private_values, shown
+from swarmlet.cli.redaction import HIDDEN, Redactor, private_values, redact
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi, Pieces
@@ -156,7 +156,7 @@ def test_a_value_is_found_however_it_is_quoted() -> None:
 
 def test_a_field_that_nobody_has_looked_at_is_hidden() -> None:
     """A later version of the API may have secrets where this one knows of none."""
-    assert shown({"ID": "x", "New": "y", "News": ["z"], "Flag": True, "None": ""}) == {
+    assert redact({"ID": "x", "New": "y", "News": ["z"], "Flag": True, "None": ""}) == {
         "ID": "x", "New": HIDDEN, "News": HIDDEN, "Flag": True, "None": "",
     }  # fmt: skip
 

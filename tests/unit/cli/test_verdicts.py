@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 from swarmlet.cli import verdicts
-from swarmlet.cli.verdicts import CheckResult, CheckTarget, QueryFailure, judge
+from swarmlet.cli.verdicts import CheckResult, CheckTarget, QueryFailure, evaluate_network_checks
 
 Json = Any
 
@@ -51,7 +51,7 @@ def bad(found: list[CheckResult]) -> list[CheckResult]:
 
 
 def test_all_well() -> None:
-    found = judge([B, A], {A.id: report(peer(B)), B.id: report(peer(A))}, {})
+    found = evaluate_network_checks([B, A], {A.id: report(peer(B)), B.id: report(peer(A))}, {})
     assert found == [
         CheckResult("a", "forwarding", "ok", "the kernel is as planned"),
         CheckResult("a", "names"),
@@ -62,7 +62,7 @@ def test_all_well() -> None:
         CheckResult("a <-> b", "control port"),
         CheckResult("a <-> b", "vxlan", "ok", "1450 bytes pass"),
     ]
-    assert verdicts.count(found) == "0 problems"
+    assert verdicts.format_problem_count(found) == "0 problems"
 
 
 @pytest.mark.parametrize(
@@ -80,20 +80,24 @@ def test_encrypted_networks_are_judged_where_they_lead(
     passage: str, finding: tuple[str, str, str]
 ) -> None:
     reports = {A.id: report(peer(B) | {"Encrypted": passage}), B.id: report(peer(A))}
-    (found,) = (one for one in judge([A, B], reports, {}) if one.check == "encrypted networks")
+    (found,) = (
+        one
+        for one in evaluate_network_checks([A, B], reports, {})
+        if one.check == "encrypted networks"
+    )
     assert found.where == "a <-> b"
     assert (found.result, found.detail) == finding[:2]
     assert found.fix.startswith(finding[2])
 
 
 def test_what_a_node_cannot_forward_is_named() -> None:
-    (found,) = bad(judge([A], {A.id: report(Problems=["node b has no key"])}, {}))
+    (found,) = bad(evaluate_network_checks([A], {A.id: report(Problems=["node b has no key"])}, {}))
     assert (found.where, found.detail) == ("a", "node b has no key")
 
 
 def test_each_difference_is_named_with_its_way_out() -> None:
     wrong = report(Differences=["route x is missing"], MoreDifferences=3, Resolver="it is gone")
-    found = judge([A], {A.id: wrong}, {})
+    found = evaluate_network_checks([A], {A.id: wrong}, {})
     fix, log = (
         "swarmlet network doctor --fix",
         "the log of swarmletd on a says why (of a service: journalctl -u swarmletd)",
@@ -103,16 +107,20 @@ def test_each_difference_is_named_with_its_way_out() -> None:
         CheckResult("a", "forwarding", "problem", "3 more differences", fix),
         CheckResult("a", "names", "problem", "it is gone", fix),
     ]
-    (lame,) = bad(judge([A], {A.id: report(Engine="its rules are gone")}, {}, fixed=True))
+    (lame,) = bad(
+        evaluate_network_checks([A], {A.id: report(Engine="its rules are gone")}, {}, fixed=True)
+    )
     assert (lame.check, lame.detail) == ("engine", "its rules are gone")
     assert lame.fix.startswith("run systemctl restart docker on a")
-    after = judge([A], {A.id: report(Differences=["y"], Repaired=["x"])}, {}, fixed=True)
+    after = evaluate_network_checks(
+        [A], {A.id: report(Differences=["y"], Repaired=["x"])}, {}, fixed=True
+    )
     assert after[:2] == [
         CheckResult("a", "forwarding", "repaired", "x"),
         CheckResult("a", "forwarding", "problem", "y", log),
     ]
-    assert verdicts.count(after) == "1 problem"
-    failed = judge([A], {A.id: report(Failure="nft: no")}, {})
+    assert verdicts.format_problem_count(after) == "1 problem"
+    failed = evaluate_network_checks([A], {A.id: report(Failure="nft: no")}, {})
     assert failed[0] == CheckResult("a", "forwarding", "problem", "nft: no", log)
 
 
@@ -120,16 +128,16 @@ def test_a_lost_node_is_removed_by_what_names_only_it() -> None:
     """A new machine often has the name of the one that it replaces."""
     lost = B._replace(up=False)
     reports = {A.id: report()}
-    [found] = bad(judge([A, lost], reports, {}))
+    [found] = bad(evaluate_network_checks([A, lost], reports, {}))
     assert found.fix.endswith("swarmlet node rm b")
     lost = lost._replace(name=A.name)
-    [found] = bad(judge([A, lost], reports, {}))
+    [found] = bad(evaluate_network_checks([A, lost], reports, {}))
     assert found.fix.endswith(f"swarmlet node rm {lost.id}")
 
 
 def test_a_lost_manager_is_demoted_first() -> None:
     lost = B._replace(up=False, manager=True)
-    [found] = bad(judge([A, lost], {A.id: report()}, {}))
+    [found] = bad(evaluate_network_checks([A, lost], {A.id: report()}, {}))
     assert found.fix.endswith("is permanently lost: swarmlet node demote b && swarmlet node rm b")
 
 
@@ -139,7 +147,7 @@ def test_a_node_that_only_some_do_not_hear_is_not_to_be_removed() -> None:
         node, silent = B._replace(up=up, heard=True, manager=True), {}
         if up:
             silent = {B.id: QueryFailure("b:2377 timed out", "")}
-        [found] = bad(judge([A, node], {A.id: report(peer(B, "none"))}, silent))
+        [found] = bad(evaluate_network_checks([A, node], {A.id: report(peer(B, "none"))}, silent))
         assert found.where == "b"
         assert found.fix.startswith(way)
         assert "node rm" not in found.fix
@@ -148,7 +156,7 @@ def test_a_node_that_only_some_do_not_hear_is_not_to_be_removed() -> None:
 def test_a_node_that_is_down_or_silent_is_one_problem_and_its_pairs_are_none() -> None:
     """What others found on their way to the silent one is said with it."""
     down, silent = C._replace(up=False), {B.id: QueryFailure("b:2377 timed out", "look at it")}
-    found = judge([A, B, down], {A.id: report(peer(B, "none"))}, silent)
+    found = evaluate_network_checks([A, B, down], {A.id: report(peer(B, "none"))}, silent)
     detail = "b:2377 timed out; a cannot reach it"
     assert bad(found) == [
         CheckResult("b", "control port", "problem", detail, "look at it"),
@@ -159,7 +167,7 @@ def test_a_node_that_is_down_or_silent_is_one_problem_and_its_pairs_are_none() -
     ]
     silent = {B.id: QueryFailure("b:2377 timed out", "")}
     reports = {A.id: report(peer(B, "none")), C.id: report(peer(B))}
-    [only] = bad(judge([A, B, C], reports, silent))
+    [only] = bad(evaluate_network_checks([A, B, C], reports, silent))
     assert only.detail == "b:2377 timed out; a cannot reach it; c can reach it"
 
 
@@ -180,7 +188,7 @@ def test_a_node_that_is_down_or_silent_is_one_problem_and_its_pairs_are_none() -
 )
 def test_what_does_not_pass_between_two(there: str, back: str, detail: str, fix: str) -> None:
     reports = {A.id: report(peer(B, overlay=there)), B.id: report(peer(A, overlay=back))}
-    [found] = bad(judge([A, B], reports, {}))
+    [found] = bad(evaluate_network_checks([A, B], reports, {}))
     assert (found.where, found.check, found.detail) == ("a <-> b", "vxlan", detail)
     assert found.fix.startswith(fix)
 
@@ -216,7 +224,7 @@ def test_the_way_that_is_broken_is_named(
         A.id: report(peer(B, overlay=overlay, heard=at_a)),
         B.id: report(peer(A, overlay=overlay, heard=at_b)),
     }
-    [found] = bad(judge([A, B], reports, {}))
+    [found] = bad(evaluate_network_checks([A, B], reports, {}))
     assert found.detail.startswith(detail)
     assert found.fix.startswith(fix)
 
@@ -259,7 +267,9 @@ def test_the_way_that_is_broken_is_named(
 def test_a_firewall_that_refuses_is_named_with_what_opens_it(
     chain: str, traffic: str, detail: str, fix: str
 ) -> None:
-    found = judge([A], {A.id: report(Refusals=[{"Chain": chain, "Traffic": traffic}])}, {})
+    found = evaluate_network_checks(
+        [A], {A.id: report(Refusals=[{"Chain": chain, "Traffic": traffic}])}, {}
+    )
     [one] = bad(found)
     assert (one.where, one.check) == ("a", "firewall")
     assert one.detail.startswith(detail)
@@ -268,7 +278,7 @@ def test_a_firewall_that_refuses_is_named_with_what_opens_it(
 
 def test_a_network_that_the_engine_refuses_to_make_is_named_with_a_way_out() -> None:
     said = "network red (10.0.1.0/24) cannot be made on this node: Pool overlaps"
-    [found] = bad(judge([A], {A.id: report(Unmade=[said])}, {}))
+    [found] = bad(evaluate_network_checks([A], {A.id: report(Unmade=[said])}, {}))
     assert (found.where, found.check, found.detail) == ("a", "forwarding", said)
     assert found.fix.startswith("run docker network ls on a, and remove the network that has these")
 
@@ -278,7 +288,7 @@ def test_who_may_refuse_packets_is_named_where_none_arrive() -> None:
         A.id: report(peer(B, overlay="none", heard="none"), Suspects=["ufw"]),
         B.id: report(peer(A, overlay="none", heard="well"), Suspects=["firewalld"]),
     }
-    [found] = bad(judge([A, B], reports, {}))
+    [found] = bad(evaluate_network_checks([A, B], reports, {}))
     assert found.fix.endswith("; on a, check ufw (sudo ufw allow 4789/udp)")
 
 
@@ -299,7 +309,7 @@ def test_clocks_that_differ_by_more_than_a_second(
 ) -> None:
     nodes = [A, B, C][: len(offsets)]
     reports = {n.id: report(ClockOffset=o) for n, o in zip(nodes, offsets, strict=True)}
-    found = bad(judge(nodes, reports, {}))
+    found = bad(evaluate_network_checks(nodes, reports, {}))
     assert {one.where: one.detail for one in found} == named
     assert {one.check for one in found} <= {"clock"}
 
@@ -307,7 +317,7 @@ def test_clocks_that_differ_by_more_than_a_second(
 def test_what_was_not_tried_is_no_check() -> None:
     """As on a worker, which knows no control port of other workers."""
     stranger = B._replace(addr="", asked=False)
-    found = judge([A, stranger], {A.id: report(peer(B, "untried", "well"))}, {})
+    found = evaluate_network_checks([A, stranger], {A.id: report(peer(B, "untried", "well"))}, {})
     assert [(one.where, one.check) for one in found] == [
         ("a", "forwarding"),
         ("a", "names"),

@@ -6,7 +6,7 @@ from typing import Any
 
 import pyte
 import pytest
-from swarmlet.cli.watching import LiveRegion, changes
+from swarmlet.cli.watching import LiveRegion, diff_rows
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
@@ -77,8 +77,8 @@ def test_an_unknown_name_is_told_at_once(api: FakeApi, cli: Cli) -> None:
 
 def test_time_that_passes_is_no_change() -> None:
     before = {"a": {"ID": "a", "State": "Running about a minute ago"}}
-    assert changes(before, {"a": {"ID": "a", "State": "Running 2 minutes ago"}}) == []
-    [row] = changes(before, {"a": {"ID": "a", "State": "Failed 1 second ago"}})
+    assert diff_rows(before, {"a": {"ID": "a", "State": "Running 2 minutes ago"}}) == []
+    [row] = diff_rows(before, {"a": {"ID": "a", "State": "Failed 1 second ago"}})
     assert row["Change"] == "changed"
 
 

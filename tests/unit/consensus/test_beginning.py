@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import msgpack
-from swarmlet.consensus.beginning import begin_with
+from swarmlet.consensus.beginning import bootstrap_from_state
 from trio.testing import MockClock
 
 from tests.unit.consensus.cluster import running
@@ -15,7 +15,7 @@ async def test_it_leads_at_once_and_goes_on_where_the_state_ended(
 ) -> None:
     """Versions of objects are indexes: one that came back lower would be taken for an older one."""
     state = msgpack.packb([b"before"])
-    begin_with(state, 5000, member="a", directory=tmp_path / "a", key=KEY)
+    bootstrap_from_state(state, 5000, member="a", directory=tmp_path / "a", key=KEY)
     async with running(tmp_path) as cluster:
         for count in (1, 2):  # and after a restart, from the files that it has by then
             member = await cluster.start("a", None)
@@ -31,7 +31,9 @@ async def test_others_get_that_state_when_they_join(
     tmp_path: Path, autojump_clock: MockClock
 ) -> None:
     """It is in no entry of the log: they need the snapshot."""
-    begin_with(msgpack.packb([b"before"]), 7, member="a", directory=tmp_path / "a", key=KEY)
+    bootstrap_from_state(
+        msgpack.packb([b"before"]), 7, member="a", directory=tmp_path / "a", key=KEY
+    )
     async with running(tmp_path) as cluster:
         leader = await cluster.start("a", None)
         await cluster.leader()

@@ -29,7 +29,7 @@ from swarmlet.consensus.port import (
 )
 from swarmlet.consensus.resealing import reseal
 from swarmlet.consensus.settings import LAN, RaftSettings
-from swarmlet.consensus.snapshot import take
+from swarmlet.consensus.snapshot import take_snapshot
 from swarmlet.errors import (
     JOIN_ANEW,
     Damaged,
@@ -620,11 +620,14 @@ async def test_no_snapshot_is_written_while_files_get_another_key(
     seen: set[object] = set()
 
     async def slow(call: Any) -> Any:
-        jobs = [call.func, *(job.func for job in (call.args[0] if call.func is not take else ()))]
-        what = next((func for func in jobs if func in {take, reseal}), None)
+        jobs = [
+            call.func,
+            *(job.func for job in (call.args[0] if call.func is not take_snapshot else ())),
+        ]
+        what = next((func for func in jobs if func in {take_snapshot, reseal}), None)
         under_way.append(what)
         await trio.sleep(0.01)
-        assert not {take, reseal} <= set(under_way)
+        assert not {take_snapshot, reseal} <= set(under_way)
         seen.add(what)
         under_way.remove(what)
         return call()
@@ -638,4 +641,4 @@ async def test_no_snapshot_is_written_while_files_get_another_key(
                 nursery.start_soon(member.propose, b"x")
                 nursery.start_soon(member.rekey, bytes([number]) * 32)
             await member.propose(b"y")
-        assert {take, reseal} <= seen
+        assert {take_snapshot, reseal} <= seen

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.consensus.entries import LogEntry
-from swarmlet.consensus.matching import fit, has_lost
+from swarmlet.consensus.matching import has_lost_entries, match_append
 from swarmlet.consensus.messages import AppendEntries
 from swarmlet.consensus.wal import LogPosition, Wal
 
@@ -25,7 +25,7 @@ def entries(wal: Wal, start: int, stop: int) -> list[LogEntry]:
 
 def take(wal: Wal, message: AppendEntries, commit: int) -> int | None:
     """Do what the core does; return the last index acknowledged, or None after a refusal."""
-    found = fit(wal, commit, message)
+    found = match_append(wal, commit, message)
     if found.hint is not None:
         return None
     if found.entries:
@@ -72,7 +72,7 @@ def test_repair_needs_a_round_trip_for_each_term_at_most(
     while True:
         part = entries(leader, prev + 1, leader.last + 1)
         message = AppendEntries(6, 0, prev, leader.at(prev)[2], part, 0.0)
-        found = fit(follower, 1, message)
+        found = match_append(follower, 1, message)
         if found.hint is None:
             break
         prev, trips = found.hint - 1, trips + 1
@@ -101,19 +101,19 @@ def says(prev: int, prev_term: int, *, acked: int, term: int = 6) -> AppendEntri
 def test_entries_that_were_never_acknowledged_are_not_missed() -> None:
     """A follower may be behind, and differ in what it has beyond its acknowledgements."""
     mine = log([1, 1, 3])
-    assert not has_lost(mine, 5, says(9, 6, acked=0))  # a new leader knows nothing yet
-    assert not has_lost(mine, 6, says(9, 6, acked=3))
-    assert not has_lost(mine, 6, says(4, 6, acked=3))
-    assert not has_lost(mine, 6, says(3, 1, acked=3))
-    assert not has_lost(mine, 6, says(4, 3, acked=4))
+    assert not has_lost_entries(mine, 5, says(9, 6, acked=0))  # a new leader knows nothing yet
+    assert not has_lost_entries(mine, 6, says(9, 6, acked=3))
+    assert not has_lost_entries(mine, 6, says(4, 6, acked=3))
+    assert not has_lost_entries(mine, 6, says(3, 1, acked=3))
+    assert not has_lost_entries(mine, 6, says(4, 3, acked=4))
 
 
 def test_acknowledged_entries_that_are_missing_or_others_are_missed() -> None:
     mine = log([1, 1, 3])
-    assert has_lost(mine, 6, says(9, 6, acked=5))
-    assert has_lost(mine, 6, says(4, 6, acked=4))
+    assert has_lost_entries(mine, 6, says(9, 6, acked=5))
+    assert has_lost_entries(mine, 6, says(4, 6, acked=4))
 
 
 def test_a_term_in_which_something_was_acknowledged_is_missed() -> None:
     """The log may be whole: what was voted in that term is forgotten all the same."""
-    assert has_lost(log([1, 1, 3]), 5, says(4, 3, acked=4))
+    assert has_lost_entries(log([1, 1, 3]), 5, says(4, 3, acked=4))

@@ -9,7 +9,7 @@ from swarmlet.consensus.snapshot import (
     SnapshotStore,
     decode_snapshot,
     encode_snapshot,
-    take,
+    take_snapshot,
 )
 from swarmlet.consensus.wal import LogPosition, RaftConfiguration
 from swarmlet.errors import Damaged
@@ -70,7 +70,7 @@ def test_saving_drops_older_files_only() -> None:
     disk = stored()
     store = SnapshotStore(disk, KEY)
     store.save(LogPosition(20, 3), b"newer")
-    take(store, SNAPSHOT._replace(mark=LogPosition(10, 2)), lambda: b"")
+    take_snapshot(store, SNAPSHOT._replace(mark=LogPosition(10, 2)), lambda: b"")
     assert "snapshot-0000000000000020" in disk.files
     assert "snapshot-0000000000000007" not in disk.files
 

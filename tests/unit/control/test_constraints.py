@@ -1,7 +1,12 @@
 """Constraint expressions: swarmkit's syntax and words."""
 
 import pytest
-from swarmlet.control.constraints import parse, problems, satisfied, value_of
+from swarmlet.control.constraints import (
+    constraint_problems,
+    node_attribute,
+    node_matches,
+    parse_constraint,
+)
 from swarmlet.model.objects import Node, NodeDescription
 from swarmlet.model.specs import Availability, NodeSpec, Platform, Resources, Role
 
@@ -51,8 +56,8 @@ NODE = Node(
     ],
 )
 def test_matching(expression: str, met: bool) -> None:
-    assert not problems([expression])
-    assert satisfied((expression,), NODE) == met
+    assert not constraint_problems([expression])
+    assert node_matches((expression,), NODE) == met
 
 
 @pytest.mark.parametrize(
@@ -70,20 +75,20 @@ def test_matching(expression: str, met: bool) -> None:
     ],
 )
 def test_every_problem_is_named(expression: str, problem: str) -> None:
-    assert parse(expression) == problem
-    assert problems(["node.id == a", expression, expression]) == [problem, problem]
-    assert not satisfied((expression,), NODE)
+    assert parse_constraint(expression) == problem
+    assert constraint_problems(["node.id == a", expression, expression]) == [problem, problem]
+    assert not node_matches((expression,), NODE)
 
 
 def test_a_node_that_never_connected_has_no_hostname() -> None:
     node = Node(id="n", spec=NODE.spec, role=Role.WORKER)
-    assert not satisfied(("node.hostname == host1",), node)
-    assert satisfied(("node.hostname != host1",), node)
-    assert not satisfied(("node.ip == 0.0.0.0/0",), node)
-    assert value_of("engine.labels.a", node) == ""
+    assert not node_matches(("node.hostname == host1",), node)
+    assert node_matches(("node.hostname != host1",), node)
+    assert not node_matches(("node.ip == 0.0.0.0/0",), node)
+    assert node_attribute("engine.labels.a", node) == ""
 
 
 def test_all_expressions_must_hold() -> None:
-    assert satisfied(("node.id == abc", "node.role == manager"), NODE)
-    assert not satisfied(("node.id == abc", "node.role == worker"), NODE)
-    assert satisfied((), NODE)
+    assert node_matches(("node.id == abc", "node.role == manager"), NODE)
+    assert not node_matches(("node.id == abc", "node.role == worker"), NODE)
+    assert node_matches((), NODE)

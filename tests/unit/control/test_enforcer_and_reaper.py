@@ -226,8 +226,8 @@ def test_a_node_makes_dirty_what_depends_on_it(world: World) -> None:
     world.node_state("n0", NodeState.DOWN)
     change = world.store.take_change()
     assert Orchestrator(world.new_id, 1).update(world.store, change) == {"web", "everywhere"}
-    assert dirty.nodes(world.store, change) == {"n0"}
-    assert len(dirty.slots(world.store, change)) == 1
+    assert dirty.dirty_nodes(world.store, change) == {"n0"}
+    assert len(dirty.dirty_slots(world.store, change)) == 1
 
 
 @pytest.mark.parametrize("availability", [Availability.ACTIVE, Availability.DRAIN])
@@ -242,7 +242,7 @@ def test_a_placement_makes_its_node_dirty_if_that_was_drained_meanwhile(
     world.ok(*placement.commands)
     (placed,) = world.wanted("more")
     expected = {placed.node_id} if availability is Availability.DRAIN else set()
-    assert dirty.nodes(world.store, world.store.take_change()) == expected
+    assert dirty.dirty_nodes(world.store, world.store.take_change()) == expected
 
 
 def test_a_service_makes_its_slots_dirty(world: World) -> None:
@@ -250,13 +250,13 @@ def test_a_service_makes_its_slots_dirty(world: World) -> None:
     world.service(a_service(replicas=2, image="app:2"))
     change = world.store.take_change()
     assert Orchestrator(world.new_id, 1).update(world.store, change) == {"web"}
-    assert dirty.slots(world.store, change) == {("web", 1, ""), ("web", 2, "")}
+    assert dirty.dirty_slots(world.store, change) == {("web", 1, ""), ("web", 2, "")}
 
 
 def test_a_cluster_setting_makes_every_slot_dirty(world: World) -> None:
     change = ChangeSet()
     change.cluster = True
-    assert len(dirty.slots(world.store, change)) == 2
+    assert len(dirty.dirty_slots(world.store, change)) == 2
 
 
 def test_alarms_remember_what_the_last_decision_did_not_look_at() -> None:

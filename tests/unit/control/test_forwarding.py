@@ -21,5 +21,8 @@ def a_node(data_addr: str = "") -> Node:
 
 def test_packets_reach_a_node_at_the_address_that_it_has_for_them() -> None:
     """Where the others find its daemon is where they send packets, unless it says otherwise."""
-    reached = [forwarding.peer(a_node()), forwarding.peer(a_node(data_addr="192.168.7.1"))]
+    reached = [
+        forwarding.peer_record(a_node()),
+        forwarding.peer_record(a_node(data_addr="192.168.7.1")),
+    ]
     assert [peer and peer.addr for peer in reached] == ["10.0.0.1", "192.168.7.1"]

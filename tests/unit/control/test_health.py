@@ -21,7 +21,7 @@ def world() -> World:
 
 
 def judged(world: World) -> ServiceHealth:
-    return result_of(health.judge(world.store, world.found()))
+    return result_of(health.evaluate_health(world.store, world.found()))
 
 
 def causes(world: World) -> list[SlotProblemCause]:

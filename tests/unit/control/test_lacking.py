@@ -3,7 +3,7 @@
 from functools import partial
 
 import pytest
-from swarmlet.control.lacking import lacking
+from swarmlet.control.lacking import unmet_requirements
 from swarmlet.model.specs import Placement
 
 from tests.fakes.world import World, a_node, a_service, counted, named, result_of
@@ -17,7 +17,7 @@ def told(world: World) -> tuple[str, ...]:
     """Of the one task that has no place."""
     world.run()
     [task] = [task for task in world.store.tasks() if task.status.err]
-    return result_of(lacking(world.store, task))
+    return result_of(unmet_requirements(world.store, task))
 
 
 @pytest.mark.parametrize(

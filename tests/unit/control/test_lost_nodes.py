@@ -216,10 +216,10 @@ def test_users_see_one_task_in_a_slot(world: World) -> None:
     first = original(world)
     second = lose(world)
     world.run()
-    shown = lost_nodes.shown(world.store, world.task(first.id))
+    shown = lost_nodes.displayed_task(world.store, world.task(first.id))
     assert (shown.desired, shown.status.err) == (TaskState.SHUTDOWN, lost_nodes.MAY_RUN)
-    assert lost_nodes.shown(world.store, world.task(second.id)) is world.task(second.id)
+    assert lost_nodes.displayed_task(world.store, world.task(second.id)) is world.task(second.id)
     asked = {"service": ("web",), "desired-state": ("running",)}
-    assert [task.id for task in filters.tasks(world.store, asked) if task] == [second.id]
-    counted = result_of(service_status.counts(world.found(), world.store))
+    assert [task.id for task in filters.filter_tasks(world.store, asked) if task] == [second.id]
+    counted = result_of(service_status.task_counts_to_json(world.found(), world.store))
     assert (counted["RunningTasks"], counted["DesiredTasks"]) == (1, 1)

@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.control.roles import LAST_MANAGER, QUORUM_LOSS, quorum, refusal
+from swarmlet.control.roles import LAST_MANAGER, QUORUM_LOSS, demotion_refusal, quorum
 from swarmlet.model.specs import Role
 
 from tests.fakes.world import World, a_node
@@ -41,7 +41,7 @@ def managers(count: int) -> World:
 )
 def test_refusal(count: int, leaving: str, reachable: set[str], expected: str | None) -> None:
     """What counts is the cluster without the one that leaves; a dead manager may go."""
-    assert refusal(managers(count).store, leaving, reachable) == expected
+    assert demotion_refusal(managers(count).store, leaving, reachable) == expected
 
 
 def test_two_demotions_at_once_do_not_lose_the_last_manager() -> None:
@@ -49,11 +49,11 @@ def test_two_demotions_at_once_do_not_lose_the_last_manager() -> None:
     world = managers(2)
     demoted = replace(a_node("m0", role=Role.WORKER), role=Role.MANAGER)
     world.nodes(demoted)
-    assert refusal(world.store, "m1", {"m0", "m1"}) == LAST_MANAGER
+    assert demotion_refusal(world.store, "m1", {"m0", "m1"}) == LAST_MANAGER
 
 
 def test_a_promotion_can_be_taken_back() -> None:
     world = managers(1)
     promoted = replace(a_node("worker", role=Role.MANAGER), role=Role.WORKER)
     world.nodes(promoted)
-    assert refusal(world.store, "worker", {"m0", "worker"}) is None
+    assert demotion_refusal(world.store, "worker", {"m0", "worker"}) is None

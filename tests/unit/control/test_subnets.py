@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.control.subnets import avoided, hidden_from
+from swarmlet.control.subnets import overlap_warnings, reserved_subnets
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.networks import Ipam, IpamConfig, NetworkSpec
 from swarmlet.state.commands import PutCluster, PutNetwork
@@ -27,7 +27,9 @@ def a_cluster(*pools: str, **subnets: tuple[str, ...]) -> World:
 def chosen(world: World, name: str = "shop") -> str:
     spec = NetworkSpec(name=name, driver="overlay")
     network = replace(a_network(name), spec=spec)
-    assert world.do(PutNetwork(network=network, avoid=avoided(world.store, spec))) == [None]
+    assert world.do(PutNetwork(network=network, avoid=reserved_subnets(world.store, spec))) == [
+        None
+    ]
     made = world.store.network_named(name)
     assert made is not None
     return made.subnet
@@ -66,10 +68,10 @@ def asked(subnet: str) -> NetworkSpec:
 def test_a_chosen_subnet_that_a_node_routes_elsewhere_is_warned_of() -> None:
     """By the node's name; one that the node has itself is refused."""
     world = a_cluster(w7=("10.0.0.0/8", "10.0.0.5/32"), w8=("10.3.0.0/24",))
-    (said,) = hidden_from(world.store, asked("10.7.0.0/24"))
+    (said,) = overlap_warnings(world.store, asked("10.7.0.0/24"))
     assert said.startswith("node host-w7 has a route to 10.0.0.0/8")
-    assert hidden_from(world.store, asked("172.30.0.0/24")) == []
+    assert overlap_warnings(world.store, asked("172.30.0.0/24")) == []
     world = a_cluster(w7=("10.0.0.0/8", "10.0.0.5/32", "172.17.0.0/16"), w8=("10.3.0.0/24",))
     for subnet in ("172.17.9.0/24", "10.0.0.0/24", "10.3.0.0/25", "10.3.0.0/16", "192.0.2.0/28"):
         with pytest.raises(FailedPrecondition, match="has an address in"):
-            hidden_from(world.store, asked(subnet))
+            overlap_warnings(world.store, asked(subnet))

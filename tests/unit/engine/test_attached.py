@@ -40,15 +40,15 @@ BACK = Endpoint("b" * 64, "10.9.1.5", "10.9.1.1", "back")
     ],
 )
 def test_a_create_names_its_networks_that_of_its_mode_first(body: Json, names: list[str]) -> None:
-    assert attached.named(body) == names
+    assert attached.requested_networks(body) == names
 
 
 def test_what_is_asked_for_in_a_network_is_read() -> None:
     config = {"IPAMConfig": {"IPv4Address": "10.9.0.7"}, "Aliases": ["a", "b"]}
     body = {"NetworkingConfig": {"EndpointsConfig": {"front": config, "back": None}}}
-    asked = attached.place(body, "front")
+    asked = attached.requested_endpoint(body, "front")
     assert (asked.address, asked.aliases) == ("10.9.0.7", ("a", "b"))
-    asked = attached.place(body, "back")
+    asked = attached.requested_endpoint(body, "back")
     assert (asked.address, asked.aliases) == ("", ())
 
 
@@ -114,7 +114,7 @@ def test_a_listed_container_is_read_and_a_tasks_is_not() -> None:
             }
         },
     }
-    found = attached.found(listed)
+    found = attached.parse_listed_container(listed)
     assert found == PlainContainer(
         label="c1",
         container_id="0123",
@@ -124,6 +124,6 @@ def test_a_listed_container_is_read_and_a_tasks_is_not() -> None:
     )
     seen = {"Name": "/new", "State": {"Status": "paused"}}
     assert found is not None
-    assert attached.inspected(found, seen).running
-    assert attached.inspected(found, seen).name == "new"
-    assert attached.found({**listed, "Labels": {TASK_LABEL: "t1"}}) is None
+    assert attached.with_inspection(found, seen).running
+    assert attached.with_inspection(found, seen).name == "new"
+    assert attached.parse_listed_container({**listed, "Labels": {TASK_LABEL: "t1"}}) is None

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from swarmlet.clock import Instant
 from swarmlet.engine import convert
-from swarmlet.engine.convert import container, create_body, instant
+from swarmlet.engine.convert import create_body, parse_container, parse_instant
 from swarmlet.engine.networks import Endpoint
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import (
@@ -200,21 +200,21 @@ def test_the_hosts_own_network_is_a_mode_of_the_container() -> None:
 
 
 def test_labels_that_say_whose_it_is_cannot_be_forged() -> None:
-    marks = convert.labels(assignment(labels={convert.TASK_LABEL: "other", "mine": "1"}))
+    marks = convert.container_labels(assignment(labels={convert.TASK_LABEL: "other", "mine": "1"}))
     assert marks[convert.TASK_LABEL] == "taskid"
     assert marks["mine"] == "1"
 
 
 @pytest.mark.parametrize(("slot", "place"), [(3, "3"), (0, "nodeid")])
 def test_a_strangers_slot_is_read_from_its_labels(slot: int, place: str) -> None:
-    listed = {"Labels": convert.labels(assignment(slot=slot))}
-    assert convert.task_of(listed) == "taskid"
-    assert convert.stranger(listed) == ("serviceid", "web.blue", place)
+    listed = {"Labels": convert.container_labels(assignment(slot=slot))}
+    assert convert.task_id_of(listed) == "taskid"
+    assert convert.orphan_slot(listed) == ("serviceid", "web.blue", place)
 
 
 def test_containers_of_others_have_no_task() -> None:
-    assert convert.task_of({"Labels": {"com.docker.swarm.task.id": "x"}}) == ""
-    assert convert.task_of({"Labels": None}) == ""
+    assert convert.task_id_of({"Labels": {"com.docker.swarm.task.id": "x"}}) == ""
+    assert convert.task_id_of({"Labels": None}) == ""
 
 
 @pytest.mark.parametrize(
@@ -230,11 +230,11 @@ def test_containers_of_others_have_no_task() -> None:
     ],
 )
 def test_times_keep_their_nanoseconds(text: str, nanos: int) -> None:
-    assert instant(text) == Instant(nanos)
+    assert parse_instant(text) == Instant(nanos)
 
 
 def test_a_container_is_read_from_its_inspection() -> None:
-    found = container(
+    found = parse_container(
         {
             "Id": "c1",
             "Config": {"Labels": {convert.TASK_LABEL: "t1"}},
@@ -255,14 +255,14 @@ def test_a_container_is_read_from_its_inspection() -> None:
 
 
 def test_a_running_container_has_no_exit_code() -> None:
-    found = container({"Id": "c", "State": {"Status": "running", "Pid": 7, "ExitCode": 0}})
+    found = parse_container({"Id": "c", "State": {"Status": "running", "Pid": 7, "ExitCode": 0}})
     assert found.status.exit_code is None
     assert found.status.pid == 7
 
 
 @pytest.mark.parametrize(("code", "known"), [(0, None), (127, 127)])
 def test_a_container_has_an_exit_code_if_its_start_failed(code: int, known: int | None) -> None:
-    found = container({"Id": "c", "State": {"Status": "created", "ExitCode": code}})
+    found = parse_container({"Id": "c", "State": {"Status": "created", "ExitCode": code}})
     assert found.status.exit_code == known
 
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 from swarmlet.engine import dialect, networks
-from swarmlet.engine.convert import container
+from swarmlet.engine.convert import parse_container
 from swarmlet.engine.dialect import EngineDialect, PodmanDialect
 from swarmlet.model.forwarding import NetworkRecord
 
@@ -18,24 +18,28 @@ def ended(*, began: str, at: str, code: int = 0) -> dict[str, Any]:
 
 
 def test_an_engine_is_known_by_its_answers() -> None:
-    assert type(dialect.of("Libpod/5.4.0 (linux)")) is PodmanDialect
-    assert type(dialect.of("Docker/20.10.24 (linux)")) is type(dialect.of("")) is EngineDialect
+    assert type(dialect.detect_dialect("Libpod/5.4.0 (linux)")) is PodmanDialect
+    assert (
+        type(dialect.detect_dialect("Docker/20.10.24 (linux)"))
+        is type(dialect.detect_dialect(""))
+        is EngineDialect
+    )
 
 
 def test_a_network_is_recognized_when_it_is_listed() -> None:
     wanted = networks.network_body(FRONT, bridge="sl-net1", mtu=1450)
     body = PodmanDialect().create_network(wanted).body
     found = PodmanDialect().network(body | {"id": "e1"})
-    assert networks.fits(found, FRONT, "sl-net1")
-    assert (found["Id"], networks.mtu(found)) == ("e1", "1450")
+    assert networks.network_matches(found, FRONT, "sl-net1")
+    assert (found["Id"], networks.network_mtu(found)) == ("e1", "1450")
     managed = PodmanDialect().network(body | {"id": "e1", "options": {}})
-    assert not networks.fits(managed, FRONT, "sl-net1")
+    assert not networks.network_matches(managed, FRONT, "sl-net1")
 
 
 @pytest.mark.parametrize("at", [NEVER, "2026-01-01T11:59:00Z"])
 def test_what_went_down_with_its_host_did_not_succeed(at: str) -> None:
     """Podman shows no end, or that of the run before."""
-    seen = container(PodmanDialect().container(ended(began="2026-01-01T12:00:00Z", at=at)))
+    seen = parse_container(PodmanDialect().container(ended(began="2026-01-01T12:00:00Z", at=at)))
     assert (seen.exit_code, seen.finished_at) == (255, 0)
 
 

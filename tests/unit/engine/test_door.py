@@ -11,7 +11,7 @@ from swarmlet.engine.client import Engine
 from swarmlet.engine.convert import TASK_LABEL
 from swarmlet.engine.door import HEAD_BYTES, RemoteEngineProxy
 from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.tunnel import at_socket
+from swarmlet.engine.tunnel import unix_connector
 from swarmlet.errors import EngineError, NotFound
 from swarmlet.rpc.halves import FramedDuplexStream
 from trio.testing import memory_stream_pair
@@ -49,7 +49,7 @@ def gate(engine: FakeEngine, nursery: trio.Nursery) -> EngineHttpClient:
     """The engine, for a manager: through the door, over a connection of the other kind."""
     client = Engine(engine.path)
     door = RemoteEngineProxy(
-        client, EngineHttpClient(at_socket(engine.path)), {"/swarmlet/own": own}
+        client, EngineHttpClient(unix_connector(engine.path)), {"/swarmlet/own": own}
     )
 
     async def connect() -> trio.abc.HalfCloseableStream:
@@ -151,7 +151,7 @@ async def test_what_is_no_request_is_refused(engine: FakeEngine, head: bytes) ->
     client = Engine(engine.path)
     near, far = memory_stream_pair()
     await near.send_all(head)
-    await RemoteEngineProxy(client, EngineHttpClient(at_socket(engine.path))).serve(far)
+    await RemoteEngineProxy(client, EngineHttpClient(unix_connector(engine.path))).serve(far)
     http = h11.Connection(h11.CLIENT)
     http.send(h11.Request(method="GET", target="/", headers=[("Host", "x")]))
     http.receive_data(bytes(await near.receive_some()))
@@ -164,7 +164,9 @@ async def test_an_engine_that_is_not_there_is_an_answer(tmp_path: Path) -> None:
     client = Engine(tmp_path / "none.sock")
     near, far = memory_stream_pair()
     await near.send_all(f"GET /containers/{OURS}/logs HTTP/1.1\r\nHost: x\r\n\r\n".encode())
-    await RemoteEngineProxy(client, EngineHttpClient(at_socket(tmp_path / "none.sock"))).serve(far)
+    await RemoteEngineProxy(client, EngineHttpClient(unix_connector(tmp_path / "none.sock"))).serve(
+        far
+    )
     assert b"503" in await near.receive_some()
 
 
@@ -192,7 +194,7 @@ async def test_about_the_node_its_own_api_is_asked(
     async with fake_engine(tmp_path / "api.sock") as api:
         client = Engine(engine.path)
         api.scripts["/v1.47/containers/prune"] = pruned
-        door = RemoteEngineProxy(client, client.gate, api=at_socket(api.path))
+        door = RemoteEngineProxy(client, client.gate, api=unix_connector(api.path))
 
         async def connect() -> trio.abc.HalfCloseableStream:
             near, far = memory_stream_pair()

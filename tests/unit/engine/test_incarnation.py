@@ -30,7 +30,7 @@ def add(proc: Path, pid: int, comm: bytes, *, start: int) -> None:
 def test_the_engine_behind_systemd_is_found_by_name(proc: Path) -> None:
     add(proc, 1, b"systemd", start=1)
     add(proc, 70, b"dockerd", start=500)
-    life = incarnation.read(SYSTEMD)
+    life = incarnation.engine_incarnation(SYSTEMD)
     assert life.name == "b00t,70@500"
     assert life.started_at > 0
 
@@ -40,15 +40,15 @@ def test_any_process_may_have_any_name(proc: Path) -> None:
     add(proc, 60, b"\xff\xfe", start=400)
     add(proc, 61, b") \n(\xc3", start=401)
     add(proc, 70, b"dockerd", start=500)
-    assert incarnation.read(SYSTEMD).name == "b00t,70@500"
+    assert incarnation.engine_incarnation(SYSTEMD).name == "b00t,70@500"
 
 
 def test_the_peers_own_name_may_be_anything(proc: Path) -> None:
     """Its process number is what counts."""
     add(proc, 70, b"\xff) 1 2", start=500)
-    assert incarnation.read(incarnation.UCRED.pack(70, 0, 0)).name == "b00t,70@500"
+    assert incarnation.engine_incarnation(incarnation.UCRED.pack(70, 0, 0)).name == "b00t,70@500"
 
 
 def test_a_process_that_is_gone_has_no_start(proc: Path) -> None:
-    life = incarnation.read(incarnation.UCRED.pack(os.getpid(), 0, 0))
+    life = incarnation.engine_incarnation(incarnation.UCRED.pack(os.getpid(), 0, 0))
     assert (life.name, life.started_at) == ("b00t", 0)

@@ -2,7 +2,7 @@
 
 import pytest
 import trio
-from swarmlet.engine.joining import join
+from swarmlet.engine.joining import splice
 from swarmlet.rpc.halves import FramedDuplexStream
 from trio.testing import memory_stream_pair
 
@@ -22,7 +22,7 @@ class Joined:
     async def run(self) -> None:
         """As callers do: both are closed in the end."""
         try:
-            await join(*self._inner)
+            await splice(*self._inner)
         finally:
             for stream in self._inner:
                 await trio.aclose_forcefully(stream)

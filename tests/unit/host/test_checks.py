@@ -13,8 +13,8 @@ from swarmlet.host.checks import (
     WARNING,
     CheckContext,
     HostCheckResult,
-    hindrances,
-    judge,
+    blocking_problems,
+    run_checks,
 )
 from swarmlet.host.facts import DiskFacts, EngineFacts, HostFacts, MembershipFacts, PortFacts
 from swarmlet.host.mending import MENDERS
@@ -52,7 +52,7 @@ MANAGER = MembershipFacts(
 
 
 def judged(facts: HostFacts) -> dict[str, HostCheckResult]:
-    return {one.check: one for one in judge(CheckContext(facts, NOW, "1.0"))}
+    return {one.check: one for one in run_checks(CheckContext(facts, NOW, "1.0"))}
 
 
 def troubles(facts: HostFacts) -> dict[str, str]:
@@ -175,11 +175,11 @@ def test_ports_of_a_node_are_its_own() -> None:
 
 
 def test_only_what_no_cluster_can_live_with_keeps_a_machine_out() -> None:
-    assert hindrances(WELL) == []
+    assert blocking_problems(WELL) == []
     poor = replace(WELL, clock_synchronized=False, ip_forward=False, memory_free=1, daemon="0.1")
-    assert hindrances(poor) == []
+    assert blocking_problems(poor) == []
     broken = replace(WELL, refused={"vxlan": "no", "wireguard": "no"}, missing=("ip",))
-    assert [one.check for one in hindrances(broken)] == ["programs", "vxlan"]
+    assert [one.check for one in blocking_problems(broken)] == ["programs", "vxlan"]
 
 
 def test_a_firewall_is_opened_in_its_own_words() -> None:

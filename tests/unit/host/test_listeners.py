@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from swarmlet.host.listeners import bound, listeners
+from swarmlet.host.listeners import list_listeners, parse_sockets
 from swarmlet.model.listeners import Listener
 
 TCP = """\
@@ -25,13 +25,19 @@ TCP6 = """\
 @pytest.mark.skipif(sys.byteorder != "little", reason="the recording is of such a machine")
 def test_sockets_are_read_as_the_kernel_lists_them() -> None:
     """Those that listen, at IPv4 addresses: IPv6's "any" is one of them, too."""
-    assert list(bound(TCP, "tcp")) == [("tcp", "", 22, "811"), ("tcp", "127.0.0.1", 3306, "812")]
-    assert list(bound(TCP6, "tcp")) == [("tcp", "", 80, "821"), ("tcp", "192.0.2.2", 82, "823")]
+    assert list(parse_sockets(TCP, "tcp")) == [
+        ("tcp", "", 22, "811"),
+        ("tcp", "127.0.0.1", 3306, "812"),
+    ]
+    assert list(parse_sockets(TCP6, "tcp")) == [
+        ("tcp", "", 80, "821"),
+        ("tcp", "192.0.2.2", 82, "823"),
+    ]
 
 
 def test_a_program_is_found_by_its_port() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-        (found,) = (one for one in listeners() if one.port == port)
+        (found,) = (one for one in list_listeners() if one.port == port)
     name = Path("/proc/self/comm").read_text().strip()
     assert found == Listener("tcp", port, name, "127.0.0.1")

@@ -9,7 +9,7 @@ import pytest
 from swarmlet.engine.client import Engine
 from swarmlet.host import looking
 from swarmlet.host.facts import HostFacts
-from swarmlet.host.looking import holder, outcome
+from swarmlet.host.looking import find_socket_inode, parse_probe_output
 
 from tests.fakes.engine import Visit, fake_engine
 
@@ -28,7 +28,7 @@ async def test_this_machine_is_looked_at(tmp_path: Path) -> None:
     async with fake_engine(tmp_path / "engine.sock") as engine:
         engine.scripts["/v1.41/info"] = engine_says
         client = Engine(engine.path)
-        facts = await looking.look(client, tmp_path / "not" / "yet")
+        facts = await looking.gather_facts(client, tmp_path / "not" / "yet")
     assert facts.hostname == socket.gethostname()
     assert facts.root == (os.geteuid() == 0)
     assert facts.kernel[0].isdecimal()
@@ -43,14 +43,14 @@ async def test_this_machine_is_looked_at(tmp_path: Path) -> None:
 @pytest.mark.skipif(os.geteuid() != 0, reason="a network namespace needs root")
 async def test_the_kernel_is_tried_with_the_rules_of_a_node(tmp_path: Path) -> None:
     client = Engine(tmp_path / "none.sock")
-    facts = await looking.essentials(client, tmp_path)
+    facts = await looking.gather_essential_facts(client, tmp_path)
     assert facts.refused is not None
     assert facts.refused.keys() <= {"wireguard"}
     assert facts.engine.error == f"cannot reach the Docker Engine: there is no {tmp_path}/none.sock"
 
 
 async def test_who_wants_podman_is_not_told_to_start_docker(tmp_path: Path) -> None:
-    facts = await looking.essentials(Engine(tmp_path / "podman.sock"), tmp_path)
+    facts = await looking.gather_essential_facts(Engine(tmp_path / "podman.sock"), tmp_path)
     assert facts.engine.advice.endswith("sudo systemctl enable --now podman.socket")
 
 
@@ -61,14 +61,16 @@ def test_who_has_a_port_is_named() -> None:
 
 
 def test_only_a_listener_has_a_tcp_port() -> None:
-    assert holder(LISTENING, "tcp", 2377) == "812"
-    assert holder(CONNECTED, "tcp", 2377) == ""
-    assert holder(CONNECTED, "udp", 2377) == "813"
-    assert holder(LISTENING, "tcp", 80) == holder("", "tcp", 2377) == ""
+    assert find_socket_inode(LISTENING, "tcp", 2377) == "812"
+    assert find_socket_inode(CONNECTED, "tcp", 2377) == ""
+    assert find_socket_inode(CONNECTED, "udp", 2377) == "813"
+    assert find_socket_inode(LISTENING, "tcp", 80) == find_socket_inode("", "tcp", 2377) == ""
 
 
 def test_a_trial_that_did_not_end_says_nothing() -> None:
-    assert outcome("done") == {}
-    assert outcome("vxlan\x1fError: Unknown\ndevice\x1edone") == {"vxlan": "Error: Unknown"}
-    assert outcome("") is None
-    assert outcome("vxlan\x1fError\x1e") is None
+    assert parse_probe_output("done") == {}
+    assert parse_probe_output("vxlan\x1fError: Unknown\ndevice\x1edone") == {
+        "vxlan": "Error: Unknown"
+    }
+    assert parse_probe_output("") is None
+    assert parse_probe_output("vxlan\x1fError\x1e") is None

@@ -11,7 +11,7 @@ from swarmlet.host.mending import FixFailed
 def test_forwarding_is_on_now_and_after_a_boot(tmp_path: Path) -> None:
     file, setting = tmp_path / "99-swarmlet.conf", tmp_path / "ip_forward"
     setting.write_text("0\n")
-    said = mending.ip_forward(file, setting)
+    said = mending.enable_ip_forward(file, setting)
     assert setting.read_text() == "1\n"
     assert "net.ipv4.ip_forward = 1" in file.read_text()
     assert str(file) in said
@@ -19,7 +19,7 @@ def test_forwarding_is_on_now_and_after_a_boot(tmp_path: Path) -> None:
 
 def test_what_cannot_be_written_is_named(tmp_path: Path) -> None:
     with pytest.raises(FixFailed, match="no/x cannot be written: No such file") as caught:
-        mending.ip_forward(tmp_path / "no" / "x", tmp_path / "y")
+        mending.enable_ip_forward(tmp_path / "no" / "x", tmp_path / "y")
     assert "sudo" in caught.value.advice
 
 
@@ -29,7 +29,7 @@ def test_without_its_service_the_daemon_is_not_started(
     monkeypatch.setattr(unit, "FILE", tmp_path / "none.service")
     with pytest.raises(FixFailed, match="has no service swarmletd") as caught:
         mending.MENDERS["daemon"]()
-    assert f"sudo {unit.program()} install" in caught.value.advice
+    assert f"sudo {unit.program_path()} install" in caught.value.advice
 
 
 def test_what_a_program_says_is_passed_on() -> None:

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.manager.agreement import EVERY, ConsistencyChecker, judge
+from swarmlet.manager.agreement import EVERY, ConsistencyChecker, find_divergence
 from swarmlet.manager.links import ManagerConnectionPool
 from swarmlet.model.objects import STATE_DIFFERS, NodeState
 from swarmlet.model.specs import Role
@@ -30,7 +30,7 @@ from tests.unit.manager.rig import Rig
 def test_who_differs_from_most_managers_or_else_from_the_leader(
     digests: dict[str, bytes], voters: int, odd: str, sure: bool
 ) -> None:
-    assert judge(digests, "m1", voters=voters) == (frozenset(odd.split()), sure)
+    assert find_divergence(digests, "m1", voters=voters) == (frozenset(odd.split()), sure)
 
 
 async def _no_link(member: str) -> trio.abc.Stream:

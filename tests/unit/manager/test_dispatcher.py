@@ -4,7 +4,7 @@ import msgspec
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.control.forwarding import peer
+from swarmlet.control.forwarding import peer_record
 from swarmlet.manager import fanout
 from swarmlet.manager.fanout import Fanout
 from swarmlet.manager.hearing import MAX_TEXT
@@ -19,7 +19,7 @@ from swarmlet.model.objects import (
 from swarmlet.model.specs import DispatcherConfig, Role
 from swarmlet.model.tunnels import TunnelKeys
 from swarmlet.rpc.channel import Channel, ConnectionLost
-from swarmlet.rpc.frames import RemoteProtocolError, frame
+from swarmlet.rpc.frames import RemoteProtocolError, encode_frame
 from swarmlet.rpc.messages import (
     Assignments,
     DescriptionUpdate,
@@ -182,7 +182,7 @@ async def test_what_a_node_says_of_itself_may_change(rig: Rig, autojump_clock) -
         description = rig.the_node("w1").description
         assert description == replace(DESCRIPTION, tunnel=tunnel)
         assert rig.the_node("w1").status == before
-        record = peer(rig.the_node("w1"))
+        record = peer_record(rig.the_node("w1"))
         assert record is not None
         assert record.tunnel == tunnel
 
@@ -344,7 +344,7 @@ async def test_a_state_of_a_later_release_keeps_no_other_report_back(
         running = msgspec.to_builtins(TaskStatus(state=TaskState.RUNNING, at=NOW))
         statuses = [["t1", running | {"state": 9999}], ["t2", running]]
         report = {"type": "Report", "seq": 1, "statuses": statuses}
-        await agent.channel.stream.send_all(frame(msgspec.msgpack.encode(report)))
+        await agent.channel.stream.send_all(encode_frame(msgspec.msgpack.encode(report)))
         await agent.acknowledged(1)
         assert rig.status_of("t1").state is TaskState.ASSIGNED
         assert rig.status_of("t2").state is TaskState.RUNNING
@@ -505,7 +505,7 @@ async def test_packets_for_a_node_go_to_the_address_that_it_advertises(
         nursery.start_soon(rig.dispatcher.serve, ours, "w1", "10.0.0.9")
         await channel.send(hello)
         await channel.receive()
-    record = peer(rig.the_node("w1"))
+    record = peer_record(rig.the_node("w1"))
     assert record is not None
     assert record.addr == ("192.168.50.7" if leads_there else "10.0.0.9")
 

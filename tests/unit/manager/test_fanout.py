@@ -121,8 +121,8 @@ def expected(view: StoreView, node_id: str) -> dict[str, ForwardingRecord]:
         return near or forwarding.is_published(view.service(service_id))
 
     records = [
-        *(forwarding.service(s) for s in view.services() if concerns(s, s.id)),
-        *(forwarding.task(view, t) for t in view.tasks() if concerns(t, t.service_id)),
+        *(forwarding.service_record(s) for s in view.services() if concerns(s, s.id)),
+        *(forwarding.task_record(view, t) for t in view.tasks() if concerns(t, t.service_id)),
     ]
     return {record.id: record for record in records if record}
 
@@ -131,13 +131,18 @@ def expected(view: StoreView, node_id: str) -> dict[str, ForwardingRecord]:
 async def test_nodes_converge_on_their_records(
     rig: Rig, seed: int, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    rng, agents, view, make = Random(seed), Subscribers(rig), rig.replica.view, forwarding.record
+    rng, agents, view, make = (
+        Random(seed),
+        Subscribers(rig),
+        rig.replica.view,
+        forwarding.find_record,
+    )
 
     def slow_record(view: StoreView, ident: str) -> ForwardingRecord | None:
         autojump_clock.jump(TIME_SLICE)
         return make(view, ident)
 
-    monkeypatch.setattr(forwarding, "record", slow_record)
+    monkeypatch.setattr(forwarding, "find_record", slow_record)
     monkeypatch.setattr(feed, "MAX_RECORDS", 2)
     for name in ("RECORD_RATE", "RECORD_BURST", "_STEP"):
         monkeypatch.setattr(fanout, name, 1)

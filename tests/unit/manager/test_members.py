@@ -271,7 +271,7 @@ async def test_who_joins_while_the_ca_is_replaced_trusts_the_old_and_is_certifie
     joined = await rig.members.answer_stranger(_ask(cluster.tokens.worker), STRANGER)
     assert isinstance(joined, Joined)
     assert joined.ca == cluster.root_ca.cert
-    assert ca.credentials(joined.ca, joined.cert) == ca_rotation.due(changed)
+    assert ca.credentials(joined.ca, joined.cert) == ca_rotation.desired_credentials(changed)
     before = len(list(rig.replica.view.nodes()))
     with pytest.raises(InvalidInput):
         await rig.members.answer_stranger(replace(_ask(cluster.tokens.worker), csr=b""), STRANGER)

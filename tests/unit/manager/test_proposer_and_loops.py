@@ -19,7 +19,7 @@ from swarmlet.errors import (
     ReplicaBehind,
 )
 from swarmlet.manager.links import ManagerConnectionPool
-from swarmlet.manager.loops import MAX_ITEMS, LoopSpec, ReconcileLoop, batches
+from swarmlet.manager.loops import MAX_ITEMS, LoopSpec, ReconcileLoop, split_batches
 from swarmlet.manager.proposer import NO_QUORUM_AFTER, Proposer
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import ServiceSpec
@@ -313,7 +313,7 @@ def test_large_decisions_are_cut_into_proposals_of_bounded_size() -> None:
     """No proposal holds more items than fit in a Raft entry, and none is lost or reordered."""
     ids = tuple(str(i) for i in range(MAX_ITEMS * 2 + 5))
     commands = (DeleteService(id="a"), DeleteTasks(ids=ids), DeleteNode(id="n", expect=1))
-    cut = list(batches(commands))
+    cut = list(split_batches(commands))
     sizes = [sum(len(c.ids) if isinstance(c, DeleteTasks) else 1 for c in b) for b in cut]
     assert max(sizes) <= MAX_ITEMS
     flat = [i for b in cut for c in b if isinstance(c, DeleteTasks) for i in c.ids]

@@ -1,6 +1,6 @@
 """Generic resources: what is free, what is chosen, and what a container is told."""
 
-from swarmlet.model.generic import ResourceInventory, amounts, environment
+from swarmlet.model.generic import ResourceInventory, count_by_kind, resource_env
 
 from tests.fakes.world import counted, named
 
@@ -36,10 +36,10 @@ def test_what_an_engine_lost_is_told() -> None:
 
 def test_amounts_add_up_and_nothing_is_no_amount() -> None:
     given = (*named("gpu", "a", "b"), *counted("ssd", 2), *counted("ssd", 1), *counted("fpga", 0))
-    assert amounts(given) == {"gpu": 2, "ssd": 3}
+    assert count_by_kind(given) == {"gpu": 2, "ssd": 3}
 
 
 def test_a_container_finds_its_resources_in_its_environment() -> None:
     held = (*named("gpu", "UUID1", "UUID2"), *counted("ssd", 2))
-    assert environment(held) == ["DOCKER_RESOURCE_GPU=UUID1,UUID2", "DOCKER_RESOURCE_SSD=2"]
-    assert environment(()) == []
+    assert resource_env(held) == ["DOCKER_RESOURCE_GPU=UUID1,UUID2", "DOCKER_RESOURCE_SSD=2"]
+    assert resource_env(()) == []

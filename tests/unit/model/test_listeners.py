@@ -1,6 +1,6 @@
 """What programs of hosts lose when a service publishes their ports."""
 
-from swarmlet.model.listeners import HostListeners, Listener, conflicts
+from swarmlet.model.listeners import HostListeners, Listener, find_conflicts
 
 SSH = Listener("tcp", 22, "sshd")
 
@@ -12,10 +12,10 @@ def hosts(*listeners: Listener, count: int = 1) -> list[HostListeners]:
 def test_programs_are_named_with_their_nodes() -> None:
     """Once, however many nodes have them; other protocols and ports are nobody's loss."""
     there = hosts(SSH, Listener("udp", 53, "dnsmasq"), count=5)
-    (found,) = conflicts({("tcp", 22), ("tcp", 53), ("udp", 54)}, there)
+    (found,) = find_conflicts({("tcp", 22), ("tcp", 53), ("udp", 54)}, there)
     assert found.is_ssh
     assert str(found).startswith("port 22/tcp is in use by sshd on nodes m1, m2, m3 and 2 more:")
-    assert conflicts({("udp", 53)}, there)[0].is_ssh is False
+    assert find_conflicts({("udp", 53)}, there)[0].is_ssh is False
 
 
 def test_ssh_is_known_by_its_port_or_its_program() -> None:
@@ -27,13 +27,13 @@ def test_ssh_is_known_by_its_port_or_its_program() -> None:
         (Listener("tcp", 22, "sshd", "127.0.0.1"), False),
         (Listener("tcp", 80, "nginx"), False),
     ):
-        (found,) = conflicts({("tcp", listener.port)}, hosts(listener))
+        (found,) = find_conflicts({("tcp", listener.port)}, hosts(listener))
         assert found.is_ssh is is_ssh
 
 
 def test_a_port_at_one_address_takes_only_that() -> None:
     """From who listens there, or everywhere on the node that has it; all can still be reached."""
-    (found,) = conflicts({("tcp", 22)}, hosts(SSH, count=3), address="192.0.2.2")
+    (found,) = find_conflicts({("tcp", 22)}, hosts(SSH, count=3), address="192.0.2.2")
     assert (found.nodes, found.is_ssh) == (("m2",), False)
     elsewhere = Listener("tcp", 22, "sshd", "192.0.2.9")
-    assert conflicts({("tcp", 22)}, hosts(elsewhere), address="192.0.2.1") == []
+    assert find_conflicts({("tcp", 22)}, hosts(elsewhere), address="192.0.2.1") == []

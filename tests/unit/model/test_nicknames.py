@@ -3,11 +3,11 @@
 import random
 
 from swarmlet.model.ids import is_service_name, new_id
-from swarmlet.model.nicknames import nickname
+from swarmlet.model.nicknames import generate_name
 
 
 def test_every_identifier_has_a_name_that_a_service_may_have() -> None:
     rng = random.Random(1)
-    names = [nickname(new_id(rng)) for _ in range(500)]
+    names = [generate_name(new_id(rng)) for _ in range(500)]
     assert all(map(is_service_name, names))
     assert len(set(names)) > 400

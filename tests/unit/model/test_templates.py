@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.model.expansion import TemplateContext, expanded, has_templates
+from swarmlet.model.expansion import TemplateContext, expand_spec, has_templates
 from swarmlet.model.specs import ContainerSpec, Driver, Mount, Platform, VolumeOptions
 from swarmlet.model.templates import LOOKUPS, RESULT, BadTemplate, Template, TemplateScope
 
@@ -229,7 +229,7 @@ def test_places_of_a_spec_are_filled_in() -> None:
         ),
     )
     assert has_templates(container)
-    assert expanded(container, FACTS) == ContainerSpec(
+    assert expand_spec(container, FACTS) == ContainerSpec(
         hostname="web-3",
         env=("{{A}}=h1", "BARE", "B=x=tid", "C="),
         args=("{{.Task.ID}}",),
@@ -247,4 +247,4 @@ def test_places_of_a_spec_are_filled_in() -> None:
     )
     plain = ContainerSpec(hostname="h", env=("A=b",))
     assert not has_templates(plain)
-    assert expanded(plain, FACTS) == plain
+    assert expand_spec(plain, FACTS) == plain

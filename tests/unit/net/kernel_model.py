@@ -1,7 +1,7 @@
 """A kernel that obeys the commands of :mod:`swarmlet.net.links`, as far as they go."""
 
 from msgspec.structs import replace
-from swarmlet.net.links import LinkChanges, LinkState, TunnelChange, Vxlan, without
+from swarmlet.net.links import LinkChanges, LinkState, TunnelChange, Vxlan, without_device
 
 
 class Model:
@@ -28,7 +28,7 @@ class Model:
         )
 
     def lose(self, device: str) -> None:
-        left = without(self.links(), device)
+        left = without_device(self.links(), device)
         self.addresses, self.fdb = set(left.addresses), left.fdb
         self.neighbours, self.routes, self.sysctls = left.neighbours, left.routes, left.sysctls
 

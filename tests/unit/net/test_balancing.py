@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 from swarmlet.net.balancing import (
     SLOTS,
     WeightedBackend,
-    redirect,
-    reduced,
+    dnat_statement,
+    reduce_weights,
     rendezvous,
-    runs,
-    shares,
+    slot_ranges,
+    weight_ranges,
 )
 
 backends = st.lists(st.integers(1, 1000), min_size=1, max_size=12).map(
@@ -25,8 +25,8 @@ backends = st.lists(st.integers(1, 1000), min_size=1, max_size=12).map(
 @given(backends)
 def test_weights_are_exact(several: tuple[WeightedBackend, ...]) -> None:
     """Each backend has its share of the numbers, to the last; ranges touch each other."""
-    small = reduced(several)
-    ranges = list(shares(small))
+    small = reduce_weights(several)
+    ranges = list(weight_ranges(small))
     total = sum(b.weight for b in several)
     count = ranges[-1][1] + 1
     assert ranges[0][0] == 0
@@ -57,7 +57,7 @@ def test_sticky_shares_follow_weights() -> None:
 @given(st.lists(st.sampled_from(["a", "b", "c"]), min_size=1))
 def test_runs_say_the_same_as_slots(slots: list[str]) -> None:
     """In fewer words."""
-    ranges = list(runs(slots))
+    ranges = list(slot_ranges(slots))
     assert [a for first, last, a in ranges for _ in range(first, last + 1)] == slots
     assert all(a[2] != b[2] for a, b in itertools.pairwise(ranges))
 
@@ -72,17 +72,18 @@ def test_runs_say_the_same_as_slots(slots: list[str]) -> None:
 def test_a_canary_gets_one_of_ten(port: int, statement: str) -> None:
     """The statement that nft gets, with the weights in their smallest numbers."""
     several = (WeightedBackend("10.0.0.1", 90), WeightedBackend("10.0.0.2", 10))
-    assert redirect(several, sticky=False, port=port) == statement
+    assert dnat_statement(several, sticky=False, port=port) == statement
 
 
 def test_one_backend_needs_no_choice() -> None:
     """Nor does stickiness."""
     assert (
-        redirect((WeightedBackend("10.0.0.1", 7),), sticky=True, port=80) == "dnat to 10.0.0.1:80"
+        dnat_statement((WeightedBackend("10.0.0.1", 7),), sticky=True, port=80)
+        == "dnat to 10.0.0.1:80"
     )
 
 
 def test_sticky_clients_are_hashed() -> None:
     """By their address, into a fixed number of slots."""
     several = (WeightedBackend("10.0.0.1", 1), WeightedBackend("10.0.0.2", 1))
-    assert f"jhash ip saddr mod {SLOTS} seed" in redirect(several, sticky=True)
+    assert f"jhash ip saddr mod {SLOTS} seed" in dnat_statement(several, sticky=True)

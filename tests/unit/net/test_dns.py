@@ -255,7 +255,7 @@ async def test_a_mistake_of_ours_costs_one_question_only(
         raise ZeroDivisionError
 
     with monkeypatch.context() as patch:
-        patch.setattr("swarmlet.net.dns_messages.read", broken)
+        patch.setattr("swarmlet.net.dns_messages.parse_query", broken)
         with socket.socket(type=socket.SOCK_DGRAM) as sock:
             sock.bind((ASKER, 0))
             sock.sendto(query("web.").to_wire(), (GATEWAY, lab.port))

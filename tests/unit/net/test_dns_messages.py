@@ -23,7 +23,7 @@ def question(
     if payload is not None:
         message.use_edns(version, payload=payload)
     wire = message.to_wire()
-    found = dns_messages.read(wire)
+    found = dns_messages.parse_query(wire)
     assert found is not None
     return wire, found
 
@@ -37,7 +37,7 @@ def answered(
     payload: int | None = None,
 ) -> tuple[dns.message.Message, bytes]:
     wire, asked = question(name, rtype, payload=payload)
-    raw = dns_messages.frame(asked, answer, limit).fill(wire[:2], RNG)
+    raw = dns_messages.response_template(asked, answer, limit).fill(wire[:2], RNG)
     message = dns.message.from_wire(raw)
     assert message.id == int.from_bytes(wire[:2], "big")
     return message, raw
@@ -54,7 +54,7 @@ def addresses(message: dns.message.Message) -> list[str]:
 
 @given(st.binary(max_size=600))
 def test_any_bytes_are_a_question_or_dropped(wire: bytes) -> None:
-    dns_messages.read(wire)
+    dns_messages.parse_query(wire)
 
 
 @given(st.data())
@@ -65,20 +65,20 @@ def test_damaged_questions_are_read_or_dropped_and_readable_ones_are_answered(
     for _ in range(data.draw(st.integers(1, 6))):
         wire[data.draw(st.integers(0, len(wire) - 1))] = data.draw(st.integers(0, 255))
     cut = bytes(wire[: data.draw(st.integers(0, len(wire)))] + data.draw(st.binary(max_size=20)))
-    found = dns_messages.read(cut)
+    found = dns_messages.parse_query(cut)
     if found is None:
         return
     if found.refusal:
-        dns_messages.failure(found, found.refusal)
+        dns_messages.error_response(found, found.refusal)
     else:
-        dns_messages.frame(found, many(3), found.udp_size).fill(b"ab", RNG)
+        dns_messages.response_template(found, many(3), found.udp_size).fill(b"ab", RNG)
 
 
 def test_answers_are_no_questions() -> None:
     """Answering them would have two servers talk forever."""
     wire, asked = question()
-    assert dns_messages.read(dns_messages.failure(asked, dns.rcode.REFUSED)) is None
-    assert dns_messages.read(wire[:2] + bytes([wire[2] | 0x80]) + wire[3:]) is None
+    assert dns_messages.parse_query(dns_messages.error_response(asked, dns.rcode.REFUSED)) is None
+    assert dns_messages.parse_query(wire[:2] + bytes([wire[2] | 0x80]) + wire[3:]) is None
 
 
 def test_answer_keeps_the_letters_of_the_question() -> None:
@@ -146,7 +146,7 @@ def test_sizes_that_askers_may_wish() -> None:
 
 def test_each_answer_has_its_own_order() -> None:
     wire, asked = question()
-    frame = dns_messages.frame(asked, many(5), TCP_LARGEST)
+    frame = dns_messages.response_template(asked, many(5), TCP_LARGEST)
     rng = random.Random(3)
     orders = {tuple(addresses(dns.message.from_wire(frame.fill(wire[:2], rng)))) for _ in range(50)}
     assert len(orders) > 10
@@ -154,7 +154,7 @@ def test_each_answer_has_its_own_order() -> None:
 
 def test_each_address_has_a_chance_in_cut_answers() -> None:
     wire, asked = question()
-    frame = dns_messages.frame(asked, many(200), UDP_SMALL)
+    frame = dns_messages.response_template(asked, many(200), UDP_SMALL)
     rng = random.Random(3)
     seen = {
         a for _ in range(200) for a in addresses(dns.message.from_wire(frame.fill(wire[:2], rng)))
@@ -170,7 +170,7 @@ def test_transfers_are_refused(rtype: str) -> None:
 def test_other_operations_are_not_implemented() -> None:
     message = dns.message.make_query("web.", "A")
     message.set_opcode(dns.opcode.NOTIFY)
-    found = dns_messages.read(message.to_wire())
+    found = dns_messages.parse_query(message.to_wire())
     assert found is not None
     assert found.refusal == dns.rcode.NOTIMP
 
@@ -178,7 +178,7 @@ def test_other_operations_are_not_implemented() -> None:
 def test_unknown_edns_version_is_bad() -> None:
     found = question("web.", payload=512, version=1)[1]
     assert found.refusal == dns.rcode.BADVERS
-    assert dns.message.from_wire(dns_messages.failure(found, found.refusal)).rcode() == 16
+    assert dns.message.from_wire(dns_messages.error_response(found, found.refusal)).rcode() == 16
 
 
 # --- answers of others --------------------------------------------------------------------------
@@ -193,24 +193,24 @@ def reply(wire: bytes, rcode: int = dns.rcode.NOERROR) -> bytes:
 def test_an_answer_has_the_identifier_and_the_question() -> None:
     wire, asked = question("example.com.")
     other = dns.message.make_query("example.org.", "A", id=int.from_bytes(wire[:2], "big"))
-    assert dns_messages.answers(wire, asked.end, reply(wire))
-    assert dns_messages.answers(wire, asked.end, reply(wire).replace(b"example", b"exAMple"))
-    assert not dns_messages.answers(wire, asked.end, reply(other.to_wire()))
-    assert not dns_messages.answers(wire, asked.end, bytes([wire[0] ^ 1]) + reply(wire)[1:])
-    assert not dns_messages.answers(wire, asked.end, wire)
-    assert not dns_messages.answers(wire, asked.end, b"")
+    assert dns_messages.is_response_to(wire, asked.end, reply(wire))
+    assert dns_messages.is_response_to(wire, asked.end, reply(wire).replace(b"example", b"exAMple"))
+    assert not dns_messages.is_response_to(wire, asked.end, reply(other.to_wire()))
+    assert not dns_messages.is_response_to(wire, asked.end, bytes([wire[0] ^ 1]) + reply(wire)[1:])
+    assert not dns_messages.is_response_to(wire, asked.end, wire)
+    assert not dns_messages.is_response_to(wire, asked.end, b"")
 
 
 def test_only_a_refusal_may_leave_the_question_out() -> None:
     wire, asked = question("example.com.")
     bare = dns.message.Message(id=int.from_bytes(wire[:2], "big"))
     bare.flags = dns.flags.QR
-    assert not dns_messages.answers(wire, asked.end, bare.to_wire())
+    assert not dns_messages.is_response_to(wire, asked.end, bare.to_wire())
     bare.set_rcode(dns.rcode.REFUSED)
-    assert dns_messages.answers(wire, asked.end, bare.to_wire())
+    assert dns_messages.is_response_to(wire, asked.end, bare.to_wire())
 
 
 @given(st.binary(max_size=60))
 def test_any_bytes_may_come_from_a_resolver(wire: bytes) -> None:
     asked, found = question("example.com.")
-    dns_messages.answers(asked, found.end, wire)
+    dns_messages.is_response_to(asked, found.end, wire)

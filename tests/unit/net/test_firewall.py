@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 from swarmlet.model.checks import FirewallBlock, TrafficKind
-from swarmlet.net.firewall import FirewallRuleset, Packet, packets
+from swarmlet.net.firewall import FirewallRuleset, Packet, required_packets
 
 Json = Any
 
-WANTED = packets(data_port=4789, control_port=2377, underlay="eth0")
+WANTED = required_packets(data_port=4789, control_port=2377, underlay="eth0")
 INCOMING = [packet for packet in WANTED if packet.hook == "input"]
 
 
@@ -85,7 +85,7 @@ def test_a_host_without_rules_refuses_nothing() -> None:
 
 def test_encrypted_networks_need_ports_and_devices_of_their_own() -> None:
     """Where there is none of them, they are not asked for."""
-    wanted = packets(data_port=4789, control_port=2377, underlay="eth0", encrypted=True)
+    wanted = required_packets(data_port=4789, control_port=2377, underlay="eth0", encrypted=True)
 
     ours = {("input", "wireguard"), ("input", "encrypted"), ("forward", "encrypted")}
     assert refused(firewalld(), wanted) == EVERYTHING | ours

@@ -135,9 +135,9 @@ def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Rig:
 
     monkeypatch.setattr(module, "watch_links", deaf)
     monkeypatch.setattr(module, "watch_rules", deaf)
-    monkeypatch.setattr(stale_flows, "forget", forget)
-    monkeypatch.setattr(stale_flows, "datagrams", datagrams)
-    monkeypatch.setattr(namespaces, "numbers", numbers)
+    monkeypatch.setattr(stale_flows, "delete_flows", forget)
+    monkeypatch.setattr(stale_flows, "udp_destinations", datagrams)
+    monkeypatch.setattr(namespaces, "namespace_ids", numbers)
     forwarder, kernel, nft = Forwarder(tmp_path), FakeKernel(), FakeNft()
     monkeypatch.setattr(forwarder, "_kernel", kernel)
     monkeypatch.setattr(forwarder, "_nft", nft)

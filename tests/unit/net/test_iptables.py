@@ -1,7 +1,7 @@
 """Which chains of iptables need a rule of ours."""
 
 import pytest
-from swarmlet.net.iptables import judge
+from swarmlet.net.iptables import evaluate_chains
 
 OURS = "-m connmark --mark 0x10000000/0x10000000 -j ACCEPT"
 
@@ -33,5 +33,5 @@ OURS = "-m connmark --mark 0x10000000/0x10000000 -j ACCEPT"
     ],
 )
 def test_our_rule_is_needed_where_packets_would_be_refused(held, accept, accept_chain, guarded):
-    found = judge(held)
+    found = evaluate_chains(held)
     assert (found.accept, found.accept_chain, found.guarded) == (accept, accept_chain, guarded)

@@ -1,8 +1,15 @@
 """The kernel's listing in nft's words."""
 
 import msgspec
-from swarmlet.net.listing import expected, seen
-from swarmlet.net.ruleset import NftChain, NftSet, NftTable, digest, replacement, update
+from swarmlet.net.listing import expected_listing, parse_listing
+from swarmlet.net.ruleset import (
+    NftChain,
+    NftSet,
+    NftTable,
+    replace_script,
+    rule_digest,
+    update_script,
+)
 
 TABLE = NftTable(
     "ip",
@@ -40,14 +47,14 @@ LISTING = {
         {"set": {"name": "datagrams", "elem": [{"elem": {"val": "10.1.0.9", "expires": 1}}]}},
         {"chain": {"name": "forward", "hook": "forward", "policy": "accept"}},
         {"chain": {"name": "p"}},
-        {"rule": {"chain": "forward", "comment": digest("drop")}},
+        {"rule": {"chain": "forward", "comment": rule_digest("drop")}},
     ]
 }
 
 
 def test_a_listing_says_what_was_planned() -> None:
     """In other words; what packets filled does not count."""
-    assert seen(msgspec.json.encode(LISTING), TABLE) == expected(TABLE)
+    assert parse_listing(msgspec.json.encode(LISTING), TABLE) == expected_listing(TABLE)
 
 
 def test_ranges_and_hooks_are_not_changed_in_place() -> None:
@@ -58,10 +65,10 @@ def test_ranges_and_hooks_are_not_changed_in_place() -> None:
         TABLE.sets | {"overlay": NftSet("type ipv4_addr; flags interval", {})},
         TABLE.chains,
     )
-    assert update({"ip": TABLE}, {"ip": other}) is None
+    assert update_script({"ip": TABLE}, {"ip": other}) is None
     hooked = NftTable("ip", "swarmlet", TABLE.sets, {"forward": NftChain(("drop",))})
-    assert update({"ip": TABLE}, {"ip": hooked}) is None
-    assert update({}, {"ip": TABLE}) is None
+    assert update_script({"ip": TABLE}, {"ip": hooked}) is None
+    assert update_script({}, {"ip": TABLE}) is None
 
 
 def test_chains_go_when_nothing_leads_to_them() -> None:
@@ -72,14 +79,14 @@ def test_chains_go_when_nothing_leads_to_them() -> None:
         TABLE.sets | {"pub": NftSet(TABLE.sets["pub"].kind, {})},
         {"forward": TABLE.chains["forward"]},
     )
-    assert update({"ip": TABLE}, {"ip": bare}) == (
+    assert update_script({"ip": TABLE}, {"ip": bare}) == (
         "delete element ip swarmlet pub { tcp . 8080 : goto p_tcp_8080 }\n"
         "flush chain ip swarmlet p\n"
         "delete chain ip swarmlet p\n"
     )
-    assert update({"ip": bare}, {"ip": TABLE}) == (
+    assert update_script({"ip": bare}, {"ip": TABLE}) == (
         "add chain ip swarmlet p\nadd element ip swarmlet pub { tcp . 8080 : goto p_tcp_8080 }\n"
     )
-    assert replacement({"ip": TABLE}).startswith(
+    assert replace_script({"ip": TABLE}).startswith(
         "add table ip swarmlet\ndelete table ip swarmlet\n"
     )

@@ -17,7 +17,7 @@ from swarmlet.net.names import (
     DnsAnswerKind,
     DnsClient,
     DnsIndex,
-    pick,
+    random_sample,
 )
 
 from tests.unit.net.records import network, peer, plain, service, tables, task
@@ -325,14 +325,14 @@ def test_task_brings_its_own_name_servers() -> None:
 def test_pick_gives_different_items_as_many_as_there_are(
     items: list[int], count: int, rng: random.Random
 ) -> None:
-    picked = pick(items, count, rng)
+    picked = random_sample(items, count, rng)
     assert len(picked) == len(set(picked)) == min(count, len(items))
     assert set(picked) <= set(items)
 
 
 def test_each_item_is_picked_first_about_as_often() -> None:
     rng = random.Random(7)
-    firsts = [pick(range(4), 4, rng)[0] for _ in range(4_000)]
+    firsts = [random_sample(range(4), 4, rng)[0] for _ in range(4_000)]
     assert all(800 < firsts.count(item) < 1_200 for item in range(4))
 
 

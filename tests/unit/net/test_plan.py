@@ -18,13 +18,13 @@ from swarmlet.model.forwarding import (
 )
 from swarmlet.model.networks import NodeAddressKind, node_address
 from swarmlet.net.facts import HostNetworkFacts
-from swarmlet.net.links import LinkState, changes
-from swarmlet.net.listing import expected
-from swarmlet.net.nft_messages import transaction
+from swarmlet.net.links import LinkState, diff_links
+from swarmlet.net.listing import expected_listing
+from swarmlet.net.nft_messages import encode_transaction
 from swarmlet.net.numbers import DEVICE, ENCRYPTED_DEVICE, bridge_name
-from swarmlet.net.plan import ForwardingPlan, forgotten, plan
-from swarmlet.net.report import ObservedHost, differences, dump
-from swarmlet.net.ruleset import replacement, update
+from swarmlet.net.plan import ForwardingPlan, build_plan, removed_backends
+from swarmlet.net.report import ObservedHost, find_drift, format_plan
+from swarmlet.net.ruleset import replace_script, update_script
 
 from tests.unit.net.clusters import clusters, hosts, network
 from tests.unit.net.kernel_model import obey
@@ -67,7 +67,7 @@ def reached(
 def observed(wanted: ForwardingPlan) -> ObservedHost:
     return ObservedHost(
         wanted.links,
-        {key: expected(table) for key, table in wanted.rules.items()},
+        {key: expected_listing(table) for key, table in wanted.rules.items()},
         frozenset(bridge.name for bridge in wanted.bridges.values()),
     )
 
@@ -82,10 +82,10 @@ def test_the_same_records_give_the_same_plan(
         records = list(getattr(tables, name).items())
         order.shuffle(records)
         shuffled[name] = dict(records)
-    other = plan(replace(tables, **shuffled), host)
-    this = plan(tables, host)
-    assert dump(other) == dump(this)
-    assert replacement(other.rules) == replacement(this.rules)
+    other = build_plan(replace(tables, **shuffled), host)
+    this = build_plan(tables, host)
+    assert format_plan(other) == format_plan(this)
+    assert replace_script(other.rules) == replace_script(this.rules)
 
 
 @given(st.lists(st.tuples(clusters(), hosts()), min_size=2, max_size=3), st.data())
@@ -96,8 +96,8 @@ def test_the_plan_before_changes_nothing(
     made = ForwardingPlan()
     for state, host in states:
         tables = replace(state, tasks=with_a_double(state.tasks, data))
-        made = plan(tables, host, made)
-        alone = plan(tables, host)
+        made = build_plan(tables, host, made)
+        alone = build_plan(tables, host)
         assert made == alone
 
 
@@ -106,11 +106,11 @@ def test_a_series_of_small_changes_leads_to_the_whole_plan(
     tables: ForwardingTables, host: HostNetworkFacts, data: st.DataObject
 ) -> None:
     """Nodes and networks stay, and most records: then only parts are exchanged, again and again."""
-    state, made = tables, plan(tables, host)
+    state, made = tables, build_plan(tables, host)
     for _ in range(data.draw(st.integers(2, 6))):
         state = with_a_change(state, tables, data)
-        made = plan(state, host, made)
-        assert made == plan(state, host)
+        made = build_plan(state, host, made)
+        assert made == build_plan(state, host)
 
 
 def with_a_change(
@@ -156,9 +156,9 @@ def test_only_the_part_of_who_changed_is_made_anew(
         return
     key = data.draw(st.sampled_from(sorted(tables.tasks)))
     task = tables.tasks[key]
-    before = plan(tables, host)
+    before = build_plan(tables, host)
     tasks = tables.tasks | {key: replace(task, weight=task.weight + 1)}
-    after = plan(replace(tables, tasks=tasks), host, before)
+    after = build_plan(replace(tables, tasks=tasks), host, before)
     old = {id(part) for part in before.parts.each.values()}
     (anew,) = (part for part in after.parts.each.values() if id(part) not in old)
     assert key in anew.tasks
@@ -169,7 +169,7 @@ def test_each_live_remote_task_has_one_route(
     tables: ForwardingTables, host: HostNetworkFacts
 ) -> None:
     """By its node; local tasks and those of lost nodes have none."""
-    routes = plan(tables, host).links.routes
+    routes = build_plan(tables, host).links.routes
     remote = [
         t
         for t in tables.tasks.values()
@@ -193,7 +193,7 @@ def test_each_live_remote_task_has_one_route(
 def test_what_is_not_live_is_dead(tables: ForwardingTables, host: HostNetworkFacts) -> None:
     """The addresses of all tasks but those of lost nodes are alive, if they can be reached."""
     living = [t for t in tables.tasks.values() if reach(tables, t) != Reachability.LOST]
-    assert set(plan(tables, host).live) == reached(tables, host, living)
+    assert set(build_plan(tables, host).live) == reached(tables, host, living)
 
 
 @given(clusters(), hosts(), st.data())
@@ -204,7 +204,7 @@ def test_what_has_no_process_is_as_good_as_gone(
     own = [t for t in tables.tasks.values() if t.node == tables.me]
     dead = data.draw(st.sets(st.sampled_from(own))) if own else set()
     halted = frozenset(task.id for task in dead)
-    with_it, without = plan(replace(tables, halted=halted), host), plan(tables, host)
+    with_it, without = build_plan(replace(tables, halted=halted), host), build_plan(tables, host)
     gone = addresses([tables.tasks[ident] for ident in halted])
     assert set(with_it.live) == set(without.live) - gone
     for frontend, backends in without.balanced.items():
@@ -215,7 +215,7 @@ def test_what_has_no_process_is_as_good_as_gone(
 @given(clusters(), hosts())
 def test_backends_are_those_that_serve(tables: ForwardingTables, host: HostNetworkFacts) -> None:
     """On nodes that are well, with their weights, in that network; all of them and no others."""
-    balanced = plan(tables, host).balanced
+    balanced = build_plan(tables, host).balanced
     for service in tables.services.values():
         serving = [
             t
@@ -281,7 +281,7 @@ def test_a_published_port_leads_to_tasks_from_before_the_service_changed_network
             )
         },
     )
-    (backend,) = plan(tables, HostNetworkFacts()).balanced["tcp . 8080"]
+    (backend,) = build_plan(tables, HostNetworkFacts()).balanced["tcp . 8080"]
     assert backend.address == reached
 
 
@@ -290,7 +290,7 @@ def test_a_bridge_for_each_network_of_a_local_task(
     tables: ForwardingTables, host: HostNetworkFacts
 ) -> None:
     """With a name that the kernel takes, and room for VXLAN's headers."""
-    bridges = plan(tables, host).bridges
+    bridges = build_plan(tables, host).bridges
     local = [t for t in tables.tasks.values() if t.node == tables.me]
     assert bridges.keys() == {p.network_id for t in local for p in t.attachments}
     for key, bridge in bridges.items():
@@ -304,7 +304,7 @@ def test_only_own_addresses_come_from_a_bridge(
     tables: ForwardingTables, host: HostNetworkFacts
 ) -> None:
     """Of a local task, on each bridge that it is plugged into."""
-    rules = plan(tables, host).rules
+    rules = build_plan(tables, host).rules
     local = [t for t in tables.tasks.values() if t.node == tables.me]
     assert set(rules["ip"].sets["sources"].items) == {
         f'"{bridge_name(a.network_id)}" . {b.address}'
@@ -319,7 +319,7 @@ def test_a_port_brings_what_its_container_was_given(
     tables: ForwardingTables, host: HostNetworkFacts
 ) -> None:
     """Its hardware address, and all addresses of that task; others may have none of that."""
-    sets = plan(tables, host).rules["bridge"].sets
+    sets = build_plan(tables, host).rules["bridge"].sets
     owners = {f'"{name}"': port.owner for name, port in host.ports.items() if port.owner}
     local = [t for t in tables.tasks.values() if t.node == tables.me]
     assert sets["owned"].items.keys() == owners.keys()
@@ -336,13 +336,13 @@ def test_a_port_brings_what_its_container_was_given(
 @given(clusters(), hosts())
 def test_applying_twice_changes_nothing(tables: ForwardingTables, host: HostNetworkFacts) -> None:
     """From nothing to the plan; and from the plan, nothing is to be done, and nothing differs."""
-    wanted = plan(tables, host)
-    done = obey(LinkState(), changes(LinkState(), wanted.links))
+    wanted = build_plan(tables, host)
+    done = obey(LinkState(), diff_links(LinkState(), wanted.links))
     assert done == wanted.links
-    again = changes(done, wanted.links)
+    again = diff_links(done, wanted.links)
     assert not any(msgspec.structs.astuple(again))
-    assert update(wanted.rules, wanted.rules) == ""
-    assert differences(wanted, observed(wanted)) == []
+    assert update_script(wanted.rules, wanted.rules) == ""
+    assert find_drift(wanted, observed(wanted)) == []
 
 
 @given(clusters(), hosts(), clusters(), hosts())
@@ -353,14 +353,14 @@ def test_any_plan_leads_to_any_other(
     other_host: HostNetworkFacts,
 ) -> None:
     """And back to nothing."""
-    old, new = plan(tables, host), plan(others, other_host)
-    links = obey(old.links, changes(old.links, new.links))
+    old, new = build_plan(tables, host), build_plan(others, other_host)
+    links = obey(old.links, diff_links(old.links, new.links))
     # Hairpins and settings of what is no more needed stay with their device.
     assert replace(links, hairpin=new.links.hairpin, sysctls=new.links.sysctls) == new.links
-    gone = obey(links, changes(links, LinkState()))
+    gone = obey(links, diff_links(links, LinkState()))
     assert replace(gone, hairpin=frozenset(), sysctls={}) == LinkState()
     if old.tables.me != new.tables.me:
-        assert differences(old, observed(new))
+        assert find_drift(old, observed(new))
 
 
 @given(clusters(), hosts(), st.data())
@@ -373,9 +373,9 @@ def test_one_task_changes_little(
     key = data.draw(st.sampled_from(sorted(tables.tasks)))
     task = tables.tasks[key]
     new = replace(tables, tasks=tables.tasks | {key: replace(task, serving=not task.serving)})
-    script = update(plan(tables, host).rules, plan(new, host).rules)
+    script = update_script(build_plan(tables, host).rules, build_plan(new, host).rules)
     assert script is not None
-    assert transaction(script) is not None  # and needs no look at all that is there
+    assert encode_transaction(script) is not None  # and needs no look at all that is there
     if task.is_plain:  # it can be reached before it runs: nothing changes but its names
         assert script == ""
         return
@@ -392,20 +392,20 @@ def test_a_busy_flow_is_forgotten_when_its_backend_leaves(
     tables: ForwardingTables, host: HostNetworkFacts, others: ForwardingTables
 ) -> None:
     """Each that is no more behind what it was behind, or is dead; and only those."""
-    old, new = plan(tables, host), plan(replace(others, me=tables.me), host)
-    assert forgotten(old, new) == (old.live.keys() - new.live.keys()) | {
+    old, new = build_plan(tables, host), build_plan(replace(others, me=tables.me), host)
+    assert removed_backends(old, new) == (old.live.keys() - new.live.keys()) | {
         b.address
         for frontend, backends in old.balanced.items()
         for b in backends
         if b.address not in {n.address for n in new.balanced.get(frontend, ())}
     }
-    assert forgotten(old, old) == set()
+    assert removed_backends(old, old) == set()
 
 
 def test_who_does_not_know_itself_plans_nothing() -> None:
     """Records may come before the node's number does."""
     assert (
-        plan(ForwardingTables(networks={"net1": network(1)}), HostNetworkFacts()).links
+        build_plan(ForwardingTables(networks={"net1": network(1)}), HostNetworkFacts()).links
         == LinkState()
     )
 
@@ -430,7 +430,7 @@ def test_contradictions_are_left_out_and_named() -> None:
             for key, address in (("a", "10.1.0.5"), ("b", "10.1.0.5"), ("c", "x; flush ruleset"))
         },
     )
-    made = plan(tables, HostNetworkFacts())
+    made = build_plan(tables, HostNetworkFacts())
     assert made.problems == (
         "network net-2: overlaps network net-1",
         "network net-3: no usable subnet",
@@ -460,7 +460,7 @@ def test_a_port_of_two_services_is_the_first_ones() -> None:
             for key, address in (("a", "10.1.0.5"), ("b", "10.1.0.6"))
         },
     )
-    made = plan(tables, HostNetworkFacts())
+    made = build_plan(tables, HostNetworkFacts())
     assert made.problems == ("tcp . 80: two services have it",)
     assert made.balanced["tcp . 80"] == (("10.1.0.5", 1),)
     assert made.rules["ip"].chains["p_tcp_80"].rules[1].endswith("dnat to 10.1.0.5:8080")
@@ -481,7 +481,7 @@ def test_differences_are_named(change: "dict[str, object]", name: str) -> None:
     )
     peers = {f"p{n}": PeerRecord(id=f"p{n}", number=n, addr=f"192.0.2.{n}") for n in (1, 2)}
     tables = ForwardingTables(me=1, peers=peers, networks={"net1": network(1)}, tasks={"t": task})
-    wanted = plan(tables, HostNetworkFacts(accept_chain="DOCKER-USER"))
+    wanted = build_plan(tables, HostNetworkFacts(accept_chain="DOCKER-USER"))
     found = observed(wanted)
     found = replace(found, links=replace(found.links, **change))
-    assert name in differences(wanted, found)
+    assert name in find_drift(wanted, found)

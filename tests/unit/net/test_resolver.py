@@ -52,30 +52,30 @@ def with_backends(count: int, port: int) -> NameTable:
 
 def test_table_is_read_back_as_it_was_written() -> None:
     whole = table(53, nameservers={"t1": ("192.0.2.53",)})
-    assert resolver_files.decode(resolver_files.encode(whole)) == whole
+    assert resolver_files.decode_table(resolver_files.encode_table(whole)) == whole
 
 
 @given(st.data())
 def test_damaged_table_is_never_taken_for_a_good_one(data: st.DataObject) -> None:
-    good = resolver_files.encode(with_backends(2, 53))
+    good = resolver_files.encode_table(with_backends(2, 53))
     at = data.draw(st.integers(0, len(good) - 1))
     bad = bytearray(good)
     bad[at] ^= data.draw(st.integers(1, 255))
     with pytest.raises(BadNameTable):
-        resolver_files.decode(bytes(bad))
+        resolver_files.decode_table(bytes(bad))
     with pytest.raises(BadNameTable):
-        resolver_files.decode(good[:at])
+        resolver_files.decode_table(good[:at])
 
 
 @given(st.binary(max_size=100))
 def test_any_bytes_as_a_table_are_damaged(raw: bytes) -> None:
     with pytest.raises(BadNameTable):
-        resolver_files.decode(raw)
+        resolver_files.decode_table(raw)
 
 
 def test_table_of_another_format_says_so() -> None:
     with pytest.raises(BadNameTable, match="format 9"):
-        resolver_files.decode(b"\x09" + resolver_files.encode(with_backends(1, 53))[1:])
+        resolver_files.decode_table(b"\x09" + resolver_files.encode_table(with_backends(1, 53))[1:])
 
 
 def test_table_is_its_owners_only(tmp_path: Path) -> None:
@@ -128,7 +128,7 @@ async def process(directory: Path, *more: str) -> AsyncIterator[trio.Process]:
 
 
 def write(directory: Path, data: NameTable | bytes) -> None:
-    raw = data if isinstance(data, bytes) else resolver_files.encode(data)
+    raw = data if isinstance(data, bytes) else resolver_files.encode_table(data)
     resolver_files.replace(directory / TABLE, raw)
 
 
@@ -139,7 +139,7 @@ async def test_process_follows_its_table_and_keeps_the_last_good_one(tmp_path: P
         assert await backends(port) == 1
         write(tmp_path, with_backends(2, port))
         await until_backends(2, port)
-        for bad in (b"", b"\x09abc", resolver_files.encode(with_backends(4, port))[:-1]):
+        for bad in (b"", b"\x09abc", resolver_files.encode_table(with_backends(4, port))[:-1]):
             seen = (tmp_path / "log").read_text().count("table-not-read")
             write(tmp_path, bad)
             await eventually(
@@ -184,7 +184,7 @@ async def test_process_without_a_table_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(resolver, "TABLE_WITHIN", 0.01)
-    options = resolver.parse(["--table", str(tmp_path / TABLE)])
+    options = resolver.parse_args(["--table", str(tmp_path / TABLE)])
     assert await resolver._run(options) == 1
 
 

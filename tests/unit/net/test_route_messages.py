@@ -3,8 +3,8 @@
 import struct
 
 import pytest
-from swarmlet.net.netlink import attribute, attributes, messages
-from swarmlet.net.route_messages import routes
+from swarmlet.net.netlink import encode_attribute, parse_attributes, parse_messages
+from swarmlet.net.route_messages import encode_routes
 
 NEW, DELETE = 24, 25
 WAY = "via 100.64.0.2 dev swl0 onlink src 100.64.0.1 proto 94"
@@ -15,18 +15,20 @@ def test_each_line_is_a_message() -> None:
     """That names the same things."""
     lines = [f"route replace 10.1.0.{n}/32 {way}" for n, way in ((9, WAY), (7, SMALL))]
     lines += ["route del 10.1.0.8/32 proto 94"]
-    said = routes(lines, {"swl0": 7}.__getitem__)
+    said = encode_routes(lines, {"swl0": 7}.__getitem__)
     assert said is not None
-    new, small, old = messages(said)
+    new, small, old = parse_messages(said)
     assert (new.kind, small.kind, old.kind) == (NEW, NEW, DELETE)
-    assert dict(attributes(small.body[12:]))[8] == attribute(2, struct.pack("=I", 1350))
-    assert dict(attributes(new.body[12:])) == {
+    assert dict(parse_attributes(small.body[12:]))[8] == encode_attribute(
+        2, struct.pack("=I", 1350)
+    )
+    assert dict(parse_attributes(new.body[12:])) == {
         1: bytes([10, 1, 0, 9]),
         4: b"\7\0\0\0",
         5: bytes([100, 64, 0, 2]),
         7: bytes([100, 64, 0, 1]),
     }
-    assert old.body[12:] == attribute(1, bytes([10, 1, 0, 8]))
+    assert old.body[12:] == encode_attribute(1, bytes([10, 1, 0, 8]))
 
 
 @pytest.mark.parametrize(
@@ -41,4 +43,4 @@ def test_each_line_is_a_message() -> None:
 )
 def test_what_is_no_way_to_a_task_is_left_to_ip(line: str) -> None:
     """All of it: some lines need what others make."""
-    assert routes([f"route replace 10.1.0.9/32 {WAY}", line], lambda _: 7) is None
+    assert encode_routes([f"route replace 10.1.0.9/32 {WAY}", line], lambda _: 7) is None

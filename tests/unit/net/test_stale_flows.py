@@ -15,7 +15,7 @@ from swarmlet.model.forwarding import (
 from swarmlet.net.facts import BridgePort, HostNetworkFacts, PortMapping, PortOwner
 from swarmlet.net.flows import Flow
 from swarmlet.net.numbers import PUBLISHED
-from swarmlet.net.plan import opened, plan
+from swarmlet.net.plan import build_plan, opens_udp_ports
 from swarmlet.net.route_messages import RouteType
 from swarmlet.net.stale_flows import UdpRoutes
 
@@ -103,18 +103,18 @@ def flow(server: str, port: int, answers: str = "", answers_from: int = 0, **mor
     ],
 )
 def test_a_flow_goes_where_a_new_one_would(found: Flow, differs: bool) -> None:
-    assert UdpRoutes(plan(TABLES, HostNetworkFacts()), destination).differ(found) is differs
+    assert UdpRoutes(build_plan(TABLES, HostNetworkFacts()), destination).differ(found) is differs
 
 
 @pytest.mark.parametrize("address", ["", HOST])
 def test_a_flow_to_the_host_ends_when_a_container_gets_its_port(address: str) -> None:
     owner = PortOwner(TASK, "02:42:0a:01:00:09", (PortMapping("udp", address, 515, 5150),))
-    before = plan(TABLES, HostNetworkFacts())
-    after = plan(
+    before = build_plan(TABLES, HostNetworkFacts())
+    after = build_plan(
         TABLES, HostNetworkFacts(ports={"veth1": BridgePort("sl-net1", owner=owner)}), before
     )
     assert after.rules["ip"].chains["published"].rules[-1].endswith(f"515 dnat to {TASK}:5150")
-    assert opened(before, after)
+    assert opens_udp_ports(before, after)
     ways = UdpRoutes(after, destination)
     assert ways.differ(flow(HOST, 515))
     assert ways.differ(flow(GATEWAY, 515)) is (address == "")
@@ -125,17 +125,17 @@ def test_a_flow_to_the_host_ends_when_a_container_gets_its_port(address: str) ->
 def test_flows_of_the_host_are_looked_for_when_a_udp_port_opens() -> None:
     """A walk through all flows is not cheap: nothing else is a reason."""
     service, task = TABLES.services["s"], TABLES.tasks["t"]
-    made = plan(TABLES, HostNetworkFacts())
+    made = build_plan(TABLES, HostNetworkFacts())
 
     def changed(**fields: object) -> bool:
         tables = replace(TABLES, services={"s": replace(service, **fields)})
-        return opened(made, plan(tables, HostNetworkFacts(), made))
+        return opens_udp_ports(made, build_plan(tables, HostNetworkFacts(), made))
 
-    assert opened(plan(replace(TABLES, services={}), HostNetworkFacts()), made)
-    assert opened(plan(replace(TABLES, tasks={}), HostNetworkFacts()), made)
+    assert opens_udp_ports(build_plan(replace(TABLES, services={}), HostNetworkFacts()), made)
+    assert opens_udp_ports(build_plan(replace(TABLES, tasks={}), HostNetworkFacts()), made)
     assert changed(ports=(PublishedPort("udp", 514, 5141),))
     assert changed(publish_address=HOST)
     assert not changed(ports=(*service.ports, PublishedPort("tcp", 514, 80)))
     assert not changed(ports=())
     another = replace(TABLES, tasks={"t": task, "u": replace(task, id="u", attachments=())})
-    assert not opened(made, plan(another, HostNetworkFacts(), made))
+    assert not opens_udp_ports(made, build_plan(another, HostNetworkFacts(), made))

@@ -9,10 +9,10 @@ from swarmlet.model.forwarding import Attachment, ForwardingTables, PeerRecord, 
 from swarmlet.model.tunnels import TunnelKeys
 from swarmlet.net.facts import HostNetworkFacts, LocalTunnel
 from swarmlet.net.filtering import ip_chains
-from swarmlet.net.links import changes
+from swarmlet.net.links import diff_links
 from swarmlet.net.numbers import DEVICE, ENCRYPTED_DEVICE, LANE_DEVICES
-from swarmlet.net.plan import plan
-from swarmlet.net.report import as_json, dump
+from swarmlet.net.plan import build_plan
+from swarmlet.net.report import format_plan, plan_to_json
 
 from tests.unit.net.clusters import clusters, hosts, key, keys, network
 from tests.unit.net.kernel_model import obey
@@ -41,7 +41,7 @@ def test_no_address_of_an_encrypted_network_leads_to_the_plain_device(
     tables: ForwardingTables, host: HostNetworkFacts
 ) -> None:
     """Nor do tunnels lead anywhere but to the node that they are for."""
-    links = plan(tables, host).links
+    links = build_plan(tables, host).links
     hidden = {
         f"{place.address}/32"
         for task in tables.tasks.values()
@@ -67,7 +67,7 @@ def test_what_leaves_plainly_is_dropped_wherever_there_is_an_encrypted_network(
     tables: ForwardingTables, host: HostNetworkFacts
 ) -> None:
     """Also where no tunnel can be; and where there is none, no packet meets such a rule."""
-    made = plan(tables, host)
+    made = build_plan(tables, host)
     table = made.rules["ip"]
     subnets = {n.subnet for n in tables.networks.values() if n.encrypted}
     assert ("sealed" in table.chains) == bool(subnets)
@@ -91,7 +91,7 @@ def test_tunnels_are_there_when_packets_may_pass_and_not_else(
         for task in tables.tasks.values()
         for place in task.attachments
     )
-    links = plan(tables, host).links
+    links = build_plan(tables, host).links
     lanes = host.tunnel.keys.lanes if host.tunnel and wanted else ("", "")
     assert links.tunnels.keys() == {
         name for name, lane in zip(LANE_DEVICES, lanes, strict=True) if lane
@@ -113,9 +113,9 @@ def test_a_new_lane_of_another_node_disturbs_no_tunnel(
 
     n = peer.number
     steps = [keys(n, lane), keys(n, lane, both=True), keys(n, 1 - lane, both=True)]
-    plans = [plan(told(step), host).links for step in steps]
+    plans = [build_plan(told(step), host).links for step in steps]
     for old, new in itertools.pairwise(plans):
-        todo = changes(old, new)
+        todo = diff_links(old, new)
         assert not any(change.anew or change.gone for change in todo.tunnels)
         assert not todo.removals
         assert not any(line.startswith("link") for line in todo.ip)
@@ -127,7 +127,7 @@ def test_lanes_that_are_used_or_about_to_be_are_kept_ready() -> None:
     own = keys(1, both=True)
     tables = cluster(n2=keys(2, both=True))
     for warming in (False, True):
-        links = plan(tables, HostNetworkFacts(tunnel=LocalTunnel(own, warming=warming))).links
+        links = build_plan(tables, HostNetworkFacts(tunnel=LocalTunnel(own, warming=warming))).links
         ready = {
             (name, peer.address)
             for name, tunnel in links.tunnels.items()
@@ -139,7 +139,7 @@ def test_lanes_that_are_used_or_about_to_be_are_kept_ready() -> None:
 
 
 def test_a_node_without_a_key_is_named_and_its_tasks_are_refused() -> None:
-    made = plan(cluster(n2=None), OWN)
+    made = build_plan(cluster(n2=None), OWN)
     assert made.problems == (
         "node n2 has no tunnel key: this node cannot reach its tasks in encrypted networks",
     )
@@ -148,7 +148,7 @@ def test_a_node_without_a_key_is_named_and_its_tasks_are_refused() -> None:
 
 
 def test_a_node_that_cannot_encrypt_says_why() -> None:
-    made = plan(cluster(), HostNetworkFacts(no_tunnel="wg is not installed"))
+    made = build_plan(cluster(), HostNetworkFacts(no_tunnel="wg is not installed"))
     assert made.problems == (
         "this node cannot reach other nodes in encrypted networks: wg is not installed",
     )
@@ -158,18 +158,18 @@ def test_a_node_that_cannot_encrypt_says_why() -> None:
 
 def test_nobody_takes_the_tunnels_of_another() -> None:
     """A node that claims another's key is left out, not the other."""
-    made = plan(cluster(n3=keys(2), n4=TunnelKeys(lanes=("x; reboot", ""))), OWN)
+    made = build_plan(cluster(n3=keys(2), n4=TunnelKeys(lanes=("x; reboot", ""))), OWN)
     assert made.problems == ("node n3: it has the same tunnel key as node n2",)
     assert made.links.tunnels["swlw0"].peers.keys() == {key(0, 2)}
 
 
 def test_a_plan_can_be_shown() -> None:
     """Private keys are not in it, so anybody may see it."""
-    made = plan(cluster(), OWN)
-    text = dump(made)
+    made = build_plan(cluster(), OWN)
+    text = format_plan(made)
     assert f"swlw0: wireguard {key(0, 1)}, udp port 4793, mtu 1420" in text
     assert f"peer {key(0, 2)} at 192.0.2.2:4793, 100.64.32.2" in text
-    assert as_json(made)["links"]["tunnels"]["swlw0"]["key"] == key(0, 1)
+    assert plan_to_json(made)["links"]["tunnels"]["swlw0"]["key"] == key(0, 1)
 
 
 def test_ports_of_tunnels_cannot_be_published() -> None:

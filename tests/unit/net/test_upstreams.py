@@ -10,7 +10,7 @@ import dns.rcode
 import pytest
 import trio
 from swarmlet.net import dns_messages
-from swarmlet.net.upstreams import Upstreams, nameservers
+from swarmlet.net.upstreams import Upstreams, parse_nameservers
 
 from tests.unit.net import dns_lab
 from tests.unit.net.dns_lab import Outside, Says, addresses, fails, query, says, silent
@@ -37,7 +37,7 @@ async def ask(
 ) -> dns.message.Message | None:
     asked = query("example.com.")
     wire = asked.to_wire()
-    read = dns_messages.read(wire)
+    read = dns_messages.parse_query(wire)
     assert read is not None
     names = [server.address for server in servers]
     raw = await upstreams.ask(wire, read.end, names, tcp=tcp)
@@ -157,8 +157,8 @@ options ndots:2
 nameserver 127.0.0.53
 nameserver 192.0.2.4
 """
-    assert nameservers(text) == ("192.0.2.1", "2001:db8::53", "127.0.0.53")
-    assert nameservers("") == ("127.0.0.1",)
+    assert parse_nameservers(text) == ("192.0.2.1", "2001:db8::53", "127.0.0.53")
+    assert parse_nameservers("") == ("127.0.0.1",)
 
 
 async def test_changed_resolv_conf_is_read_again(

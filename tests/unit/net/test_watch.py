@@ -4,7 +4,7 @@ import struct
 import sys
 
 import pytest
-from swarmlet.net.netlink import HEADER, attribute, attributes, messages
+from swarmlet.net.netlink import HEADER, encode_attribute, parse_attributes, parse_messages
 from swarmlet.net.watch import InterfaceIndexes, KernelChange, LinkChangeDecoder, RuleChangeDecoder
 
 OURS, OTHERS = 100, 200
@@ -20,11 +20,11 @@ def nft(kind: int, *parts: bytes) -> bytes:
 
 
 def text(kind: int, value: str) -> bytes:
-    return attribute(kind, value.encode() + b"\0")
+    return encode_attribute(kind, value.encode() + b"\0")
 
 
 def generation(pid: int) -> bytes:
-    return nft(15, attribute(1, bytes(4)), attribute(2, pid.to_bytes(4, "big")))
+    return nft(15, encode_attribute(1, bytes(4)), encode_attribute(2, pid.to_bytes(4, "big")))
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,7 @@ def generation(pid: int) -> bytes:
         (nft(7, text(1, "swarmlet"), text(2, "forward")), OURS, KernelChange.NONE),
         (nft(7, text(1, "docker"), text(2, "forward")), OTHERS, KernelChange.NONE),
         (
-            nft(4, text(1, "filter"), attribute(2, bytes(8)), text(3, "DOCKER-USER")),
+            nft(4, text(1, "filter"), encode_attribute(2, bytes(8)), text(3, "DOCKER-USER")),
             OTHERS,
             KernelChange.LINKS,
         ),
@@ -70,7 +70,7 @@ def test_a_transaction_may_come_in_pieces() -> None:
 
 def link(name: str, master: int = 0, index: int = 99) -> bytes:
     parts = [text(3, name)]
-    parts += [attribute(10, master.to_bytes(4, sys.byteorder))] if master else []
+    parts += [encode_attribute(10, master.to_bytes(4, sys.byteorder))] if master else []
     return struct.pack("=BBHiII", 0, 0, 1, index, 0, 0) + b"".join(parts)
 
 
@@ -85,7 +85,7 @@ def neighbour(index: int) -> bytes:
 def setting(index: int) -> bytes:
     """Of an interface, of all (-1), or of those to come (-2)."""
     number = index.to_bytes(4, sys.byteorder, signed=True)
-    return bytes(4) + attribute(1, number) + attribute(3, bytes(4))
+    return bytes(4) + encode_attribute(1, number) + encode_attribute(3, bytes(4))
 
 
 @pytest.mark.parametrize(
@@ -110,9 +110,9 @@ def setting(index: int) -> bytes:
         (80, setting(9), False),
         (80, setting(-1), True),
         (80, setting(-2), False),
-        (33, bytes(12) + attribute(6, (7002).to_bytes(4, sys.byteorder)), True),
-        (33, bytes(12) + attribute(6, (2002).to_bytes(4, sys.byteorder)), True),
-        (33, bytes(12) + attribute(6, (100).to_bytes(4, sys.byteorder)), False),
+        (33, bytes(12) + encode_attribute(6, (7002).to_bytes(4, sys.byteorder)), True),
+        (33, bytes(12) + encode_attribute(6, (2002).to_bytes(4, sys.byteorder)), True),
+        (33, bytes(12) + encode_attribute(6, (100).to_bytes(4, sys.byteorder)), False),
     ],
 )
 def test_foreign_links_are_news(kind: int, body: bytes, concerns: bool) -> None:
@@ -125,9 +125,13 @@ def test_foreign_links_are_news(kind: int, body: bytes, concerns: bool) -> None:
 
 def test_attributes_survive_the_way() -> None:
     """Padding and nesting are the kernel's; a message that is cut off ends the reading."""
-    body = attribute(1, b"abc") + attribute(2, b"", nested=True) + attribute(3, b"wxyz")
-    assert list(attributes(body)) == [(1, b"abc"), (2, b""), (3, b"wxyz")]
+    body = (
+        encode_attribute(1, b"abc")
+        + encode_attribute(2, b"", nested=True)
+        + encode_attribute(3, b"wxyz")
+    )
+    assert list(parse_attributes(body)) == [(1, b"abc"), (2, b""), (3, b"wxyz")]
     both = message(5, body) + message(6, b"")
-    assert [m.kind for m in messages(both)] == [5, 6]
-    assert list(messages(both[:-9])) == list(messages(message(5, body)))
-    assert list(attributes(b"\0\0\0\0")) == []
+    assert [m.kind for m in parse_messages(both)] == [5, 6]
+    assert list(parse_messages(both[:-9])) == list(parse_messages(message(5, body)))
+    assert list(parse_attributes(b"\0\0\0\0")) == []

@@ -1,7 +1,7 @@
 """What is read of WireGuard interfaces, without any."""
 
 from swarmlet.net.commands import CommandOutput, CommandRunner
-from swarmlet.net.links import LinkState, Tunnel, TunnelChange, TunnelPeer, changes
+from swarmlet.net.links import LinkState, Tunnel, TunnelChange, TunnelPeer, diff_links
 from swarmlet.net.wireguard import WireGuard
 
 KEY = "k" * 43 + "="
@@ -31,7 +31,7 @@ async def test_a_peer_that_speaks_from_elsewhere_is_no_difference() -> None:
 
     async def differences(wanted: Tunnel) -> list[TunnelChange]:
         have = LinkState(tunnels=await wireguard.look([DEVICE]))
-        return changes(have, LinkState(tunnels={"swlw0": wanted})).tunnels
+        return diff_links(have, LinkState(tunnels={"swlw0": wanted})).tunnels
 
     (first,) = await differences(wanted)
     await wireguard.change(first, "private")

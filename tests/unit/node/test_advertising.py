@@ -17,7 +17,7 @@ from swarmlet.node import interfaces
 from swarmlet.node.advertising import ALIKE, LOOK_EVERY, AddressAdvertiser
 from swarmlet.node.agent import Agent
 from swarmlet.node.files import NodeFile, NodeFileStore, StateDir
-from swarmlet.node.interfaces import Interface, fitting, read
+from swarmlet.node.interfaces import Interface, parse_interfaces, usable_addresses
 from swarmlet.node.managing import RoleManager
 from swarmlet.rpc.messages import Peer
 
@@ -40,9 +40,9 @@ class Host:
         self.addresses = [OLD]
         self.changes = 0
         self._state = StateDir(directory)
-        monkeypatch.setattr(interfaces, "has", lambda host: host in self.addresses)
-        monkeypatch.setattr(interfaces, "sources", lambda _: set(self.addresses[:1]))
-        monkeypatch.setattr(interfaces, "interfaces", self._interfaces)
+        monkeypatch.setattr(interfaces, "has_address", lambda host: host in self.addresses)
+        monkeypatch.setattr(interfaces, "source_addresses", lambda _: set(self.addresses[:1]))
+        monkeypatch.setattr(interfaces, "list_interfaces", self._interfaces)
 
     async def _interfaces(self, *_: object, **__: object) -> list[Interface]:
         await trio.lowlevel.checkpoint()
@@ -137,10 +137,10 @@ def test_addresses_of_containers_and_overlays_are_not_for_other_nodes() -> None:
     listing = [device(name, "172.17.0.1") for name in inside]
     listing += [device("eth0", "10.0.0.3"), device("eth1", "10.1.0.3"), device("br0", "10.2.0.3")]
     listing += [device("eth2", "10.3.0.3", tentative=True), {}]
-    found = read(json.dumps(listing).encode(), version=4)
-    assert fitting(found, ()) == ("10.0.0.3", "10.1.0.3", "10.2.0.3")
-    assert fitting(found, {"10.1.0.3"}) == ("10.1.0.3",)
-    assert read(json.dumps(listing).encode(), version=6) == []
+    found = parse_interfaces(json.dumps(listing).encode(), version=4)
+    assert usable_addresses(found, ()) == ("10.0.0.3", "10.1.0.3", "10.2.0.3")
+    assert usable_addresses(found, {"10.1.0.3"}) == ("10.1.0.3",)
+    assert parse_interfaces(json.dumps(listing).encode(), version=6) == []
 
 
 @pytest.mark.parametrize("reached", [True, False])
@@ -179,7 +179,7 @@ async def test_the_others_are_told_an_address_at_which_one_of_them_reaches_the_m
 def test_the_address_of_a_node_does_not_depend_on_who_leads(
     monkeypatch: pytest.MonkeyPatch, file: NodeFile, known: str, said: str
 ) -> None:
-    monkeypatch.setattr(interfaces, "has", lambda host: host in {OLD, "10.9.0.3"})
+    monkeypatch.setattr(interfaces, "has_address", lambda host: host in {OLD, "10.9.0.3"})
     peers = {"w1": SimpleNamespace(number=1, addr=known)}
     agent = SimpleNamespace(
         _notes=SimpleNamespace(file=file),

@@ -121,7 +121,7 @@ def pinged(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         odd = {a: Connectivity.WELL if int(a[-1]) % 2 else Connectivity.NONE for a in addresses}
         return PingResults(odd, dict.fromkeys(addresses, Connectivity.SMALL))
 
-    monkeypatch.setattr(checking, "passages", passages)
+    monkeypatch.setattr(checking, "ping_peers", passages)
     return pinged
 
 

@@ -133,34 +133,34 @@ def test_manager_that_lost_its_log_does_not_start_with_an_empty_one(tmp_path: Pa
 )
 def test_address_splits_into_host_and_port(given: str, expected: tuple[str, int]) -> None:
     """IPv4 and IPv6, with and without a port."""
-    assert addresses.split(given) == expected
+    assert addresses.split_host_port(given) == expected
 
 
 @pytest.mark.parametrize("given", ["10.0.0.1:0", "10.0.0.1:70000", "10.0.0.1:http"])
 def test_address_with_a_bad_port_says_so(given: str) -> None:
     """The error names the address."""
     with pytest.raises(InvalidInput, match="invalid address"):
-        addresses.split(given)
+        addresses.split_host_port(given)
 
 
 def test_unspecified_address_cannot_be_advertised() -> None:
     """0.0.0.0 reaches nobody."""
     with pytest.raises(InvalidInput, match="cannot advertise"):
-        addresses.advertise("0.0.0.0", 2377)
+        addresses.resolve_advertise_addr("0.0.0.0", 2377)
 
 
 def test_packets_between_nodes_may_take_another_way() -> None:
     """As in ``docker swarm init --data-path-addr lo``; without one they go where the rest goes."""
-    assert addresses.data_path("lo") == "127.0.0.1"
-    assert addresses.data_path("") == ""
+    assert addresses.resolve_data_path_addr("lo") == "127.0.0.1"
+    assert addresses.resolve_data_path_addr("") == ""
     for wrong in ("0.0.0.0", "10.0.0.1:4789", "eth99.invalid", "fe80::1"):
         with pytest.raises(InvalidInput, match="data path address must be a non-zero IPv4"):
-            addresses.data_path(wrong)
+            addresses.resolve_data_path_addr(wrong)
 
 
 def test_advertised_address_takes_the_listeners_port() -> None:
     """An address without a port is completed with the one that is listened on."""
-    assert addresses.advertise("10.0.0.1", 7946) == "10.0.0.1:7946"
+    assert addresses.resolve_advertise_addr("10.0.0.1", 7946) == "10.0.0.1:7946"
 
 
 @pytest.mark.parametrize(
@@ -173,7 +173,7 @@ def test_advertised_address_takes_the_listeners_port() -> None:
 )
 def test_a_machine_reaches_its_own_listener(listening: str, inside: str) -> None:
     """Where it listens everywhere, by the loopback device."""
-    assert addresses.inside(listening) == inside
+    assert addresses.local_dial_addr(listening) == inside
 
 
 def test_the_interface_that_has_an_address_says_whether_it_has_a_link() -> None:
@@ -194,18 +194,18 @@ def test_an_address_that_went_with_its_link_leaves_the_way_out() -> None:
 
 def test_an_interface_stands_for_its_address() -> None:
     """As in ``docker swarm init --advertise-addr eth0``."""
-    assert addresses.advertise("lo", 2377) == "127.0.0.1:2377"
-    assert addresses.listen("lo:99") == ("127.0.0.1", 99)
+    assert addresses.resolve_advertise_addr("lo", 2377) == "127.0.0.1:2377"
+    assert addresses.parse_listen_addr("lo:99") == ("127.0.0.1", 99)
     with pytest.raises(InvalidInput, match="advertise address must be a non-zero IP address or"):
-        addresses.advertise("eth99.invalid", 2377)
+        addresses.resolve_advertise_addr("eth99.invalid", 2377)
 
 
 def test_managers_of_the_settings_get_the_usual_port_and_a_slip_names_its_place() -> None:
     given = "10.0.0.1, swarm.example.com:7946,[fd00::1]"
-    assert addresses.managers(given) == (
+    assert addresses.parse_manager_addrs(given) == (
         "10.0.0.1:2377",
         "swarm.example.com:7946",
         "[fd00::1]:2377",
     )
     with pytest.raises(InvalidInput, match=r"managers: invalid address '10\.0\.0\.1:x'"):
-        addresses.managers("10.0.0.1:x")
+        addresses.parse_manager_addrs("10.0.0.1:x")

@@ -5,7 +5,7 @@ from random import Random
 from swarmlet.api.backend import InitRequest
 from swarmlet.clock import Instant
 from swarmlet.model.specs import CaConfig, ClusterSpec
-from swarmlet.node.founding import found
+from swarmlet.node.founding import bootstrap_cluster
 from swarmlet.state import fsm
 from swarmlet.state.commands import FORMAT, Batch
 from swarmlet.state.store import Store
@@ -13,7 +13,9 @@ from swarmlet.state.store import Store
 
 def founded(request: InitRequest, *subnets: str) -> Store:
     now = Instant(1_763_814_522_422_455_520)
-    cluster = found(request, "10.66.0.2:2377", subnets=subnets, now=lambda: now, rng=Random(1))
+    cluster = bootstrap_cluster(
+        request, "10.66.0.2:2377", subnets=subnets, now=lambda: now, rng=Random(1)
+    )
     store = Store()
     outcomes = fsm.apply(store, Batch(FORMAT, now, cluster.commands), 1)
     assert outcomes == [None, None, None]

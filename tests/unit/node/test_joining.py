@@ -85,11 +85,11 @@ async def test_a_wrong_clock_says_nothing_about_a_ca(tmp_path: Path) -> None:
 def test_a_certificate_that_does_not_count_now_is_no_admission() -> None:
     """The leader's clock is wrong: others would hang up on this node without a word."""
     cert = identity("w1", NEXT, NEXT).cert
-    joining.refuse_wrong_clock(cert, Instant(NOW - 3500 * SECOND))
+    joining.check_clock_skew(cert, Instant(NOW - 3500 * SECOND))
     with pytest.raises(joining.JoinRefused, match="ahead of the clock of this machine"):
-        joining.refuse_wrong_clock(cert, Instant(NOW - 3700 * SECOND))
+        joining.check_clock_skew(cert, Instant(NOW - 3700 * SECOND))
     with pytest.raises(joining.JoinRefused, match="far behind the clock of this machine"):
-        joining.refuse_wrong_clock(cert, Instant(NOW + DAY))
+        joining.check_clock_skew(cert, Instant(NOW + DAY))
 
 
 async def test_a_cluster_made_of_a_backup_cannot_tell_a_node_to_go(tmp_path: Path) -> None:

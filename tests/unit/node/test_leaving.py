@@ -33,7 +33,7 @@ async def test_a_demotion_that_is_under_way_is_waited_for() -> None:
     done = trio.Event()
 
     async def settle() -> None:
-        await leaving.settle_demotion(managing)
+        await leaving.wait_for_demotion(managing)
         done.set()
 
     async with trio.open_nursery() as nursery:
@@ -47,7 +47,7 @@ async def test_a_demotion_that_does_not_end_is_not_waited_for_for_ever(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     managing = mock.Mock(manager_gone=trio.Event())
-    await leaving.settle_demotion(managing)
+    await leaving.wait_for_demotion(managing)
     assert trio.current_time() < 10
 
 
@@ -57,5 +57,5 @@ async def test_a_manager_that_stays_one_is_not_waited_for(
     managing = mock.Mock(manager_gone=trio.Event())
     managing.is_demoted.return_value = False
     began = trio.current_time()
-    await leaving.settle_demotion(managing)
+    await leaving.wait_for_demotion(managing)
     assert trio.current_time() == began

@@ -73,9 +73,9 @@ def lay(directory: Path, name: str, inner: str | None) -> Path:
 def saved() -> RestoreRequest:
     """A backup of a new cluster."""
     store = Store()
-    founded = founding.found(INIT, "127.0.0.1:7946", now=wall_clock, rng=Random(1))
+    founded = founding.bootstrap_cluster(INIT, "127.0.0.1:7946", now=wall_clock, rng=Random(1))
     fsm.apply(store, Batch(FORMAT, wall_clock(), founded.commands), 1)
-    state, addr = snapshot.freeze(store)(), INIT.advertise_addr
+    state, addr = snapshot.snapshot_store(store)(), INIT.advertise_addr
     return RestoreRequest(state=state, advertise_addr=addr, listen_addr=addr, force=True)
 
 
@@ -136,8 +136,8 @@ async def test_an_init_or_join_that_fails_leaves_nothing(
             Identity("n1", Role.WORKER, "c1", "key", "cert", "ca"), (Peer("m", "h:1"),)
         )
 
-    monkeypatch.setattr(joining, "join", admitted)
-    monkeypatch.setattr(port, "try_listening", nothing)
+    monkeypatch.setattr(joining, "join_cluster", admitted)
+    monkeypatch.setattr(port, "check_port_free", nothing)
     async with trio.open_nursery() as nursery:
         node = node_in(tmp_path)
         await nursery.start(node.run)
@@ -160,7 +160,7 @@ async def test_a_restored_cluster_needs_the_port_that_its_networks_had(
 ) -> None:
     """A program that has it is named before anything changes, as by an init."""
     look = mock.AsyncMock(side_effect=DiskFailed("enough"))
-    monkeypatch.setattr(looking, "essentials", look)
+    monkeypatch.setattr(looking, "gather_essential_facts", look)
     async with trio.open_nursery() as nursery:
         node = node_in(tmp_path)
         await nursery.start(node.run)
@@ -219,7 +219,7 @@ async def test_a_machine_with_an_address_that_a_node_may_have_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its packets would go astray, whichever of the two they are for."""
-    monkeypatch.setattr(looking, "node_like_addresses", lambda: ("100.64.0.7",))
+    monkeypatch.setattr(looking, "addresses_in_vtep_range", lambda: ("100.64.0.7",))
     node = node_in(tmp_path)
     for enter in (lambda: node.init(INIT), lambda: node.join(JOIN)):
         with pytest.raises(FailedPrecondition, match=r"has the address 100\.64\.0\.7") as caught:
@@ -251,7 +251,7 @@ async def test_a_machine_that_cannot_be_a_node_is_told_all_that_it_lacks(
         await trio.lowlevel.checkpoint()
         return facts
 
-    monkeypatch.setattr(looking, "essentials", found)
+    monkeypatch.setattr(looking, "gather_essential_facts", found)
     node = node_in(tmp_path)
     for enter in (lambda: node.init(INIT), lambda: node.join(JOIN)):
         with pytest.raises(error, match=said):

@@ -12,7 +12,7 @@ from swarmlet.errors import IdentityInUse, Unavailable
 from swarmlet.model.objects import Cluster, JoinTokens
 from swarmlet.model.specs import ClusterSpec, Role
 from swarmlet.node import renewal
-from swarmlet.node.renewal import CertificateRenewer, due, renew_in_time
+from swarmlet.node.renewal import CertificateRenewer, renew_when_due, renewal_time
 from swarmlet.rpc.calls import CallRefused, Failed, Renewed
 from swarmlet.security import ca
 from swarmlet.security.identity import Identity, IdentityFiles
@@ -32,7 +32,7 @@ ROOT = ca.create_root(START)
 
 def test_renewal_is_due_well_before_the_end() -> None:
     """At about two thirds of 90 days."""
-    days = (due(_issue(START)) - START) / DAY
+    days = (renewal_time(_issue(START)) - START) / DAY
     assert 59 < days < 61
 
 
@@ -54,7 +54,7 @@ async def test_certificate_is_renewed_whenever_it_is_due(
         held.append(_issue(now()))
 
     with trio.move_on_after(365 * 24 * 3600):
-        await renew_in_time(lambda: held[-1], renew, now=now)
+        await renew_when_due(lambda: held[-1], renew, now=now)
     assert len(held) == 1 + 6
 
 
@@ -122,7 +122,7 @@ async def test_a_certificate_that_begins_later_is_renewed_now(autojump_clock: ob
         renewed.append(trio.current_time())
 
     with trio.move_on_after(50):
-        await renew_in_time(lambda: _issue(Instant(START + 365 * DAY)), renew, now=lambda: START)
+        await renew_when_due(lambda: _issue(Instant(START + 365 * DAY)), renew, now=lambda: START)
     assert len(renewed) == 1
 
 

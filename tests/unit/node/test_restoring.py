@@ -44,16 +44,16 @@ def world() -> World:
 
 
 def saved(world: World) -> Store:
-    return restoring.read(snapshot.freeze(world.store)())
+    return restoring.read_backup(snapshot.snapshot_store(world.store)())
 
 
 def restored(world: World, hostname: str = "new") -> tuple[World, Node]:
     """The cluster that is made of what a manager would save, and its node."""
-    founded = restoring.restore(
+    founded = restoring.restore_cluster(
         saved(world), "10.0.0.9:2377", hostname=hostname, now=lambda: LATER, rng=Random(2)
     )
     again = World()
-    again.store, again.now, again._ids = snapshot.thaw(founded.state), LATER, world._ids
+    again.store, again.now, again._ids = snapshot.restore_store(founded.state), LATER, world._ids
     assert again.store.index == founded.index == world.store.index + 1
     assert again.store.cluster is not None
     assert again.store.cluster.id == founded.identity.cluster_id
@@ -93,13 +93,13 @@ def test_a_machine_that_was_in_it_keeps_its_labels(world: World) -> None:
 
 
 def test_a_backup_of_a_newer_version_is_refused(world: World) -> None:
-    newer = msgspec.msgpack.decode(snapshot.freeze(world.store)())
+    newer = msgspec.msgpack.decode(snapshot.snapshot_store(world.store)())
     newer[0] = FORMAT + 1
     with pytest.raises(InvalidInput, match="reads up to"):
-        restoring.read(msgspec.msgpack.encode(newer))
-    for rubbish in (b"", b"rubbish", snapshot.freeze(Store())()):
+        restoring.read_backup(msgspec.msgpack.encode(newer))
+    for rubbish in (b"", b"rubbish", snapshot.snapshot_store(Store())()):
         with pytest.raises(InvalidInput, match="cannot be restored"):
-            restoring.read(rubbish)
+            restoring.read_backup(rubbish)
 
 
 async def test_it_is_refused_while_the_cluster_of_before_answers(world: World) -> None:
@@ -109,5 +109,5 @@ async def test_it_is_refused_while_the_cluster_of_before_answers(world: World) -
         mock.patch.object(joining, "find_alive", alive),
         pytest.raises(FailedPrecondition, match=r"answers at 10\.0\.0\.1:2377"),
     ):
-        await restoring.demand_loss(saved(world))
+        await restoring.require_cluster_lost(saved(world))
     alive.assert_awaited_once_with(["10.0.0.1:2377"], ROOT.cert)

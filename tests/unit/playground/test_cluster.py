@@ -35,7 +35,7 @@ def site(tmp_path: Path) -> Iterator[PlaygroundLayout]:
 
 
 def test_every_host_becomes_a_node_of_its_role(site: PlaygroundLayout) -> None:
-    cluster.form(site, HOSTS)
+    cluster.form_cluster(site, HOSTS)
     nodes = Client(site.spot("m1").socket).get("/nodes")
     found = {(n["Description"]["Hostname"], n["Spec"]["Role"]) for n in nodes}
     assert found == {("m1", "manager"), ("m2", "manager"), ("w1", "worker")}

@@ -13,7 +13,7 @@ RECORD = PlaygroundRecord("lab", "10.99.0.0/24", "10.99.0.254", (), "/data")
 
 
 def test_an_engine_has_folders_sockets_and_cgroups_of_its_own() -> None:
-    words = commands.engine(RECORD, SPOT)
+    words = commands.engine_command(RECORD, SPOT)
     assert words[0] == "dockerd"
     assert "--host=unix:///run/swarmlet-playground/lab/m1/docker.sock" in words
     assert "--cgroup-parent=/swarmlet-playground/lab/m1/containers" in words
@@ -23,17 +23,17 @@ def test_an_engine_has_folders_sockets_and_cgroups_of_its_own() -> None:
 
 def test_a_host_may_have_another_engine() -> None:
     record = msgspec.structs.replace(RECORD, engines={"m1": "/opt/docker/dockerd"})
-    assert commands.engine(record, SPOT)[0] == "/opt/docker/dockerd"
-    assert commands.engine(RECORD, SPOT)[0] == "dockerd"
+    assert commands.engine_command(record, SPOT)[0] == "/opt/docker/dockerd"
+    assert commands.engine_command(RECORD, SPOT)[0] == "dockerd"
 
 
 def test_engine_arguments_come_last_so_that_they_win() -> None:
     record = msgspec.structs.replace(RECORD, engine_args=("--live-restore", "--debug"))
-    assert commands.engine(record, SPOT)[-2:] == ["--live-restore", "--debug"]
+    assert commands.engine_command(record, SPOT)[-2:] == ["--live-restore", "--debug"]
 
 
 def test_the_daemon_gets_the_options_every_daemon_knows() -> None:
-    assert commands.daemon(["swarmlet", "daemon"], SPOT, "10.99.0.1") == [
+    assert commands.daemon_command(["swarmlet", "daemon"], SPOT, "10.99.0.1") == [
         "swarmlet",
         "daemon",
         "--state-dir=/var/lib/swarmlet-playground/lab/m1/swarmlet",
@@ -47,7 +47,7 @@ def test_the_daemon_gets_the_options_every_daemon_knows() -> None:
 
 def test_a_command_joins_the_cgroup_before_it_enters_the_host() -> None:
     """The other way round a power cut in between would miss the process."""
-    words = commands.inside(SITE, SPOT, ["true"], procs=Path("/cg/procs"))
+    words = commands.nsenter_command(SITE, SPOT, ["true"], procs=Path("/cg/procs"))
     assert words.index("/cg/procs") < words.index("nsenter") < words.index("unshare")
     assert words[-1] == "true"
 
@@ -56,14 +56,14 @@ def test_a_hosts_mounts_are_shared_as_on_a_real_machine() -> None:
     """Engines refuse ``/:/host:rslave`` otherwise, which every node exporter mounts."""
     [script] = [
         word
-        for word in commands.inside(SITE, SPOT, ["true"], procs=Path("/cg/procs"))
+        for word in commands.nsenter_command(SITE, SPOT, ["true"], procs=Path("/cg/procs"))
         if "mount --bind" in word
     ]
     assert script.index("mount --make-rshared /") < script.index("mount --bind")
 
 
 def test_a_partition_drops_frames_in_both_directions_and_replaces_an_earlier_one() -> None:
-    script = commands.partition(SITE, [["m1", "w1"], ["m2"]])
+    script = commands.partition_script(SITE, [["m1", "w1"], ["m2"]])
     tag = SITE.tag
     assert f'iifname {{ "sl{tag}-m1", "sl{tag}-w1" }} oifname {{ "sl{tag}-m2" }} drop' in script
     assert f'iifname {{ "sl{tag}-m2" }} oifname {{ "sl{tag}-m1", "sl{tag}-w1" }} drop' in script
@@ -73,8 +73,8 @@ def test_a_partition_drops_frames_in_both_directions_and_replaces_an_earlier_one
 def test_a_program_may_share_the_mounts_of_one_that_runs() -> None:
     """Then nothing is mounted again."""
     procs = Path("/cgroup/procs")
-    words = commands.inside(SITE, SPOT, ["dockerd"], procs=procs, namespace_fds={"mnt": 7})
+    words = commands.nsenter_command(SITE, SPOT, ["dockerd"], procs=procs, namespace_fds={"mnt": 7})
     assert "--mount=/proc/self/fd/7" in words
     assert not any("mount --bind" in word for word in words)
     assert words[-1] == "dockerd"
-    assert "unshare" in commands.inside(SITE, SPOT, ["dockerd"], procs=procs)
+    assert "unshare" in commands.nsenter_command(SITE, SPOT, ["dockerd"], procs=procs)

@@ -11,12 +11,12 @@ from swarmlet.playground import engines, images
 
 
 def test_equal_input_gives_equal_bytes() -> None:
-    assert images.archive(b"layer", ["a:1"]) == images.archive(b"layer", ["a:1"])
+    assert images.build_archive(b"layer", ["a:1"]) == images.build_archive(b"layer", ["a:1"])
 
 
 def test_an_archive_names_its_tags_and_holds_its_layer(tmp_path: Path) -> None:
     tar = tmp_path / "image.tar"
-    tar.write_bytes(images.archive(b"layer", ["busybox:lab", "busybox:latest"]))
+    tar.write_bytes(images.build_archive(b"layer", ["busybox:lab", "busybox:latest"]))
     with tarfile.open(tar) as archive:
         (entry,) = json.load(archive.extractfile("manifest.json") or io.BytesIO())
         layer = archive.extractfile(entry["Layers"][0])

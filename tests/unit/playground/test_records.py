@@ -28,30 +28,30 @@ RECORD = PlaygroundRecord(
 
 
 def test_what_was_saved_is_loaded(site: PlaygroundLayout) -> None:
-    records.save(site, RECORD)
-    assert records.load(site) == RECORD
+    records.save_record(site, RECORD)
+    assert records.load_record(site) == RECORD
     assert list(site.state_file.parent.iterdir()) == [site.state_file]
 
 
 def test_no_state_file_means_there_is_no_such_playground(site: PlaygroundLayout) -> None:
     with pytest.raises(NotFound, match="no playground named lab") as caught:
-        records.load(site)
+        records.load_record(site)
     assert caught.value.advice == "create it: swarmlet playground up --name lab"
-    assert records.find(site) is None
+    assert records.find_record(site) is None
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"name": "lab"}'])
 def test_a_damaged_state_file_is_named_and_does_not_stop_cleaning_up(
     site: PlaygroundLayout, text: str
 ) -> None:
-    records.save(site, RECORD)
+    records.save_record(site, RECORD)
     site.state_file.write_text(text)
     with pytest.raises(Damaged, match=str(site.state_file)):
-        records.load(site)
-    assert records.find(site) is None
+        records.load_record(site)
+    assert records.find_record(site) is None
 
 
 def test_a_format_of_a_later_release_is_refused(site: PlaygroundLayout) -> None:
-    records.save(site, msgspec.structs.replace(RECORD, format=99))
+    records.save_record(site, msgspec.structs.replace(RECORD, format=99))
     with pytest.raises(Damaged, match="format 99"):
-        records.load(site)
+        records.load_record(site)

@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 from swarmlet.rpc import admission
-from swarmlet.rpc.admission import EvictingLimiter, HandshakeLimiter, client_hello
+from swarmlet.rpc.admission import EvictingLimiter, HandshakeLimiter, wait_client_hello
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.listener import RemoteNode, dial, serve
 from swarmlet.security import ca
@@ -43,7 +43,7 @@ async def test_hello_is_waited_for_whole_and_left_for_tls_to_read() -> None:
     arrived = trio.Event()
 
     async def wait(stream: trio.SocketStream) -> None:
-        await client_hello(stream.socket)
+        await wait_client_hello(stream.socket)
         arrived.set()
 
     async with connected() as (near, far), trio.open_nursery() as nursery:
@@ -66,7 +66,7 @@ async def test_who_does_not_say_hello_gets_no_tls(data: bytes) -> None:
         await near.send_all(data)
         await near.send_eof()
         with pytest.raises(ConnectionLost):
-            await client_hello(far.socket)
+            await wait_client_hello(far.socket)
 
 
 async def hold(places: EvictingLimiter, ended: list[str], name: str) -> None:

@@ -22,7 +22,7 @@ from swarmlet.rpc.calls import (
     serve_calls,
 )
 from swarmlet.rpc.channel import Channel, ConnectionLost
-from swarmlet.rpc.frames import MAX_FRAME, FrameDecoder, RemoteProtocolError, frame
+from swarmlet.rpc.frames import MAX_FRAME, FrameDecoder, RemoteProtocolError, encode_frame
 from swarmlet.rpc.messages import AgentMessage, Heartbeat, ManagerMessage, StatusAck
 from trio.testing import memory_stream_pair
 
@@ -34,7 +34,7 @@ class AskLater(RpcBody, frozen=True, kw_only=True, tag="AskLater"):
 @given(st.lists(st.binary(max_size=200), max_size=20), st.lists(st.integers(1, 50), min_size=1))
 def test_payloads_survive_any_fragmentation(payloads: list[bytes], sizes: list[int]) -> None:
     """However a stream is cut, the payloads come out whole and in order."""
-    stream = b"".join(frame(p) for p in payloads)
+    stream = b"".join(encode_frame(p) for p in payloads)
     decoder, found, at, turn = FrameDecoder(), [], 0, 0
     while at < len(stream):
         step = sizes[turn % len(sizes)]
@@ -74,7 +74,7 @@ async def test_rubbish_in_a_frame_is_the_peers_fault(rubbish: bytes) -> None:
     """A frame that holds no message ends in RemoteProtocolError, not in a crash."""
     left, right = memory_stream_pair()
     channel: Channel[ManagerMessage] = Channel(right, ManagerMessage, peer="manager")
-    await left.send_all(frame(rubbish))
+    await left.send_all(encode_frame(rubbish))
     with pytest.raises(RemoteProtocolError):
         await channel.receive()
 
@@ -94,8 +94,8 @@ async def test_what_only_a_later_release_understands_is_skipped(later: object) -
     channel: Channel[AgentMessage] = Channel(right, AgentMessage, peer="agent")
     with capture_logs() as logs:
         for _ in range(9):
-            await left.send_all(frame(msgspec.msgpack.encode(later)))
-        await left.send_all(frame(msgspec.msgpack.encode(Heartbeat())))
+            await left.send_all(encode_frame(msgspec.msgpack.encode(later)))
+        await left.send_all(encode_frame(msgspec.msgpack.encode(Heartbeat())))
         assert await channel.receive() == Heartbeat()
     assert [(entry["event"], entry["count"]) for entry in logs] == [("message-skipped", 1)]
 
@@ -105,8 +105,8 @@ async def test_a_peer_cannot_fill_the_log_with_words_of_its_own() -> None:
     channel: Channel[AgentMessage] = Channel(right, AgentMessage, peer="agent")
     with capture_logs() as logs:
         for number in range(1000):
-            await left.send_all(frame(msgspec.msgpack.encode({"type": f"{number}" * 1000})))
-        await left.send_all(frame(msgspec.msgpack.encode(Heartbeat())))
+            await left.send_all(encode_frame(msgspec.msgpack.encode({"type": f"{number}" * 1000})))
+        await left.send_all(encode_frame(msgspec.msgpack.encode(Heartbeat())))
         assert await channel.receive() == Heartbeat()
     assert len(str(logs)) < 20_000
 

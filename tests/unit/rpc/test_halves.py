@@ -4,7 +4,7 @@ import pytest
 import trio
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.rpc.frames import frame
+from swarmlet.rpc.frames import encode_frame
 from swarmlet.rpc.halves import CHUNK, FramedDuplexStream
 from trio.testing import memory_stream_pair
 
@@ -48,7 +48,7 @@ async def test_a_connection_that_ends_before_its_streams_is_broken(
 
 async def test_what_is_too_large_is_not_taken() -> None:
     ours, theirs = memory_stream_pair()
-    await ours.send_all(frame(b"x" * (CHUNK + 1)))
+    await ours.send_all(encode_frame(b"x" * (CHUNK + 1)))
     with pytest.raises(trio.BrokenResourceError, match="is the limit"):
         await FramedDuplexStream(theirs).receive_some()
 

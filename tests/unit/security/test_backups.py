@@ -28,7 +28,7 @@ def test_only_its_passphrase_opens_it() -> None:
 
 
 def test_anybody_may_read_what_it_is() -> None:
-    label = backups.read_label(SEALED)
+    label = backups.read_header(SEALED)
     assert label.taken == "2026-12-18T16:00:00+00:00"
     assert SEALED.startswith(b'{"swarmlet-backup":1,')
 

@@ -39,7 +39,7 @@ def _files(folder: Path, *, trusted: RootCa, issuer: RootCa) -> IdentityFiles:
 
 
 def _shake_hands(one: IdentityFiles, other: IdentityFiles) -> None:
-    trial.shake_hands(client_context(one, AlpnProtocol.RAFT), server_context(other), "m1")
+    trial.handshake_in_memory(client_context(one, AlpnProtocol.RAFT), server_context(other), "m1")
 
 
 @pytest.mark.parametrize("client", [(OLD, OLD), (OLD, NEXT), (NEXT, NEXT)])
@@ -102,7 +102,7 @@ def _brought(
 
 
 def _given(config: CaConfig, present: RootCa | None = None) -> RootCa:
-    return ca_rotation.given_root(ClusterSpec(ca_config=config), NOW, present)
+    return ca_rotation.load_external_root(ClusterSpec(ca_config=config), NOW, present)
 
 
 def test_an_rsa_root_may_be_brought_and_replaced_again(tmp_path: Path) -> None:
@@ -189,4 +189,4 @@ def test_a_rotation_is_taken_back_also_when_the_present_root_would_not_pass_now(
         next_ca=_NEXT,
         tokens=JoinTokens(worker="", manager=""),
     )
-    assert ca_rotation.requested(cluster, ClusterSpec(ca_config=config), NOW).next_ca is None
+    assert ca_rotation.apply_ca_config(cluster, ClusterSpec(ca_config=config), NOW).next_ca is None

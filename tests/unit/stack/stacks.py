@@ -5,7 +5,7 @@ from contextlib import chdir
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from swarmlet.stack.check import checked
+from swarmlet.stack.check import validate_stack
 from swarmlet.stack.plan import Stack
 from swarmlet.stack.project import load_project
 
@@ -34,4 +34,4 @@ def stack_of(
             env_files=env_files,
             profiles=profiles,
         )
-        return checked(project, "shop")
+        return validate_stack(project, "shop")

@@ -11,12 +11,12 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.model.differences import comparable
-from swarmlet.stack.check import checked
-from swarmlet.stack.dotenv import variables
-from swarmlet.stack.dump import dumped
+from swarmlet.stack.check import validate_stack
+from swarmlet.stack.dotenv import parse_dotenv
+from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.interpolation import substitute
 from swarmlet.stack.load import load
-from swarmlet.stack.merge import merged
+from swarmlet.stack.merge import merge_trees
 from swarmlet.stack.problems import Diagnostics, SourceFile, StackError
 from swarmlet.stack.project import load_project
 
@@ -153,7 +153,7 @@ def test_the_last_file_that_names_a_variable_wins_in_whatever_form(
         tree = {"environment": _environment(values, as_list=as_list)}
         roots.append(load(json.dumps(tree).encode(), "x"))
         expected |= values
-    found = merged(roots).plain()["environment"]
+    found = merge_trees(roots).plain()["environment"]
     if isinstance(found, list):
         found = {one.split("=", 1)[0]: (one.split("=", 1)[1:] or [None])[0] for one in found}
     assert found == expected
@@ -162,7 +162,10 @@ def test_the_last_file_that_names_a_variable_wins_in_whatever_form(
 @given(st.lists(_MAPPINGS, min_size=3, max_size=3))
 def test_it_makes_no_difference_which_files_are_merged_first(layers: list[Json]) -> None:
     a, b, c = (load(json.dumps({"labels": one, "x": [*one]}).encode(), "x") for one in layers)
-    assert merged([merged([a, b]), c]).plain() == merged([a, merged([b, c])]).plain()
+    assert (
+        merge_trees([merge_trees([a, b]), c]).plain()
+        == merge_trees([a, merge_trees([b, c])]).plain()
+    )
 
 
 # --- variables ----------------------------------------------------------------------------------
@@ -239,14 +242,14 @@ def test_a_name_alone_that_nobody_set_leaves_the_images_value() -> None:
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 def test_lines_end_as_on_every_system(end: str) -> None:
     text = end.join(["# first", "A=1", "B='x y'", ""])
-    found = variables(SourceFile("e"), text, {}, Diagnostics(), defaults={})
+    found = parse_dotenv(SourceFile("e"), text, {}, Diagnostics(), defaults={})
     assert [(one.name, one.value) for one in found] == [("A", "1"), ("B", "x y")]
 
 
 @given(st.text(st.characters(codec="utf-8", exclude_characters="'\\\r\0"), max_size=30))
 def test_whatever_is_between_single_quotes_comes_back(value: str) -> None:
     findings = Diagnostics()
-    [found] = variables(SourceFile("e"), f"A='{value}'\n", {"x": "y"}, findings, defaults={})
+    [found] = parse_dotenv(SourceFile("e"), f"A='{value}'\n", {"x": "y"}, findings, defaults={})
     assert (found.value, findings.problems, findings.warnings) == (value, [], [])
 
 
@@ -498,8 +501,8 @@ def test_other_tools_read_what_config_prints(tmp_path: Any) -> None:
     file = tmp_path / "a.yml"
     file.write_text(PRINTED)
     project = load_project([str(file)], {"PORT": "8080", "TWO": "2"})
-    checked(project, "shop")
-    assert yaml.safe_load(dumped(project.root)) == {
+    validate_stack(project, "shop")
+    assert yaml.safe_load(dump_stack(project.root)) == {
         "services": {
             "a": {
                 "image": "x",

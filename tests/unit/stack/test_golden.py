@@ -4,7 +4,7 @@ import os
 from pathlib import Path
 
 import pytest
-from swarmlet.stack.check import checked
+from swarmlet.stack.check import validate_stack
 from swarmlet.stack.problems import StackError
 from swarmlet.stack.project import load_project
 
@@ -17,7 +17,7 @@ def test_broken_stacks_get_exactly_these_messages(
 ) -> None:
     monkeypatch.chdir(CASES)
     with pytest.raises(StackError) as caught:
-        checked(load_project([path.name], {"TAG": "1.29"}), "shop")
+        validate_stack(load_project([path.name], {"TAG": "1.29"}), "shop")
     said = "\n".join(p.render() for p in caught.value.problems)
     said += f"\n{caught.value.message}, nothing was deployed.\n"
     expected = path.with_suffix(".txt")

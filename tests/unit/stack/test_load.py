@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from swarmlet.stack.check import checked
-from swarmlet.stack.dump import dumped
+from swarmlet.stack.check import validate_stack
+from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.load import MAX_BYTES, YamlNode, load, load_file
 from swarmlet.stack.problems import Diagnostics, StackError
 from swarmlet.stack.project import Project, load_project
@@ -98,7 +98,7 @@ HOSTILE = {
 def test_hostile_files_fail_with_one_error_within_a_second(raw: bytes) -> None:
     start = time.process_time()
     with pytest.raises(StackError) as caught:
-        checked(_alone(load(raw, "x")), "shop")
+        validate_stack(_alone(load(raw, "x")), "shop")
     assert time.process_time() - start < 2  # a second is promised; the machine may be busy
     assert all(len(p.render()) < 1000 for p in caught.value.problems)
 
@@ -162,7 +162,7 @@ def test_no_well_formed_file_makes_the_checks_fail_otherwise(
     root = load(json.dumps(tree, indent=1).encode(), "x.json")
     problems, names = [], ["shop_web"]
     try:
-        names = [s["Name"] for s in checked(_alone(root), "shop").services]
+        names = [s["Name"] for s in validate_stack(_alone(root), "shop").services]
     except StackError as error:
         problems = error.problems
     assert all(p.render() and p.message for p in problems)
@@ -188,8 +188,8 @@ EXAMPLES = sorted((Path(__file__).parents[3] / "examples").glob("*.yml"))
 def test_whole_stacks_are_understood(path: Path) -> None:
     """Ours and other people's. So is what ``stack config`` makes of them, and it says the same."""
     project = load_project([str(path)], _EXPECTED)
-    stack = checked(project, "shop")
-    again = stack_of(dumped(project.root))
+    stack = validate_stack(project, "shop")
+    again = stack_of(dump_stack(project.root))
     assert stack.services
     assert (again.services, again.networks) == (stack.services, stack.networks)
     assert [(f.name, f.labels) for f in again.files] == [(f.name, f.labels) for f in stack.files]

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.stack import quantities, values
-from swarmlet.stack.pieces import short_mount
+from swarmlet.stack.pieces import parse_short_mount
 from swarmlet.stack.problems import StackError
 
 from tests.unit.stack.stacks import stack_of
@@ -370,18 +370,20 @@ def test_ports_and_the_endpoint_mode() -> None:
     [("0", 0), ("1.5s", 1_500_000_000), ("1h2m3s", 3_723_000_000_000), ("2d", 172_800 * 10**9)],
 )
 def test_lengths_of_time(text: str, nanos: int) -> None:
-    assert quantities.duration(text) == nanos
+    assert quantities.parse_duration(text) == nanos
 
 
 @pytest.mark.parametrize("text", ["", "10", "s", "1x", "1s ", "-1s", "1e3s", "9" * 30 + "h"])
 def test_what_is_no_length_of_time(text: str) -> None:
     with pytest.raises(ValueError, match="is wanted"):
-        quantities.duration(text)
+        quantities.parse_duration(text)
 
 
 @given(st.integers(0, 10**18))
 def test_a_length_of_time_reads_back(nanos: int) -> None:
-    assert abs(quantities.duration(quantities.short_duration(nanos)) - nanos) <= nanos * 1e-12
+    assert (
+        abs(quantities.parse_duration(quantities.format_duration(nanos)) - nanos) <= nanos * 1e-12
+    )
 
 
 @pytest.mark.parametrize(
@@ -389,23 +391,25 @@ def test_a_length_of_time_reads_back(nanos: int) -> None:
     [("64", 64), ("64b", 64), ("1K", 1024), ("1.5GiB", 3 << 29), ("2tb", 2 << 40)],
 )
 def test_sizes(text: str, number: int) -> None:
-    assert quantities.size(text) == number
+    assert quantities.parse_size(text) == number
 
 
 @pytest.mark.parametrize("text", ["", "x", "-1", "1Z", "1 2", "9" * 30])
 def test_what_is_no_size(text: str) -> None:
     with pytest.raises(ValueError, match=r"wanted|machine"):
-        quantities.size(text)
+        quantities.parse_size(text)
 
 
 @given(st.text(max_size=30))
 def test_readers_raise_nothing_but_value_errors(text: str) -> None:
     readers = (
-        quantities.duration, quantities.size, quantities.cpus, quantities.count,
-        values.short_port, short_mount, values.constraint, values.capability,
-        values.extra_host, values.service_name,
-        lambda t: values.ports_of_fields({"target": t, "published": t}),
-        lambda t: values.ports_of_fields({"target": "80", "published": t}),
+        quantities.parse_duration, quantities.parse_size, quantities.parse_cpus,
+        quantities.parse_count,
+        values.parse_short_port, parse_short_mount, values.parse_constraint,
+        values.normalize_capability,
+        values.parse_extra_host, values.service_name,
+        lambda t: values.ports_from_fields({"target": t, "published": t}),
+        lambda t: values.ports_from_fields({"target": "80", "published": t}),
     )  # fmt: skip
     for read in readers:
         try:
@@ -468,7 +472,7 @@ def test_addresses_that_a_service_cannot_have_are_warned_of(ports: str, only: st
 
 
 def test_port_ranges() -> None:
-    ports = values.short_port("8000-8002:80-82/udp")
+    ports = values.parse_short_port("8000-8002:80-82/udp")
     assert [(p["PublishedPort"], p["TargetPort"]) for p in ports] == [
         (8000, 80),
         (8001, 81),

@@ -4,13 +4,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from swarmlet.stack.check import checked
-from swarmlet.stack.dump import dumped
+from swarmlet.stack.check import validate_stack
+from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.load import load
 from swarmlet.stack.plan import Stack
 from swarmlet.stack.problems import StackError
 from swarmlet.stack.project import load_project
-from swarmlet.stack.sequence import Dependency, DependencyCondition, waves
+from swarmlet.stack.sequence import Dependency, DependencyCondition, deployment_stages
 
 from tests.unit.stack.stacks import stack_of
 
@@ -326,8 +326,8 @@ def test_what_config_prints_needs_no_profile_and_no_variable(tmp_path: Path) -> 
     text = "services:\n  web: {image: a, profiles: [dev], tty: '$YES', init: '$NO'}\n"
     (tmp_path / "x.yml").write_text(text)
     project = load_project([f"{tmp_path}/x.yml"], {"YES": "y", "NO": "off"}, profiles=["dev"])
-    said = checked(project, "shop").services
-    assert stack_of(dumped(project.root)).services == said
+    said = validate_stack(project, "shop").services
+    assert stack_of(dump_stack(project.root)).services == said
 
 
 # --- order --------------------------------------------------------------------------------------
@@ -344,7 +344,7 @@ def test_services_wait_for_those_that_they_depend_on() -> None:
         Dependency("shop_db", DependencyCondition.HEALTHY, required=False),
         Dependency("shop_migrate", DependencyCondition.COMPLETED),
     )
-    order = waves([spec["Name"] for spec in stack.services], stack.after)
+    order = deployment_stages([spec["Name"] for spec in stack.services], stack.after)
     assert order == [["shop_db"], ["shop_migrate"], ["shop_api"], ["shop_web"]]
 
 
@@ -406,6 +406,6 @@ def test_a_dumped_tree_reads_back_to_the_letter() -> None:
     text = "a: 1.10\nb: '1.10'\nd: {}\n"
     text += "c: ['yes', yes, ~, '~', '', 0x10, '22:22', \"a\\nb\", '$x', '#', ' ']\n"
     source = load(text.encode(), "x")
-    again = load(dumped(source).replace("$$", "$").encode(), "y")
+    again = load(dump_stack(source).replace("$$", "$").encode(), "y")
     assert again.plain() == source.plain()
     assert again.fields["a"].text == "1.10"

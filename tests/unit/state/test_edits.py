@@ -64,6 +64,6 @@ def test_what_managers_note_of_a_node_is_no_edit() -> None:
 
 def test_after_a_snapshot_an_objects_version_counts() -> None:
     """When it was edited is not replicated: no reader of that manager has an older version."""
-    again = snapshot.thaw(snapshot.freeze(a_noted_node().store)())
+    again = snapshot.restore_store(snapshot.snapshot_store(a_noted_node().store)())
     (node,) = again.nodes()
     assert again.edited("n0") == node.version

@@ -279,9 +279,9 @@ def test_the_addresses_of_a_removed_node_rest_in_one_order_on_all_managers(world
     world.ok(CreateTasks(service_id="web", spec_version=version, tasks=(NewTask(id="z"),)))
     world.ok(CreateTasks(service_id="web", spec_version=version, tasks=(NewTask(id="b"),)))
     world.ok(ChangeTasks(changes=tuple(TaskChange(id=i, node_id="n1") for i in ("z", "b"))))
-    other = snapshot.thaw(snapshot.freeze(world.store)())
+    other = snapshot.restore_store(snapshot.snapshot_store(world.store)())
     (node,) = world.store.nodes()
     removal = encode((DeleteNode(id="n1", expect=node.version),), world.now)
     for store in (world.store, other):
         apply(store, decode(removal), store.index + 1)
-    assert snapshot.freeze(other)() == snapshot.freeze(world.store)()
+    assert snapshot.snapshot_store(other)() == snapshot.snapshot_store(world.store)()

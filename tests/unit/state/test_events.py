@@ -48,7 +48,7 @@ NODE = a_node("n1")
     ],
 )
 def test_a_service_that_changed(before: Service, after: Service, told: dict[str, str]) -> None:
-    event = events.of(before, after, AT)
+    event = events.object_event(before, after, AT)
     assert (event.kind, event.action, event.id, event.at) == ("service", "update", "web", AT)
     assert event.attributes == {"name": "name-web", **told}
 
@@ -76,12 +76,12 @@ def test_a_service_that_changed(before: Service, after: Service, told: dict[str,
 )
 def test_a_node_that_changed(before: Node, after: Node, told: dict[str, str]) -> None:
     name = before.hostname
-    assert events.of(before, after, AT).attributes == {"name": name, **told}
+    assert events.object_event(before, after, AT).attributes == {"name": name, **told}
 
 
 def test_what_comes_and_goes_has_its_name_only() -> None:
-    assert events.of(None, WEB, AT).action == "create"
-    gone = events.of(WEB, None, AT)
+    assert events.object_event(None, WEB, AT).action == "create"
+    gone = events.object_event(WEB, None, AT)
     assert (gone.action, gone.attributes) == ("remove", {"name": "name-web"})
 
 
@@ -90,12 +90,12 @@ def test_what_a_snapshot_brings_is_told_as_one_step() -> None:
     world = World()
     world.nodes(a_node("n1"))
     world.service(a_service())
-    old = snapshot.thaw(snapshot.freeze(world.store)())
+    old = snapshot.restore_store(snapshot.snapshot_store(world.store)())
     world.ok(DeleteService(id="web"))
     for image in ("api:1", "api:2"):
         known = world.store.service("api")
         service = a_service("api", image=image)
         world.ok(PutService(service=service, expect=known.version if known else 0))
-    told = [(e.action, e.id) for e in events.between(old, world.store)]
+    told = [(e.action, e.id) for e in events.events_between(old, world.store)]
     assert told == [("create", "api"), ("remove", "web")]
-    assert events.between(world.store, world.store) == []
+    assert events.events_between(world.store, world.store) == []

@@ -46,11 +46,11 @@ def using(kind: str, name: str, service_id: str = "web") -> Service:
 
 
 def refusal(world: World, command: AnyCommand) -> tuple[str, str]:
-    before = snapshot.freeze(world.store)()
+    before = snapshot.snapshot_store(world.store)()
     (outcome,) = world.do(command)
     assert outcome is not None
     world.store.index -= 1
-    assert snapshot.freeze(world.store)() == before
+    assert snapshot.snapshot_store(world.store)() == before
     return outcome.code, outcome.message
 
 
@@ -138,7 +138,7 @@ def test_a_snapshot_holds_secrets_and_configs() -> None:
     world = World()
     world.secrets(a_secret("b"), a_secret("a"))
     world.configs(a_config("a", data=b"\0\xff"))
-    again = snapshot.thaw(snapshot.freeze(world.store)())
+    again = snapshot.restore_store(snapshot.snapshot_store(world.store)())
     assert [one.spec.name for one in again.secrets.ordered()] == ["a", "b"]
     named = again.configs.named("a")
     assert named is not None

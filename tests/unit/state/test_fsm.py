@@ -80,12 +80,12 @@ def report(world: World, node_id: str, new: TaskStatus) -> TaskStatus:
 
 def refused(world: World, command: log.AnyCommand) -> str:
     index = world.store.index
-    before = snapshot.freeze(world.store)()
+    before = snapshot.snapshot_store(world.store)()
     (outcome,) = world.do(command)
     assert outcome is not None
     assert world.store.index == index + 1
     world.store.index = index
-    assert snapshot.freeze(world.store)() == before
+    assert snapshot.snapshot_store(world.store)() == before
     return outcome.code
 
 
@@ -411,9 +411,9 @@ def test_a_newer_format_stops_the_member() -> None:
     store = Store()
     store.format = log.FORMAT + 1
     with pytest.raises(Damaged, match=f"format {log.FORMAT + 1}"):
-        snapshot.thaw(snapshot.freeze(store)())
+        snapshot.restore_store(snapshot.snapshot_store(store)())
     with pytest.raises(Damaged, match="cannot be read"):
-        snapshot.thaw(b"\x00")
+        snapshot.restore_store(b"\x00")
 
 
 def test_outcomes_survive_their_encoding() -> None:

@@ -28,7 +28,7 @@ def put(world: World, service: Service, author: Author | None = ANN, reason: str
 
 
 def told(world: World) -> list[tuple[int, ServiceSpec | None, ServiceSpec | None]]:
-    steps = history.steps(world.store, world.found())
+    steps = history.spec_changes(world.store, world.found())
     return [(step.revision.version, step.before, step.after) for step in steps]
 
 
@@ -45,7 +45,7 @@ def test_a_change_has_its_author_time_version_and_both_specs() -> None:
     oldest, _, newest = world.store.history("web")
     assert (oldest.author, oldest.at, oldest.reason) == (ANN, world.now, "")
     assert (newest.author, newest.reason) == (THE_CLUSTER, "it failed")
-    assert [step.created for step in history.steps(world.store, world.found())] == [0, 0, 1]
+    assert [step.created for step in history.spec_changes(world.store, world.found())] == [0, 0, 1]
 
 
 def test_what_changes_no_spec_is_no_change() -> None:
@@ -69,7 +69,7 @@ def test_a_log_of_before_leaves_no_history() -> None:
     put(world, labelled("1"), None)
     assert world.store.history("web") == ()
     put(world, labelled("2"))
-    assert [step.before for step in history.steps(world.store, world.found())] == [
+    assert [step.before for step in history.spec_changes(world.store, world.found())] == [
         labelled("1").spec
     ]
 
@@ -97,7 +97,13 @@ def test_who_changed_a_large_service_stays_longer_than_what() -> None:
     assert None not in {before and before.name, after and after.name}
     assert (none, between) == (None, before)
     assert unknown is None
-    assert [step.created for step in history.steps(world.store, world.found())] == [0, 0, 0, 0, 1]
+    assert [step.created for step in history.spec_changes(world.store, world.found())] == [
+        0,
+        0,
+        0,
+        0,
+        1,
+    ]
 
 
 def test_the_login_for_pulls_is_not_remembered() -> None:
@@ -111,7 +117,7 @@ def test_the_login_for_pulls_is_not_remembered() -> None:
 def test_snapshots_of_before_still_load(fields: int) -> None:
     world = World()
     put(world, labelled("1"))
-    whole = msgspec.msgpack.decode(snapshot.freeze(world.store)())
-    again = snapshot.thaw(msgspec.msgpack.encode(whole[:fields]))
+    whole = msgspec.msgpack.decode(snapshot.snapshot_store(world.store)())
+    again = snapshot.restore_store(msgspec.msgpack.encode(whole[:fields]))
     assert again.service("web") == world.found()
     assert len(again.history("web")) == (1 if fields == 12 else 0)

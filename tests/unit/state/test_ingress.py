@@ -40,7 +40,7 @@ def test_hundreds_of_published_services_run_with_several_replicas() -> None:
     tasks = [task for task in world.store.tasks() if task.status.state is TaskState.RUNNING]
     assert len(tasks) == 900
     assert len({place.address for task in tasks for place in task.attachments}) == 900
-    first, *others = [network.spec.name for network in ingress.networks(world.store)]
+    first, *others = [network.spec.name for network in ingress.list_ingress_networks(world.store)]
     assert first == "ingress"
     assert set(others) == {"ingress-2", "ingress-3", "ingress-4", "ingress-5"}
     assert len({network.subnet for network in world.store.networks()}) == 6
@@ -83,7 +83,9 @@ def test_a_subnet_that_somebody_chose_is_kept_and_when_it_is_full_there_is_a_way
     (refused,) = world.do(PutService(service=a_service("web", ports=PORT), expect=0))
     assert isinstance(refused, Refusal)
     assert refused.message.startswith("network ingress has no free address in 10.9.0.0/28: move")
-    assert [network.subnet for network in ingress.networks(world.store)] == ["10.9.0.0/28"]
+    assert [network.subnet for network in ingress.list_ingress_networks(world.store)] == [
+        "10.9.0.0/28"
+    ]
     world.service(a_service("s0", ports=PORT, networks=("other",)))
     world.pass_time(11)
     world.ok(PutService(service=a_service("web", ports=PORT), expect=0))
@@ -99,7 +101,7 @@ def test_with_the_first_network_of_published_ports_all_are_removed() -> None:
     world.ok(*(DeleteService(id=f"s{i}") for i in range(254)))
     world.run()
     world.ok(DeleteNetwork(id="id-ingress"))
-    assert ingress.networks(world.store) == []
+    assert ingress.list_ingress_networks(world.store) == []
     world.ok(PutNetwork(network=a_network("ingress", subnet="10.9.0.0/20")))
 
 
@@ -111,6 +113,6 @@ def test_a_further_one_keeps_clear_of_what_nodes_route() -> None:
     said = replace(node.description, subnets=("10.0.2.0/23", "10.0.0.0/8", "rubbish"))
     world.nodes(replace(node, description=said))
     publish(world, 254)
-    assert ingress.networks(world.store)[1].subnet == "10.0.4.0/24"
-    again = snapshot.thaw(snapshot.freeze(world.store)())
-    assert ingress.networks(again) == ingress.networks(world.store)
+    assert ingress.list_ingress_networks(world.store)[1].subnet == "10.0.4.0/24"
+    again = snapshot.restore_store(snapshot.snapshot_store(world.store)())
+    assert ingress.list_ingress_networks(again) == ingress.list_ingress_networks(world.store)

@@ -21,7 +21,7 @@ def world() -> World:
 
 
 def test_pieces_make_the_bytes_of_the_whole(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    data = snapshot.freeze(world.store)()
+    data = snapshot.snapshot_store(world.store)()
     assert (
         msgspec.msgpack.encode(msgspec.msgpack.decode(data, type=snapshot.Snapshot[Task])) == data
     )
@@ -29,7 +29,7 @@ def test_pieces_make_the_bytes_of_the_whole(world: World, monkeypatch: pytest.Mo
     for task in reversed(world.wanted()):
         world.store.delete_task(task.id)
         world.store.put_task(task)
-    assert snapshot.freeze(world.store)() == data
+    assert snapshot.snapshot_store(world.store)() == data
 
 
 @pytest.mark.parametrize("size", [0, 65_535, 65_536, 2 * sealed.CHUNK_BYTES + 1])
@@ -40,7 +40,7 @@ def test_a_large_state_is_packed_and_sealed_like_a_small_one(size: int) -> None:
 
 
 def test_tasks_from_a_snapshot_share_their_spec(world: World) -> None:
-    store = snapshot.thaw(snapshot.freeze(world.store)())
+    store = snapshot.restore_store(snapshot.snapshot_store(world.store)())
     assert len({id(task.spec) for task in store.tasks()}) == 1
 
 
@@ -51,7 +51,7 @@ def test_a_new_leader_finishes_the_removal_of_a_large_service(
     world.store.take_change()
     world.ok(DeleteService(id="web"))
     assert not world.store.take_change().tasks
-    world.store = snapshot.thaw(snapshot.freeze(world.store)())
+    world.store = snapshot.restore_store(snapshot.snapshot_store(world.store)())
     assert world.store.removed_labels("web") == {"stack": "shop"}
     world.run()
     assert not list(world.store.tasks())

@@ -70,7 +70,7 @@ def test_a_lost_connection_looks_so() -> None:
 
 def test_ascii_says_the_same_in_as_many_cells() -> None:
     user = User(boards.shop())
-    said = picture.text(user.screen.lines, Theme(ascii=True))
+    said = picture.to_text(user.screen.lines, Theme(ascii=True))
     assert said.isascii()
     _as_ever("overview-ascii-120x40", said)
 
@@ -78,7 +78,7 @@ def test_ascii_says_the_same_in_as_many_cells() -> None:
 def test_the_picture_in_the_readme_is_of_this_dashboard() -> None:
     """``docs/top.svg`` is made here."""
     user = User(boards.shop(), size=(120, 36))
-    seen = picture.svg(user.screen.lines, Theme(), title="swarmlet top")
+    seen = picture.to_svg(user.screen.lines, Theme(), title="swarmlet top")
     path = ROOT / "docs" / "top.svg"
     if os.environ.get("UPDATE_GOLDEN"):
         path.write_text(seen)
@@ -102,7 +102,7 @@ def test_the_table_of_keys_in_the_docs_is_that_of_the_program() -> None:
     rows = []
     for bind in keymap.KEYS:
         where = places.get(bind.where, ", ".join(bind.where))
-        rows.append(f"| `{keymap.written(bind)}` | {bind.help} | {where} |")
+        rows.append(f"| `{keymap.format_keys(bind)}` | {bind.help} | {where} |")
     table = "\n".join(["| key | does | in |", "|---|---|---|", *rows])
     text = f"{before}{table}\n\n{after}"
     if os.environ.get("UPDATE_GOLDEN"):

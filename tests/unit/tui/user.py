@@ -4,7 +4,7 @@ from typing import Final
 
 from swarmlet.model.board import Board
 from swarmlet.tui import model, views
-from swarmlet.tui.cluster import ClusterModel, take
+from swarmlet.tui.cluster import ClusterModel, apply_board
 from swarmlet.tui.state import (
     BoardReceived,
     DashboardMessage,
@@ -33,7 +33,7 @@ class User:
         *,
         readonly: bool = False,
     ) -> None:
-        self.state = model.started(take(ClusterModel(), board), view, readonly=readonly)
+        self.state = model.init(apply_board(ClusterModel(), board), view, readonly=readonly)
         self.effects: list[Effect] = []
         self.screen = Screen([])
         self.happens(Resized(*size))
@@ -42,7 +42,7 @@ class User:
         for message in messages:
             self.state, effects = model.update(self.state, message)
             self.effects += effects
-            self.screen = views.screen(self.state)
+            self.screen = views.render_screen(self.state)
             self.state, _ = model.update(self.state, Rendered(self.screen.windows))
 
     def hears(self, board: Board, clock: float = 0.0) -> None:
