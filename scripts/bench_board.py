@@ -101,19 +101,19 @@ def main() -> None:
     options = parser.parse_args()
     cluster = Cluster(options.tasks)
     store, known = cluster.store, BoardTables()
-    encoded(known.news(store, full_change_set(store), {}))
+    encoded(known.apply_change(store, full_change_set(store), {}))
     store.take_change()
     [first, *_] = store.tasks()
 
     def whole() -> bytes:
-        return encoded(BoardTables().news(store, full_change_set(store), {}))
+        return encoded(BoardTables().apply_change(store, full_change_set(store), {}))
 
     def change() -> bytes:
         task = store.task(first.id)
         assert task is not None
         status = replace(task.status, err=f"{task.status.err}!")
         cluster.apply(ChangeTasks(changes=(TaskChange(id=task.id, status=status),)))
-        return encoded(known.news(store, store.take_change(), {}))
+        return encoded(known.apply_change(store, store.take_change(), {}))
 
     def sample() -> bytes:
         used = {

@@ -78,7 +78,7 @@ async def cost(forwarder: Forwarder, tables: ForwardingTables) -> float:
     """What it takes until the kernel forwards by these."""
     used = _cpu()
     forwarder.set_tables(tables)
-    await forwarder.applied()
+    await forwarder.wait_applied()
     return (_cpu() - used) * 1e3
 
 

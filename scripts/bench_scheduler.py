@@ -88,7 +88,7 @@ def _node(number: int) -> Node:
 def measure(nodes: int, tasks: int, template: TaskSpec) -> float:
     """Decisions a second."""
     store = cluster(nodes, tasks, template)
-    node_set = NodeSet.of(store)
+    node_set = NodeSet.from_view(store)
     start = time.perf_counter()
     decision = scheduler.decide(store, NOW, nodes=node_set)
     seconds = time.perf_counter() - start

@@ -183,7 +183,7 @@ class Client:
         target = f"{path}?{urlencode(query)}" if query else path
         connection = self._connect_any(dial)
         try:
-            with self.reached():
+            with self.connection_errors():
                 connection.sock.settimeout(self.timeout)
                 connection.request("GET", target)
                 sock = connection.sock
@@ -192,7 +192,7 @@ class Client:
             if on_open is not None:
                 on_open(sock)
             while True:
-                with self.reached():
+                with self.connection_errors():
                     piece = response.read1(CHUNK)
                 if not piece:
                     return
@@ -201,12 +201,12 @@ class Client:
             close_connection(connection)
 
     @contextmanager
-    def upgraded(self, path: str, body: Json) -> Generator[DuplexStream]:
+    def upgrade(self, path: str, body: Json) -> Generator[DuplexStream]:
         """POST, and go on without HTTP. Raises as :meth:`post`; what the body does, it raises."""
         headers = {"Content-Type": "application/json", "Connection": "Upgrade", "Upgrade": "tcp"}
         connection, duplex = self._connect_any(dial_duplex)
         try:
-            with self.reached():
+            with self.connection_errors():
                 duplex.settimeout(self.timeout)
                 connection.request("POST", path, body=json.dumps(body), headers=headers)
                 self._check_response(connection.getresponse())
@@ -226,7 +226,7 @@ class Client:
         connection = self._idle_connection() or self._connect_any(dial)
         keep = isinstance(self.path, SshAddress)  # another one costs a third of a second
         try:
-            with self.reached():
+            with self.connection_errors():
                 connection.sock.settimeout(self.timeout)
                 # Said, it saves the daemon the wait for another request.
                 close_header = {} if keep else {"Connection": "close"}
@@ -279,7 +279,7 @@ class Client:
             return connection
         raise NoneReachable(failed)
 
-    def reached(self) -> AbstractContextManager[None]:
+    def connection_errors(self) -> AbstractContextManager[None]:
         """Tell what goes wrong on the way to the daemon in the words of :mod:`swarmlet.dial`."""
         return connection_errors(self.path, self.timeout)
 

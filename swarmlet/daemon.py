@@ -156,7 +156,7 @@ class StartCounter:
     def __init__(self, directory: Path) -> None:
         self._file = directory / "starts"
 
-    def note(self, now: float) -> int:
+    def record(self, now: float) -> int:
         """Note a start (``now`` counts from the boot). Return how many before it failed."""
         failed = 0
         with suppress(OSError, ValueError):  # there is none, or it is of no use
@@ -170,7 +170,7 @@ class StartCounter:
             self._file.write_text(f"{failed} {now}")
         return failed
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Somebody stops the daemon: its next start is not held back."""
         with suppress(OSError):
             self._file.unlink(missing_ok=True)
@@ -178,7 +178,7 @@ class StartCounter:
 
 def delay_start(starts: StartCounter) -> None:
     """Wait before a start if those before it led to nothing, however they ended."""
-    seconds = start_delay(starts.note(time.monotonic()))
+    seconds = start_delay(starts.record(time.monotonic()))
     if not seconds:
         return
     log.warning(
@@ -191,7 +191,7 @@ def delay_start(starts: StartCounter) -> None:
     notify(f"STATUS=swarmletd ended soon after each start; it starts again in {seconds:g} s")
 
     def stop(*_: object) -> NoReturn:
-        starts.forget()
+        starts.reset()
         sys.exit()
 
     previous_handler = signal.signal(signal.SIGTERM, stop)
@@ -205,7 +205,7 @@ def delay_start(starts: StartCounter) -> None:
 async def run(config: DaemonConfig) -> None:
     """Run the daemon until SIGTERM or SIGINT. Raises SwarmletError for what it cannot survive."""
     log.info("starting", version=__version__, state_dir=config.state_dir)
-    limits = HttpLimits.within(raise_descriptors())
+    limits = HttpLimits.for_descriptor_limit(raise_descriptors())
     path = Path(config.socket)
     # It listens before the node runs, whose tasks may mount it. Clients wait until it is served.
     with listening(path) as listener:
@@ -213,7 +213,7 @@ async def run(config: DaemonConfig) -> None:
         async with trio.open_nursery() as nursery:
             node = LocalNode(config, engine=engine, now=clock.wall_clock, rng=clock.system_rng())
             await nursery.start(node.run)
-            api = Api(node, engine.gate, limits=limits)
+            api = Api(node, engine.http, limits=limits)
             await nursery.start(api.http.serve, listener)
             retry = Backoff(clock.system_rng())
             nursery.start_soon(api_socket.remount_api_socket, engine, path, retry)
@@ -310,7 +310,7 @@ def command(config: str, **flags: str | None) -> None:
     try:
         trio.run(run, settings)
         if starts is not None:
-            starts.forget()
+            starts.reset()
     except BaseExceptionGroup as group:
         failure = first_error(group) or exhausted_resource(group)
         if failure is None:

@@ -45,11 +45,11 @@ class DuplexStream:
     # -- what comes ------------------------------------------------------------------------------
 
     @property
-    def over(self) -> bool:
+    def at_eof(self) -> bool:
         """Whether the other end has ended its direction, and all it sent was taken."""
         return self._eof and not self._received
 
-    def take(self) -> bytes:
+    def read_buffered(self) -> bytes:
         """What has been received and not taken yet."""
         data = bytes(self._received)
         self._received.clear()
@@ -109,7 +109,7 @@ class DuplexStream:
             return False
         return True
 
-    def end(self) -> None:
+    def send_eof(self) -> None:
         """Say that nothing more comes from here. To be called when everything is sent."""
         with suppress(BrokenPipeError, ConnectionResetError):  # nobody is there to be told
             if self._tls is None:
@@ -144,7 +144,7 @@ class DuplexStream:
         """Hang up."""
         self._socket.close()
 
-    def fill(self, view: memoryview) -> int:
+    def read_into(self, view: memoryview) -> int:
         """Take as many bytes as fit, waiting for them; fewer only at the end."""
         while len(self._received) < len(view) and not self._eof:
             self.receive()
@@ -164,4 +164,4 @@ class _Reader(io.RawIOBase):
         return True
 
     def readinto(self, buffer: bytearray | memoryview) -> int:  # type: ignore[override]
-        return self._duplex.fill(memoryview(buffer))
+        return self._duplex.read_into(memoryview(buffer))

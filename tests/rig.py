@@ -72,10 +72,10 @@ class NoPlaces:
         self.halted = task_ids
         self.ever_halted |= task_ids
 
-    async def ready(self) -> None:
+    async def wait_ready(self) -> None:
         await trio.lowlevel.checkpoint()
 
-    async def relieve(self, task: Assignment) -> None:
+    async def drain_connections(self, task: Assignment) -> None:
         assert not task.attachments
 
 
@@ -148,7 +148,7 @@ class Rig:
         return container.id
 
     async def kill(self, task):
-        await self.engine.gate.call(
+        await self.engine.http.call(
             EngineRequest("POST", f"/containers/{self.container_id(task)}/kill")
         )
 

@@ -69,7 +69,7 @@ def writes(lab: Lab, trials: int) -> list[Figure]:
 
 
 def _calls(lab: Lab, host: str) -> Calls:
-    return Calls(lab.playground.site.spot(host).socket)
+    return Calls(lab.playground.layout.host(host).socket)
 
 
 def _write(calls: Calls, trial: int) -> float:

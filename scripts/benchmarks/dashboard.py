@@ -63,7 +63,7 @@ def _opened(key: str) -> DashboardState:
 
 def _drawn(state: DashboardState, painter: ScreenRenderer) -> DashboardState:
     screen = views.render_screen(state)
-    painter.paint(screen.lines)
+    painter.render(screen.lines)
     return model.update(state, Rendered(screen.windows))[0]
 
 

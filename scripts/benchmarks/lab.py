@@ -88,11 +88,11 @@ class Lab:
 
     def client(self, host: str) -> Client:
         """Calls to a host's daemon."""
-        return Client(self.playground.site.spot(host).socket, timeout=10.0)
+        return Client(self.playground.layout.host(host).socket, timeout=10.0)
 
     def engine(self, host: str) -> Client:
         """Calls straight to a host's Docker Engine: its API is of the same shape."""
-        return Client(self.playground.site.spot(host).engine_socket)
+        return Client(self.playground.layout.host(host).engine_socket)
 
     def leader(self) -> str:
         """The name of the leader's host."""

@@ -104,7 +104,7 @@ class _Boot(threading.Thread):
 
     def __init__(self, lab: Lab, host: str) -> None:
         super().__init__(daemon=True)
-        self._pidfile = lab.playground.site.spot(host).daemon_pidfile
+        self._pidfile = lab.playground.layout.host(host).daemon_pidfile
         self._client = lab.client(host)
         self.launched = self.answered = 0.0
         self._pidfile.unlink(missing_ok=True)  # of the daemon that was killed

@@ -241,7 +241,7 @@ def _here(url: str) -> float:
 
 
 def _inside(lab: Lab, host: str, container: str, url: str) -> float:
-    socket = lab.playground.site.spot(host).engine_socket
+    socket = lab.playground.layout.host(host).engine_socket
     return _rate(["docker", "-H", f"unix://{socket}", "exec", container, *_wrk(url)])
 
 

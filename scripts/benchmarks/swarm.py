@@ -27,7 +27,7 @@ def up() -> Iterator[Path]:
     )
     try:
         hosts = playground.status()
-        first, *others = (Client(playground.site.spot(h.name).engine_socket) for h in hosts)
+        first, *others = (Client(playground.layout.host(h.name).engine_socket) for h in hosts)
         seed = f"{hosts[0].address}:{_PORT}"
         first.post("/swarm/init", {"ListenAddr": seed, "AdvertiseAddr": seed})
         token = first.get("/swarm")["JoinTokens"]["Manager"]
@@ -37,6 +37,6 @@ def up() -> Iterator[Path]:
             engine.post("/swarm/join", wish | {"JoinToken": token})
         until(lambda: len(first.get("/nodes")) == MANAGERS, "Docker Swarm has its managers")
         say(f" ✓ formed a Docker Swarm of {MANAGERS} managers")
-        yield playground.site.spot(hosts[0].name).engine_socket
+        yield playground.layout.host(hosts[0].name).engine_socket
     finally:
         playground.down()

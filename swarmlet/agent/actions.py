@@ -49,11 +49,11 @@ class TaskExecutor:
         # Fewer creates at once than starts, so that the first tasks start while others are created.
         self._creates = trio.CapacityLimiter(max(1, int(calls.total_tokens) // 3))
 
-    def awaits(self, unit: TaskHandle) -> bool:
+    def awaits_payloads(self, unit: TaskHandle) -> bool:
         """Whether a task needs something that only managers have, and none has spoken yet."""
-        return self._files.awaits(unit.task)
+        return self._files.awaits_payloads(unit.task)
 
-    async def act(self, unit: TaskHandle, action: TaskAction) -> None:
+    async def execute(self, unit: TaskHandle, action: TaskAction) -> None:
         """Do one thing. Raises EngineUnavailable, or an EngineError that a later try may not get.
 
         A refusal that repeating will not change is noted on the unit instead.
@@ -76,18 +76,20 @@ class TaskExecutor:
                 await self._create(unit)
             case TaskAction.START:
                 self._will_run(unit)
-                await self._persister.keep(unit)
-                if self._watch.revive(unit):
-                    await self._endpoints.ready()  # else its own first connections would be refused
+                await self._persister.wait_persisted(unit)
+                if self._watch.mark_starting(unit):
+                    await (
+                        self._endpoints.wait_ready()
+                    )  # else its own first connections would be refused
                 async with self._calls:
                     await self._start(unit)
-                await self._watch.look(unit)
+                await self._watch.inspect(unit)
             case TaskAction.STOP:
                 await self._stop(unit)
             case TaskAction.REMOVE:
                 async with self._calls:
                     await self._engine.remove(unit.container_ref)
-                self._watch.see(unit, None)
+                self._watch.observe(unit, None)
             case _:
                 assert_never(action)
 
@@ -97,7 +99,7 @@ class TaskExecutor:
             try:
                 await self._pulls.fetch(unit.task)
                 unit.pulled = True
-                unit.learn(image_missing=False)
+                unit.observe(image_missing=False)
             finally:
                 unit.pulling = None
 
@@ -108,13 +110,13 @@ class TaskExecutor:
             self._will_run(unit)  # so that it is on disk when the container is made
             task = await self._expand_templates(unit.task)
             endpoints = await self._endpoints.prepare(task)
-            mounted = await self._files.prepare(unit.task, self._facts.of)
+            mounted = await self._files.prepare(unit.task, self._facts.for_task)
             files = [(mount.source, mount.target) for mount in mounted]
             body = convert.create_body(task, endpoints, files, api=str(self._engine.api or ""))
             container_id = await self._engine.create(unit.task.name, body)
         task_id = unit.task.task_id
-        self._watch.see(unit, Container(id=container_id, task_id=task_id, state="created"))
-        unit.learn(
+        self._watch.observe(unit, Container(id=container_id, task_id=task_id, state="created"))
+        unit.observe(
             remark=await volumes.volume_mismatch_warning(self._engine, task.spec.container.mounts)
         )
 
@@ -124,7 +126,7 @@ class TaskExecutor:
         if not has_templates(container):
             return task
         try:
-            container = expand_spec(container, await self._facts.of(task))
+            container = expand_spec(container, await self._facts.for_task(task))
         except BadTemplate as exc:
             raise PreparationFailed(str(exc)) from exc
         return replace(task, spec=replace(task.spec, container_spec=container))
@@ -136,14 +138,14 @@ class TaskExecutor:
         """
         if unit.seen_in != self._watch.incarnation:
             unit.seen_in = self._watch.incarnation
-            self._persister.changed()
+            self._persister.mark_dirty()
 
     async def _start(self, unit: TaskHandle) -> None:
         """Start a container in all of its networks: a daemon may have died after the create.
 
         And with its files: a host that went down has lost them, and bridges that we made.
         """
-        await self._files.prepare(unit.task, self._facts.of)
+        await self._files.prepare(unit.task, self._facts.for_task)
         if len(unit.task.attachments) > 1 or not (await self._engine.dialect()).makes_bridges:
             connected = convert.networks_of(await self._engine.inspect(unit.container_ref))
             for endpoint in await self._endpoints.prepare(unit.task):
@@ -159,11 +161,11 @@ class TaskExecutor:
         grace = convert.stop_seconds(unit.task.spec) if has_spec else None
         if has_spec and _needs_draining(unit):
             with trio.CancelScope() as scope:
-                unit.relieving = scope
-                await self._endpoints.relieve(unit.task)
-            unit.relieving = None
+                unit.draining = scope
+                await self._endpoints.drain_connections(unit.task)
+            unit.draining = None
         await self._engine.stop(unit.container_ref, grace=grace)
-        await self._watch.look(unit)
+        await self._watch.inspect(unit)
 
     # --- refusals -------------------------------------------------------------------------------
 
@@ -173,15 +175,15 @@ class TaskExecutor:
         """Judge an answer that repeating will not change."""
         no_image = isinstance(exc, NotFound) and "no such image" in exc.message.lower()
         if action is TaskAction.CREATE and no_image and not unit.pulled:
-            unit.learn(image_missing=True)
+            unit.observe(image_missing=True)
         elif action is TaskAction.CREATE and isinstance(exc, EngineError) and exc.status == 409:
             await self._adopt_by_name(unit, exc)
         elif action in (TaskAction.CREATE, TaskAction.PULL, TaskAction.START):
-            unit.learn(failure=ActionFailure(action=action, message=exc.message))
+            unit.observe(failure=ActionFailure(action=action, message=exc.message))
             if action is TaskAction.START:
-                await self._watch.look(unit)
+                await self._watch.inspect(unit)
         elif isinstance(exc, NotFound):
-            self._watch.see(unit, None)
+            self._watch.observe(unit, None)
         else:
             raise exc  # a stop or a removal that the engine cannot do now: again, later
 
@@ -192,9 +194,9 @@ class TaskExecutor:
         except NotFound:
             return  # it went away meanwhile: create again
         if container.task_id == unit.task.task_id:
-            self._watch.see(unit, container)
+            self._watch.observe(unit, container)
         else:
-            unit.learn(failure=ActionFailure(action=TaskAction.CREATE, message=conflict.message))
+            unit.observe(failure=ActionFailure(action=TaskAction.CREATE, message=conflict.message))
 
 
 def _needs_draining(unit: TaskHandle) -> bool:

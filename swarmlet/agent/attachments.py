@@ -89,13 +89,13 @@ class AttachableNetworks(Protocol):
         """What this node forwards by."""
         ...
 
-    async def places(
+    async def prepare_endpoints(
         self, ident: str, attachments: Sequence[Attachment], nameservers: tuple[str, ...]
     ) -> list[Endpoint]:
         """Bring up networks on this node for a container."""
         ...
 
-    def know_nameservers(self, nameservers: Mapping[str, tuple[str, ...]]) -> None:
+    def set_nameservers(self, nameservers: Mapping[str, tuple[str, ...]]) -> None:
         """Ask these for what is not the cluster's, for each of these containers."""
         ...
 
@@ -124,7 +124,7 @@ class AttachmentManager:
 
     # --- who tells ------------------------------------------------------------------------------
 
-    def told(self) -> None:
+    def on_tables(self) -> None:
         """Managers have said what to forward by; the tables are whole."""
         records = self._attached_records()
         if not self._has_records or records != self._last_records:
@@ -170,7 +170,7 @@ class AttachmentManager:
         """Whether an event is about a container that is attached, or says of itself that it is."""
         if TASK_LABEL in event.attributes:
             return False
-        ident = self.identify(event.attributes, event.container_id)
+        ident = self.resolve_container_id(event.attributes, event.container_id)
         return ATTACHED_LABEL in event.attributes or ident in self._last_records
 
     async def _follow_changes(self) -> NoReturn:
@@ -195,13 +195,13 @@ class AttachmentManager:
             if self._wake.is_set():
                 await retry.wait()
 
-    def identify(self, labels: Mapping[str, str], container_id: str) -> str:
+    def resolve_container_id(self, labels: Mapping[str, str], container_id: str) -> str:
         """The identifier in the cluster of a container of this engine."""
         return resolve_container_id(
             self._attached_records(), labels.get(ATTACHED_LABEL, ""), container_id
         )
 
-    async def network(self, reference: str) -> NetworkRecord | None:
+    async def find_network(self, reference: str) -> NetworkRecord | None:
         """The network of the cluster that has this name or identifier, by what managers know now.
 
         This node's own news may be of before it was made, or of one that had the name before.
@@ -290,7 +290,7 @@ class AttachmentManager:
         with trio.move_on_after(NEWS_WITHIN):
             while not self._has_attachments(allocated.id, attachments):
                 await self._records_changed.wait()
-            return await self._networks.places(allocated.id, attachments, nameservers)
+            return await self._networks.prepare_endpoints(allocated.id, attachments, nameservers)
         raise Unavailable(
             "the managers gave the container an address, but this node did not receive it in time",
             advice="try again; swarmlet node ls shows whether this node is Ready",
@@ -309,7 +309,7 @@ class AttachmentManager:
         except SwarmletError as exc:
             log.info("place-not-given-back", container=container.name, reason=exc.message)
 
-    async def left(self, ident: str, network_id: str) -> None:
+    async def on_disconnect(self, ident: str, network_id: str) -> None:
         """A container has left a network. Who cannot say so now finds it again by comparing."""
         try:
             await self._detach(ident, network_id)
@@ -325,11 +325,11 @@ class AttachmentManager:
     async def _compare(self) -> None:
         """Look at the engine, and act on what differs."""
         self._recently_busy = set(self._busy)
-        networks = await self._engine.copies()
+        networks = await self._engine.list_local_networks()
         copies = {str(n["Name"]): str(n["Labels"][NETWORK_LABEL]) for n in networks}
         containers = await self._list_containers()
         local_records = self._attached_records()
-        self._networks.know_nameservers(
+        self._networks.set_nameservers(
             {
                 resolve_container_id(
                     local_records, container.label, container.container_id
@@ -411,7 +411,7 @@ class AttachmentManager:
 
     # --- leaving --------------------------------------------------------------------------------
 
-    async def leave(self, *, notify_managers: bool) -> None:
+    async def detach_all(self, *, notify_managers: bool) -> None:
         """Take all containers out of the cluster's networks: the node leaves.
 
         ``notify_managers``: managers know this node still, and are told. What cannot be done is
@@ -427,7 +427,7 @@ class AttachmentManager:
             log.warning("containers-not-detached", reason=str(exc) or "the engine hangs")
 
     async def _disconnect_all(self) -> None:
-        networks = await self._engine.copies()
+        networks = await self._engine.list_local_networks()
         for container in await self._list_containers():
             for network in networks:
                 if network["Name"] in container.places:

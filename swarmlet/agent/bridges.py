@@ -56,15 +56,15 @@ class BridgeDriver(Protocol):
         """The bridge of a network on this node."""
         ...
 
-    async def build(self, network: NetworkRecord) -> bool:
+    async def ensure_bridge(self, network: NetworkRecord) -> bool:
         """Make the bridge of a network if there is none; says whether. Raises ForwardingFailed."""
         ...
 
-    async def adopt(self, network: NetworkRecord) -> None:
+    async def configure_bridge(self, network: NetworkRecord) -> None:
         """Set up a bridge that was just made, before anything is plugged into it."""
         ...
 
-    async def discard(self, network_id: str) -> None:
+    async def remove_bridge(self, network_id: str) -> None:
         """Remove the bridge of a network, unless it is used. Raises ForwardingFailed."""
         ...
 
@@ -82,7 +82,7 @@ class BridgeManager:
         #: Networks whose bridges are there, and not set up yet.
         self._unconfigured: set[str] = set()
 
-    async def copy(
+    async def ensure_local_network(
         self, record: NetworkRecord, get_networks: Callable[[], Mapping[str, NetworkRecord]]
     ) -> str:
         """The engine's identifier of its copy of a network; made when it is not there.
@@ -97,7 +97,7 @@ class BridgeManager:
         self, record: NetworkRecord, get_networks: Callable[[], Mapping[str, NetworkRecord]]
     ) -> str:
         bridge = self._kernel.bridge(record)
-        for network in await self._engine.copies():
+        for network in await self._engine.list_local_networks():
             if networks.network_matches(network, record, bridge.name):
                 if await self._is_outdated(network, record, bridge):
                     await self._remove(network)
@@ -113,7 +113,9 @@ class BridgeManager:
             # There is a bridge here if a user has removed the copy.
             await self._discard(record.id)
         try:
-            created = await self._engine.create_copy(record, bridge=bridge.name, mtu=bridge.mtu)
+            created = await self._engine.create_local_network(
+                record, bridge=bridge.name, mtu=bridge.mtu
+            )
         except EngineRulesGone:
             self._last_refused = True
             # The engine would leave it here, and take it for somebody else's from now on.
@@ -142,7 +144,9 @@ class BridgeManager:
 
     async def _build(self, record: NetworkRecord) -> None:
         """Make the bridge if it is not there and not the engine's to make: a boot takes it."""
-        if not (await self._engine.dialect()).makes_bridges and await self._kernel.build(record):
+        if not (await self._engine.dialect()).makes_bridges and await self._kernel.ensure_bridge(
+            record
+        ):
             self._unconfigured.add(record.id)
 
     async def _remove(self, network: Json) -> None:
@@ -153,13 +157,13 @@ class BridgeManager:
 
     async def _discard(self, network_id: str) -> None:
         with contextlib.suppress(ForwardingFailed):
-            await self._kernel.discard(network_id)
+            await self._kernel.remove_bridge(network_id)
 
     async def _configure(self, record: NetworkRecord) -> None:
         """See to it that the bridge of a copy is there, and set up."""
         await self._build(record)
         if record.id in self._unconfigured:
-            await self._kernel.adopt(record)
+            await self._kernel.configure_bridge(record)
             self._unconfigured.discard(record.id)
 
     async def _restore(self, record: NetworkRecord) -> None:
@@ -169,14 +173,14 @@ class BridgeManager:
             async with lock:
                 await self._configure(record)
 
-    async def sweep(self, get_networks: Callable[[], Mapping[str, NetworkRecord]]) -> bool:
+    async def prune(self, get_networks: Callable[[], Mapping[str, NetworkRecord]]) -> bool:
         """Remove the copies of networks that are gone; says whether one is still in use.
 
         A task's container may outlive the records of its network. ``get_networks`` is asked after
         the engine: what has been made meanwhile stays.
         """
         in_use = False
-        for network in await self._engine.copies():
+        for network in await self._engine.list_local_networks():
             if record := get_networks().get(network["Labels"][NETWORK_LABEL]):
                 await self._restore(record)
                 continue
@@ -200,12 +204,12 @@ class BridgeManager:
         }
         self._unconfigured.intersection_update(retained_ids)
 
-    def ailment(self) -> str:
+    def firewall_problem(self) -> str:
         """What ails the engine's own firewall rules, or nothing."""
         rules_missing = self._last_refused and not self._kernel.engine_has_rules
         return RULES_GONE if rules_missing or self._kernel.engine_rules_gone else ""
 
-    def unmade(self, network_ids: Collection[str]) -> tuple[str, ...]:
+    def failed_networks(self, network_ids: Collection[str]) -> tuple[str, ...]:
         """The networks, of these, that the engine would not make, and why."""
         return tuple(
             reason for ident, reason in self._creation_errors.items() if ident in network_ids

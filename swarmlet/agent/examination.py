@@ -36,19 +36,19 @@ class ForwardingInspector(Protocol):
         """Why the kernel lags behind, or nothing."""
         ...
 
-    def planned(self) -> ForwardingPlan:
+    def desired_plan(self) -> ForwardingPlan:
         """What the records of now want."""
         ...
 
-    async def applied(self) -> None:
+    async def wait_applied(self) -> None:
         """Return once the kernel forwards by the tables that were set last."""
         ...
 
-    async def differences(self) -> list[str]:
+    async def find_drift(self) -> list[str]:
         """Each thing in which the host is not as planned."""
         ...
 
-    async def firewalls(self) -> tuple[tuple[FirewallBlock, ...], tuple[str, ...]]:
+    async def firewall_blocks(self) -> tuple[tuple[FirewallBlock, ...], tuple[str, ...]]:
         """Chains of other programs that refuse what this node needs, and who may do so."""
         ...
 
@@ -66,17 +66,17 @@ async def check_networking(
     failure, drift, remaining = "", list[str](), list[str]()
     refusals, suspects = tuple[FirewallBlock, ...](), tuple[str, ...]()
     with trio.move_on_after(SETTLED_WITHIN):
-        await forwarder.applied()
+        await forwarder.wait_applied()
     try:
         if fix:
-            drift = await forwarder.differences()
+            drift = await forwarder.find_drift()
             with trio.move_on_after(REPAIRED_WITHIN):
                 await forwarder.repair()
         remaining = await _lasting_differences(forwarder)
-        refusals, suspects = await forwarder.firewalls()
+        refusals, suspects = await forwarder.firewall_blocks()
     except ForwardingFailed as exc:
         failure = exc.message
-    plan = forwarder.planned()
+    plan = forwarder.desired_plan()
     device, sealed = map(plan.links.devices.get, (DEVICE, ENCRYPTED_DEVICE))
     return NodeCheck(
         differences=tuple(remaining[:NAMED]),
@@ -97,11 +97,11 @@ async def check_networking(
 
 
 async def _lasting_differences(forwarder: ForwardingInspector) -> list[str]:
-    differences = await forwarder.differences()
+    differences = await forwarder.find_drift()
     for _ in range(LOOKS - 1):
         if not differences:
             break
         await trio.sleep(BETWEEN_LOOKS)
-        rechecked = set(await forwarder.differences())
+        rechecked = set(await forwarder.find_drift())
         differences = [difference for difference in differences if difference in rechecked]
     return differences

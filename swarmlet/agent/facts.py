@@ -14,7 +14,7 @@ class TemplateContextProvider:
         self._engine = engine
         self._node: NodeDescription | None = None
 
-    async def of(self, task: Assignment) -> TemplateContext:
+    async def for_task(self, task: Assignment) -> TemplateContext:
         """The facts of a task. Raises EngineUnavailable or EngineError."""
         if self._node is None:
             self._node = await describe_node(self._engine)

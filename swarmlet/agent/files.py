@@ -54,19 +54,19 @@ class PayloadStore:
 
     # --- data -----------------------------------------------------------------------------------
 
-    def take(self, payloads: Payloads) -> None:
+    def update(self, payloads: Payloads) -> None:
         """Managers gave data, or say that some is needed no more."""
         self._data |= payloads.data
         self._templates |= {*payloads.templates}
         for ident in payloads.gone:
             self._data.pop(ident, None)
 
-    def keep(self, idents: Collection[str]) -> None:
+    def retain(self, idents: Collection[str]) -> None:
         """These are all that this node may have."""
         self._data = {ident: data for ident, data in self._data.items() if ident in idents}
         self._has_payloads = True
 
-    def awaits(self, task: Assignment) -> bool:
+    def awaits_payloads(self, task: Assignment) -> bool:
         """Whether managers have yet to say what a task needs: after a boot there is nothing here.
 
         Once they have, what is missing then is gone for good.
@@ -113,7 +113,7 @@ class PayloadStore:
                 self._unshare(self._shared_dir / link.name)
             task_dir.rmdir()
 
-    def sweep(self, task_ids: Iterable[str]) -> None:
+    def prune(self, task_ids: Iterable[str]) -> None:
         """Remove what belongs to none of these tasks: a daemon was cut off between two steps."""
         retained = {*task_ids, _SHARED}
         with suppress(FileNotFoundError):
@@ -155,7 +155,7 @@ class PayloadStore:
         """A template, filled in. Raises PreparationFailed."""
         try:
             template = Template(_text(self._data[file.ident]), LOOKUPS)
-            rendered = template.fill(
+            rendered = template.render(
                 TemplateScope(facts.fields, self._lookups(task.spec.container))
             )
         except BadTemplate as exc:

@@ -49,11 +49,11 @@ class PortOwnerSink(Protocol):
         """The ports of this node's bridges, by name."""
         ...
 
-    async def ports_changed(self) -> None:
+    async def wait_ports_changed(self) -> None:
         """Return when other ports are found than before, or owners of some become known."""
         ...
 
-    async def identify(self, containers: Sequence[Sandbox]) -> None:
+    async def set_port_owners(self, containers: Sequence[Sandbox]) -> None:
         """Take in who is plugged in. Raises ForwardingFailed."""
         ...
 
@@ -69,7 +69,7 @@ class PortOwnerResolver:
         self._started: set[str] = set()  # containers, since the last look
         self._wake = trio.Event()
 
-    async def follow(self) -> None:
+    async def run(self) -> None:
         """See to it that all are known, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_starts)
@@ -91,7 +91,7 @@ class PortOwnerResolver:
 
     async def _watch_ports(self) -> NoReturn:
         while True:
-            await self._kernel.ports_changed()
+            await self._kernel.wait_ports_changed()
             self._wake.set()
 
     async def _identify_all(self) -> NoReturn:
@@ -122,7 +122,7 @@ class PortOwnerResolver:
 
     async def _identify(self, started: set[str], *, search: bool) -> None:
         """Identify the containers that started and, with ``search``, all that are not known."""
-        local_networks = await self._engine.copies()
+        local_networks = await self._engine.list_local_networks()
         copies = {str(n["Id"]): bridge_name(n["Labels"][NETWORK_LABEL]) for n in local_networks}
         containers = started | await self._unidentified_containers(copies) if search else started
         with ExitStack() as files:
@@ -131,7 +131,7 @@ class PortOwnerResolver:
                 for container in containers:
                     nursery.start_soon(self._open_namespace, container, copies, files, namespaces)
             if namespaces:
-                await self._kernel.identify(namespaces)
+                await self._kernel.set_port_owners(namespaces)
 
     async def _unidentified_containers(self, copies: Mapping[str, str]) -> set[str]:
         """Containers of which a port is not known, if there is such a port."""

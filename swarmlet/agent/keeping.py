@@ -48,11 +48,11 @@ class TaskPersister:
         """Read what was there when this node stopped."""
         return await trio.to_thread.run_sync(self._storage.load)
 
-    def changed(self) -> None:
+    def mark_dirty(self) -> None:
         """Something is to be written."""
         self._dirty.set()
 
-    async def keep(self, unit: TaskHandle) -> None:
+    async def wait_persisted(self, unit: TaskHandle) -> None:
         """Return once a task is on disk as it is now, or when that takes too long or fails.
 
         What many wait for is written at once.

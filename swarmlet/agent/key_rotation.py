@@ -47,7 +47,7 @@ class TunnelKeyring(msgspec.Struct, frozen=True, kw_only=True):
     made: Instant = Instant(0)
 
     @property
-    def idle(self) -> int:
+    def idle_lane(self) -> int:
         """The other lane."""
         return 1 - self.lane
 
@@ -69,7 +69,7 @@ def next_rotation_step(
     ring: TunnelKeyring, handshakes: HandshakeTimes, now: Instant, pace: RotationSchedule
 ) -> RotationStep:
     """The next step. A clock that was set back counts as time that has passed."""
-    if not ring.lanes[ring.idle]:
+    if not ring.lanes[ring.idle_lane]:
         return (
             RotationStep.MAKE if _has_elapsed(ring.since, now, pace.period) else RotationStep.WAIT
         )
@@ -81,7 +81,7 @@ def next_rotation_step(
             else RotationStep.WAIT
         )
     unused = _has_elapsed(ring.since, now, pace.keep) and not _active_peers(
-        handshakes[ring.idle], now
+        handshakes[ring.idle_lane], now
     )
     return (
         RotationStep.FORGET
@@ -99,7 +99,7 @@ def with_new_key(ring: TunnelKeyring, key: str, now: Instant) -> TunnelKeyring:
 
 def with_lane_switched(ring: TunnelKeyring, now: Instant) -> TunnelKeyring:
     """After :attr:`RotationStep.SWITCH`."""
-    return TunnelKeyring(lanes=ring.lanes, lane=ring.idle, since=now)
+    return TunnelKeyring(lanes=ring.lanes, lane=ring.idle_lane, since=now)
 
 
 def without_old_key(ring: TunnelKeyring) -> TunnelKeyring:
@@ -121,7 +121,7 @@ def _peers_have_key(ring: TunnelKeyring, handshakes: HandshakeTimes, now: Instan
     busy = _active_peers(handshakes[ring.lane], now)
     return busy <= {
         n
-        for n, handshake_at in handshakes[ring.idle].items()
+        for n, handshake_at in handshakes[ring.idle_lane].items()
         if (handshake_at + 1) * SECOND > ring.made
     }
 

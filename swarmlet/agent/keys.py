@@ -33,7 +33,7 @@ LOOK_LATER: Final = Seconds(60.0)
 class TunnelDriver(Protocol):
     """What encrypts by the keys (:class:`swarmlet.net.forwarder.Forwarder`)."""
 
-    async def cannot_encrypt(self) -> str:
+    async def encryption_unsupported_reason(self) -> str:
         """Why this host can have no tunnels, or nothing."""
         ...
 
@@ -83,7 +83,7 @@ class TunnelKeyManager:
         await self._try_to_begin()
         task_status.started()
         while True:
-            busy = self._ring is not None and self._ring.lanes[self._ring.idle]
+            busy = self._ring is not None and self._ring.lanes[self._ring.idle_lane]
             await trio.sleep(LOOK_SOON if busy else LOOK_LATER)
             if self._stopped:
                 return
@@ -91,11 +91,11 @@ class TunnelKeyManager:
                 await self._try_to_begin()
                 continue
             try:
-                await self.look()
+                await self.rotate_if_due()
             except SwarmletError as exc:
                 log.warning("keys-not-replaced", reason=exc.message)
 
-    async def look(self) -> None:
+    async def rotate_if_due(self) -> None:
         """Take the next step if it is time. Raises DiskFailed, or TunnelFailed."""
         ring, now = self._ring, self._clock()
         assert ring is not None
@@ -105,22 +105,22 @@ class TunnelKeyManager:
                 return
             case RotationStep.MAKE:
                 ring = key_rotation.with_new_key(ring, tunnel_keys.new_key(), now)
-                log.info("tunnel-key-made", lane=ring.idle)
+                log.info("tunnel-key-made", lane=ring.idle_lane)
             case RotationStep.SWITCH:
                 ring = key_rotation.with_lane_switched(ring, now)
                 log.info("tunnel-key-used", lane=ring.lane)
             case RotationStep.FORGET:
                 ring = key_rotation.without_old_key(ring)
-                log.info("tunnel-key-forgotten", lane=ring.idle)
+                log.info("tunnel-key-forgotten", lane=ring.idle_lane)
         await self._use(ring)
 
-    def forget(self) -> None:
+    def discard_keys(self) -> None:
         """Throw the keys away: the node leaves."""
         self._stopped, self._ring = True, None
         self._file.unlink(missing_ok=True)
 
     async def _try_to_begin(self) -> None:
-        error = await self._tunnels.cannot_encrypt()
+        error = await self._tunnels.encryption_unsupported_reason()
         if not error:
             try:
                 await self._use(self._load() or self._new_ring())

@@ -1,9 +1,9 @@
 """What to do next for one task: pure, and the only place that knows the life of a task on a node.
 
-``step`` is handed what is known and answers with the status to report, if that is news, and the
-next action. It remembers nothing: a daemon that restarts at any point goes on from what the engine
-shows. Observed states only grow; a restart by policy is a new task, made by a manager. The one
-exception starts a container again *within* its task: when the host or the engine went down and
+``next_step`` is handed what is known and answers with the status to report, if that is news, and
+the next action. It remembers nothing: a daemon that restarts at any point goes on from what the
+engine shows. Observed states only grow; a restart by policy is a new task, made by a manager. The
+one exception starts a container again *within* its task: when the host or the engine went down and
 took it along (:mod:`swarmlet.agent.reboot`).
 """
 

@@ -37,7 +37,7 @@ class PeerProbeHistory:
     def __init__(self) -> None:
         self._miss_counts: dict[int, int] = {}
 
-    def take(self, replies: Mapping[int, bool]) -> frozenset[int]:
+    def record_round(self, replies: Mapping[int, bool]) -> frozenset[int]:
         """Take in a round: returns who was heard before and is silent now.
 
         Who was never heard may have a firewall that lets other packets pass.
@@ -78,7 +78,7 @@ class PeerMonitor:
                 self._on_change(frozenset())
             if is_disconnected or trio.current_time() >= next_round:
                 replies = await self._probe_peers()
-                silent = answers.take(replies)
+                silent = answers.record_round(replies)
                 next_round = trio.current_time() + pause * max(
                     1, len(replies) / PEERS_PER_IDLE_ROUND
                 )

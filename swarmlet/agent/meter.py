@@ -93,7 +93,7 @@ class UsageCollector:
         while True:
             started_at = trio.current_time()
             try:
-                await self.look()
+                await self.collect()
             except Exception:  # what a host's files say ends no agent
                 if not warned:
                     log.exception("usage-not-counted")
@@ -105,7 +105,7 @@ class UsageCollector:
                     await trio.sleep_forever()
                 await self._requested.wait()
 
-    async def look(self) -> None:
+    async def collect(self) -> None:
         """See what is used now."""
         running, reading = await self._count()
         self._record(reading, {ident: task.service_id for ident, (task, _) in running.items()})
@@ -180,7 +180,7 @@ class UsageCollector:
         )
 
     @contextmanager
-    def watching(self) -> Iterator[Callable[[], Awaitable[NodeUsage]]]:
+    def subscribe(self) -> Iterator[Callable[[], Awaitable[NodeUsage]]]:
         """Have it look often; the result waits for what is new. The past comes first."""
         seen_count = samples = 0
 
@@ -202,9 +202,9 @@ class UsageCollector:
             if not self._watchers:
                 self._requested = trio.Event()
 
-    async def tell(self, stream: trio.abc.SendStream) -> None:
+    async def stream_usage(self, stream: trio.abc.SendStream) -> None:
         """Say what is new, a JSON line each, until the stream breaks."""
-        with self.watching() as next_usage:
+        with self.subscribe() as next_usage:
             while True:
                 await stream.send_all(msgspec.json.encode(await next_usage()) + b"\n")
 

@@ -30,11 +30,11 @@ class DnsService(Protocol):
         """Answer by these from now on. Raises DiskFailed."""
         ...
 
-    async def trouble(self) -> str:
+    async def problem(self) -> str:
         """Why names are not answered now, or nothing."""
         ...
 
-    async def renew(self) -> None:
+    async def restart(self) -> None:
         """Put another in place of what is no good."""
         ...
 
@@ -55,12 +55,12 @@ class DnsPublisher:
         self._published = 0  # the version that names are answered by
         self._progress = trio.Event()
 
-    def changed(self) -> None:
+    def mark_dirty(self) -> None:
         """The tables are others now."""
         self._version += 1
         self._wake()
 
-    def know_nameservers(self, nameservers: Mapping[str, tuple[str, ...]]) -> None:
+    def set_nameservers(self, nameservers: Mapping[str, tuple[str, ...]]) -> None:
         """Ask these for what is not the cluster's, for those of the tasks and containers there."""
         tasks = self._tables().tasks
         changed = {
@@ -70,15 +70,15 @@ class DnsPublisher:
         }
         if changed:
             self._nameservers |= changed
-            self.changed()
+            self.mark_dirty()
 
-    async def published(self) -> None:
+    async def wait_published(self) -> None:
         """Return once names are answered by all that was said so far."""
         target_version = self._version
         while self._published < target_version:
             await self._progress.wait()
 
-    async def follow(self) -> None:
+    async def run(self) -> None:
         """Publish what changed, until cancelled."""
         failed = False
         while True:

@@ -70,11 +70,11 @@ class DataPlane(
         """The TCP connections to tasks of this node, by address. Raises ForwardingFailed."""
         ...
 
-    def cannot_tunnel(self) -> str:
+    def tunnel_unsupported_reason(self) -> str:
         """Why this node will never exchange packets of encrypted networks as it is, or nothing."""
         ...
 
-    def tunnel_trouble(self) -> str:
+    def tunnel_problem(self) -> str:
         """Why no packets of encrypted networks are exchanged with other nodes now, or nothing."""
         ...
 
@@ -116,9 +116,9 @@ class NetworkManager:
         """What this node forwards by."""
         return self._records.tables
 
-    def take(self, message: ForwardingUpdate) -> None:
+    def apply_forwarding(self, message: ForwardingUpdate) -> None:
         """A manager said what to forward by."""
-        if self._records.take(message):
+        if self._records.apply(message):
             self._forward()
             self._notify_changed()
 
@@ -136,18 +136,18 @@ class NetworkManager:
         )
 
     def _notify_changed(self) -> None:
-        self._dns.changed()
+        self._dns.mark_dirty()
         self._version += 1
         self._updated.set()
         self._updated = trio.Event()
 
-    async def applied(self) -> None:
+    async def wait_applied(self) -> None:
         """Return once the kernel forwards by all that was said so far."""
-        await self._forwarder.applied()
+        await self._forwarder.wait_applied()
 
-    async def ready(self) -> None:
+    async def wait_ready(self) -> None:
         """See :class:`swarmlet.agent.places.TaskNetworks`."""
-        await _ready(self._forwarder.applied())
+        await _ready(self._forwarder.wait_applied())
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep kernel, names and engine in line until cancelled, which touches none of them."""
@@ -161,8 +161,8 @@ class NetworkManager:
         with self._follow_scope:
             async with trio.open_nursery() as nursery:
                 await nursery.start(self._forwarder.run)
-                nursery.start_soon(self._identification.follow)
-                nursery.start_soon(self._dns.follow)
+                nursery.start_soon(self._identification.run)
+                nursery.start_soon(self._dns.run)
                 nursery.start_soon(self._follow_disk)
                 task_status.started()
 
@@ -175,7 +175,7 @@ class NetworkManager:
         await self._names.stop()
         try:
             with trio.fail_after(SWEPT_WITHIN):
-                await self._bridges.sweep(dict)
+                await self._bridges.prune(dict)
         except (SwarmletError, trio.TooSlowError) as exc:
             log.warning("engine-networks-left-behind", reason=str(exc) or "the engine hangs")
         try:
@@ -186,23 +186,23 @@ class NetworkManager:
 
     # --- what operators ask ---------------------------------------------------------------------
 
-    def planned(self) -> tuple[ForwardingPlan, str]:
+    def desired_plan(self) -> tuple[ForwardingPlan, str]:
         """What the kernel shall hold, and why it does not (or nothing)."""
-        return self._forwarder.planned(), self._forwarder.failure
+        return self._forwarder.desired_plan(), self._forwarder.failure
 
-    async def examine(self, *, fix: bool = False) -> NodeCheck:
+    async def check(self, *, fix: bool = False) -> NodeCheck:
         """Compare kernel and names with what they should be; ``fix`` has it repaired first."""
-        dns_error = await self._names.trouble()
+        dns_error = await self._names.problem()
         if fix and dns_error:
-            await self._names.renew()
-            dns_error = await self._names.trouble()
+            await self._names.restart()
+            dns_error = await self._names.problem()
         report = await examination.check_networking(
             self._forwarder, self._own_tables(), resolver=dns_error, fix=fix
         )
         return replace(
             report,
-            engine=self._bridges.ailment(),
-            unmade=self._bridges.unmade(self.tables.networks),
+            engine=self._bridges.firewall_problem(),
+            unmade=self._bridges.failed_networks(self.tables.networks),
         )
 
     async def connections(self, tasks: Collection[str]) -> dict[str, int]:
@@ -227,19 +227,19 @@ class NetworkManager:
             return []
         dns = task.spec.container.dns_config
         nameservers = dns.nameservers if dns is not None else ()
-        return await self.places(task.task_id, task.attachments, nameservers)
+        return await self.prepare_endpoints(task.task_id, task.attachments, nameservers)
 
-    async def places(
+    async def prepare_endpoints(
         self, ident: str, attachments: Sequence[Attachment], nameservers: tuple[str, ...]
     ) -> list[Endpoint]:
         """Bring up networks on this node for a task or container. Raises as :meth:`prepare`.
 
         ``nameservers`` are asked for names that are not the cluster's; () leaves that to the host.
         """
-        await self.ready()  # the bridge's MTU is known then, too
+        await self.wait_ready()  # the bridge's MTU is known then, too
         endpoints = [await self._endpoint(attachment) for attachment in attachments]
-        self.know_nameservers({ident: nameservers})
-        await _ready(self._dns.published())
+        self.set_nameservers({ident: nameservers})
+        await _ready(self._dns.wait_published())
         return endpoints
 
     def set_halted(self, task_ids: frozenset[str]) -> None:
@@ -248,11 +248,11 @@ class NetworkManager:
             self._halted = task_ids
             self._forward()
 
-    def know_nameservers(self, nameservers: Mapping[str, tuple[str, ...]]) -> None:
+    def set_nameservers(self, nameservers: Mapping[str, tuple[str, ...]]) -> None:
         """Ask these for what is not the cluster's, for those of the tasks and containers there."""
-        self._dns.know_nameservers(nameservers)
+        self._dns.set_nameservers(nameservers)
 
-    async def relieve(self, task: Assignment) -> None:
+    async def drain_connections(self, task: Assignment) -> None:
         """See :class:`swarmlet.agent.places.TaskNetworks`."""
         await connection_draining.drain_connections(
             task, tables=lambda: self.tables, count=self._forwarder.connections
@@ -260,11 +260,11 @@ class NetworkManager:
 
     # --- other nodes ----------------------------------------------------------------------------
 
-    async def ask_peers(self) -> dict[int, bool]:
+    async def probe_peers(self) -> dict[int, bool]:
         """Whether each node that managers call ready answers, by its number."""
         return await peers.probe_peers(self.tables, self._rng)
 
-    def set_silent(self, numbers: frozenset[int]) -> None:
+    def set_unreachable(self, numbers: frozenset[int]) -> None:
         """These nodes do not answer: no new connection goes to them, whatever managers said."""
         if numbers != self._silent:
             if numbers:
@@ -287,15 +287,15 @@ class NetworkManager:
             )
         if record.encrypted:
             self._require_tunnel(record)
-        network = await self._bridges.copy(record, lambda: self.tables.networks)
+        network = await self._bridges.ensure_local_network(record, lambda: self.tables.networks)
         return Endpoint(network, attachment.address, record.gateway, record.name)
 
     def _require_tunnel(self, record: NetworkRecord) -> None:
         """Raises EngineError if this node cannot encrypt, EngineUnavailable if it cannot now."""
         summary = f"this node cannot encrypt packets of network {record.name}"
-        if reason := self._forwarder.cannot_tunnel():
+        if reason := self._forwarder.tunnel_unsupported_reason():
             raise EngineError(f"{summary}: {reason}", status=503)  # another node may be able to
-        if reason := self._forwarder.tunnel_trouble():
+        if reason := self._forwarder.tunnel_problem():
             raise EngineUnavailable(f"{summary} at the moment: {reason}")
 
     # --- what follows a change ------------------------------------------------------------------
@@ -310,7 +310,7 @@ class NetworkManager:
             try:
                 if saved_version != version:
                     await self._file.save(self.tables)
-                in_use = await self._bridges.sweep(lambda: self.tables.networks)
+                in_use = await self._bridges.prune(lambda: self.tables.networks)
             except SwarmletError as exc:
                 if exc.message != last_error:  # an engine may be away for a night
                     log.warning("networks-not-kept", reason=exc.message)

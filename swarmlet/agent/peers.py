@@ -21,7 +21,7 @@ async def probe_peers(tables: ForwardingTables, rng: Rng) -> dict[int, bool]:
         for peer in tables.peers.values()
         if peer.number != tables.me and peer.reach is Reachability.READY
     }
-    reachable = (await ping_peers(list(numbers), mtu=SMALL, rng=rng)).both_ways
+    reachable = (await ping_peers(list(numbers), mtu=SMALL, rng=rng)).round_trip
     return {
         numbers[address]: passage is Connectivity.WELL
         for address, passage in reachable.items()

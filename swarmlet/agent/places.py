@@ -20,10 +20,10 @@ class TaskNetworks(Protocol):
         """These tasks have no process: refuse what is sent to them."""
         ...
 
-    async def ready(self) -> None:
+    async def wait_ready(self) -> None:
         """Return once the kernel forwards by all that was said so far. Raises EngineUnavailable."""
         ...
 
-    async def relieve(self, task: Assignment) -> None:
+    async def drain_connections(self, task: Assignment) -> None:
         """Return when the clients of a task that is to stop went elsewhere, or cannot."""
         ...

@@ -71,7 +71,7 @@ class HealthChecker:
         self._clock = clock
         self._probes: dict[str, _CheckedContainer] = {}
 
-    def seen(self, container: Container) -> Container:
+    def with_health(self, container: Container) -> Container:
         """A container that the engine showed, with the health that it really has."""
         probe = self._probes.get(container.id)
         if probe is None or not probe.is_same(container):

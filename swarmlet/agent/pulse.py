@@ -50,23 +50,23 @@ class EngineMonitor:
         self._listing_failed_since: float | None = None
         self._check_requested = trio.Event()
 
-    def away(self) -> Seconds:
+    def downtime(self) -> Seconds:
         """For how long the engine is of no use; 0 while it is."""
         now = trio.current_time()
         since = [s for s in (self._silent_since, self._listing_failed_since) if s is not None]
         return Seconds(now - min(since, default=now))
 
-    def doubt(self) -> None:
+    def mark_suspect(self) -> None:
         """A connection to the engine broke: it counts as silent until it answers, asked at once."""
         self._mark_unresponsive(trio.current_time())
         self._check_requested.set()
 
-    def failed(self, started_at: float) -> None:
+    def record_failure(self, started_at: float) -> None:
         """A look at all containers, begun at that time, failed."""
         if self._silent_since is None and self._listing_failed_since is None:
             self._listing_failed_since = started_at
 
-    def seen(self) -> None:
+    def record_success(self) -> None:
         """A look at all containers succeeded."""
         self._silent_since = self._listing_failed_since = None
 

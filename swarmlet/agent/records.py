@@ -17,7 +17,7 @@ class ForwardingReceiver:
         self.tables = tables or ForwardingTables()
         self._next: ForwardingTables | None = None
 
-    def take(self, message: ForwardingUpdate) -> bool:
+    def apply(self, message: ForwardingUpdate) -> bool:
         """Take in one message; returns whether :attr:`tables` changed."""
         base = ForwardingTables() if message.full else self._next or self.tables
         self._next = merge_tables(base, message)

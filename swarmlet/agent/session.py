@@ -122,7 +122,7 @@ class StatusReporter:
         if self._pending:
             self._wake.set()
 
-    def acknowledged(self, seq: int) -> None:
+    def acknowledge(self, seq: int) -> None:
         """The leader has committed a report."""
         self._sent.pop(seq, None)
         self._has_capacity.set()
@@ -154,7 +154,7 @@ class SessionHandler(Protocol):
         """Where this node's daemon listens."""
         ...
 
-    def reached_at(self) -> str:
+    def advertised_ip(self) -> str:
         """The IP address at which other nodes reach this one, "" where others must find out."""
         ...
 
@@ -167,7 +167,7 @@ class SessionHandler(Protocol):
         """Connect to ``host:port`` on the AGENT protocol. Raises ConnectionLost."""
         ...
 
-    async def finds_fit(self, node_id: str, addr: str) -> bool:
+    async def probe_readiness(self, node_id: str, addr: str) -> bool:
         """Whether another node's daemon answers at an address, and could run tasks."""
         ...
 
@@ -175,7 +175,7 @@ class SessionHandler(Protocol):
         """What this node says of itself. Raises EngineUnavailable or EngineError."""
         ...
 
-    async def engine_lost(self) -> None:
+    async def wait_engine_lost(self) -> None:
         """Return once the engine is away for longer than its restart takes."""
         ...
 
@@ -187,7 +187,7 @@ class SessionHandler(Protocol):
         """The tasks that have a process; none while the engine has yet to show them."""
         ...
 
-    def on_work(self, work: Payloads | Assignments) -> None:
+    def on_assignments(self, work: Payloads | Assignments) -> None:
         """The leader assigned tasks, or gave data for those that it assigns next."""
         ...
 
@@ -195,7 +195,7 @@ class SessionHandler(Protocol):
         """The leader said what to forward by."""
         ...
 
-    async def forwards(self) -> None:
+    async def wait_forwarding_applied(self) -> None:
         """Return once the kernel forwards by all that was said so far."""
         ...
 
@@ -246,7 +246,7 @@ class AgentSession:
         self._logged_ends: set[tuple[str, str]] = set()  # manager and reason, since a session began
         self._disconnected_since = -math.inf  # nobody knows how long: no session yet
 
-    def alone(self) -> Seconds:
+    def disconnected_for(self) -> Seconds:
         """For how long there is no session; 0 while there is one."""
         return Seconds(0 if self._channel else trio.current_time() - self._disconnected_since)
 
@@ -255,11 +255,11 @@ class AgentSession:
         """The address of the leader that holds the session; "" while there is none."""
         return self._channel.peer if self._channel is not None else ""
 
-    def know(self, managers: Sequence[Peer]) -> None:
+    def set_managers(self, managers: Sequence[Peer]) -> None:
         """These are the managers, as far as anybody told this node."""
         self._managers = list(managers) or self._managers
 
-    def told(self, manager: Peer) -> tuple[Peer, ...]:
+    def record_manager_address(self, manager: Peer) -> tuple[Peer, ...]:
         """A manager says where it is. Returns all that said so since the last session began."""
         if self._channel is None and self._announced_addrs.get(manager.id) != manager.addr:
             log.info("manager-found", node=manager.id, address=manager.addr)
@@ -268,11 +268,11 @@ class AgentSession:
             self._backoff_timer.cancel()
         return tuple(Peer(*entry) for entry in self._announced_addrs.items())
 
-    def say_hello_again(self) -> None:
+    def reregister(self) -> None:
         """This node is reached at another address: a session that there is began with the old."""
         self._address_changed.set()
 
-    def describe_again(self) -> None:
+    def refresh_description(self) -> None:
         """What this node says of itself has changed: tell the leader, if there is a session."""
         self._changed.set()
 
@@ -280,7 +280,7 @@ class AgentSession:
         """Report a task's status, now or as soon as there is a session."""
         self._reporter.put(task_id, status)
 
-    async def goodbye(self, reason: GoodbyeReason) -> None:
+    async def send_goodbye(self, reason: GoodbyeReason) -> None:
         """Tell the leader why the session ends, for good; silent when no leader is found.
 
         A leader that has just handed over has no session yet with the next one. After a goodbye no
@@ -300,11 +300,11 @@ class AgentSession:
             with trio.move_on_after(GOODBYE_WAIT):
                 await self._disconnected.wait()
 
-    async def parted(self) -> None:
+    async def wait_disconnected(self) -> None:
         """Wait until there is no session."""
         await self._disconnected.wait()
 
-    async def tell_of_copy(self) -> None:
+    async def report_clone(self) -> None:
         """Let operators know that this machine is a copy of its node. Never fails, never hangs."""
         self._copy = True
         with trio.move_on_after(ANSWER_TIMEOUT), suppress(NodeRemoved):
@@ -399,7 +399,7 @@ class AgentSession:
             hello = Hello(
                 description=description,
                 listen_port=self._node.listen_port,
-                addr=self._node.reached_at(),
+                addr=self._node.advertised_ip(),
                 swarmlet_version=__version__,
                 reads=FORMAT,
                 instance=self._node.instance,
@@ -489,13 +489,13 @@ class AgentSession:
     ) -> None:
         match message:
             case Payloads() | Assignments():
-                self._node.on_work(message)
+                self._node.on_assignments(message)
             case ForwardingUpdate():
                 self._node.on_forwarding(message)
                 if message.last and message.confirm:
                     nursery.start_soon(self._confirm, channel, message.seq)
             case StatusAck():
-                self._reporter.acknowledged(message.seq)
+                self._reporter.acknowledge(message.seq)
             case SessionSettings():
                 self._apply_settings(message)
             case ProbeRequest():
@@ -519,7 +519,7 @@ class AgentSession:
         self._node.on_settings(settings)
 
     async def _confirm(self, channel: Channel[ManagerMessage], seq: int) -> None:
-        await self._node.forwards()
+        await self._node.wait_forwarding_applied()
         await channel.send(ForwardingAck(seq=seq))
 
     async def _beat(self, channel: Channel[ManagerMessage]) -> None:
@@ -531,7 +531,7 @@ class AgentSession:
 
     async def _end_without_engine(self) -> None:
         """A node that can run nothing must fall silent, or tasks would wait on it for ever."""
-        await self._node.engine_lost()
+        await self._node.wait_engine_lost()
         raise EngineUnavailable("the Docker Engine does not answer")
 
     async def _end_on_address_change(self) -> None:
@@ -555,7 +555,7 @@ class AgentSession:
                 last_sent = description
 
     async def _answer_probe(self, channel: Channel[ManagerMessage], request: ProbeRequest) -> None:
-        healthy = await self._node.finds_fit(request.node_id, request.addr)
+        healthy = await self._node.probe_readiness(request.node_id, request.addr)
         await channel.send(ProbeResponse(seq=request.seq, heard=healthy))
 
 

@@ -44,7 +44,7 @@ class TaskSupervisor:
         """Let new containers begin."""
         self._free = True
         for unit in self._units:
-            unit.learn(hold=False)
+            unit.observe(hold=False)
             unit.wake()
 
     async def supervise(self, unit: TaskHandle) -> None:
@@ -86,13 +86,13 @@ class TaskSupervisor:
     async def _advance(self, unit: TaskHandle) -> bool:
         """Make one step. Returns whether anything was done (else: wait for news)."""
         if unit.stale:
-            await self._watch.look(unit)
+            await self._watch.inspect(unit)
             return True
-        on_hold = not self._free or self._actions.awaits(unit)
-        unit.learn(hold=on_hold, slot_busy=self._units.slot_busy(unit))
+        on_hold = not self._free or self._actions.awaits_payloads(unit)
+        unit.observe(hold=on_hold, slot_busy=self._units.slot_busy(unit))
         step = lifecycle.next_step(unit.task, unit.known, self._clock())
         if step.status is not None:
             self._publish(unit, step.status)
         if step.action is not TaskAction.WAIT:
-            await self._actions.act(unit, step.action)
+            await self._actions.execute(unit, step.action)
         return step.status is not None or step.action is not TaskAction.WAIT

@@ -30,14 +30,14 @@ class TaskHandle:
         self.wakeup = trio.Event()
         self.pulling: trio.CancelScope | None = None
         #: The wait for its clients to leave, if it has to stop.
-        self.relieving: trio.CancelScope | None = None
+        self.draining: trio.CancelScope | None = None
         self.pulled = False  # a second "no such image" is final: it is of another platform
 
     def wake(self) -> None:
         """Let its supervisor look again."""
         self.wakeup.set()
 
-    def learn(self, **changes: object) -> None:
+    def observe(self, **changes: object) -> None:
         """Change what is known of it."""
         self.known = msgspec.structs.replace(self.known, **changes)
 
@@ -47,7 +47,7 @@ class TaskHandle:
         return (self.task.service_id, self.task.slot)
 
     @property
-    def leaving(self) -> bool:
+    def is_stopping(self) -> bool:
         """Whether it must stop and may still run."""
         container = self.known.container
         return self.task.desired > TaskState.RUNNING and container is not None and container.running
@@ -66,7 +66,7 @@ class TaskHandles:
         self._by_id: dict[str, TaskHandle] = {}
         self._by_slot: dict[tuple[str, int], set[TaskHandle]] = {}
         #: Units whose containers are ours by label, of tasks that nobody named yet.
-        self.strangers: dict[str, TaskHandle] = {}
+        self.orphans: dict[str, TaskHandle] = {}
 
     def __iter__(self) -> Iterator[TaskHandle]:
         """Those that were named; what comes or goes meanwhile does no harm."""
@@ -91,7 +91,7 @@ class TaskHandles:
         self._by_id[unit.task.task_id] = unit
         self._by_slot.setdefault(unit.slot, set()).add(unit)
 
-    def forget(self, unit: TaskHandle) -> None:
+    def remove(self, unit: TaskHandle) -> None:
         """A task is gone and left nothing behind."""
         del self._by_id[unit.task.task_id]
         others = self._by_slot[unit.slot]
@@ -99,12 +99,12 @@ class TaskHandles:
         if not others:
             del self._by_slot[unit.slot]
 
-    def meet(self, task_id: str, origin: tuple[str, str, str]) -> None:
+    def register_container(self, task_id: str, origin: tuple[str, str, str]) -> None:
         """Note a container of a task; one that nobody named so far is a stranger's.
 
         ``origin`` is the service's identifier, its name, and a slot or a node.
         """
-        if task_id in self._by_id or task_id in self.strangers:
+        if task_id in self._by_id or task_id in self.orphans:
             return
         service_id, service_name, slot = origin
         task = Assignment(
@@ -117,14 +117,14 @@ class TaskHandles:
             desired=TaskState.RUNNING,
             state=TaskState.ASSIGNED,
         )
-        self.strangers[task_id] = TaskHandle(task, ObservedTask())
+        self.orphans[task_id] = TaskHandle(task, ObservedTask())
 
     def slot_busy(self, unit: TaskHandle) -> bool:
         """Whether another task must stop first: of its slot, or with a resource that it was given.
 
         Managers give a resource away while it is in use only when the node was lost to them.
         """
-        return any(other.leaving for other in self._conflicting(unit))
+        return any(other.is_stopping for other in self._conflicting(unit))
 
     def wake_slot(self, unit: TaskHandle) -> None:
         """Let those look again that may have waited for a task to stop."""
@@ -145,7 +145,7 @@ class TaskHandles:
         """Tasks that have no process any more, or not now."""
         return frozenset(task_id for task_id, unit in self._by_id.items() if unit.halted)
 
-    def kept(self) -> list[StoredTask]:
+    def to_stored(self) -> list[StoredTask]:
         """What is to be on disk."""
         return [
             StoredTask(task=unit.task, status=unit.known.status, seen_in=unit.seen_in)

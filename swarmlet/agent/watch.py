@@ -81,13 +81,13 @@ class EngineWatcher:
         """The name of the engine's present life."""
         return self._incarnation.name
 
-    def away(self) -> Seconds:
+    def downtime(self) -> Seconds:
         """For how long the engine is of no use; 0 while it is."""
-        return self._health_monitor.away()
+        return self._health_monitor.downtime()
 
     # --- one container --------------------------------------------------------------------------
 
-    async def look(self, unit: TaskHandle) -> None:
+    async def inspect(self, unit: TaskHandle) -> None:
         """Inspect a unit's container."""
         generation = self._generation
         unit.stale = False
@@ -100,15 +100,15 @@ class EngineWatcher:
             unit.stale = True  # the engine was replaced meanwhile: whose doing is it?
             return
         if container is None or container.task_id == unit.task.task_id:
-            self.see(unit, container)
+            self.observe(unit, container)
 
-    def see(self, unit: TaskHandle, container: Container | None) -> None:
+    def observe(self, unit: TaskHandle, container: Container | None) -> None:
         """Take over what the engine showed of a unit's container; None: there is none."""
-        container = self._prober.seen(container) if container else None
-        unit.learn(container=container)
+        container = self._prober.with_health(container) if container else None
+        unit.observe(container=container)
         self._track_process(unit, container)
         if container is not None and container.running:
-            unit.learn(host_ended=False)
+            unit.observe(host_ended=False)
             if unit.seen_in != self._incarnation.name:
                 unit.seen_in = self._incarnation.name
                 self._changed()
@@ -117,7 +117,7 @@ class EngineWatcher:
 
     # --- its process ----------------------------------------------------------------------------
 
-    def revive(self, unit: TaskHandle) -> bool:
+    def mark_starting(self, unit: TaskHandle) -> bool:
         """Its container is about to get a process; returns whether it had lost one."""
         return self._set_halted(unit, halted=False)
 
@@ -163,7 +163,7 @@ class EngineWatcher:
 
     # --- all containers -------------------------------------------------------------------------
 
-    async def follow(self) -> None:
+    async def follow_events(self) -> None:
         """Read the stream of events, for good; after each break look at everything anew."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
@@ -184,16 +184,16 @@ class EngineWatcher:
             log.info("engine-stream-broken", reason=reason)
             if self._ready.is_set():  # never replace one that supervisors wait for
                 self._ready = trio.Event()
-                self._health_monitor.doubt()
+                self._health_monitor.mark_suspect()
             else:
-                self._health_monitor.failed(started_at)
+                self._health_monitor.record_failure(started_at)
             await retry.wait()
 
     async def _read_event_stream(self, retry: Backoff) -> None:
         async with self._engine.events(labels=[convert.TASK_LABEL], actions=ACTIONS) as events:
             self._stream.deadline = math.inf
             await self._resync()
-            self._health_monitor.seen()
+            self._health_monitor.record_success()
             retry.reset()
             async for event in events:
                 self._on_event(event)
@@ -229,12 +229,12 @@ class EngineWatcher:
         entries = await self._engine.containers(labels=[convert.TASK_LABEL])
         containers = await self._inspect([entry["Id"] for entry in entries])
         for entry in entries:
-            self._units.meet(convert.task_id_of(entry), convert.orphan_slot(entry))
+            self._units.register_container(convert.task_id_of(entry), convert.orphan_slot(entry))
         self._incarnation = incarnation
         self._attribute_deaths(containers)
-        for unit in [*self._units, *self._units.strangers.values()]:
+        for unit in [*self._units, *self._units.orphans.values()]:
             unit.stale = False
-            self.see(unit, containers.get(unit.task.task_id))
+            self.observe(unit, containers.get(unit.task.task_id))
             unit.wake()
         self._generation += 1
         self._on_resync()
@@ -299,4 +299,4 @@ class EngineWatcher:
         for task_id in ended_by_host(deaths, self._incarnation):
             log.warning("task-ended-by-host", task=task_id)
             if unit := self._units.get(task_id):
-                unit.learn(host_ended=True)
+                unit.observe(host_ended=True)

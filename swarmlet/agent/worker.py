@@ -83,7 +83,7 @@ class Worker:
         self._containers_listed = trio.Event()  # the engine showed its containers since the start
         self._nursery: trio.Nursery | None = None
         self._units = TaskHandles()
-        self._persister = TaskPersister(storage, self._units.kept)
+        self._persister = TaskPersister(storage, self._units.to_stored)
         calls = trio.CapacityLimiter(parallel)
         self._watch = EngineWatcher(
             engine,
@@ -91,7 +91,7 @@ class Worker:
             calls=calls,
             clock=clock,
             rng=rng,
-            changed=self._persister.changed,
+            changed=self._persister.mark_dirty,
             halted=self._on_halted,
             resynced=self._on_resync,
         )
@@ -111,12 +111,12 @@ class Worker:
         """
         for record in await self._persister.load():
             self._remember(record)
-        self._files.sweep(unit.task.task_id for unit in self._units if _may_start(unit))
+        self._files.prune(unit.task.task_id for unit in self._units if _may_start(unit))
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 nursery.start_soon(self._persister.run)
-                nursery.start_soon(self._watch.follow)
+                nursery.start_soon(self._watch.follow_events)
                 nursery.start_soon(self._wait_for_managers)
                 for unit in self._units:
                     self._supervise_soon(unit)
@@ -128,9 +128,9 @@ class Worker:
 
     # --- what is known --------------------------------------------------------------------------
 
-    def engine_away(self) -> Seconds:
+    def engine_downtime(self) -> Seconds:
         """For how long the engine is of no use; 0 while it is."""
-        return self._watch.away()
+        return self._watch.downtime()
 
     async def wait_idle(self) -> None:
         """Wait until no task is left, dismissed ones included: their containers are removed.
@@ -171,13 +171,13 @@ class Worker:
     @property
     def busy(self) -> bool:
         """Whether tasks that are gone still have something to remove."""
-        return any(unit.gone for unit in self._units) or bool(self._units.strangers)
+        return any(unit.gone for unit in self._units) or bool(self._units.orphans)
 
     # --- who names the tasks --------------------------------------------------------------------
 
-    def take(self, payloads: Payloads) -> None:
+    def update_payloads(self, payloads: Payloads) -> None:
         """Take over data that tasks need which are assigned next."""
-        self._files.take(payloads)
+        self._files.update(payloads)
 
     def assign(self, assignments: Assignments) -> None:
         """Take over what a manager wants of this node."""
@@ -187,7 +187,7 @@ class Worker:
         if assignments.full:
             assigned_ids = {task.task_id for task in assignments.tasks} | set(assignments.others)
             removed |= self._units.ids() - assigned_ids
-            self._files.keep(assignments.payloads)
+            self._files.retain(assignments.payloads)
             self._assignments_received.set()
             self._adopt_orphans(assigned_ids)
         for task_id in removed:
@@ -195,13 +195,13 @@ class Worker:
                 self._unassign(unit)
         if self._assignments_received.is_set():
             self._supervisor.release()
-        self._persister.changed()
+        self._persister.mark_dirty()
 
     def _remember(self, record: StoredTask) -> None:
         """Take over what was on disk; a manager may have spoken before."""
         unit = self._units.get(record.task.task_id)
         if unit is not None:
-            unit.learn(status=record.status)
+            unit.observe(status=record.status)
             unit.seen_in = record.seen_in
             return
         unit = TaskHandle(record.task, ObservedTask(status=record.status), seen_in=record.seen_in)
@@ -212,7 +212,7 @@ class Worker:
     def _apply_assignment(self, task: Assignment) -> None:
         unit = self._units.get(task.task_id)
         if unit is None:
-            unit = self._units.strangers.pop(task.task_id, None) or TaskHandle(task, ObservedTask())
+            unit = self._units.orphans.pop(task.task_id, None) or TaskHandle(task, ObservedTask())
             unit.task = task  # a stranger's slot was read from its labels: now it is known
             self._units.add(unit)
         unit.task = task
@@ -227,8 +227,8 @@ class Worker:
     def _unassign(self, unit: TaskHandle) -> None:
         self._apply_assignment(msgspec.structs.replace(unit.task, desired=TaskState.REMOVE))
         unit.gone = True
-        if unit.relieving is not None:
-            unit.relieving.cancel()  # its record is gone: nobody knows others to go to any more
+        if unit.draining is not None:
+            unit.draining.cancel()  # its record is gone: nobody knows others to go to any more
 
     def _on_resync(self) -> None:
         self._containers_listed.set()
@@ -238,10 +238,10 @@ class Worker:
 
     def _adopt_orphans(self, assigned_ids: Collection[str] = ()) -> None:
         """Containers of tasks that a full assignment does not name: stop and remove them."""
-        for task_id, unit in list(self._units.strangers.items()):
+        for task_id, unit in list(self._units.orphans.items()):
             if task_id in assigned_ids:
                 continue
-            del self._units.strangers[task_id]
+            del self._units.orphans[task_id]
             self._units.add(unit)
             self._unassign(unit)
 
@@ -266,9 +266,9 @@ class Worker:
         try:
             await self._supervisor.supervise(unit)
             self._units.wake_slot(unit)
-            self._units.forget(unit)
+            self._units.remove(unit)
             self._endpoints.set_halted(self._units.halted())
-            self._persister.changed()
+            self._persister.mark_dirty()
         finally:
             unit.supervised = False
 
@@ -282,8 +282,8 @@ class Worker:
             self._publish(unit, msgspec.structs.replace(status, halted=True, message=HALTED))
 
     def _publish(self, unit: TaskHandle, status: TaskStatus) -> None:
-        unit.learn(status=status)
-        self._persister.changed()
+        unit.observe(status=status)
+        self._persister.mark_dirty()
         if status.state.ended:
             self._files.release(unit.task.task_id)
             self._units.wake_slot(unit)

@@ -52,7 +52,7 @@ def with_changed_networks(
     )
     service_changed, changed = (
         service_networks != _resolve_targets(view, stored.networks),
-        within != _resolve_targets(view, stored.joined),
+        within != _resolve_targets(view, stored.effective_networks),
     )
     if service_networks == within or (service_changed and not changed):
         return replace(spec, task_template=replace(spec.task_template, networks=()))
@@ -73,9 +73,11 @@ async def with_network_ids(call: ApiCall, spec: ServiceSpec) -> ServiceSpec:
 
     The nodes' own keep their names. Raises NotFound, NotAllowed, InvalidInput.
     """
-    if not spec.joined:
+    if not spec.effective_networks:
         return spec
-    resolved = tuple([replace(a, target=await _id_of(call, a.target)) for a in spec.joined])
+    resolved = tuple(
+        [replace(a, target=await _id_of(call, a.target)) for a in spec.effective_networks]
+    )
     template = spec.task_template
     if template.networks:
         spec = replace(spec, task_template=replace(template, networks=resolved))
@@ -93,7 +95,7 @@ async def _id_of(call: ApiCall, reference: str) -> str:
     if network is not None:
         return network.id
     try:
-        engine_network = await EngineNetworks(call).named(reference)
+        engine_network = await EngineNetworks(call).find(reference)
     except EngineUnavailable:
         engine_network = None
     if engine_network is not None and engine_network["Name"] in NODE_LOCAL:

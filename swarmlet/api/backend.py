@@ -124,15 +124,15 @@ class NetworkPlan(msgspec.Struct, frozen=True, kw_only=True):
 class ClusterUsage(Protocol):
     """What nodes, services and tasks use, while somebody watches."""
 
-    async def ready(self) -> None:
+    async def wait_ready(self) -> None:
         """Wait until all nodes that answer have said something; a second at most."""
         ...
 
-    def past(self) -> Sequence[UsageSample]:
+    def history(self) -> Sequence[UsageSample]:
         """What nodes and services used in the last minutes, by time."""
         ...
 
-    def now(self, timestamp: Instant) -> UsageSample:
+    def current(self, timestamp: Instant) -> UsageSample:
         """What is used, by all nodes that answer."""
         ...
 
@@ -140,7 +140,7 @@ class ClusterUsage(Protocol):
 class Backend(Protocol):
     """The daemon, as its API sees it. Every method may raise SwarmletError."""
 
-    def local(self) -> LocalState:
+    def local_state(self) -> LocalState:
         """This node's part in a cluster."""
         ...
 
@@ -160,7 +160,7 @@ class Backend(Protocol):
         """What encodes the present replicated state, in any thread. Raises NotASwarmManager."""
         ...
 
-    def stale(self) -> str:
+    def stale_reason(self) -> str:
         """Why the replica may be behind, in a user's words: no quorum is heard, or it lags."""
         ...
 
@@ -182,23 +182,23 @@ class Backend(Protocol):
         """Inside, nodes are asked what they and their tasks use. Raises Unavailable."""
         ...
 
-    def raft(self) -> RaftStatus:
+    def raft_status(self) -> RaftStatus:
         """Consensus as this manager sees it. Raises NotASwarmManager."""
         ...
 
-    def chronicle(self) -> EventLog | None:
+    def event_log(self) -> EventLog | None:
         """The latest events of the cluster; None on a node that is no manager."""
         ...
 
-    async def measurements(self) -> Sequence[MetricSample]:
+    async def metric_samples(self) -> Sequence[MetricSample]:
         """What this node counts, for those who collect metrics; on every node."""
         ...
 
-    async def condition(self) -> HostFacts:
+    async def host_facts(self) -> HostFacts:
         """How this machine is, and its part in its cluster; on every node, in one or not."""
         ...
 
-    def doings(self) -> OwnEventFilter:
+    def own_events(self) -> OwnEventFilter:
         """What swarmlet does at this node's engine for itself."""
         ...
 
@@ -256,7 +256,7 @@ class Backend(Protocol):
         """
         ...
 
-    async def let_lead(self, node_id: str) -> None:
+    async def transfer_leadership(self, node_id: str) -> None:
         """Have a manager lead the others. Raises FailedPrecondition when it cannot take over."""
         ...
 
@@ -264,14 +264,14 @@ class Backend(Protocol):
         """Forget a node; refuses one that is up, or a manager, as the Engine API does."""
         ...
 
-    async def overlay(self, reference: str) -> NetworkRecord | None:
+    async def find_overlay(self, reference: str) -> NetworkRecord | None:
         """The network of the cluster that has this name or identifier, by what managers know.
 
         Raises Unavailable when none answers.
         """
         ...
 
-    def publishing(self) -> Sequence[ServiceRecord]:
+    def publishing_services(self) -> Sequence[ServiceRecord]:
         """The services whose published ports lead from this host's addresses to their tasks."""
         ...
 
@@ -285,7 +285,7 @@ class Backend(Protocol):
         """
         ...
 
-    def identify(self, labels: Mapping[str, str], container_id: str) -> str:
+    def resolve_container_id(self, labels: Mapping[str, str], container_id: str) -> str:
         """The identifier in the cluster of a container of this node's engine."""
         ...
 

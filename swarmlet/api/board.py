@@ -64,7 +64,7 @@ class _BoardStream:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._call.exchange.watch_client)
             with self._backend.changes() as changed, self._backend.usage() as usage:
-                await usage.ready()
+                await usage.wait_ready()
                 await self._stream_changes(changed, usage)
 
     async def _stream_changes(self, changed: ChangeWaiter, usage: ClusterUsage) -> None:
@@ -87,9 +87,9 @@ class _BoardStream:
 
     def _line(self, change: ChangeSet, usage: ClusterUsage | None, *, full: bool) -> Fragments:
         """What is news, as an encoded :class:`Board`."""
-        view, raft = self._backend.view(), self._backend.raft()
+        view, raft = self._backend.view(), self._backend.raft_status()
         change = full_change_set(view) if full else change
-        delta = self._tables.news(view, change, self._backend.manager_health())
+        delta = self._tables.apply_change(view, change, self._backend.manager_health())
         previous_raft, self._raft = self._raft, raft
         head = Board(
             at=self._backend.now(),
@@ -109,8 +109,8 @@ class _BoardStream:
 
     def _samples(self, usage: ClusterUsage, *, with_past: bool) -> Iterator[UsageSample]:
         if with_past:
-            yield from usage.past()
-        yield usage.now(self._backend.now())
+            yield from usage.history()
+        yield usage.current(self._backend.now())
 
     def _events(self, view: StoreView, problem_tasks: list[Task]) -> Iterator[BoardEvent | None]:
         events = self._new_events(view)
@@ -123,7 +123,7 @@ class _BoardStream:
 
     def _new_events(self, view: StoreView) -> list[BoardEvent]:
         """What the chronicle has that is new. Who lost its place has missed what is old by now."""
-        event_log = self._backend.chronicle()
+        event_log = self._backend.event_log()
         page = event_log.page(self._place) if event_log else EventPage(0, ())
         self._place = page.end
         return [happenings.describe_event(event, view) for event in page.events]

@@ -45,7 +45,7 @@ class BoardTables:
         #: The template of each service by which its tasks were judged, by version.
         self._evaluated: dict[str, int] = {}
 
-    def news(
+    def apply_change(
         self, view: StoreView, change: ChangeSet, health: Mapping[str, ManagerHealth]
     ) -> BoardDelta:
         """Take over a change. ``health`` is that of all managers: no change tells of it."""

@@ -49,7 +49,7 @@ async def identify_author(call: ApiCall) -> Author:
     return Author(
         **await _identify_caller(call.exchange.connection),
         program=program,
-        node_id=call.backend.local().node_id,
+        node_id=call.backend.local_state().node_id,
     )
 
 

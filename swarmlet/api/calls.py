@@ -48,7 +48,7 @@ class ApiResponse(msgspec.Struct, frozen=True):
     headers: RawHeaders = []
     stream: Callable[[], Awaitable[None]] | None = None
 
-    def encoded(self) -> bytes:
+    def encode_body(self) -> bytes:
         """The body's bytes. Go's encoder ends with a newline, and so do we."""
         if self.body is None:
             return b""
@@ -78,10 +78,10 @@ class ApiCall(msgspec.Struct, frozen=True, kw_only=True):
         """A path of the engine's, in the client's version or the nearest that it speaks."""
         return f"/v{format_version(clamp(self.version, await self.engine.versions()))}{path}"
 
-    async def ask_engine(self, method: str, path: str, body: Json = None) -> EngineResponse:
+    async def request_engine(self, method: str, path: str, body: Json = None) -> EngineResponse:
         """Ask the engine in the client's version. Raises EngineError, EngineUnavailable."""
         data = b"" if body is None else msgspec.json.encode(body)
-        return await self.engine.ask(
+        return await self.engine.request(
             method, path, seconds=_CHANGE_SECONDS, body=data, version=self.version
         )
 

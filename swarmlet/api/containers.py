@@ -104,9 +104,9 @@ def _engine_filters(criteria: filters.Filters, copies: Mapping[str, str]) -> str
 
 async def _copies(call: ApiCall) -> list[Json]:
     """The engine's copies of the cluster's networks; none while the node is in no cluster."""
-    if call.backend.local().state == "inactive":
+    if call.backend.local_state().state == "inactive":
         return []
-    return await EngineNetworks(call).copies()
+    return await EngineNetworks(call).list_overlays()
 
 
 async def create_container(call: ApiCall) -> ApiResponse | None:
@@ -139,7 +139,7 @@ async def create_container(call: ApiCall) -> ApiResponse | None:
     requested = {r.id: attached.requested_endpoint(body, name) for name, r in overlays.items()}
     container = AttachedContainer(
         id=call.backend.new_id(),
-        node_id=call.backend.local().node_id,
+        node_id=call.backend.local_state().node_id,
         name=call.query.get("name", "").removeprefix("/"),
         hostname=attached.requested_hostname(body),
         attachments=tuple(Attachment(i, p.address, p.aliases) for i, p in requested.items()),
@@ -161,15 +161,17 @@ async def _create(
 
     Raises EngineError when there is none then.
     """
-    answer = await call.ask_engine("POST", f"/containers/create?{urlencode(call.query)}", body)
+    answer = await call.request_engine("POST", f"/containers/create?{urlencode(call.query)}", body)
     created = msgspec.json.decode(answer.body)
     container_id = quote(str(created["Id"]), safe="")
     try:
         for name, config in extra_endpoints.items():
             connected = {"Container": container_id, "EndpointConfig": config}
-            await call.ask_engine("POST", f"/networks/{quote(name, safe='')}/connect", connected)
+            await call.request_engine(
+                "POST", f"/networks/{quote(name, safe='')}/connect", connected
+            )
     except SwarmletError:
-        await call.ask_engine("DELETE", f"/containers/{container_id}?force=1&v=1")
+        await call.request_engine("DELETE", f"/containers/{container_id}?force=1&v=1")
         raise
     created["Warnings"] = [*(created.get("Warnings") or ()), *warnings]
     return ApiResponse(created, answer.status)
@@ -186,7 +188,7 @@ async def start_container(call: ApiCall) -> ApiResponse | None:
     The engine does not see that: a service's ports are rules of the kernel, and no sockets. Refused
     at the start, as the Docker Engine does, since a container that rests keeps nobody from a port.
     """
-    services = [service for service in call.backend.publishing() if service.ports]
+    services = [service for service in call.backend.publishing_services() if service.ports]
     if not services:
         return None
     try:
@@ -199,7 +201,7 @@ async def start_container(call: ApiCall) -> ApiResponse | None:
     port, service = conflict
     if details["HostConfig"].get("AutoRemove"):
         # A client that ran it waits for its removal, also when it did not start.
-        await call.ask_engine("DELETE", f"/containers/{quote(details['Id'])}?v=1")
+        await call.request_engine("DELETE", f"/containers/{quote(details['Id'])}?v=1")
     name = str(details["Name"]).removeprefix("/")
     raise PortTaken(
         f"{wording.PORT_TAKEN.format(container=name, at=port)}: service {service.name} publishes "
@@ -229,8 +231,8 @@ async def connect_container(call: ApiCall) -> ApiResponse | None:
     attachment = attached.parse_endpoint_config(record.name, config)
     hostname = str(details["Config"].get("Hostname") or "")
     container = AttachedContainer(
-        id=call.backend.identify(labels, details["Id"]),
-        node_id=call.backend.local().node_id,
+        id=call.backend.resolve_container_id(labels, details["Id"]),
+        node_id=call.backend.local_state().node_id,
         name=name,
         container_id=details["Id"],
         hostname="" if details["Id"].startswith(hostname) else hostname,
@@ -241,7 +243,7 @@ async def connect_container(call: ApiCall) -> ApiResponse | None:
             "Container": details["Id"],
             "EndpointConfig": attached.with_address(config, endpoint.address),
         }
-        await call.ask_engine("POST", f"/networks/{endpoint.network}/connect", changed)
+        await call.request_engine("POST", f"/networks/{endpoint.network}/connect", changed)
     return ApiResponse()
 
 
@@ -269,8 +271,8 @@ async def disconnect_container(call: ApiCall) -> ApiResponse | None:
         )
     network = quote(record.name, safe="")
     changed = attached.replace_fields(body, Container=details["Id"])
-    await call.ask_engine("POST", f"/networks/{network}/disconnect", changed)
-    await call.backend.detach(call.backend.identify(labels, details["Id"]), record.id)
+    await call.request_engine("POST", f"/networks/{network}/disconnect", changed)
+    await call.backend.detach(call.backend.resolve_container_id(labels, details["Id"]), record.id)
     return ApiResponse()
 
 
@@ -299,15 +301,15 @@ async def _overlay(call: ApiCall, reference: str) -> NetworkRecord | None:
     network = await networks.resolve_network(call, reference)
     if isinstance(network, Network):
         return forwarding.network_record(network)
-    if call.backend.local().state == "inactive" or await _is_of_engine(call, reference):
+    if call.backend.local_state().state == "inactive" or await _is_of_engine(call, reference):
         return None
     # On a worker, which may not have heard of it yet. A copy may be of one that is gone.
-    return await call.backend.overlay(reference)
+    return await call.backend.find_overlay(reference)
 
 
 async def _is_of_engine(call: ApiCall, reference: str) -> bool:
     try:
-        engine_network = await EngineNetworks(call).named(reference)
+        engine_network = await EngineNetworks(call).find(reference)
     except EngineUnavailable:
         return True  # it will say so itself
     return engine_network is not None and not network_shapes.is_local_overlay(engine_network)
@@ -318,7 +320,7 @@ async def _inspect(call: ApiCall, body: Mapping[str, Json]) -> Json:
     reference = str(attached.get_field(body, "Container") or "")
     if not reference:
         raise InvalidInput("Container: the name of a container is needed")
-    answer = await call.ask_engine("GET", f"/containers/{quote(reference)}/json")
+    answer = await call.request_engine("GET", f"/containers/{quote(reference)}/json")
     return msgspec.json.decode(answer.body)
 
 

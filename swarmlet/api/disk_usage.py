@@ -33,7 +33,7 @@ async def get_disk_usage(call: ApiCall) -> ApiResponse | None:
     if call.version < _SUMS or (await call.engine.versions()).newest >= _SUMS:
         return None
     query = call.exchange.request.target.partition(b"?")[2].decode("latin-1")
-    answer = await call.ask_engine("GET", f"/system/df?{query}")
+    answer = await call.request_engine("GET", f"/system/df?{query}")
     disk = msgspec.json.decode(answer.body, type=Json)
     kinds = parse_qs(query).get("type", list(_KINDS))
     if unknown := [kind for kind in kinds if kind not in _KINDS]:

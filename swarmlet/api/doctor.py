@@ -35,7 +35,7 @@ async def repair_network(call: ApiCall) -> ApiResponse:
 
 
 async def _run_check(call: ApiCall, *, fix: bool) -> ApiResponse:
-    reference, own_id = call.query.get("node", ""), call.backend.local().node_id
+    reference, own_id = call.query.get("node", ""), call.backend.local_state().node_id
     node_id = own_id if reference in {"", own_id} else find_node(call.backend.view(), reference).id
     check = await call.backend.check_network("" if node_id == own_id else node_id, fix=fix)
     return ApiResponse(_shape(node_id, check))

@@ -32,7 +32,7 @@ class ProxyTarget(NamedTuple):
     path: str
 
     @property
-    def makes_command(self) -> bool:
+    def creates_exec(self) -> bool:
         """Whether a POST makes a command (``docker exec``), which has an identifier of its own."""
         return self.path.startswith("/containers/") and self.path.endswith("/exec")
 
@@ -44,7 +44,7 @@ class ContainerRouter:
         self._backend = backend
         self._commands: OrderedDict[str, str] = OrderedDict()
 
-    def place(self, segments: tuple[str, ...]) -> ProxyTarget | None:
+    def resolve(self, segments: tuple[str, ...]) -> ProxyTarget | None:
         """Where a path leads, if it is about a task's container; else None."""
         if len(segments) != 3:
             return None
@@ -54,14 +54,14 @@ class ContainerRouter:
         if kind == "exec":
             exec_target = self._commands.get(ref)
             return ProxyTarget(exec_target, f"/exec/{ref}/{action}") if exec_target else None
-        task = self.task(ref)
+        task = self.find_task(ref)
         if task is None or not ENGINE_ID.fullmatch(task.container_id):
             return None  # it is a path's part
-        is_local = task.node_id == self._backend.local().node_id
+        is_local = task.node_id == self._backend.local_state().node_id
         path = f"/containers/{task.container_id}/{action}"
         return ProxyTarget("" if is_local else task.node_id, path)
 
-    def of_node(self, method: str, segments: tuple[str, ...]) -> ProxyTarget | None:
+    def resolve_node_path(self, method: str, segments: tuple[str, ...]) -> ProxyTarget | None:
         """Where ``/swarmlet/nodes/{ref}/…`` leads: what a node's own API is asked; else None.
 
         Raises NotFound, NotASwarmManager.
@@ -72,9 +72,9 @@ class ContainerRouter:
         if (method, path) not in OF_NODES:
             return None
         node = find_node(self._backend.view(), segments[2])
-        return ProxyTarget("" if node.id == self._backend.local().node_id else node.id, path)
+        return ProxyTarget("" if node.id == self._backend.local_state().node_id else node.id, path)
 
-    def task(self, ref: str) -> Task | None:
+    def find_task(self, ref: str) -> Task | None:
         """The task that a container's reference means, on a manager.
 
         See :func:`find_container_task`.
@@ -84,7 +84,7 @@ class ContainerRouter:
         except (NotASwarmManager, Unavailable):
             return None
 
-    def remember(self, body: bytes, node_id: str) -> None:
+    def record_exec(self, body: bytes, node_id: str) -> None:
         """A node's engine answered the wish for a command with its identifier."""
         try:
             ident = msgspec.json.decode(body, type=_Created).Id
@@ -111,4 +111,4 @@ def find_container_task(view: StoreView, ref: str) -> Task | None:
     task_by_name = view.task(ref.rpartition(".")[2])  # a task's name ends with its identifier
     if task_by_name is not None and ref in {task_by_name.id, task_by_name.name}:
         return task_by_name
-    return view.task_in(ref) if len(ref) >= SHORT_ID else None
+    return view.task_by_container(ref) if len(ref) >= SHORT_ID else None

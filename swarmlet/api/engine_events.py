@@ -31,12 +31,12 @@ class EngineEvents:
     def __init__(self, call: ApiCall) -> None:
         self._call = call
         self._filters = call.query.get("filters", "")
-        self._own_events = call.backend.doings()
+        self._own_events = call.backend.own_events()
 
-    async def past(self, since: Instant, until: Instant) -> list[EncodedEvent]:
+    async def history(self, since: Instant, until: Instant) -> list[EncodedEvent]:
         """What the engine remembers of a time that is over."""
         target = await self._target(since=since, until=until)
-        answer = await self._call.engine.ask("GET", target, seconds=_PAST_SECONDS)
+        answer = await self._call.engine.request("GET", target, seconds=_PAST_SECONDS)
         return list(self._filter_events(answer.body.splitlines()))
 
     @asynccontextmanager
@@ -59,7 +59,7 @@ class EngineEvents:
 
     def _filter_events(self, lines: Iterable[bytes]) -> Iterable[EncodedEvent]:
         for line in filter(None, lines):
-            visible = self._own_events.shown(line)
+            visible = self._own_events.filter_event(line)
             if visible is not None:
                 yield EncodedEvent(msgspec.json.decode(line, type=_EventTime).at, visible)
 

@@ -20,15 +20,15 @@ class EngineNetworks:
     def __init__(self, call: ApiCall) -> None:
         self._call = call
 
-    async def listing(self, filter_json: str) -> list[Json]:
+    async def list_networks(self, filter_json: str) -> list[Json]:
         """The networks that match a client's ``filters``, copies included."""
         return msgspec.json.decode(await self._get("", filter_json), type=list[Json])
 
-    async def copies(self) -> list[Json]:
+    async def list_overlays(self) -> list[Json]:
         """The overlays that this engine knows."""
-        return await self.listing(msgspec.json.encode(_COPIES).decode())
+        return await self.list_networks(msgspec.json.encode(_COPIES).decode())
 
-    async def named(self, reference: str) -> Json | None:
+    async def find(self, reference: str) -> Json | None:
         """The network that the engine finds by identifier, name or the start of an identifier."""
         try:
             raw = await self._get("/" + quote(reference, safe=""))
@@ -38,9 +38,9 @@ class EngineNetworks:
             raise
         return msgspec.json.decode(raw, type=Json)
 
-    async def copy(self, reference: str) -> Json | None:
+    async def find_overlay(self, reference: str) -> Json | None:
         """The overlay that a worker's user means: by its identifier in the cluster, or its name."""
-        copies = await self.copies()
+        copies = await self.list_overlays()
         exact = [
             c for c in copies if reference in {shapes.cluster_network_id(c), c["Name"], c["Id"]}
         ]

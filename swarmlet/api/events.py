@@ -48,7 +48,7 @@ class EventQuery(msgspec.Struct, frozen=True, kw_only=True):
     until: Instant
     filters: filters.Filters
 
-    def told(self, events: Sequence[ClusterEvent]) -> list[EncodedEvent]:
+    def select(self, events: Sequence[ClusterEvent]) -> list[EncodedEvent]:
         """Those events of the cluster that are to be told."""
         return [
             EncodedEvent(event.at, msgspec.json.encode(shapes.event_to_json(event)))
@@ -97,10 +97,10 @@ async def stream_events(call: ApiCall) -> ApiResponse:
     """``GET /events``."""
     now = call.backend.now()
     options = parse_event_query(call, now)
-    event_log = call.backend.chronicle()
+    event_log = call.backend.event_log()
     streamer = _EventStream(call, options, event_log, now)
     try:
-        past = await streamer.engine.past(options.since, min(options.until or now, now))
+        past = await streamer.engine.history(options.since, min(options.until or now, now))
     except EngineUnavailable:
         if event_log is None:
             raise
@@ -132,7 +132,7 @@ class _EventStream:
         """Tell what was, and then what happens until the client leaves or its time is up."""
         options, backlog = self._options, self._backlog
         if backlog is not None:
-            past = past + options.told([e for e in backlog.events if e.at >= options.since])
+            past = past + options.select([e for e in backlog.events if e.at >= options.since])
         for event in sorted(past, key=attrgetter("at")):
             await self._send(event)
         if options.until and options.until <= self._now:
@@ -176,11 +176,11 @@ class _EventStream:
             await trio.sleep(RETRY)
 
     async def _follow_cluster(self, event_log: EventLog, cursor: int) -> None:
-        while self._call.backend.chronicle() is event_log:
+        while self._call.backend.event_log() is event_log:
             page = event_log.page(cursor)
             if page.first != cursor:
                 raise ResponseTruncated("the client reads events more slowly than they happen")
-            for event in self._options.told(page.events):
+            for event in self._options.select(page.events):
                 await self._send(event)
             cursor = page.end
             if not page.events:

@@ -73,7 +73,7 @@ class HttpConnection:
     def __init__(self, stream: trio.abc.HalfCloseableStream, *, header_bytes: int) -> None:
         self.stream = stream
         self.http = h11.Connection(h11.SERVER, max_incomplete_event_size=header_bytes)
-        self.taken_over = False
+        self.hijacked = False
 
     async def receive(self) -> bool:
         """Take what the client sends next; False at its end."""
@@ -138,7 +138,7 @@ class HttpRequest:
         """Whether one is announced, be it of no bytes."""
         return any(name in _FRAMING for name, _ in self.headers)
 
-    def demand_one_length(self) -> None:
+    def require_unambiguous_length(self) -> None:
         """Raise h11.RemoteProtocolError for a body whose length is told in two ways.
 
         An engine behind us may believe the other one, and take a part of it for the next request.
@@ -176,7 +176,7 @@ class Exchange:
     """A request with its body, and the ways to answer it.
 
     Either one :meth:`respond`; or :meth:`start`, any number of :meth:`send`, :meth:`end`; or
-    :meth:`take_over`, after which the connection belongs to the handler.
+    :meth:`hijack`, after which the connection belongs to the handler.
     """
 
     def __init__(
@@ -251,7 +251,7 @@ class Exchange:
             return
         raise ClientGone
 
-    async def inform(self, status: int, headers: RawHeaders) -> None:
+    async def send_informational(self, status: int, headers: RawHeaders) -> None:
         """Send an interim answer (1xx)."""
         await self._wire.send(h11.InformationalResponse(status_code=status, headers=headers))
 
@@ -278,13 +278,13 @@ class Exchange:
         """End a streamed answer."""
         await self._wire.send(h11.EndOfMessage(headers=list(trailers)))
 
-    async def take_over(self, status: int, headers: RawHeaders) -> PushbackStream:
+    async def hijack(self, status: int, headers: RawHeaders) -> PushbackStream:
         """Answer with 101 (only if the client asked to upgrade) or a raw stream after another head.
 
         The request's body must have been read. Returns the connection, from its next byte on.
         """
         self.started = True
-        self._wire.taken_over = True
+        self._wire.hijacked = True
         first = self._wire.buffered
         if status == 101:
             head = self._wire.http.send(
@@ -297,7 +297,7 @@ class Exchange:
             await self._wire.stream.send_all(head or b"")
         return PushbackStream(self._wire.stream, first)
 
-    async def wait_gone(self) -> None:
+    async def wait_disconnected(self) -> None:
         """Return when the client has closed its end. The request's body must have been read.
 
         What it sends meanwhile is its next request and waits, as the client will past a bound.
@@ -310,7 +310,7 @@ class Exchange:
         """Raise ClientGone when the client leaves: beside a streamed answer that may be silent."""
         while await self.receive_body():
             pass
-        await self.wait_gone()
+        await self.wait_disconnected()
         raise ClientGone
 
     def _head(self, status: int, headers: RawHeaders) -> h11.Response:

@@ -63,7 +63,7 @@ class FileObjectRoutes(Generic[_F]):
         self._put: Callable[[_F, int], AnyCommand] = put
         self._delete = delete
 
-    async def listing(self, call: ApiCall) -> ApiResponse:
+    async def list_all(self, call: ApiCall) -> ApiResponse:
         """List them."""
         criteria = filters.parse_filters(call.query.get("filters", ""), filters.OBJECT_FILTERS)
         objects = self._table(await fresh_view(call)).all()

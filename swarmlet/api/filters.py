@@ -33,7 +33,7 @@ OBJECT_FILTERS: Final = frozenset({"id", "label", "name", "names"})
 _MODES: Final = frozenset({"replicated", "global", "replicated-job", "global-job"})
 
 #: Words of ``desired-state``, as the engine accepts them.
-_DESIRED: Final = {state.word: state for state in TaskState}
+_DESIRED: Final = {state.api_name: state for state in TaskState}
 
 
 def parse_filters(text: str, allowed: frozenset[str] | None = None) -> Filters:
@@ -147,7 +147,7 @@ def filter_tasks(view: StoreView, criteria: Filters) -> Iterator[Task | None]:
             _matches_prefix(criteria, "id", task.id)
             and _matches_prefix(criteria, "name", task.name, task.service_name)
             and (not node_ids or task.node_id in node_ids)
-            and (not desired or lost_nodes.displayed_task(view, task).goal in desired)
+            and (not desired or lost_nodes.displayed_task(view, task).api_desired_state in desired)
             and _fits_service(view, criteria, task, template)
         )
 
@@ -186,7 +186,7 @@ def _fits_service(
     ):
         return False
     template = templates(task.service_id)
-    is_current = "true" if template and template.fits(task) else "false"
+    is_current = "true" if template and template.is_up_to_date(task) else "false"
     return not current or is_current in {_normalize_bool(value) for value in current}
 
 

@@ -24,7 +24,7 @@ UNCONFIRMED: Final = (NoQuorum, LeaderTimeout, ReplicaBehind)
 def stale_reason(backend: Backend) -> str:
     """Why the replica may be behind; "" when it is not, or when this is no manager at all."""
     try:
-        return backend.stale()
+        return backend.stale_reason()
     except Unavailable:
         return ""
 
@@ -49,7 +49,7 @@ async def fresh_view(call: ApiCall) -> StoreView:
     backend.view()  # raises when this is no manager
     if call.exchange.request.method not in {"GET", "HEAD"}:
         await backend.barrier()
-    elif not backend.stale():
+    elif not backend.stale_reason():
         call.doubts.extend(await _stale_reasons(backend))
     return backend.view()
 
@@ -73,5 +73,5 @@ def require_unedited(view: StoreView, stored: Node | Cluster, version: int) -> N
     What managers noted there meanwhile is no reason: the change is made on the present version.
     Raises OutOfSequence.
     """
-    if not view.edited(stored.id) <= version <= stored.version:
+    if not view.last_edit_index(stored.id) <= version <= stored.version:
         raise OutOfSequence("the swarm" if isinstance(stored, Cluster) else f"node {stored.id}")

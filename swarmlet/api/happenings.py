@@ -67,6 +67,6 @@ def describe_task(task: Task, view: StoreView) -> BoardEvent:
         at=task.ended_at or task.status.at,
         kind="task",
         name=f"{task.service_name}.{slot}",
-        text=f"{task.status.state.word}: {task.status.err.removeprefix('task: ')}",
+        text=f"{task.status.state.api_name}: {task.status.err.removeprefix('task: ')}",
         bad=True,
     )

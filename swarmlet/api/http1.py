@@ -44,7 +44,7 @@ class HttpLimits(msgspec.Struct, frozen=True, kw_only=True):
     #: All headers of a request. ``docker build`` sends all stored credentials in one, some 2 KiB
     #: each; Go's servers allow 1 MiB, nginx 32 KiB.
     header_bytes: int = 256 * 1024
-    #: Connections at once; see :meth:`within`.
+    #: Connections at once; see :meth:`for_descriptor_limit`.
     connections: int = 256
     #: From a request's first byte to the end of its headers: local clients need a millisecond, a
     #: client on a machine that swaps may need seconds.
@@ -65,7 +65,7 @@ class HttpLimits(msgspec.Struct, frozen=True, kw_only=True):
     drain_seconds: float = 5.0
 
     @classmethod
-    def within(cls, descriptors: int) -> "HttpLimits":
+    def for_descriptor_limit(cls, descriptors: int) -> "HttpLimits":
         """For a process with so many descriptors.
 
         A proxied connection takes two, and half of all are for Raft, agents and the engine. More
@@ -264,7 +264,7 @@ class HttpServer:
             draining=self._draining,
         )
         try:
-            request.demand_one_length()
+            request.require_unambiguous_length()
             await self._handler(exchange)
         except ClientGone:
             raise
@@ -278,7 +278,7 @@ class HttpServer:
         except Exception as exc:  # noqa: BLE001 - isolation of handlers
             await self._handle_crash(exchange, number, exc)
             return False
-        if wire.taken_over or self._draining.is_set():
+        if wire.hijacked or self._draining.is_set():
             return False
         return await self._reusable(wire)
 

@@ -53,7 +53,7 @@ class MultiplexedLogDecoder:
         del self._buffer[:start]
         return lines
 
-    def rest(self) -> list[LogLine]:
+    def flush(self) -> list[LogLine]:
         """What is left at the end of the stream: half a frame is nothing."""
         return []
 
@@ -68,9 +68,9 @@ class TtyLogDecoder:
         """Take bytes; return the lines that are complete. Raises EngineUnavailable."""
         return [LogLine(STDOUT, line + b"\n") for line in self._lines.feed(data)]
 
-    def rest(self) -> list[LogLine]:
+    def flush(self) -> list[LogLine]:
         """What is left at the end of the stream."""
-        remainder = self._lines.rest()
+        remainder = self._lines.flush()
         return [LogLine(STDOUT, remainder)] if remainder else []
 
 

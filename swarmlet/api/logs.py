@@ -269,7 +269,7 @@ async def _lines(pieces: AsyncIterator[bytes], *, tty: bool) -> AsyncGenerator[L
     async for piece in pieces:
         for line in splitter.feed(piece):
             yield line
-    for line in splitter.rest():
+    for line in splitter.flush():
         yield line
 
 

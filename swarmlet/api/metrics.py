@@ -27,20 +27,20 @@ class MetricsExporter:
         self._backend = backend
         self._server_stats = server_stats
         self._metrics = MetricsRegistry()
-        self.answered = self._metrics.answered
+        self.observe_request = self._metrics.observe_request
         self._render_lock = trio.Lock()
         self._cache = (-math.inf, b"")
 
-    async def text(self) -> bytes:
+    async def render(self) -> bytes:
         """Everything, as Prometheus reads it; made once a second at most, whoever asks."""
         async with self._render_lock:
             rendered_at, text = self._cache
             if trio.current_time() - rendered_at >= MADE_EVERY:
                 readings = [
-                    *await self._backend.measurements(),
+                    *await self._backend.metric_samples(),
                     *_server_metrics(self._server_stats()),
                 ]
-                text = b"".join(await Pacer().collect(self._metrics.text(readings)))
+                text = b"".join(await Pacer().collect(self._metrics.render(readings)))
                 self._cache = (trio.current_time(), text)
             return text
 
@@ -52,10 +52,10 @@ class MetricsExporter:
                 NotFound(wording.PAGE_NOT_FOUND, advice="metrics: GET /metrics")
             )
             kind = (b"Content-Type", b"application/json")
-            await exchange.respond(answer.status, [kind], answer.encoded())
+            await exchange.respond(answer.status, [kind], answer.encode_body())
             return
         kind = (b"Content-Type", metrics.CONTENT_TYPE.encode())
-        await exchange.respond(200, [kind], await self.text())
+        await exchange.respond(200, [kind], await self.render())
 
 
 def _server_metrics(stats: HttpStatistics) -> Iterator[MetricSample]:

@@ -112,7 +112,7 @@ def ipam_status_to_json(network: Network, view: StoreView, now: Instant) -> Json
     """
     reserved = {network.gateway, *network.spec.addresses.auxiliary_addresses.values()}
     counts = {
-        "IPsInUse": view.taken_addresses(network.id) + len(reserved) + 2,
+        "IPsInUse": view.allocated_addresses(network.id) + len(reserved) + 2,
         "DynamicIPsAvailable": view.free_addresses(network.id, now),
     }
     return {"IPAM": {"Subnets": {network.subnet: counts}}}
@@ -120,7 +120,7 @@ def ipam_status_to_json(network: Network, view: StoreView, now: Instant) -> Json
 
 def is_used(network: Network, view: StoreView) -> bool:
     """Whether a service, a task or a container is in a network."""
-    return any(view.services_in(network.id)) or view.taken_addresses(network.id) > 0
+    return any(view.services_in(network.id)) or view.allocated_addresses(network.id) > 0
 
 
 def peers_to_json(network: Network, view: StoreView) -> Iterator[Json | None]:

@@ -70,7 +70,7 @@ class CreateNetworkBody(msgspec.Struct, frozen=True, rename="pascal"):
     ingress: bool = False
 
     @property
-    def is_ours(self) -> bool:
+    def is_swarm_scoped(self) -> bool:
         """Whether it is the cluster's."""
         return self.driver == "overlay" or self.scope == "swarm" or self.ingress
 
@@ -93,7 +93,7 @@ class NetworkExtras(msgspec.Struct, frozen=True, rename="pascal"):
 
 async def list_networks(call: ApiCall) -> ApiResponse | None:
     """``GET /networks``."""
-    if call.backend.local().state == "inactive":
+    if call.backend.local_state().state == "inactive":
         return None
     criteria = filters.parse_filters(call.query.get("filters", ""), filters.NETWORK_FILTERS)
     view = await _manager_view(call)
@@ -101,8 +101,8 @@ async def list_networks(call: ApiCall) -> ApiResponse | None:
     engine_networks: list[Json] = []
     copies: list[Json] = []
     try:
-        engine_networks = await engine.listing(call.query.get("filters", ""))
-        copies = [] if view else await engine.copies()
+        engine_networks = await engine.list_networks(call.query.get("filters", ""))
+        copies = [] if view else await engine.list_overlays()
     except EngineUnavailable as exc:
         if view is None:
             raise
@@ -142,7 +142,11 @@ def _as_of(call: ApiCall, shape: Json) -> Json:
 async def inspect_network(call: ApiCall) -> ApiResponse | None:
     """``GET /networks/{id}``, with ``verbose`` and ``scope``."""
     reference, scope = call.params["id"], call.query.get("scope", "")
-    if reference in NODE_LOCAL and scope == "swarm" and call.backend.local().state != "inactive":
+    if (
+        reference in NODE_LOCAL
+        and scope == "swarm"
+        and call.backend.local_state().state != "inactive"
+    ):
         return ApiResponse(shapes.node_local_to_json(reference))
     network = await resolve_network(call, reference, scope=scope)
     if network is None:
@@ -169,7 +173,7 @@ async def inspect_network(call: ApiCall) -> ApiResponse | None:
 async def _local_network(call: ApiCall, network: Network) -> Json:
     """What this node's engine knows of a network: the containers that are in it."""
     try:
-        copy = await EngineNetworks(call).named(network.spec.name)
+        copy = await EngineNetworks(call).find(network.spec.name)
     except EngineUnavailable:
         return {}
     return copy if copy and shapes.cluster_network_id(copy) == network.id else {}
@@ -196,13 +200,13 @@ async def resolve_network(
 
     An identifier or a whole name comes before the beginning of an identifier.
     """
-    if call.backend.local().state == "inactive":
+    if call.backend.local_state().state == "inactive":
         return None
     view = await _manager_view(call)
     if scope == "local":
         return None
     if view is None:
-        return await EngineNetworks(call).copy(reference)
+        return await EngineNetworks(call).find_overlay(reference)
     exact = network_by_name(view, reference)
     if exact is not None:
         return exact
@@ -218,7 +222,7 @@ async def resolve_network(
 
 async def _find_in_engine(call: ApiCall, reference: str) -> Json | None:
     try:
-        return await EngineNetworks(call).named(reference)
+        return await EngineNetworks(call).find(reference)
     except EngineUnavailable:
         return None  # who asked for a network of the engine's is told that later
 
@@ -230,14 +234,14 @@ async def create_network(call: ApiCall) -> ApiResponse | None:
     """``POST /networks/create``; None passes one of the engine's own on to it."""
     raw = await call.raw_body()
     request = bodies.decode_body(raw, CreateNetworkBody)
-    if not request.is_ours:
+    if not request.is_swarm_scoped:
         view = await _manager_view(call)
-        if view is not None and view.network_named(request.name) is not None:
+        if view is not None and view.network_by_name(request.name) is not None:
             raise AlreadyExists(f"network with name {request.name} already exists")
         if not bodies.decode_body(raw, NetworkExtras).enable_ipv4:
             await require_supported(call.engine, call.version, [_WITHOUT_IPV4])
         return None
-    if call.backend.local().role is not None:
+    if call.backend.local_state().role is not None:
         _refuse_worker(call)
     call.backend.view()  # a node that is no manager says so before anything else
     if request.name in PREDEFINED:
@@ -332,7 +336,7 @@ def _stopping_tasks(view: StoreView, network_id: str) -> list[Task]:
         return []
     owners = view.address_holders(network_id)
     tasks = [task for owner in owners if (task := view.task(owner)) is not None]
-    stop = all(not task.wanted or view.service(task.service_id) is None for task in tasks)
+    stop = all(not task.is_active or view.service(task.service_id) is None for task in tasks)
     return tasks if stop and len(tasks) == len(owners) else []
 
 
@@ -343,7 +347,7 @@ def _has_containers_only(view: StoreView, network_id: str) -> bool:
 
 async def prune_networks(call: ApiCall) -> ApiResponse | None:
     """``POST /networks/prune``: the engine's unused networks, and on a manager the cluster's."""
-    if call.backend.local().state == "inactive":
+    if call.backend.local_state().state == "inactive":
         return None
     criteria = filters.parse_filters(call.query.get("filters", ""), filters.PRUNE_FILTERS)
     view = await _manager_view(call)

@@ -82,7 +82,7 @@ async def transfer_leadership(call: ApiCall) -> ApiResponse:
         raise FailedPrecondition(
             f"node {node.id} is not a manager", advice=f"swarmlet node promote {node.id}"
         )
-    await call.backend.let_lead(node.id)
+    await call.backend.transfer_leadership(node.id)
     return ApiResponse()
 
 

@@ -41,7 +41,8 @@ async def resolve_port_conflicts(
 def _refusal(conflict: PortConflict) -> FailedPrecondition:
     port = f"{conflict.port}/{conflict.protocol}"
     return FailedPrecondition(
-        f"port {port} is the ssh port of {conflict.where} ({conflict.program} listens there): if a "
+        f"port {port} is the ssh port of {conflict.node_list} ({conflict.program} listens "
+        "there): if a "
         "service publishes it, no node can be reached by ssh on this port",
         advice="publish another port; to publish this one all the same, add the service label "
         f"{OVERRIDE_LABEL}=true",

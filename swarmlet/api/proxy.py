@@ -103,7 +103,7 @@ class _Relay:
             try:
                 await self._send_body()
                 if not self._exchange.request.upgrade:  # else its end is that of its input
-                    await self._exchange.wait_gone()
+                    await self._exchange.wait_disconnected()
                     await self._leave(relay_scope)
             except EngineUnavailable:
                 return  # it took no more of the body; its answer says why
@@ -140,7 +140,9 @@ class _Relay:
             if event.status_code == 101:
                 return await self._join(101, self._upgrade_headers(event))
             if event.status_code > 101:
-                await self._exchange.inform(event.status_code, _end_to_end(list(event.headers)))
+                await self._exchange.send_informational(
+                    event.status_code, _end_to_end(list(event.headers))
+                )
         headers = self._answer_headers(event)
         if self._is_raw(event):
             return await self._join(event.status_code, headers)
@@ -185,5 +187,5 @@ class _Relay:
     async def _join(self, status: int, headers: RawHeaders) -> None:
         """Join the two connections."""
         self._uploader.cancel()
-        client = await self._exchange.take_over(status, headers)
+        client = await self._exchange.hijack(status, headers)
         await splice(client, self._tunnel.raw())

@@ -24,7 +24,7 @@ _STOPPED: Final = ["created", "exited", "dead"]
 
 async def list_engine_objects(call: ApiCall, path: str, **query: str) -> list[Json]:
     """What the engine has of a kind of objects."""
-    answer = await call.ask_engine("GET", f"{path}?{urlencode(query)}")
+    answer = await call.request_engine("GET", f"{path}?{urlencode(query)}")
     return msgspec.json.decode(answer.body, type=list[Json])
 
 
@@ -34,19 +34,21 @@ class Pruner:
     def __init__(
         self, call: ApiCall, allowed_filters: frozenset[str] = filters.PRUNE_FILTERS
     ) -> None:
-        self.wanted = filters.parse_filters(call.query.get("filters", ""), allowed_filters)
+        self.filters = filters.parse_filters(call.query.get("filters", ""), allowed_filters)
         self._call = call
-        self._cutoff = filters.parse_until(self.wanted, call.backend.now())
+        self._cutoff = filters.parse_until(self.filters, call.backend.now())
 
-    async def removes(self, path: str, labels: Mapping[str, str] | None, created: int = 0) -> bool:
+    async def try_remove(
+        self, path: str, labels: Mapping[str, str] | None, created: int = 0
+    ) -> bool:
         """Remove an object, if it is meant and nothing uses it; whether it went.
 
         ``created`` is in nanoseconds since the epoch.
         """
-        if created > self._cutoff or filters.excluded_by_labels(labels or {}, self.wanted):
+        if created > self._cutoff or filters.excluded_by_labels(labels or {}, self.filters):
             return False
         try:
-            await self._call.ask_engine("DELETE", path)
+            await self._call.request_engine("DELETE", path)
         except EngineError as exc:
             if exc.status >= 500:
                 raise
@@ -56,7 +58,7 @@ class Pruner:
 
 async def prune_containers(call: ApiCall) -> ApiResponse | None:
     """``POST /containers/prune``: stopped ones, but for those that tasks will be started in."""
-    if call.backend.local().state == "inactive":
+    if call.backend.local_state().state == "inactive":
         return None
     pruning = Pruner(call)
     stopped = msgspec.json.encode({"status": _STOPPED}).decode()
@@ -68,7 +70,7 @@ async def prune_containers(call: ApiCall) -> ApiResponse | None:
         container
         for container in candidates
         if convert.task_id_of(container) not in live_tasks
-        and await pruning.removes(
+        and await pruning.try_remove(
             f"/containers/{container['Id']}", container["Labels"], container["Created"] * SECOND
         )
     ]
@@ -85,7 +87,7 @@ async def prune_engine_networks(call: ApiCall) -> list[str]:
         network["Name"]
         for network in await list_engine_objects(call, "/networks", filters=custom)
         if not network_shapes.is_local_overlay(network)
-        and await pruning.removes(
+        and await pruning.try_remove(
             f"/networks/{network['Id']}",
             network["Labels"],
             convert.parse_instant(network["Created"]),
@@ -107,18 +109,18 @@ async def prune_images(call: ApiCall) -> ApiResponse | None:
     """
     if (raw := await call.raw_body()) and (keep := bodies.decode_body(raw, _PruneExclusions).keep):
         return await _images_but(call, keep)
-    if call.backend.local().state == "inactive":
+    if call.backend.local_state().state == "inactive":
         return None
     protected = await _other_names(call)
     if not protected:
         return None
-    answer = await call.ask_engine("POST", f"/images/prune?{urlencode(call.query)}")
+    answer = await call.request_engine("POST", f"/images/prune?{urlencode(call.query)}")
     report = msgspec.json.decode(answer.body, type=Json)
     deleted = report["ImagesDeleted"] or []
     for name in [entry["Untagged"] for entry in deleted if entry.get("Untagged") in protected]:
         repository, _, tag = name.rpartition(":")
         query = urlencode({"repo": repository, "tag": tag})
-        await call.ask_engine("POST", f"/images/{protected[name]}/tag?{query}")
+        await call.request_engine("POST", f"/images/{protected[name]}/tag?{query}")
     reported = [entry for entry in deleted if entry.get("Untagged") not in protected]
     return ApiResponse({**report, "ImagesDeleted": reported or None})
 
@@ -143,14 +145,14 @@ async def _images_but(call: ApiCall, keep: frozenset[str]) -> ApiResponse:
     pruning = Pruner(call, filters.PRUNE_FILTERS | {"dangling"})
     # Newer versions may leave the list of images out.
     listing = replace(call, version=min(call.version, (1, 51)))
-    answer = await listing.ask_engine("GET", "/system/df")
+    answer = await listing.request_engine("GET", "/system/df")
     removed: list[_Image] = []
     for image in msgspec.json.decode(answer.body, type=_Disk).images or ():
         tags = [name for name in image.repo_tags or () if name != "<none>:<none>"]
         if image.containers > 0 or not keep.isdisjoint([*tags, *(image.repo_digests or ())]):
             continue
         outcomes = [
-            await pruning.removes(
+            await pruning.try_remove(
                 f"/images/{quote(name, safe='/:')}", image.labels, image.created * SECOND
             )
             for name in tags or [image.id]

@@ -170,4 +170,4 @@ async def _refuse(exchange: Exchange) -> None:
     )
     exchange.closing = True
     headers = [(b"Content-Type", b"application/json")]
-    await exchange.respond(answer.status, headers, answer.encoded())
+    await exchange.respond(answer.status, headers, answer.encode_body())

@@ -88,7 +88,9 @@ class Api:
         requested, path = split_version(path)
         version = check_version(requested)
         segments = _segments(path)
-        if node_target := self._remote_containers.of_node(exchange.request.method, segments):
+        if node_target := self._remote_containers.resolve_node_path(
+            exchange.request.method, segments
+        ):
             path = node_target.path.encode()
             version = min(version, OF_RELEASE)
             if node_target.node_id:
@@ -97,7 +99,7 @@ class Api:
             segments = _segments(path)
         matched = find_route(exchange.request.method, segments)
         if matched is None and not is_swarm_path(segments):
-            location = self._remote_containers.place(segments) or ProxyTarget("", path.decode())
+            location = self._remote_containers.resolve(segments) or ProxyTarget("", path.decode())
             if exchange.request.method == "GET" and is_inspection(segments):
                 call = self._call(exchange, version, {"id": segments[1]}, query)
                 await self._respond(exchange, await self._inspect(call, location, query))
@@ -112,7 +114,7 @@ class Api:
         call = self._call(exchange, version, params, query)
         started_at = trio.current_time()
         answer = await route.handler(call)
-        self.metrics.answered(route.resource, trio.current_time() - started_at)
+        self.metrics.observe_request(route.resource, trio.current_time() - started_at)
         if answer is None:  # the engine's after all; its body was read to find that out
             await self._forward(exchange, version, path, query, await call.raw_body())
         else:
@@ -126,7 +128,7 @@ class Api:
             engine=self._engine,
             exchange=exchange,
             pacer=self._pacer,
-            metrics=self.metrics.text,
+            metrics=self.metrics.render,
             version=version,
             params=params,
             query=parse_query(query),
@@ -160,7 +162,7 @@ class Api:
         Raises NotFound where a task's container cannot be seen: then clients ask for the task.
         """
         task, engine, version = (
-            self._remote_containers.task(call.params["id"]),
+            self._remote_containers.find_task(call.params["id"]),
             self._engine,
             call.version,
         )
@@ -173,7 +175,7 @@ class Api:
             target = (
                 f"/v{format_version(version)}{location.path}{'?' * bool(query)}{query.decode()}"
             )
-            answer = await engine.ask("GET", target, seconds=COMMAND_SECONDS)
+            answer = await engine.request("GET", target, seconds=COMMAND_SECONDS)
         except Unavailable as exc:
             if requested_task is None:
                 raise
@@ -194,19 +196,19 @@ class Api:
         target = f"/v{format_version(version)}{location.path}".encode() + (
             b"?" + query if query else b""
         )
-        if not (exchange.request.method == "POST" and location.makes_command):
+        if not (exchange.request.method == "POST" and location.creates_exec):
             await self._proxy.forward(exchange, engine, target)
             return
         body = await exchange.read_body(limit=BODY_BYTES, seconds=BODY_SECONDS)
-        answer = await engine.ask("POST", target.decode(), seconds=COMMAND_SECONDS, body=body)
-        self._remote_containers.remember(answer.body, location.node_id)
+        answer = await engine.request("POST", target.decode(), seconds=COMMAND_SECONDS, body=body)
+        self._remote_containers.record_exec(answer.body, location.node_id)
         await self._respond(exchange, ApiResponse(answer.body, answer.status))
 
     def _with_status_headers(self, route: Route, call: ApiCall, answer: ApiResponse) -> ApiResponse:
         """Say when an answer from the replica may be behind, and what is wrong with this node."""
         if not route.from_replica:
             return answer
-        if error := self._backend.local().error:
+        if error := self._backend.local_state().error:
             answer = replace(answer, headers=[*answer.headers, (b"Swarmlet-Error", _header(error))])
         stale_reasons = [stale_reason(self._backend), *call.doubts]
         reason = next(filter(None, stale_reasons), "")
@@ -217,12 +219,12 @@ class Api:
         return replace(answer, headers=[*answer.headers, *stale])
 
     async def _respond(self, exchange: Exchange, answer: ApiResponse) -> None:
-        body = answer.encoded()
+        body = answer.encode_body()
         header_names = {name.lower() for name, _ in answer.headers}
         default_headers = [
             header for header in self._first_headers if header[0].lower() not in header_names
         ]
-        node_id = self._backend.local().node_id
+        node_id = self._backend.local_state().node_id
         if node_id:
             default_headers.append((b"Swarmlet-Node", node_id.encode()))
         if body and b"content-type" not in header_names:

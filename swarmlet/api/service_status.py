@@ -69,7 +69,7 @@ def _reason(reason: SlotProblem, view: StoreView) -> Json:
         "Cause": reason.cause,
         "Task": f"{task.service_name}.{task.number if task.slot else task.node_id}",
         "TaskID": task.id,
-        "TaskState": task.status.state.word,
+        "TaskState": task.status.state.api_name,
         "Node": _host(task, view),
         "Message": reason.message,
         "Times": reason.times,

@@ -134,7 +134,7 @@ def _with_default_name(spec: ServiceSpec, ident: str, view: StoreView) -> Servic
     if spec.name:
         return spec
     name = generate_name(ident)
-    name_taken = view.service_named(name) is not None
+    name_taken = view.service_by_name(name) is not None
     return replace(spec, name=f"{name}_{ident[:5]}" if name_taken else name)
 
 
@@ -231,19 +231,21 @@ def spec_problems(spec: ServiceSpec) -> list[FieldProblem]:
     """Everything that is wrong with a spec, constraints included (the scheduler reads those)."""
     return service_problems(spec) + [
         FieldProblem("TaskTemplate.Placement.Constraints", text)
-        for text in constraints.constraint_problems(spec.task_template.where.constraints)
+        for text in constraints.constraint_problems(
+            spec.task_template.effective_placement.constraints
+        )
     ]
 
 
 def _warnings(spec: ServiceSpec, body: bytes) -> list[str]:
-    placement = spec.task_template.where
+    placement = spec.task_template.effective_placement
     ignored = bodies.ignored_values(body, ServiceSpec)
     return service_warnings(spec) + constraints.preference_warnings(placement) + ignored
 
 
 async def _require_privileges_allowed(call: ApiCall, spec: ServiceSpec) -> None:
     """Raise NotAllowed for a service that wants power over hosts where no service may have it."""
-    powers = host_access.parse_host_access(spec.template.container.labels).powers
+    powers = host_access.parse_host_access(spec.template.container.labels).privileged_labels
     if not powers:
         return
     await fresh_view(call)

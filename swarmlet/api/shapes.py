@@ -203,7 +203,9 @@ def _index(number: int) -> Json:
 def service_spec_to_json(spec: ServiceSpec, *, with_defaults: bool = False) -> Json:
     """A service's spec."""
     document = _spec(spec)
-    template = replace(spec.task_template, networks=spec.joined)  # where the newest clients look
+    template = replace(
+        spec.task_template, networks=spec.effective_networks
+    )  # where the newest clients look
     document["TaskTemplate"] = {**_task_spec(template), "Runtime": "container"}
     for key in ("UpdateConfig", "RollbackConfig"):
         if key in document:
@@ -325,7 +327,7 @@ def _update_status(status: UpdateStatus) -> Json:
 
 def task_to_json(task: Task, view: StoreView) -> Json:
     """A task."""
-    return TaskSerializer(view).shape(task)
+    return TaskSerializer(view).to_json(task)
 
 
 class TaskSerializer:
@@ -336,7 +338,7 @@ class TaskSerializer:
         self._specs: dict[tuple[str, int], Json] = {}
         self._networks: dict[str, Json] = {}
 
-    def shape(self, task: Task) -> Json:
+    def to_json(self, task: Task) -> Json:
         """A task."""
         task = lost_nodes.displayed_task(self._view, task)
         resources = [_spec(resource) for resource in task.generic_resources]
@@ -349,7 +351,7 @@ class TaskSerializer:
             **({"NodeID": task.node_id} if task.node_id else {}),
             **({"AssignedGenericResources": resources} if resources else {}),
             "Status": _task_status(task.status, task.ports),
-            "DesiredState": task.goal.word,
+            "DesiredState": task.api_desired_state.api_name,
             **({} if task.job_iteration is None else {"JobIteration": _index(task.job_iteration)}),
         }
         attachments = [self._attachment(a) for a in task.attachments if a.address]
@@ -412,7 +414,7 @@ def ipam_config_to_json(network: Network) -> Json:
 
 
 def _task_status(status: TaskStatus, ports: tuple[PortConfig, ...]) -> Json:
-    document: Json = {"Timestamp": rfc3339(status.at), "State": status.state.word}
+    document: Json = {"Timestamp": rfc3339(status.at), "State": status.state.api_name}
     document |= {"Message": status.message} if status.message else {}
     document |= {"Err": status.err} if status.err else {}
     if status.container is not None:
@@ -529,6 +531,6 @@ def strip_client_defaults(spec: ServiceSpec) -> ServiceSpec:
             container, isolation="" if container.isolation == "default" else container.isolation
         ),
         runtime="" if template.runtime == "container" else template.runtime,
-        placement=template.where,
+        placement=template.effective_placement,
     )
     return defaults.normalize_spec(replace(spec, task_template=template))

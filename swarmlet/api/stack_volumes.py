@@ -69,15 +69,17 @@ async def _remove_on_node(call: ApiCall, node: Node, stack: str) -> list[VolumeR
     query = urlencode({"filters": msgspec.json.encode({"label": [f"{STACK_LABEL}={stack}"]})})
     try:
         engine = call.engine
-        if node.id != call.backend.local().node_id:
+        if node.id != call.backend.local_state().node_id:
             engine = await call.backend.engine_of(node.id)
-        answer = await engine.ask("GET", f"/volumes?{query}", seconds=_WITHIN)
+        answer = await engine.request("GET", f"/volumes?{query}", seconds=_WITHIN)
     except SwarmletError as exc:
         return [VolumeRemoval(name, "", exc.message)]
     outcomes = []
     for volume in msgspec.json.decode(answer.body, type=_Volumes).volumes or ():
         try:
-            await engine.ask("DELETE", f"/volumes/{quote(volume.name, safe='')}", seconds=_WITHIN)
+            await engine.request(
+                "DELETE", f"/volumes/{quote(volume.name, safe='')}", seconds=_WITHIN
+            )
         except SwarmletError as exc:
             outcomes.append(VolumeRemoval(name, volume.name, exc.message))
         else:

@@ -43,7 +43,7 @@ async def ping(call: ApiCall) -> ApiResponse:
 
 def swarm_header(call: ApiCall) -> str:
     """The ``Swarm`` header: ``active/manager``, ``inactive`` and so on."""
-    local = call.backend.local()
+    local = call.backend.local_state()
     if local.state != "active":
         return local.state
     return "active/manager" if local.role is Role.MANAGER else "active/worker"
@@ -96,7 +96,7 @@ async def get_info(call: ApiCall) -> ApiResponse:
     except EngineUnavailable as exc:
         body = _fallback_info(exc.message)
     view = manager_view(call)
-    body["Swarm"] = shapes.swarm_info_to_json(call.backend.local(), view)
+    body["Swarm"] = shapes.swarm_info_to_json(call.backend.local_state(), view)
     if view is not None and view.cluster and (warnings := shapes.raft_warnings(view.cluster.spec)):
         body["Warnings"] = [*(body.get("Warnings") or ()), *warnings]
     return ApiResponse(body)

@@ -18,7 +18,7 @@ async def list_tasks(call: ApiCall) -> ApiResponse:
         criteria["service"] = tuple(_service_id(view, name) for name in criteria["service"])
     if "node" in criteria:
         criteria["node"] = tuple(find_node(view, name).id for name in criteria["node"])
-    shape = shapes.TaskSerializer(view).shape
+    shape = shapes.TaskSerializer(view).to_json
     tasks = (task and shape(task) for task in filters.filter_tasks(view, criteria))
     return await streaming.respond_json(call, streaming.json_array(tasks))
 
@@ -36,7 +36,7 @@ def _service_id(view: StoreView, name: str) -> str:
 async def restart_task(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/tasks/{id}/restart``: stop it; its service gets another one in its place."""
     task = find_task(await fresh_view(call), call.params["id"])
-    if not task.wanted:
+    if not task.is_active:
         raise FailedPrecondition(
             f"task {task.id} has already stopped or been replaced",
             advice="swarmlet task ls lists the current tasks",

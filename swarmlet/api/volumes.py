@@ -69,8 +69,8 @@ async def prune_volumes(call: ApiCall) -> ApiResponse | None:
     if call.version < _SPARES_NAMED or newest >= _SPARES_NAMED:
         return None
     pruning = Pruner(call, _FILTERS)
-    include_named = set(pruning.wanted.get("all", ())) & {"1", "true"}
-    answer = await call.ask_engine("GET", "/system/df")
+    include_named = set(pruning.filters.get("all", ())) & {"1", "true"}
+    answer = await call.request_engine("GET", "/system/df")
     disk = msgspec.json.decode(answer.body, type=_Disk)
     removed = [
         volume
@@ -78,7 +78,7 @@ async def prune_volumes(call: ApiCall) -> ApiResponse | None:
         if (include_named or _ANONYMOUS.fullmatch(volume.name))
         and volume.usage_data is not None
         and volume.usage_data.ref_count == 0
-        and await pruning.removes(f"/volumes/{quote(volume.name, safe='')}", volume.labels)
+        and await pruning.try_remove(f"/volumes/{quote(volume.name, safe='')}", volume.labels)
     ]
     reclaimed = sum(max(volume.usage_data.size, 0) for volume in removed if volume.usage_data)
     return ApiResponse(

@@ -38,7 +38,7 @@ class App:
 
     def __init__(self, path: DaemonAddress | None = None) -> None:
         self._path = path
-        self.given = contexts.ConnectionFlags()
+        self.connection_flags = contexts.ConnectionFlags()
         self.color = "auto"
         self.style = ""
         self.quiet = False
@@ -56,15 +56,15 @@ class App:
         self, *, flags: contexts.ConnectionFlags, color: str, style: str, quiet: bool
     ) -> None:
         """Take the global options."""
-        self.given = flags
+        self.connection_flags = flags
         self.color, self.style, self.quiet = color, style, quiet
 
     @cached_property
-    def places(self) -> tuple[DaemonAddress, ...]:
+    def addresses(self) -> tuple[DaemonAddress, ...]:
         """Where the daemon is; or several managers, of which one will do."""
-        if self._path and not (self.given.host or self.given.context):
+        if self._path and not (self.connection_flags.host or self.connection_flags.context):
             return (self._path,)
-        return contexts.resolve_addresses(self.given, os.environ)
+        return contexts.resolve_addresses(self.connection_flags, os.environ)
 
     @property
     def path(self) -> DaemonAddress:
@@ -75,12 +75,12 @@ class App:
     def client(self) -> Client:
         """The client of the daemon's API."""
         if self._client is None:
-            self._client = self.client_with(timeout=self.timeout)
+            self._client = self.client_with_timeout(timeout=self.timeout)
         return self._client
 
-    def client_with(self, *, timeout: float) -> Client:
+    def client_with_timeout(self, *, timeout: float) -> Client:
         """A client that waits longer, for calls that form or join a cluster."""
-        first, *others = self.places
+        first, *others = self.addresses
         return Client(
             first, others, timeout=timeout, on_stale=self._warn_stale, on_error=self._warn_once
         )
@@ -98,7 +98,7 @@ class App:
             self._capture.data.append(text)
 
     @contextmanager
-    def collecting(self) -> Generator[CapturedOutput]:
+    def capture_output(self) -> Generator[CapturedOutput]:
         """Keep data and warnings instead of printing them. A warning that was said counts anew."""
         quiet, self.quiet = self.quiet, False
         self._stale_warned, self._printed_warnings = False, set()
@@ -109,13 +109,13 @@ class App:
             self._capture = None
             self.quiet = quiet
 
-    def pour(self, data: bytes, *, err: bool = False) -> None:
+    def write_raw(self, data: bytes, *, err: bool = False) -> None:
         """Hand on what containers say, as it is."""
         stream = (sys.stderr if err else sys.stdout).buffer
         stream.write(data)
         stream.flush()
 
-    def hush(self, quiet: bool) -> None:  # noqa: FBT001 - click's callbacks
+    def set_quiet(self, quiet: bool) -> None:  # noqa: FBT001 - click's callbacks
         """Leave out progress and hints, if that is wanted."""
         self.quiet = self.quiet or quiet
 
@@ -125,7 +125,7 @@ class App:
             click.echo(text, err=True, color=True)
 
     @contextmanager
-    def slowly(self, text: str) -> Generator[None]:
+    def note_if_slow(self, text: str) -> Generator[None]:
         """Say what is waited for, if what is done here takes longer than a second."""
         import threading
 
@@ -139,27 +139,27 @@ class App:
 
     def warn(self, text: str) -> None:
         """Print one line that the user should not miss."""
-        line = f"{self.paint('warning:', 'yellow', err=True)} {strip_control_chars(text)}"
+        line = f"{self.colorize('warning:', 'yellow', err=True)} {strip_control_chars(text)}"
         if self._capture is None:
             click.echo(line, err=True, color=True)
         else:
             self._capture.warnings.append(line)
 
-    def paint(self, text: str, colour: str, *, err: bool = False) -> str:
+    def colorize(self, text: str, colour: str, *, err: bool = False) -> str:
         """Colour text if the stream shows colours; the word says it in any case."""
-        return click.style(text, fg=colour) if colour and self.colorful(err=err) else text
+        return click.style(text, fg=colour) if colour and self.uses_color(err=err) else text
 
-    def colorful(self, *, err: bool = False) -> bool:
+    def uses_color(self, *, err: bool = False) -> bool:
         """Whether to colour what goes to stdout (or to stderr)."""
-        return wants_color(self.color, terminal=self.terminal(err=err))
+        return wants_color(self.color, terminal=self.is_terminal(err=err))
 
-    def terminal(self, *, err: bool = False) -> bool:
+    def is_terminal(self, *, err: bool = False) -> bool:
         """Whether stdout (or stderr) is a terminal."""
         return (sys.stderr if err else sys.stdout).isatty()
 
     def width(self) -> int | None:
         """Columns of the terminal on stdout; None on a pipe: nothing is cut there."""
-        return shutil.get_terminal_size().columns if self.terminal() else None
+        return shutil.get_terminal_size().columns if self.is_terminal() else None
 
     def confirm(self, question: str, *, assume_yes: bool) -> None:
         """Ask before something that cannot be undone; on a pipe only ``--yes`` will do."""
@@ -167,7 +167,7 @@ class App:
             return
         if not isinstance(self.path, Path):  # a context is easily forgotten
             question = f"{question}  This applies to {self.path}."
-        if not sys.stdin.isatty() or not self.terminal(err=True):
+        if not sys.stdin.isatty() or not self.is_terminal(err=True):
             raise NotConfirmed(
                 question, why="there is no terminal to confirm it", advice="add --yes"
             )
@@ -217,6 +217,6 @@ def for_each_name(app: App, names: Sequence[str], action: Callable[[str], None])
             if len(names) == 1:
                 raise
             failed.append(error)
-            click.echo(render_error(error, color=app.colorful(err=True)), err=True, color=True)
+            click.echo(render_error(error, color=app.uses_color(err=True)), err=True, color=True)
     if failed:
         raise PartialFailure(f"{len(failed)} of {len(names)} failed", advice="see the errors above")

@@ -114,7 +114,7 @@ def _wait(app: App, limit: float | None) -> bool:
     """
     retry, started, before = RetryingPoller(app, app.note), app.monotonic(), ""
     while True:
-        line = retry.ask(lambda: _rotation_status(app))
+        line = retry.poll(lambda: _rotation_status(app))
         if line == "":
             return bool(before)
         if line is not None and line != before:

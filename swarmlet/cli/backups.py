@@ -46,10 +46,12 @@ def backup(app: App, file: str, secret: str | None) -> None:
     from swarmlet.security import backups
 
     path = check_writable(file)
-    state = base64.b64decode(app.client_with(timeout=FORMING).get("/swarmlet/backup")["State"])
+    state = base64.b64decode(
+        app.client_with_timeout(timeout=FORMING).get("/swarmlet/backup")["State"]
+    )
     taken_at = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
     passphrase = _passphrase(secret, confirm=True)
-    with app.slowly("computing the key from the passphrase; this is slow on purpose …"):
+    with app.note_if_slow("computing the key from the passphrase; this is slow on purpose …"):
         write_private_file(path, backups.seal(state, passphrase, taken_at=taken_at))
     app.note(
         f"The cluster was saved in {path}. Keep the passphrase elsewhere: nothing else opens the "
@@ -98,8 +100,8 @@ def restore(app: App, /, file: str, secret: str | None, **rest: str | bool) -> N
         "DataPathAddr": rest["data_path_addr"],
         "Force": bool(rest["force"]),
     }
-    with app.slowly("looking for managers of the old cluster, then creating the new one …"):
-        done = app.client_with(timeout=FORMING).post("/swarmlet/restore", body)
+    with app.note_if_slow("looking for managers of the old cluster, then creating the new one …"):
+        done = app.client_with_timeout(timeout=FORMING).post("/swarmlet/restore", body)
     app.note(f"The cluster is as it was at {strip_control_chars(label.taken)}. Its nodes were:\n")
     for node in done["Former"]:
         labels = " ".join(f"{name}={value}" for name, value in (node["Labels"] or {}).items())

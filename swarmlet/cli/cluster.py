@@ -124,8 +124,8 @@ def init(
             cert_expiry=rest["cert_expiry"],
         ),
     }
-    with app.slowly("creating the cluster …"):
-        node_id = str(app.client_with(timeout=FORMING).post("/swarm/init", body))
+    with app.note_if_slow("creating the cluster …"):
+        node_id = str(app.client_with_timeout(timeout=FORMING).post("/swarm/init", body))
     print_new_cluster(app, node_id, style=str(rest["style"]) or app.style)
     if force:
         app.note("\nThe other managers are workers now, also when they return.")
@@ -161,7 +161,7 @@ def print_new_cluster(app: App, node_id: str, *, style: str) -> None:
         return
     app.note(f"Swarm initialized: node {name} ({node_id}) is a manager and the leader.")
     app.note("\nTo add a worker, run on the other machine:\n")
-    app.out(f"    sudo {worker}" if app.terminal() else worker)
+    app.out(f"    sudo {worker}" if app.is_terminal() else worker)
     app.note("\nTo add a manager:  swarmlet join-token manager")
     app.note("Next:              swarmlet stack deploy -c stack.yml demo")
 
@@ -206,8 +206,8 @@ def join(app: App, /, token: str, remote: tuple[str, ...], **rest: str) -> None:
         "JoinToken": token,
         "Availability": rest["availability"],
     }
-    with app.slowly(f"joining through {', '.join(body['RemoteAddrs'])} …"):
-        app.client_with(timeout=FORMING).post("/swarm/join", body)
+    with app.note_if_slow(f"joining through {', '.join(body['RemoteAddrs'])} …"):
+        app.client_with_timeout(timeout=FORMING).post("/swarm/join", body)
     try:
         swarm_info = app.client.get("/info").get("Swarm") or {}
     except SwarmletError:  # it joined; that the daemon is busy now is no failure of that
@@ -255,8 +255,10 @@ def leave(app: App, *, force: bool, yes: bool) -> None:
     swarm_info = (app.client.get("/info").get("Swarm") or {}) if force else {}
     if swarm_info.get("ControlAvailable"):
         app.confirm(_effect(swarm_info), assume_yes=yes)
-    with app.slowly("waiting until the tasks of this node have stopped …"):
-        app.client_with(timeout=FORMING).post("/swarm/leave", query={"force": str(int(force))})
+    with app.note_if_slow("waiting until the tasks of this node have stopped …"):
+        app.client_with_timeout(timeout=FORMING).post(
+            "/swarm/leave", query={"force": str(int(force))}
+        )
     app.note("This node left the cluster.")
 
 
@@ -294,4 +296,4 @@ def join_token(app: App, role: str, *, rotate: bool, quiet: bool) -> None:
     address = str((node.get("ManagerStatus") or {}).get("Addr") or f"{node['Status']['Addr']}:2377")
     app.note(f"To add a {role}, run on the other machine:\n")
     line = join_command(token, address)
-    app.out(f"    sudo {line}" if app.terminal() else line)
+    app.out(f"    sudo {line}" if app.is_terminal() else line)

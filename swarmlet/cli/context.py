@@ -47,7 +47,7 @@ def create(app: App, name: str, host: tuple[str, ...], certs: str, description: 
     HOST is tcp://HOST:2376, ssh://USER@HOST or unix://PATH. If you name several managers, commands
     use the first one that answers.
     """
-    folder = contexts.find_certs_dir(certs or app.given.certs, os.environ)
+    folder = contexts.find_certs_dir(certs or app.connection_flags.certs, os.environ)
     addresses = [hosts.parse_host(url, folder) for url in host]
     files = (
         _certificates(folder)
@@ -74,15 +74,15 @@ def use(app: App, name: str) -> None:
     contexts.open_context_store(os.environ).use(name)
     app.out(name)
     if choice := _overridden(app):
-        app.warn(f"{choice.by} is set, and takes precedence over the current context")
+        app.warn(f"{choice.source} is set, and takes precedence over the current context")
 
 
 def _overridden(app: App) -> contexts.ContextSelection | None:
     """What counts instead of the context that ``context use`` was given."""
     choice = contexts.select_context(
-        app.given, os.environ, contexts.open_context_store(os.environ).current()
+        app.connection_flags, os.environ, contexts.open_context_store(os.environ).current()
     )
-    return choice if choice.by in ("SWARMLET_HOST", "SWARMLET_CONTEXT") else None
+    return choice if choice.source in ("SWARMLET_HOST", "SWARMLET_CONTEXT") else None
 
 
 @click.command(epilog=example("swarmlet context ls", "swarmlet context ls -q"))
@@ -95,7 +95,7 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
     context use. If none is set, commands go to the daemon of this machine.
     """
     store = contexts.open_context_store(os.environ)
-    choice = contexts.select_context(app.given, os.environ, store.current())
+    choice = contexts.select_context(app.connection_flags, os.environ, store.current())
     default_host = (
         choice.host or os.environ.get("SWARMLET_HOST") or hosts.format_host(DEFAULT_SOCKET)
     )
@@ -110,7 +110,7 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
 def _row(
     name: str, host_list: str, description: str, choice: contexts.ContextSelection
 ) -> dict[str, str]:
-    selected_by = (choice.by or "nothing else") if name == choice.context else ""
+    selected_by = (choice.source or "nothing else") if name == choice.context else ""
     return {"Name": name, "Hosts": host_list, "Description": description, "ChosenBy": selected_by}
 
 

@@ -40,7 +40,7 @@ class Context(NamedTuple):
     folder: Path
 
     @property
-    def places(self) -> tuple[DaemonAddress, ...]:
+    def addresses(self) -> tuple[DaemonAddress, ...]:
         """Where its managers are."""
         return tuple(hosts.parse_host(host, self.folder) for host in self.hosts)
 
@@ -58,7 +58,7 @@ class ContextSelection(NamedTuple):
 
     context: str
     host: str
-    by: str
+    source: str
 
 
 def select_context(
@@ -215,7 +215,7 @@ def resolve_addresses(flags: ConnectionFlags, env: Mapping[str, str]) -> tuple[D
     context_store = open_context_store(env)
     choice = select_context(flags, env, context_store.current())
     if choice.context != DEFAULT:
-        return context_store.get(choice.context).places
+        return context_store.get(choice.context).addresses
     if choice.host:
         return (hosts.parse_host(choice.host, find_certs_dir(flags.certs, env)),)
     return (DEFAULT_SOCKET,)

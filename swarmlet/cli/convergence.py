@@ -18,12 +18,12 @@ class TaskProblem:
 
     task: str
     node: str
-    words: str
+    message: str
     times: int = 1
     #: Its identifier, if it has begun: then its log may say more.
     ident: str = ""
     #: It waits, since no node has room for it.
-    placeless: bool = False
+    unschedulable: bool = False
     #: What no node has for it, if that was asked for.
     lacking: Sequence[str] = ()
 
@@ -31,24 +31,24 @@ class TaskProblem:
         """One line for a user."""
         location = f" on {self.node}" if self.node else ""
         repeats = f" ({self.times} times)" if self.times > 1 else ""
-        return f"{self.task}{location}: {self.words}{repeats}"
+        return f"{self.task}{location}: {self.message}{repeats}"
 
 
 @dataclass(frozen=True, slots=True)
 class ServiceProgress:
     """Where a service stands. ``failed`` says why it will never converge, "" while it may.
 
-    ``undone`` says that an update was or is being rolled back by itself, and why, while that is
-    known. Of a job, ``running`` are the tasks that have completed. ``updated`` are the tasks that
-    are of the present version, while an update goes on. ``endings`` are those that ended with
+    ``rolled_back`` says that an update was or is being rolled back by itself, and why, while that
+    is known. Of a job, ``running`` are the tasks that have completed. ``updated`` are the tasks
+    that are of the present version, while an update goes on. ``endings`` are those that ended with
     success and are not started again: they are as asked, and do not run.
     """
 
     name: str
-    wanted: int
+    desired: int
     running: int
     others: Mapping[str, int] = field(default_factory=dict)
-    troubles: Sequence[TaskProblem] = ()
+    problems: Sequence[TaskProblem] = ()
     endings: Sequence[TaskProblem] = ()
     failed: str = ""
     updating: bool = False
@@ -57,7 +57,7 @@ class ServiceProgress:
     short: bool = False
     #: It is short, and nothing was asked of it that would need more room: nobody waits for that.
     released: bool = False
-    undone: str = ""
+    rolled_back: str = ""
     job: bool = False
     #: Its spec wants no task at all.
     idle: bool = False
@@ -71,21 +71,21 @@ class ServiceProgress:
     @property
     def converged(self) -> bool:
         """Whether all that is wanted runs, or has done its work."""
-        minimum = self.wanted - len(self.endings)
-        count_matches = self.released or minimum <= self.running <= self.wanted
+        minimum = self.desired - len(self.endings)
+        count_matches = self.released or minimum <= self.running <= self.desired
         return not self.failed and not self.updating and count_matches
 
     @property
     def started(self) -> bool:
         """Whether the container of each task has started; it may not be healthy yet."""
         up = self.running + len(self.endings) + self.others.get("starting", 0)
-        return not self.failed and not self.updating and up >= self.wanted
+        return not self.failed and not self.updating and up >= self.desired
 
     @property
     def line(self) -> str:
         """``2/4  1 preparing · 1 starting``: no times in it, so that equal lines mean no change."""
         others = " · ".join(f"{n} {state}" for state, n in self.others.items())
-        return f"{self.progress}/{self.wanted}  {others or self.goal}".rstrip()
+        return f"{self.progress}/{self.desired}  {others or self.goal}".rstrip()
 
     @property
     def progress(self) -> int:
@@ -100,7 +100,7 @@ class ServiceProgress:
     @property
     def count(self) -> str:
         """``2 of 4 tasks run``."""
-        return f"{self.running} of {self.wanted} tasks {'have completed' if self.job else 'run'}"
+        return f"{self.running} of {self.desired} tasks {'have completed' if self.job else 'run'}"
 
 
 def fetch_progress(
@@ -140,17 +140,17 @@ def parse_progress(service: Json) -> ServiceProgress:
     failed = sum(reason["Cause"] == "failed" for reason in reasons)
     return ServiceProgress(
         name=str(spec["Name"]),
-        wanted=desired,
+        desired=desired,
         running=running,
         others=_sort_by_state(health["OtherTasks"]),
-        troubles=[_parse_problem(reason) for reason in reasons if reason["Cause"] != "ended"],
+        problems=[_parse_problem(reason) for reason in reasons if reason["Cause"] != "ended"],
         endings=[_parse_problem(reason) for reason in reasons if reason["Cause"] == "ended"],
         failed=_pause_message(service) or _failure_message(failed, desired),
         updating=health["State"] == "updating",
         updated=health["UpdatedTasks"],
         short=is_partial,
         released=is_partial and _is_rolled_out(service),
-        undone=_rollback_message(service),
+        rolled_back=_rollback_message(service),
         job=job,
         idle=(mode.get("Replicated") or {}).get("Replicas") == 0,
         remarks=_group_warnings(str(spec["Name"]), health["Remarks"]),

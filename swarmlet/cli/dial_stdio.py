@@ -22,7 +22,7 @@ def dial_stdio(app: App) -> None:
             f"{address} is not a socket of this machine", advice="run it on the daemon's machine"
         )
     with socket.socket(socket.AF_UNIX) as sock:
-        with app.client.reached():
+        with app.client.connection_errors():
             sock.connect(str(address))
         connection = DuplexStream(sock)
-        terminal.relay(app.client, connection, app.pour, source=sys.stdin.fileno(), bells={})
+        terminal.relay(app.client, connection, app.write_raw, source=sys.stdin.fileno(), bells={})

@@ -38,12 +38,12 @@ class DiskUsage(NamedTuple):
 
 
 class PruneOptions(NamedTuple):
-    """What a prune takes: ``every`` unused image and not only nameless ones, ``volumes`` too.
+    """What a prune takes: every unused image and not only nameless ones, ``volumes`` too.
 
     Images that have one of the names in ``keep`` stay.
     """
 
-    every: bool = False
+    all_images: bool = False
     volumes: bool = False
     keep: frozenset[str] = frozenset()
 
@@ -111,7 +111,7 @@ def _is_free(image: Json, released: Mapping[str, int], options: PruneOptions) ->
     if (image.get("Containers") or 0) > released.get(str(image.get("Id")), 0):
         return False
     names = [name for name in image.get("RepoTags") or () if name != "<none>:<none>"]
-    if not options.every:
+    if not options.all_images:
         return not names
     return options.keep.isdisjoint([*names, *(image.get("RepoDigests") or ())])
 

@@ -150,8 +150,8 @@ def _run_checks(facts: HostFacts, selected: Collection[str] = ()) -> list[HostCh
 def _facts(app: App) -> HostFacts:
     """What the daemon finds, as it sees the machine; without one we look ourselves."""
     try:
-        app.client_with(timeout=ALIVE_WITHIN).node_id()
-        response = app.client_with(timeout=LOOKING).get("/swarmlet/host")
+        app.client_with_timeout(timeout=ALIVE_WITHIN).node_id()
+        response = app.client_with_timeout(timeout=LOOKING).get("/swarmlet/host")
     except SocketDenied:
         return _collect_facts()
     except DaemonUnreachable:
@@ -275,7 +275,7 @@ def _query_node(app: App, node: CheckTarget) -> tuple[HostFacts | None, Json | Q
 
     An older one knows only the latter; without a leader, nobody does.
     """
-    client, facts = app.client_with(timeout=LOOKING), None
+    client, facts = app.client_with_timeout(timeout=LOOKING), None
     try:
         response = client.get(f"/swarmlet/nodes/{quote_segment(node.id)}/swarmlet/host")
         facts = msgspec.convert(response, HostFacts)
@@ -315,7 +315,7 @@ def _table(app: App, rows: Sequence[Mapping[str, str]]) -> None:
     """A line for each check, and one below it with the way out: those are long."""
     visible = [row for row in rows if row["Result"] != OK] if len(rows) > SHOWN else rows
     columns = (_RESULT, *([_WHERE] if len({row["Where"] for row in rows}) > 1 else []), _CHECK)
-    lines = render_table((*columns, _DETAIL), visible, width=None, color=app.colorful())
+    lines = render_table((*columns, _DETAIL), visible, width=None, color=app.uses_color())
     if visible:
         app.out(lines[0])
     for line, row in zip(lines[1:], visible, strict=True):

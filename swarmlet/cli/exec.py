@@ -110,18 +110,18 @@ def _run(app: App, path: str, *, interactive: bool, tty: bool) -> None:
     bells: dict[int, Callable[[], None]] = {}
     source = sys.stdin.fileno() if interactive else None
     start: Json = {"Detach": False, "Tty": tty}
-    with ExitStack() as after, app.client.upgraded(f"{path}/start", start) as connection:
+    with ExitStack() as after, app.client.upgrade(f"{path}/start", start) as connection:
         if source is not None and tty:
             after.enter_context(terminal.raw_mode(source))
         if tty and sys.stdout.isatty():
             bells[after.enter_context(terminal.watch_resizes())] = partial(_resize, app, path)
-        deliver = app.pour if tty else partial(_demultiplex, app, MultiplexedLogDecoder())
+        deliver = app.write_raw if tty else partial(_demultiplex, app, MultiplexedLogDecoder())
         terminal.relay(app.client, connection, deliver, source=source, bells=bells)
 
 
 def _demultiplex(app: App, frames: MultiplexedLogDecoder, data: bytes) -> None:
     for stream, text in frames.feed(data):
-        app.pour(text, err=stream == _STDERR)
+        app.write_raw(text, err=stream == _STDERR)
 
 
 def _resize(app: App, path: str) -> None:

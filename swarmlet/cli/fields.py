@@ -38,7 +38,7 @@ def show_fields(app: App, changed: Iterable[FieldDiff]) -> None:
         ):
             if value is not None:
                 text = json.dumps(value, ensure_ascii=False)
-                app.out(app.paint(strip_control_chars(f"    {sign} {text}"), colour))
+                app.out(app.colorize(strip_control_chars(f"    {sign} {text}"), colour))
 
 
 def summarize_fields(changed: Iterable[FieldDiff]) -> str:

@@ -183,9 +183,9 @@ def _print_pretty(app: App, obj: Json) -> None:
     if "Data" in obj["Spec"]:
         data = base64.b64decode(obj["Spec"]["Data"])
         app.out("Data:")
-        if app.terminal():
+        if app.is_terminal():
             data = b"".join(map(sanitize_line, data.splitlines()))
-        app.pour(data)
+        app.write_raw(data)
 
 
 def _rm(kind: FileObjectKind) -> click.Command:

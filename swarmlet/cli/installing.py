@@ -49,14 +49,14 @@ class InstallPaths(NamedTuple):
         """What is there while the node is in a cluster."""
         return self.state / "node.json"
 
-    def found(self) -> Iterator[Path]:
+    def existing(self) -> Iterator[Path]:
         """What is there of it."""
         links = (link for link in self.links if is_swarmlet_link(link))
         files = (self.unit, self.manual, *self.completions.values(), self.settings)
         yield from links
         yield from (path for path in (*files, self.state, self.socket) if path.exists())
 
-    def pages(self) -> Iterator[Path]:
+    def man_pages(self) -> Iterator[Path]:
         """The man pages that are there."""
         yield from self.manual.parent.glob(f"{self.manual.stem}.1")
         yield from self.manual.parent.glob(f"{self.manual.stem}-*.1")
@@ -116,12 +116,12 @@ def systemctl(*words: str) -> None:
 def require_local_host(app: App, command: str, socket: Path) -> None:
     """Who is at work on another machine, or on a playground's host, does not mean this one."""
     choice = contexts.select_context(
-        app.given, os.environ, contexts.open_context_store(os.environ).current()
+        app.connection_flags, os.environ, contexts.open_context_store(os.environ).current()
     )
-    if choice.by and contexts.resolve_addresses(app.given, os.environ) != (socket,):
+    if choice.source and contexts.resolve_addresses(app.connection_flags, os.environ) != (socket,):
         raise NotConfirmed(
             f"{command} changes only this machine",
-            why=f"{choice.by} sends commands to {choice.host or choice.context}",
+            why=f"{choice.source} sends commands to {choice.host or choice.context}",
             advice=f"run it on that machine; for this machine: swarmlet -H unix://{socket} "
             f"{command}",
         )
@@ -237,7 +237,7 @@ class Installer:
     def _write_help(self) -> None:
         from swarmlet.cli.main import cli
 
-        for page in self._paths.pages():  # of commands that there may be no more
+        for page in self._paths.man_pages():  # of commands that there may be no more
             page.unlink()
         man.write_pages(self._paths.manual.parent)
         installed = [shell for shell in self._paths.completions if shutil.which(shell)]
@@ -257,7 +257,7 @@ class Installer:
             note(f"swarmletd was not restarted. To start version {__version__}, run:\n")
             note("    sudo systemctl restart swarmletd      (no container is touched)")
             return
-        with self._app.slowly("starting swarmletd …"):
+        with self._app.note_if_slow("starting swarmletd …"):
             try:
                 self._manage("start", name)
             except CliError as error:

@@ -48,7 +48,7 @@ class LiveProgress:
         )
         self._live.update(text, refresh=True)
 
-    def say(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         """Print one line above the bars."""
         self._console.print(Text(strip_control_chars(text)))
 
@@ -69,13 +69,13 @@ def render_progress(
         visible = sorted(visible, key=lambda status: status.converged)[: max_lines - 1]
     text = Text(no_wrap=True, overflow="ellipsis")
     for status in visible:
-        share = 1.0 if status.wanted == 0 else min(1.0, status.progress / status.wanted)
+        share = 1.0 if status.desired == 0 else min(1.0, status.progress / status.desired)
         done = int(BAR * share)
         style = "red" if status.failed else ("green" if status.converged else "blue")
         text.append(f"service {strip_control_chars(status.name):<{name}}  ")
         text.append(full * done + empty * (BAR - done), style=style)
         text.append(f" {status.line}\n")
-        for problem in status.troubles[:SHOWN_TROUBLES]:
+        for problem in status.problems[:SHOWN_TROUBLES]:
             text.append(f"  {strip_control_chars(str(problem))}\n", style="yellow")
     if len(visible) < len(statuses):
         text.append(f"… and {len(statuses) - len(visible)} more\n")

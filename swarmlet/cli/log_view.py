@@ -38,7 +38,9 @@ class LogPrinter:
                 )
                 continue
             err = stream == _STDERR
-            self._app.pour(b"".join(self._format_line(line, err=err) for line in group), err=err)
+            self._app.write_raw(
+                b"".join(self._format_line(line, err=err) for line in group), err=err
+            )
 
     def end(self) -> None:
         """Say what is missing. Raises PartialFailure."""
@@ -51,7 +53,7 @@ class LogPrinter:
     def _format_line(self, line: TaskLogLine, *, err: bool) -> bytes:
         head = self._head(line, err=err) if self._show_names and line.task else ""
         time = line.time + b" " if self._timestamps and line.time else b""
-        text = sanitize_line(line.text) if self._app.terminal(err=err) else line.text
+        text = sanitize_line(line.text) if self._app.is_terminal(err=err) else line.text
         return head.encode() + time + text
 
     def _head(self, line: TaskLogLine, *, err: bool) -> str:
@@ -61,7 +63,7 @@ class LogPrinter:
             self._heads[line.task] = (strip_control_chars(self._name(line)), colour)
         name, colour = self._heads[line.task]
         width = max(len(other) for other, _ in self._heads.values())
-        return self._app.paint(f"{name:<{width}} | ", colour, err=err)
+        return self._app.colorize(f"{name:<{width}} | ", colour, err=err)
 
     def _name(self, line: TaskLogLine) -> str:
         self._names = self._names or NameCache(self._app)

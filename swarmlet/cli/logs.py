@@ -162,7 +162,7 @@ def read_log_lines(source: LogSource, pieces: Iterable[bytes]) -> Iterator[list[
     splitter = TtyLogDecoder() if source.tty else MultiplexedLogDecoder()
     for piece in pieces:
         yield [log_lines.parse_log_line(line) for line in splitter.feed(piece)]
-    yield [log_lines.parse_log_line(line) for line in splitter.rest()]
+    yield [log_lines.parse_log_line(line) for line in splitter.flush()]
 
 
 def _read_concurrently(

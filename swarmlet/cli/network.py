@@ -142,8 +142,8 @@ def rm(app: App, network: tuple[str, ...], *, force: bool) -> None:
 
     def remove(name: str) -> None:
         try:
-            with app.slowly(f"waiting for the last tasks to leave {name} …"):
-                app.client_with(timeout=REMOVING).delete(f"/networks/{quote_segment(name)}")
+            with app.note_if_slow(f"waiting for the last tasks to leave {name} …"):
+                app.client_with_timeout(timeout=REMOVING).delete(f"/networks/{quote_segment(name)}")
         except RemoteError as error:
             if not (force and error.status == 404):
                 raise
@@ -159,7 +159,7 @@ def rm(app: App, network: tuple[str, ...], *, force: bool) -> None:
 def prune(app: App, wanted: FilterValues, *, yes: bool) -> None:
     """Remove all unused networks: of the cluster, and of this node's engine."""
     app.confirm("This removes every network that no service and no container uses.", assume_yes=yes)
-    answer = app.client_with(timeout=REMOVING).post(
+    answer = app.client_with_timeout(timeout=REMOVING).post(
         "/networks/prune", query=filters_query(wanted) or None
     )
     for name in (answer or {}).get("NetworksDeleted") or ():

@@ -124,7 +124,7 @@ def _peer(peer: Json) -> CheckTarget:
 
 def check_network(app: App, node: str = "", *, fix: bool = False) -> Json:
     """Have a node look at its networks and at its way to others; "" is the one that is asked."""
-    client = app.client_with(timeout=LOOKING)
+    client = app.client_with_timeout(timeout=LOOKING)
     query = {"node": node} if node else None
     return client.post(_CHECK, query=query) if fix else client.get(_CHECK, query)
 

@@ -72,7 +72,7 @@ NO_TRUNC: Final = click.option("--no-trunc", is_flag=True, help="Do not shorten 
 WATCH: Final = click.option("-w", "--watch", is_flag=True, help="Keep running and show changes.")
 HUSH: Final = click.option(
     "-q", "--quiet", is_flag=True, expose_value=False, help="Do not show progress.",
-    callback=lambda context, _, value: context.ensure_object(App).hush(value),
+    callback=lambda context, _, value: context.ensure_object(App).set_quiet(value),
 )  # fmt: skip
 DETACH: Final = click.option("-d", "--detach", is_flag=True, help="Do not wait for the result.")
 TIMEOUT: Final = click.option(

@@ -35,7 +35,7 @@ class PinnedImage(NamedTuple):
 class UnresolvedImage(NamedTuple):
     """No digest, and the reason why."""
 
-    why: str
+    reason: str
 
 
 DigestResult = PinnedImage | UnresolvedImage
@@ -56,7 +56,7 @@ def same_name(image: str, other: str) -> bool:
 def resolve_digests(app: App, images: Mapping[str, RegistryHeaders]) -> dict[str, DigestResult]:
     """Ask the registries for images; ``images`` has the login for each. Pinned ones are skipped."""
     open_ = {image: headers for image, headers in images.items() if image and not is_pinned(image)}
-    client = app.client_with(timeout=PATIENCE)
+    client = app.client_with_timeout(timeout=PATIENCE)
     if len(open_) < 2:
         return {image: _resolve_digest(client, image, headers) for image, headers in open_.items()}
     from concurrent.futures import ThreadPoolExecutor
@@ -116,5 +116,5 @@ def unresolved_warning(image: str, answer: UnresolvedImage, *, keeps_digest: boo
     )
     return (
         f"image {familiar_image_name(image)} could not be accessed on a registry: {effect} "
-        f"({answer.why})"
+        f"({answer.reason})"
     )

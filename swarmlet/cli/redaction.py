@@ -139,7 +139,7 @@ class Redactor:
         #: Longest first: one may be a part of another.
         self._private = sorted(significant, key=len, reverse=True)
 
-    def text(self, text: str) -> str:
+    def redact_text(self, text: str) -> str:
         """A text without them."""
         for value in self._private:
             text = text.replace(value, HIDDEN)
@@ -147,17 +147,17 @@ class Redactor:
             text = pattern.sub(rf"\1{HIDDEN}", text)
         return text
 
-    def tree(self, document: Json, *, key: str = "") -> Json:
+    def redact_tree(self, document: Json, *, key: str = "") -> Json:
         """What :func:`redact` left, with its texts cleaned.
 
         Names are not: a service may be called as one of its variables says.
         """
         if isinstance(document, list):
-            return [self.tree(element, key=key) for element in document]
+            return [self.redact_tree(element, key=key) for element in document]
         if isinstance(document, dict):
-            return {name: self.tree(value, key=name) for name, value in document.items()}
+            return {name: self.redact_tree(value, key=name) for name, value in document.items()}
         if not isinstance(document, str):
             return document
         if key in _FREE:
-            return self.text(document)
+            return self.redact_text(document)
         return _SECRET_PATTERNS[0].sub(rf"\1{HIDDEN}", document)

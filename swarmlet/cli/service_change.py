@@ -38,7 +38,7 @@ def wait_unless_detached(
     for status in wait_for_convergence(
         app, ids, timeout=timeout, follow=follow, unchanged=unchanged
     ):
-        if status.wanted == 0 and not status.updating:
+        if status.desired == 0 and not status.updating:
             app.note(
                 f"service {status.name}: "
                 f"{'set to 0 tasks' if status.idle else 'no node can run it'}"
@@ -46,8 +46,8 @@ def wait_unless_detached(
             continue
         state = "job complete" if status.job else "converged"
         suffix = f", {len(status.endings)} complete" if status.endings else ""
-        app.note(f"service {status.name}: {status.running}/{status.wanted} {state}{suffix}")
-        for problem in status.troubles if status.released else ():
+        app.note(f"service {status.name}: {status.running}/{status.desired} {state}{suffix}")
+        for problem in status.problems if status.released else ():
             app.warn(f"{problem}; it starts when a node has room")
         for warning in status.remarks:
             app.warn(strip_control_chars(str(warning)))

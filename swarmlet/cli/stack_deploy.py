@@ -105,7 +105,7 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
         app,
         ids,
         detach=False,
-        timeout=rollout.left,
+        timeout=rollout.remaining,
         follow=f"swarmlet stack ps {name}",
         unchanged=rollout.unchanged,
     )

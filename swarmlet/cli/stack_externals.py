@@ -34,7 +34,7 @@ def resolve_externals(
     for file in files:
         if file.body is None:
             if existing := app.client.find(f"{file.kind.path}/{quote_segment(file.name)}"):
-                references[file.kind, file.called] = file.reference(existing["ID"])
+                references[file.kind, file.stack_key] = file.reference(existing["ID"])
             else:
                 noun = file.kind.noun
                 missing[f"{noun} {file.name}"] = f"swarmlet {noun} create {file.name} FILE"

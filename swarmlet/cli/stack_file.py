@@ -111,7 +111,7 @@ def report_stack_errors(app: App, *, after: str) -> Generator[None]:
 
 def _highlight(app: App, text: str) -> str:
     head, newline, rest = text.partition("\n")
-    return app.paint(head, "red", err=True) + newline + rest
+    return app.colorize(head, "red", err=True) + newline + rest
 
 
 @click.command(epilog=example("swarmlet stack validate shop.yml"))

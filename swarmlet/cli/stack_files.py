@@ -22,12 +22,12 @@ VERSION_LABEL: Final = "swarmlet.version-of"
 class DesiredFile(NamedTuple):
     """A secret or a config that services get.
 
-    ``called`` is the stack's name for it, ``name`` that of the cluster; ``body`` makes it, None is
-    for one that must exist. A ``fixed`` name stays while the data changes.
+    ``stack_key`` is the stack's name for it, ``name`` that of the cluster; ``body`` makes it, None
+    is for one that must exist. A ``fixed`` name stays while the data changes.
     """
 
     kind: FileObjectKind
-    called: str
+    stack_key: str
     name: str
     body: Json | None = None
     fixed: bool = True
@@ -45,7 +45,7 @@ def ensure_files(
     A ``dry`` run only says what it would make.
     """
     return {
-        (desired.kind, desired.called): desired.reference(_ensure_file(app, desired, dry=dry))
+        (desired.kind, desired.stack_key): desired.reference(_ensure_file(app, desired, dry=dry))
         for desired in objects
         if desired.body is not None
     }

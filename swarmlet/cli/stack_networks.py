@@ -110,7 +110,7 @@ def remove_networks(app: App, networks: Sequence[Json]) -> None:
     """Remove networks, all that can be; raises the first refusal."""
     errors: list[RemoteError] = []
     for network in networks:
-        client = app.client_with(timeout=REMOVING)
+        client = app.client_with_timeout(timeout=REMOVING)
         try:
             if stack_sharing.remove_if_present(client, f"/networks/{quote_segment(network['Id'])}"):
                 app.note(f"Removing network {network['Name']}")

@@ -33,7 +33,9 @@ def drop_forbidden_privileges(app: App, specs: Sequence[Json]) -> list[Json]:
 
 
 def _powers(spec: Json) -> list[str]:
-    return host_access.parse_host_access(spec["TaskTemplate"]["ContainerSpec"]["Labels"]).powers
+    return host_access.parse_host_access(
+        spec["TaskTemplate"]["ContainerSpec"]["Labels"]
+    ).privileged_labels
 
 
 def _allows_privileges(app: App) -> bool:

@@ -30,19 +30,19 @@ Json = Any
 class DesiredService(NamedTuple):
     """What a service shall be, and what it is (None for nothing).
 
-    ``answer`` is what a registry says of its image, ``headers`` the login for it.
+    ``digest`` is what a registry says of its image, ``headers`` the login for it.
     """
 
     spec: Json
-    found: Json
-    answer: pinning.DigestResult | None
+    existing: Json
+    digest: pinning.DigestResult | None
     headers: Mapping[str, str]
 
     @property
     def changed(self) -> Json:
         """The spec to send for one that is there; None if that would change nothing."""
-        before = comparable(self.found["Spec"])
-        desired = preserve_unmanaged_fields(self.spec, self.found["Spec"], self.answer)
+        before = comparable(self.existing["Spec"])
+        desired = preserve_unmanaged_fields(self.spec, self.existing["Spec"], self.digest)
         return None if desired == before and not (self.paused or self.runs_again) else desired
 
     @property
@@ -53,7 +53,10 @@ class DesiredService(NamedTuple):
     @property
     def paused(self) -> bool:
         """Whether an update of it stopped half-way: it goes on when a spec is sent, if the same."""
-        return (self.found.get("UpdateStatus") or {}).get("State") in ("paused", "rollback_paused")
+        return (self.existing.get("UpdateStatus") or {}).get("State") in (
+            "paused",
+            "rollback_paused",
+        )
 
 
 def desired_services(
@@ -100,12 +103,12 @@ def desired_services(
 def print_plan(app: App, changes: Mapping[str, DesiredService], *, fields: bool) -> None:
     """Print what would become of each service; with ``fields`` what changes in it."""
     for name, change in changes.items():
-        if change.found is None:
+        if change.existing is None:
             app.out(f"service {name}  would be created")
         elif (changed := change.changed) is None:
             app.out(f"service {name}  unchanged")
         else:
-            before = comparable(change.found["Spec"])
+            before = comparable(change.existing["Spec"])
             replaced = change.paused or replaces_tasks(before, changed)
             tasks = "its tasks" if replaced else "no task"
             effect = f"be updated, {tasks} would be replaced"
@@ -146,7 +149,7 @@ class Rollout:
         self.unchanged: set[str] = set()
 
     @property
-    def left(self) -> float | None:
+    def remaining(self) -> float | None:
         """Seconds that are left."""
         return None if self._ends is None else max(0.0, self._ends - self._app.monotonic())
 
@@ -182,7 +185,7 @@ class Rollout:
             wait_for_convergence(
                 self._app,
                 [ident],
-                timeout=self.left,
+                timeout=self.remaining,
                 follow=follow,
                 until=is_satisfied,
                 unchanged=self.unchanged,
@@ -212,8 +215,8 @@ class Rollout:
     def _apply(self, name: str) -> str:
         """Create or update one service; returns its identifier."""
         app, change = self._app, self._changes[name]
-        if change.found is None:
-            pinning.pin_image(change.spec, change.answer)
+        if change.existing is None:
+            pinning.pin_image(change.spec, change.digest)
             lookup = partial(self._find_service, name)
             created, existing = stack_sharing.create_or_get(
                 app.client, "/services/create", change.spec, lookup, change.headers
@@ -222,23 +225,26 @@ class Rollout:
                 print_warnings(app, created)
                 app.note(f"service {name}  created")
                 return str(created["ID"])
-            change = change._replace(found=existing)
-        path = f"/services/{quote_segment(change.found['ID'])}"
+            change = change._replace(existing=existing)
+        path = f"/services/{quote_segment(change.existing['ID'])}"
         for attempt in range(ATTEMPTS):
             desired = change.changed
             if desired is None:
                 app.note(f"service {name}  unchanged")
-                self.unchanged.add(str(change.found["ID"]))
+                self.unchanged.add(str(change.existing["ID"]))
                 break
-            query = {"version": str(change.found["Version"]["Index"]), "registryAuthFrom": "spec"}
+            query = {
+                "version": str(change.existing["Version"]["Index"]),
+                "registryAuthFrom": "spec",
+            }
             try:
                 answer = app.client.post(f"{path}/update", desired, query, change.headers)
             except RemoteError as error:
                 if not is_out_of_sequence(error) or attempt == ATTEMPTS - 1:
                     raise
-                change = change._replace(found=app.client.get(path))
+                change = change._replace(existing=app.client.get(path))
             else:
                 print_warnings(app, answer)
                 app.note(f"service {name}  {'runs again' if change.runs_again else 'updated'}")
                 break
-        return str(change.found["ID"])
+        return str(change.existing["ID"])

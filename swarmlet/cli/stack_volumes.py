@@ -17,7 +17,7 @@ _POLL: Final = 0.5
 
 def remove_volumes(app: App, stack: str, limit: float | None) -> None:
     """Remove them. Raises PartialFailure with what is left, when the time is over."""
-    client = app.client_with(timeout=PATIENCE)
+    client = app.client_with_timeout(timeout=PATIENCE)
     start = app.monotonic()
     while True:
         failed = []

@@ -45,17 +45,17 @@ def stats(app: App, names: tuple[str, ...], style: str, *, no_stream: bool, no_t
     """Show the resource usage of tasks: processor, memory, network and disk."""
     usage, stale_reason = StatsTable(), ""
     for board in stream_boards(app):
-        usage.take(board)
+        usage.update(board)
         if board.get("doubt", "") not in {"", stale_reason}:
             app.warn(f"this may be old: {board['doubt']}")
         stale_reason = board.get("doubt", "")
         if not board.get("samples"):
             continue
         rows = usage.rows(names)
-        redraw = app.terminal() and not no_stream and (style or app.style) in {"", "table"}
+        redraw = app.is_terminal() and not no_stream and (style or app.style) in {"", "table"}
         max_rows = shutil.get_terminal_size().lines - _OTHER_LINES if redraw else len(rows)
         if redraw:
-            app.pour(_CLEAR_SCREEN)
+            app.write_raw(_CLEAR_SCREEN)
         print_table(app, COLUMNS, rows[:max_rows], style=style, no_trunc=no_trunc)
         if len(rows) > max_rows:
             app.note(f"… and {len(rows) - max_rows} more")
@@ -78,7 +78,7 @@ class StatsTable:
         self._tables: dict[str, dict[str, Json]] = {"nodes": {}, "services": {}, "tasks": {}}
         self._usage: Mapping[str, Sequence[int]] = {}
 
-    def take(self, board: Json) -> None:
+    def update(self, board: Json) -> None:
         """Add a line."""
         for name, table in self._tables.items():
             if board.get("whole"):

@@ -118,7 +118,9 @@ class _Collector:
         try:
             return make()
         except Exception as exc:  # noqa: BLE001 - a daemon that talks nonsense is what it is for
-            self._missing_parts.append(self._cleaner.text(f"{part}: {str(exc) or repr(exc)}"))
+            self._missing_parts.append(
+                self._cleaner.redact_text(f"{part}: {str(exc) or repr(exc)}")
+            )
             return None
 
     def _services(self) -> Json:
@@ -133,12 +135,12 @@ class _Collector:
 
     def _answer(self, path: str) -> str:
         redacted = redaction.redact(self._app.client.get(path))
-        return json.dumps(self._cleaner.tree(redacted), indent=1)
+        return json.dumps(self._cleaner.redact_tree(redacted), indent=1)
 
     def _board(self) -> str:
         board = next(iter(stats.stream_boards(self._app)))
         events = [
-            {**event, "text": self._cleaner.text(event["text"])}
+            {**event, "text": self._cleaner.redact_text(event["text"])}
             for event in board.get("events", ())
         ]
         excerpt = {"doubt": board.get("doubt", ""), "raft": board.get("raft"), "events": events}
@@ -146,16 +148,16 @@ class _Collector:
 
     def _plan(self) -> str:
         plan = self._app.client.get("/swarmlet/network/plan")
-        return self._cleaner.text(f"failure: {plan['Failure'] or 'none'}\n\n{plan['Text']}")
+        return self._cleaner.redact_text(f"failure: {plan['Failure'] or 'none'}\n\n{plan['Text']}")
 
     def _findings(self) -> str:
-        return self._cleaner.text(
+        return self._cleaner.redact_text(
             "\n".join("\t".join(finding) for finding in doctor.check_hosts(self._app))
         )
 
     def _metrics(self) -> str:
         pieces = self._app.client.stream("/swarmlet/metrics")
-        return self._cleaner.text(b"".join(pieces).decode(errors="replace"))
+        return self._cleaner.redact_text(b"".join(pieces).decode(errors="replace"))
 
     def _settings(self) -> str:
         """By the file alone: flags and variables are the unit's."""
@@ -178,4 +180,4 @@ class _Collector:
                     "the journal has no lines of swarmletd; use --log FILE for another log"
                 )
             text = done.stdout
-        return self._cleaner.text("\n".join(text.splitlines()[-LOG_LINES:]))
+        return self._cleaner.redact_text("\n".join(text.splitlines()[-LOG_LINES:]))

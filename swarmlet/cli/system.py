@@ -68,7 +68,7 @@ def df(app: App, style: str) -> None:
     A worker shows only its own disk.
     """
     by_node, missing = _query_nodes(app, _disk, "measured")
-    live, options = _live(app), PruneOptions(every=True, volumes=True, keep=_images(app))
+    live, options = _live(app), PruneOptions(all_images=True, volumes=True, keep=_images(app))
     usage = {name: disks.used_space(disk) for name, disk in by_node.items()}
     free = {name: disks.reclaimable_space(disk, live, options) for name, disk in by_node.items()}
     rows = [
@@ -99,7 +99,7 @@ def prune(app: App, style: str, *, every: bool, volumes: bool, yes: bool) -> Non
     worker prunes only itself, and does not know which images other nodes run.
     """
     options = PruneOptions(
-        every=every, volumes=volumes, keep=_images(app) if every else frozenset()
+        all_images=every, volumes=volumes, keep=_images(app) if every else frozenset()
     )
     if not yes:
         _preview(app, options)
@@ -143,7 +143,7 @@ def _query_nodes(
 ) -> tuple[dict[str, T], dict[str, QueryFailure]]:
     """What each node answers, by name, and why others do not; ``ask`` gets the way to the node."""
     info = app.client.get("/info")
-    client = app.client_with(timeout=WORKING)
+    client = app.client_with_timeout(timeout=WORKING)
     if not (info.get("Swarm") or {}).get("ControlAvailable"):
         return {str(info.get("Name", "")): ask(client, "")}, {}
     nodes = sorted(list_check_targets(app), key=lambda node: (node.name, node.id))
@@ -212,7 +212,7 @@ def _prune(client: Client, prefix: str, options: PruneOptions) -> _PruneReport:
     networks = remove("networks")
     volumes = remove("volumes") if options.volumes else {}
     keep = {"Keep": sorted(options.keep)} if options.keep else None
-    images = remove("images", keep, dangling="false" if options.every else "true")
+    images = remove("images", keep, dangling="false" if options.all_images else "true")
     cache = remove("build")
     reports = (containers, networks, volumes, images, cache)
     return _PruneReport(

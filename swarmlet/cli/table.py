@@ -71,7 +71,7 @@ def print_table(
             app.out(json.dumps(dict(row)))
     elif style == "table":
         width = None if no_trunc else app.width()
-        for line in render_table(columns, rows, width=width, color=app.colorful()):
+        for line in render_table(columns, rows, width=width, color=app.uses_color()):
             app.out(line)
     else:
         _render_template(app, columns, rows, style)

@@ -64,8 +64,8 @@ def relay(
     Raises DaemonUnreachable when the connection breaks, and what ``deliver`` raises.
     """
     while True:
-        deliver(connection.take())
-        if connection.over:
+        deliver(connection.read_buffered())
+        if connection.at_eof:
             return
         readers = [connection, *bells, *(() if source is None or connection.unsent else (source,))]
         ready, writable, _ = select(readers, [connection] if connection.unsent else (), ())
@@ -76,10 +76,10 @@ def relay(
             data = os.read(source, CHUNK)
             connection.write(data)
             if not data:
-                connection.end()
+                connection.send_eof()
                 source = None
         if writable and not connection.send():
             source = None
         if connection in ready:
-            with client.reached():
+            with client.connection_errors():
                 connection.receive()

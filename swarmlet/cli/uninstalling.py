@@ -53,7 +53,7 @@ class Uninstaller:
     def run(self, *, force: bool, assume_yes: bool) -> None:
         """See :func:`uninstall`."""
         paths = self._paths
-        installed = [str(path) for path in paths.found()]
+        installed = [str(path) for path in paths.existing()]
         if not installed:
             self._app.note("There is nothing to remove on this machine.")
             return
@@ -134,9 +134,9 @@ class Uninstaller:
     def _remove(self) -> None:
         paths = self._paths
         paths.socket.unlink(missing_ok=True)
-        for page in paths.pages():
+        for page in paths.man_pages():
             page.unlink()
-        for path in paths.found():
+        for path in paths.existing():
             if path.is_dir():
                 _remove_empty(path)
             else:

@@ -47,7 +47,7 @@ def unlock(app: App) -> None:
     """Unlock this manager after a restart. Asks for the key, or reads it from a pipe."""
     locked = (app.client.get("/info").get("Swarm") or {}).get("LocalNodeState") == "locked"
     key = _prompt_for_key() if locked else ""  # the daemon knows why there is nothing to unlock
-    app.client_with(timeout=60.0).post("/swarm/unlock", {"UnlockKey": key})
+    app.client_with_timeout(timeout=60.0).post("/swarm/unlock", {"UnlockKey": key})
     app.note("This manager is unlocked.")
 
 

@@ -53,7 +53,7 @@ class ProgressView(Protocol):
         """Show where the services stand; ``stable_in`` counts down once all have converged."""
         ...
 
-    def say(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         """Show one line beside it."""
         ...
 
@@ -88,7 +88,7 @@ class PlainProgress:
             if self._last_lines.get(status.name) != status.line:
                 self._last_lines[status.name] = status.line
                 self._print_with_backoff(f"service {status.name}: {status.line}")
-            for problem in status.troubles[:SHOWN]:
+            for problem in status.problems[:SHOWN]:
                 self._print_problem(problem)
         if stable_in is not None and not self._monitoring:
             self._print_with_backoff(f"checking for {stable_in:.0f} s that the tasks keep running")
@@ -98,16 +98,16 @@ class PlainProgress:
         self._times[text] += 1
         times = self._times[text]
         if times.bit_count() == 1:
-            self.say(f"{text} ({times} times)" if times > 1 else text)
+            self.print_line(f"{text} ({times} times)" if times > 1 else text)
 
     def _print_problem(self, problem: TaskProblem) -> None:
         """Tell a reason at its first, second, fourth … time, whatever numbers it holds."""
-        key = (problem.task, _DIGITS.sub("", problem.words), problem.times.bit_length())
+        key = (problem.task, _DIGITS.sub("", problem.message), problem.times.bit_length())
         if key not in self._printed:
             self._printed.add(key)
             self._app.note(strip_control_chars(f"  {problem}"))
 
-    def say(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         """Print one line."""
         self._app.note(strip_control_chars(text))
 
@@ -134,11 +134,11 @@ def wait_for_convergence(
         try:
             return watch.run(view, timeout)
         except KeyboardInterrupt:
-            view.say(f"the change continues; follow it with: {follow}")
+            view.print_line(f"the change continues; follow it with: {follow}")
             raise
         except DidNotConverge:
-            for line in failure_log_tail(app, watch.troubles()):
-                view.say(line)
+            for line in failure_log_tail(app, watch.problems()):
+                view.print_line(line)
             raise
 
 
@@ -155,10 +155,10 @@ def failure_log_tail(app: App, problems: Iterable[TaskProblem]) -> list[str]:
 
 
 def _view(app: App) -> ProgressView:
-    if app.terminal(err=True) and not app.quiet and not _is_dumb_terminal():
+    if app.is_terminal(err=True) and not app.quiet and not _is_dumb_terminal():
         from swarmlet.cli.live import LiveProgress
 
-        return LiveProgress(color=app.colorful(err=True))
+        return LiveProgress(color=app.uses_color(err=True))
     return PlainProgress(app)
 
 
@@ -176,7 +176,7 @@ class RetryingPoller:
         self._notify = notify
         self._silent_since: float | None = None
 
-    def ask(self, read: Callable[[], T]) -> T | None:
+    def poll(self, read: Callable[[], T]) -> T | None:
         """What is read; None while nobody answers. Raises what was wrong after too long."""
         try:
             response = read()
@@ -213,12 +213,12 @@ class _ProgressDeadline:
             self._best, self._failing_since = status.progress, None
             self._ended_tasks.clear()
         self.exceeded = 0.0
-        if status.converged or not status.troubles:
+        if status.converged or not status.problems:
             return
         if self._failing_since is None:
             self._failing_since = now
         all_wait = status.others.keys() <= {"pending", "waiting", "complete"}
-        unplaced = all_wait and all(problem.placeless for problem in status.troubles)
+        unplaced = all_wait and all(problem.unschedulable for problem in status.problems)
         stuck = self._is_crash_looping(service) or unplaced
         limit = _update_deadline(service["Spec"]) if status.updating else PROGRESS_DEADLINE
         if stuck and now - self._failing_since > limit:
@@ -270,14 +270,14 @@ class _ConvergenceWatcher:
 
     def run(self, view: ProgressView, timeout: float | None) -> list[ServiceProgress]:
         statuses: list[ServiceProgress] = []
-        retry = RetryingPoller(self.app, view.say)
+        retry = RetryingPoller(self.app, view.print_line)
         while True:
             now = self.app.monotonic()
-            latest = retry.ask(self._fetch_statuses)
+            latest = retry.poll(self._fetch_statuses)
             if latest is not None:
                 statuses = latest
                 self._problems |= {
-                    status.name: status.troubles[0] for status in latest if status.troubles
+                    status.name: status.problems[0] for status in latest if status.problems
                 }
                 if self._is_stable(statuses, now, view):
                     return statuses
@@ -292,15 +292,17 @@ class _ConvergenceWatcher:
             if seconds := self._deadlines[status.name].exceeded:
                 raise DidNotConverge(
                     f"{status.name} made no progress for {seconds:.0f} s: {status.count}",
-                    why=str(status.troubles[0]),
+                    why=str(status.problems[0]),
                     advice=f"swarmlet service why {status.name}; the cluster keeps trying, "
                     "and --timeout waits longer",
                 )
 
     def _is_stable(self, statuses: list[ServiceProgress], now: float, view: ProgressView) -> bool:
         for status in statuses:
-            if status.undone:
-                self._rollbacks.setdefault(status.name, status.undone)  # the first one says why
+            if status.rolled_back:
+                self._rollbacks.setdefault(
+                    status.name, status.rolled_back
+                )  # the first one says why
             failed = status.failed or (
                 "" if status.updating else self._rollbacks.get(status.name, "")
             )
@@ -323,30 +325,30 @@ class _ConvergenceWatcher:
         view.show(statuses, stable_in=max(0.0, remaining))
         return remaining <= 0
 
-    def troubles(self) -> list[TaskProblem]:
+    def problems(self) -> list[TaskProblem]:
         """The worst of each service that was seen."""
         return list(self._problems.values())
 
     def _is_satisfied(self, status: ServiceProgress, now: float) -> bool:
-        if status.wanted == 0 and status.others == {} and not status.updating and not status.idle:
+        if status.desired == 0 and status.others == {} and not status.updating and not status.idle:
             return now - self._started >= min(NO_NODE, self.monitor)
         return status.converged
 
     def _with_shortages(self, service_id: str, status: ServiceProgress) -> ServiceProgress:
         """Name what no node has. The manager checks all nodes for it, so it is asked only once."""
-        problems = list(status.troubles)
+        problems = list(status.problems)
         for index, problem in enumerate(problems[:SHOWN]):
-            if not problem.placeless:
+            if not problem.unschedulable:
                 continue
-            key = (service_id, problem.words)
+            key = (service_id, problem.message)
             if key not in self._shortages:
-                detailed = fetch_progress(self.app.client, service_id, detailed=True)[1].troubles
+                detailed = fetch_progress(self.app.client, service_id, detailed=True)[1].problems
                 shortages = (other.lacking for other in detailed if other.task == problem.task)
                 self._shortages[key] = next(shortages, ())
             problems[index] = replace(
-                problem, words="; ".join([problem.words, *self._shortages[key]])
+                problem, message="; ".join([problem.message, *self._shortages[key]])
             )
-        return replace(status, troubles=problems)
+        return replace(status, problems=problems)
 
     def _fetch_statuses(self) -> list[ServiceProgress]:
         now = dt.datetime.now(dt.UTC)
@@ -356,9 +358,9 @@ class _ConvergenceWatcher:
             status = self._with_shortages(service_id, status)
             if service_id in self._unchanged_ids:
                 # What was rolled back was another's; and more room is not asked for.
-                problems = () if status.undone else status.troubles
+                problems = () if status.rolled_back else status.problems
                 released = status.short
-                status = replace(status, undone="", troubles=problems, released=released)
+                status = replace(status, rolled_back="", problems=problems, released=released)
             statuses.append(status)
             self._deadlines[status.name].observe(service, status, self.app.monotonic())
             monitors.append((service["Spec"].get("UpdateConfig") or {}).get("Monitor") or 0)
@@ -374,7 +376,7 @@ class _ConvergenceWatcher:
 
 
 def _failure_error(status: ServiceProgress, failed: str) -> DidNotConverge:
-    worst = str(status.troubles[0]) if status.troubles else ""
+    worst = str(status.problems[0]) if status.problems else ""
     return DidNotConverge(
         f"{status.name} did not converge: {failed}",
         why=worst,
@@ -400,7 +402,7 @@ def _timeout_error(
             f"all tasks run, but {limit} s were too short to check that they keep running",
             advice="use a longer --timeout",
         )
-    first = next((status for status in pending if status.troubles), pending[0])
+    first = next((status for status in pending if status.problems), pending[0])
     rest = (
         f" ({len(pending) - 1} more services did not converge either)" if len(pending) > 1 else ""
     )

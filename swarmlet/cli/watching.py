@@ -26,7 +26,7 @@ def watch(read: Callable[..., object], options: Mapping[str, Json]) -> None:
     """Run a list command again and again, for ever. ``options`` are its options."""
     app = click.get_current_context().ensure_object(App)
     style = options["style"] or app.style or "table"
-    if app.terminal() and style.startswith("table") and not (options["quiet"] or app.quiet):
+    if app.is_terminal() and style.startswith("table") and not (options["quiet"] or app.quiet):
         _redraw(app, lambda: read(**options))
     else:
         _follow(app, lambda: read(**{**options, "style": "json", "quiet": False}), style, options)
@@ -36,11 +36,11 @@ def _redraw(app: App, read: Callable[[], object]) -> None:
     frame, table, warnings = LiveRegion(), list[str](), list[str]()
     retry = RetryingPoller(app, warnings.append)
     while True:
-        output = retry.ask(lambda: _capture(app, read))
+        output = retry.poll(lambda: _capture(app, read))
         if output is not None:
             table, warnings[:] = output
         lines = [*table, *warnings]
-        app.pour(frame.drawn(lines, *shutil.get_terminal_size()).encode())
+        app.write_raw(frame.render(lines, *shutil.get_terminal_size()).encode())
         app.sleep(PERIOD)
 
 
@@ -52,7 +52,7 @@ class LiveRegion:
         self._size = (0, 0)
         self._height = 0
 
-    def drawn(self, lines: Sequence[str], columns: int, rows: int) -> str:
+    def render(self, lines: Sequence[str], columns: int, rows: int) -> str:
         """What makes these lines of the last ones. Nothing wraps; what finds no room is counted."""
         if (lines, (columns, rows)) == (self._lines, self._size):
             return ""
@@ -80,7 +80,7 @@ def _follow(app: App, read: Callable[[], object], style: str, options: Mapping[s
     before: dict[str, Json] = {}
     warnings: list[str] = []
     while True:
-        output = retry.ask(lambda: _capture(app, read))
+        output = retry.poll(lambda: _capture(app, read))
         if output is not None:
             if output.warnings != warnings:
                 warnings = output.warnings
@@ -117,6 +117,6 @@ def _ident(row: Json) -> str:
 
 
 def _capture(app: App, read: Callable[[], object]) -> CapturedOutput:
-    with app.collecting() as output:
+    with app.capture_output() as output:
         read()
     return output

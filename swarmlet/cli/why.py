@@ -22,7 +22,7 @@ Json = Any
 def service(app: App, name: str) -> None:
     """Explain why a service does not run as asked."""
     details, status = fetch_progress(app.client, name, detailed=True)
-    for line in [*explanation_lines(status, details), *failure_log_tail(app, status.troubles)]:
+    for line in [*explanation_lines(status, details), *failure_log_tail(app, status.problems)]:
         app.out(strip_control_chars(line))
     if any(reason["Cause"] == "restarting" for reason in details["Health"]["Reasons"]):
         app.out("The command of a service must keep running. To run it once: --mode replicated-job")
@@ -39,9 +39,9 @@ def explanation_lines(status: ServiceProgress, details: Json) -> list[str]:
 
 def _explain_status(status: ServiceProgress, details: Json) -> list[str]:
     name = status.name
-    if status.converged and status.wanted and not status.endings and not status.released:
+    if status.converged and status.desired and not status.endings and not status.released:
         return [f"{name} {'is complete' if status.job else 'runs as asked'}: {status.count}."]
-    if status.converged and not status.wanted and not status.endings:
+    if status.converged and not status.desired and not status.endings:
         mode = services.format_mode(details["Spec"])
         if mode.startswith("global"):
             return [f"{name} is global, and no node can run it: check its constraints and node ls."]
@@ -55,12 +55,12 @@ def _explain_status(status: ServiceProgress, details: Json) -> list[str]:
     others = [f"{count} {state}" for state, count in status.others.items()]
     if others:
         lines.append(f"Other tasks: {', '.join(others)}.")
-    for problem in status.troubles:
+    for problem in status.problems:
         lines += [f"  {problem}", *(f"    {shortage}" for shortage in problem.lacking)]
     lines += [
         f"  {completion.task} {_explain_completion(details)}" for completion in status.endings
     ]
-    if not status.troubles and not status.endings:
+    if not status.problems and not status.endings:
         lines.append("There is no error so far: the change is in progress.")
     return [*lines, *_advice(status, details)]
 
@@ -81,15 +81,17 @@ def _advice(status: ServiceProgress, details: Json) -> Iterator[str]:
     """What of the spec keeps tasks from finding a place."""
     placement = details["Spec"]["TaskTemplate"].get("Placement") or {}
     constraints = placement.get("Constraints") or ()
-    unmet = [problem for problem in status.troubles if problem.placeless and not problem.lacking]
+    unmet = [
+        problem for problem in status.problems if problem.unschedulable and not problem.lacking
+    ]
     if constraints and unmet:
         yield f"Its constraints: {', '.join(constraints)}."
     order = (details["Spec"].get("UpdateConfig") or {}).get("Order")
-    starts_first = status.updating and status.running >= status.wanted
+    starts_first = status.updating and status.running >= status.desired
     if (
         starts_first
         and order == "start-first"
-        and any(problem.placeless for problem in status.troubles)
+        and any(problem.unschedulable for problem in status.problems)
     ):
         yield "Its update order is start-first: a new task needs room beside the old one."
         command = f"swarmlet service update --update-order stop-first {status.name}"

@@ -22,6 +22,6 @@ def bootstrap_from_state(
         wal = Wal(disk, key)
         wal.anchor(mark)
         wal.committed = index
-        job = wal.job()
+        job = wal.pending_write()
         assert job is not None, "a log begins with a segment"
         job()

@@ -37,11 +37,11 @@ class MembershipChanger:
             self._turns.wake()
             try:
                 while not core.has_caught_up(member):
-                    await self._turns.next()
+                    await self._turns.wait_round()
                     self._turns.require_term(term)
                 await self._change({*core.configuration.members, member})
             finally:
-                if member not in core.configuration.members and core.leads:
+                if member not in core.configuration.members and core.is_leader:
                     core.drop_learner(member)
 
     async def remove(self, member: str) -> None:
@@ -67,10 +67,10 @@ class MembershipChanger:
     async def _change(self, members: set[str]) -> None:
         term = self._core.term
         while not self._core.may_change:
-            await self._turns.next()
+            await self._turns.wait_round()
             self._turns.require_term(term)
         waiter = Waiter(None)
-        self._promises.submitted(self._core.change_members(members), [waiter])
+        self._promises.mark_submitted(self._core.change_members(members), [waiter])
         self._turns.wake()
         await waiter.wait()
 
@@ -81,9 +81,9 @@ class MembershipChanger:
         core.start_transfer(successor, until=now + time_limit)
         self._turns.wake()
         with trio.move_on_at(now + 2 * time_limit):
-            while (core.leads and core.transferring) or core.leader_id is None:
-                await self._turns.next()
-        if core.leads:
+            while (core.is_leader and core.transferring) or core.leader_id is None:
+                await self._turns.wait_round()
+        if core.is_leader:
             raise Unavailable(f"{successor} did not take over in time")
 
     async def _successor(self, target: str | None, time_limit: float) -> str:
@@ -97,6 +97,6 @@ class MembershipChanger:
                 successor = target or next(iter(others), None)
                 if successor in others and (not target or core.is_dialable(target)):
                     return successor
-                await self._turns.next()
+                await self._turns.wait_round()
                 self._turns.require_leader()
         raise NoSuccessor(target)

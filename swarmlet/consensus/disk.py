@@ -34,7 +34,7 @@ class Disk(Protocol):
         """Return a whole file, zeros written ahead included."""
         ...
 
-    def settle(self, names: Iterable[str]) -> None:
+    def sync(self, names: Iterable[str]) -> None:
         """Make durable what somebody copied here: it is about to be relied on."""
         ...
 
@@ -83,7 +83,7 @@ class FileDisk:
         with self._disk_errors(f"read {name}"):
             return (self.directory / name).read_bytes()
 
-    def settle(self, names: Iterable[str]) -> None:
+    def sync(self, names: Iterable[str]) -> None:
         """Sync files, and the directory."""
         with self._disk_errors("sync files"):
             for name in names:

@@ -145,7 +145,7 @@ class SyncObjConsensus:
     @property
     def leadership(self) -> Leadership:
         """What is known now. ``is_leader`` also means that all before this term is applied here."""
-        return self._leadership.now
+        return self._leadership.current
 
     @property
     def applied(self) -> int:
@@ -158,7 +158,7 @@ class SyncObjConsensus:
 
     def while_led_by(self, leader: str) -> AbstractContextManager[None]:
         """Cancel what is inside once another member leads, or none."""
-        return self._leadership.bound(leader)
+        return self._leadership.while_led_by(leader)
 
     def members(self) -> list[MemberStatus]:
         """Return the configuration in force, learners included."""
@@ -168,16 +168,16 @@ class SyncObjConsensus:
                 id=member,
                 voter=member in voters,
                 reachable=member == core.me or core.is_reachable(member),
-                lag=0 if member == core.me or not core.leads else core.lag(member),
-                answers=core.answers(member),
+                lag=0 if member == core.me or not core.is_leader else core.lag(member),
+                answers=core.is_responsive(member),
                 dialable=core.is_dialable(member),
             )
             for member in [*voters, *core.learner_ids()]
         ]
 
-    def is_in_touch(self) -> bool:
+    def has_quorum_contact(self) -> bool:
         """Whether a majority answers this leader now, and can dial it."""
-        return self._core.is_in_touch(trio.current_time())
+        return self._core.has_quorum_contact(trio.current_time())
 
     def regressed_members(self) -> list[str]:
         """Return followers that lost what they had acknowledged: they must leave and join anew.
@@ -216,7 +216,7 @@ class SyncObjConsensus:
             )
         self._turns.require_leader()
         while self._promises.queued >= MAX_WAITING:
-            await self._turns.next()
+            await self._turns.wait_round()
             self._turns.require_leader()
         if ident is not None:
             return await self._submit(Proposal(*ident, command))
@@ -242,21 +242,21 @@ class SyncObjConsensus:
         self._turns.require_leader()
         term = core.term
         while not core.may_read:
-            await self._turns.next()
+            await self._turns.wait_round()
             self._turns.require_term(term)
         index = core.commit
-        if core.quorum_heard_at(witness) < requested_at:
-            core.ask_quorum()
+        if core.last_quorum_contact(witness) < requested_at:
+            core.request_quorum_check()
             self._turns.wake()
-        while core.quorum_heard_at(witness) < requested_at:
-            await self._turns.next()
+        while core.last_quorum_contact(witness) < requested_at:
+            await self._turns.wait_round()
             self._turns.require_term(term)
         return index
 
     async def wait_applied(self, index: int) -> None:
         """Wait until this replica has applied ``index``."""
         while self._core.applied_index < index:
-            await self._turns.next()
+            await self._turns.wait_round()
 
     # -- membership
 
@@ -279,7 +279,7 @@ class SyncObjConsensus:
         self._core.rekey(key)
         self._turns.wake()
         while self._core.rekeying:
-            await self._turns.next()
+            await self._turns.wait_round()
 
     # -- running
 
@@ -308,12 +308,12 @@ class SyncObjConsensus:
         """Talk to an authenticated peer on a stream it opened, until that ends."""
         await self._peers.serve(peer_id, stream)
 
-    async def dismiss(self, peer_id: str, stream: Stream) -> None:
+    async def notify_removed(self, peer_id: str, stream: Stream) -> None:
         """Tell a former member that it is none, so that it campaigns no more, until it hangs up.
 
-        One whose cluster has gone on without this one says so: see :meth:`rivals`.
+        One whose cluster has gone on without this one says so: see :meth:`split_peers`.
         """
-        notice, reader = self._core.removal(peer_id), FrameReader()
+        notice, reader = self._core.removal_notice(peer_id), FrameReader()
         if notice is not None:
             await stream.send_all(encode_frame(notice))
         with suppress(ProtocolError):
@@ -322,13 +322,13 @@ class SyncObjConsensus:
                     if isinstance(message, RemovalRejected):
                         await self._receive(peer_id, message)
 
-    def rivals(self) -> list[str]:
+    def split_peers(self) -> list[str]:
         """Managers of another cluster that was this one, heard a moment ago.
 
         A member went on alone (``alone``), and others came back without it: both have writes that
         the other lacks, and neither gives way.
         """
-        return self._core.rivals(trio.current_time())
+        return self._core.split_peers(trio.current_time())
 
     @property
     def removed(self) -> bool:
@@ -336,7 +336,7 @@ class SyncObjConsensus:
         return self._core.removed
 
     @property
-    def went_on_alone(self) -> bool:
+    def forced_new_cluster(self) -> bool:
         """Whether this member is the one that went on alone, now or once."""
         return bool(self._core.wal.forks)
 
@@ -344,7 +344,7 @@ class SyncObjConsensus:
         core = self._core
         while True:
             await self._turns.wait_for_work()
-            self._peers.follow(core.contact_ids(), nursery)
+            self._peers.set_peers(core.contact_ids(), nursery)
             self._read_inbox()
             self._submit_batches()
             done = core.round(trio.current_time())
@@ -371,7 +371,7 @@ class SyncObjConsensus:
     def _submit_batches(self) -> None:
         while self._promises.queued and not self._core.transferring:
             waiters, proposals = self._promises.next_batch(limit=self.settings.max_batch)
-            self._promises.submitted(self._core.propose(proposals), waiters)
+            self._promises.mark_submitted(self._core.propose(proposals), waiters)
 
     async def _sync(self, jobs: list[Callable[[], None]]) -> None:
         started = self._sync_started = trio.current_time()
@@ -408,7 +408,9 @@ class SyncObjConsensus:
                     log.error("disk-hangs", directory=str(self._disk.directory), advice=_DISK_HANGS)
                 reported_sync = started
                 if self.leadership.is_leader and len(self._core.configuration.members) > 1:
-                    self._leadership.tell(Leadership(self._core.term, leader=None, is_leader=False))
+                    self._leadership.publish(
+                        Leadership(self._core.term, leader=None, is_leader=False)
+                    )
             elif now - started > self.settings.heartbeat / 2:
                 self._send(self._core.heartbeats(now))
 
@@ -416,30 +418,30 @@ class SyncObjConsensus:
 
     def _settle(self, done: Ready) -> None:
         core, promises = self._core, self._promises
-        promises.answered(done.answered)
-        if promises.lead_ends(leading_term=core.term if core.leads else None):
+        promises.resolve(done.applied)
+        if promises.has_stale_term(leading_term=core.term if core.is_leader else None):
             promises.fail_committing(OutcomeUnknown("leadership was lost before the commit"))
-        for placement in done.placed:
-            promises.placed(placement, term=core.term, refusal=self._refusal())
+        for placement in done.appended:
+            promises.mark_appended(placement, term=core.term, refusal=self._refusal())
 
     def _refusal(self) -> SwarmletError:
-        if self._core.leads:
+        if self._core.is_leader:
             return FailedPrecondition("another membership change is under way")
         return NotLeader(self._core.leader_id)
 
     def _notify_waiters(self) -> None:
         """Wake whoever waits for a round to have passed, or for leadership to change."""
         core = self._core
-        self._turns.passed()
-        self._leadership.tell(
+        self._turns.notify_round()
+        self._leadership.publish(
             Leadership(term=core.term, leader=core.leader_id, is_leader=core.may_read)
         )
 
     def _stop(self) -> None:
         failure = self._turns.stop(OutcomeUnknown("this manager is stopping"))
         self._promises.fail_all(failure)
-        self._leadership.tell(Leadership(term=self._core.term, leader=None, is_leader=False))
-        if (note := self._core.wal.last_note()) is not None:
+        self._leadership.publish(Leadership(term=self._core.term, leader=None, is_leader=False))
+        if (note := self._core.wal.final_write()) is not None:
             with suppress(DiskFailed):  # the next start shows readers a little less at first
                 note()
         self._disk.close()
@@ -455,13 +457,13 @@ class SyncObjConsensus:
             self._inbox_in.send_nowait((peer, message))
         except trio.WouldBlock:
             await self._inbox_in.send((peer, message))
-        if self._turns.awaited or self._core.is_news(message):
+        if self._turns.has_waiters or self._core.is_urgent(message):
             self._turns.wake()
 
     def _stream_changed(self, peer: str) -> None:
         self._core.set_time(trio.current_time())
         self._core.set_streams(
-            peer, dials=self._peers.dials(peer), dialled=self._peers.is_dialled_by(peer)
+            peer, dials=self._peers.has_outbound(peer), dialled=self._peers.has_inbound(peer)
         )
         self._turns.wake()
 

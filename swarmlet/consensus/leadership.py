@@ -12,14 +12,14 @@ class LeadershipNotifier:
     """The present leadership. Whoever is slow to listen hears the newest, not each."""
 
     def __init__(self, first: Leadership) -> None:
-        self.now = first
+        self.current = first
         self._changed = trio.Event()
         self._bound: dict[trio.CancelScope, str] = {}
 
-    def tell(self, leadership: Leadership) -> None:
+    def publish(self, leadership: Leadership) -> None:
         """Wake those who listen, if this is news."""
-        if leadership != self.now:
-            self.now = leadership
+        if leadership != self.current:
+            self.current = leadership
             self._changed.set()
             self._changed = trio.Event()
             for scope, leader in self._bound.items():
@@ -27,11 +27,11 @@ class LeadershipNotifier:
                     scope.cancel()
 
     @contextmanager
-    def bound(self, leader: str) -> Iterator[None]:
+    def while_led_by(self, leader: str) -> Iterator[None]:
         """Cancel what is inside once that member does not lead any more."""
         with trio.CancelScope() as scope:
             self._bound[scope] = leader
-            if leader != self.now.leader:
+            if leader != self.current.leader:
                 scope.cancel()
             try:
                 yield
@@ -42,7 +42,7 @@ class LeadershipNotifier:
         """Yield the present leadership, then each change."""
         last_seen = None
         while True:
-            while self.now == last_seen:
+            while self.current == last_seen:
                 await self._changed.wait()
-            last_seen = self.now
+            last_seen = self.current
             yield last_seen

@@ -51,13 +51,13 @@ class _PeerConnection:
         self._frames: deque[bytes] = deque()
         self._size = 0
         self._has_frames = trio.Event()
-        self.heard = trio.Event()
+        self.last_seen = trio.Event()
 
-    async def answers(self) -> bool:
+    async def is_responsive(self) -> bool:
         """Whether the peer is there still: the stream may be dead without knowing it."""
-        if self.heard.is_set():
-            self.heard = trio.Event()
-        reply_received = self.heard
+        if self.last_seen.is_set():
+            self.last_seen = trio.Event()
+        reply_received = self.last_seen
         self.put(encode_frame(Ping()))
         with trio.move_on_after(ANSWER):
             await reply_received.wait()
@@ -104,15 +104,15 @@ class RaftTransport:
         if conversation is not None:
             conversation.put(encode_frame(message))
 
-    def dials(self, peer: str) -> bool:
+    def has_outbound(self, peer: str) -> bool:
         """Whether the stream stands that this member dialled."""
         return peer in self._outbound
 
-    def is_dialled_by(self, peer: str) -> bool:
+    def has_inbound(self, peer: str) -> bool:
         """Whether the stream stands that the other one dialled."""
         return peer in self._inbound
 
-    def follow(self, peers: set[str], nursery: trio.Nursery) -> None:
+    def set_peers(self, peers: set[str], nursery: trio.Nursery) -> None:
         """Dial exactly these members."""
         for peer in self._dialers.keys() - peers:
             self._dialers.pop(peer).cancel()
@@ -127,7 +127,7 @@ class RaftTransport:
         """
         previous = self._inbound.get(peer)
         if previous is not None:
-            if await previous.answers():
+            if await previous.is_responsive():
                 await trio.aclose_forcefully(stream)
                 return
             previous.scope.cancel()
@@ -178,7 +178,7 @@ class RaftTransport:
                 data = await stream.receive_some(_RECEIVE_BYTES)
             if not data:
                 return
-            conversation.heard.set()
+            conversation.last_seen.set()
             for message in reader.feed(bytes(data)):
                 if isinstance(message, Ping):
                     conversation.put(encode_frame(Pong()))

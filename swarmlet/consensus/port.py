@@ -177,7 +177,7 @@ class Consensus(Protocol):
         """Return the configuration in force, learners included."""
         ...
 
-    def is_in_touch(self) -> bool:
+    def has_quorum_contact(self) -> bool:
         """Whether a majority answers this leader now, and can dial it."""
         ...
 

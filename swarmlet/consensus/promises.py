@@ -31,7 +31,7 @@ class Waiter:
         self._result: ApplyResult | None = None
         self._failure: SwarmletError | None = None
 
-    def answer(self, index: int, answer: ProposalResult) -> None:
+    def resolve(self, index: int, answer: ProposalResult) -> None:
         """Tell what the state machine said."""
         if answer.ok:
             self._result = ApplyResult(index, answer.value)
@@ -90,11 +90,11 @@ class PendingProposals:
             size += len(proposal.command)
         return waiters, proposals
 
-    def submitted(self, ticket: int, waiters: list[Waiter]) -> None:
+    def mark_submitted(self, ticket: int, waiters: list[Waiter]) -> None:
         """Note that the core has them."""
         self._tickets[ticket] = waiters
 
-    def placed(self, placement: AppendedEntry, *, term: int, refusal: SwarmletError) -> None:
+    def mark_appended(self, placement: AppendedEntry, *, term: int, refusal: SwarmletError) -> None:
         """Note where an entry was appended, or refuse its waiters."""
         waiters = self._tickets.pop(placement.ticket)
         if placement.index is None:
@@ -103,14 +103,14 @@ class PendingProposals:
             self._awaiting_commit[placement.index] = waiters
             self._term = term
 
-    def answered(self, results: Iterable[AppliedEntry]) -> None:
+    def resolve(self, results: Iterable[AppliedEntry]) -> None:
         """Answer those whose entry was applied."""
         for result in results:
             waiters = self._awaiting_commit.pop(result.index, [])
             for waiter, answer in zip(waiters, result.answers or [_DONE], strict=False):
-                waiter.answer(result.index, answer)
+                waiter.resolve(result.index, answer)
 
-    def lead_ends(self, *, leading_term: int | None) -> bool:
+    def has_stale_term(self, *, leading_term: int | None) -> bool:
         """Whether entries wait that were appended in another term than the one led now."""
         return bool(self._awaiting_commit) and leading_term != self._term
 

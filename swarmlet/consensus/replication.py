@@ -76,13 +76,13 @@ class Progress:
         """Whether more entries may be sent before an acknowledgement."""
         return self._bytes < WINDOW_BYTES and len(self._flight) < WINDOW_MESSAGES
 
-    def sent(self, entries: list[LogEntry]) -> None:
+    def record_sent(self, entries: list[LogEntry]) -> None:
         """Count entries that went out."""
         size = sum(len(entry[0]) for entry in entries)
         self._flight.append((entries[-1][1], size))
         self._bytes += size
 
-    def acknowledged(self, index: int) -> None:
+    def acknowledge(self, index: int) -> None:
         """Entries up to ``index`` arrived."""
         self.regressed = 0.0
         while self._flight and self._flight[0][0] <= index:
@@ -90,7 +90,7 @@ class Progress:
         if self.transfer is not None and index >= self.transfer.mark.index:
             self.transfer = None
 
-    def lost(self) -> None:
+    def reset_inflight(self) -> None:
         """Forget what was under way: a new connection, or the follower asks for something else."""
         self._flight.clear()
         self._bytes = 0

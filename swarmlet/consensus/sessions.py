@@ -71,23 +71,23 @@ def apply_command(machine: StateMachine, index: int, command: bytes) -> Proposal
 class ClientSession:
     """One client: nothing below ``floor`` is remembered."""
 
-    __slots__ = ("answers", "floor")
+    __slots__ = ("floor", "results")
 
     def __init__(self, floor: int, answers: dict[int, ProposalResult]) -> None:
         self.floor = floor
-        self.answers = answers
+        self.results = answers
 
     def raise_floor(self, floor: int) -> None:
         """Forget what the client will not ask for again."""
         if floor > self.floor:
             self.floor = floor
-            self.answers = {seq: a for seq, a in self.answers.items() if seq >= floor}
+            self.results = {seq: a for seq, a in self.results.items() if seq >= floor}
 
-    def remember(self, seq: int, answer: ProposalResult) -> None:
+    def record(self, seq: int, answer: ProposalResult) -> None:
         """Keep an answer, within bounds."""
-        self.answers[seq] = answer
-        if len(self.answers) > MAX_ANSWERS:
-            self.raise_floor(min(self.answers) + 1)
+        self.results[seq] = answer
+        if len(self.results) > MAX_ANSWERS:
+            self.raise_floor(min(self.results) + 1)
 
 
 #: What a snapshot holds of a session: client, floor, [(seq, ok, value)].
@@ -100,27 +100,29 @@ class ClientSessions:
     def __init__(self) -> None:
         self._clients: OrderedDict[str, ClientSession] = OrderedDict()
 
-    def once(self, proposal: Proposal, apply: Callable[[bytes], ProposalResult]) -> ProposalResult:
+    def apply_once(
+        self, proposal: Proposal, apply: Callable[[bytes], ProposalResult]
+    ) -> ProposalResult:
         """Apply a proposal, unless it was: then return the answer it got."""
         session = self._session(proposal)
-        cached = session.answers.get(proposal.seq)
+        cached = session.results.get(proposal.seq)
         if cached is not None:
             return cached
         if proposal.seq < session.floor:
             return STALE
         answer = apply(proposal.command)
-        session.remember(proposal.seq, answer)
+        session.record(proposal.seq, answer)
         return answer
 
-    def freeze(self) -> list[SessionSnapshot]:
+    def snapshot(self) -> list[SessionSnapshot]:
         """Return everything, in order: the order decides whom the limit forgets."""
         return [
-            (client, s.floor, [(seq, a.ok, a.value) for seq, a in s.answers.items()])
+            (client, s.floor, [(seq, a.ok, a.value) for seq, a in s.results.items()])
             for client, s in self._clients.items()
         ]
 
     def load(self, frozen: list[SessionSnapshot]) -> None:
-        """Undo :meth:`freeze`."""
+        """Undo :meth:`snapshot`."""
         self._clients = OrderedDict(
             (
                 client,

@@ -96,7 +96,7 @@ class SnapshotStore:
             raise
         except Damaged as exc:
             raise Damaged(f"{names[-1]}: {exc.message}", advice=JOIN_ANEW) from exc
-        self._disk.settle(names[-1:])
+        self._disk.sync(names[-1:])
         self.adopt(snapshot, blob)
         return snapshot
 

@@ -127,8 +127,8 @@ class Ready(NamedTuple):
     now: list[OutgoingMessage]
     jobs: list[Callable[[], None]]
     later: list[OutgoingMessage]
-    placed: list[AppendedEntry]
-    answered: list[AppliedEntry]
+    appended: list[AppendedEntry]
+    applied: list[AppliedEntry]
     background: Callable[[], SavedSnapshot] | None
 
 
@@ -283,7 +283,7 @@ class RaftCore(SyncObjAdapter):
         _HANDLERS[type(message)](self, RaftPeer(source), message)
         self._reconfigure()
 
-    def is_news(self, message: RaftMessage) -> bool:
+    def is_urgent(self, message: RaftMessage) -> bool:
         """Whether a round should follow soon: the next will do for "I have all that you have".
 
         An idle leader hears that from each follower after each heartbeat.
@@ -361,7 +361,7 @@ class RaftCore(SyncObjAdapter):
             self._snapshot_to_install = None
         self.wal.committed = max(self.wal.committed, self.commit)
         older_files = self._reseal()
-        jobs += filter(None, [self.wal.job()])
+        jobs += filter(None, [self.wal.pending_write()])
         return [*jobs, *older_files]  # the segment that was written to is one of them by then
 
     def _reseal(self) -> list[Callable[[], None]]:
@@ -380,7 +380,7 @@ class RaftCore(SyncObjAdapter):
     # -- elections
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this member believes that it leads."""
         return self.role == LEADER
 
@@ -426,7 +426,7 @@ class RaftCore(SyncObjAdapter):
 
     def _is_sticky(self) -> bool:
         """Whether the leader was heard so recently that voting for another would disturb it."""
-        since = self.quorum_heard_at() if self.role == LEADER else self._leader_contact_at
+        since = self.last_quorum_contact() if self.role == LEADER else self._leader_contact_at
         return self.now - since < self.settings.election_min
 
     def _has_precedence(self, peer: RaftPeer, m: PreVote) -> bool:
@@ -534,7 +534,7 @@ class RaftCore(SyncObjAdapter):
         start = self.next_index[peer]
         while start <= self.wal.last and progress.has_room():
             entries = self.wal.batch(start, limit=MESSAGE_BYTES)
-            progress.sent(entries)
+            progress.record_sent(entries)
             self._emit(peer, self._append_after(start - 1, entries, peer))
             start, beat = entries[-1][1] + 1, False
         self.next_index[peer] = start
@@ -590,17 +590,17 @@ class RaftCore(SyncObjAdapter):
         if m.lost:
             # What it acknowledged stays known, so that it stops each time that it is started.
             progress.regressed = m.lost
-            progress.lost()
+            progress.reset_inflight()
             return
         # Never beyond our own log: a follower's longer one was not compared.
         index = min(m.next_index - 1, self.wal.last)
         if m.matched:
             self.match_index[peer] = max(self.match_index[peer], index)
             self.next_index[peer] = max(self.next_index[peer], self.match_index[peer] + 1)
-            progress.acknowledged(index)
+            progress.acknowledge(index)
             self._resend |= self.next_index[peer] <= self.wal.last
         else:
-            progress.lost()
+            progress.reset_inflight()
             if peer in self.learners:  # it may begin anew: nothing depends on what it had
                 self.match_index[peer] = min(self.match_index[peer], index)
             self.next_index[peer] = max(self.match_index[peer], index) + 1
@@ -736,7 +736,7 @@ class RaftCore(SyncObjAdapter):
         answers: list[ProposalResult] = []
         if command[0] == REGULAR:
             apply = partial(apply_command, self._machine, index)
-            answers = [self._sessions.once(p, apply) for p in decode_proposals(command)]
+            answers = [self._sessions.apply_once(p, apply) for p in decode_proposals(command)]
         if term == self._last_led_term:
             self._results.append(AppliedEntry(index, answers))
         return len(answers) + 1
@@ -755,7 +755,7 @@ class RaftCore(SyncObjAdapter):
         mark = LogPosition(self.applied_index, self.wal.at(self.applied_index)[2])
         configurations = [c for c in self.wal.configurations if c.index <= mark.index]
         configuration = configurations[-1] if configurations else self._store.configuration
-        frozen = RaftSnapshot(mark, configuration, self._sessions.freeze(), b"")
+        frozen = RaftSnapshot(mark, configuration, self._sessions.snapshot(), b"")
         return partial(take_snapshot, self._store, frozen, self._machine.snapshot())
 
     def _snapshot_due(self) -> bool:
@@ -822,8 +822,8 @@ class RaftCore(SyncObjAdapter):
             and self.applied_index >= self.no_op_index
         )
 
-    def ask_quorum(self) -> None:
-        """Let the next round ask a majority, so that its answers renew :meth:`quorum_heard_at`."""
+    def request_quorum_check(self) -> None:
+        """Let the next round ask a majority, whose answers renew :meth:`last_quorum_contact`."""
         self._read_requested = True
 
     def _quick_majority(self) -> set[RaftPeer]:
@@ -836,7 +836,7 @@ class RaftCore(SyncObjAdapter):
         quick = [peer for peer in self._first_to_answer if peer in self.voters][:required]
         return set(quick) if len(quick) == required else self.voters
 
-    def quorum_heard_at(self, witness: ReadRequester | None = None) -> float:
+    def last_quorum_contact(self, witness: ReadRequester | None = None) -> float:
         """Newest time such that a majority answered something sent then or later.
 
         ``witness`` need not be asked, if it was in this term.
@@ -908,7 +908,7 @@ class RaftCore(SyncObjAdapter):
         elif self._last_led_term != self.term:
             self._last_led_term, self._acked_at = self.term, {}
             for progress in self._progress.values():
-                progress.lost()
+                progress.reset_inflight()
                 progress.regressed = 0.0
         if self.configuration is self._active_configuration:
             return
@@ -954,7 +954,7 @@ class RaftCore(SyncObjAdapter):
         if self.me not in members and since is not None and since < index:
             self._removed_at = index
 
-    def removal(self, member: str) -> MemberRemoved | None:
+    def removal_notice(self, member: str) -> MemberRemoved | None:
         """What a former member is told; None for one that is a member, or may be one."""
         current = self.configuration
         if (
@@ -967,7 +967,7 @@ class RaftCore(SyncObjAdapter):
         return MemberRemoved(self.term, current.index, self.wal.forks)
 
     def _notify_if_removed(self, peer: RaftPeer) -> bool:
-        notice = self.removal(str(peer.id))
+        notice = self.removal_notice(str(peer.id))
         if notice is not None:
             self._emit(peer, notice)
         return notice is not None
@@ -998,7 +998,7 @@ class RaftCore(SyncObjAdapter):
         if self.wal.forks:
             self._split_peers[str(peer.id)] = self.now
 
-    def rivals(self, now: float) -> list[str]:
+    def split_peers(self, now: float) -> list[str]:
         """Managers of another cluster that was this one, and has writes that this one lacks."""
         return sorted(
             peer for peer, seen_at in self._split_peers.items() if now - seen_at < RIVAL_SECONDS
@@ -1032,22 +1032,22 @@ class RaftCore(SyncObjAdapter):
         self._set_undialable(peer, undialable=dialled and not dials)
         self._update_own_dialability()
         if peer in self._progress:
-            self._progress[peer].lost()
+            self._progress[peer].reset_inflight()
 
     def is_reachable(self, member: str) -> bool:
         """Whether a stream to that member is up, whoever dialled it."""
         return RaftPeer(member) in self.reachable
 
-    def answers(self, member: str) -> bool:
+    def is_responsive(self, member: str) -> bool:
         """Whether a follower answered this leader within an election timeout."""
         sent = self._acked_at.get(RaftPeer(member), NEVER)
-        return self.leads and self.now - sent < self.settings.election_min
+        return self.is_leader and self.now - sent < self.settings.election_min
 
-    def is_in_touch(self, now: float) -> bool:
+    def has_quorum_contact(self, now: float) -> bool:
         """Whether a majority answers this leader, and can dial it."""
         self.set_time(now)
-        heard_at = self.quorum_heard_at()
-        return self.leads and self.is_dialled and now - heard_at < self.settings.election_min
+        heard_at = self.last_quorum_contact()
+        return self.is_leader and self.is_dialled and now - heard_at < self.settings.election_min
 
     @property
     def is_dialled(self) -> bool:

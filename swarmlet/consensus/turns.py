@@ -36,7 +36,7 @@ class RoundNotifier:
                 await trio.lowlevel.checkpoint()  # what arrived at the same time shares the round
         self._work = trio.Event()
 
-    def passed(self) -> None:
+    def notify_round(self) -> None:
         """Let everybody who waits for a round look again."""
         self._round_done.set()
         self._round_done = trio.Event()
@@ -44,13 +44,13 @@ class RoundNotifier:
     def stop(self, reason: SwarmletError) -> SwarmletError:
         """There are no more rounds. Returns why: the first reason counts."""
         self._stopped = self._stopped or reason
-        self.passed()
+        self.notify_round()
         return self._stopped
 
     # -- what callers do
 
     @property
-    def awaited(self) -> bool:
+    def has_waiters(self) -> bool:
         """Whether somebody waits for a round."""
         return self._round_done.statistics().tasks_waiting > 0
 
@@ -58,7 +58,7 @@ class RoundNotifier:
         """There is work for the loop."""
         self._work.set()
 
-    async def next(self) -> None:
+    async def wait_round(self) -> None:
         """Wait until a round has passed. Raises what the member stopped of."""
         if self._stopped is not None:
             raise self._stopped
@@ -68,7 +68,7 @@ class RoundNotifier:
         """Go on only while this member leads. Raises NotLeader, or what the member stopped of."""
         if self._stopped is not None:
             raise self._stopped
-        if not self._core.leads:
+        if not self._core.is_leader:
             raise NotLeader(self._core.leader_id)
 
     def require_term(self, term: int) -> None:

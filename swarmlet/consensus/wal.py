@@ -73,7 +73,7 @@ class Wal:
         #: The next write shall hold the whole log.
         self._needs_rewrite = loaded.unsure or len(loaded.segments) >= MANY_SEGMENTS
         if not self._needs_rewrite:
-            disk.settle(segment.name for segment in loaded.segments)
+            disk.sync(segment.name for segment in loaded.segments)
         #: The next write begins a segment, also if there is nothing new to note.
         self._rotate = self._needs_rewrite or self.empty_disk
         self._drop_to = 0
@@ -206,7 +206,7 @@ class Wal:
         self.configurations = [c for c in self.configurations if c.index > self.first]
         self._rotate, self._drop_to = True, max(self._drop_to, durable.index)
 
-    def job(self) -> Callable[[], None] | None:
+    def pending_write(self) -> Callable[[], None] | None:
         """Return the blocking write that makes everything so far durable, if there is any."""
         records, self._pending = self._pending, []
         if self._needs_rewrite:
@@ -221,11 +221,11 @@ class Wal:
             return partial(self._writer.rotate, records, drop_to=drop_to)
         return partial(self._writer.append, records) if records else None
 
-    def last_note(self) -> Callable[[], None] | None:
+    def final_write(self) -> Callable[[], None] | None:
         """Return the blocking write that notes what is committed when nothing follows, if need be.
 
-        A :meth:`job` notes all there is to note: after one that was left out, this is None. So it
-        is in a life that wrote nothing: such lives leave no files behind.
+        A :meth:`pending_write` notes all there is to note: after one that was left out, this is
+        None. So it is in a life that wrote nothing: such lives leave no files behind.
         """
         if self._pending or self._rotate or not self._writer.has_begun:
             return None

@@ -40,7 +40,7 @@ class WakeupTimers:
         self._deadlines: dict[DirtyKey, Instant] = {}
         self._queue: list[tuple[Instant, DirtyKey]] = []
 
-    def note(self, decided_ids: Iterable[DirtyKey], decision: Decision) -> None:
+    def schedule(self, decided_ids: Iterable[DirtyKey], decision: Decision) -> None:
         """These ids were decided, and the decision says when to look at some of them again."""
         for ident in (*decided_ids, *decision.again):
             if ident in self._deadlines:

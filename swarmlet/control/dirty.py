@@ -41,7 +41,7 @@ def dirty_nodes(view: StoreView, change: ChangeSet) -> set[str]:
     node_ids = {
         task.node_id
         for task in change.tasks.values()
-        if task.node_id and task.wanted and not _is_node_eligible(view, task)
+        if task.node_id and task.is_active and not _is_node_eligible(view, task)
     }
     return change.nodes | node_ids
 

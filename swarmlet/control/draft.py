@@ -42,7 +42,7 @@ class BaseReconciler:
         self._changes: list[TaskChange] = []
         self._new: list[NewTask] = []
 
-    def make(self) -> None:
+    def reconcile(self) -> None:
         """Decide."""
         raise NotImplementedError
 
@@ -64,7 +64,7 @@ class BaseReconciler:
         """How many tasks the decision changes or creates."""
         return len(self._changes) + len(self._new)
 
-    def first(self, condition: SlotCondition) -> list[SlotStatus]:
+    def first_slots(self, condition: SlotCondition) -> list[SlotStatus]:
         """The slots with a condition, up to the limit."""
         return list(islice(self.index.slots(condition), self.limit))
 
@@ -72,7 +72,7 @@ class BaseReconciler:
         """Ask a task to stop; its slot is empty or its successor's."""
         self._changes.append(shut_down(task.id))
 
-    def forget(self, task: Task) -> None:
+    def remove_task(self, task: Task) -> None:
         """Ask a task to go, its history and its container included."""
         if task.desired < TaskState.REMOVE:
             self._changes.append(TaskChange(id=task.id, desired=TaskState.REMOVE))
@@ -89,6 +89,6 @@ class BaseReconciler:
             )
         )
 
-    def look_again(self, deadline: Instant | None) -> None:
+    def requeue_at(self, deadline: Instant | None) -> None:
         """Something is due then; None is never."""
         self.wake_at = earlier(self.wake_at, deadline)

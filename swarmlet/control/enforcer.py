@@ -76,7 +76,7 @@ def _tasks_to_evict(
     Of resources only those with a name or a number are looked at: the engine may have lost some.
     """
     node = view.node(node_id)
-    wanted_tasks = [task for task in view.tasks_on_node(node_id) if task.wanted]
+    wanted_tasks = [task for task in view.tasks_on_node(node_id) if task.is_active]
     if node is None or node.spec.availability is Availability.DRAIN:
         return wanted_tasks
     overcommitted = _overcommitted_tasks(view, node)
@@ -96,7 +96,7 @@ def _overcommitted_tasks(view: StoreView, node: Node) -> set[str]:
     return {
         task.id
         for task in sorted(claimants, key=lambda task: (task.created_at, task.id))
-        if not inventory.take(task.generic_resources)
+        if not inventory.claim(task.generic_resources)
     }
 
 
@@ -107,4 +107,4 @@ def _placement_spec(view: StoreView, task: Task, templates: dict[str, TaskTempla
         return task.spec
     if task.spec.placement == service.spec.task_template.placement:
         return task.spec
-    return templates.setdefault(service.id, TaskTemplate(view, service)).placed_by(task)
+    return templates.setdefault(service.id, TaskTemplate(view, service)).placement_spec(task)

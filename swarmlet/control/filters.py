@@ -56,9 +56,9 @@ class TaskRequirements(msgspec.Struct, frozen=True):
     encrypted: bool = False
 
     @classmethod
-    def of(cls, task: Task, *, encrypted: bool = False) -> "TaskRequirements":
+    def from_task(cls, task: Task, *, encrypted: bool = False) -> "TaskRequirements":
         """What this task asks; ``encrypted``: one of its networks is."""
-        placement = task.spec.where
+        placement = task.spec.effective_placement
         return cls(
             service_id=task.service_id,
             reservations=task.spec.reservations,
@@ -70,15 +70,15 @@ class TaskRequirements(msgspec.Struct, frozen=True):
             encrypted=encrypted,
         )
 
-    def refusal(self, load: NodeInfo) -> FilterReason | None:
+    def failed_filter(self, load: NodeInfo) -> FilterReason | None:
         """The first filter that the node fails; None when it may take one more of these tasks."""
         node = load.node
         if not node.schedulable:
             return FilterReason.NOT_READY
-        if not load.has_room(self.reservations):
+        if not load.has_capacity(self.reservations):
             return FilterReason.RESOURCES
         reason = self._mismatch(node)
-        return self.crowded(load) if reason is None else reason
+        return self.failed_colocation_filter(load) if reason is None else reason
 
     def _mismatch(self, node: Node) -> FilterReason | None:
         """What the node is not, however empty it is."""
@@ -92,13 +92,13 @@ class TaskRequirements(msgspec.Struct, frozen=True):
             return FilterReason.ENCRYPTION
         return None
 
-    def full(self, load: NodeInfo) -> FilterReason | None:
-        """Like :meth:`refusal`, for what placing a task changes: the rest was checked before."""
-        if not load.has_room(self.reservations):
+    def failed_capacity_filter(self, load: NodeInfo) -> FilterReason | None:
+        """Like :meth:`failed_filter`, for what placing a task changes: the rest was checked."""
+        if not load.has_capacity(self.reservations):
             return FilterReason.RESOURCES
-        return self.crowded(load)
+        return self.failed_colocation_filter(load)
 
-    def crowded(self, load: NodeInfo) -> FilterReason | None:
+    def failed_colocation_filter(self, load: NodeInfo) -> FilterReason | None:
         """Whether tasks on the node leave no place for another one, resources aside."""
         if self.ports and any(port in load.ports for port in self.ports):
             return FilterReason.HOST_PORT
@@ -137,8 +137,8 @@ def matches_platform(platforms: tuple[Platform, ...], node: Node) -> bool:
 
 def is_eligible(spec: TaskSpec, node: Node) -> bool:
     """Whether a task may stay where it is: what a node *is*, not how full it is."""
-    return node_matches(spec.where.constraints, node) and matches_platform(
-        spec.where.platforms, node
+    return node_matches(spec.effective_placement.constraints, node) and matches_platform(
+        spec.effective_placement.platforms, node
     )
 
 

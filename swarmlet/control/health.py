@@ -82,7 +82,7 @@ class SlotProblem(msgspec.Struct, frozen=True):
         """The reason for a user, in one line."""
         if self.cause is SlotProblemCause.RESTARTING:
             return "ended with exit code 0, and is started again"
-        return " ".join(self.task.status.err.split()) or self.task.status.state.word
+        return " ".join(self.task.status.err.split()) or self.task.status.state.api_name
 
 
 class TaskCounts(msgspec.Struct, frozen=True):
@@ -192,7 +192,7 @@ def _survey(
         yield
     for tasks in slots:
         if running := [task for task in tasks if _runs(task)]:
-            updated += any(map(template.fits, running))
+            updated += any(map(template.is_up_to_date, running))
             since = max(since, *map(attrgetter("running_at"), running))
             warnings += [task for task in running if task.status.err]
         yield
@@ -262,7 +262,7 @@ def _counted_slots(
     """The slots that count: those with a wanted task, then those whose task ended by itself."""
     live: list[bool] = []
     for tasks in slots:
-        live.append(any(task.wanted for task in tasks))
+        live.append(any(task.is_active for task in tasks))
         yield
     vacancies = replicas - sum(live)
     counted_slots: _Slots = []
@@ -278,7 +278,7 @@ def _counted_slots(
 
 
 def _runs(task: Task) -> bool:
-    return task.status.state is TaskState.RUNNING and task.wanted
+    return task.status.state is TaskState.RUNNING and task.is_active
 
 
 def _should_have_task(view: StoreView, service: Service, tasks: Sequence[Task]) -> bool:
@@ -286,7 +286,7 @@ def _should_have_task(view: StoreView, service: Service, tasks: Sequence[Task]) 
     node = view.node(tasks[0].node_id)
     if node is None:
         return False
-    if any(task.wanted for task in tasks):
+    if any(task.is_active for task in tasks):
         return True
     last = restart.newest_attempt(tasks)
     exited = last is not None and restart.ended_by_itself(last)
@@ -309,7 +309,7 @@ def _is_finished(service: Service, tasks: Iterable[Task]) -> bool:
 
 def _starting_task(tasks: Iterable[Task]) -> Task | None:
     """The newest task of a slot that is wanted and does not run."""
-    return restart.newest_attempt(task for task in tasks if task.wanted and not _runs(task))
+    return restart.newest_attempt(task for task in tasks if task.is_active and not _runs(task))
 
 
 def _slot_state(service: Service, tasks: Sequence[Task]) -> str:
@@ -318,7 +318,7 @@ def _slot_state(service: Service, tasks: Sequence[Task]) -> str:
         return "running"
     starting, last = _starting_task(tasks), restart.newest_attempt(tasks)
     if starting is not None:
-        return starting.status.state.word
+        return starting.status.state.api_name
     if last is None or not _is_finished(service, tasks):
         return "waiting"
     return "complete" if last.status.state is TaskState.COMPLETE else "failed"
@@ -384,7 +384,7 @@ def _execution(view: StoreView, service: Service) -> Steps[tuple[TaskCounts, _Sl
         if any(task.status.state is TaskState.COMPLETE for task in tasks):
             completed += 1
         elif tasks:
-            attempted += any(task.wanted or restart.ended_by_itself(task) for task in tasks)
+            attempted += any(task.is_active or restart.ended_by_itself(task) for task in tasks)
             open_.append(tasks)
         yield
     return TaskCounts(

@@ -23,11 +23,11 @@ class _JobReconciler(BaseReconciler):
         """The slots that may get a task now, in the order in which they begin."""
         raise NotImplementedError
 
-    def make(self) -> None:
+    def reconcile(self) -> None:
         """See :class:`.draft.BaseReconciler`."""
-        for slot in self.first(SlotCondition.ACTIONABLE):
+        for slot in self.first_slots(SlotCondition.ACTIONABLE):
             self._changes += slot.stops
-        capacity = JobSlots(self.view, self.service).room
+        capacity = JobSlots(self.view, self.service).capacity
         for key in islice(self.slots(), max(0, min(capacity, self.limit))):
             self.add(key)
 

@@ -22,7 +22,7 @@ _PROCESSORS: Final = "processors"
 
 def unmet_requirements(view: StoreView, task: Task) -> Steps[tuple[str, ...]]:
     """In a line each; nothing where the count of nodes says all."""
-    needs = TaskRequirements.of(task)
+    needs = TaskRequirements.from_task(task)
     if not any(node.schedulable for node in view.nodes()):
         return ("no node takes new tasks: see swarmlet node ls",)
     nodes = [view.node(task.node_id)] if task.node_id else view.nodes()
@@ -35,7 +35,7 @@ def unmet_requirements(view: StoreView, task: Task) -> Steps[tuple[str, ...]]:
     for index, load in enumerate(fit):
         fit[index] = load_of(view, load.node)
         yield
-    if all(needs.refusal(load) is FilterReason.RESOURCES for load in fit):
+    if all(needs.failed_filter(load) is FilterReason.RESOURCES for load in fit):
         return tuple(_missing_resources(needs.reservations, fit))
     return ()
 

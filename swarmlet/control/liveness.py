@@ -59,7 +59,7 @@ class LivenessTimeouts(msgspec.Struct, frozen=True):
     stretch: float = 1.0
 
     @classmethod
-    def of(cls, spec: ClusterSpec, nodes: int = 0) -> "LivenessTimeouts":
+    def for_cluster(cls, spec: ClusterSpec, nodes: int = 0) -> "LivenessTimeouts":
         """Those of a cluster with so many nodes."""
         suspect, down = failure_timeouts(spec, nodes)
         return cls(
@@ -133,7 +133,7 @@ class FailureDetector:
                     record.heard_at = now
         self.settings = settings
 
-    def beat(self, node_id: str, now: float) -> None:
+    def on_heartbeat(self, node_id: str, now: float) -> None:
         """The node was heard: whatever was suspected is over."""
         record = self._record(node_id, now)
         if self._awaited_nodes and node_id in self._awaited_nodes:
@@ -144,18 +144,18 @@ class FailureDetector:
         record.silent = False
         record.asked_at = record.answered_until = float("-inf")
 
-    def lost(self, node_id: str, now: float) -> None:
+    def on_disconnect(self, node_id: str, now: float) -> None:
         """The connection broke without a goodbye. Nothing but silence follows from that."""
         record = self._record(node_id, now)
         if record.session is SessionState.CONNECTED:
             record.session = SessionState.LOST
 
-    def has_heard(self, node_id: str) -> bool:
+    def has_seen(self, node_id: str) -> bool:
         """Whether the node was heard in this leadership."""
         record = self._records.get(node_id)
         return record is not None and record.session is not SessionState.NONE
 
-    def goodbye(self, node_id: str, now: float, *, restart: bool) -> None:
+    def on_goodbye(self, node_id: str, now: float, *, restart: bool) -> None:
         """The node ends its session on purpose."""
         record = self._record(node_id, now)
         record.heard_at = max(record.heard_at, now)
@@ -163,18 +163,18 @@ class FailureDetector:
         record.silent = False
         record.asked_at = record.answered_until = float("-inf")
 
-    def probed(self, node_id: str, now: float, *, reachable: bool) -> None:
+    def on_probe_result(self, node_id: str, now: float, *, reachable: bool) -> None:
         """A peer answered whether it hears the node. One that does outweighs any that do not."""
         record = self._records.get(node_id)
         if record is not None and record.silent and reachable:
             record.answered_until = now + ANSWER_COUNTS * self.settings.stretch
 
-    def is_silent(self, node_id: str) -> bool:
+    def is_unresponsive(self, node_id: str) -> bool:
         """Whether a node was found suspect or down since it was last heard."""
         record = self._records.get(node_id)
         return record is not None and record.silent
 
-    def hears_nobody(self) -> bool:
+    def is_isolated(self) -> bool:
         """Whether no other node is heard."""
         others = self._peer_records()
         return bool(others) and not any(map(_is_responsive, others))
@@ -188,7 +188,7 @@ class FailureDetector:
         """
         self._compensate_for_stall(now)
         if self._awaited_nodes is None:
-            self._awaited_nodes = {node_id for node_id in nodes if not self.has_heard(node_id)}
+            self._awaited_nodes = {node_id for node_id in nodes if not self.has_seen(node_id)}
         for removed_id in self._records.keys() - nodes.keys():
             del self._records[removed_id]
         if self._is_overloaded(now):

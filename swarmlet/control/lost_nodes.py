@@ -48,7 +48,7 @@ def may_resume(node: Node | None, task: Task) -> bool:
         and is_down(node)
         and node.spec.availability is not Availability.DRAIN
         and not _has_left(node)
-        and task.wanted
+        and task.is_active
         and task.desired is TaskState.RUNNING
         and task.status.state >= TaskState.STARTING
     )
@@ -103,7 +103,7 @@ def stop_ended(view: StoreView, node_id: str, running: Collection[str]) -> list[
 def _replaces(view: StoreView, other: Task, task: Task) -> bool:
     return (
         other.id != task.id
-        and other.wanted
+        and other.is_active
         and _is_up(other)
         and not is_down(view.node(other.node_id))
     )

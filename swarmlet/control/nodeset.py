@@ -49,7 +49,7 @@ class NodeInfo:
 
     __hash__ = None  # type: ignore[assignment]  # mutable
 
-    def has_room(self, reservations: Resources) -> bool:
+    def has_capacity(self, reservations: Resources) -> bool:
         """Whether these reservations fit beside the present ones. Nothing asked always fits."""
         description = self.node.description
         capacity = description.resources if description else _NO_RESOURCES
@@ -72,17 +72,17 @@ class NodeInfo:
             for kind, count in count_by_kind(reservations.generic_resources).items()
         )
 
-    def take(self, task: Task, sign: int = 1) -> None:
+    def add_task(self, task: Task, sign: int = 1) -> None:
         """Count a wanted task that holds its resources; ``sign`` -1 takes it back."""
-        self.count(task, sign)
-        self.hold(task, sign)
+        self.count_task(task, sign)
+        self.reserve(task, sign)
 
-    def count(self, task: Task, sign: int) -> None:
+    def count_task(self, task: Task, sign: int) -> None:
         """Count a wanted task."""
         self.tasks += sign
         _add(self.services, task.service_id, sign)
 
-    def hold(self, task: Task, sign: int) -> None:
+    def reserve(self, task: Task, sign: int) -> None:
         """Reserve what a task holds until it has ended."""
         reservations = task.spec.reservations
         self.cpus += sign * reservations.nano_cpus
@@ -109,7 +109,7 @@ class NodeSet:
         self._counted_tasks: dict[str, Task] = {}
 
     @classmethod
-    def of(cls, view: StoreView) -> "NodeSet":
+    def from_view(cls, view: StoreView) -> "NodeSet":
         """Build it from scratch."""
         nodes = cls()
         nodes.reset(view)
@@ -191,9 +191,9 @@ def _apply(load: NodeInfo, task: Task, sign: int) -> None:
     if task.status.state in _FAILED:
         _count_failure(load, task, sign)
         return
-    load.hold(task, sign)
-    if task.wanted:
-        load.count(task, sign)
+    load.reserve(task, sign)
+    if task.is_active:
+        load.count_task(task, sign)
 
 
 def _count_failure(load: NodeInfo, task: Task, sign: int) -> None:

@@ -90,7 +90,7 @@ class Orchestrator:
                 continue
             maker = _reconciler_for(service.spec)
             plan = maker(view, service, now, self._new_id, index=index, limit=self._limit)
-            plan.make()
+            plan.reconcile()
             commands += plan.commands()
             budget -= plan.size
             if plan.wake_at is not None:
@@ -120,7 +120,7 @@ def _reconciler_for(spec: ServiceSpec) -> type[BaseReconciler]:
 class _ReplicatedReconciler(ServiceReconciler):
     """So many slots, numbered from 1. After scaling down, numbers may have gaps."""
 
-    def shape(self) -> bool:
+    def scale(self) -> bool:
         """See :class:`.plan.Plan`."""
         index = self.index
         occupied = index.count(SlotCondition.RUNNING) + index.count(SlotCondition.STARTING)
@@ -138,7 +138,7 @@ class _ReplicatedReconciler(ServiceReconciler):
         retained = index.count(SlotCondition.LOST, self.cutoff)
         surplus += index.positions(SlotCondition.LOST)[retained : retained + self.limit]
         for position in surplus:
-            self.remove(index.at(position).key)
+            self.remove_slot(index.at(position).key)
         return -missing <= self.limit
 
     def _fill_empty(self, missing: int) -> None:
@@ -155,16 +155,16 @@ class _ReplicatedReconciler(ServiceReconciler):
             ((self.service.id, index.free_number(nth), "") for nth in range(free)),
         )
         for key in islice(keys, self.limit):
-            self.fill(key)
+            self.fill_slot(key)
 
 
 class _GlobalReconciler(ServiceReconciler):
     """One slot on each node that fits, number 0. A paused node keeps its task and gets no new."""
 
-    def shape(self) -> bool:
+    def scale(self) -> bool:
         """See :class:`.plan.Plan`."""
-        for slot in self.first(SlotCondition.STARTABLE):
-            self.fill(slot.key)
+        for slot in self.first_slots(SlotCondition.STARTABLE):
+            self.fill_slot(slot.key)
         return True
 
     def keeps_running(self, task: Task) -> bool:

@@ -17,7 +17,7 @@ from swarmlet.state.store import StoreView
 
 def is_unschedulable(task: Task) -> bool:
     """Whether the scheduler looked for a node for a task, and found none."""
-    return task.wanted and task.status.state <= TaskState.PENDING and bool(task.status.err)
+    return task.is_active and task.status.state <= TaskState.PENDING and bool(task.status.err)
 
 
 def replaced_task(view: StoreView, attempts: Iterable[Task]) -> Task | None:
@@ -75,4 +75,4 @@ def was_already_unschedulable(view: StoreView, task: Task) -> bool | None:
 def fits_instead(view: StoreView, task: Task, other: Task) -> bool:
     """Whether a task would fit on the node of another one, once that is gone."""
     load = load_without(view, other)
-    return load is not None and TaskRequirements.of(task).refusal(load) is None
+    return load is not None and TaskRequirements.from_task(task).failed_filter(load) is None

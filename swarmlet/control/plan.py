@@ -35,7 +35,7 @@ class ServiceReconciler(BaseReconciler):
     """What one service needs.
 
     The service consists of the slots before ``cutoff``, and of ``new_slots`` more that never had a
-    task. :meth:`shape` sets both.
+    task. :meth:`scale` sets both.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class ServiceReconciler(BaseReconciler):
         self._replaced_slots: set[SlotKey] = set()
         self._update_command: AnyCommand | None = None
 
-    def shape(self) -> bool:
+    def scale(self) -> bool:
         """Remove surplus slots and fill empty ones. Returns False if surplus ones are left."""
         raise NotImplementedError
 
@@ -64,10 +64,10 @@ class ServiceReconciler(BaseReconciler):
         del task
         return True
 
-    def make(self) -> None:
+    def reconcile(self) -> None:
         """Decide. An update waits until all that must stop anyway is asked to."""
-        is_scaled = self.shape()
-        actionable = self.first(SlotCondition.ACTIONABLE)
+        is_scaled = self.scale()
+        actionable = self.first_slots(SlotCondition.ACTIONABLE)
         self._changes += [change for slot in actionable for change in slot.stops]
         if is_scaled and len(actionable) == self.index.count(SlotCondition.ACTIONABLE):
             self._update()
@@ -82,20 +82,20 @@ class ServiceReconciler(BaseReconciler):
         commands = super().commands()
         return commands if self._update_command is None else [*commands, self._update_command]
 
-    def remove(self, key: SlotKey) -> None:
+    def remove_slot(self, key: SlotKey) -> None:
         """Give up a slot for good: its tasks go, and its history with them, containers included."""
         self.index.assume(key, None)
         for task in self.view.tasks_in_slot(key):
-            self.forget(task)
+            self.remove_task(task)
 
-    def fill(self, key: SlotKey) -> None:
+    def fill_slot(self, key: SlotKey) -> None:
         """Make the next attempt at a slot whose restart policy allows one."""
         self._create(key, self._evaluator.next_start(key) or self.now)
 
     def _create(self, key: SlotKey, start: Instant, *, predecessor: Task | None = None) -> None:
         is_delayed = start > self.now
         if is_delayed:
-            self.look_again(start)
+            self.requeue_at(start)
         on_hold = is_delayed or is_occupied(self.view, key, predecessor)
         self.add(key, on_hold=on_hold, not_before=start if is_delayed else AT_ONCE)
 
@@ -115,23 +115,27 @@ class ServiceReconciler(BaseReconciler):
         if step.is_failed(self._count(SlotCondition.FAILED), total):
             failed = self.index.slots(SlotCondition.FAILED, self.cutoff)
             proofs = ((s.through or 0, s.proof.id, s.proof) for s in failed if s.proof)
-            self._update_command = step.verdict(max(proofs)[2])
+            self._update_command = step.check_failures(max(proofs)[2])
             return
         self._advance()
         if self._is_complete():
             skipped = map(_task, self.index.slots(SlotCondition.SKIPPED))
-            self._update_command = step.completed(skipped, self._count(SlotCondition.SKIPPED))
+            self._update_command = step.check_completion(
+                skipped, self._count(SlotCondition.SKIPPED)
+            )
         else:
             slot = next(self.index.slots(SlotCondition.WAITING), None)
-            self._update_command = step.waiting(slot.beside or slot.task if slot else None)
+            self._update_command = step.report_waiting(slot.beside or slot.task if slot else None)
 
     def _is_complete(self) -> bool:
         """Whether the update has reached every slot, and watched it for long enough."""
         if self.new_slots or self._count(SlotCondition.UNFINISHED):
             return False
-        until = self.index.last_through(self.cutoff) + updater.active_policy(self.service).monitor
+        until = (
+            self.index.last_decided_at(self.cutoff) + updater.active_policy(self.service).monitor
+        )
         if until > self.now:
-            self.look_again(Instant(until))
+            self.requeue_at(Instant(until))
         return until <= self.now
 
     def _skip_feasible(self) -> None:
@@ -151,7 +155,7 @@ class ServiceReconciler(BaseReconciler):
     def _advance(self) -> None:
         """Take the next slots: first those that do not run, then as many as there is room for."""
         self._stop_for_replacement()
-        for slot in self.first(SlotCondition.EXPENDABLE):
+        for slot in self.first_slots(SlotCondition.EXPENDABLE):
             self._replace(_task(slot))
         terms = updater.active_policy(self.service)
         busy = self._count(SlotCondition.BUSY) + self.new_slots
@@ -182,7 +186,7 @@ class ServiceReconciler(BaseReconciler):
 
         The replacement of another task has their place then.
         """
-        max_replicas = self.service.spec.task_template.where.max_replicas
+        max_replicas = self.service.spec.task_template.effective_placement.max_replicas
         if not max_replicas:
             return
         replicas: dict[str, int] = {}
@@ -190,7 +194,7 @@ class ServiceReconciler(BaseReconciler):
             if task.node_id not in replicas:
                 others = self.view.tasks_on_node(task.node_id)
                 replicas[task.node_id] = sum(
-                    t.service_id == task.service_id and t.wanted for t in others
+                    t.service_id == task.service_id and t.is_active for t in others
                 )
             if replicas[task.node_id] > max_replicas:
                 self.stop(task)

@@ -50,7 +50,9 @@ def decide(view: StoreView, slots: Iterable[SlotKey], now: Instant) -> Decision:
 
 def _is_history(view: StoreView, task: Task) -> bool:
     """Whether only the history limit could remove a task."""
-    return task.wanted or (task.desired < TaskState.REMOVE and view.node(task.node_id) is not None)
+    return task.is_active or (
+        task.desired < TaskState.REMOVE and view.node(task.node_id) is not None
+    )
 
 
 def _may_go(view: StoreView, task: Task) -> bool:
@@ -74,7 +76,7 @@ def _history(
         key=lambda task: (task.created_at, task.id),
         reverse=True,
     )
-    is_vacant = not any(t.wanted and not may_resume(view.node(t.node_id), t) for t in tasks)
+    is_vacant = not any(t.is_active and not may_resume(view.node(t.node_id), t) for t in tasks)
     keep = _retention_limit(service, limit if is_vacant or limit <= 0 else limit - 1)
     needed_by_update = updater.tasks_to_retain(view, service, tasks, now)
     wake_at: Instant | None = None

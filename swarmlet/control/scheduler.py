@@ -50,11 +50,11 @@ def decide(
     nodes: NodeSet | None = None,
 ) -> Decision:
     """Place these tasks, or all that wait. ``nodes`` must be up to date; it is left as it was."""
-    round_ = _SchedulingPass(view, NodeSet.of(view) if nodes is None else nodes, now)
+    round_ = _SchedulingPass(view, NodeSet.from_view(view) if nodes is None else nodes, now)
     waiting = _pending_tasks(view, tasks)
-    round_.pass_over(_tasks_being_replaced(view, waiting))
+    round_.discount(_tasks_being_replaced(view, waiting))
     for group in _groups(waiting):
-        round_.place(group)
+        round_.resolve(group)
     round_.undo()
     # An address that was given back rests before it is given again: nothing else tells its end.
     wake_at = Instant(now + REST) if round_.full else None
@@ -70,7 +70,9 @@ def _pending_tasks(view: StoreView, tasks: Iterable[str] | None) -> list[Task]:
         pending = list(view.unassigned())
     else:
         requested = (view.task(task_id) for task_id in set(tasks))
-        pending = [t for t in requested if t and t.wanted and t.status.state <= TaskState.PENDING]
+        pending = [
+            t for t in requested if t and t.is_active and t.status.state <= TaskState.PENDING
+        ]
     return sorted(pending, key=lambda task: priority(view, task))
 
 
@@ -85,7 +87,7 @@ def _tasks_being_replaced(view: StoreView, waiting: Iterable[Task]) -> list[Task
         other
         for task in waiting
         for other in view.tasks_in_slot(task.slot_key)
-        if other.wanted and other.node_id and other.status.state >= TaskState.ASSIGNED
+        if other.is_active and other.node_id and other.status.state >= TaskState.ASSIGNED
     ]
 
 
@@ -117,7 +119,7 @@ class _SchedulingPass:
         self._discounted: list[tuple[NodeInfo, Task]] = []
         self._assigned = TaskStatus(state=TaskState.ASSIGNED, at=now, message=ASSIGNED_MESSAGE)
 
-    def pass_over(self, replaced: Iterable[Task]) -> None:
+    def discount(self, replaced: Iterable[Task]) -> None:
         """Rank, and limit the number of replicas on a node, as it will be without these tasks.
 
         What they hold (resources, ports) they hold until they have ended.
@@ -125,12 +127,12 @@ class _SchedulingPass:
         for task in replaced:
             load = self._nodes.loads.get(task.node_id)
             if load is not None:
-                load.count(task, -1)
+                load.count_task(task, -1)
                 self._discounted.append((load, task))
 
-    def place(self, group: list[Task]) -> None:
+    def resolve(self, group: list[Task]) -> None:
         """Place the tasks of one service and version."""
-        needs = TaskRequirements.of(group[0], encrypted=self._is_encrypted(group[0]))
+        needs = TaskRequirements.from_task(group[0], encrypted=self._is_encrypted(group[0]))
         unpinned = []
         for task in group:
             if task.node_id:
@@ -168,11 +170,11 @@ class _SchedulingPass:
         if not self._has_addresses(task):
             return
         load = self._nodes.loads.get(task.node_id)
-        reason = FilterReason.NOT_READY if load is None else needs.refusal(load)
+        reason = FilterReason.NOT_READY if load is None else needs.failed_filter(load)
         if load is None or reason is not None:
             self._refuse(task, explain([] if reason is None else [reason]))
             return
-        load.take(task)
+        load.add_task(task)
         self._assign(task, load)
 
     def _schedule_group(self, tasks: list[Task], needs: TaskRequirements) -> None:
@@ -182,7 +184,7 @@ class _SchedulingPass:
         for task in tasks:
             if not self._has_addresses(task):
                 continue
-            load = None if text else tree.place(task)
+            load = None if text else tree.resolve(task)
             if load is not None:
                 self._assign(task, load)
                 continue
@@ -194,7 +196,7 @@ class _SchedulingPass:
     ) -> "_SpreadNode":
         levels = [
             preference.spread.spread_descriptor
-            for preference in task.spec.where.preferences
+            for preference in task.spec.effective_placement.preferences
             if preference.spread is not None
         ]
         since = Instant(self._now - FAILURE_PERIOD)
@@ -219,15 +221,15 @@ class _SchedulingPass:
     def undo(self) -> None:
         """Leave the node set as it was: what is committed comes back to it as a change."""
         for load, task in self._reservations:
-            load.take(task, -1)
+            load.add_task(task, -1)
         for load, task in self._discounted:
-            load.count(task, 1)
+            load.count_task(task, 1)
 
 
 class _SpreadNode(Protocol):
     """A part of the spread tree."""
 
-    def place(self, task: Task) -> NodeInfo | None:
+    def resolve(self, task: Task) -> NodeInfo | None:
         """Put one task of the group on the best node in here; None when all are full."""
         ...
 
@@ -248,7 +250,7 @@ class _LeafFactory:
     def __call__(self, loads: Sequence[NodeInfo]) -> "_Leaf":
         heap = []
         for load in loads:
-            reason = self.needs.refusal(load)
+            reason = self.needs.failed_filter(load)
             if reason is None:
                 heap.append((*self.rank(load), load))
             else:
@@ -274,13 +276,13 @@ class _Leaf:
         self._heap = heap
         self._common = common
 
-    def place(self, task: Task) -> NodeInfo | None:
+    def resolve(self, task: Task) -> NodeInfo | None:
         """See :class:`_SpreadNode`."""
         if not self._heap:
             return None
         failing, fewest, total, tie, node_id, load = self._heap[0]
-        load.take(task)
-        full = self._common.needs.full(load)
+        load.add_task(task)
+        full = self._common.needs.failed_capacity_filter(load)
         if full is None:
             next_entry = (failing, fewest + 1, total + 1, tie, node_id, load)
             heapq.heapreplace(self._heap, next_entry)
@@ -297,11 +299,11 @@ class _Branch:
         self._heap = children
         heapq.heapify(self._heap)
 
-    def place(self, task: Task) -> NodeInfo | None:
+    def resolve(self, task: Task) -> NodeInfo | None:
         """See :class:`_SpreadNode`."""
         while self._heap:
             count, value, child = self._heap[0]
-            load = child.place(task)
+            load = child.resolve(task)
             if load is not None:
                 heapq.heapreplace(self._heap, (count + 1, value, child))
                 return load

@@ -93,7 +93,7 @@ class SlotIndex:
         # Below used[i] there are used[i] - 1 - i free numbers.
         return nth + 1 + bisect_right(range(len(numbers)), nth, key=lambda i: numbers[i] - 1 - i)
 
-    def last_through(self, before: SlotPosition) -> Instant:
+    def last_decided_at(self, before: SlotPosition) -> Instant:
         """When the last proof came up or failed."""
         times = (
             decided_at

@@ -158,9 +158,9 @@ class SlotEvaluator:
         """Earlier executions go, and so do further tries of what a lost node has completed."""
         done = any(is_done(self._service, task) for task in tasks)
         for task in tasks:
-            if task.wanted and task.spec_version != self._service.spec_version:
+            if task.is_active and task.spec_version != self._service.spec_version:
                 slot.stops += (TaskChange(id=task.id, desired=TaskState.REMOVE),)
-            elif task.wanted and done:
+            elif task.is_active and done:
                 slot.stops += (shut_down(task.id),)
         if (
             self._takes_tasks(slot.key)
@@ -178,7 +178,7 @@ class SlotEvaluator:
         for task in tasks:
             if task.late_at:
                 self._is_due(slot, task.late_at)
-            if task.wanted:
+            if task.is_active:
                 is_lost = task.node_id in self._down and lost_nodes.may_resume(
                     self._view.node(task.node_id), task
                 )
@@ -204,7 +204,7 @@ class SlotEvaluator:
         if len(wanted_tasks) > 1:
             groups: tuple[list[Task], list[Task]] = ([], [])
             for task in wanted_tasks:
-                groups[self._template.fits(task)].append(task)
+                groups[self._template.is_up_to_date(task)].append(task)
             old, new = (max(group, key=lost_nodes.survivor_rank, default=None) for group in groups)
             slot.task = new or old
             if old is not None and new is not None and is_running(old) and not is_running(new):
@@ -290,7 +290,7 @@ class SlotEvaluator:
         if task.spec_version == self._service.spec_version:
             return False
         given_up = updater.missed_deadline(task, self._now) and not is_running(task)
-        return given_up or not self._template.fits(task)
+        return given_up or not self._template.is_up_to_date(task)
 
     def _may_keep_waiting(self, slot: SlotStatus, starting: Task) -> bool:
         """Whether a task that does not run yet stays. No update waits for one for ever.

@@ -58,7 +58,7 @@ class TaskQueue:
         self._retry |= bool(change.nodes)
         for task in change.tasks.values():
             was_scheduled = task.id in self._tasks and not _waits(task)
-            self._retry |= was_scheduled or not task.wanted or view.task(task.id) is None
+            self._retry |= was_scheduled or not task.is_active or view.task(task.id) is None
             self._remove(task.id)
         if not any(view.unassigned()):
             return
@@ -128,4 +128,4 @@ class TaskQueue:
 
 
 def _waits(task: Task) -> bool:
-    return task.wanted and task.status.state <= TaskState.PENDING
+    return task.is_active and task.status.state <= TaskState.PENDING

@@ -32,7 +32,7 @@ class TaskTemplate:
         self._identical: dict[int, bool] = {}
         self._equivalent: dict[int, bool] = {}
 
-    def fits(self, task: Task) -> bool:
+    def is_up_to_date(self, task: Task) -> bool:
         """Whether a task of the service is up to date: of a job, one of its present execution."""
         if task.spec_version == self._service.spec_version:
             return True
@@ -53,10 +53,14 @@ class TaskTemplate:
         total = len(versions.pop(self._service.spec_version, ()))
         for group in versions.values():
             by_node = not self._is_identical(group[0]) and self._is_equivalent(group[0])
-            total += sum(map(self.fits, group)) if by_node else len(group) * self.fits(group[0])
+            total += (
+                sum(map(self.is_up_to_date, group))
+                if by_node
+                else len(group) * self.is_up_to_date(group[0])
+            )
         return total
 
-    def placed_by(self, task: Task) -> TaskSpec:
+    def placement_spec(self, task: Task) -> TaskSpec:
         """The spec whose placement counts for a task: the service's, if that alone changed."""
         return self._service.spec.template if self._is_equivalent(task) else task.spec
 

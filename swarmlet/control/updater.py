@@ -72,7 +72,7 @@ def _status_of_update(
     old = service.spec
     changed = (old.template, old.ports) != (spec.template, spec.ports)
     template = TaskTemplate(view, replace(service, spec=spec, spec_version=_NO_VERSION))
-    wanted_tasks = view.wanted_tasks(service.id)
+    wanted_tasks = view.active_tasks(service.id)
     # What ports the service will have is only known once the change is written.
     ports_changed = old.ports != spec.ports
     outdated = bool(wanted_tasks) and (
@@ -202,19 +202,19 @@ class UpdateStep:
 
     def __init__(self, service: Service, now: Instant, *, view: StoreView) -> None:
         self.service = service
-        self.terms = active_policy(service)
+        self.policy = active_policy(service)
         self._now = now
         self._view = view
 
     def is_failed(self, failed: int, total: int) -> bool:
         """Whether the update stops if so many of its slots have failed."""
-        if not failed or self.terms.failure_action == "continue":
+        if not failed or self.policy.failure_action == "continue":
             return False
-        return failed / total > self.terms.max_failure_ratio
+        return failed / total > self.policy.max_failure_ratio
 
-    def verdict(self, last: Task) -> AnyCommand:
+    def check_failures(self, last: Task) -> AnyCommand:
         """Pause or roll back, after the failure of this task."""
-        action = self.terms.failure_action
+        action = self.policy.failure_action
         reason = f"due to failure or early termination of task {last.id}{self._error_suffix(last)}"
         status = self._status
         if action == "rollback" and status.state is UpdateState.UPDATING and self._can_roll_back():
@@ -229,7 +229,7 @@ class UpdateStep:
         state, prefix = _PAUSES[status.state]
         return self._status_command(replace(status, state=state, message=f"{prefix} {reason}"))
 
-    def completed(self, skipped: Iterable[Task], count: int) -> AnyCommand:
+    def check_completion(self, skipped: Iterable[Task], count: int) -> AnyCommand:
         """End the update. Its message names the first of ``count`` tasks that it passed over."""
         status = final_status(self._status, self._now)
         if count and status.state is UpdateState.COMPLETED:
@@ -249,7 +249,7 @@ class UpdateStep:
         node = self._view.node(task.node_id)
         return f"{task.service_name}.{task.slot or (node.hostname if node else task.node_id)}"
 
-    def waiting(self, task: Task | None) -> AnyCommand | None:
+    def report_waiting(self, task: Task | None) -> AnyCommand | None:
         """Say in the update's message for which task without a place it waits, if for any."""
         base_message = self._status.message.partition(_WAITING)[0]
         if task is not None:

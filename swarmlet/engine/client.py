@@ -55,33 +55,33 @@ class Engine:
         self.api = api
         self._connect = unix_connector(socket_path)
         #: For what needs more than the calls below: the API's proxy, and managers of other nodes.
-        self.gate = EngineHttpClient(self._connect)
-        self.doings = OwnEventFilter()
+        self.http = EngineHttpClient(self._connect)
+        self.own_events = OwnEventFilter()
 
     @property
     def api_version(self) -> str:
         """The API version in use (``1.41``), "" before the first call."""
-        return self.gate.api_version
+        return self.http.api_version
 
     # --- the engine itself ----------------------------------------------------------------------
 
     async def ping(self) -> None:
         """Return when the engine answers."""
-        await self.gate.knock(EngineRequest("GET", "/_ping", version=None))
+        await self.http.probe(EngineRequest("GET", "/_ping", version=None))
 
     async def version(self) -> Json:
         """``GET /version``."""
-        return await self.gate.call(EngineRequest("GET", "/version", version=None))
+        return await self.http.call(EngineRequest("GET", "/version", version=None))
 
     async def dialect(self) -> EngineDialect:
         """How it differs from other engines."""
-        await self.gate.versions(READ_TIMEOUT)
-        return self.gate.dialect
+        await self.http.versions(READ_TIMEOUT)
+        return self.http.dialect
 
     async def info(self) -> Json:
         """``GET /info``."""
-        info = await self.gate.call(EngineRequest("GET", "/info"))
-        return self.gate.dialect.info(info)
+        info = await self.http.call(EngineRequest("GET", "/info"))
+        return self.http.dialect.normalize_info(info)
 
     async def incarnation(self) -> Incarnation:
         """Which life of the engine this is; see :mod:`swarmlet.engine.incarnation`."""
@@ -98,7 +98,7 @@ class Engine:
 
     async def image(self, name: str) -> Json:
         """Inspect an image. Raises NotFound."""
-        return await self.gate.call(EngineRequest("GET", f"/images/{_name(name)}/json"))
+        return await self.http.call(EngineRequest("GET", f"/images/{_name(name)}/json"))
 
     async def pull(self, name: str, *, auth: str = "") -> str:
         """Pull an image; returns its digest (``sha256:…``) as the registry named it, "" if not.
@@ -107,13 +107,13 @@ class Engine:
         """
         image, tag = _image_and_tag(name)
         digest = ""
-        async with self.gate.objects(
+        async with self.http.stream_objects(
             EngineRequest(
                 "POST",
                 "/images/create",
                 query={"fromImage": image, "tag": tag},
                 headers=_auth(auth),
-                silence=PULL_SILENCE,
+                read_timeout=PULL_SILENCE,
             )
         ) as messages:
             async for message in messages:
@@ -133,37 +133,37 @@ class Engine:
         """
         filters = {"label": list(labels)} | ({"network": list(networks)} if networks else {})
         query = {"all": "1", "filters": json.dumps(filters)}
-        return await self.gate.call(EngineRequest("GET", "/containers/json", query=query))
+        return await self.http.call(EngineRequest("GET", "/containers/json", query=query))
 
     async def create(self, name: str, body: Mapping[str, Json]) -> str:
         """Create a container; returns its identifier."""
-        answer = await self.gate.call(
+        answer = await self.http.call(
             EngineRequest(
                 "POST",
                 "/containers/create",
                 query={"name": name},
                 body=body,
-                silence=CHANGE_TIMEOUT,
+                read_timeout=CHANGE_TIMEOUT,
             )
         )
         return str(answer["Id"])
 
     async def start(self, container: str) -> None:
         """Start a container. One that runs already is fine."""
-        await self.gate.call(
-            EngineRequest("POST", f"/containers/{container}/start", silence=CHANGE_TIMEOUT)
+        await self.http.call(
+            EngineRequest("POST", f"/containers/{container}/start", read_timeout=CHANGE_TIMEOUT)
         )
 
     async def inspect(self, container: str) -> Json:
         """Inspect a container."""
-        details = await self.gate.call(EngineRequest("GET", f"/containers/{container}/json"))
-        return self.gate.dialect.container(details)
+        details = await self.http.call(EngineRequest("GET", f"/containers/{container}/json"))
+        return self.http.dialect.normalize_container(details)
 
     async def stats(self, container: str) -> Json:
         """What a container has used since its start. Raises NotFound."""
         query = {"stream": "false", "one-shot": "true"}
         request = EngineRequest("GET", f"/containers/{container}/stats", query=query)
-        response = await self.gate.call(request)
+        response = await self.http.call(request)
         if not response or "cpu_stats" not in response:  # Podman says 200 before it looks
             raise NotFound(f"container {container} has ended")
         return response
@@ -174,16 +174,16 @@ class Engine:
         if dialect.times_checks:
             return True
         on_systemd = await trio.Path("/run/systemd/system").exists()
-        return on_systemd and dialect.knows_systemd(await self.info())
+        return on_systemd and dialect.supports_systemd(await self.info())
 
     async def check_health(self, container: str, *, within: Seconds) -> None:
         """Have it check the health of a container now; what comes of that is an event."""
         request = (await self.dialect()).check_health(container)
-        await self.gate.knock(request._replace(silence=Seconds(within + STOP_MARGIN)))
+        await self.http.probe(request._replace(read_timeout=Seconds(within + STOP_MARGIN)))
 
     async def volume(self, name: str) -> Json:
         """Inspect a volume. Raises NotFound."""
-        return await self.gate.call(EngineRequest("GET", f"/volumes/{name}"))
+        return await self.http.call(EngineRequest("GET", f"/volumes/{name}"))
 
     async def stop(self, container: str, *, grace: Seconds | None = None, signal: str = "") -> None:
         """Send the stop signal, and SIGKILL after ``grace``; returns when the container ended.
@@ -195,69 +195,73 @@ class Engine:
         if signal:
             query["signal"] = signal
         silence = FOREVER if grace is None else Seconds(grace + STOP_MARGIN)
-        await self.gate.call(
-            EngineRequest("POST", f"/containers/{container}/stop", query=query, silence=silence)
+        await self.http.call(
+            EngineRequest(
+                "POST", f"/containers/{container}/stop", query=query, read_timeout=silence
+            )
         )
 
     async def execute(self, container: str, command: Sequence[str]) -> str:
         """Begin a command in a container, as its own user; returns the command's identifier."""
-        with self.doings.executing(container, command):
-            answer = await self.gate.call(
+        with self.own_events.creating_exec(container, command):
+            answer = await self.http.call(
                 EngineRequest("POST", f"/containers/{container}/exec", body={"Cmd": list(command)})
             )
             ident = str(answer["Id"])
-            self.doings.executed(ident)
-        await self.gate.call(EngineRequest("POST", f"/exec/{ident}/start", body={"Detach": True}))
+            self.own_events.record_exec(ident)
+        await self.http.call(EngineRequest("POST", f"/exec/{ident}/start", body={"Detach": True}))
         return ident
 
-    async def command(self, ident: str) -> Json:
+    async def inspect_exec(self, ident: str) -> Json:
         """Inspect a command in a container. Raises NotFound."""
-        return await self.gate.call(EngineRequest("GET", f"/exec/{ident}/json"))
+        return await self.http.call(EngineRequest("GET", f"/exec/{ident}/json"))
 
     async def exit_code(self, ident: str) -> int | None:
         """How a command ended; None while it runs."""
-        details = await self.command(ident)
+        details = await self.inspect_exec(ident)
         return None if details["Running"] else int(details["ExitCode"])
 
     async def remove(self, container: str) -> None:
         """Remove a container and its anonymous volumes, by force. One that is gone is fine."""
         with contextlib.suppress(NotFound):
-            await self.gate.call(
+            await self.http.call(
                 EngineRequest(
                     "DELETE",
                     f"/containers/{container}",
                     query={"force": "1", "v": "1"},
-                    silence=CHANGE_TIMEOUT,
+                    read_timeout=CHANGE_TIMEOUT,
                 )
             )
 
     # --- networks -------------------------------------------------------------------------------
 
-    async def copies(self) -> Json:
+    async def list_local_networks(self) -> Json:
         """List the copies of the cluster's networks."""
         dialect = await self.dialect()
-        entries = await self.gate.call(dialect.list_networks(NETWORK_LABEL))
-        networks = [dialect.network(entry) for entry in entries]
+        entries = await self.http.call(dialect.list_networks(NETWORK_LABEL))
+        networks = [dialect.normalize_network(entry) for entry in entries]
         for network in networks:
-            self.doings.copied(str(network["Id"]), str(network["Labels"][NETWORK_LABEL]))
+            self.own_events.record_network(
+                str(network["Id"]), str(network["Labels"][NETWORK_LABEL])
+            )
         return networks
 
-    async def create_copy(self, record: NetworkRecord, *, bridge: str, mtu: int) -> str:
+    async def create_local_network(self, record: NetworkRecord, *, bridge: str, mtu: int) -> str:
         """Create such a copy; returns its identifier. One of that name is an EngineError (409)."""
         dialect = await self.dialect()
-        api = (await self.gate.versions()).newest
+        api = (await self.http.versions()).newest
         request = dialect.create_network(network_body(record, bridge=bridge, mtu=mtu, api=api))
-        with self.doings.copying(record.name):
-            answer = await self.gate.call(request._replace(silence=CHANGE_TIMEOUT))
+        with self.own_events.creating_network(record.name):
+            answer = await self.http.call(request._replace(read_timeout=CHANGE_TIMEOUT))
             network_id = str(answer.get("Id") or answer["id"])
-            self.doings.copied(network_id, record.id)
+            self.own_events.record_network(network_id, record.id)
         return network_id
 
     async def remove_network(self, network: str) -> None:
         """Remove a network. One that is gone is fine; one that has containers is an EngineError."""
         with contextlib.suppress(NotFound):
-            await self.gate.call(
-                EngineRequest("DELETE", f"/networks/{network}", silence=CHANGE_TIMEOUT)
+            await self.http.call(
+                EngineRequest("DELETE", f"/networks/{network}", read_timeout=CHANGE_TIMEOUT)
             )
 
     async def connect(self, network: str, container: str, address: str) -> None:
@@ -266,17 +270,22 @@ class Engine:
             "Container": container,
             "EndpointConfig": {"IPAMConfig": {"IPv4Address": address}},
         }
-        await self.gate.knock(
-            EngineRequest("POST", f"/networks/{network}/connect", body=body, silence=CHANGE_TIMEOUT)
+        await self.http.probe(
+            EngineRequest(
+                "POST", f"/networks/{network}/connect", body=body, read_timeout=CHANGE_TIMEOUT
+            )
         )
 
     async def disconnect(self, network: str, container: str) -> None:
         """Take a container out of a network, by force. One that is not in it is fine."""
         body = {"Container": container, "Force": True}
         with contextlib.suppress(NotFound):
-            await self.gate.knock(
+            await self.http.probe(
                 EngineRequest(
-                    "POST", f"/networks/{network}/disconnect", body=body, silence=CHANGE_TIMEOUT
+                    "POST",
+                    f"/networks/{network}/disconnect",
+                    body=body,
+                    read_timeout=CHANGE_TIMEOUT,
                 )
             )
 
@@ -298,12 +307,12 @@ class Engine:
         if dialect.filters_label_names:
             filters["label"] = list(labels)
         async with (
-            self.gate.objects(
+            self.http.stream_objects(
                 EngineRequest(
                     "GET",
                     "/events",
                     query={"filters": json.dumps({k: v for k, v in filters.items() if v})},
-                    silence=FOREVER,
+                    read_timeout=FOREVER,
                 )
             ) as messages,
             contextlib.aclosing(_events(messages, event_names, labels)) as events,

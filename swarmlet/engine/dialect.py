@@ -58,7 +58,7 @@ class EngineDialect:
     #: Whether it knows itself when to check the health of a container. Else systemd tells it.
     times_checks: ClassVar[bool] = True
 
-    def knows_systemd(self, info: Json) -> bool:
+    def supports_systemd(self, info: Json) -> bool:
         """Whether it can have timers of systemd, by its answer to ``GET /info``."""
         return False
 
@@ -66,11 +66,11 @@ class EngineDialect:
         """Ask it to check the health of a container now, as such a timer does."""
         raise NotImplementedError
 
-    def info(self, info: Json) -> Json:
+    def normalize_info(self, info: Json) -> Json:
         """Its answer to ``GET /info``, as Docker gives it."""
         return info
 
-    def container(self, details: Json) -> Json:
+    def normalize_container(self, details: Json) -> Json:
         """A container of its answers, as Docker shows one."""
         return details
 
@@ -82,7 +82,7 @@ class EngineDialect:
         """Ask for a bridge network; the body is Docker's."""
         return EngineRequest("POST", "/networks/create", body=body)
 
-    def network(self, details: Json) -> Json:
+    def normalize_network(self, details: Json) -> Json:
         """A network of its answers, as Docker shows one."""
         return details
 
@@ -102,7 +102,7 @@ class PodmanDialect(EngineDialect):
     filters_label_names = False  # 5.4 takes a name alone for a label with an empty value
     events: ClassVar[Mapping[str, str]] = {"destroy": "remove"}
 
-    def knows_systemd(self, info: Json) -> bool:
+    def supports_systemd(self, info: Json) -> bool:
         """It is built with or without; only with it can it log to the journal."""
         return "journald" in ((info.get("Plugins") or {}).get("Log") or ())
 
@@ -110,13 +110,13 @@ class PodmanDialect(EngineDialect):
         """Docker's API cannot say that."""
         return _libpod_request("GET", f"/containers/{container}/healthcheck")
 
-    def info(self, info: Json) -> Json:
+    def normalize_info(self, info: Json) -> Json:
         """It accepts the log driver json-file as a name of k8s-file, but does not list it."""
         plugins = info.get("Plugins") or {}
         drivers = sorted({"json-file", *(plugins.get("Log") or ())})
         return info | {"Plugins": plugins | {"Log": drivers}}
 
-    def container(self, details: Json) -> Json:
+    def normalize_container(self, details: Json) -> Json:
         """One that went down with its host: Docker shows that it failed, with the exit code 255.
 
         Podman shows 0, and as its end that of an earlier run, or none.
@@ -152,7 +152,7 @@ class PodmanDialect(EngineDialect):
         }
         return _libpod_request("POST", "/networks/create", body=libpod_body)
 
-    def network(self, details: Json) -> Json:
+    def normalize_network(self, details: Json) -> Json:
         """Without a bridge if it means to make that itself: such a network is not ours."""
         options = details.get("options") or {}
         unmanaged = options.get("mode") == "unmanaged"

@@ -40,7 +40,7 @@ class OwnEventFilter:
         self._commands: OrderedDict[str, None] = OrderedDict()
 
     @contextmanager
-    def copying(self, name: str) -> Iterator[None]:
+    def creating_network(self, name: str) -> Iterator[None]:
         """Inside, the engine makes a copy of this name."""
         self._creating.add(name)
         try:
@@ -48,12 +48,12 @@ class OwnEventFilter:
         finally:
             self._creating.discard(name)
 
-    def copied(self, engine_id: str, network_id: str) -> None:
+    def record_network(self, engine_id: str, network_id: str) -> None:
         """The engine has a copy of a network."""
         _remember(self._copies, engine_id, network_id)
 
     @contextmanager
-    def executing(self, container: str, command: Sequence[str]) -> Iterator[None]:
+    def creating_exec(self, container: str, command: Sequence[str]) -> Iterator[None]:
         """Inside, the engine makes a command in a container."""
         key = (container, " ".join(command))
         self._pending_execs.add(key)
@@ -62,11 +62,11 @@ class OwnEventFilter:
         finally:
             self._pending_execs.discard(key)
 
-    def executed(self, ident: str) -> None:
+    def record_exec(self, ident: str) -> None:
         """The engine has made a command."""
         _remember(self._commands, ident, None)
 
-    def shown(self, line: bytes) -> bytes | None:
+    def filter_event(self, line: bytes) -> bytes | None:
         """An event of the engine, in JSON, as users see it; None: not at all."""
         event = msgspec.json.decode(line, type=_Event)
         if event.Type == "network":
@@ -93,7 +93,7 @@ class OwnEventFilter:
         ident = event.Actor.Attributes.get("execID", "")
         _, _, command = event.Action.partition(": ")
         if (event.Actor.ID, command.rstrip()) in self._pending_execs:
-            self.executed(ident)
+            self.record_exec(ident)
         return ident in self._commands
 
 

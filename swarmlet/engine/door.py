@@ -82,7 +82,7 @@ class EngineInspector(Protocol):
         """Inspect a container. Raises NotFound."""
         ...
 
-    async def command(self, ident: str) -> Json:
+    async def inspect_exec(self, ident: str) -> Json:
         """Inspect a command in a container. Raises NotFound."""
         ...
 
@@ -159,7 +159,7 @@ class RemoteEngineProxy:
         container = match[2]
         if match[1] == "exec":
             container = msgspec.convert(
-                await self._engine.command(container), _ExecBody
+                await self._engine.inspect_exec(container), _ExecBody
             ).ContainerID
         if not convert.parse_container(await self._engine.inspect(container)).task_id:
             raise NotFound(f"No such container: {container}")

@@ -130,11 +130,11 @@ class EngineHttpClient:
         return self._versions
 
     async def _fetch_versions(self, within: Seconds) -> EngineVersions:
-        ping = await self.ask("GET", "/_ping", seconds=within)
+        ping = await self.request("GET", "/_ping", seconds=within)
         if oldest := self.dialect.oldest_api:
             newest = parse_version(ping.header(b"api-version"))
             return EngineVersions(oldest=oldest, newest=newest)
-        answer = await self.ask("GET", "/version", seconds=_ANSWER_SECONDS)
+        answer = await self.request("GET", "/version", seconds=_ANSWER_SECONDS)
         reported = msgspec.json.decode(answer.body, type=_Version)
         newest = parse_version(reported.ApiVersion)
         if newest < OLDEST_API:
@@ -155,20 +155,20 @@ class EngineHttpClient:
     async def call(self, request: EngineRequest) -> Json:
         """Return the answer, None for an empty one."""
         async with self._open_response(request) as tunnel:
-            raw = await _read_body(tunnel, request.silence)
+            raw = await _read_body(tunnel, request.read_timeout)
         return _json_of(raw) if raw.strip() else None
 
-    async def knock(self, request: EngineRequest) -> None:
+    async def probe(self, request: EngineRequest) -> None:
         """Return when the engine has begun to answer, whatever it says."""
         async with self._open_response(request):
             pass
 
     @asynccontextmanager
-    async def objects(self, request: EngineRequest) -> AsyncIterator[AsyncIterator[Json]]:
+    async def stream_objects(self, request: EngineRequest) -> AsyncIterator[AsyncIterator[Json]]:
         """The objects of an answer that goes on; it has begun once this is entered."""
         async with (
             self._open_response(request) as tunnel,
-            aclosing(_objects(tunnel, request.silence)) as objects,
+            aclosing(_objects(tunnel, request.read_timeout)) as objects,
         ):
             yield objects
 
@@ -179,10 +179,10 @@ class EngineHttpClient:
 
         Raises EngineUnavailable, or EngineError for a status >= 400.
         """
-        await self.ask("GET", "/_ping", seconds=_PING_SECONDS)
-        return await self.ask("GET", target, seconds=_ANSWER_SECONDS, version=version)
+        await self.request("GET", "/_ping", seconds=_PING_SECONDS)
+        return await self.request("GET", target, seconds=_ANSWER_SECONDS, version=version)
 
-    async def ask(
+    async def request(
         self,
         method: str,
         target: str,
@@ -196,7 +196,7 @@ class EngineHttpClient:
             method, target, body=msgspec.Raw(body) if body else None, version=version
         )
         with trio.move_on_after(seconds):
-            tunnel, head = await self._begin(request._replace(silence=FOREVER))
+            tunnel, head = await self._begin(request._replace(read_timeout=FOREVER))
             try:
                 raw = await _read_body(tunnel, FOREVER)
             finally:
@@ -212,8 +212,8 @@ class EngineHttpClient:
 
         Raises EngineUnavailable, also when it breaks off; NotFound, or EngineError.
         """
-        request = EngineRequest("GET", target, silence=FOREVER, version=None)
-        async with self._open_response(request) as tunnel, aclosing(tunnel.pieces()) as pieces:
+        request = EngineRequest("GET", target, read_timeout=FOREVER, version=None)
+        async with self._open_response(request) as tunnel, aclosing(tunnel.iter_body()) as pieces:
             yield pieces
 
     # --- one request ----------------------------------------------------------------------------
@@ -224,7 +224,7 @@ class EngineHttpClient:
         tunnel, head = await self._begin(request)
         try:
             if head.status_code >= 400:
-                raise _refusal(head.status_code, await _read_body(tunnel, request.silence))
+                raise _refusal(head.status_code, await _read_body(tunnel, request.read_timeout))
             yield tunnel
         finally:
             await tunnel.aclose()
@@ -244,7 +244,7 @@ class EngineHttpClient:
     async def _try(self, request: EngineRequest) -> tuple[EngineConnection, h11.Response]:
         target = request.path + (f"?{urlencode(request.query)}" if request.query else "")
         if request.version is not None:
-            versions = await self.versions(request.silence)
+            versions = await self.versions(request.read_timeout)
             target = f"/v{format_version(clamp(request.version, versions))}{target}"
         content = b"" if request.body is None else msgspec.json.encode(request.body)
         headers = {"Host": "docker", **(request.headers or {})}
@@ -260,7 +260,7 @@ class EngineHttpClient:
             if content:
                 await tunnel.send(h11.Data(data=content))
             await tunnel.send(h11.EndOfMessage())
-            return tunnel, await tunnel.answer(request.silence)
+            return tunnel, await tunnel.read_response(request.read_timeout)
         except BaseException:
             await tunnel.aclose()
             raise
@@ -280,7 +280,7 @@ class _Error(msgspec.Struct):
 async def _read_body(tunnel: EngineConnection, silence: Seconds) -> bytes:
     """Read the body of one answer into memory."""
     body = bytearray()
-    async with aclosing(tunnel.pieces(silence)) as pieces:
+    async with aclosing(tunnel.iter_body(silence)) as pieces:
         async for piece in pieces:
             body += piece
             if len(body) > _ANSWER_BYTES:
@@ -296,7 +296,7 @@ async def _objects(tunnel: EngineConnection, silence: Seconds) -> AsyncGenerator
             for line in lines.feed(bytes(event.data)):
                 if line.strip():
                     yield _json_of(line)
-    if (rest := lines.rest()).strip():
+    if (rest := lines.flush()).strip():
         yield _json_of(rest)
 
 

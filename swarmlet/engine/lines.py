@@ -26,7 +26,7 @@ class LineSplitter:
             raise EngineUnavailable("the Docker Engine sent a line without an end")
         return complete
 
-    def rest(self) -> bytes:
+    def flush(self) -> bytes:
         """What is left at the end of the stream."""
         remainder, self._rest = self._rest, b""
         return remainder

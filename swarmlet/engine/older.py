@@ -45,7 +45,7 @@ class _QueryOption(NamedTuple):
 
     request: re.Pattern[str]
     word: str
-    wish: ApiFeature
+    feature: ApiFeature
 
 
 def _option(request: str, word: str, since: ApiVersion, description: str) -> _QueryOption:
@@ -75,7 +75,7 @@ def query_features(method: str, path: str, query: str) -> list[ApiFeature]:
     request = f"{method} {path}"
     params = parse_qs(query)
     return [
-        option.wish
+        option.feature
         for option in _OPTIONS
         if (not option.word or option.word in params) and option.request.fullmatch(request)
     ]

@@ -13,7 +13,7 @@ READ_TIMEOUT: Final = Seconds(30.0)
 
 
 class EngineRequest(NamedTuple):
-    """One call. ``silence`` is the longest one of the engine.
+    """One call. ``read_timeout`` is the longest silence of the engine.
 
     The engine is asked in ``version`` or the nearest that it speaks; None names no version.
     """
@@ -23,5 +23,5 @@ class EngineRequest(NamedTuple):
     query: Mapping[str, str] | None = None
     body: Json = None
     headers: Mapping[str, str] | None = None
-    silence: Seconds = READ_TIMEOUT
+    read_timeout: Seconds = READ_TIMEOUT
     version: ApiVersion | None = NEWEST_API

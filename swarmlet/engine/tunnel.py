@@ -111,13 +111,13 @@ class EngineConnection:
             return bytes(await self._stream.receive_some(CHUNK))
         raise EngineUnavailable(f"the Docker Engine did not answer in time ({self._call})")
 
-    async def answer(self, silence: Seconds = FOREVER) -> h11.Response:
+    async def read_response(self, silence: Seconds = FOREVER) -> h11.Response:
         """The head of the answer."""
         while not isinstance(event := await self.next_event(silence), h11.Response):
             pass
         return event
 
-    async def pieces(self, silence: Seconds = FOREVER) -> AsyncGenerator[bytes, None]:
+    async def iter_body(self, silence: Seconds = FOREVER) -> AsyncGenerator[bytes, None]:
         """The body of the answer, after its head."""
         while not isinstance(event := await self.next_event(silence), h11.EndOfMessage):
             if isinstance(event, h11.Data):

@@ -205,7 +205,7 @@ def _ip_forward(case: CheckContext) -> CheckOutcome:
     if enabled:
         return OK, "net.ipv4.ip_forward is 1", ""
     fix = _FIX_COMMAND.format("ip-forward")
-    if case.facts.member.inside:
+    if case.facts.member.is_member:
         return PROBLEM, "net.ipv4.ip_forward is 0: networks do not work", fix
     detail = (
         "net.ipv4.ip_forward is 0: swarmlet sets it to 1, but a program that loads kernel "
@@ -321,7 +321,7 @@ def _data_port(case: CheckContext) -> CheckOutcome:
 
 
 def _port(case: CheckContext, port: PortFacts, protocol: str, option: str) -> CheckOutcome:
-    if case.facts.member.inside:
+    if case.facts.member.is_member:
         return OK, f"this node uses {port.number}/{protocol}", ""
     if port.taken_by:
         port_name = f"{port.number}/{protocol}"
@@ -344,7 +344,7 @@ def _firewall(case: CheckContext) -> CheckOutcome:
             f"packets from other nodes to {' and '.join(sorted(blocked))} are refused by {chains}"
         )
         return PROBLEM, detail, _firewall_fix(chains, list(blocked))
-    if facts.suspects and not facts.member.inside:  # whether packets pass, nodes can try
+    if facts.suspects and not facts.member.is_member:  # whether packets pass, nodes can try
         names = ", ".join(facts.suspects)
         detail = f"{names} may refuse packets from other nodes to {' and '.join(ports.values())}"
         return WARNING, detail, _firewall_fix(names, list(ports.values()))
@@ -376,7 +376,7 @@ def _addresses(case: CheckContext) -> CheckOutcome:
     pools = facts.pools or DEFAULT_POOLS
     pool_list = ", ".join(pools)
     clear = subnets_to_avoid(pools, DEFAULT_SUBNET_SIZE, facts.subnets)
-    is_member = facts.member.inside
+    is_member = facts.member.is_member
     fix = (
         "choose the subnet of each new network: swarmlet network create --subnet SUBNET NAME"
         if is_member
@@ -438,7 +438,7 @@ def _daemon(case: CheckContext) -> CheckOutcome:
 
 def _membership(case: CheckContext) -> CheckOutcome:
     member = case.facts.member
-    if not member.inside or member.state == "locked":
+    if not member.is_member or member.state == "locked":
         return None
     if member.error:
         return PROBLEM, member.error, _log(case)

@@ -83,7 +83,7 @@ class MembershipFacts(_Facts, frozen=True, kw_only=True):
     missed: tuple[str, ...] = ()
 
     @property
-    def inside(self) -> bool:
+    def is_member(self) -> bool:
         """Whether this machine is a node, well or not."""
         return self.state != "inactive"
 

@@ -121,7 +121,7 @@ async def _engine_facts(engine: Engine) -> EngineFacts:
             hangs=True,
         )
     swarm = info.get("Swarm") or {}
-    engine_dialect = engine.gate.dialect
+    engine_dialect = engine.http.dialect
     return EngineFacts(
         name=engine_dialect.name,
         oldest=engine_dialect.oldest,

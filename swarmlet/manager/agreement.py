@@ -37,8 +37,8 @@ SINCE_FORMAT: Final = 6
 class Divergence(NamedTuple):
     """Managers that differ, and whether it is from a majority; if not, it is from the leader."""
 
-    odd: frozenset[str]
-    sure: bool
+    diverged: frozenset[str]
+    has_majority: bool
 
 
 def find_divergence(digests: Mapping[str, bytes], leader: str, *, voters: int) -> Divergence:
@@ -89,8 +89,8 @@ class ConsistencyChecker:
         others = [m for m in voters if m != self._own_id and reads.get(m, 0) >= SINCE_FORMAT]
         if not others or self._replica.view.index == self._compared_index:
             return
-        await self._proposer.mark()
-        marked = self._replica.take_marked()
+        await self._proposer.propose_checkpoint()
+        marked = self._replica.take_checkpoint()
         if marked is None:
             return
         index, compute = marked
@@ -100,7 +100,7 @@ class ConsistencyChecker:
                 nursery.start_soon(self._fetch_digest, other, index, digests)
         verdict = find_divergence(digests, self._own_id, voters=len(voters))
         await self._settle(digests, verdict)
-        pending = verdict.sure and verdict.odd - self._resynced_members
+        pending = verdict.has_majority and verdict.diverged - self._resynced_members
         if len(digests) == len(others) + 1 and not pending:
             self._compared_index = index
 
@@ -116,13 +116,13 @@ class ConsistencyChecker:
     async def _settle(self, digests: Mapping[str, bytes], verdict: Divergence) -> None:
         """Say who differs, and have it begin anew if that is sure."""
         for member in digests:
-            await self._record_divergence(member, differs=member in verdict.odd)
-        if not verdict.sure:
+            await self._record_divergence(member, differs=member in verdict.diverged)
+        if not verdict.has_majority:
             return
-        if self._own_id in verdict.odd:
-            await self._members.let_another_lead()
+        if self._own_id in verdict.diverged:
+            await self._members.step_down()
             return
-        for member in verdict.odd - self._resynced_members:
+        for member in verdict.diverged - self._resynced_members:
             with trio.move_on_after(ANSWERED_WITHIN):
                 await self._links.call(member, BeginAnew())
                 self._resynced_members.add(member)  # once: the same defect may return

@@ -34,7 +34,7 @@ class AttachmentHandler:
         self._replica = replica
         self._proposer = proposer
 
-    async def answer(self, request: AttachmentRpcRequest, caller: RemoteNode) -> RpcResponse:
+    async def handle(self, request: AttachmentRpcRequest, caller: RemoteNode) -> RpcResponse:
         """Do it, and answer once it is committed. A certificate outlives its node's removal."""
         if self._replica.view.node(caller.node_id) is None:
             await self._proposer.barrier()

@@ -46,7 +46,9 @@ def is_dispatchable(task: Task) -> bool:
 def build_assignment(view: StoreView, task: Task) -> Assignment:
     """What an agent needs to know of a task."""
     service = view.service(task.service_id)
-    spec = task.spec if task.wanted or service is None else _with_time_to_stop(task.spec, service)
+    spec = (
+        task.spec if task.is_active or service is None else _with_time_to_stop(task.spec, service)
+    )
     return Assignment(
         task_id=task.id,
         service_id=task.service_id,
@@ -59,7 +61,7 @@ def build_assignment(view: StoreView, task: Task) -> Assignment:
         ports=task.ports,
         attachments=task.attachments,
         generic_resources=task.generic_resources,
-        registry_auth=service.registry_auth if service and task.wanted else "",
+        registry_auth=service.registry_auth if service and task.is_active else "",
         service_labels=service.spec.labels if service else {},
         job=task.job_iteration is not None,
     )

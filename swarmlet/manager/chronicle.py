@@ -37,7 +37,7 @@ class EventLog:
         self._event_count = 0
         self._appended = trio.Event()
 
-    def tell(self, event: ClusterEvent) -> None:
+    def publish(self, event: ClusterEvent) -> None:
         """Add an event and wake who waits for one."""
         self._events.append(event)
         self._event_count += 1

@@ -63,7 +63,7 @@ class Committer:
     async def _commit(self, commands: list[AnyCommand]) -> None:
         while True:
             try:
-                await self._proposer.outcomes(*commands)
+                await self._proposer.propose_with_outcomes(*commands)
             except Unavailable as exc:
                 log.warning("commit-delayed", reason=exc.message, commands=len(commands))
             except SwarmletError as exc:

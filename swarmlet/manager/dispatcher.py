@@ -83,15 +83,15 @@ DEFAULT_PORT: Final = 2377
 class LivenessListener(Protocol):
     """Who wants to know what is heard of nodes: the failure detector's owner."""
 
-    def heard(self, node_id: str) -> None:
+    def on_heartbeat(self, node_id: str) -> None:
         """A node said something."""
         ...
 
-    def ended(self, node_id: str, goodbye: GoodbyeReason | None) -> None:
+    def on_session_end(self, node_id: str, goodbye: GoodbyeReason | None) -> None:
         """A node's session ended, with a goodbye or without."""
         ...
 
-    def probed(self, number: int, *, reachable: bool) -> None:
+    def on_probe_result(self, number: int, *, reachable: bool) -> None:
         """An agent answered a probe."""
         ...
 
@@ -197,7 +197,7 @@ class Dispatcher:
             finally:
                 if self.sessions.get(node_id) is session:
                     del self.sessions[node_id]
-                    self._liveness.ended(node_id, session.goodbye)
+                    self._liveness.on_session_end(node_id, session.goodbye)
                     if session.goodbye is GoodbyeReason.LEAVE:
                         self._forget_credentials(node_id)
 
@@ -227,7 +227,7 @@ class Dispatcher:
             return False
         while (old := self.sessions.get(node_id)) is not None:
             same_instance = hello.instance != "" and hello.instance == old.hello.instance
-            is_alive = await old.answers(within=OWN_ANSWER if same_instance else ANSWER)
+            is_alive = await old.ping(within=OWN_ANSWER if same_instance else ANSWER)
             if self.sessions.get(node_id) is not old:
                 continue
             if is_alive and (same_instance or old.hello.resumed or not hello.resumed):
@@ -263,7 +263,7 @@ class Dispatcher:
             await self._committer.submit(ChangeNodes(changes=(change,))).wait()
 
     async def _serve_session(self, session: DispatcherSession, hello: Hello, host: str) -> None:
-        self._liveness.heard(session.node_id)
+        self._liveness.on_heartbeat(session.node_id)
         self.ports[session.node_id] = hello.listen_port
         host = self.hosts[session.node_id] = await self._host_of(session.node_id, hello, host)
         await self._register(session.node_id, hello, host)
@@ -379,7 +379,7 @@ class Dispatcher:
         open_reports: set[int] = set()
         while True:
             message = await session.channel.receive()
-            self._liveness.heard(session.node_id)
+            self._liveness.on_heartbeat(session.node_id)
             match message:
                 case Heartbeat():
                     await session.channel.send(HeartbeatResponse(shift=self._beat_shift()))
@@ -403,8 +403,8 @@ class Dispatcher:
                     return
 
     def _handle_probe_result(self, session: DispatcherSession, answer: ProbeResponse) -> None:
-        if not session.hear_answer(answer):
-            self._liveness.probed(answer.seq, reachable=answer.heard)
+        if not session.handle_ping_response(answer):
+            self._liveness.on_probe_result(answer.seq, reachable=answer.heard)
 
     async def _report(
         self, session: DispatcherSession, report: StatusReport, open_reports: set[int]
@@ -444,7 +444,7 @@ class Dispatcher:
             await trio.sleep(phase * self._period())
             while self.sessions.get(session.node_id) is session and trio.current_time() < until:
                 if session.welcomed:
-                    await session.answers(within=SEND_TIMEOUT)
+                    await session.ping(within=SEND_TIMEOUT)
                 await trio.sleep(self._period())
 
         sessions = [s for s in self.sessions.values() if s.hello.reads == formats.FIRST]
@@ -452,7 +452,7 @@ class Dispatcher:
             for position, session in enumerate(sessions, start=1):
                 nursery.start_soon(poll, session, position / len(sessions))
 
-    async def ask_probe(self, via: str, seq: int, node_id: str) -> None:
+    async def request_probe(self, via: str, seq: int, node_id: str) -> None:
         """Ask an agent to find out whether another node answers it."""
         session = self.sessions.get(via)
         if session is None or not session.welcomed:
@@ -464,7 +464,7 @@ class Dispatcher:
         except ConnectionLost:
             log.info("probe-not-asked", via=via)
 
-    def reads(self) -> dict[str, int]:
+    def supported_formats(self) -> dict[str, int]:
         """The newest format that each connected node reads."""
         return {node_id: session.hello.reads for node_id, session in self.sessions.items()}
 

@@ -91,11 +91,11 @@ class Fanout:
 
         ``sent_settings`` are the settings that the node was welcomed with.
         """
-        node_id, holds = session.node_id, self._withdrawals.holds
+        node_id, holds = session.node_id, self._withdrawals.is_draining
         feed = ForwardingSync(node_id, self._table)
         self._disconnect(node_id)
         self._sessions[node_id] = session, feed
-        self._withdrawals.reconnected(node_id, FIRST_SEQ)
+        self._withdrawals.on_reconnect(node_id, FIRST_SEQ)
         try:
             await self._send(session, lambda view: session.snapshot(view, feed, holds))
             while True:
@@ -110,7 +110,7 @@ class Fanout:
         """A node's kernel forwards by a message, and by all before it."""
         if feed := self._feed_of(session):
             feed.confirm(seq)
-            self._withdrawals.confirmed(session.node_id, seq, trio.current_time())
+            self._withdrawals.confirm(session.node_id, seq, trio.current_time())
             self._expiry.deadline = self._withdrawals.wake_at
 
     def _feed_of(self, session: DispatcherSession) -> ForwardingSync | None:
@@ -190,7 +190,7 @@ class Fanout:
         for node_id in change.nodes:
             node = view.node(node_id)
             if node is None or node.status.state is not NodeState.READY:
-                self._withdrawals.down(node_id, trio.current_time())
+                self._withdrawals.remove_node(node_id, trio.current_time())
                 self._expiry.deadline = self._withdrawals.wake_at
 
     def _refresh(self, view: StoreView, ident: str) -> None:
@@ -216,8 +216,8 @@ class Fanout:
         session, current = self._session_of(task.node_id), view.task(task.id)
         if session is not None:
             if current is None:
-                session.touch(task.id)
-            elif not session.knows(current):
+                session.mark_task_dirty(task.id)
+            elif not session.is_up_to_date(current):
                 session.assign(view, current)
         if not task.attachments and task.id not in self._table.records:
             return
@@ -279,4 +279,4 @@ class Fanout:
     def _release(self, task_id: str) -> None:
         task = self._replica.view.task(task_id)
         if task is not None and (session := self._session_of(task.node_id)):
-            session.touch(task_id)
+            session.mark_task_dirty(task_id)

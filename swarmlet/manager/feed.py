@@ -189,7 +189,7 @@ class ForwardingSync:
         for topic in self.unconfirmed:
             _discard(self._table.lagging, topic, self)
 
-    def next(self, view: StoreView) -> Iterable[ForwardingUpdate]:
+    def next_messages(self, view: StoreView) -> Iterable[ForwardingUpdate]:
         """The messages that bring the node up to date. Later changes do not affect them."""
         snapshots = self._subscribe(forwarding.subscriptions(view, self.node_id))
         if not self._pending:

@@ -149,7 +149,7 @@ def _with_own_container(view: StoreView, task_id: str, status: TaskStatus) -> Ta
     if status.container is None:
         return status
     ident = status.container.container_id
-    holder = view.task_in(ident)
+    holder = view.task_by_container(ident)
     if ENGINE_ID.fullmatch(ident) and (holder is None or holder.id == task_id):
         return status
     return replace(status, container=None)

@@ -121,9 +121,9 @@ class Leader:
         """
         started_at = trio.current_time()
         await trio.sleep(FOLLOWS_WITHIN)
-        if not self._detector.has_heard(previous) and not self._reach.follows(previous):
-            self._detector.beat(previous, started_at)
-            self._detector.lost(previous, started_at)
+        if not self._detector.has_seen(previous) and not self._reach.is_active_follower(previous):
+            self._detector.on_heartbeat(previous, started_at)
+            self._detector.on_disconnect(previous, started_at)
 
     async def run(self, *, previous: str = "") -> None:
         """Lead until cancelled, after another manager or none."""
@@ -153,14 +153,16 @@ class Leader:
         """Have the cluster write the newest format as soon as all managers read it."""
         while self._replica.view.format < FORMAT:
             view = self._replica.view
-            level = min(formats.common_format(view.nodes(), self.dispatcher.reads()), FORMAT)
+            level = min(
+                formats.common_format(view.nodes(), self.dispatcher.supported_formats()), FORMAT
+            )
             if level > view.format:
                 with suppress(SwarmletError):
                     await self._proposer.adopt_format(level)
                     log.info("format-raised", format=level)
             await trio.sleep(FORMAT_CHECK)
 
-    async def demand_last_certificate(
+    async def require_latest_certificate(
         self, node_id: str, expired: Instant, *, instance: str, probe: NodeProbe
     ) -> None:
         """Refuse a node whose certificate ended, if there was one after it.
@@ -176,9 +178,9 @@ class Leader:
         if session is not None and instance and session.hello.instance == instance:
             return
         addr = node.manager_addr or self.dispatcher.probe_addr(node_id)
-        if (session and await session.answers(within=ANSWER)) or await probe(node_id, addr):
+        if (session and await session.ping(within=ANSWER)) or await probe(node_id, addr):
             raise IdentityInUse(node_id)
-        responsive = self._detector.has_heard(node_id)
+        responsive = self._detector.has_seen(node_id)
         if has_newer_certificate(node.status, expired, responsive=responsive):
             raise NotAllowed(
                 f"the managers heard node {node_id} after this certificate had expired, so the "
@@ -191,27 +193,27 @@ class Leader:
     def _settings(self) -> LivenessTimeouts:
         view = self._replica.view
         spec = view.cluster.spec if view.cluster else ClusterSpec()
-        return LivenessTimeouts.of(spec, len(view.nodes()))
+        return LivenessTimeouts.for_cluster(spec, len(view.nodes()))
 
-    def heard(self, node_id: str) -> None:
+    def on_heartbeat(self, node_id: str) -> None:
         """See :class:`.dispatcher.LivenessListener`."""
-        self._detector.beat(node_id, trio.current_time())
+        self._detector.on_heartbeat(node_id, trio.current_time())
 
-    def ended(self, node_id: str, goodbye: GoodbyeReason | None) -> None:
+    def on_session_end(self, node_id: str, goodbye: GoodbyeReason | None) -> None:
         """See :class:`.dispatcher.LivenessListener`."""
         now = trio.current_time()
         if goodbye is None:
-            self._detector.lost(node_id, now)
+            self._detector.on_disconnect(node_id, now)
         else:
             restart = goodbye is GoodbyeReason.RESTART
-            self._detector.goodbye(node_id, now, restart=restart)
+            self._detector.on_goodbye(node_id, now, restart=restart)
             self._liveness_due.set()
 
-    def probed(self, number: int, *, reachable: bool) -> None:
+    def on_probe_result(self, number: int, *, reachable: bool) -> None:
         """See :class:`.dispatcher.LivenessListener`."""
         node_id = self._probes.pop(number, None)
         if node_id is not None:
-            self._detector.probed(node_id, trio.current_time(), reachable=reachable)
+            self._detector.on_probe_result(node_id, trio.current_time(), reachable=reachable)
 
     async def _detect_failures(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -219,12 +221,12 @@ class Leader:
                 self._liveness_due = trio.Event()
                 self._detector.configure(self._settings(), trio.current_time())
                 states = {node.id: node.status.state for node in self._replica.view.nodes()}
-                has_link = not self._detector.hears_nobody() or self._reach.linked()
+                has_link = not self._detector.is_isolated() or self._reach.linked()
                 judgement = self._detector.tick(trio.current_time(), states, has_link=has_link)
-                if self._reach.may_judge():
+                if self._reach.can_detect_failures():
                     self._record(judgement)
-                if self._reach.note(unreached=judgement.unreached):
-                    nursery.start_soon(self._reach.give_way)
+                if self._reach.record(unreached=judgement.unreached):
+                    nursery.start_soon(self._reach.step_down)
                 self._warn_of_lost_logs()
                 if judgement.probes:
                     # Beside: a send that is stuck must not make the detector late.
@@ -267,9 +269,9 @@ class Leader:
         self._queued_probes.add(node_id)
         async with self._probe_limit:
             self._queued_probes.remove(node_id)
-            if self._detector.is_silent(node_id):
-                reachable = await self._reach.lives(node_id, self.dispatcher.probe_addr(node_id))
-                self._detector.probed(node_id, trio.current_time(), reachable=reachable)
+            if self._detector.is_unresponsive(node_id):
+                reachable = await self._reach.is_alive(node_id, self.dispatcher.probe_addr(node_id))
+                self._detector.on_probe_result(node_id, trio.current_time(), reachable=reachable)
 
     async def _probe(self, suspects: Sequence[str]) -> None:
         renewed = set(suspects)
@@ -281,7 +283,7 @@ class Leader:
         others = sorted(
             other
             for other in ready.intersection(self.dispatcher.sessions) - renewed
-            if not self._detector.is_silent(other)
+            if not self._detector.is_unresponsive(other)
         )
         # Probes cost handshakes. If overload is why many are silent, they must not add much to it.
         silent = sum(node.status.state is NodeState.DISCONNECTED for node in nodes)
@@ -297,7 +299,7 @@ class Leader:
         for other in (others[first:] + others[:first])[:count]:
             number = next(self._probe_numbers)
             self._probes[number] = node_id
-            await self.dispatcher.ask_probe(other, number, node_id)
+            await self.dispatcher.request_probe(other, number, node_id)
 
 
 def _scheduler_rule(queue: TaskQueue) -> LoopSpec:

@@ -101,7 +101,7 @@ class ReconcileLoop:
                 decided_ids, decision = await self._decide(watch, dirty, alarms)
                 self.decisions += 1
                 if await self._propose(decision.commands):
-                    alarms.note(decided_ids, decision)
+                    alarms.schedule(decided_ids, decision)
                     dirty |= decision.deferred
                     pause = CONFLICT_PAUSE
                     if dirty:
@@ -160,7 +160,7 @@ class ReconcileLoop:
         accepted = True
         for batch in split_batches(commands):
             try:
-                outcomes = await self._proposer.outcomes(*batch)
+                outcomes = await self._proposer.propose_with_outcomes(*batch)
             except NoQuorum:
                 return False
             except SwarmletError as exc:

@@ -76,7 +76,7 @@ class RaftMember(Consensus, SplitClusterSource, Protocol):
         """Read messages of an authenticated peer until its connection ends."""
         ...
 
-    async def dismiss(self, peer_id: str, stream: trio.abc.Stream) -> None:
+    async def notify_removed(self, peer_id: str, stream: trio.abc.Stream) -> None:
         """Tell a former member that it is none, so that it campaigns no more, until it hangs up."""
         ...
 
@@ -104,12 +104,12 @@ class Manager:
         self.proposer = Proposer(
             member, self._links, replica=replica, member=node_id, now=now, rng=rng
         )
-        self.attaching = AttachmentHandler(replica, self.proposer)
+        self.attachments = AttachmentHandler(replica, self.proposer)
         self.members = MembershipServer(
             replica, member, self.proposer, probe=probe, now=now, rng=rng
         )
-        self.rivals = SplitClusterDetector(replica, member)
-        self.reach = ReachabilityMonitor(
+        self.split_detector = SplitClusterDetector(replica, member)
+        self.reachability = ReachabilityMonitor(
             node_id, replica, member, probe_health=probe_health, has_link=has_link
         )
         self._now = now
@@ -128,8 +128,8 @@ class Manager:
             await nursery.start(self._links.run)
             nursery.start_soon(self._disconnect_former_managers)
             nursery.start_soon(self.members.undo_failed_joins)
-            nursery.start_soon(self.rivals.watch)
-            nursery.start_soon(self.reach.watch)
+            nursery.start_soon(self.split_detector.watch)
+            nursery.start_soon(self.reachability.watch)
             await nursery.start(self.member.run)
             task_status.started()
             await self._follow_leadership(nursery)
@@ -143,7 +143,7 @@ class Manager:
         """Whether this member takes part in Raft's decisions."""
         return any(m.voter and m.id == self.node_id for m in self.member.members())
 
-    def is_alone(self) -> bool:
+    def is_sole_voter(self) -> bool:
         """Whether there is no other voter."""
         return not any(m.voter and m.id != self.node_id for m in self.member.members())
 
@@ -155,7 +155,7 @@ class Manager:
         """
         return self.joined and self.node_id not in set(managers)
 
-    def ready(self) -> bool:
+    def is_ready(self) -> bool:
         """Whether this manager votes and knows the cluster."""
         return self.is_voter() and self.replica.view.cluster is not None
 
@@ -188,7 +188,7 @@ class Manager:
             if node.status.addr
         ]
 
-    def lost(self) -> list[Peer]:
+    def lost_nodes(self) -> list[Peer]:
         """Nodes that may look for a leader in vain, and where they were.
 
         While this manager leads those are the ones that it does not hear. While nobody does they
@@ -206,7 +206,7 @@ class Manager:
             lost_nodes = []
         return self._as_peers(node for node in lost_nodes if node.id != self.node_id)
 
-    async def hand_over(self) -> bool:
+    async def step_down(self) -> bool:
         """Give leadership to another member; whether there is one that took it."""
         try:
             await self.member.transfer_leadership()
@@ -214,14 +214,14 @@ class Manager:
             return False
         return True
 
-    async def let_lead(self, member: str) -> None:
+    async def transfer_leadership(self, member: str) -> None:
         """Have another manager lead, whoever leads now.
 
         Raises NoQuorum, or FailedPrecondition or Unavailable when it cannot take over.
         """
         leader = self.member.leadership.leader
         if leader is None:
-            raise self.proposer.no_quorum()
+            raise self.proposer.no_quorum_error()
         if leader == self.node_id:
             await self.member.transfer_leadership(member)
         elif leader != member:
@@ -263,11 +263,16 @@ class Manager:
             node = self.replica.view.node(ident)
             if node is not None:
                 event = events.leader_event(node, self._now(), leads=leads)
-                self.replica.chronicle.tell(event)
+                self.replica.event_log.publish(event)
 
     async def _lead(self, scope: trio.CancelScope, previous: str) -> None:
         leader = Leader(
-            self.replica, self.proposer, self.members, self.reach, now=self._now, rng=self._rng
+            self.replica,
+            self.proposer,
+            self.members,
+            self.reachability,
+            now=self._now,
+            rng=self._rng,
         )
         with scope:
             try:
@@ -282,7 +287,7 @@ class Manager:
                 self.proposer,
                 self.members,
                 self._links,
-                reads=leader.dispatcher.reads,
+                reads=leader.dispatcher.supported_formats,
             )
             try:
                 async with trio.open_nursery() as nursery:
@@ -291,7 +296,7 @@ class Manager:
             finally:
                 if self._leader is leader:  # not one of a later term
                     self._leader = None
-                    self.reach.forget()
+                    self.reachability.reset()
 
     # What arrives on this node's port.
 
@@ -301,7 +306,7 @@ class Manager:
             raise NotAllowed("an agent needs a certificate")
         leader = self._leader
         if leader is not None:
-            with self.rivals.admitted(caller):
+            with self.split_detector.admit(caller):
                 host = self._host_of(caller)
                 await leader.dispatcher.serve(stream, caller.node_id, host, caller=caller.host)
             return
@@ -338,27 +343,27 @@ class Manager:
         )
 
     async def _answer(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
-        self.rivals.refuse(caller)
+        self.split_detector.refuse(caller)
         if caller.expired is not None:
             await self._require_renewal(request, caller.node_id, caller.expired)
         if isinstance(request, AskAddresses):
-            self.members.demand_manager(caller)
+            self.members.require_manager(caller)
             return AddressesAre(peers=tuple(self._node_addresses()))
         if isinstance(request, AskDigest):
-            self.members.demand_manager(caller)
+            self.members.require_manager(caller)
             return DigestIs(digest=await self._digest(request.index))
         if isinstance(request, BeginAnew):
-            self.members.demand_manager(caller)
+            self.members.require_manager(caller)
             self.differs.set()
             return Done()
         if isinstance(request, AttachmentRpcRequest):
-            return await self.attaching.answer(request, caller)
-        return await self.members.answer_node(request, caller)
+            return await self.attachments.handle(request, caller)
+        return await self.members.handle_node_call(request, caller)
 
     async def _digest(self, index: int) -> bytes:
         """A digest of the state at an entry that was just committed; empty if it is not known."""
         await self.member.wait_applied(index)
-        marked = self.replica.take_marked()
+        marked = self.replica.take_checkpoint()
         if marked is None or marked[0] != index:
             return b""
         return await trio.to_thread.run_sync(marked[1])
@@ -369,16 +374,16 @@ class Manager:
             raise NotAllowed(f"the certificate of node {node_id} has expired")
         if self._leader is None:  # only the leader knows who lives
             raise NotLeader(self.member.leadership.leader)
-        await self._leader.demand_last_certificate(
+        await self._leader.require_latest_certificate(
             node_id, expired, instance=request.instance, probe=self._probe
         )
 
-    async def serve_stranger(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
+    async def serve_join(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
         """Answer a machine that wants to join; one that dawdles or says too much is cut off."""
         with trio.move_on_after(STRANGER_TIMEOUT):
             await serve_calls(
                 stream,
-                lambda request: self.members.answer_stranger(request, caller),
+                lambda request: self.members.handle_join_call(request, caller),
                 peer=caller.host,
                 limit=STRANGER_FRAME,
                 calls=STRANGER_CALLS,
@@ -391,7 +396,7 @@ class Manager:
         if not self._is_peer(caller.node_id):
             await self._notify_removed(stream, caller)
             return
-        with self._peers.admitted(caller.node_id):
+        with self._peers.admit(caller.node_id):
             await self.member.serve_peer(caller.node_id, stream)
 
     async def _notify_removed(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
@@ -400,7 +405,7 @@ class Manager:
         Its stream stays open for a moment: closed at once, it could lose what was said.
         """
         with stream_errors(caller.host), trio.move_on_after(DISMISSAL):
-            await self.member.dismiss(caller.node_id, stream)
+            await self.member.notify_removed(caller.node_id, stream)
 
     def _is_peer(self, node_id: str) -> bool:
         """Whether a node may speak Raft: a certificate outlives a demotion and a removal."""
@@ -416,4 +421,4 @@ class Manager:
             while True:
                 await watch.wait()
                 watch.take()
-                self._peers.keep(self._is_peer)
+                self._peers.retain(self._is_peer)

@@ -111,7 +111,7 @@ class MembershipServer:
 
     # What strangers may ask (JOIN).
 
-    async def answer_stranger(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
+    async def handle_join_call(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
         """Answer a machine that has no certificate yet."""
         match request:
             case AskCa():
@@ -220,11 +220,11 @@ class MembershipServer:
 
     # What nodes may ask (MANAGER).
 
-    async def answer_node(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
+    async def handle_node_call(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
         """Answer a node; what only managers may ask is refused to others."""
         if isinstance(request, AskRenew):
             return await self._renew(request, caller)
-        self.demand_manager(caller)
+        self.require_manager(caller)
         match request:
             case Forward():
                 check_readable(request.command)
@@ -247,7 +247,7 @@ class MembershipServer:
                 raise NotAllowed("this request belongs to another protocol")
         return Done()
 
-    def demand_manager(self, caller: RemoteNode) -> None:
+    def require_manager(self, caller: RemoteNode) -> None:
         """Refuse whoever is not a manager, by its certificate and by the store's word."""
         node = self._replica.view.node(caller.node_id)
         trusted = node is not None and roles.effective_role(node) is Role.MANAGER
@@ -332,7 +332,7 @@ class MembershipServer:
             ChangeNodes(changes=(_demotion_change(node_id),)),
         )
 
-    async def retire_others(self, own_id: str, addr: str) -> None:
+    async def demote_other_managers(self, own_id: str, addr: str) -> None:
         """Record that this is the only manager, and where it is; the others are workers now.
 
         One that comes back is told so by its agent's session, and begins anew as a worker.
@@ -378,7 +378,7 @@ class MembershipServer:
         """Managers that take part in Raft's decisions."""
         return [member.id for member in self._consensus.members() if member.voter]
 
-    async def let_another_lead(self) -> None:
+    async def step_down(self) -> None:
         """Hand over. Raises SwarmletError if no other manager can lead."""
         await self._consensus.transfer_leadership()
 

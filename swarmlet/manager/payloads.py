@@ -27,11 +27,11 @@ class PayloadSync:
         self._ids_by_task: dict[str, frozenset[str]] = {}
 
     @property
-    def given(self) -> tuple[str, ...]:
+    def sent_ids(self) -> tuple[str, ...]:
         """Identifiers of what the node has by now, if it was told all."""
         return tuple(sorted(self._users))
 
-    def next(self, view: StoreView, task_ids: Iterable[str]) -> list[Payloads]:
+    def next_messages(self, view: StoreView, task_ids: Iterable[str]) -> list[Payloads]:
         """What to say before these tasks of the node, which changed or went, are assigned."""
         before = set(self._users)
         for task_id in task_ids:

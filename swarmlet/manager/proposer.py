@@ -90,15 +90,15 @@ class Proposer:
     async def propose(self, *commands: AnyCommand) -> None:
         """Commit commands as one batch; returns when the local replica has them.
 
-        What is committed is no failure where that replica does not follow: see :meth:`behind`.
+        What is committed is no failure where that replica does not follow: see :meth:`lag_reason`.
         Raises the error of the first command that was refused (the others stand), NoQuorum, or
         OutcomeUnknown.
         """
-        for outcome in await self.outcomes(*commands):
+        for outcome in await self.propose_with_outcomes(*commands):
             if outcome is not None:
                 raise_refusal(outcome)
 
-    async def outcomes(self, *commands: AnyCommand) -> tuple[Outcome, ...]:
+    async def propose_with_outcomes(self, *commands: AnyCommand) -> tuple[Outcome, ...]:
         """As :meth:`propose`, with what became of each command."""
         return await self._outcomes(encode(commands, self._now(), self._replica.view.format))
 
@@ -106,7 +106,7 @@ class Proposer:
         """Have the cluster write a newer format from now on; all managers must read it."""
         await self._outcomes(encode((), self._now(), level))
 
-    async def mark(self) -> None:
+    async def propose_checkpoint(self) -> None:
         """Have all managers take a digest of the state at the same entry: one without commands."""
         await self.adopt_format(self._replica.view.format)
 
@@ -148,14 +148,14 @@ class Proposer:
         self._warn_if_lagging(index)
         raise ReplicaBehind(applied=self._consensus.applied, committed=index)
 
-    def no_quorum(self) -> NoQuorum:
+    def no_quorum_error(self) -> NoQuorum:
         """The error that says how many managers are missing."""
         members = self._consensus.members()
         voters = [m for m in members if m.voter]
         reachable = sum(1 for m in voters if m.reachable)
         return NoQuorum(reachable=reachable, needed=quorum(len(voters)))
 
-    def behind(self) -> str:
+    def lag_reason(self) -> str:
         """Why the local replica lags for long; "" when it does not."""
         applied = self._consensus.applied
         if applied >= self._missed_index:
@@ -184,7 +184,7 @@ class Proposer:
 
     def _missing_quorum(self) -> NoQuorum | None:
         """Why nothing is committed, if it is for want of a leader or of managers."""
-        leadership, error = self._consensus.leadership, self.no_quorum()
+        leadership, error = self._consensus.leadership, self.no_quorum_error()
         if leadership.leader is None or (leadership.is_leader and error.reachable < error.needed):
             return error
         return None

@@ -59,31 +59,31 @@ class ReachabilityMonitor:
         self._unreached_since: float | None = None
         self._step_down_at = self._last_contact = 0.0
 
-    def may_judge(self) -> bool:
+    def can_detect_failures(self) -> bool:
         """Whether a node that this leader does not hear may be silent itself.
 
         A leader that the other managers do not get through to is about to be replaced. If it is
         not, somebody must find the dead.
         """
         now = trio.current_time()
-        if self._member.is_in_touch():
+        if self._member.has_quorum_contact():
             self._last_contact = now
             return True
         return now - self._last_contact > REPLACED_WITHIN
 
-    def follows(self, member: str) -> bool:
+    def is_active_follower(self, member: str) -> bool:
         """Whether a manager has answered this leader by Raft a moment ago."""
         return any(peer.answers for peer in self._member.members() if peer.id == member)
 
-    async def lives(self, node_id: str, addr: str) -> bool:
+    async def is_alive(self, node_id: str, addr: str) -> bool:
         """Whether a node that the leader does not hear lives, and could run tasks.
 
         A manager that nobody can dial may still answer by Raft.
         """
         fit = await self._finds_fit(node_id, addr)
-        return self.follows(node_id) if fit is None else fit
+        return self.is_active_follower(node_id) if fit is None else fit
 
-    def missed_at(self) -> str:
+    def unreachable_address(self) -> str:
         """The address at which others do not get through to this manager; "" where they do."""
         own_member = next(
             (member for member in self._member.members() if member.id == self.me), None
@@ -93,13 +93,13 @@ class ReachabilityMonitor:
         node = self._replica.view.node(self.me)
         return node.manager_addr if node else ""
 
-    def names_of_missed(self) -> list[str]:
+    def unreachable_managers(self) -> list[str]:
         """Other managers that take part, and that this one cannot dial."""
         missed = {member.id for member in self._member.members() if not member.dialable} - {self.me}
         nodes = (self._replica.view.node(ident) for ident in sorted(missed))
         return [f"{node.hostname} ({node.manager_addr})" for node in nodes if node]
 
-    def note(self, *, unreached: bool) -> bool:
+    def record(self, *, unreached: bool) -> bool:
         """Take what the failure detector found; return whether another manager should lead."""
         now = trio.current_time()
         if not unreached:
@@ -109,11 +109,11 @@ class ReachabilityMonitor:
             self._unreached_since = now
         return now >= max(self._unreached_since + GIVE_WAY_AFTER, self._step_down_at)
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """This manager does not lead any more: what its failure detector found is over."""
         self._unreached_since = None
 
-    async def give_way(self) -> None:
+    async def step_down(self) -> None:
         """Let another manager lead, if there is one that can."""
         self._step_down_at = trio.current_time() + GIVE_WAY_AGAIN
         try:
@@ -125,7 +125,7 @@ class ReachabilityMonitor:
         """Log when it begins and when it ends, until cancelled."""
         last_reported = ""
         while True:
-            missed = self.missed_at()
+            missed = self.unreachable_address()
             if missed and not last_reported:
                 log.warning("manager-unreached", addr=missed, advice=LET_THROUGH)
             elif last_reported and not missed:

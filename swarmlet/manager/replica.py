@@ -53,7 +53,7 @@ class Replica:
         self._store = Store()
         self._watches: set[Watch] = set()
         self._digest_checkpoint: tuple[int, Callable[[], bytes]] | None = None
-        self.chronicle = EventLog()
+        self.event_log = EventLog()
 
     @property
     def view(self) -> StoreView:
@@ -67,7 +67,7 @@ class Replica:
         if not batch.commands:
             self._digest_checkpoint = index, snapshot.digest(self._store, _release_gil)
         for before, after in self._store.take_written():
-            self.chronicle.tell(events.object_event(before, after, batch.at))
+            self.event_log.publish(events.object_event(before, after, batch.at))
         change = self._store.take_change()
         if change:
             for watch in self._watches:
@@ -78,7 +78,7 @@ class Replica:
         """Freeze the state; the result encodes it."""
         return snapshot.snapshot_store(self._store, _release_gil)
 
-    def take_marked(self) -> tuple[int, Callable[[], bytes]] | None:
+    def take_checkpoint(self) -> tuple[int, Callable[[], bytes]] | None:
         """The last entry without commands, and what computes a digest of the state there; once."""
         marked, self._digest_checkpoint = self._digest_checkpoint, None
         return marked
@@ -88,16 +88,16 @@ class Replica:
         old, self._store = self._store, snapshot.restore_store(state)
         self._store.take_written()  # what is in a snapshot happened some time before
         for event in events.events_between(old, self._store) if old.index else ():
-            self.chronicle.tell(event)
+            self.event_log.publish(event)
         change = self._store.take_change()
         for watch in self._watches:
             watch.notify(change, reset=True)
 
-    def retire(self) -> None:
+    def close(self) -> None:
         """This node is no manager any more: who follows the state shall find that out."""
         for watch in self._watches:
             watch.wake()
-        self.chronicle.wake()
+        self.event_log.wake()
 
     @contextmanager
     def watch(self) -> Iterator[Watch]:

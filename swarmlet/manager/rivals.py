@@ -33,12 +33,12 @@ WAY_OUT: Final = (
 class SplitClusterSource(Protocol):
     """What a Raft member knows of it."""
 
-    def rivals(self) -> list[str]:
+    def split_peers(self) -> list[str]:
         """Managers of another cluster that was this one, heard a moment ago."""
         ...
 
     @property
-    def went_on_alone(self) -> bool:
+    def forced_new_cluster(self) -> bool:
         """Whether this member is the one that went on alone."""
         ...
 
@@ -58,11 +58,11 @@ class SplitClusterDetector:
 
     def describe(self) -> str:
         """What an operator must know, and the way out; "" while there is one cluster."""
-        rival_ids = self._member.rivals()
+        rival_ids = self._member.split_peers()
         if not rival_ids:
             return ""
         names = ", ".join(map(self._name, rival_ids))
-        if self._member.went_on_alone:
+        if self._member.forced_new_cluster:
             summary = (
                 f"this manager continued alone (init --force-new-cluster), and {names} "
                 "continued without it"
@@ -81,7 +81,7 @@ class SplitClusterDetector:
         return (node and node.hostname) or node_id
 
     def _is_same_cluster(self, node_id: str) -> bool:
-        return node_id not in self._member.rivals()
+        return node_id not in self._member.split_peers()
 
     def refuse(self, caller: RemoteNode) -> None:
         """Raise NotAllowed for a manager of the other cluster."""
@@ -92,19 +92,19 @@ class SplitClusterDetector:
             )
 
     @contextmanager
-    def admitted(self, caller: RemoteNode) -> Iterator[None]:
+    def admit(self, caller: RemoteNode) -> Iterator[None]:
         """Serve an agent inside, unless or until its node is such a manager. Raises NotAllowed."""
         self.refuse(caller)
-        with self._agents.admitted(caller.node_id):
+        with self._agents.admit(caller.node_id):
             yield
 
     async def watch(self) -> None:
         """Log it once, and send their agents away, until cancelled."""
         warned = False
         while True:
-            if self._member.rivals() and not warned:
+            if self._member.split_peers() and not warned:
                 log.error("two-clusters", reason=self.describe())
                 warned = True
             if warned:
-                self._agents.keep(self._is_same_cluster)
+                self._agents.retain(self._is_same_cluster)
             await trio.sleep_until(next_tick(trio.current_time(), LOOK_EVERY))

@@ -75,7 +75,7 @@ class DispatcherSession:
         self._timer = trio.CancelScope()
         self._reply_received = trio.Event()
 
-    async def answers(self, *, within: float) -> bool:
+    async def ping(self, *, within: float) -> bool:
         """Whether the agent is there: a connection may be dead without knowing it.
 
         All versions answer a probe that leads nowhere, and at once.
@@ -89,17 +89,17 @@ class DispatcherSession:
             await reply_received.wait()
         return reply_received.is_set()
 
-    def hear_answer(self, answer: ProbeResponse) -> bool:
-        """Take the answer to :meth:`answers`; False for one to another question."""
+    def handle_ping_response(self, answer: ProbeResponse) -> bool:
+        """Take the answer to :meth:`ping`; False for one to another question."""
         if answer.seq == _PING_SEQ:
             self._reply_received.set()
         return answer.seq == _PING_SEQ
 
-    def knows(self, task: Task) -> bool:
+    def is_up_to_date(self, task: Task) -> bool:
         """Whether the node needs no message about a task: most changes are its own reports."""
         return self._sent.get(task.id) is task.desired and not task.status.state.ended
 
-    def touch(self, task_id: str) -> None:
+    def mark_task_dirty(self, task_id: str) -> None:
         """Note a task of this node that changed or went."""
         self._dirty[task_id] = None
         self._wake()
@@ -108,7 +108,7 @@ class DispatcherSession:
         """Note a task that the node needs a message about. Those of new slots may wait."""
         replaces = len(view.tasks_in_slot(task.slot_key)) > 1
         if replaces or task.id in self._sent or task.desired is not TaskState.RUNNING:
-            self.touch(task.id)
+            self.mark_task_dirty(task.id)
         elif briefing.is_dispatchable(task):
             self._dirty[task.id] = None
             size = self._settings.cluster_size if self._settings else 0
@@ -158,11 +158,11 @@ class DispatcherSession:
             [briefing.build_assignment(view, task) for task in tasks]
         )
         others = (*deferred_ids, *(task.task_id for piece in rest for task in piece))
-        payloads = self._payloads.next(view, [task.id for task in sendable])
+        payloads = self._payloads.next_messages(view, [task.id for task in sendable])
         return chain(
-            feed.next(view),
+            feed.next_messages(view),
             payloads,
-            [Assignments(full=True, tasks=first, others=others, payloads=self._payloads.given)],
+            [Assignments(full=True, tasks=first, others=others, payloads=self._payloads.sent_ids)],
             [Assignments(full=False, tasks=piece) for piece in rest],
         )
 
@@ -171,7 +171,7 @@ class DispatcherSession:
     ) -> Iterable[SessionMessage]:
         """What is due since the last call, or since :meth:`snapshot`."""
         dirty, self._dirty, self._work_due = self._dirty, {}, math.inf
-        messages: list[SessionMessage] = [*self._payloads.next(view, dirty)]
+        messages: list[SessionMessage] = [*self._payloads.next_messages(view, dirty)]
         update = self._difference(view, [t for t in dirty if not (holds(t) and view.task(t))])
         if update.gone:
             messages.append(Assignments(full=False, gone=update.gone))
@@ -184,7 +184,7 @@ class DispatcherSession:
         if not needs_records and self._records_due > trio.current_time():
             return messages
         self._records_due = math.inf
-        return chain(feed.next(view), messages)
+        return chain(feed.next_messages(view), messages)
 
     async def send_settings(self, sent_settings: SessionSettings) -> SessionSettings:
         """Send the settings unless they are ``sent_settings``, and return them.

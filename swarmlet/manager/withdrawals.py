@@ -48,17 +48,17 @@ class DrainTracker:
             self._batches.append(_Batch(new, dict(nodes), now + PATIENCE))
             self.wake_at = min(self.wake_at, now + PATIENCE)
 
-    def holds(self, task_id: str) -> bool:
+    def is_draining(self, task_id: str) -> bool:
         """Whether a task must not be stopped yet."""
         return task_id in self._deferred
 
-    def reconnected(self, node_id: str, seq: int) -> None:
+    def on_reconnect(self, node_id: str, seq: int) -> None:
         """A node has a new session, in which this message replaces all earlier ones."""
         for batch in self._batches:
             if node_id in batch.unconfirmed:
                 batch.unconfirmed[node_id] = seq
 
-    def confirmed(self, node_id: str, seq: float, now: float) -> None:
+    def confirm(self, node_id: str, seq: float, now: float) -> None:
         """A node forwards by a message. What nobody waits for any more ends soon."""
         for batch in self._batches:
             if node_id in batch.unconfirmed and batch.unconfirmed[node_id] <= seq:
@@ -67,12 +67,12 @@ class DrainTracker:
                     batch.deadline = min(batch.deadline, now + LINGER)
                     self.wake_at = min(self.wake_at, batch.deadline)
 
-    def down(self, node_id: str, now: float) -> None:
+    def remove_node(self, node_id: str, now: float) -> None:
         """A node is lost or gone: nobody waits for it.
 
         Not so when only its session ended: its kernel goes on to forward.
         """
-        self.confirmed(node_id, math.inf, now)
+        self.confirm(node_id, math.inf, now)
 
     def expired(self, now: float) -> list[tuple[list[str], Collection[str]]]:
         """Release the tasks that waited long enough; with them, the nodes that never confirmed."""

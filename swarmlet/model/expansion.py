@@ -96,7 +96,7 @@ def expand_spec(container: ContainerSpec, facts: TemplateContext) -> ContainerSp
 
 def expand_text(text: str, scope: TemplateScope) -> str:
     """A text, filled in if it is a template. Raises BadTemplate."""
-    return Template(text).fill(scope) if is_template(text) else text
+    return Template(text).render(scope) if is_template(text) else text
 
 
 def _entry(entry: str, scope: TemplateScope) -> str:

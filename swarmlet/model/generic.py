@@ -44,7 +44,7 @@ class ResourceInventory:
             if (discrete_spec := resource.discrete_resource_spec) is not None:
                 self._counts[discrete_spec.kind] += discrete_spec.value
 
-    def take(self, claimed: Iterable[GenericResource]) -> bool:
+    def claim(self, claimed: Iterable[GenericResource]) -> bool:
         """Take away what a task holds. Returns whether all of it was there.
 
         It may not be: an engine can be started again with other resources.

@@ -48,7 +48,7 @@ class HostAccess(NamedTuple):
     gpus: int = 0
 
     @property
-    def powers(self) -> list[str]:
+    def privileged_labels(self) -> list[str]:
         """The labels that ask for power over the host."""
         unsafe_options = set(self.security) - _HARMLESS
         requested = {PRIVILEGED: self.privileged, DEVICES: self.devices, SECURITY: unsafe_options}

@@ -57,7 +57,7 @@ class PortConflict(NamedTuple):
     is_ssh: bool
 
     @property
-    def where(self) -> str:
+    def node_list(self) -> str:
         """The nodes, in words."""
         omitted = len(self.nodes) - _MAX_NAMES
         node_names = ", ".join(self.nodes[:_MAX_NAMES]) + (
@@ -67,7 +67,7 @@ class PortConflict(NamedTuple):
 
     def __str__(self) -> str:
         return (
-            f"port {self.port}/{self.protocol} is in use by {self.program} on {self.where}: "
+            f"port {self.port}/{self.protocol} is in use by {self.program} on {self.node_list}: "
             "clients that connect to it there reach the service instead"
         )
 

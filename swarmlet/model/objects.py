@@ -66,7 +66,7 @@ class TaskState(enum.IntEnum):
         return self > _RUNNING
 
     @property
-    def word(self) -> str:
+    def api_name(self) -> str:
         """The API's word for it."""
         return self.name.lower()
 
@@ -150,12 +150,12 @@ class Task(StoreObject, frozen=True, kw_only=True, gc=False):
         return f"{self.service_name}.{self.number or self.node_id}.{self.id}"
 
     @property
-    def goal(self) -> TaskState:
+    def api_desired_state(self) -> TaskState:
         """What is desired of it in the API's words: a job's task shall complete, not run on."""
         if self.job_iteration is None:
             return self.desired
         completed = self.status.state is TaskState.COMPLETE and self.desired < TaskState.REMOVE
-        return TaskState.COMPLETE if completed or self.wanted else self.desired
+        return TaskState.COMPLETE if completed or self.is_active else self.desired
 
     @property
     def slot_key(self) -> tuple[str, int, str]:
@@ -168,7 +168,7 @@ class Task(StoreObject, frozen=True, kw_only=True, gc=False):
         return self.status.container.container_id if self.status.container else ""
 
     @property
-    def wanted(self) -> bool:
+    def is_active(self) -> bool:
         """Whether it fills its slot: it has not ended and nobody asked it to."""
         return self.desired <= _RUNNING and self.status.state <= _RUNNING
 

@@ -345,7 +345,7 @@ class TaskSpec(Spec, frozen=True):
         return (self.resources and self.resources.limits) or Resources()
 
     @property
-    def where(self) -> Placement:
+    def effective_placement(self) -> Placement:
         """The placement, or an empty one."""
         return self.placement or Placement()
 
@@ -424,7 +424,7 @@ class ServiceSpec(Spec, frozen=True):
     endpoint_spec: EndpointSpec | None = None
 
     @property
-    def joined(self) -> tuple[NetworkAttachment, ...]:
+    def effective_networks(self) -> tuple[NetworkAttachment, ...]:
         """The networks of its tasks. Clients name them in two places: the template's count."""
         return self.task_template.networks or self.networks
 
@@ -432,8 +432,8 @@ class ServiceSpec(Spec, frozen=True):
     def template(self) -> TaskSpec:
         """What its tasks are made of: ``task_template``, and what stands beside it for them."""
         template = self.task_template
-        if self.joined != template.networks:
-            template = replace(template, networks=self.joined)
+        if self.effective_networks != template.networks:
+            template = replace(template, networks=self.effective_networks)
         access_labels = host_access.select_labels(self.labels)
         if access_labels:
             labelled = replace(template.container, labels=access_labels | template.container.labels)

@@ -92,7 +92,7 @@ class Template:
         self._text = text
         self._pieces = _Parser(text, lookups).read()
 
-    def fill(self, scope: TemplateScope) -> str:
+    def render(self, scope: TemplateScope) -> str:
         """Raise BadTemplate for what is not there, and for a result that is too long."""
         parts: list[str] = []
         remaining = RESULT

@@ -35,7 +35,7 @@ def endpoint_problems(spec: ServiceSpec) -> FieldProblems:
 
 def node_local_problems(spec: ServiceSpec) -> FieldProblems:
     """What a service cannot have that is in a network of its nodes' own (:data:`NODE_LOCAL`)."""
-    targets = [network.target for network in spec.joined]
+    targets = [network.target for network in spec.effective_networks]
     local = [target for target in targets if target in NODE_LOCAL]
     if not local:
         return
@@ -54,7 +54,7 @@ def node_local_problems(spec: ServiceSpec) -> FieldProblems:
 
 def endpoint_warnings(spec: ServiceSpec) -> list[str]:
     """Settings that are kept, and have no effect."""
-    is_ignored = spec.networks and spec.joined != spec.networks
+    is_ignored = spec.networks and spec.effective_networks != spec.networks
     warnings = ["Networks have no effect: those of TaskTemplate count"] if is_ignored else []
     return warnings + [
         f"{path}[{i}].DriverOpts have no effect in swarmlet"

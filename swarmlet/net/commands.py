@@ -41,11 +41,11 @@ class CommandRunner:
         self.port = _NO_PROCESS | os.getpid()
         self._child_pids: collections.deque[int] = collections.deque(maxlen=REMEMBERED)
 
-    def ours(self, pid: int) -> bool:
+    def is_own(self, pid: int) -> bool:
         """Whether this process, thread or port is, or was lately, one of ours."""
         return pid == self.port or pid in self._child_pids
 
-    def note_thread(self) -> None:
+    def register_thread(self) -> None:
         """The calling thread is one of ours."""
         ident = threading.get_native_id()
         if ident not in self._child_pids:
@@ -59,7 +59,7 @@ class CommandRunner:
             self._run, words, stdin, time_limit, limiter=self.limiter
         )
 
-    async def must(self, *words: str, stdin: str = "") -> bytes:
+    async def check_output(self, *words: str, stdin: str = "") -> bytes:
         """Run a program that must succeed, and return what it says."""
         output = await self.run(*words, stdin=stdin)
         if output.status:

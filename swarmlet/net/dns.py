@@ -60,7 +60,7 @@ log = logging.getLogger(__name__)
 
 
 class DnsServer:
-    """Answers from the table that it was given last; ``run`` serves, ``use`` changes the table."""
+    """Answers from its latest table; ``run`` serves, ``set_table`` changes the table."""
 
     def __init__(self, ask: upstreams.Upstreams, rng: Rng) -> None:
         self._upstreams = ask
@@ -73,7 +73,7 @@ class DnsServer:
         self._forwards = _QueryLimiter(MOST_FORWARDED, MOST_FORWARDED_FOR_ONE)
         self._connections = _QueryLimiter(MOST_CONNECTIONS, MOST_CONNECTIONS_OF_ONE)
 
-    def use(self, table: NameTable) -> None:
+    def set_table(self, table: NameTable) -> None:
         """Answer from this table from the next question on."""
         self._names = DnsIndex(table.tables, table.nameservers)
         self._table = table
@@ -91,10 +91,10 @@ class DnsServer:
                 task_status = trio.TASK_STATUS_IGNORED
                 await changed.wait()
 
-    async def retire(self) -> None:
+    async def drain(self) -> None:
         """Wait until what is under way is answered, for a while; then ``run`` may be cancelled."""
         with trio.move_on_after(RETIRE_WITHIN):
-            await self._forwards.wait_none()
+            await self._forwards.wait_idle()
 
     # --- listening ------------------------------------------------------------------------------
 
@@ -148,7 +148,7 @@ class DnsServer:
             with _log_errors():
                 answer = self._decide(wire, peer[0], tcp=False)
                 if isinstance(answer, _ForwardedQuery):
-                    if forwards is not None and self._forwards.take(peer[0]):
+                    if forwards is not None and self._forwards.try_acquire(peer[0]):
                         forwards.start_soon(self._forward_udp, sock, peer, answer)
                         continue
                     answer = dns_messages.error_response(answer.question, dns.rcode.SERVFAIL)
@@ -161,7 +161,7 @@ class DnsServer:
             with _log_errors():
                 _send(sock, await self._forward(forward, tcp=False), peer)
         finally:
-            self._forwards.give_back(peer[0])
+            self._forwards.release(peer[0])
 
     # --- TCP ------------------------------------------------------------------------------------
 
@@ -172,12 +172,12 @@ class DnsServer:
     async def _connection(self, stream: trio.SocketStream) -> None:
         with _log_errors(), suppress(trio.BrokenResourceError, OSError):
             host = stream.socket.getpeername()[0]
-            if not self._connections.take(host):
+            if not self._connections.try_acquire(host):
                 return  # closed: the asker may come back
             try:
                 await self._serve_connection(stream, host)
             finally:
-                self._connections.give_back(host)
+                self._connections.release(host)
 
     async def _serve_connection(self, stream: trio.SocketStream, host: str) -> None:
         """Answer one question after the other, in order."""
@@ -196,12 +196,12 @@ class DnsServer:
                 return
 
     async def _forward_for(self, forward: "_ForwardedQuery", host: str) -> bytes:
-        if not self._forwards.take(host):
+        if not self._forwards.try_acquire(host):
             return dns_messages.error_response(forward.question, dns.rcode.SERVFAIL)
         try:
             return await self._forward(forward, tcp=True)
         finally:
-            self._forwards.give_back(host)
+            self._forwards.release(host)
 
     # --- answers --------------------------------------------------------------------------------
 
@@ -210,20 +210,22 @@ class DnsServer:
         key = (host, tcp, wire[2:])
         frame = self._frames.get(key)
         if frame is not None:
-            return frame.fill(wire[:2], self._rng)
+            return frame.render(wire[:2], self._rng)
         question = dns_messages.parse_query(wire)
         if question is None:
             return b""
-        client = self._names.asker(host)
+        client = self._names.find_client(host)
         if client is None:  # who is not in our networks has other resolvers
             return dns_messages.error_response(question, dns.rcode.REFUSED)
         refusal = question.refusal
-        if client.closed and not question.ours:  # nothing of internal networks goes out
+        if (
+            client.closed and not question.is_internet_class
+        ):  # nothing of internal networks goes out
             refusal = refusal or dns.rcode.REFUSED
         if refusal:
             return dns_messages.error_response(question, refusal)
-        answer = self._names.answer(client, question.name, question.rtype)
-        if answer.kind is DnsAnswerKind.FOREIGN or not question.ours:
+        answer = self._names.lookup(client, question.name, question.rtype)
+        if answer.kind is DnsAnswerKind.FOREIGN or not question.is_internet_class:
             return _ForwardedQuery(wire, question, client)
         limit = dns_messages.TCP_LARGEST if tcp else question.udp_size
         frame = dns_messages.response_template(question, answer, limit)
@@ -231,22 +233,22 @@ class DnsServer:
             if len(self._frames) >= MOST_FRAMES:
                 self._frames.clear()
             self._frames[key] = frame
-        return frame.fill(wire[:2], self._rng)
+        return frame.render(wire[:2], self._rng)
 
     async def _forward(self, forward: "_ForwardedQuery", *, tcp: bool) -> bytes:
-        servers = self._upstreams.choose(forward.asker.nameservers, self._table.listen)
+        servers = self._upstreams.choose(forward.client.nameservers, self._table.listen)
         question = forward.question
-        answer = await self._upstreams.ask(forward.wire, question.end, servers, tcp=tcp)
+        answer = await self._upstreams.query(forward.wire, question.end, servers, tcp=tcp)
         return answer or dns_messages.error_response(question, dns.rcode.SERVFAIL)
 
 
 class _ForwardedQuery:
     """A question that others must answer."""
 
-    __slots__ = ("asker", "question", "wire")
+    __slots__ = ("client", "question", "wire")
 
     def __init__(self, wire: bytes, question: DnsQuery, client: DnsClient) -> None:
-        self.wire, self.question, self.asker = wire, question, client
+        self.wire, self.question, self.client = wire, question, client
 
 
 class _QueryLimiter:
@@ -258,7 +260,7 @@ class _QueryLimiter:
         self._total = 0
         self._idle = trio.Event()
 
-    def take(self, host: str) -> bool:
+    def try_acquire(self, host: str) -> bool:
         """Whether there is room for one more, which is counted then."""
         if self._total >= self._limit or self._host_counts[host] >= self._per_host:
             return False
@@ -266,7 +268,7 @@ class _QueryLimiter:
         self._host_counts[host] += 1
         return True
 
-    def give_back(self, host: str) -> None:
+    def release(self, host: str) -> None:
         """One less."""
         self._total -= 1
         self._host_counts[host] -= 1
@@ -275,7 +277,7 @@ class _QueryLimiter:
         if not self._total:
             self._idle.set()
 
-    async def wait_none(self) -> None:
+    async def wait_idle(self) -> None:
         """Wait until nothing is under way."""
         if self._total:
             self._idle = trio.Event()

@@ -63,7 +63,7 @@ class DnsQuery:
             self.end += len(question.name.to_wire() or b"") + _TYPE_AND_CLASS
 
     @property
-    def ours(self) -> bool:
+    def is_internet_class(self) -> bool:
         """Whether it is of the class that all names are of: the others go outside."""
         return self.message.question[0].rdclass == dns.rdataclass.IN
 
@@ -95,7 +95,7 @@ class ResponseTemplate(msgspec.Struct, frozen=True, gc=False):
     tail: bytes
     limit: int
 
-    def fill(self, ident: bytes, rng: Rng) -> bytes:
+    def render(self, ident: bytes, rng: Rng) -> bytes:
         """Make the answer. What has no room is left out and the answer marked: TCP has room.
 
         As many as fit stay in it, for resolvers that never ask again (musl before 1.2.4).

@@ -26,18 +26,18 @@ class ResyncSchedule:
         self._pending = _ALL
         self._check_at = -math.inf
         self._looked_at = -math.inf
-        self.looks = 0
+        self.resyncs = 0
 
     @property
-    def next_look(self) -> float:
+    def next_resync(self) -> float:
         """When the next look is due, if nothing happens."""
         return self._check_at if self._pending else self._looked_at + RECONCILE
 
-    def everything(self) -> None:
+    def invalidate_all(self) -> None:
         """Whatever is known may be wrong: look at once."""
         self._pending, self._check_at = _ALL, -math.inf
 
-    def heard(self, changes: KernelChange, now: float) -> bool:
+    def invalidate(self, changes: KernelChange, now: float) -> bool:
         """Somebody changed something; says whether a look became due that was not before."""
         if not changes:
             return False
@@ -53,8 +53,8 @@ class ResyncSchedule:
             return _ALL
         return self._pending if now >= self._check_at else KernelChange.NONE
 
-    def looking(self, now: float) -> None:
+    def begin_resync(self, now: float) -> None:
         """A look at what was due begins."""
         self._pending = KernelChange.NONE
         self._looked_at, self._check_at = now, math.inf
-        self.looks += 1
+        self.resyncs += 1

@@ -32,41 +32,43 @@ class OverlayEncryption:
         self._unavailable_reason = ""
         #: Why tunnels could not be made, and when that is tried again.
         self._last_error = ""
-        self.mend_at = math.inf
+        self.retry_at = math.inf
 
-    def use(self, tunnel: LocalTunnel | None, private: Mapping[str, str], reason: str) -> None:
+    def set_keys(self, tunnel: LocalTunnel | None, private: Mapping[str, str], reason: str) -> None:
         """Encrypt with these keys from now on, ``private`` ones by public ones; or say why not."""
         self._tunnel, self._private, self._unavailable_reason = tunnel, dict(private), reason
-        self._last_error, self.mend_at = "", math.inf
+        self._last_error, self.retry_at = "", math.inf
 
-    def added(self, facts: HostNetworkFacts) -> HostNetworkFacts:
+    def extend_facts(self, facts: HostNetworkFacts) -> HostNetworkFacts:
         """The host's facts, with this node's part in encrypted networks."""
-        if self._last_error and trio.current_time() < self.mend_at:
+        if self._last_error and trio.current_time() < self.retry_at:
             return replace(facts, tunnel=None, no_tunnel=self._last_error)
         return replace(facts, tunnel=self._tunnel, no_tunnel=self._unavailable_reason)
 
-    def unable(self) -> str:
+    def unsupported_reason(self) -> str:
         """Why this node will never exchange packets of encrypted networks as it is, or nothing."""
         return "" if self._tunnel else self._unavailable_reason
 
-    def trouble(self) -> str:
+    def problem(self) -> str:
         """Why this node exchanges no packets of encrypted networks now, or nothing."""
-        facts = self.added(HostNetworkFacts())
+        facts = self.extend_facts(HostNetworkFacts())
         return "" if facts.tunnel else facts.no_tunnel
 
-    async def make(self, kernel: Kernel, todo: LinkChanges, *, planned: HostNetworkFacts) -> None:
+    async def ensure_tunnels(
+        self, kernel: Kernel, todo: LinkChanges, *, planned: HostNetworkFacts
+    ) -> None:
         """Make tunnels, as they were planned by these facts.
 
         What cannot be made is planned without: then the rules refuse what would need it. Raises
         TunnelFailed, so that it is planned again.
         """
         try:
-            await kernel.make_tunnels(todo, self._private)
+            await kernel.ensure_tunnels(todo, self._private)
         except TunnelFailed as exc:
-            self._last_error, self.mend_at = exc.message, trio.current_time() + TUNNEL_RETRY
+            self._last_error, self.retry_at = exc.message, trio.current_time() + TUNNEL_RETRY
             raise
         if planned.tunnel is not None:
-            self._last_error, self.mend_at = "", math.inf
+            self._last_error, self.retry_at = "", math.inf
 
 
 async def handshakes(

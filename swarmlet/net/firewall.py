@@ -118,7 +118,7 @@ class FirewallRuleset:
                 key = (rule["family"], rule["table"], rule["chain"])
                 self._rules.setdefault(key, []).append(rule["expr"])
 
-    def refusals(self, samples: Collection[Packet]) -> tuple[FirewallBlock, ...]:
+    def blocking_chains(self, samples: Collection[Packet]) -> tuple[FirewallBlock, ...]:
         """The chains that refuse these for certain."""
         blocked = {
             FirewallBlock(chain=f"nft table {family} {table}, chain {name}", traffic=packet.traffic)
@@ -128,7 +128,7 @@ class FirewallRuleset:
         }
         return tuple(sorted(blocked, key=lambda r: (r.chain, r.traffic)))
 
-    def suspects(self, samples: Collection[Packet]) -> tuple[str, ...]:
+    def suspect_chains(self, samples: Collection[Packet]) -> tuple[str, ...]:
         """Who may refuse one of these: what to look at when packets do not come in."""
         programs = {
             self._program(family, table) or f"nft table {family} {table}, chain {name}"

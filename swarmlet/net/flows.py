@@ -63,16 +63,16 @@ _SOCKET_TIMEOUT: Final = 10.0
 class Flow(NamedTuple):
     """A flow that was redirected, or one of UDP. ``key`` is how the kernel knows it.
 
-    ``client`` asked for ``port`` of ``server``; ``answers`` is who answers, from ``answers_from``,
-    to the address that it takes for the client's (``seen_client``).
+    ``client`` asked for ``port`` of ``server``; ``reply_address`` is who answers, from
+    ``reply_port``, to the address that it takes for the client's (``seen_client``).
     """
 
     protocol: int
     client: str
     server: str
     port: int
-    answers: str
-    answers_from: int
+    reply_address: str
+    reply_port: int
     seen_client: str
     mark: int
     key: bytes
@@ -80,7 +80,7 @@ class Flow(NamedTuple):
     @property
     def redirected(self) -> bool:
         """Whether somebody else answers than was asked."""
-        return self.answers != self.server
+        return self.reply_address != self.server
 
 
 async def delete_flows(commands: CommandRunner, stale: Callable[[Flow], bool]) -> int:
@@ -204,8 +204,8 @@ def _flow(entry: dict[int, bytes]) -> Flow | None:
         client=socket.inet_ntoa(addresses[_IP_SOURCE]),
         server=socket.inet_ntoa(server),
         port=int.from_bytes(transport.get(_DESTINATION_PORT, b""), "big"),
-        answers=socket.inet_ntoa(answers),
-        answers_from=int.from_bytes(answering.get(_SOURCE_PORT, b""), "big"),
+        reply_address=socket.inet_ntoa(answers),
+        reply_port=int.from_bytes(answering.get(_SOURCE_PORT, b""), "big"),
         seen_client=socket.inet_ntoa(dict(parse_attributes(reply[_TUPLE_IP]))[_IP_DESTINATION]),
         mark=int.from_bytes(entry.get(_MARK, b""), "big"),
         key=key,

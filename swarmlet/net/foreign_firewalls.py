@@ -15,10 +15,10 @@ async def find_firewall_blocks(
 
     Raises ForwardingFailed.
     """
-    listing = await nft.listing("ruleset")
+    listing = await nft.list_json("ruleset")
     try:
         ruleset = FirewallRuleset(listing or b'{"nftables": []}')
     except (ValueError, KeyError, TypeError) as exc:
         raise ForwardingFailed("nft", f"unexpected output: {exc!r}") from exc
     from_nodes = [p for p in samples if p.hook == "input" and p.traffic is not TrafficKind.NAMES]
-    return ruleset.refusals(samples), ruleset.suspects(from_nodes)
+    return ruleset.blocking_chains(samples), ruleset.suspect_chains(from_nodes)

@@ -113,7 +113,7 @@ class Forwarder:
         """What was applied last."""
         return self._plan
 
-    def planned(self) -> ForwardingPlan:
+    def desired_plan(self) -> ForwardingPlan:
         """What the records of now want, by what the host was when it was last looked at."""
         return build_plan(self._tables, self._facts, self._plan)
 
@@ -137,7 +137,7 @@ class Forwarder:
         return ForwarderStatistics(
             self._generation,
             self._applied,
-            self._resync.looks,
+            self._resync.resyncs,
             self._journal.repairs,
             self._journal.failures,
             self._journal.failure,
@@ -150,7 +150,7 @@ class Forwarder:
         """
         if _own_identity(tables) != _own_identity(self._tables):
             # What is read from the machine depends on it: which device is the underlay.
-            self._resync.everything()
+            self._resync.invalidate_all()
         self._tables = tables
         self._generation += 1
         self._wake.set()
@@ -159,52 +159,52 @@ class Forwarder:
         self, tunnel: LocalTunnel | None, private: Mapping[str, str], reason: str = ""
     ) -> None:
         """Encrypt with these keys from now on, ``private`` ones by public ones; or say why not."""
-        self._encryption.use(tunnel, private, reason)
+        self._encryption.set_keys(tunnel, private, reason)
         self._facts = self._merge_facts(self._facts)
-        self._resync.everything()
+        self._resync.invalidate_all()
         self.set_tables(self._tables)
 
-    async def cannot_encrypt(self) -> str:
+    async def encryption_unsupported_reason(self) -> str:
         """Why this host can have no tunnels, and what to do about it; or nothing."""
-        return await self._kernel.wireguard.unable()
+        return await self._kernel.wireguard.unsupported_reason()
 
     async def handshakes(self) -> tuple[dict[int, int], dict[int, int]]:
         """When tunnels of each lane last agreed on session keys, by node, in seconds (epoch)."""
         devices = self._plan.links.tunnels
         return await encryption.handshakes(self._kernel, self._tables.peers.values(), devices)
 
-    def cannot_tunnel(self) -> str:
+    def tunnel_unsupported_reason(self) -> str:
         """Why this node will never exchange packets of encrypted networks as it is, or nothing."""
-        return self._encryption.unable()
+        return self._encryption.unsupported_reason()
 
-    def tunnel_trouble(self) -> str:
+    def tunnel_problem(self) -> str:
         """Why this node exchanges no packets of encrypted networks now, or nothing."""
-        return self._encryption.trouble()
+        return self._encryption.problem()
 
     def _merge_facts(self, facts: HostNetworkFacts) -> HostNetworkFacts:
         """What was read from the machine, with what was told."""
-        return self._owners.added(self._encryption.added(facts))
+        return self._owners.extend_facts(self._encryption.extend_facts(facts))
 
     @property
     def ports(self) -> Mapping[str, BridgePort]:
         """The ports of our bridges, by name, when they were last looked at."""
         return self._facts.ports
 
-    async def ports_changed(self) -> None:
+    async def wait_ports_changed(self) -> None:
         """Return when other ports are found than before, or owners of some become known."""
         await self._ports_changed.wait()
 
-    async def identify(self, containers: Sequence[Sandbox]) -> None:
+    async def set_port_owners(self, containers: Sequence[Sandbox]) -> None:
         """Take in who is plugged in now. Raises ForwardingFailed."""
         async with self._lock:
             ports = await self._kernel.ports()
             numbers = await namespaces.namespace_ids(
                 self._commands, [guest.namespace for guest in containers]
             )
-            namespace_owners = zip(numbers, (guest.places for guest in containers), strict=True)
-            if not self._owners.meet(ports, namespace_owners):
+            namespace_owners = zip(numbers, (guest.endpoints for guest in containers), strict=True)
+            if not self._owners.register(ports, namespace_owners):
                 return
-            self._set_facts(self._owners.added(replace(self._facts, ports=ports)))
+            self._set_facts(self._owners.extend_facts(replace(self._facts, ports=ports)))
         self.set_tables(self._tables)
 
     def _set_facts(self, facts: HostNetworkFacts) -> None:
@@ -214,7 +214,7 @@ class Forwarder:
             self._ports_changed.set()
             self._ports_changed = trio.Event()
 
-    async def applied(self) -> None:
+    async def wait_applied(self) -> None:
         """Return once the kernel forwards by what was set last, or by something newer."""
         number = self._generation
         while self._applied < number:
@@ -225,22 +225,22 @@ class Forwarder:
         """The bridge of a network on this node. Its MTU is right once something is applied."""
         return bridge_of(network, self._facts.underlay_mtu)
 
-    async def adopt(self, network: NetworkRecord) -> None:
+    async def configure_bridge(self, network: NetworkRecord) -> None:
         """Set up a bridge that was just made, before containers are plugged into it."""
         name = self.bridge(network).name
         async with self._lock:
-            observed = await self._kernel.look(self._tables)
+            observed = await self._kernel.read_state(self._tables)
             if name not in observed.bridges:
                 raise FailedPrecondition(f"there is no bridge {name} on this host")
             self._indexes = observed.indexes
-            if failures := self._kernel.write(bridge_sysctls(name)):
+            if failures := self._kernel.write_sysctls(bridge_sysctls(name)):
                 raise ForwardingFailed(f"bridge {name}", "; ".join(failures))
             self._bridges |= {name}
             # Rules name its hardware address.
             self._set_facts(replace(self._facts, gateways=observed.facts.gateways))
         self.set_tables(self._tables)
 
-    async def build(self, network: NetworkRecord) -> bool:
+    async def ensure_bridge(self, network: NetworkRecord) -> bool:
         """Make the bridge of a network if there is none; says whether. Raises ForwardingFailed."""
         bridge = self.bridge(network)
         async with self._lock:
@@ -249,7 +249,7 @@ class Forwarder:
             await self._kernel.apply(LinkChanges(ip=new_bridge(bridge)))
             return True
 
-    async def discard(self, network_id: str) -> None:
+    async def remove_bridge(self, network_id: str) -> None:
         """Remove the bridge of a network, unless it is used. Raises ForwardingFailed."""
         name = bridge_name(network_id)
         async with self._lock:
@@ -258,7 +258,7 @@ class Forwarder:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep the kernel as the records want it, until cancelled; then it still is."""
-        is_own_pid = self._commands.ours
+        is_own_pid = self._commands.is_own
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
                 self._run_watch,
@@ -285,7 +285,7 @@ class Forwarder:
         if self._tables.me:
             with contextlib.suppress(ForwardingFailed):
                 async with self._lock:
-                    observed = await self._kernel.look(self._tables)
+                    observed = await self._kernel.read_state(self._tables)
                     self._set_facts(self._merge_facts(observed.facts))
                     self._indexes = observed.indexes
 
@@ -293,37 +293,37 @@ class Forwarder:
         """Without them the rules would be laxer than those that are there."""
         with trio.move_on_after(OWNERS_WITHIN):
             while unowned_ports(self.ports):
-                await self.ports_changed()
+                await self.wait_ports_changed()
 
     async def observe(self) -> tuple[ForwardingPlan, ObservedHost]:
         """The plan as the records are now, and what the host holds instead."""
         async with self._lock:
-            observed = await self._kernel.look(self._tables)
+            observed = await self._kernel.read_state(self._tables)
             desired = build_plan(self._tables, self._merge_facts(observed.facts), self._plan)
-            observed = await self._kernel.look(self._tables, desired.links.sysctls)
+            observed = await self._kernel.read_state(self._tables, desired.links.sysctls)
             return desired, ObservedHost(
                 observed.links, await self._listings(desired), observed.bridges
             )
 
-    async def differences(self) -> list[str]:
+    async def find_drift(self) -> list[str]:
         """Each thing in which the host is not as the records want it; it is only looked at."""
         return find_drift(*await self.observe())
 
-    async def firewalls(self) -> tuple[tuple[FirewallBlock, ...], tuple[str, ...]]:
+    async def firewall_blocks(self) -> tuple[tuple[FirewallBlock, ...], tuple[str, ...]]:
         """Chains of other programs that refuse what this node needs, and who may do so."""
         samples = required_packets(
             data_port=self._tables.data_port,
             control_port=self._tables.control_port,
             underlay=self._facts.underlay,
-            encrypted=bool(self.planned().links.tunnels),
+            encrypted=bool(self.desired_plan().links.tunnels),
         )
         return await foreign_firewalls.find_firewall_blocks(self._nft, samples)
 
     async def repair(self) -> None:
         """Look at everything now, and repair it."""
-        self._resync.everything()
+        self._resync.invalidate_all()
         self.set_tables(self._tables)
-        await self.applied()
+        await self.wait_applied()
 
     async def connections(self, addresses: Collection[str]) -> dict[str, ConnectionCounts]:
         """The TCP connections to tasks of this node, by address. Raises ForwardingFailed."""
@@ -348,9 +348,9 @@ class Forwarder:
                 functools.partial(
                     delete_flows,
                     self._commands,
-                    lambda flow: flow.redirected and in_subnets(flow.answers, subnets),
+                    lambda flow: flow.redirected and in_subnets(flow.reply_address, subnets),
                 ),
-                self._kernel.restore,
+                self._kernel.restore_sysctls,
             ):
                 try:
                     await step()
@@ -361,7 +361,7 @@ class Forwarder:
 
     async def _unlink(self) -> None:
         """Remove all that is ours beside the tables."""
-        observed = await self._kernel.look(ForwardingTables())
+        observed = await self._kernel.read_state(ForwardingTables())
         await self._kernel.finish(diff_links(observed.links, LinkState()))
 
     async def _run_watch(self, watch: Callable[[], Awaitable[None]]) -> None:
@@ -378,7 +378,7 @@ class Forwarder:
             await trio.sleep_until(next_tick(trio.current_time(), MIND_SETTINGS))
             async with self._lock:
                 desired = self._plan.links.sysctls if self._in_sync else {}
-                actual = self._kernel.settings(desired)
+                actual = self._kernel.read_sysctls(desired)
                 other = self._in_sync and self._kernel.bridge_nf() != self._facts.bridge_nf
             if other or any(desired[key] != value for key, value in actual.items()):
                 self._on_foreign_change(KernelChange.LINKS)
@@ -395,7 +395,7 @@ class Forwarder:
                 try:
                     await self._step(tables)
                 except ForwardingFailed as exc:
-                    self._journal.failed(exc)
+                    self._journal.log_failure(exc)
                 else:
                     self._journal.failure, pause = "", FIRST_RETRY
                     self._mark_applied(number)
@@ -409,7 +409,7 @@ class Forwarder:
 
     async def _wait(self) -> None:
         """Until there is something to do."""
-        deadline = min(self._resync.next_look, self._encryption.mend_at)
+        deadline = min(self._resync.next_resync, self._encryption.retry_at)
         with trio.move_on_at(max(deadline, 0.0) if self._tables.me else math.inf):
             await self._wake.wait()
         self._wake = trio.Event()
@@ -418,7 +418,7 @@ class Forwarder:
         """Make the kernel what these records want."""
         was_in_sync, self._in_sync = self._in_sync, False
         now = trio.current_time()
-        to_check = self._resync.due(now, full=not was_in_sync or now >= self._encryption.mend_at)
+        to_check = self._resync.due(now, full=not was_in_sync or now >= self._encryption.retry_at)
         facts = self._facts
         if not to_check and tables is self._plan.tables and facts is self._planned_by:
             self._in_sync = was_in_sync
@@ -427,14 +427,14 @@ class Forwarder:
             await self._advance(build_plan(tables, facts, self._plan))
             self._planned_by = facts
             return
-        self._resync.looking(now)
+        self._resync.begin_resync(now)
         await self._check(tables, to_check, in_sync=was_in_sync)
 
     async def _advance(self, new: ForwardingPlan) -> None:
         """From the plan that the kernel holds to a new one."""
         todo = diff_links(self._plan.links, new.links)
         script = update_script(self._plan.rules, new.rules)
-        await self._encryption.make(self._kernel, todo, planned=self._facts)
+        await self._encryption.ensure_tunnels(self._kernel, todo, planned=self._facts)
         await self._kernel.apply(todo)
         full_reload = script is None
         if script != "":
@@ -450,7 +450,7 @@ class Forwarder:
         await self._repair_neighbours()
         await self._kernel.finish(todo)
         self._plan, self._in_sync = new, True
-        self._journal.left_out(new.problems)
+        self._journal.log_skipped(new.problems)
 
     async def _check(
         self, tables: ForwardingTables, to_check: KernelChange, *, in_sync: bool
@@ -458,9 +458,9 @@ class Forwarder:
         """Look at the host, and make it as planned, whatever it is now."""
         old = self._plan
         desired = build_plan(tables, self._facts, old)
-        observed = await self._kernel.look(tables, desired.links.sysctls)
-        self._journal.engine_chain(self._facts.accept_chain, observed.facts.accept_chain)
-        self._owners.forget(observed.facts.ports)
+        observed = await self._kernel.read_state(tables, desired.links.sysctls)
+        self._journal.log_engine_chain(self._facts.accept_chain, observed.facts.accept_chain)
+        self._owners.retain(observed.facts.ports)
         self._set_facts(facts := self._merge_facts(observed.facts))
         self._indexes = observed.indexes
         new = build_plan(tables, facts, desired)
@@ -468,7 +468,7 @@ class Forwarder:
         if in_sync:
             self._report(old, observed, listings)
         todo = diff_links(observed.links, new.links)
-        await self._encryption.make(self._kernel, todo, planned=self._facts)
+        await self._encryption.ensure_tunnels(self._kernel, todo, planned=self._facts)
         await self._kernel.apply(todo)
         full_reload = not in_sync or listings is not None
         if listings is not None and listings == _expected_rules(new):
@@ -484,7 +484,7 @@ class Forwarder:
         await self._kernel.finish(todo)
         self._plan, self._planned_by, self._in_sync = new, facts, True
         self._bridges, self._ports = observed.bridges, frozenset(observed.facts.ports)
-        self._journal.left_out(new.problems)
+        self._journal.log_skipped(new.problems)
 
     async def _end_flows(self, new: ForwardingPlan, *, full_reload: bool) -> None:
         """End the flows to what left.
@@ -507,7 +507,7 @@ class Forwarder:
     async def _repair_neighbours(self) -> None:
         """Undo what was said in the names of owners while nobody knew them. Rules are first."""
         ports = {name: port for name, port in self._facts.ports.items() if port.owner}
-        await self._kernel.seat(
+        await self._kernel.pin_port_owners(
             {n: p for n, p in ports.items() if p.number not in self._repaired_ports}
         )
         self._repaired_ports = frozenset(port.number for port in ports.values())
@@ -515,7 +515,7 @@ class Forwarder:
     async def _listings(self, desired: ForwardingPlan) -> dict[str, ObservedTable]:
         listings: dict[str, ObservedTable] = {}
         for key, table in desired.rules.items():
-            listing = await self._nft.listing(f"table {table.ref}")
+            listing = await self._nft.list_json(f"table {table.ref}")
             if listing is not None:
                 listings[key] = parse_listing(listing, table)
         return listings
@@ -526,7 +526,7 @@ class Forwarder:
         """Name what others changed; what is only newly wanted, or gone, is no difference."""
         rules = _expected_rules(old) if listings is None else listings
         baseline = without_pending(old, self._bridges, self._ports & observed.facts.ports.keys())
-        self._journal.repaired(
+        self._journal.log_repairs(
             find_drift(baseline, ObservedHost(observed.links, rules, observed.bridges))
         )
 
@@ -537,7 +537,7 @@ class Forwarder:
 
     def _on_foreign_change(self, changed: KernelChange) -> None:
         """Somebody changed something: look at it soon."""
-        if self._resync.heard(changed, trio.current_time()):
+        if self._resync.invalidate(changed, trio.current_time()):
             self._wake.set()
 
 

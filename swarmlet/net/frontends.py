@@ -94,7 +94,7 @@ def _backends(topology: Topology, serving: Iterable[TaskAddresses], network: str
     return tuple(
         WeightedBackend(address, task.weight)
         for task, addresses in serving
-        if (address := addresses.get(network)) and topology.passes(task.node, network)
+        if (address := addresses.get(network)) and topology.can_reach(task.node, network)
     )
 
 
@@ -121,7 +121,7 @@ def _published_backends(
         WeightedBackend(addresses[network], task.weight)
         for task, addresses in serving
         for network in (preferred if preferred in addresses else min(addresses, key=rank),)
-        if topology.passes(task.node, network)
+        if topology.can_reach(task.node, network)
     )
 
 

@@ -13,7 +13,7 @@ _REPLY: Final = 0
 class Echo(NamedTuple):
     """A question or its answer: the asker's number, the question's, the packet's size."""
 
-    answer: bool
+    is_reply: bool
     ident: int
     number: int
     size: int

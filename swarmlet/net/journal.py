@@ -24,7 +24,7 @@ class ForwardingLogger:
         self.engine_rules_gone = False
         self._problems: frozenset[str] = frozenset()
 
-    def repaired(self, differences: Sequence[str]) -> None:
+    def log_repairs(self, differences: Sequence[str]) -> None:
         """Name what others changed."""
         self.repairs += len(differences)
         for difference in differences[:NAMED]:
@@ -32,21 +32,21 @@ class ForwardingLogger:
         if len(differences) > NAMED:
             log.warning("forwarding-repaired", more=len(differences) - NAMED)
 
-    def left_out(self, problems: Iterable[str]) -> None:
+    def log_skipped(self, problems: Iterable[str]) -> None:
         """Say what the plan leaves out."""
         current = frozenset(problems)
         for problem in sorted(current - self._problems)[:NAMED]:
             log.warning("forwarding-left-out", problem=problem)
         self._problems = current
 
-    def failed(self, exc: ForwardingFailed) -> None:
+    def log_failure(self, exc: ForwardingFailed) -> None:
         """Say why the kernel lags behind."""
         self.failures += 1
         if exc.message != self.failure:
             log.error("forwarding-failed", reason=exc.message)
         self.failure = exc.message
 
-    def engine_chain(self, before: str, chain: str) -> None:
+    def log_engine_chain(self, before: str, chain: str) -> None:
         """Say that a foreign flush took the engine's rules along: ours come back by us.
 
         The chains, before and now, where forwarded packets must be accepted.

@@ -73,17 +73,19 @@ class Kernel:
         self.wireguard = WireGuard(commands)
         self._saved_sysctls_path = directory / REMEMBERED
 
-    async def look(
+    async def read_state(
         self, tables: ForwardingTables, sysctls: "dict[str, str] | None" = None
     ) -> KernelState:
         """Read everything that plans are about; of the settings those in ``sysctls``."""
-        answers = await self._commands.must("ip", "-j", "-d", "-batch", "-", stdin=_QUESTIONS)
-        fdb = await self._commands.must("bridge", "-j", "fdb", "show")
+        answers = await self._commands.check_output(
+            "ip", "-j", "-d", "-batch", "-", stdin=_QUESTIONS
+        )
+        fdb = await self._commands.check_output("bridge", "-j", "fdb", "show")
         chains = await iptables.read_chains(self._commands)
         try:
             documents = _documents(answers + fdb)
             devices = documents[0]
-            tunnels = await self.wireguard.look(
+            tunnels = await self.wireguard.read_tunnels(
                 d for d in devices if d.get("ifname") in LANE_DEVICES
             )
             observed = _parse_state(tables, documents, chains, sysctls or {})
@@ -93,13 +95,13 @@ class Kernel:
 
     async def ports(self) -> dict[str, BridgePort]:
         """The ports of our bridges as they are now."""
-        answer = await self._commands.must("ip", "-j", "-d", "link", "show")
+        answer = await self._commands.check_output("ip", "-j", "-d", "link", "show")
         try:
             return _ports(json.loads(answer))
         except (ValueError, KeyError, TypeError) as exc:
             raise ForwardingFailed("ip", f"unexpected output: {exc!r}") from exc
 
-    async def seat(self, ports: Mapping[str, BridgePort]) -> None:
+    async def pin_port_owners(self, ports: Mapping[str, BridgePort]) -> None:
         """Send to the owners of these ports what is theirs, whatever was believed before.
 
         It stays so as long as nobody else may speak in their names.
@@ -121,18 +123,18 @@ class Kernel:
         ]
         _raise(_without_not_found(failures))
 
-    async def make_tunnels(self, changes: LinkChanges, private: Mapping[str, str]) -> None:
+    async def ensure_tunnels(self, changes: LinkChanges, private: Mapping[str, str]) -> None:
         """Do what comes first of all. ``private`` keys are by public ones. Raises TunnelFailed."""
         for change in changes.tunnels:
             key = change.wanted.key if change.wanted else ""
-            await self.wireguard.change(change, private.get(key, ""))
+            await self.wireguard.configure(change, private.get(key, ""))
 
     async def apply(self, changes: LinkChanges) -> None:
         """Do what comes before the rules. All of it is tried, whatever of it fails."""
         failures = [
             *await self._ip(changes.ip),
             *await self._batch("bridge", changes.bridge),
-            *self.write(changes.sysctls),
+            *self.write_sysctls(changes.sysctls),
         ]
         for chain in changes.accept:
             failures += await iptables.change_accept_rule(self._commands, "-I", chain)
@@ -147,7 +149,7 @@ class Kernel:
             failures += await iptables.change_accept_rule(self._commands, "-D", chain)
         _raise(failures)
 
-    def settings(self, keys: Iterable[str]) -> dict[str, str]:
+    def read_sysctls(self, keys: Iterable[str]) -> dict[str, str]:
         """These settings as they are now; devices that are not there have none."""
         return _settings(keys)
 
@@ -159,7 +161,7 @@ class Kernel:
         """Whether packets inside of bridges pass iptables now."""
         return _bridge_nf()
 
-    def write(self, sysctls: dict[str, str]) -> list[str]:
+    def write_sysctls(self, sysctls: dict[str, str]) -> list[str]:
         """Change settings, remembering those of the whole host; return what failed.
 
         Devices that are not there (yet) have none.
@@ -176,7 +178,7 @@ class Kernel:
                 failures.append(f"{key}: {exc.strerror}")
         return failures
 
-    async def restore(self) -> None:
+    async def restore_sysctls(self) -> None:
         """Put the host's settings back as they were before us.
 
         Forwarding too: an engine that runs sets it itself, unless it was told to leave it alone.

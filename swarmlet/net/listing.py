@@ -15,7 +15,7 @@ class ObservedTable(msgspec.Struct, frozen=True):
 
 def parse_listing(document: bytes, planned: NftTable) -> ObservedTable:
     """Read the listing of a table; what packets filled is none of the plan's business."""
-    dynamic_sets = {name for name, elements in planned.sets.items() if elements.filled_by_packets}
+    dynamic_sets = {name for name, elements in planned.sets.items() if elements.is_dynamic}
     sets: dict[str, dict[str, str]] = {}
     chains: dict[str, list[str]] = {}
     hooks: set[str] = set()

@@ -119,7 +119,7 @@ class DnsIndex:
         self._zones = {network_id: zone.names() for network_id, zone in zones.items()}
         self._pointers = {network_id: zone.pointers for network_id, zone in zones.items()}
 
-    def asker(self, address: str) -> DnsClient | None:
+    def find_client(self, address: str) -> DnsClient | None:
         """Who has this address; nobody outside of our networks has.
 
         An address that is of no known task is in its network and no other: a task whose record is
@@ -133,7 +133,7 @@ class DnsIndex:
         networks = [n for n, subnet in self._subnets.items() if number in subnet]
         return self._build_client(networks, ()) if networks else None
 
-    def answer(self, client: DnsClient, name: str, rtype: int) -> DnsAnswer:
+    def lookup(self, client: DnsClient, name: str, rtype: int) -> DnsAnswer:
         """Look ``name`` up, in any case of letters and without its final dot."""
         name = name.lower()
         entry = self._find(client, name)

@@ -18,7 +18,7 @@ class NetlinkMessage(NamedTuple):
     """A message: its kind, who asked for what it tells (a process, 0 is the kernel), its body."""
 
     kind: int
-    asker: int
+    port_id: int
     body: bytes
 
 

@@ -42,7 +42,7 @@ class Nft(Protocol):
         """Do all of ``script``, or nothing of it and raise :class:`ForwardingFailed`."""
         ...
 
-    async def listing(self, subject: str) -> bytes | None:
+    async def list_json(self, subject: str) -> bytes | None:
         """List ``subject`` ("table ip swarmlet") as JSON; None if there is none."""
         ...
 
@@ -71,12 +71,12 @@ class NetlinkNft:
         else:
             await trio.to_thread.run_sync(self._run, batch, limiter=self._commands.limiter)
 
-    async def listing(self, subject: str) -> bytes | None:
+    async def list_json(self, subject: str) -> bytes | None:
         """List something as JSON; None if there is none."""
-        return await self._other.listing(subject)
+        return await self._other.list_json(subject)
 
     def _run(self, batch: bytes) -> None:
-        self._commands.note_thread()
+        self._commands.register_thread()
         try:
             if self._socket is None:
                 # Made here: in the network namespace of the thread.
@@ -122,7 +122,7 @@ class LibNft:
         """Do all of ``script``, or nothing of it."""
         await trio.to_thread.run_sync(self._run, script, limiter=self._commands.limiter)
 
-    async def listing(self, subject: str) -> bytes | None:
+    async def list_json(self, subject: str) -> bytes | None:
         """List something as JSON; None if there is none."""
         command = f"list {subject}"
         run = functools.partial(self._run, command, flags=_OUTPUT_JSON)
@@ -134,7 +134,7 @@ class LibNft:
             raise
 
     def _run(self, script: str, flags: int = 0) -> bytes:
-        self._commands.note_thread()
+        self._commands.register_thread()
         lib = self._lib
         if self._context is None:
             # Made here: it opens a socket, in the network namespace of the thread.
@@ -171,9 +171,9 @@ class NftProgram:
 
     async def run(self, script: str) -> None:
         """Do all of ``script``, or nothing of it."""
-        await self._commands.must("nft", "-f", "-", stdin=script)
+        await self._commands.check_output("nft", "-f", "-", stdin=script)
 
-    async def listing(self, subject: str) -> bytes | None:
+    async def list_json(self, subject: str) -> bytes | None:
         """List something as JSON; None if there is none."""
         output = await self._commands.run("nft", "-j", "list", *subject.split())
         if output.status == 0:

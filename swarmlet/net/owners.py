@@ -16,11 +16,11 @@ from swarmlet.net.namespaces import UNKNOWN
 class Sandbox(NamedTuple):
     """A container: its network namespace, and what it was given at the bridges it is plugged into.
 
-    The namespace is an open file of it; ``places`` are by the names of bridges.
+    The namespace is an open file of it; ``endpoints`` are by the names of bridges.
     """
 
     namespace: int
-    places: Mapping[str, PortOwner]
+    endpoints: Mapping[str, PortOwner]
 
 
 class PortOwners:
@@ -29,7 +29,7 @@ class PortOwners:
     def __init__(self) -> None:
         self._by_port: dict[int, PortOwner] = {}
 
-    def added(self, facts: HostNetworkFacts) -> HostNetworkFacts:
+    def extend_facts(self, facts: HostNetworkFacts) -> HostNetworkFacts:
         """The host's facts, with the owners that are known."""
         ports = {
             name: replace(port, owner=self._by_port.get(port.number))
@@ -37,7 +37,7 @@ class PortOwners:
         }
         return replace(facts, ports=ports)
 
-    def meet(
+    def register(
         self,
         ports: Mapping[str, BridgePort],
         namespaces: Iterable[tuple[int, Mapping[str, PortOwner]]],
@@ -58,7 +58,7 @@ class PortOwners:
         self._by_port |= identified
         return bool(identified)
 
-    def forget(self, ports: Mapping[str, BridgePort]) -> None:
+    def retain(self, ports: Mapping[str, BridgePort]) -> None:
         """Know nothing any more of ports that are not among these."""
         present = {port.number for port in ports.values()}
         self._by_port = {

@@ -38,7 +38,7 @@ class ServicePlan(msgspec.Struct, frozen=True, kw_only=True):
     claims: int = 0
 
     @property
-    def undisputed(self) -> bool:
+    def is_conflict_free(self) -> bool:
         """Whether nothing is claimed twice."""
         return self.claims == len(self.addresses) + len(self.frontends.balanced)
 
@@ -61,9 +61,9 @@ def plan_services(
     topology: Topology, tables: ForwardingTables, before: ServicePlans
 ) -> ServicePlans:
     """The parts of a plan. Only those whose records changed are not taken from ``before``."""
-    reusable = before.topology is topology and before.whole.undisputed and not before.disputes
+    reusable = before.topology is topology and before.whole.is_conflict_free and not before.disputes
     new_parts = _build_parts(topology, tables, before if reusable else ServicePlans())
-    if new_parts.whole.undisputed:
+    if new_parts.whole.is_conflict_free:
         return new_parts
     # Whose it is that two claim depends on all others.
     tasks, disputes = _resolve_address_conflicts(topology, tables.tasks)
@@ -182,7 +182,7 @@ def _part(
     halted: frozenset[str],
 ) -> ServicePlan:
     own_number, encrypted = topology.me, topology.encrypted
-    attached = [(task, addresses) for task in tasks if (addresses := topology.places(task))]
+    attached = [(task, addresses) for task in tasks if (addresses := topology.task_addresses(task))]
     running = [pair for pair in attached if pair[0].id not in halted] if halted else attached
     is_published = service is not None and bool(service.ports)
     nexthops = next_hops(topology)
@@ -223,7 +223,7 @@ def _resolve_address_conflicts(
     problems: list[str] = []
     resolved: dict[str, TaskRecord] = {}
     for key, task in sorted(tasks.items()):
-        for address in topology.places(task).values():
+        for address in topology.task_addresses(task).values():
             owner = owners.setdefault(address, task)
             if owner is not task:
                 problems.append(f"{address}: both {owner.name} and {task.name} have it")

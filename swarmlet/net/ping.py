@@ -32,8 +32,8 @@ _LARGEST: Final = 65_535
 class PingResults(NamedTuple):
     """For each address: how packets pass there and back, and which came in from there meanwhile."""
 
-    both_ways: dict[str, Connectivity]
-    heard: dict[str, Connectivity]
+    round_trip: dict[str, Connectivity]
+    inbound: dict[str, Connectivity]
 
 
 async def ping_peers(
@@ -53,7 +53,7 @@ async def ping_peers(
             return PingResults(unreachable, unreachable)
         sock.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE)
         pinger = _Pinger(sock, mtu=mtu, ident=rng.getrandbits(16))
-        return await pinger.ask_all(addresses)
+        return await pinger.ping_all(addresses)
 
 
 class _Pinger:
@@ -68,7 +68,7 @@ class _Pinger:
         self._full: dict[str, trio.Event] = {}
         self._limit = trio.CapacityLimiter(AT_ONCE)
 
-    async def ask_all(self, addresses: Sequence[str]) -> PingResults:
+    async def ping_all(self, addresses: Sequence[str]) -> PingResults:
         self._replies = dict.fromkeys(addresses, Connectivity.NONE)
         self._requests_seen = dict.fromkeys(addresses, Connectivity.NONE)
         self._full = {address: trio.Event() for address in addresses}
@@ -105,7 +105,7 @@ class _Pinger:
             echo = icmp.parse_echo(packet)
             if echo is None or address not in self._replies:
                 continue
-            if not echo.answer:
+            if not echo.is_reply:
                 _record(self._requests_seen, address, full=echo.size > SMALL)
             elif echo.ident == self._ident:
                 full = echo.size >= self._mtu

@@ -90,7 +90,7 @@ async def _run(options: ResolverOptions) -> int:
     follower = NameTableWatcher(options.table)
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         with trio.move_on_after(TABLE_WITHIN) as waiting:
-            server.use(await follower.wait_table())
+            server.set_table(await follower.wait_table())
         if waiting.cancelled_caught:
             log.error("no-table file=%s", options.table)
             return 1
@@ -103,10 +103,10 @@ async def _run(options: ResolverOptions) -> int:
                 ends.start_soon(_wait_signal, signals, ends.cancel_scope)
                 await _follow(follower, server, own_record)
                 ends.cancel_scope.cancel()
-            await server.retire()
+            await server.drain()
             nursery.cancel_scope.cancel()
         if own_record is not None:
-            own_record.give_up()
+            own_record.release()
     log.info("resolver-ends")
     return 0
 
@@ -117,7 +117,7 @@ class NameTableWatcher:
     def __init__(self, path: Path) -> None:
         self._file = WatchedFile(path)
 
-    def look(self) -> NameTable | None:
+    def poll(self) -> NameTable | None:
         """A new table, if there is one that can be read."""
         if not self._file.changed():
             return None
@@ -135,7 +135,7 @@ class NameTableWatcher:
     async def wait_table(self) -> NameTable:
         """The next table."""
         while True:
-            table = self.look()
+            table = self.poll()
             if table is not None:
                 return table
             await trio.sleep(LOOK_EVERY)
@@ -145,10 +145,10 @@ async def _follow(
     follower: NameTableWatcher, server: DnsServer, own_record: "_PidFile | None"
 ) -> None:
     """Use each new table, until another process is the resolver."""
-    while own_record is None or own_record.holds():
-        table = follower.look()
+    while own_record is None or own_record.is_owned():
+        table = follower.poll()
         if table is not None:
-            server.use(table)
+            server.set_table(table)
         await trio.sleep(LOOK_EVERY)
     log.info("succeeded-by-another")
 
@@ -167,16 +167,16 @@ class _PidFile:
         self._text = resolver_files.encode_record(resolver_files.this_process(version))
         resolver_files.replace(path, self._text)
 
-    def holds(self) -> bool:
+    def is_owned(self) -> bool:
         """Whether it still names us."""
         try:
             return self._path.read_bytes() == self._text
         except OSError:
             return False
 
-    def give_up(self) -> None:
+    def release(self) -> None:
         """Take our name off it, if it is on it."""
-        if self.holds():
+        if self.is_owned():
             with suppress(OSError):
                 self._path.unlink()
 

@@ -145,7 +145,7 @@ class ResolverSupervisor:
         """Wait until a resolver of this version listens."""
         await self._running.wait()
 
-    async def trouble(self) -> str:
+    async def problem(self) -> str:
         """Why no resolver of this version answers now, or nothing: also while none is needed."""
         if not self._requested.is_set():
             return ""
@@ -159,13 +159,13 @@ class ResolverSupervisor:
                     return f"the resolver (process {process.pid}) does not answer at {address}"
             return ""
 
-    async def renew(self) -> None:
+    async def restart(self) -> None:
         """End a resolver that is no good, and wait for its successor for a while."""
         with self._open_process() as process:
             if process is not None:
-                await process.end()
+                await process.terminate()
         with trio.move_on_after(PUBLISHED_WITHIN):
-            while await self.trouble():  # noqa: ASYNC110 - its end and a start are seen from outside
+            while await self.problem():  # noqa: ASYNC110 - its end and a start are seen from outside
                 await trio.sleep(FIRST_PAUSE)
 
     async def stop(self) -> None:
@@ -176,7 +176,7 @@ class ResolverSupervisor:
             self.table.unlink(missing_ok=True)
             with self._open_process() as process:
                 if process is not None:
-                    await process.end()
+                    await process.terminate()
             self.record.unlink(missing_ok=True)
 
     async def _watch(self, process: "_Process") -> bool:
@@ -279,7 +279,7 @@ class _Process:
         """Wait until it has ended."""
         await trio.lowlevel.wait_readable(self._pidfd)
 
-    async def end(self) -> None:
+    async def terminate(self) -> None:
         """SIGTERM, and SIGKILL if that does not help."""
         for number in (signal.SIGTERM, signal.SIGKILL):
             with trio.move_on_after(ENDS_WITHIN):

@@ -91,7 +91,7 @@ def next_hops(topology: Topology) -> dict[str, dict[int, str]]:
 
     There is none to a node that is lost: its tasks are refused at once.
     """
-    reachable = [n for n in topology.peers if topology.reach(n) is not Reachability.LOST]
+    reachable = [n for n in topology.peers if topology.reachability(n) is not Reachability.LOST]
     unencrypted = _nexthops(topology.me, reachable, NodeAddressKind.OVERLAY, DEVICE)
     keyed = topology.keyed.keys() & reachable
     sealed = _nexthops(topology.me, keyed, NodeAddressKind.ENCRYPTED, ENCRYPTED_DEVICE)

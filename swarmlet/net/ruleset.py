@@ -18,17 +18,17 @@ class NftSet(msgspec.Struct, frozen=True):
     items: Mapping[str, str]
 
     @property
-    def mapping(self) -> bool:
+    def is_map(self) -> bool:
         """Whether it is a map."""
         return " : " in self.kind
 
     @property
-    def filled_by_packets(self) -> bool:
+    def is_dynamic(self) -> bool:
         """Whether what it holds is none of ours to say."""
         return "dynamic" in self.kind
 
     @property
-    def ranges(self) -> bool:
+    def has_intervals(self) -> bool:
         """Whether elements are ranges: nft 1.0.6 is not to be trusted to change those in place."""
         return "interval" in self.kind
 
@@ -106,7 +106,7 @@ def _has_same_structure(old: NftTable, new: NftTable) -> bool:
     """Whether sets and base chains are the same ones, and no ranges changed."""
     if {n: s.kind for n, s in old.sets.items()} != {n: s.kind for n, s in new.sets.items()}:
         return False
-    if any(s.ranges and s.items != old.sets[n].items for n, s in new.sets.items()):
+    if any(s.has_intervals and s.items != old.sets[n].items for n, s in new.sets.items()):
         return False
     return _hooks(old) == _hooks(new)
 
@@ -150,7 +150,7 @@ def _element(key: str, value: str) -> str:
 
 
 def _declaration(name: str, elements: NftSet) -> str:
-    word = "map" if elements.mapping else "set"
+    word = "map" if elements.is_map else "set"
     items = ", ".join(_element(k, v) for k, v in elements.items.items())
     return f"{word} {name} {{ {elements.kind}; {f'elements = {{ {items} }}; ' if items else ''}}}"
 

@@ -34,8 +34,8 @@ async def flush_stale_flows(commands: CommandRunner, new: ForwardingPlan) -> Non
 
     def stale(flow: Flow) -> bool:
         if flow.protocol == IPPROTO_UDP:
-            return paths.differ(flow)
-        return flow.answers not in live and paths.overlay(flow.answers)
+            return paths.is_stale(flow)
+        return flow.reply_address not in live and paths.overlay(flow.reply_address)
 
     await delete_flows(commands, stale)
 
@@ -55,10 +55,10 @@ async def flush_changed_flows(
 
     def stale(flow: Flow) -> bool:
         if flow.protocol != IPPROTO_UDP:
-            return flow.answers in dead
-        if paths.differ(flow):
+            return flow.reply_address in dead
+        if paths.is_stale(flow):
             return True
-        retained.add(flow.answers)
+        retained.add(flow.reply_address)
         return False
 
     await delete_flows(commands, stale)
@@ -88,16 +88,20 @@ class UdpRoutes:
         #: Whether an address is one of the cluster's networks.
         self.overlay = _subnet_matcher(plan.rules["ip"].sets["overlay"].items)
 
-    def differ(self, flow: Flow) -> bool:
+    def is_stale(self, flow: Flow) -> bool:
         """Whether the next packet of a UDP flow would go another way if it was the first one."""
         frontend = self._frontend(flow)
         if frontend:
             target = self._frontends.udp_targets.get(frontend, flow.port)
-            return flow.answers not in self._backends[frontend] or flow.answers_from != target
+            return flow.reply_address not in self._backends[frontend] or flow.reply_port != target
         is_remote_task = self.overlay(flow.server) and self._is(flow.server, RouteType.ELSEWHERE)
-        if flow.redirected and self.overlay(flow.answers):
+        if flow.redirected and self.overlay(flow.reply_address):
             # By us; or by the engine, from a port that it publishes for a container.
-            return is_remote_task or bool(flow.mark & PUBLISHED) or flow.answers not in self._live
+            return (
+                is_remote_task
+                or bool(flow.mark & PUBLISHED)
+                or flow.reply_address not in self._live
+            )
         if flow.redirected or is_remote_task:
             return is_remote_task and flow.server not in self._live
         mapped = ("", flow.port) in self._udp_mappings or (

@@ -116,7 +116,7 @@ class Topology:
         }
         #: Nodes that get new connections.
         self.ready = frozenset(
-            n for n in (own_number, *self.peers) if self.reach(n) is Reachability.READY
+            n for n in (own_number, *self.peers) if self.reachability(n) is Reachability.READY
         )
         self.networks = dict(self._usable(networks))
         #: Networks whose packets between nodes are encrypted, and nodes they can be exchanged with.
@@ -164,18 +164,18 @@ class Topology:
             else:
                 yield number, peer
 
-    def reach(self, number: int) -> Reachability:
+    def reachability(self, number: int) -> Reachability:
         """What is thought of a node; this one knows better of itself."""
         if number == self.me:
             return Reachability.READY
         peer = self.peers.get(number)
         return Reachability.LOST if peer is None else peer.reach
 
-    def passes(self, node: int, network: str) -> bool:
+    def can_reach(self, node: int, network: str) -> bool:
         """Whether packets of a network can be exchanged with a node."""
         return network not in self.encrypted or node == self.me or node in self.keyed
 
-    def places(self, task: TaskRecord) -> dict[str, str]:
+    def task_addresses(self, task: TaskRecord) -> dict[str, str]:
         """The addresses of a task, by network."""
         return {
             attachment.network_id: attachment.address

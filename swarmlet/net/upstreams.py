@@ -81,7 +81,7 @@ class Upstreams:
         now = trio.current_time()
         return sorted(usable[:MOST], key=lambda address: self._slow.get(address, 0.0) > now)
 
-    async def ask(self, question: bytes, end: int, servers: list[str], *, tcp: bool) -> bytes:
+    async def query(self, question: bytes, end: int, servers: list[str], *, tcp: bool) -> bytes:
         """Ask; the next one as soon as one fails or takes long. Returns b"" if none answers.
 
         ``end`` is where the question section ends. The first good answer counts; if there is none,

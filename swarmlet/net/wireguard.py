@@ -54,7 +54,7 @@ class WireGuard:
         #: from elsewhere, which is no difference to be repaired.
         self._endpoints: dict[tuple[str, str], str] = {}
 
-    async def unable(self) -> str:
+    async def unsupported_reason(self) -> str:
         """Why this host can have no tunnels, and what to do about it; or nothing."""
         if shutil.which("wg") is None:
             return (
@@ -70,7 +70,7 @@ class WireGuard:
             return f"wireguard-go needs {_TUN}: run modprobe tun"
         return ""
 
-    async def look(self, devices: Iterable[Mapping[str, Any]]) -> dict[str, Tunnel]:
+    async def read_tunnels(self, devices: Iterable[Mapping[str, Any]]) -> dict[str, Tunnel]:
         """The tunnels that these links (of ``ip -j link``) are; what hangs has no key."""
         return {d["ifname"]: await self._read_tunnel(d) for d in devices}
 
@@ -79,7 +79,7 @@ class WireGuard:
         lines = await self._dump(name)
         return {peer[0]: int(peer[4]) for peer in lines[1:] if int(peer[4])}
 
-    async def change(self, change: TunnelChange, private: str) -> None:
+    async def configure(self, change: TunnelChange, private: str) -> None:
         """Make or change an interface. Raises TunnelFailed."""
         desired, name = change.wanted, change.name
         assert desired is not None
@@ -118,7 +118,7 @@ class WireGuard:
         return self._kernel_support
 
     async def _make(self, name: str) -> None:
-        if reason := await self.unable():
+        if reason := await self.unsupported_reason():
             raise TunnelFailed(name, reason)
         if await self._kernel_can():
             await self._ip("link", "add", name, "type", "wireguard")

@@ -41,7 +41,7 @@ class AddressAdvertiser:
 
     def __init__(self, notes: NodeFileStore, *, setting: str, changed: Callable[[], None]) -> None:
         #: What an operator must decide, or "".
-        self.trouble = ""
+        self.problem = ""
         self._notes = notes
         self._setting = setting
         self._changed = changed
@@ -49,7 +49,7 @@ class AddressAdvertiser:
         self._next_resolve_at = -math.inf
         self._candidates: list[tuple[str, ...]] = []
 
-    async def heed_setting(self) -> None:
+    async def apply_setting(self) -> None:
         """Take the address that the daemon was started with, if that is another than before.
 
         One that is none changes nothing, and is looked at again: a name or an interface may come.
@@ -69,7 +69,7 @@ class AddressAdvertiser:
             reason = str(exc) or f"{setting} is not resolved"
             self._report_problem(f"{reason}; other nodes still use {file.advertise_addr}")
             return
-        self._notes.change(asked_addr=resolved, setting_addr=setting)
+        self._notes.update(asked_addr=resolved, setting_addr=setting)
         self._set_address(addr, reason="--advertise-addr")
 
     async def listen_addr(self) -> str:
@@ -92,7 +92,7 @@ class AddressAdvertiser:
         """Follow what becomes of this machine's addresses, until cancelled."""
         while True:
             try:
-                await self.heed_setting()
+                await self.apply_setting()
                 await self._check_address()
             except (DiskFailed, ForwardingFailed) as exc:
                 self._report_problem(exc.message)
@@ -107,9 +107,9 @@ class AddressAdvertiser:
         elif interfaces.has_address(host):
             self._candidates = []
             if not file.had_addr:
-                self._notes.change(had_addr=True)
+                self._notes.update(had_addr=True)
             if self._setting in ("", file.setting_addr):
-                self.trouble = ""
+                self.problem = ""
         elif file.had_addr:
             await self._replace(host, port)
 
@@ -162,10 +162,10 @@ class AddressAdvertiser:
         host = addresses.split_host_port(addr)[0]
         listen_host, port = addresses.split_host_port(self._notes.file.listen_addr)
         is_local = interfaces.has_address(host)
-        self._candidates, self.trouble = [], ""
+        self._candidates, self.problem = [], ""
         if before == addr:
             return
-        self._notes.change(
+        self._notes.update(
             advertise_addr=addr,
             had_addr=is_local,
             listen_addr=addresses.join_host_port(
@@ -183,10 +183,10 @@ class AddressAdvertiser:
 
     def _report_problem(self, problem: str) -> None:
         """Say it once in the log, and to whoever asks, for as long as it lasts."""
-        if problem != self.trouble:
+        if problem != self.problem:
             log.warning(
                 "advertised-address-in-doubt",
                 reason=problem,
                 advice=advertise_advice(installed=unit.is_installed()),
             )
-        self.trouble = problem
+        self.problem = problem

@@ -95,7 +95,7 @@ class Agent:
         )
         self.attachments = AttachmentManager(engine, self.networking, self._call_managers, rng=rng)
         self._keys = TunnelKeyManager(
-            state.forwarding, forwarder, self.session.describe_again, clock=now
+            state.forwarding, forwarder, self.session.refresh_description, clock=now
         )
         self._worker = Worker(
             engine,
@@ -106,12 +106,16 @@ class Agent:
             clock=now,
             rng=rng,
             awaits_leader=lambda: self.session.awaits_leader or identities.awaits_leader,
-            engine_back=self.session.describe_again,  # it may be another version
+            engine_back=self.session.refresh_description,  # it may be another version
         )
-        port.is_fit = lambda: self._worker.engine_away() < ENGINE_GRACE
-        self.meter = UsageCollector(notes.node_id, self._worker.running, engine, clock=now)
+        port.is_ready = lambda: self._worker.engine_downtime() < ENGINE_GRACE
+        self.usage_collector = UsageCollector(
+            notes.node_id, self._worker.running, engine, clock=now
+        )
         self._peer_monitor = PeerMonitor(
-            self.session.alone, self.networking.ask_peers, self.networking.set_silent
+            self.session.disconnected_for,
+            self.networking.probe_peers,
+            self.networking.set_unreachable,
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -122,10 +126,10 @@ class Agent:
             await nursery.start(self._worker.run)
             nursery.start_soon(self.attachments.run)
             nursery.start_soon(self._peer_monitor.run)
-            nursery.start_soon(self.meter.run)
+            nursery.start_soon(self.usage_collector.run)
             task_status.started()
 
-    async def let_go(self, *, notify_managers: bool = True) -> None:
+    async def tear_down(self, *, notify_managers: bool = True) -> None:
         """Stop and remove every container of this node's tasks, then their networks.
 
         Plain containers leave those; the cluster is told of that if it has this node still.
@@ -138,9 +142,9 @@ class Agent:
         if scope.cancelled_caught:
             log.warning("containers-left-behind", after_seconds=STOP_TIMEOUT)
         await self._files.clear()
-        await self.attachments.leave(notify_managers=notify_managers)
+        await self.attachments.detach_all(notify_managers=notify_managers)
         await self.networking.leave()
-        self._keys.forget()
+        self._keys.discard_keys()
 
     async def abandon(self) -> None:
         """Let go of everything that this node has of its cluster, without its keys: it is locked.
@@ -150,7 +154,7 @@ class Agent:
         async with trio.open_nursery() as nursery:
             await nursery.start(self.networking.run)
             await nursery.start(self._worker.run)
-            await self.let_go(notify_managers=False)
+            await self.tear_down(notify_managers=False)
             nursery.cancel_scope.cancel()
 
     async def _call_managers(self, request: AttachmentRpcRequest) -> RpcResponse:
@@ -175,7 +179,7 @@ class Agent:
         """Where this node's daemon listens."""
         return addresses.split_host_port(self._notes.file.listen_addr)[1]
 
-    def reached_at(self) -> str:
+    def advertised_ip(self) -> str:
         """The IP address at which other nodes reach this one, "" where others must find out.
 
         It does not depend on who leads. Where nobody chose one, it is that which others know, for
@@ -211,9 +215,9 @@ class Agent:
         """Whether the daemon of another node answers at an address."""
         return await self._port.probe(node_id, addr)
 
-    async def finds_fit(self, node_id: str, addr: str) -> bool:
+    async def probe_readiness(self, node_id: str, addr: str) -> bool:
         """Whether it answers, and its node could run tasks."""
-        return bool(await self._port.finds_fit(node_id, addr))
+        return bool(await self._port.probe_readiness(node_id, addr))
 
     async def describe(self) -> NodeDescription:
         """What this node says of itself; while its engine restarts, what it said last.
@@ -222,22 +226,24 @@ class Agent:
         """
         if self._description is None:
             self._description = await describe_node(self._engine)
-        elif not self._worker.engine_away():  # one that hangs would keep this node silent as well
+        elif (
+            not self._worker.engine_downtime()
+        ):  # one that hangs would keep this node silent as well
             with suppress(EngineUnavailable, EngineError):
                 self._description = await describe_node(self._engine)
-        if self._worker.engine_away() >= ENGINE_GRACE:
+        if self._worker.engine_downtime() >= ENGINE_GRACE:
             raise EngineUnavailable("the Docker Engine does not answer")
         return replace(
             self._description,
-            data_addr=self._notes.file.data_addr or _data_path(self.reached_at()),
+            data_addr=self._notes.file.data_addr or _data_path(self.advertised_ip()),
             tunnel=self._keys.public,
             credentials=self._identities.credentials(),
         )
 
-    async def engine_lost(self) -> None:
+    async def wait_engine_lost(self) -> None:
         """Return once the engine is away for longer than its restart takes."""
         # An outage has a length, not an event.
-        while (remaining := ENGINE_GRACE - self._worker.engine_away()) > 0:  # noqa: ASYNC110
+        while (remaining := ENGINE_GRACE - self._worker.engine_downtime()) > 0:  # noqa: ASYNC110
             await trio.sleep(max(remaining, ENGINE_CHECK))
 
     def statuses(self) -> dict[str, TaskStatus]:
@@ -250,22 +256,22 @@ class Agent:
             return await self._worker.alive()
         return ()
 
-    def on_work(self, work: Payloads | Assignments) -> None:
+    def on_assignments(self, work: Payloads | Assignments) -> None:
         """The leader assigned tasks, or gave data for those that it assigns next."""
         if isinstance(work, Payloads):
-            self._worker.take(work)
+            self._worker.update_payloads(work)
         else:
             self._worker.assign(work)
 
     def on_forwarding(self, forwarding: ForwardingUpdate) -> None:
         """The leader said what to forward by."""
-        self.networking.take(forwarding)
+        self.networking.apply_forwarding(forwarding)
         if forwarding.last:
-            self.attachments.told()
+            self.attachments.on_tables()
 
-    async def forwards(self) -> None:
+    async def wait_forwarding_applied(self) -> None:
         """Return once the kernel forwards by all that was said so far."""
-        await self.networking.applied()
+        await self.networking.wait_applied()
 
     def on_settings(self, settings: SessionSettings) -> None:
         """The leader said where managers are, and which role and certificate shall be here."""

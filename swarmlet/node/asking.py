@@ -61,33 +61,36 @@ class NodeCalls:
         self._manager_role = manager_role
         self._engine = engine
         self._networking = agent.networking
-        self._meter = agent.meter
+        self._meter = agent.usage_collector
         self._session = agent.session
         #: What nodes use.
-        self.metering = UsageMonitor(self._nodes, self._follow_usage)
+        self.usage_monitor = UsageMonitor(self._nodes, self._follow_usage)
         self._checker = checker
         self._proxy = RemoteEngineProxy(
             engine,
-            engine.gate,
-            {USAGE_PATH: agent.meter.tell, LISTENERS_PATH: listeners.send_listeners},
+            engine.http,
+            {
+                USAGE_PATH: agent.usage_collector.stream_usage,
+                LISTENERS_PATH: listeners.send_listeners,
+            },
             api=unix_connector(engine.api) if engine.api else None,
         )
         self._dials = RateLimiter(rate=DIAL_RATE, burst=DIAL_BURST)
         self._pacer = Pacer()
         self._callers = ConnectionRegistry()
-        port.examiner = self._answer_check
-        port.door = self._serve_engine
+        port.network_checker = self._answer_check
+        port.engine_proxy = self._serve_engine
 
     async def check(self, node_id: str, *, fix: bool) -> NodeCheck:
         """Have a node look at its networks; "" is this one. A worker knows only itself."""
         if self._manager_role.manager is None:
             peers = known_peers(self._networking.tables, self._notes.file.managers)
-            return await self._checker.look(peers, fix=fix)
+            return await self._checker.check_local(peers, fix=fix)
         nodes = await self._manager_role.manager.addresses()
         peers = [peer for peer in nodes if peer.id != (node_id or self._notes.node_id)]
         if not node_id:
-            return await self._checker.look(peers, fix=fix)
-        return await self._checker.ask(_require_live_node(nodes, node_id), peers, fix=fix)
+            return await self._checker.check_local(peers, fix=fix)
+        return await self._checker.check_remote(_require_live_node(nodes, node_id), peers, fix=fix)
 
     async def connections(self, node_id: str, tasks: Sequence[str]) -> dict[str, int]:
         """How many connections tasks of a node have. Raises Unavailable when it does not answer."""
@@ -105,7 +108,7 @@ class NodeCalls:
                     by_node[node.id] = await trio.to_thread.run_sync(listeners.list_listeners)
                     return
                 gate = EngineHttpClient(partial(self._port.dial_engine, node.id, node.addr))
-                answer = await gate.ask("GET", LISTENERS_PATH, seconds=LISTENERS_WITHIN)
+                answer = await gate.request("GET", LISTENERS_PATH, seconds=LISTENERS_WITHIN)
                 by_node[node.id] = msgspec.json.decode(answer.body, type=tuple[Listener, ...])
 
         with trio.move_on_after(LISTENERS_WITHIN):
@@ -119,7 +122,7 @@ class NodeCalls:
     async def engine_of(self, node_id: str) -> EngineHttpClient:
         """The way to a node's engine. Raises Unavailable when the node is down."""
         if node_id == self._notes.node_id:
-            return self._engine.gate
+            return self._engine.http
         node = await self._other(node_id)
         return EngineHttpClient(partial(self._port.dial_engine, node.id, node.addr))
 
@@ -135,7 +138,7 @@ class NodeCalls:
     async def _follow_usage(self, peer: Peer, on_usage: Callable[[NodeUsage], None]) -> None:
         """See :data:`.metering.UsageStreamer`."""
         if peer.id == self._notes.node_id:
-            with self._meter.watching() as next_usage:
+            with self._meter.subscribe() as next_usage:
                 while True:
                     on_usage(await next_usage())
         gate = EngineHttpClient(partial(self._port.dial_engine, peer.id, peer.addr))
@@ -145,22 +148,24 @@ class NodeCalls:
                 reports = (msgspec.json.decode(line, type=NodeUsage) for line in lines.feed(piece))
                 await self._pacer.collect(map(on_usage, reports))
 
-    def dismiss(self) -> None:
+    def disconnect_former_managers(self) -> None:
         """Other nodes are managers now: end what is served to those that are none any more."""
-        self._callers.keep(self._notes.is_manager)
+        self._callers.retain(self._notes.is_manager)
 
     async def _serve_engine(self, stream: trio.abc.HalfCloseableStream, caller: RemoteNode) -> None:
         """A certificate outlives a demotion: who is a manager, its settings say."""
         if not self._notes.is_manager(caller.node_id):
             raise NotAllowed(f"node {caller.node_id} is not a manager")
-        with self._callers.admitted(caller.node_id):
+        with self._callers.admit(caller.node_id):
             await self._proxy.serve(stream)
 
     async def _answer_check(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
         managers = {peer.id for peer in self._notes.file.managers}
         if isinstance(request, TellAddress) and caller.node_id in managers:
-            return ManagersAt(managers=self._session.told(Peer(caller.node_id, request.addr)))
-        return await self._checker.answer(request, caller, managers=managers)
+            return ManagersAt(
+                managers=self._session.record_manager_address(Peer(caller.node_id, request.addr))
+            )
+        return await self._checker.handle(request, caller, managers=managers)
 
 
 def _require_live_node(nodes: Sequence[Peer], node_id: str) -> Peer:

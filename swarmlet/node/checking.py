@@ -37,7 +37,7 @@ class CheckableNetworks(Protocol):
         """What this node forwards by."""
         ...
 
-    async def examine(self, *, fix: bool = False) -> NodeCheck:
+    async def check(self, *, fix: bool = False) -> NodeCheck:
         """Compare kernel and names with what they should be."""
         ...
 
@@ -53,11 +53,11 @@ class CheckTransport(Protocol):
         """Whether the daemon of a node answers at an address."""
         ...
 
-    async def ask_check(self, node_id: str, addr: str, request: AskCheck) -> NodeCheck:
+    async def request_check(self, node_id: str, addr: str, request: AskCheck) -> NodeCheck:
         """Have another node look at its networks."""
         ...
 
-    async def ask_connections(
+    async def request_connections(
         self, node_id: str, addr: str, request: AskConnections
     ) -> dict[str, int]:
         """Ask another node how many connections its tasks have."""
@@ -75,7 +75,7 @@ class NetworkChecker:
         self._now = now
         self._rng = rng
 
-    async def answer(
+    async def handle(
         self, request: RpcRequest, caller: RemoteNode, *, managers: Container[str]
     ) -> RpcResponse:
         """Answer another node: only managers may ask. A certificate outlives a demotion."""
@@ -83,7 +83,7 @@ class NetworkChecker:
             raise NotAllowed(f"node {caller.node_id} is not a manager")
         match request:
             case AskCheck():
-                return Checked(check=await self.look(request.peers, fix=request.fix))
+                return Checked(check=await self.check_local(request.peers, fix=request.fix))
             case AskConnections():
                 return ConnectionsAre(tasks=await self._networking.connections(request.tasks))
             case _:
@@ -93,14 +93,14 @@ class NetworkChecker:
         """How many connections tasks of a node have; None is this one."""
         if node is None:
             return await self._networking.connections(tasks)
-        return await self._port.ask_connections(
+        return await self._port.request_connections(
             node.id, node.addr, AskConnections(tasks=tuple(tasks))
         )
 
-    async def look(self, peers: Sequence[Peer], *, fix: bool) -> NodeCheck:
+    async def check_local(self, peers: Sequence[Peer], *, fix: bool) -> NodeCheck:
         """Look at this node, then at its way to others; an address "" is not tried."""
         started_at = self._now()
-        check = await self._networking.examine(fix=fix)
+        check = await self._networking.check(fix=fix)
         tables = self._networking.tables
         overlay = PingResults({}, {})
         encrypted = PingResults({}, {})
@@ -124,18 +124,18 @@ class NetworkChecker:
                     hostname=tables.peers[peer.id].hostname if peer.id in tables.peers else "",
                     addr=peer.addr,
                     control=control.get(peer.id, Connectivity.UNTRIED),
-                    overlay=overlay.both_ways.get(peer.id, Connectivity.UNKNOWN),
-                    heard=overlay.heard.get(peer.id, Connectivity.UNKNOWN),
-                    encrypted=encrypted.both_ways.get(peer.id, Connectivity.UNTRIED),
+                    overlay=overlay.round_trip.get(peer.id, Connectivity.UNKNOWN),
+                    heard=overlay.inbound.get(peer.id, Connectivity.UNKNOWN),
+                    encrypted=encrypted.round_trip.get(peer.id, Connectivity.UNTRIED),
                 )
                 for peer in peers
             ),
         )
 
-    async def ask(self, node: Peer, peers: Sequence[Peer], *, fix: bool) -> NodeCheck:
+    async def check_remote(self, node: Peer, peers: Sequence[Peer], *, fix: bool) -> NodeCheck:
         """Have another node look, and compare its clock with ours."""
         sent = self._now()
-        check = await self._port.ask_check(
+        check = await self._port.request_check(
             node.id, node.addr, AskCheck(peers=tuple(peers), fix=fix)
         )
         offset = clock_offset(sent, check.began, check.ended, self._now())
@@ -146,8 +146,8 @@ class NetworkChecker:
     ) -> None:
         replies = await ping_peers(list(addresses.values()), mtu=mtu, rng=self._rng, device=device)
         for ident, address in addresses.items():
-            results.both_ways[ident] = replies.both_ways[address]
-            results.heard[ident] = replies.heard[address]
+            results.round_trip[ident] = replies.round_trip[address]
+            results.inbound[ident] = replies.inbound[address]
 
     async def _probe(
         self, peer: Peer, limit: trio.CapacityLimiter, results: dict[str, Connectivity]

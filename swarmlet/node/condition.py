@@ -29,7 +29,7 @@ async def gather_node_facts(
     facts = await looking.gather_facts(
         engine, Path(config.state_dir), control_port=control_port, data_port=data_port
     )
-    manager = membership.managing.manager if membership else None
+    manager = membership.role_manager.manager if membership else None
     cluster = manager.replica.view.cluster if manager else None
     return replace(
         facts,
@@ -53,9 +53,9 @@ def _membership(membership_state: MembershipState, local: LocalState) -> Members
         authority_expires=ca.validity(identity.ca)[1],
     )
     if membership is not None:
-        problem = membership.advertising.trouble or membership.managing.address_trouble
+        problem = membership.advertiser.problem or membership.role_manager.address_problem
         facts = replace(facts, address=membership.file.advertise_addr, address_trouble=problem)
-    manager = membership.managing.manager if membership else None
+    manager = membership.role_manager.manager if membership else None
     return facts if manager is None else _with_manager_facts(facts, manager)
 
 
@@ -66,8 +66,8 @@ def _with_manager_facts(facts: MembershipFacts, manager: Manager) -> MembershipF
         facts,
         managers=len(managers),
         reachable=sum(peer.answers for peer in managers),
-        missed_at=manager.reach.missed_at(),
-        missed=tuple(manager.reach.names_of_missed()),
+        missed_at=manager.reachability.unreachable_address(),
+        missed=tuple(manager.reachability.unreachable_managers()),
         nodes=sum(1 for _ in view.nodes()),
         has_leader=manager.member.leadership.leader is not None,
         autolock=bool(view.cluster and view.cluster.unlock_key),

@@ -83,7 +83,7 @@ class MembershipOperations:
         """
         async with self._lock:
             if request.force_new_cluster:
-                self._membership_state.demand_unlocked()
+                self._membership_state.require_unlocked()
             if request.force_new_cluster and self._membership_state.membership is not None:
                 await force_new_cluster.force_new_cluster(
                     self._membership_state.membership, self._membership_state.manager(), request
@@ -129,7 +129,7 @@ class MembershipOperations:
         await port.check_port_free(*addresses.split_host_port(file.listen_addr))
         identity = founded.identity
         file = replace(file, managers=(Peer(identity.node_id, file.advertise_addr),))
-        self._state.begin()
+        self._state.mark_incomplete()
         try:
             self._save(identity, file)
             if founded.state:
@@ -147,7 +147,7 @@ class MembershipOperations:
             with trio.CancelScope(shield=True, deadline=trio.current_time() + INIT_TIMEOUT):
                 await self._membership_state.end()
             raise
-        self._state.finish()
+        self._state.mark_complete()
         log.info(
             "cluster-created",
             cluster=identity.cluster_id,
@@ -156,7 +156,7 @@ class MembershipOperations:
         )
         if founded.state:  # it runs services by now: better late than taken back
             with trio.move_on_after(INIT_TIMEOUT):
-                await membership.settled()
+                await membership.wait_ready()
         return identity.node_id
 
     async def _settle(self, membership: Membership) -> None:
@@ -165,7 +165,7 @@ class MembershipOperations:
         if not interfaces.has_address(host):
             addresses.warn_if_not_local(host)
         with trio.move_on_after(INIT_TIMEOUT):
-            await membership.settled()
+            await membership.wait_ready()
             return
         raise force_new_cluster.unreachable_reason(
             membership.file.advertise_addr, membership.file.listen_addr
@@ -178,7 +178,7 @@ class MembershipOperations:
             await self._require_host_ready()
             file = self._addresses(request)
             await port.check_port_free(*addresses.split_host_port(file.listen_addr))
-            self._state.begin()
+            self._state.mark_incomplete()
             try:
                 admission = await joining.join_cluster(
                     request.remote_addrs,
@@ -188,13 +188,13 @@ class MembershipOperations:
                     now=self._clock,
                 )
                 self._save(admission.identity, replace(file, managers=admission.managers))
-                self._state.finish()  # from here on others may count on this node
+                self._state.mark_complete()  # from here on others may count on this node
                 membership = await self._membership_state.start(admission.identity)
             except SwarmletError:
                 self._state.wipe()  # else the next start of the daemon would try it again
                 raise
             with trio.move_on_after(JOIN_TIMEOUT) as scope:
-                await membership.settled()
+                await membership.wait_ready()
             if scope.cancelled_caught:
                 raise Unavailable(
                     "Timeout was reached before node joined. The attempt to join the swarm will "
@@ -212,8 +212,8 @@ class MembershipOperations:
             if membership is None:
                 raise Unavailable(wording.NOT_IN_SWARM)
             if not force:
-                await leaving.wait_for_demotion(membership.managing)
-                if (manager := membership.managing.manager) is not None:
+                await leaving.wait_for_demotion(membership.role_manager)
+                if (manager := membership.role_manager.manager) is not None:
                     leaving.refuse_manager(list(manager_health(manager).values()))
             await leaving.leave_cluster(
                 membership, notify_managers=not self._membership_state.error
@@ -224,7 +224,7 @@ class MembershipOperations:
     async def _leave_locked(self, identity: Identity, *, force: bool) -> None:
         if not force:
             raise SwarmLocked(wording.LEAVING_LOCKED)
-        await self._membership_state.member_as(identity).agent.abandon()
+        await self._membership_state.build_membership(identity).agent.abandon()
         await self._membership_state.end()
         log.info("left-cluster", locked=True)
 
@@ -274,7 +274,7 @@ class MembershipOperations:
         ):
             raise AlreadyInSwarm(wording.ALREADY_IN_SWARM)
         self._state.prepare()
-        self._state.refuse_remains()
+        self._state.require_no_leftovers()
 
     def _addresses(self, request: InitRequest | JoinRequest | RestoreRequest) -> NodeFile:
         host, port = addresses.parse_listen_addr(request.listen_addr or self._config.listen_addr)

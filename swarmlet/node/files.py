@@ -72,7 +72,7 @@ class StateDir:
             self.wipe()
         shutil.rmtree(self._former_raft, ignore_errors=True)
 
-    def locked(self) -> Identity | None:
+    def locked_identity(self) -> Identity | None:
         """Who this node is, but for its private key, if it is a manager that is locked; else None.
 
         A keyring that a worker has was a manager's once, and is of no use. Raises Damaged.
@@ -89,11 +89,11 @@ class StateDir:
         if self.keyring.path.exists() and not self.keyring.is_locked():
             self.keyring.open()
         identity = self.identity.load()
-        if identity is not None and self.keyring.former is not None:
+        if identity is not None and self.keyring.previous_keys is not None:
             self.identity.save(identity)
         return identity
 
-    def refuse_remains(self) -> None:
+    def require_no_leftovers(self) -> None:
         """Refuse to begin anew on what a member left: another would run on its log.
 
         And a beginning that fails is swept away, which may be the only copy. Raises Damaged.
@@ -120,11 +120,11 @@ class StateDir:
             path.name for path in paths if path.is_file() or (path.is_dir() and any(path.iterdir()))
         ]
 
-    def begin(self) -> None:
+    def mark_incomplete(self) -> None:
         """What is here does not count (a cluster that is being made or forgotten)."""
         durable.save_file(self._unfinished_marker, b"")
 
-    def finish(self) -> None:
+    def mark_complete(self) -> None:
         """The cluster stands, after a power cut too."""
         self._unfinished_marker.unlink()
         durable.sync_directory(self.root)
@@ -173,7 +173,7 @@ class StateDir:
     def wipe(self) -> None:
         """Forget the cluster. Interrupted, it is finished at the next start (:meth:`prepare`)."""
         if not self._unfinished_marker.exists():
-            self.begin()
+            self.mark_incomplete()
         self.wipe_raft()
         self.keyring.remove()
         shutil.rmtree(self.identity.directory, ignore_errors=True)
@@ -196,7 +196,7 @@ class NodeFileStore:
         self.given = tuple(configured_addrs)
         self._state = state
 
-    def change(self, **changes: object) -> None:
+    def update(self, **changes: object) -> None:
         """Change fields of :class:`NodeFile`, here first. Raises DiskFailed."""
         self.file = replace(self.file, **changes)
         self._state.save_node(self.file)

@@ -54,7 +54,7 @@ async def force_new_cluster(membership: Membership, manager: Manager, request: I
     if not confirmed and not await membership.agent.probe(node_id, addr):
         raise unreachable_reason(addr, file.listen_addr)
     log.warning("going-on-alone", node=node_id, addr=addr)
-    await membership.managing.forsake_others(addr)
+    await membership.role_manager.force_new_cluster(addr)
 
 
 def unreachable_reason(advertised: str, listens: str) -> InvalidInput:
@@ -68,12 +68,12 @@ def unreachable_reason(advertised: str, listens: str) -> InvalidInput:
 
 async def _require_quorum_lost(manager: Manager) -> None:
     """Refuse while a quorum answers, or where this manager does not know the cluster."""
-    if not manager.ready():
+    if not manager.is_ready():
         raise FailedPrecondition(
             "this manager does not have the cluster's state: it had not finished joining",
             advice="run this command on another manager that survived",
         )
-    if manager.is_alone():
+    if manager.is_sole_voter():
         return
     try:
         await manager.proposer.barrier()

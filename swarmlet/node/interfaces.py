@@ -29,7 +29,7 @@ class Interface(NamedTuple):
 async def list_interfaces(commands: CommandRunner, *, version: int) -> list[Interface]:
     """Those of this machine, with their addresses of IPv4 or IPv6. Raises ForwardingFailed."""
     return parse_interfaces(
-        await commands.must("ip", "-json", "address", "show", "up"), version=version
+        await commands.check_output("ip", "-json", "address", "show", "up"), version=version
     )
 
 

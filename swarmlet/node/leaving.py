@@ -60,8 +60,8 @@ async def leave_cluster(membership: Membership, *, notify_managers: bool = True)
     """
     with trio.move_on_after(MEMBER_TIMEOUT):
         try:
-            await membership.managing.resign()
+            await membership.role_manager.leave_raft()
         except SwarmletError as exc:
             log.warning("left-as-raft-member", reason=exc.message)
-    await membership.say_goodbye(GoodbyeReason.LEAVE)
-    await membership.agent.let_go(notify_managers=notify_managers)
+    await membership.send_goodbye(GoodbyeReason.LEAVE)
+    await membership.agent.tear_down(notify_managers=notify_managers)

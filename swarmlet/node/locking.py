@@ -56,24 +56,26 @@ class AutolockManager:
                     await trio.sleep(RETRY)
                     watch.wake()
 
-    def in_line(self) -> bool:
+    def is_in_sync(self) -> bool:
         """Whether this manager is locked as its cluster wants it, as far as is known here."""
-        return self._keyring.former is None and self._desired_key() == self._keyring.unlock_key
+        return (
+            self._keyring.previous_keys is None and self._desired_key() == self._keyring.unlock_key
+        )
 
     def _desired_key(self) -> str:
         cluster = self._manager.replica.view.cluster
         return self._keyring.unlock_key if cluster is None else cluster.unlock_key
 
     async def _follow(self) -> None:
-        if self._keyring.former is not None:
+        if self._keyring.previous_keys is not None:
             await self._finish()
-        if self.in_line():
+        if self.is_in_sync():
             return
         # A replica that catches up shows unlock keys of long ago, which nobody may have any more.
         await self._manager.proposer.barrier()
-        if self.in_line():
+        if self.is_in_sync():
             return
-        self._keyring.change(self._desired_key())
+        self._keyring.rotate(self._desired_key())
         await self._finish()
 
     async def _finish(self) -> None:
@@ -81,5 +83,5 @@ class AutolockManager:
         await self._reseal(self._keyring.keys.raft)
         if self._keyring.unlock_key:
             await self._renew()
-        self._keyring.finish()
+        self._keyring.finish_rotation()
         log.info("lock-changed", locked=bool(self._keyring.unlock_key))

@@ -87,7 +87,7 @@ class RoleManager:
         self._nursery: trio.Nursery | None = None
         self._lock: AutolockManager | None = None
         #: Why the cluster knows another address of this manager, or "".
-        self.address_trouble = ""
+        self.address_problem = ""
         #: Where managers are, as nodes said that know no leader either.
         self._discovered_addrs: dict[str, str] = {}
         #: How many addresses of a manager did not answer, since one did.
@@ -114,7 +114,7 @@ class RoleManager:
             task_status.started()
             await self._follow_role(nursery)
 
-    def look_again(self) -> None:
+    def wake(self) -> None:
         """The leader has spoken: change the certificate and the manager part if need be."""
         if self._identities.is_outdated() or self._is_stranded():
             self._role_changed.set()
@@ -136,16 +136,16 @@ class RoleManager:
 
     # What others wait for, and ask of it.
 
-    async def settled(self) -> None:
+    async def wait_ready(self) -> None:
         """Wait until a manager votes, and is locked if the cluster wants that."""
         # Raft's configuration has no event to wait for, and this happens once in a node's life.
-        while self.manager is not None and not (self.manager.ready() and self._is_in_line()):  # noqa: ASYNC110
+        while self.manager is not None and not (self.manager.is_ready() and self._is_in_line()):  # noqa: ASYNC110
             await trio.sleep(SETTLE_CHECK)
 
     def _is_in_line(self) -> bool:
-        return self._lock is None or self._lock.in_line()
+        return self._lock is None or self._lock.is_in_sync()
 
-    async def informed(self) -> None:
+    async def wait_cluster_known(self) -> None:
         """Wait until this node, if it is a manager, knows its cluster's state."""
         if self.manager is None:
             return
@@ -166,28 +166,28 @@ class RoleManager:
         To obey would throw away what only this one has. Raft's members know it, soon after a start.
         """
         manager = self.manager
-        if manager is None or self._identities.wanted_role is Role.MANAGER or self.is_demoted():
+        if manager is None or self._identities.desired_role is Role.MANAGER or self.is_demoted():
             return False
         with trio.move_on_after(VERDICT):
-            while not (manager.member.removed or manager.member.rivals()):  # noqa: ASYNC110 - as above
+            while not (manager.member.removed or manager.member.split_peers()):  # noqa: ASYNC110 - as above
                 await trio.sleep(SETTLE_CHECK)
-        return bool(manager.member.rivals())
+        return bool(manager.member.split_peers())
 
-    async def resign(self) -> None:
+    async def leave_raft(self) -> None:
         """Take this manager out of Raft, so that the others keep their quorum."""
         manager = self.manager
-        if manager is None or manager.is_alone():
+        if manager is None or manager.is_sole_voter():
             return
-        await manager.hand_over()
+        await manager.step_down()
         await self._port.call_any(self._other_addrs(), RemoveMember(member=self._notes.node_id))
 
-    async def forsake_others(self, addr: str) -> None:
+    async def force_new_cluster(self, addr: str) -> None:
         """Go on as the only manager, which others reach at ``addr``."""
         assert self._nursery is not None
         own_peer = Peer(self._notes.node_id, addr)
         other = addr != self._notes.file.advertise_addr
         changes: dict[str, object] = {"asked_addr": addr, "had_addr": False} if other else {}
-        self._notes.change(alone=True, advertise_addr=addr, managers=(own_peer,), **changes)
+        self._notes.update(alone=True, advertise_addr=addr, managers=(own_peer,), **changes)
         # Not here: whoever asked for it may hang up meanwhile.
         self._nursery.start_soon(self._restart, self._nursery)
         while self._notes.file.alone:  # noqa: ASYNC110 - as in settled()
@@ -204,12 +204,12 @@ class RoleManager:
             alone=self._notes.file.alone,
             directory=self._state.raft,
             key=keyring.keys.raft,
-            former_key=keyring.former.raft if keyring.former else None,
+            former_key=keyring.previous_keys.raft if keyring.previous_keys else None,
             state_machine=replica,
             dial=lambda peer: self._dial(self._port.dial_raft, peer),
             rng=self._rng,
         )
-        self._notes.change(voted=True)  # its files exist by now, and it has not voted yet
+        self._notes.update(voted=True)  # its files exist by now, and it has not voted yet
         manager = self.manager = Manager(
             self._notes.node_id,
             replica=replica,
@@ -251,7 +251,7 @@ class RoleManager:
                     await manager.run(task_status=task_status)
             finally:
                 self.manager = self._port.manager = None
-                manager.replica.retire()
+                manager.replica.close()
                 self.manager_gone.set()
 
     async def _stop(self) -> None:
@@ -276,7 +276,7 @@ class RoleManager:
         """
         await manager.differs.wait()
         log.error("manager-begins-anew", reason=STATE_DIFFERS)
-        await manager.hand_over()
+        await manager.step_down()
         while True:
             try:
                 await self._port.call_any(self._other_addrs(), LeaveRaft())
@@ -294,7 +294,7 @@ class RoleManager:
         The latter keeps its keyring: that may be all that opens its private key. Otherwise it goes
         last, as a sign that there may be more to remove.
         """
-        self._notes.change(voted=False)
+        self._notes.update(voted=False)
         self._state.wipe_raft()
         if self._identities.identity.role is Role.WORKER:
             self._state.keyring.remove()
@@ -334,8 +334,8 @@ class RoleManager:
     async def _finds_fit(self, node_id: str, addr: str) -> bool | None:
         """Whether a node, or this one, could run tasks; None if its daemon does not answer."""
         if node_id == self._notes.node_id:
-            return self._port.is_fit()
-        return await self._port.finds_fit(node_id, addr)
+            return self._port.is_ready()
+        return await self._port.probe_readiness(node_id, addr)
 
     async def _become_member(self, manager: Manager) -> None:
         """Ask to be made a voter, unless this member is one already."""
@@ -355,7 +355,7 @@ class RoleManager:
             await trio.sleep_until(next_tick(trio.current_time(), ANNOUNCE_CHECK))
             addr = self._own_addr
             if self._recorded_addr(manager) in ("", addr) or not manager.is_voter():
-                self.address_trouble = ""
+                self.address_problem = ""
                 continue
             try:
                 await self._change_addr(manager, addr)
@@ -364,9 +364,9 @@ class RoleManager:
                     f"the other managers do not know the new address {addr} of this manager: "
                     f"{exc.message}"
                 )
-                if problem != self.address_trouble:
+                if problem != self.address_problem:
                     log.warning("address-not-announced", address=addr, reason=exc.message)
-                self.address_trouble = problem
+                self.address_problem = problem
                 await trio.sleep(ANNOUNCE_RETRY)
 
     def _recorded_addr(self, manager: Manager) -> str:
@@ -393,7 +393,7 @@ class RoleManager:
 
         async def ask(other: Peer) -> None:
             with suppress(SwarmletError):
-                check = await self._port.ask_check(other.id, other.addr, request)
+                check = await self._port.request_check(other.id, other.addr, request)
                 results.extend(probe.control is Connectivity.WELL for probe in check.peers)
             if any(results):
                 nursery.cancel_scope.cancel()
@@ -414,7 +414,7 @@ class RoleManager:
         async def announce(node: Peer) -> None:
             async with limit:
                 with trio.move_on_after(FOUND_WITHIN), suppress(SwarmletError):
-                    reply_addr = await self._port.tell_address(node, self._own_addr)
+                    reply_addr = await self._port.announce_address(node, self._own_addr)
                     self._discovered_addrs.update((peer.id, peer.addr) for peer in reply_addr)
 
         pause, before, leading_since = FIRST_FIND, ("", list[Peer]()), trio.current_time()
@@ -424,7 +424,7 @@ class RoleManager:
                 leading_since = trio.current_time()
             elif trio.current_time() < leading_since + ELECTED_WITHIN:
                 continue
-            nodes = manager.lost()
+            nodes = manager.lost_nodes()
             is_retry = bool(nodes) and before == (self._own_addr, nodes)
             pause = min(2 * pause, LAST_FIND) if is_retry else FIRST_FIND
             before = (self._own_addr, nodes)
@@ -436,7 +436,7 @@ class RoleManager:
 
     async def _renew_expired_certificate(self, manager: Manager) -> None:
         """Renew an expired certificate here: without managers that have one nobody gets any."""
-        await self.informed()
+        await self.wait_cluster_known()
         while self.manager is manager:
             cluster = manager.replica.view.cluster
             if cluster is not None:
@@ -447,12 +447,12 @@ class RoleManager:
         """Make workers of the managers that this one goes on without."""
         while self.manager is manager and self._notes.file.alone:
             try:
-                await manager.members.retire_others(self._notes.node_id, self._own_addr)
+                await manager.members.demote_other_managers(self._notes.node_id, self._own_addr)
             except SwarmletError as exc:
                 log.info("other-managers-not-retired", reason=exc.message)
                 await trio.sleep(MEMBER_RETRY)
             else:
-                self._notes.change(alone=False)
+                self._notes.update(alone=False)
 
     def _is_stranded(self) -> bool:
         """Whether this manager was demoted and promoted again before it could notice.
@@ -474,7 +474,7 @@ def manager_health(manager: Manager) -> dict[str, ManagerHealth]:
     if leader == manager.node_id:
         answer.add(manager.node_id)  # also if its own agent does not get through to it
     missed = {voter.id for voter in voters if not voter.dialable}
-    if manager.reach.missed_at():
+    if manager.reachability.unreachable_address():
         missed.add(manager.node_id)
     return {
         voter.id: ManagerHealth(

@@ -25,7 +25,7 @@ async def node_metrics(membership: Membership | None) -> list[MetricSample]:
     if membership is None:
         return samples
     samples += await _agent_metrics(membership.agent)
-    if manager := membership.managing.manager:
+    if manager := membership.role_manager.manager:
         samples += _raft_metrics(manager)
         if manager.leader is not None:
             samples += _leader_metrics(manager.leader)
@@ -40,7 +40,7 @@ async def _agent_metrics(agent: Agent) -> list[MetricSample]:
         MetricSample(metrics.NETWORK_FAILURES, network.failures),
         MetricSample(metrics.NETWORK_FAILING, bool(network.failure)),
     ]
-    for name, usage in (await agent.meter.totals()).items():
+    for name, usage in (await agent.usage_collector.totals()).items():
         labels = (name.rpartition(".")[0], name)
         samples += [
             MetricSample(metrics.TASK_CPU, usage.cpu / SECOND, labels),
@@ -82,7 +82,9 @@ def cluster_metrics(view: StoreView) -> Iterator[MetricSample | None]:
     nodes = Counter(node.status.state.value for node in view.nodes())
     tasks = Counter(task.status.state for task in view.tasks())
     yield from (MetricSample(metrics.NODES, count, (state,)) for state, count in nodes.items())
-    yield from (MetricSample(metrics.TASKS, count, (state.word,)) for state, count in tasks.items())
+    yield from (
+        MetricSample(metrics.TASKS, count, (state.api_name,)) for state, count in tasks.items()
+    )
     for service in list(view.services()):
         if service.spec.is_job:  # it wants to be done, not to run
             continue

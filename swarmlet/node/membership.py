@@ -64,7 +64,7 @@ class Membership:
         rng: Rng,
     ) -> None:
         #: Why this node cannot come back to its cluster, though its tasks run on; or "".
-        self.trouble = ""
+        self.problem = ""
         self._rebind_requested = trio.Event()
         self._notes = notes = NodeFileStore(
             state, identity.node_id, addresses.parse_manager_addrs(config.managers)
@@ -93,14 +93,14 @@ class Membership:
             now=now,
             rng=rng,
         )
-        self.advertising = AddressAdvertiser(
+        self.advertiser = AddressAdvertiser(
             notes, setting=config.advertise_addr, changed=self._address_changed
         )
-        self.managing = RoleManager(state, notes, self._identities, port, now=now, rng=rng)
-        self.asking = NodeCalls(
+        self.role_manager = RoleManager(state, notes, self._identities, port, now=now, rng=rng)
+        self.node_calls = NodeCalls(
             notes,
             port,
-            self.managing,
+            self.role_manager,
             engine=engine,
             agent=self.agent,
             checker=NetworkChecker(self.agent.networking, port, now=now, rng=rng),
@@ -127,28 +127,28 @@ class Membership:
         ``founding`` are the first commands of a new cluster, whose first manager this is then.
         Raises Damaged, DiskFailed, or NodeRemoved when the cluster has removed this node.
         """
-        await self.advertising.heed_setting()
+        await self.advertiser.apply_setting()
         listeners = await self._port.listen(
-            *addresses.split_host_port(await self.advertising.listen_addr())
+            *addresses.split_host_port(await self.advertiser.listen_addr())
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._serve_port, listeners)
             if await self._is_copy():
                 refusal = IdentityInUse(self.identity.node_id)
-                self.trouble = f"{refusal.message}; {refusal.advice}"
+                self.problem = f"{refusal.message}; {refusal.advice}"
                 self._port.own.clear()  # the other machine has that address
                 task_status.started()
                 async with trio.open_nursery() as shutdown_nursery:
-                    shutdown_nursery.start_soon(self.agent.session.tell_of_copy)
+                    shutdown_nursery.start_soon(self.agent.session.report_clone)
                     shutdown_nursery.start_soon(self.agent.abandon)
-                raise NodeRemoved(self.trouble)
-            await nursery.start(self.managing.run, founding)
+                raise NodeRemoved(self.problem)
+            await nursery.start(self.role_manager.run, founding)
             await nursery.start(self.agent.run)
             nursery.start_soon(self._until_removed, self.agent.session.run)
             nursery.start_soon(self._until_removed, self._check_removed)
             nursery.start_soon(self._until_removed, self._identities.run)
-            nursery.start_soon(self.advertising.run)
-            nursery.start_soon(self.asking.metering.run)
+            nursery.start_soon(self.advertiser.run)
+            nursery.start_soon(self.node_calls.usage_monitor.run)
             task_status.started()
 
     async def _serve_port(self, listeners: list[trio.SocketListener]) -> None:
@@ -171,7 +171,7 @@ class Membership:
         """
         for addr in self._former_addrs:
             is_local = addresses.split_host_port(addr)[0] in own_addresses()
-            if not is_local and await self._port.is_answered_elsewhere(self.identity.node_id, addr):
+            if not is_local and await self._port.has_address_conflict(self.identity.node_id, addr):
                 return True
         return False
 
@@ -183,16 +183,16 @@ class Membership:
         try:
             await check()
         except NodeRemoved:
-            await self.agent.let_go(notify_managers=False)
+            await self.agent.tear_down(notify_managers=False)
             raise
 
     async def _check_removed(self) -> None:
         """Find out what no session says once this node's certificate is refused."""
         while True:
             await trio.sleep(REMOVAL_CHECK)
-            disconnected_for = self.agent.session.alone()
+            disconnected_for = self.agent.session.disconnected_for()
             if not disconnected_for:
-                self.trouble = ""
+                self.problem = ""
             if disconnected_for < REMOVAL_CHECK:
                 continue
             try:
@@ -208,54 +208,54 @@ class Membership:
 
     def _report_cannot_rejoin(self, exc: PeerUntrusted) -> None:
         """Say once that this node cannot return. Its tasks go on: anybody may show another CA."""
-        if not self.trouble:
+        if not self.problem:
             log.warning("certificate-worthless", reason=exc.message, advice=_CANNOT_REJOIN)
-        self.trouble = _CANNOT_REJOIN
+        self.problem = _CANNOT_REJOIN
 
-    async def say_goodbye(self, reason: GoodbyeReason) -> None:
+    async def send_goodbye(self, reason: GoodbyeReason) -> None:
         """Hand over leadership and tell the leader why this node goes."""
-        manager = self.managing.manager
+        manager = self.role_manager.manager
         if manager is not None and manager.member.leadership.is_leader:
             with trio.move_on_after(HANDOVER_TIMEOUT):
-                if await manager.hand_over():
+                if await manager.step_down():
                     # That session was with this node; the next leader must hear it.
-                    await self.agent.session.parted()
-        await self.agent.session.goodbye(reason)
+                    await self.agent.session.wait_disconnected()
+        await self.agent.session.send_goodbye(reason)
 
-    async def settled(self) -> None:
+    async def wait_ready(self) -> None:
         """Wait until the leader has welcomed this node and, on a manager, its member votes.
 
         And is locked, if the cluster wants that.
         """
         await self.agent.welcomed.wait()
-        await self.managing.settled()
+        await self.role_manager.wait_ready()
 
     def _update_self_route(self) -> None:
         file = self._notes.file
         self._port.own = {file.advertise_addr: addresses.local_dial_addr(file.listen_addr)}
 
     def _address_changed(self) -> None:
-        """Other nodes shall use another address. The managers are told by :attr:`managing`."""
+        """Other nodes shall use another address. The managers are told by :attr:`role_manager`."""
         self._update_self_route()
         self._rebind_requested.set()
         self._rebind_requested = trio.Event()
-        self.agent.session.know(self.file.managers)
-        self.agent.session.say_hello_again()
+        self.agent.session.set_managers(self.file.managers)
+        self.agent.session.reregister()
 
     def _refresh_description(self) -> None:
-        self.agent.session.describe_again()
+        self.agent.session.refresh_description()
 
     def _apply_settings(self, settings: SessionSettings) -> None:
         """The leader said where managers are, and which role and certificate shall be here."""
         self._remember(settings.managers)
-        self._identities.want(settings.role, settings.credentials)
-        self.managing.look_again()
+        self._identities.set_desired(settings.role, settings.credentials)
+        self.role_manager.wake()
 
     def _remember(self, managers: tuple[Peer, ...]) -> None:
         if managers and managers != self.file.managers:
             try:
-                self._notes.change(managers=managers)
+                self._notes.update(managers=managers)
             except DiskFailed as exc:
                 # Old addresses are a nuisance after the next boot; running tasks matter more.
                 log.warning("managers-not-saved", reason=exc.message)
-            self.asking.dismiss()
+            self.node_calls.disconnect_former_managers()

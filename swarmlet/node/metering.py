@@ -52,9 +52,9 @@ class UsageAggregator:
         self._history: dict[Instant, UsageSample] = {}
         self._until: dict[str, Instant] = {}
 
-    def take(self, node_id: str, usage: NodeUsage) -> None:
+    def add(self, node_id: str, usage: NodeUsage) -> None:
         """Add what a node says; a part of its past that it says again counts once."""
-        self.lose(node_id)
+        self.mark_unreachable(node_id)
         self._now[node_id] = usage.now
         _add(self._total, usage.now)
         self._reporters.update(usage.now.services.keys())
@@ -67,7 +67,7 @@ class UsageAggregator:
         for timestamp in sorted(self._history)[:-PAST_SAMPLES]:
             del self._history[timestamp]
 
-    def lose(self, node_id: str) -> None:
+    def mark_unreachable(self, node_id: str) -> None:
         """A node does not answer: what it uses now is not known."""
         sample = self._now.pop(node_id, None)
         if sample is None:
@@ -82,11 +82,11 @@ class UsageAggregator:
             if not self._reporters[ident]:
                 del self._reporters[ident], self._total.services[ident]
 
-    def past(self) -> list[UsageSample]:
+    def history(self) -> list[UsageSample]:
         """The last minutes, by time."""
         return [self._history[timestamp] for timestamp in sorted(self._history)]
 
-    def now(self, timestamp: Instant) -> UsageSample:
+    def current(self, timestamp: Instant) -> UsageSample:
         """What all nodes use that answer."""
         total = _empty_sample(timestamp)
         _add(total, self._total)
@@ -148,14 +148,14 @@ class UsageSubscription:
 
             def on_usage(usage: NodeUsage) -> None:
                 timeout_scope.deadline = trio.current_time() + SILENCE
-                self._sums.take(peer.id, usage)
+                self._sums.add(peer.id, usage)
                 self._mark_reported(peer.id)
 
             try:
                 await self._follow(peer, on_usage)
             except (SwarmletError, msgspec.MsgspecError) as exc:
                 log.info("usage-not-known", node=peer.id, reason=str(exc))
-        self._sums.lose(peer.id)
+        self._sums.mark_unreachable(peer.id)
         self._followed_ids.discard(peer.id)
         self._mark_reported(peer.id)
 
@@ -166,18 +166,18 @@ class UsageSubscription:
             if not self._silent:
                 self._complete.set()
 
-    async def ready(self) -> None:
+    async def wait_ready(self) -> None:
         """Wait for the first word of all nodes, or long enough."""
         with trio.move_on_after(FIRST_WORD):
             await self._complete.wait()
 
-    def past(self) -> list[UsageSample]:
+    def history(self) -> list[UsageSample]:
         """What was used in the last minutes, by time."""
-        return self._sums.past()
+        return self._sums.history()
 
-    def now(self, timestamp: Instant) -> UsageSample:
+    def current(self, timestamp: Instant) -> UsageSample:
         """What is used, by all nodes that answer."""
-        return self._sums.now(timestamp)
+        return self._sums.current(timestamp)
 
 
 class UsageMonitor:
@@ -199,7 +199,7 @@ class UsageMonitor:
             await self._subscriptions.run()
 
     @contextmanager
-    def watching(self) -> Iterator[UsageSubscription]:
+    def subscribe(self) -> Iterator[UsageSubscription]:
         """Watch inside. Who comes first begins anew."""
         if not self._watchers:
             self._subscriptions = UsageSubscription(self._nodes, self._follow)

@@ -81,11 +81,11 @@ class LocalNode:
         """Say goodbye: because the host goes down, or only this daemon. Containers go on."""
         if self._membership_state.membership is not None:
             reason = GoodbyeReason.SHUTDOWN if host_stops else GoodbyeReason.RESTART
-            await self._membership_state.membership.say_goodbye(reason)
+            await self._membership_state.membership.send_goodbye(reason)
 
     # Backend: what is known.
 
-    def local(self) -> LocalState:
+    def local_state(self) -> LocalState:
         """This node's part in a cluster."""
         if self._membership_state.locked is not None:
             node_id = self._membership_state.locked.node_id
@@ -95,14 +95,14 @@ class LocalNode:
             return LocalState(state="inactive")
         identity = membership.identity
         host, _ = addresses.split_host_port(membership.file.advertise_addr)
-        manager = membership.managing.manager
-        problem = self._membership_state.error or membership.trouble
+        manager = membership.role_manager.manager
+        problem = self._membership_state.error or membership.problem
         return LocalState(
             state="error" if problem else "active",
             node_id=identity.node_id,
             node_addr=host,
             role=identity.role,
-            error=problem or (manager.rivals.describe() if manager else ""),
+            error=problem or (manager.split_detector.describe() if manager else ""),
             managers=tuple((peer.id, peer.addr) for peer in membership.file.managers),
         )
 
@@ -138,12 +138,12 @@ class LocalNode:
         self.view()
         return self._membership_state.manager().replica.snapshot()
 
-    def stale(self) -> str:
+    def stale_reason(self) -> str:
         """Why the replica may be behind, or nothing."""
         manager = self._membership_state.manager()
         if manager.member.leadership.leader is None:
-            return manager.proposer.no_quorum().message
-        return manager.proposer.behind()
+            return manager.proposer.no_quorum_error().message
+        return manager.proposer.lag_reason()
 
     def manager_health(self) -> dict[str, ManagerHealth]:
         """Managers by node identifier."""
@@ -169,36 +169,36 @@ class LocalNode:
 
             yield changed
 
-    def chronicle(self) -> EventLog | None:
+    def event_log(self) -> EventLog | None:
         """The latest events of the cluster; None on a node that is no manager."""
         manager = (
-            self._membership_state.membership.managing.manager
+            self._membership_state.membership.role_manager.manager
             if self._membership_state.membership
             else None
         )
-        return manager.replica.chronicle if manager else None
+        return manager.replica.event_log if manager else None
 
     def usage(self) -> AbstractContextManager[ClusterUsage]:
         """What nodes and their tasks use. Raises Unavailable."""
-        return self._membership_state.member().asking.metering.watching()
+        return self._membership_state.member().node_calls.usage_monitor.subscribe()
 
-    def raft(self) -> RaftStatus:
+    def raft_status(self) -> RaftStatus:
         """Consensus as this manager sees it. Raises NotASwarmManager."""
         return raft_status(self._membership_state.manager())
 
-    async def measurements(self) -> Sequence[MetricSample]:
+    async def metric_samples(self) -> Sequence[MetricSample]:
         """What this node counts."""
         return await measuring.node_metrics(self._membership_state.membership)
 
-    async def condition(self) -> HostFacts:
+    async def host_facts(self) -> HostFacts:
         """How this machine is, and its part in its cluster."""
         return await condition.gather_node_facts(
-            self._config, self._membership_state, self.local(), self._engine
+            self._config, self._membership_state, self.local_state(), self._engine
         )
 
-    def doings(self) -> OwnEventFilter:
+    def own_events(self) -> OwnEventFilter:
         """What swarmlet does at this node's engine for itself."""
-        return self._engine.doings
+        return self._engine.own_events
 
     def live_tasks(self) -> Collection[str]:
         """Identifiers of this node's tasks that have not ended."""
@@ -211,7 +211,7 @@ class LocalNode:
 
     async def engine_of(self, node_id: str) -> EngineHttpClient:
         """The way to a node's engine. Raises Unavailable when the node is down."""
-        return await self._membership_state.member().asking.engine_of(node_id)
+        return await self._membership_state.member().node_calls.engine_of(node_id)
 
     async def propose(self, *commands: AnyCommand) -> None:
         """Commit commands; raises the first refusal, NoQuorum, or OutcomeUnknown."""
@@ -223,10 +223,10 @@ class LocalNode:
         with self._use_manager() as manager:
             await manager.members.update_node(node_id, expect, spec)
 
-    async def let_lead(self, node_id: str) -> None:
+    async def transfer_leadership(self, node_id: str) -> None:
         """Have a manager lead the others."""
         with self._use_manager() as manager:
-            await manager.let_lead(node_id)
+            await manager.transfer_leadership(node_id)
 
     async def remove_node(self, node_id: str, *, force: bool) -> None:
         """Forget a node."""
@@ -246,7 +246,7 @@ class LocalNode:
     def network_plan(self) -> NetworkPlan:
         """What this node's kernel shall forward by."""
         member = self._membership_state.member()
-        plan, failure = member.agent.networking.planned()
+        plan, failure = member.agent.networking.desired_plan()
         return NetworkPlan(
             node_id=member.identity.node_id,
             text=report.format_plan(plan),
@@ -256,13 +256,13 @@ class LocalNode:
 
     async def check_network(self, node_id: str, *, fix: bool) -> NodeCheck:
         """Have a node look at its networks."""
-        return await self._membership_state.member().asking.check(node_id, fix=fix)
+        return await self._membership_state.member().node_calls.check(node_id, fix=fix)
 
-    async def overlay(self, reference: str) -> NetworkRecord | None:
+    async def find_overlay(self, reference: str) -> NetworkRecord | None:
         """The network of the cluster that has this name or identifier, by what managers know."""
-        return await self._agent().attachments.network(reference)
+        return await self._agent().attachments.find_network(reference)
 
-    def publishing(self) -> Sequence[ServiceRecord]:
+    def publishing_services(self) -> Sequence[ServiceRecord]:
         """The services whose published ports lead from this host's addresses to their tasks."""
         membership = self._membership_state.membership
         if membership is None:
@@ -277,21 +277,21 @@ class LocalNode:
         """Get a plain container places in networks, while the engine is asked to put it there."""
         return self._agent().attachments.attaching(container, nameservers)
 
-    def identify(self, labels: Mapping[str, str], container_id: str) -> str:
+    def resolve_container_id(self, labels: Mapping[str, str], container_id: str) -> str:
         """The identifier in the cluster of a container of this node's engine."""
-        return self._agent().attachments.identify(labels, container_id)
+        return self._agent().attachments.resolve_container_id(labels, container_id)
 
     async def detach(self, ident: str, network_id: str) -> None:
         """Note that a plain container has left a network."""
-        await self._agent().attachments.left(ident, network_id)
+        await self._agent().attachments.on_disconnect(ident, network_id)
 
     async def listeners(self) -> Mapping[str, Collection[Listener]]:
         """Which programs listen on the hosts of nodes."""
-        return await self._membership_state.member().asking.listeners()
+        return await self._membership_state.member().node_calls.listeners()
 
     async def connections(self, node_id: str, tasks: Sequence[str]) -> dict[str, int]:
         """How many connections tasks of a node have."""
-        return await self._membership_state.member().asking.connections(node_id, tasks)
+        return await self._membership_state.member().node_calls.connections(node_id, tasks)
 
     # Backend: entering and leaving a cluster.
 

@@ -82,13 +82,15 @@ class NodeTransport:
         #: translation, or before the address is set up, a machine does not reach itself by that.
         self.own: dict[str, str] = {}
         #: Who answers managers that ask how this node is.
-        self.examiner: Callable[[RpcRequest, RemoteNode], Awaitable[RpcResponse]] | None = None
-        #: Whether this node could run tasks.
-        self.is_fit: Callable[[], bool] = lambda: True
-        #: Who lets managers ask this node's engine.
-        self.door: Callable[[trio.abc.HalfCloseableStream, RemoteNode], Awaitable[None]] | None = (
+        self.network_checker: Callable[[RpcRequest, RemoteNode], Awaitable[RpcResponse]] | None = (
             None
         )
+        #: Whether this node could run tasks.
+        self.is_ready: Callable[[], bool] = lambda: True
+        #: Who lets managers ask this node's engine.
+        self.engine_proxy: (
+            Callable[[trio.abc.HalfCloseableStream, RemoteNode], Awaitable[None]] | None
+        ) = None
 
     @property
     def manager(self) -> Manager | None:
@@ -154,7 +156,7 @@ class NodeTransport:
         return self.manager
 
     async def _on_join(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
-        await self._serve_while_manager(self._require_manager().serve_stranger, stream, caller)
+        await self._serve_while_manager(self._require_manager().serve_join, stream, caller)
 
     async def _on_agent(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
         await self._serve_while_manager(self._require_manager().serve_agent, stream, caller)
@@ -184,20 +186,20 @@ class NodeTransport:
             raise NotAllowed("a probe needs a certificate")
         self._probed_by.add(caller.node_id)
         with stream_errors(caller.host):
-            await stream.send_all(FIT if self.is_fit() else UNFIT)
-        if caller.role is not Role.MANAGER or self.examiner is None:
+            await stream.send_all(FIT if self.is_ready() else UNFIT)
+        if caller.role is not Role.MANAGER or self.network_checker is None:
             return
-        checker = self.examiner
+        checker = self.network_checker
         with trio.move_on_after(CHECK_TIMEOUT):
             await serve_calls(
                 stream, lambda request: checker(request, caller), peer=caller.node_id, calls=1
             )
 
     async def _on_engine(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
-        if caller.role is not Role.MANAGER or self.door is None:
+        if caller.role is not Role.MANAGER or self.engine_proxy is None:
             raise NotAllowed("only managers may ask a node's engine")
         with stream_errors(caller.host):
-            await self.door(FramedDuplexStream(stream), caller)
+            await self.engine_proxy(FramedDuplexStream(stream), caller)
 
     # Outbound.
 
@@ -244,7 +246,7 @@ class NodeTransport:
         """Whether the daemon of a node answers at an address."""
         return bool(await self._send_probe(node_id, addr))
 
-    async def finds_fit(self, node_id: str, addr: str) -> bool | None:
+    async def probe_readiness(self, node_id: str, addr: str) -> bool | None:
         """Whether the node could run tasks; None if its daemon does not answer."""
         sign = await self._send_probe(node_id, addr)
         return sign == FIT if sign else None
@@ -259,7 +261,7 @@ class NodeTransport:
                 await trio.aclose_forcefully(stream)
         return b""
 
-    async def is_answered_elsewhere(self, node_id: str, addr: str) -> bool:
+    async def has_address_conflict(self, node_id: str, addr: str) -> bool:
         """Whether another machine answers at this node's own address, with its identity.
 
         Behind address translation this one may, which then hears its own question.
@@ -267,21 +269,24 @@ class NodeTransport:
         self._probed_by.discard(node_id)
         return await self.probe(node_id, addr) and node_id not in self._probed_by
 
-    async def ask_check(self, node_id: str, addr: str, request: AskCheck) -> NodeCheck:
+    async def request_check(self, node_id: str, addr: str, request: AskCheck) -> NodeCheck:
         """Have another node look at its networks. Raises Unavailable, or what it refused with."""
         answer = await self._call_node(node_id, addr, request)
         assert isinstance(answer, Checked)
         return answer.check
 
-    async def ask_connections(
+    async def request_connections(
         self, node_id: str, addr: str, request: AskConnections
     ) -> dict[str, int]:
-        """Ask another node how many connections its tasks have. Raises as ``ask_check`` does."""
+        """Ask another node how many connections its tasks have.
+
+        Raises as ``request_check`` does.
+        """
         answer = await self._call_node(node_id, addr, request)
         assert isinstance(answer, ConnectionsAre)
         return answer.tasks
 
-    async def tell_address(self, node: Peer, addr: str) -> tuple[Peer, ...]:
+    async def announce_address(self, node: Peer, addr: str) -> tuple[Peer, ...]:
         """Tell a node where this manager is; it says where others are. Raises SwarmletError."""
         answer = await self._call_node(node.id, node.addr, TellAddress(addr=addr))
         assert isinstance(answer, ManagersAt)

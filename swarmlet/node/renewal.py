@@ -95,7 +95,7 @@ class CertificateRenewer:
         self._on_renewed = renewed
         self._now = now
         #: What the leader said last.
-        self.wanted_role = identity.role
+        self.desired_role = identity.role
         self._desired_credentials: Credentials | None = None
         self._renewal_lock = trio.Lock()
         #: Whether there is a leader, which has not said yet whether it renews the certificate.
@@ -109,13 +109,13 @@ class CertificateRenewer:
         """What the leader compares with those that it gives out."""
         return ca.credentials(self.identity.ca, self.identity.cert)
 
-    def want(self, role: Role, credentials: Credentials | None) -> None:
+    def set_desired(self, role: Role, credentials: Credentials | None) -> None:
         """The leader said which role and certificate shall be here."""
-        self.wanted_role, self._desired_credentials = role, credentials
+        self.desired_role, self._desired_credentials = role, credentials
 
     def is_outdated(self) -> bool:
         """Whether the cluster gives this node another certificate than the one that it has."""
-        return self.wanted_role is not self.identity.role or (
+        return self.desired_role is not self.identity.role or (
             self._desired_credentials not in (None, self.credentials())
         )
 

@@ -61,13 +61,13 @@ class MembershipState:
         Raises Damaged or DiskFailed: the daemon must not go on with a broken disk.
         """
         self._state.prepare()
-        self.locked = self._state.locked()
+        self.locked = self._state.locked_identity()
         identity = self._state.load_identity() if self.locked is None else None
         if self.locked is not None:
             locked = SwarmLocked(wording.LOCKED)
             log.warning("locked", reason=locked.message, advice=locked.advice)
         elif identity is None:
-            self._state.refuse_remains()
+            self._state.require_no_leftovers()
             await self._files.clear()  # a leave may have been cut off
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
@@ -81,12 +81,12 @@ class MembershipState:
         membership = await self.start(identity)
         self.locked = None
         with trio.move_on_after(LEARN_TIMEOUT):
-            await membership.managing.informed()
+            await membership.role_manager.wait_cluster_known()
 
     async def start(self, identity: Identity, founding: Sequence[AnyCommand] = ()) -> Membership:
         """Begin a membership; ``founding`` as for its ``run``. Raises its first error."""
         assert self._nursery is not None
-        membership = self.member_as(identity)
+        membership = self.build_membership(identity)
         self._scope, self._ended, self.error = trio.CancelScope(), trio.Event(), ""
         try:
             await self._nursery.start(self._live, membership, founding)
@@ -95,7 +95,7 @@ class MembershipState:
         self.membership = membership
         return membership
 
-    def member_as(self, identity: Identity) -> Membership:
+    def build_membership(self, identity: Identity) -> Membership:
         """Make a membership of what the state directory holds, which does not run yet."""
         return Membership(
             self._config,
@@ -135,7 +135,7 @@ class MembershipState:
 
     def member(self) -> Membership:
         """The present membership. Raises SwarmLocked or Unavailable."""
-        self.demand_unlocked()
+        self.require_unlocked()
         if self.membership is None:
             raise Unavailable(
                 wording.NOT_IN_SWARM,
@@ -145,18 +145,18 @@ class MembershipState:
 
     def manager(self) -> Manager:
         """The present manager part. Raises SwarmLocked or NotASwarmManager."""
-        self.demand_unlocked()
+        self.require_unlocked()
         if self.membership is None:
             raise NotASwarmManager(wording.NOT_A_MANAGER)
-        if self.membership.managing.manager is None:
+        if self.membership.role_manager.manager is None:
             raise NotASwarmManager(
                 wording.WORKER_ONLY,
                 advice=self.error
                 or "run the command on a manager, or run swarmlet node promote NODE there first",
             )
-        return self.membership.managing.manager
+        return self.membership.role_manager.manager
 
-    def demand_unlocked(self) -> None:
+    def require_unlocked(self) -> None:
         """Raises SwarmLocked."""
         if self.locked is not None:
             raise SwarmLocked(wording.LOCKED)

@@ -140,11 +140,11 @@ class MetricsRegistry:
             *_ANSWERS[:2], labelnames=_ANSWERS.labels, buckets=_BUCKETS, registry=self._registry
         )
 
-    def answered(self, resource: str, seconds: float) -> None:
+    def observe_request(self, resource: str, seconds: float) -> None:
         """Note how long an answer took. ``resource`` is what it was about, of a few words."""
         self._answers.labels(resource).observe(seconds)
 
-    def text(self, readings: Iterable[MetricSample]) -> Iterator[bytes]:
+    def render(self, readings: Iterable[MetricSample]) -> Iterator[bytes]:
         """Everything, as Prometheus reads it, in parts that are quick to make."""
         families: dict[Metric, list[MetricSample]] = {}
         for reading in readings:

@@ -61,7 +61,7 @@ class StartupFailed(FailedPrecondition):
 def connect_host(site: PlaygroundLayout, record: PlaygroundRecord, host: HostRecord) -> None:
     """Make a host's network namespace, and its cable to the bridge."""
     for command in commands.connect_commands(
-        site, site.spot(host.name), host.address, record.gateway
+        site, site.host(host.name), host.address, record.gateway
     ):
         machine.run(command)
 
@@ -101,7 +101,7 @@ def start_engine(site: PlaygroundLayout, record: PlaygroundRecord, paths: HostLa
         program.launch(
             site, paths, commands.engine_command(record, paths), environ, namespaces=namespaces
         )
-    program.wait_answer(paths, ENGINE_WITHIN)
+    program.wait_ready(paths, ENGINE_WITHIN)
 
 
 def _path(engine: str) -> str:
@@ -137,13 +137,13 @@ def _surviving_namespaces(paths: HostLayout) -> Iterator[dict[str, int] | None]:
 
 def start_daemon(site: PlaygroundLayout, record: PlaygroundRecord, host: HostRecord) -> None:
     """Start a host's swarmletd and wait until it answers."""
-    paths = site.spot(host.name)
+    paths = site.host(host.name)
     paths.state_dir.mkdir(parents=True, exist_ok=True)
     paths.socket.unlink(missing_ok=True)
     command = commands.daemon_command(record.daemon or DAEMON, paths, host.address)
     program = _Program("daemon", paths.daemon_pidfile, paths.log, paths.socket)
     program.launch(site, paths, command, daemon_environ())
-    program.wait_answer(paths, DAEMON_WITHIN)
+    program.wait_ready(paths, DAEMON_WITHIN)
 
 
 def daemon_environ() -> dict[str, str]:
@@ -193,7 +193,7 @@ class _Program:
             pass_fds=(namespaces or {}).values(),
         )
 
-    def wait_answer(self, paths: HostLayout, within: float) -> None:
+    def wait_ready(self, paths: HostLayout, within: float) -> None:
         """Wait until the program answers; one that ended is not waited for."""
         started = time.monotonic()
 

@@ -21,7 +21,7 @@ def form_cluster(site: PlaygroundLayout, hosts: Sequence[HostRecord]) -> None:
     Managers join one at a time, as Raft changes its membership one member at a time.
     """
     first, *others = hosts
-    seed = Client(site.spot(first.name).socket)
+    seed = Client(site.host(first.name).socket)
     seed.post("/swarm/init", {"ListenAddr": LISTEN, "AdvertiseAddr": first.address})
     tokens = seed.get("/swarm")["JoinTokens"]
     for host in others:
@@ -31,7 +31,7 @@ def form_cluster(site: PlaygroundLayout, hosts: Sequence[HostRecord]) -> None:
             "ListenAddr": LISTEN,
             "AdvertiseAddr": host.address,
         }
-        Client(site.spot(host.name).socket).post("/swarm/join", body)
+        Client(site.host(host.name).socket).post("/swarm/join", body)
     wait_ready(seed, {host.name for host in hosts})
 
 

@@ -171,7 +171,7 @@ def partition_script(site: PlaygroundLayout, groups: Sequence[Sequence[str]]) ->
 
 
 def _cables(site: PlaygroundLayout, hosts: Sequence[str]) -> str:
-    return "{ " + ", ".join(f'"{site.spot(host).cable}"' for host in hosts) + " }"
+    return "{ " + ", ".join(f'"{site.host(host).cable}"' for host in hosts) + " }"
 
 
 __all__ = [

@@ -147,7 +147,7 @@ class PlaygroundLayout(msgspec.Struct, frozen=True):
         """What the hosts see as /etc/resolv.conf."""
         return self.run_dir / "resolv.conf"
 
-    def spot(self, host: str) -> HostLayout:
+    def host(self, host: str) -> HostLayout:
         """Return the names and paths of a host."""
         return HostLayout(
             name=host,

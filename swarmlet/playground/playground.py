@@ -94,7 +94,7 @@ class Playground:
     def __init__(
         self, site: PlaygroundLayout, record: PlaygroundRecord, progress: StepReporter | None = None
     ) -> None:
-        self.site = site
+        self.layout = site
         self.record = record
         self.progress: StepReporter = progress or NullStepReporter()
 
@@ -162,10 +162,10 @@ class Playground:
         with self.progress.step(
             f"made network {self.record.network} for {pluralize(len(names), 'host')}"
         ):
-            self.site.run_dir.mkdir(parents=True)
-            self.site.resolv_conf.write_text("nameserver 127.0.0.1\n")
+            self.layout.run_dir.mkdir(parents=True)
+            self.layout.resolv_conf.write_text("nameserver 127.0.0.1\n")
             for host in self.record.hosts:
-                boot.connect_host(self.site, self.record, host)
+                boot.connect_host(self.layout, self.record, host)
         with self.progress.step(f"started {pluralize(len(names), 'Docker Engine')}"):
             self._run_on_hosts(names, self._start_engine)
         self._load_busybox(names)
@@ -174,12 +174,12 @@ class Playground:
                 self._run_on_hosts(names, self._start_daemon)
         if self.record.daemon is not None and init:
             with self.progress.step(f"formed a cluster of {pluralize(len(names), 'node')}"):
-                cluster.form_cluster(self.site, self.record.hosts)
+                cluster.form_cluster(self.layout, self.record.hosts)
         self.record = msgspec.structs.replace(self.record, phase="ready")
-        records.save_record(self.site, self.record)
+        records.save_record(self.layout, self.record)
 
     def _load_busybox(self, names: Sequence[str]) -> None:
-        image = self.site.run_dir / "busybox.tar"
+        image = self.layout.run_dir / "busybox.tar"
         if images.build_busybox(image):
             with self.progress.step(f"loaded image {images.TAGS[0]}"):
                 self.load_image(image, names)
@@ -203,18 +203,18 @@ class Playground:
         return Client(self._find(host)[1].socket)
 
     def _start_engine(self, name: str) -> None:
-        boot.start_engine(self.site, self.record, self._find(name)[1])
+        boot.start_engine(self.layout, self.record, self._find(name)[1])
 
     def _start_daemon(self, name: str) -> None:
-        boot.start_daemon(self.site, self.record, self._find(name)[0])
+        boot.start_daemon(self.layout, self.record, self._find(name)[0])
 
     def _find(self, name: str) -> tuple[HostRecord, HostLayout]:
         for host in self.record.hosts:
             if host.name == name:
-                return host, self.site.spot(name)
+                return host, self.layout.host(name)
         names = ", ".join(host.name for host in self.record.hosts)
         raise NotFound(
-            f"playground {self.site.name} has no host {name}", advice=f"its hosts are {names}"
+            f"playground {self.layout.name} has no host {name}", advice=f"its hosts are {names}"
         )
 
     # -- power -----------------------------------------------------------------------------------
@@ -225,7 +225,7 @@ class Playground:
         # Cables first: a host that loses power closes no connection and sends no RST.
         for paths in host_paths:
             machine.run_quietly(["ip", "link", "set", paths.cable, "down"])
-        self._run_on_hosts(names, lambda name: cgroups.kill(self.site.spot(name).cgroup))
+        self._run_on_hosts(names, lambda name: cgroups.kill(self.layout.host(name).cgroup))
 
     def start(self, *names: str) -> None:
         """Boot hosts that are off: a new network stack, then the engine, then the daemon.
@@ -249,7 +249,7 @@ class Playground:
         if running.state == "off":
             cgroups.kill(paths.cgroup)  # a shell that `exec` started may be left
             boot.wipe_volatile(paths)
-            boot.connect_host(self.site, self.record, host)
+            boot.connect_host(self.layout, self.record, host)
         if running.engine_pid is None:
             self._start_engine(name)
         if running.daemon_pid is None and self.record.daemon is not None:
@@ -282,7 +282,7 @@ class Playground:
         hosts = [self.host(name) for name in names]
         if self.record.daemon is None:
             raise FailedPrecondition(
-                f"playground {self.site.name} was made without daemons",
+                f"playground {self.layout.name} was made without daemons",
                 advice="create another one: swarmlet playground up --name NAME",
             )
         for started in hosts:
@@ -327,7 +327,7 @@ class Playground:
                 raise HostIsOff(name)
             machine.run(["ip", "link", "set", self._find(name)[1].cable, "up"])
             return
-        machine.run_quietly(["nft", "delete", "table", "bridge", self.site.filter_table])
+        machine.run_quietly(["nft", "delete", "table", "bridge", self.layout.filter_table])
         for host in self.status():
             if host.state != "off" and host.cable == "cut":
                 self.heal(host.name)
@@ -346,15 +346,15 @@ class Playground:
                 "group",
                 advice="for example: swarmlet playground partition m1,m2 m3,w1,w2",
             )
-        machine.run(["nft", "-f", "-"], stdin=commands.partition_script(self.site, groups))
+        machine.run(["nft", "-f", "-"], stdin=commands.partition_script(self.layout, groups))
 
     def renumber(self, name: str, address: str = "") -> str:
         """Give a host another address (a free one, if none is named), and return it.
 
         A host that is off has it from its next start on.
         """
-        with machine.locked(self.site.roots):
-            self.record = records.load_record(self.site)
+        with machine.locked(self.layout.roots):
+            self.record = records.load_record(self.layout)
             host, paths = self._find(name)
             used_addresses = [other.address for other in self.record.hosts]
             new_address = addresses.replacement_address(
@@ -370,7 +370,7 @@ class Playground:
                 for other in self.record.hosts
             )
             self.record = msgspec.structs.replace(self.record, hosts=hosts)
-            records.save_record(self.site, self.record)
+            records.save_record(self.layout, self.record)
         return new_address
 
     # -- use -------------------------------------------------------------------------------------
@@ -386,7 +386,7 @@ class Playground:
         environ = {**os.environ, "DOCKER_HOST": address, "SWARMLET_HOST": address}
         # sudo leaves a virtual environment out of the PATH.
         environ["PATH"] = os.pathsep.join([*os.get_exec_path(), str(unit.program_path().parent)])
-        return commands.nsenter_command(self.site, paths, command, procs=procs), environ
+        return commands.nsenter_command(self.layout, paths, command, procs=procs), environ
 
     def run(self, name: str, *command: str, check: bool = True) -> subprocess.CompletedProcess[str]:
         """Run a command on a host; returns its output."""
@@ -418,7 +418,7 @@ class Playground:
 
     def down(self) -> None:
         """Take the playground down, with all its data."""
-        cleanup.destroy(self.site)
+        cleanup.destroy(self.layout)
 
     def _run_on_hosts(self, names: Sequence[str], action: Callable[[str], T]) -> list[T]:
         """Do the same on several hosts at once; the first failure is raised when all ended."""

@@ -70,7 +70,7 @@ class EvictingLimiter:
         self.users = 0
 
     @asynccontextmanager
-    async def one(self, scope: trio.CancelScope) -> AsyncIterator[None]:
+    async def acquire(self, scope: trio.CancelScope) -> AsyncIterator[None]:
         """Hold a place; ``scope`` is cancelled when another has waited for it long enough."""
         self.users += 1
         try:
@@ -113,11 +113,11 @@ class HandshakeLimiter:
         self._hosts: dict[str, EvictingLimiter] = {}
 
     @asynccontextmanager
-    async def place(self, host: str, scope: trio.CancelScope) -> AsyncIterator[None]:
+    async def acquire(self, host: str, scope: trio.CancelScope) -> AsyncIterator[None]:
         """Hold a place; ``scope`` is cancelled when another has waited for it long enough."""
         host_slots = self._hosts.setdefault(host, EvictingLimiter(self._per_host))
         try:
-            async with host_slots.one(scope), self._slots.one(scope):
+            async with host_slots.acquire(scope), self._slots.acquire(scope):
                 yield
         finally:
             if not host_slots.users:

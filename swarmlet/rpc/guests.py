@@ -13,7 +13,7 @@ class ConnectionRegistry:
         self._scopes: dict[str, set[trio.CancelScope]] = {}
 
     @contextmanager
-    def admitted(self, node_id: str) -> Iterator[None]:
+    def admit(self, node_id: str) -> Iterator[None]:
         """Serve a node inside; what is inside is cancelled when the node may not stay."""
         with trio.CancelScope() as scope:
             self._scopes.setdefault(node_id, set()).add(scope)
@@ -24,7 +24,7 @@ class ConnectionRegistry:
                 if not self._scopes[node_id]:
                     del self._scopes[node_id]
 
-    def keep(self, may_stay: Callable[[str], bool]) -> None:
+    def retain(self, may_stay: Callable[[str], bool]) -> None:
         """End the connections of all other nodes."""
         for node_id, scopes in self._scopes.items():
             if not may_stay(node_id):

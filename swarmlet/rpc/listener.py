@@ -126,7 +126,7 @@ async def handshake(
     with trio.move_on_after(HANDSHAKE_TIMEOUT) as scope, stream_errors("caller"):
         host = str(raw.socket.getpeername()[0])
         await wait_client_hello(raw.socket)
-        async with handshakes.place(host, scope):
+        async with handshakes.acquire(host, scope):
             stream = secured(raw)
             await stream.do_handshake()
         return stream, host

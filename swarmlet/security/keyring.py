@@ -123,7 +123,7 @@ class Keyring:
         return self._keys.keys
 
     @property
-    def former(self) -> EncryptionKeys | None:
+    def previous_keys(self) -> EncryptionKeys | None:
         """What some files may be sealed with still: a change is not finished."""
         return self._keys.former if self._keys else None
 
@@ -132,17 +132,17 @@ class Keyring:
         keys = self._keys
         return tuple(k.identity for k in (keys.keys, keys.former) if k) if keys else ("",)
 
-    def change(self, unlock_key: str) -> None:
+    def rotate(self, unlock_key: str) -> None:
         """Seal the file with an unlock key ("" lays it open), and draw fresh keys for the others.
 
-        What is sealed with the former ones is to be sealed anew; then :meth:`finish`.
+        What is sealed with the former ones is to be sealed anew; then :meth:`finish_rotation`.
         """
-        assert self.former is None, "one change at a time"
+        assert self.previous_keys is None, "one change at a time"
         password = os.urandom(KEY_BYTES).hex() if unlock_key else ""
         fresh = EncryptionKeys(os.urandom(KEY_BYTES), password)
         self._save(_KeyringContents(fresh, self.keys), unlock_key)
 
-    def finish(self) -> None:
+    def finish_rotation(self) -> None:
         """Forget the former keys: no file needs them any more."""
         self._save(_KeyringContents(self.keys), self.unlock_key)
 

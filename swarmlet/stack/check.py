@@ -54,7 +54,7 @@ def validate_stack(
     _validate_networks(root, stack, namespace, findings)
     findings.problems.extend(data_problems(stack.files))
     if findings.problems:
-        raise StackError(findings.explained)
+        raise StackError(findings.problems_with_warnings)
     return stack._replace(warnings=sort_diagnostics(findings.warnings))
 
 
@@ -79,24 +79,24 @@ def _with_placeholder_ids(spec: Json) -> Json:
 
 def _validate_services(root: YamlNode, stack: Stack, namespace: str, findings: Diagnostics) -> None:
     """What the cluster would say against services in which nothing wrong was found so far."""
-    services = FieldReader(root, "", findings).sub("services")
+    services = FieldReader(root, "", findings).child("services")
     specs = {spec["Name"]: spec for spec in stack.services}
     paths = (problem.path.split(".") for problem in findings.problems)
     invalid_paths = {prefix for steps in paths for prefix in accumulate(steps, "{}.{}".format)}
     published: dict[tuple[str, int], tuple[str, str]] = {}
     for name, node in services.fields.items():
-        reader = services.sub(name)
+        reader = services.child(name)
         if reader.path in invalid_paths or "image" not in reader or not _is_valid(node):
             continue
         spec = specs[f"{namespace}_{name}"]
         service_spec = msgspec.convert(_with_placeholder_ids(spec), ServiceSpec)
         if warning := restart_limit_warning(service_spec):
-            policy = reader.sub("deploy").sub("restart_policy")
-            findings.warn(policy.mark("window"), policy.at("window"), warning)
+            policy = reader.child("deploy").child("restart_policy")
+            findings.warn(policy.mark("window"), policy.path_of("window"), warning)
         for problem in service_problems(service_spec):
             key = next((key for part, key in _KEYS.items() if part in problem.path), "")
             if key in reader:
-                findings.report(reader.mark(key), reader.at(key), problem.message)
+                findings.report(reader.mark(key), reader.path_of(key), problem.message)
             else:
                 findings.report(services.mark(name), reader.path, str(problem))
         _publish(name, spec, reader, published)
@@ -104,16 +104,16 @@ def _validate_services(root: YamlNode, stack: Stack, namespace: str, findings: D
 
 def _validate_networks(root: YamlNode, stack: Stack, namespace: str, findings: Diagnostics) -> None:
     """Note what the cluster would say against networks that are to be made, before any is."""
-    section = FieldReader(root, "", findings).sub("networks")
+    section = FieldReader(root, "", findings).child("networks")
     bodies = {network.name: network.body for network in stack.networks}
     for name, node in section.fields.items():
-        reader = section.sub(name)
+        reader = section.child(name)
         body = bodies.get(reader.text("name") or f"{namespace}_{name}")
         if body is None or not _is_valid(node):
             continue
         for problem in network_problems(msgspec.convert(body, NetworkSpec)):
             if "ipam" in reader and problem.path.startswith("IPAM"):
-                findings.report(reader.mark("ipam"), reader.at("ipam"), problem.message)
+                findings.report(reader.mark("ipam"), reader.path_of("ipam"), problem.message)
             else:
                 findings.report(section.mark(name), reader.path, str(problem))
 

@@ -58,7 +58,7 @@ class ContainerConverter:
             "Env": self._environment(),
             "Dir": reader.text("working_dir"),
             "User": reader.text("user"),
-            "Groups": reader.each("group_add", str),
+            "Groups": reader.parse_strings("group_add", str),
             "TTY": reader.flag("tty") or None,
             "OpenStdin": reader.flag("stdin_open") or None,
             "ReadOnly": reader.flag("read_only") or None,
@@ -66,13 +66,17 @@ class ContainerConverter:
             "StopSignal": reader.text("stop_signal"),
             "StopGracePeriod": reader.read("stop_grace_period", quantities.parse_duration),
             "Healthcheck": self._health(),
-            "Mounts": self._mounts.of(reader),
+            "Mounts": self._mounts.convert(reader),
             **{kind.field: files.references(reader) for kind, files in self._files.items()},
             "Hosts": self._hosts(),
             "DNSConfig": self._dns(),
             "Sysctls": reader.pairs("sysctls"),
-            "CapabilityAdd": sorted({*reader.each("cap_add", values.normalize_capability)}),
-            "CapabilityDrop": sorted({*reader.each("cap_drop", values.normalize_capability)}),
+            "CapabilityAdd": sorted(
+                {*reader.parse_strings("cap_add", values.normalize_capability)}
+            ),
+            "CapabilityDrop": sorted(
+                {*reader.parse_strings("cap_drop", values.normalize_capability)}
+            ),
             "Ulimits": self._ulimits(),
             "OomScoreAdj": reader.read("oom_score_adj", int),
             "Isolation": reader.text("isolation"),
@@ -89,8 +93,10 @@ class ContainerConverter:
         labels = {host_access.PRIVILEGED: ["true"] if self._reader.flag("privileged") else []}
         for key, label in _LABELLED:
             if self._reader.text(key) != "0":  # the engine's default size
-                labels[label] = self._reader.each(key, partial(host_access.validate_label, label))
-        labels[host_access.DEVICES] = self._reader.every("devices", convert_device)
+                labels[label] = self._reader.parse_strings(
+                    key, partial(host_access.validate_label, label)
+                )
+        labels[host_access.DEVICES] = self._reader.parse_items("devices", convert_device)
         labels[host_access.GPUS] = convert_gpus(self._reader)
         return {label: ",".join(texts) for label, texts in labels.items() if texts}
 
@@ -99,7 +105,7 @@ class ContainerConverter:
         if node is not None and node.value in ("", []):
             message = 'the entry point of the image stays, as in Swarm; [""] removes it'
             self._reader.findings.warn(
-                self._reader.mark("entrypoint"), self._reader.at("entrypoint"), message
+                self._reader.mark("entrypoint"), self._reader.path_of("entrypoint"), message
             )
         return argv
 
@@ -112,10 +118,12 @@ class ContainerConverter:
     def _dns(self) -> Json:
         reader = self._reader
         fields = (("Nameservers", "dns"), ("Search", "dns_search"), ("Options", "dns_opt"))
-        return omit_empty({name: [*filter(None, reader.each(key, str))] for name, key in fields})
+        return omit_empty(
+            {name: [*filter(None, reader.parse_strings(key, str))] for name, key in fields}
+        )
 
     def _health(self) -> Json:
-        reader = self._reader.sub("healthcheck")
+        reader = self._reader.child("healthcheck")
         if reader.flag("disable"):
             return {"Test": ["NONE"]}
         read: Callable[[str], int | None] = partial(reader.read, parse=quantities.parse_duration)
@@ -138,14 +146,15 @@ class ContainerConverter:
             return ["CMD-SHELL", node.text]
         if node.value and node.value[0].text not in _FIRST_WORDS:
             message = "the first word must be CMD, CMD-SHELL or NONE"
-            reader.findings.report(node.value[0].mark, f"{reader.at('test')}[0]", message)
+            reader.findings.report(node.value[0].mark, f"{reader.path_of('test')}[0]", message)
         return [argument.text for argument in node.value]
 
     def _hosts(self) -> list[str]:
         node = self._reader.fields.get(HOSTS)
         if node is None or not isinstance(node.value, dict):
             hosts = [
-                line.rsplit(" ", 1) for line in self._reader.each(HOSTS, values.parse_extra_host)
+                line.rsplit(" ", 1)
+                for line in self._reader.parse_strings(HOSTS, values.parse_extra_host)
             ]
         else:
             pairs = sorted(valid_fields(node.value).items())
@@ -157,13 +166,13 @@ class ContainerConverter:
         ]
 
     def _ulimits(self) -> list[Json]:
-        reader = self._reader.sub("ulimits")
+        reader = self._reader.child("ulimits")
         limits = []
         for name, node in sorted(reader.fields.items()):
-            pair = reader.sub(name)
+            pair = reader.child(name)
             if node.fields and not {"soft", "hard"} <= pair.fields.keys():
                 continue
             soft, hard = (pair.text(bound) or node.text for bound in ("soft", "hard"))
             limit = partial(values.ulimit, name, soft, hard)
-            limits.append(reader.attempt(node.mark, reader.at(name), limit))
+            limits.append(reader.attempt(node.mark, reader.path_of(name), limit))
         return [ulimit for ulimit in limits if ulimit is not None]

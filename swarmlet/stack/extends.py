@@ -25,7 +25,7 @@ class ExtendsResolver:
         #: Services that are being extended, the first one first.
         self._open: list[ServiceKey] = []
 
-    def extended(self, file: str, services: YamlNode, included: Mapping[str, YamlNode]) -> YamlNode:
+    def resolve(self, file: str, services: YamlNode, included: Mapping[str, YamlNode]) -> YamlNode:
         """The services of a file, each whole. They may extend those of files that it includes."""
         if not any("extends" in service.fields for service in services.fields.values()):
             return services

@@ -59,7 +59,7 @@ def convert_extensions(deploy: FieldReader) -> ExtensionLabels:
                 text.removeprefix(_PREFIX) for text in _SERVICE_LABELS | _CONTAINER_LABELS
             )
             hint = did_you_mean(name, supported) or f"; there are {', '.join(supported)}"
-            path = f"{deploy.at(KEY)}.{name}"
+            path = f"{deploy.path_of(KEY)}.{name}"
             deploy.findings.report(leaf.mark, path, f"swarmlet has no such setting{hint}")
     return labels
 

@@ -45,13 +45,13 @@ class FileObjectConverter:
         self._namespace = namespace
         self._kind = kind
         self._declared = top.declared(kind.nouns)
-        self._section = top.sub(kind.nouns)
+        self._section = top.child(kind.nouns)
         self._read = {name: self._parse_declaration(name) for name in self._section.fields}
         self.used: dict[str, StackFileObject] = {}
 
     def references(self, service: FieldReader) -> list[Json]:
         """What a container's spec says of its files, by name."""
-        parsed = service.every(self._kind.nouns, self._reference)
+        parsed = service.parse_items(self._kind.nouns, self._reference)
         return sorted(parsed, key=lambda entry: str(entry[self._kind.name]))
 
     def _reference(self, node: YamlNode) -> Json:
@@ -70,7 +70,7 @@ class FileObjectConverter:
         return parsed
 
     def _parse_declaration(self, name: str) -> StackFileObject:
-        reader = self._section.sub(name)
+        reader = self._section.child(name)
         if (external := external_name(reader, name)) is not None:
             return StackFileObject(self._kind, external)
         full_name = reader.text("name") or f"{self._namespace}_{name}"
@@ -85,7 +85,7 @@ class FileObjectConverter:
             self._kind,
             full_name,
             fixed="name" in reader,
-            origin=DataSource(source, node.text, node.mark, reader.at(source)),
+            origin=DataSource(source, node.text, node.mark, reader.path_of(source)),
             labels=reader.pairs("labels") | {NAMESPACE_LABEL: self._namespace},
             driver=reader.text("template_driver") or "",
         )

@@ -31,9 +31,11 @@ def _source(node: YamlNode) -> YamlNode:
 
 def convert_gpus(service: FieldReader) -> list[str]:
     """How many GPUs a container gets, by ``gpus:`` and by what ``deploy`` reserves."""
-    reserved = service.sub("deploy").sub("resources").sub("reservations")
-    counts = service.every("gpus", lambda node: _number(node, service, gpu_implied=True))
-    counts += reserved.every("devices", lambda node: _number(node, reserved, gpu_implied=False))
+    reserved = service.child("deploy").child("resources").child("reservations")
+    counts = service.parse_items("gpus", lambda node: _number(node, service, gpu_implied=True))
+    counts += reserved.parse_items(
+        "devices", lambda node: _number(node, reserved, gpu_implied=False)
+    )
     sources = (_source(node) for node, _ in service.items("devices"))
     if cdi_devices := [source for source in sources if source.text.startswith(_CDI_GPU)]:
         counts.append(_count_named(cdi_devices, service))

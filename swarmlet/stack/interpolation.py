@@ -46,7 +46,7 @@ def substitute(
     variable, or ``$NAME`` without braces that nobody set, stands for itself, and ``warnings`` gets
     the reason.
     """
-    return _Substitution(variables, unset, warnings).of(text, 0)
+    return _Substitution(variables, unset, warnings).expand(text, 0)
 
 
 class _Substitution(NamedTuple):
@@ -54,7 +54,7 @@ class _Substitution(NamedTuple):
     unset: Callable[[str], None]
     odd: list[str] | None
 
-    def of(self, text: str, depth: int) -> str:
+    def expand(self, text: str, depth: int) -> str:
         if depth > MAX_DEPTH:
             raise ValueError(f"variables within variables, more than {MAX_DEPTH} deep")
         closings = _closings(text) if "${" in text else {}
@@ -112,7 +112,7 @@ class _Substitution(NamedTuple):
         value = self.variables.get(name[0])
         is_set = value is not None and (value != "" or not form[1])
         if is_set == (form[2] == "+"):
-            word = self.of(inner[form.end() :], depth + 1)
+            word = self.expand(inner[form.end() :], depth + 1)
             if form[2] == "?":
                 raise ValueError(f"the variable {name[0]} must be set{f': {word}' if word else ''}")
             return word
@@ -185,4 +185,4 @@ class _Interpolator:
         self._length += len(new)
         if self._length > MAX_FILLED:
             raise StackError([Diagnostic(old.mark, path, TOO_LONG)])
-        return YamlNode(old.mark, new, new, filled=True)
+        return YamlNode(old.mark, new, new, interpolated=True)

@@ -78,7 +78,7 @@ class YamlNode:
     #: RESET, OVERRIDE or nothing.
     tag: str = ""
     #: A variable was filled in: it is a number or a boolean where one is wanted.
-    filled: bool = False
+    interpolated: bool = False
     #: A problem was found here; whoever reads the tree passes over it.
     bad: bool = False
 
@@ -101,12 +101,12 @@ class YamlNode:
         """The same list or mapping with other contents."""
         return YamlNode(self.mark, value, keys=self.keys, tag=self.tag, bad=self.bad)
 
-    def plain(self) -> Any:  # noqa: ANN401 - what json.loads would give
+    def to_builtins(self) -> Any:  # noqa: ANN401 - what json.loads would give
         """The tree without places, for the schema."""
         if isinstance(self.value, list):
-            return [item.plain() for item in self.value]
+            return [item.to_builtins() for item in self.value]
         if isinstance(self.value, dict):
-            return {key: item.plain() for key, item in self.value.items()}
+            return {key: item.to_builtins() for key, item in self.value.items()}
         return self.value
 
 

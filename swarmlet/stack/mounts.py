@@ -15,16 +15,18 @@ class MountConverter:
     """Reads the volumes that a stack declares, and what its services mount."""
 
     def __init__(self, top: FieldReader, namespace: str) -> None:
-        self._volumes = top.sub("volumes")
+        self._volumes = top.child("volumes")
         self._declared = top.declared("volumes")
         self._namespace = namespace
 
-    def of(self, service: FieldReader) -> list[Json]:
+    def convert(self, service: FieldReader) -> list[Json]:
         """The mounts of one service."""
         for node, path in service.items("volumes"):
             for option, reason in unknown_mount_options(node.text).items():
                 service.findings.warn(node.mark, path, f"{option} has no effect: {reason}")
-        return service.every("volumes", self._mount) + service.each("tmpfs", convert_tmpfs)
+        return service.parse_items("volumes", self._mount) + service.parse_strings(
+            "tmpfs", convert_tmpfs
+        )
 
     def _mount(self, node: YamlNode) -> Json:
         """Raises ValueError."""
@@ -38,7 +40,7 @@ class MountConverter:
         if name not in self._declared:
             hint = did_you_mean(name, self._declared)
             raise ValueError(f'the volume "{name}" is not declared below volumes{hint}')
-        reader = self._volumes.sub(name)
+        reader = self._volumes.child(name)
         if (other := external_name(reader, name)) is not None:
             mount["Source"] = other
             return
@@ -61,6 +63,6 @@ def external_name(reader: FieldReader, name: str) -> str | None:
     for key in reader.fields.keys() - {"external", "name"}:
         if not key.startswith("x-"):
             reader.findings.warn(
-                reader.mark(key), reader.at(key), "has no effect: external: it exists already"
+                reader.mark(key), reader.path_of(key), "has no effect: external: it exists already"
             )
-    return reader.sub("external").text("name") or reader.text("name") or name
+    return reader.child("external").text("name") or reader.text("name") or name

@@ -32,7 +32,7 @@ class NetworkConverter:
     def __init__(self, top: FieldReader, namespace: str) -> None:
         self._namespace = namespace
         self._declared = top.declared("networks")
-        self._section = top.sub("networks")
+        self._section = top.child("networks")
         # All that are declared, so that what is wrong with an unused one is found too.
         self._read = {name: self._parse_network(name) for name in {DEFAULT, *self._section.fields}}
         self.used: dict[str, StackNetwork] = {}
@@ -41,7 +41,7 @@ class NetworkConverter:
         """What a service's template says of its networks; its short name is an alias in each."""
         node = service.fields.get("networks")
         section = FieldReader(
-            names_to_mapping(node) if node else None, service.at("networks"), service.findings
+            names_to_mapping(node) if node else None, service.path_of("networks"), service.findings
         )
         if not section.fields and (node is None or not node.items):
             return [self._attachment(DEFAULT, [name])]
@@ -52,15 +52,17 @@ class NetworkConverter:
                 message = f'the network "{network}" is not declared below networks{hint}'
                 section.refuse(network, message)
             elif network in self._read:  # else something is wrong with it, which is told already
-                reader = section.sub(network)
-                attachment = self._attachment(network, [*reader.each("aliases", str), name])
+                reader = section.child(network)
+                attachment = self._attachment(
+                    network, [*reader.parse_strings("aliases", str), name]
+                )
                 entries.append(attachment | omit_empty({"DriverOpts": reader.pairs("driver_opts")}))
         return sorted(entries, key=lambda entry: str(entry["Target"]))
 
     def _attachment(self, network: str, aliases: list[str]) -> Json:
         declared = self._read[network]
         if declared.name not in self.used:
-            self._check_driver(self._section.sub(network), declared)
+            self._check_driver(self._section.child(network), declared)
         self.used[declared.name] = declared
         if declared.name in NODE_LOCAL:  # nobody is found by name there
             return {"Target": declared.name}
@@ -74,7 +76,7 @@ class NetworkConverter:
             reader.refuse("driver", f"services join overlay networks, not {driver} ones")
 
     def _parse_network(self, name: str) -> StackNetwork:
-        reader = self._section.sub(name)
+        reader = self._section.child(name)
         if (external := external_name(reader, name)) is not None:
             return StackNetwork(external, None)
         full_name = reader.text("name") or f"{self._namespace}_{name}"
@@ -89,7 +91,7 @@ class NetworkConverter:
             "Options": reader.pairs("driver_opts"),
             "Internal": reader.flag("internal") or None,
             "Attachable": reader.flag("attachable") or None,
-            "IPAM": _ipam(reader.sub("ipam")),
+            "IPAM": _ipam(reader.child("ipam")),
         }
         return StackNetwork(full_name, omit_empty(body))
 

@@ -40,14 +40,14 @@ def convert_stack(root: YamlNode, namespace: str, findings: Diagnostics) -> Stac
     top = FieldReader(root, "", findings)
     networks, mounts = NetworkConverter(top, namespace), MountConverter(top, namespace)
     files = {kind: FileObjectConverter(top, namespace, kind) for kind in _KINDS}
-    section = top.sub("services")
+    section = top.child("services")
     after = dependencies(section, namespace)
     completed = to_complete(after)
     specs = []
     for name in section.fields:
         full_name = partial(values.name_in_stack, namespace, name)
-        section.attempt(section.mark(name), section.at(name), full_name)
-        reader = section.sub(name)
+        section.attempt(section.mark(name), section.path_of(name), full_name)
+        reader = section.child(name)
         container = ContainerConverter(reader, namespace, files, mounts)
         service = ServiceConverter(reader, name, namespace, networks, container)
         specs.append(service.spec(completes=f"{namespace}_{name}" in completed))

@@ -39,7 +39,7 @@ class SourceLocation:
     length: int = 1
 
     @property
-    def place(self) -> tuple[str, int, int]:
+    def sort_key(self) -> tuple[str, int, int]:
         """What tells it from others, and orders them."""
         return self.source.name, self.line, self.col
 
@@ -115,12 +115,12 @@ class Diagnostics:
         self.warnings.append(Diagnostic(mark, path, message))
 
     @property
-    def explained(self) -> list[Diagnostic]:
+    def problems_with_warnings(self) -> list[Diagnostic]:
         """The problems, each with the warning at its place: of an unset variable, say."""
-        causes = {warning.mark.place: warning.message for warning in self.warnings}
+        causes = {warning.mark.sort_key: warning.message for warning in self.warnings}
         return [
             replace(problem, message=f"{problem.message}: {cause}")
-            if (cause := causes.get(problem.mark.place))
+            if (cause := causes.get(problem.mark.sort_key))
             else problem
             for problem in self.problems
         ]
@@ -160,7 +160,7 @@ def sort_diagnostics(problems: Iterable[Diagnostic]) -> list[Diagnostic]:
     """Once each, by their places: an aliased piece is used by many and wrong once."""
     unique: dict[tuple[str, int, int, str], Diagnostic] = {}
     for problem in problems:
-        unique.setdefault((*problem.mark.place, problem.message), problem)
+        unique.setdefault((*problem.mark.sort_key, problem.message), problem)
     return [unique[key] for key in sorted(unique, key=lambda key: (*key[:3], unique[key].path))]
 
 

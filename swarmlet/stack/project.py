@@ -69,7 +69,7 @@ def load_project(
     environ = variables.load_environment(folder, env_files, outer, findings)
     if name:
         environ.setdefault(PROJECT_NAME, name)
-    root = _ProjectLoader(findings).whole(files, folder, environ)
+    root = _ProjectLoader(findings).load_files(files, folder, environ)
     services = root.fields.get("services")
     if services is not None:
         active_profiles = {*profiles, *environ.get("COMPOSE_PROFILES", "").split(",")}
@@ -151,7 +151,7 @@ class _ProjectLoader:
         #: Files that are being read, the outermost first.
         self._open: list[Path] = []
 
-    def whole(self, files: Sequence[str], folder: str, environ: Environment) -> YamlNode:
+    def load_files(self, files: Sequence[str], folder: str, environ: Environment) -> YamlNode:
         """The tree of several files. Raises StackError, if one cannot be read, with all."""
         problems: list[Diagnostic] = []
         roots = []
@@ -181,7 +181,7 @@ class _ProjectLoader:
         if "services" in fields:
             others = merge_trees(included).fields.get("services") if included else None
             extender = ExtendsResolver(self._findings, partial(self._services, environ))
-            fields["services"] = extender.extended(
+            fields["services"] = extender.resolve(
                 str(resolved_path), fields["services"], others.fields if others else {}
             )
         own_tree = root.with_value(fields)
@@ -235,7 +235,7 @@ class _ProjectLoader:
             str(folder / directory_node.text) if directory_node is not None else folder_of(files[0])
         )
         env_files = [str(folder / text) for text in string_list(entry.fields.get("env_file"))]
-        return self.whole(
+        return self.load_files(
             files,
             project_dir,
             variables.load_environment(project_dir, env_files, environ, self._findings),

@@ -45,13 +45,13 @@ class FieldReader:
     def __contains__(self, key: str) -> bool:
         return key in self.fields
 
-    def at(self, key: str) -> str:
+    def path_of(self, key: str) -> str:
         """The path of a field."""
         return f"{self.path}.{key}" if self.path else key
 
-    def sub(self, key: str) -> "FieldReader":
+    def child(self, key: str) -> "FieldReader":
         """The fields of a mapping in here; none if it is not there."""
-        return FieldReader(self.fields.get(key), self.at(key), self.findings)
+        return FieldReader(self.fields.get(key), self.path_of(key), self.findings)
 
     def declared(self, key: str) -> frozenset[str]:
         """The names in a mapping in here, also of what is wrong."""
@@ -70,18 +70,18 @@ class FieldReader:
         if node is None or node.empty:
             return []
         if not isinstance(node.value, list):
-            return [(node, self.at(key))]
-        return [(o, f"{self.at(key)}[{i}]") for i, o in enumerate(node.value) if not o.bad]
+            return [(node, self.path_of(key))]
+        return [(o, f"{self.path_of(key)}[{i}]") for i, o in enumerate(node.value) if not o.bad]
 
     def refuse(self, key: str, reason: str) -> None:
         """Report a field, if it is there."""
         if key in self.fields:
-            self.findings.report(self.mark(key), self.at(key), reason)
+            self.findings.report(self.mark(key), self.path_of(key), reason)
 
     def ignore(self, key: str, reason: str) -> None:
         """Warn that a field has no effect, if it is there."""
         if key in self.fields:
-            self.findings.warn(self.mark(key), self.at(key), f"has no effect: {reason}")
+            self.findings.warn(self.mark(key), self.path_of(key), f"has no effect: {reason}")
 
     def text(self, key: str) -> str | None:
         """A scalar as it was written; None for nothing."""
@@ -101,7 +101,7 @@ class FieldReader:
         node = self.fields.get(key)
         if node is None or not node.text:
             return None
-        return self.attempt(node.mark, self.at(key), lambda: parse(node.text))
+        return self.attempt(node.mark, self.path_of(key), lambda: parse(node.text))
 
     def attempt(self, mark: SourceLocation, path: str, read: Callable[[], T]) -> T | None:
         """Read something at a place; None, and a problem, when it raises ValueError."""
@@ -111,11 +111,11 @@ class FieldReader:
             self.findings.report(mark, path, str(exc))
             return None
 
-    def each(self, key: str, parse: Callable[[str], T]) -> list[T]:
+    def parse_strings(self, key: str, parse: Callable[[str], T]) -> list[T]:
         """What the texts of a list stand for, or a single text; without those that are wrong."""
-        return self.every(key, lambda node: parse(node.text))
+        return self.parse_items(key, lambda node: parse(node.text))
 
-    def every(self, key: str, parse: Callable[[YamlNode], T | None]) -> list[T]:
+    def parse_items(self, key: str, parse: Callable[[YamlNode], T | None]) -> list[T]:
         """What the items of a list stand for; without those that are wrong."""
         parsed = [
             self.attempt(node.mark, path, lambda node=node: parse(node))  # type: ignore[misc]
@@ -131,10 +131,10 @@ class FieldReader:
         mapping = pairs_to_mapping(node)
         for name, mark in mapping.keys.items():
             if not name.strip():
-                self.findings.report(mark, self.at(key), "KEY=VALUE is wanted")
+                self.findings.report(mark, self.path_of(key), "KEY=VALUE is wanted")
             elif "${" in name and mapping is node:
                 message = "variables in a key are not filled in; write a list of KEY=VALUE"
-                self.findings.warn(mark, self.at(key), message)
+                self.findings.warn(mark, self.path_of(key), message)
         return {k: None if v.empty else v.text for k, v in valid_fields(mapping.fields).items()}
 
     def pairs(self, key: str) -> dict[str, str]:

@@ -51,7 +51,7 @@ def validate_schema(root: YamlNode, findings: Diagnostics) -> None:
     Texts are numbers and booleans afterwards where those are wanted, and the reverse.
     """
     _coerce_tree(root, _schema())
-    errors = list(_validator().iter_errors(root.plain()))
+    errors = list(_validator().iter_errors(root.to_builtins()))
     mistyped = {tuple(error.absolute_path) for error in errors if error.validator == "type"}
     for error in errors:
         _report_slip(root, [*error.absolute_path], findings)
@@ -251,7 +251,9 @@ def _report_error(root: YamlNode, error: ValidationError, findings: Diagnostics)
 def _stuck(node: YamlNode, types: Json) -> str:
     """What makes one word of a key and its value, or of a sign and its item."""
     match = (
-        _MISSING_BLANK.match(node.text) if isinstance(node.value, str) and not node.filled else None
+        _MISSING_BLANK.match(node.text)
+        if isinstance(node.value, str) and not node.interpolated
+        else None
     )
     if match is None or {":": "object", "-": "array"}[match["sign"]] not in types:
         return ""
@@ -350,7 +352,7 @@ def _describe_value(node: YamlNode) -> str:
             return f"the number {node.text}"
         case str():
             blank = any(c.isspace() for c in node.value) or not node.value
-            suffix = " once its variables are filled in" if node.filled else ""
+            suffix = " once its variables are filled in" if node.interpolated else ""
             return f"the {'text' if blank else 'word'} {quote_input(node.value)}{suffix}"
         case list():
             return "a list" if node.value else "an empty list"

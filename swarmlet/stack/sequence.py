@@ -36,7 +36,8 @@ class Dependency(NamedTuple):
 def dependencies(services: FieldReader, namespace: str) -> dict[str, tuple[Dependency, ...]]:
     """For each service's name in the cluster, what it waits for. Cycles are reported."""
     by_service = {
-        name: _parse_depends_on(services.sub(name), services, namespace) for name in services.fields
+        name: _parse_depends_on(services.child(name), services, namespace)
+        for name in services.fields
     }
     graph = {
         f"{namespace}_{name}": {dependency.service for dependency in waits}
@@ -44,7 +45,7 @@ def dependencies(services: FieldReader, namespace: str) -> dict[str, tuple[Depen
     }
     for cycle in islice(_cycles(graph), MAX_CYCLES):
         names = [name.removeprefix(f"{namespace}_") for name in cycle]
-        services.sub(names[0]).refuse(
+        services.child(names[0]).refuse(
             "depends_on", f"these wait for each other: {' → '.join(reversed(names))}"
         )
     return {f"{namespace}_{name}": waits for name, waits in by_service.items() if waits}
@@ -68,11 +69,11 @@ def _parse_depends_on(
 ) -> tuple[Dependency, ...]:
     node = service.fields.get("depends_on")
     depends_on = FieldReader(
-        names_to_mapping(node) if node else None, service.at("depends_on"), service.findings
+        names_to_mapping(node) if node else None, service.path_of("depends_on"), service.findings
     )
     parsed = []
     for name in depends_on.fields:
-        reader = depends_on.sub(name)
+        reader = depends_on.child(name)
         required = reader.flag("required") is not False
         if name in services:
             condition = DependencyCondition(reader.text("condition") or DependencyCondition.STARTED)
@@ -82,7 +83,7 @@ def _parse_depends_on(
             message = (
                 f"nobody waits for it: there is no service {name}, or its profile is off{hint}"
             )
-            depends_on.findings.warn(depends_on.mark(name), depends_on.at(name), message)
+            depends_on.findings.warn(depends_on.mark(name), depends_on.path_of(name), message)
     return tuple(parsed)
 
 

@@ -37,7 +37,7 @@ class ServiceConverter:
         container: ContainerConverter,
     ) -> None:
         self._reader = reader
-        self._deploy = reader.sub("deploy")
+        self._deploy = reader.child("deploy")
         self._name = name
         self._namespace = namespace
         self._networks = networks
@@ -64,7 +64,7 @@ class ServiceConverter:
         }
         for key, name in (("update_config", "UpdateConfig"), ("rollback_config", "RollbackConfig")):
             if key in self._deploy:
-                spec[name] = _update(self._deploy.sub(key))
+                spec[name] = _update(self._deploy.child(key))
         endpoint = {
             "Mode": self._deploy.text("endpoint_mode"),
             "Ports": [port.spec for port in ports],
@@ -83,15 +83,15 @@ class ServiceConverter:
         return omit_empty(template)
 
     def _log_driver(self) -> Json:
-        reader = self._reader.sub("logging")
+        reader = self._reader.child("logging")
         return omit_empty({"Name": reader.text("driver"), "Options": reader.pairs("options")})
 
     # -- resources ---------------------------------------------------------------------------------
 
     def _resources(self) -> Json:
-        reader = self._deploy.sub("resources")
-        reservations = reader.sub("reservations")
-        limits = self._amounts(reader.sub("limits"), _LIMITS)
+        reader = self._deploy.child("resources")
+        reservations = reader.child("reservations")
+        limits = self._amounts(reader.child("limits"), _LIMITS)
         resources = {
             "Limits": limits,
             "SwapBytes": self._reader.read(
@@ -111,7 +111,7 @@ class ServiceConverter:
         if not section.text(key):
             return self._reader.read(legacy_key, parse)
         if self._reader.read(legacy_key, parse) not in (None, value):
-            self._reader.ignore(legacy_key, f"{section.at(key)} counts")
+            self._reader.ignore(legacy_key, f"{section.path_of(key)} counts")
         return value
 
     def _amounts(self, reader: FieldReader, legacy_keys: dict[str, str]) -> Json:
@@ -129,12 +129,12 @@ class ServiceConverter:
     # -- life and place ----------------------------------------------------------------------------
 
     def _restart(self) -> Json:
-        reader = self._deploy.sub("restart_policy")
+        reader = self._deploy.child("restart_policy")
         if "restart_policy" not in self._deploy:
             if self._reader.text("restart") == "no":
                 message = "a service goes on; deploy.restart_policy: {condition: none} runs it once"
                 self._reader.findings.warn(
-                    self._reader.mark("restart"), self._reader.at("restart"), message
+                    self._reader.mark("restart"), self._reader.path_of("restart"), message
                 )
             return self._reader.read("restart", convert_restart)
         condition = reader.text("condition") or "any"
@@ -163,19 +163,19 @@ class ServiceConverter:
             f"{policy} has no effect: others wait until it completes, so it runs once, as a job"
         )
         self._reader.findings.warn(
-            self._reader.mark("restart"), self._reader.at("restart"), message
+            self._reader.mark("restart"), self._reader.path_of("restart"), message
         )
         return True
 
     def _placement(self) -> Json:
-        reader = self._deploy.sub("placement")
+        reader = self._deploy.child("placement")
         preferences = [
             FieldReader(node, path, reader.findings) for node, path in reader.items("preferences")
         ]
         spread = [preference.text("spread") for preference in preferences]
         platform = self._reader.read("platform", values.platform_constraints) or []
         placement = {
-            "Constraints": reader.each("constraints", values.parse_constraint) + platform,
+            "Constraints": reader.parse_strings("constraints", values.parse_constraint) + platform,
             "Preferences": [{"Spread": {"SpreadDescriptor": label}} for label in spread if label],
             "MaxReplicas": reader.read("max_replicas_per_node", quantities.parse_count),
         }
@@ -216,7 +216,7 @@ class ServiceConverter:
                 )
                 self._reader.findings.warn(node.fields["mode"].mark, f"{path}.mode", message)
         port_configs = [
-            port for ports in self._reader.every("ports", convert_ports) for port in ports
+            port for ports in self._reader.parse_items("ports", convert_ports) for port in ports
         ]
         # Ranges may overlap, and a port may be named for 0.0.0.0 and for [::].
         unique = {
@@ -241,7 +241,7 @@ class ServiceConverter:
                 "a service has one IPv4 address for all its ports, or none"
             )
             self._reader.findings.warn(
-                self._reader.mark("ports"), self._reader.at("ports"), message
+                self._reader.mark("ports"), self._reader.path_of("ports"), message
             )
             return {}
         address = "".join(addresses)
@@ -286,7 +286,7 @@ def _update(reader: FieldReader) -> Json:
 def _generic(reservations: FieldReader) -> list[Json]:
     resources = []
     for node, path in reservations.items("generic_resources"):
-        reader = FieldReader(node, path, reservations.findings).sub("discrete_resource_spec")
+        reader = FieldReader(node, path, reservations.findings).child("discrete_resource_spec")
         if kind := reader.text("kind"):
             resources.append(reader.read("value", partial(values.generic_resource, kind)))
     return [resource for resource in resources if resource]

@@ -61,7 +61,7 @@ def inline_env_files(services: YamlNode, environ: Environment, findings: Diagnos
     A key alone has the value of the environment. Without one it has none: then the container does
     not get the variable, not even by its image. In a file such a key means nothing.
     """
-    return _EnvFileInliner(environ, findings).of(services)
+    return _EnvFileInliner(environ, findings).inline(services)
 
 
 class _EnvFileInliner:
@@ -72,7 +72,7 @@ class _EnvFileInliner:
         #: Files without a variable in them, which say the same to every service.
         self._file_cache: dict[tuple[str, bool], dict[str, Variable]] = {}
 
-    def of(self, services: YamlNode) -> YamlNode:
+    def inline(self, services: YamlNode) -> YamlNode:
         resolved = {
             name: self._service(node, f"services.{name}") if node.fields else node
             for name, node in services.fields.items()

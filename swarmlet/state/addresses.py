@@ -64,7 +64,7 @@ class AddressPool:
         return self._owners.values()
 
     @property
-    def taken(self) -> int:
+    def allocated(self) -> int:
         """How many addresses somebody has."""
         return len(self._owners)
 
@@ -73,7 +73,7 @@ class AddressPool:
         times = self._release_times
         return self.unowned - (bisect_right(times, now) - bisect_right(times, now - REST))
 
-    def take(self, owner: str, now: Instant) -> str:
+    def allocate(self, owner: str, now: Instant) -> str:
         """Give the next free address to ``owner``; "" when there is none."""
         self._expire_quarantine(now)
         ring = chain(range(self._cursor, self._last + 1), range(self._first, self._cursor))
@@ -94,7 +94,7 @@ class AddressPool:
         """Who has an address, or ""."""
         return self._owners.get(self._offset(address), "")
 
-    def hold(self, owner: str, address: str) -> None:
+    def reserve(self, owner: str, address: str) -> None:
         """Note that ``owner`` has an address."""
         offset = self._offset(address)
         since = self._quarantined.pop(offset, None)
@@ -114,12 +114,12 @@ class AddressPool:
                 self.unowned += 1
                 insort(self._release_times, now)
 
-    def freeze(self, network_id: str) -> PoolSnapshot:
-        """What :meth:`thaw` needs."""
+    def snapshot(self, network_id: str) -> PoolSnapshot:
+        """What :meth:`restore` needs."""
         return PoolSnapshot(network_id, self._cursor, tuple(self._quarantined.items()))
 
-    def thaw(self, quarantine: PoolSnapshot) -> None:
-        """Undo :meth:`freeze`; the owners come from their own objects."""
+    def restore(self, quarantine: PoolSnapshot) -> None:
+        """Undo :meth:`snapshot`; the owners come from their own objects."""
         self._cursor = quarantine.cursor
         self._quarantined = OrderedDict(quarantine.resting)
         self._release_times = sorted(

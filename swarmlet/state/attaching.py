@@ -31,7 +31,7 @@ def allocate_attachments(
             return refusal
     requested = {a.network_id: a for a in new.attachments if a.network_id not in existing}
     allocated = (
-        replace(a, address=a.address or store.take_address(a.network_id, new.id))
+        replace(a, address=a.address or store.allocate_address(a.network_id, new.id))
         for a in requested.values()
     )
     return (*existing.values(), *allocated)
@@ -77,7 +77,7 @@ def _refusal(store: Store, requested: Attachment, existing: Attachment | None) -
 
 def _address_refusal(store: Store, network: Network, address: str) -> Refusal | None:
     """Why a container cannot have one address."""
-    if not is_address(address) or not store.is_given(network.id, address):
+    if not is_address(address) or not store.is_allocatable(network.id, address):
         return Refusal(
             InvalidInput.code,
             f"{address} is no address for a container in network {network.spec.name}: its subnet "

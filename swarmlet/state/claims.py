@@ -31,5 +31,5 @@ def claim_resources(
     free = node_inventory(store.node(node_id))
     for other in store.tasks_on_node(node_id):
         if not other.status.state.ended:
-            free.take(other.generic_resources)
+            free.claim(other.generic_resources)
     return free.choose(requests)

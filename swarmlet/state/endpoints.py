@@ -52,7 +52,7 @@ def free_node_number(store: Store) -> int:
 def allocate_network(store: Store, network: Network, avoid: tuple[str, ...]) -> Network | Refusal:
     """The network with a subnet, a gateway and a pool of addresses."""
     name = network.spec.name
-    name_taken = store.network_names.taken(name, store.meaning)
+    name_taken = store.network_names.conflict(name, store.effective_format)
     if store.network(network.id) is not None or name_taken:
         return Refusal(AlreadyExists.code, f"network with name {name_taken or name} already exists")
     present = ingress.list_ingress_networks(store)
@@ -157,7 +157,7 @@ def allocate_endpoint(store: Store, new: Service, old: Service | None) -> Servic
 def _with_address(store: Store, attachment: Attachment, owner: str) -> Attachment:
     """A place with an address."""
     network_id = ingress.network_with_capacity(store, attachment.network_id)
-    address = store.take_address(network_id, owner)
+    address = store.allocate_address(network_id, owner)
     return replace(attachment, network_id=network_id, address=address)
 
 
@@ -200,7 +200,7 @@ def no_address_message(network: Network) -> str:
 def network_full_message(view: StoreView, network: Network) -> str:
     """The same for a service, which has a way out."""
     hint = "move a service to another network (swarmlet service update --network-add)"
-    return no_address_message(network) + (f": {hint}" if view.meaning > 5 else "")
+    return no_address_message(network) + (f": {hint}" if view.effective_format > 5 else "")
 
 
 def _networks(
@@ -208,11 +208,11 @@ def _networks(
 ) -> list[JoinedNetwork] | Refusal:
     """Those that a spec names, or ``published``, if only published ports need one."""
     networks: dict[str, tuple[Network, tuple[str, ...]]] = {}
-    for attachment in spec.joined:
+    for attachment in spec.effective_networks:
         target = attachment.target
         if target in NODE_LOCAL:
             continue  # each engine has it: nothing to give
-        network = store.network(target) or store.network_named(target)
+        network = store.network(target) or store.network_by_name(target)
         if network is None:
             return Refusal(NotFound.code, f"network {target} not found")
         if network.spec.ingress:

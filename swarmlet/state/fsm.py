@@ -73,10 +73,10 @@ def apply(store: Store, batch: Batch, index: int) -> list[Outcome]:
 
     They mean what they mean in the entry's format, whatever is written by now.
     """
-    store.index, store.at, store.meaning = index, batch.at, batch.format
+    store.index, store.at, store.effective_format = index, batch.at, batch.format
     store.format = max(store.format, batch.format)
     outcomes = [_HANDLERS[type(command)](store, command, batch.at) for command in batch.commands]
-    store.meaning = store.format
+    store.effective_format = store.format
     return outcomes
 
 
@@ -146,7 +146,7 @@ def _replay_order(store: Store, objects: Iterable[_O]) -> list[_O]:
 
     Up to format 5 it was that of the index, which is another one after a snapshot.
     """
-    return sorted(objects, key=lambda obj: obj.id) if store.meaning > 5 else list(objects)
+    return sorted(objects, key=lambda obj: obj.id) if store.effective_format > 5 else list(objects)
 
 
 def _put_service(store: Store, command: PutService, now: Instant) -> Outcome:
@@ -155,7 +155,9 @@ def _put_service(store: Store, command: PutService, now: Instant) -> Outcome:
     if not _fits(old, command.expect):
         return _STALE
     renamed = old is None or old.spec.name != new.spec.name
-    name_taken = store.service_names.taken(new.spec.name, store.meaning) if renamed else ""
+    name_taken = (
+        store.service_names.conflict(new.spec.name, store.effective_format) if renamed else ""
+    )
     if name_taken:
         return Refusal(
             AlreadyExists.code,
@@ -200,7 +202,7 @@ def _restarts(store: Store, old: Service, new: Service) -> bool:
     A job runs again; up to format 5 only if anything but its labels differed.
     """
     if new.spec.is_job:
-        if store.meaning > 5:
+        if store.effective_format > 5:
             return runs_again(old.spec, new.spec)
         return replace(old.spec, labels=new.spec.labels) != new.spec
     return old.spec.template != new.spec.template or old.spec.ports != new.spec.ports
@@ -230,7 +232,7 @@ def _delete_service(store: Store, command: DeleteService, now: Instant) -> Outco
         return Refusal(NotFound.code, f"service {command.id} not found")
     store.delete_service(command.id)
     tasks = store.tasks_of_service(command.id)
-    if store.meaning > 5 and tasks:
+    if store.effective_format > 5 and tasks:
         store.tombstones[command.id] = old.spec.labels
         if len(tasks) > REMOVED_AT_ONCE:
             return None
@@ -274,7 +276,7 @@ def _put_named(
     old = table.get(new.id)
     if not _fits(old, expect):
         return _STALE
-    name_taken = table.names.taken(new.spec.name, store.meaning) if old is None else ""
+    name_taken = table.names.conflict(new.spec.name, store.effective_format) if old is None else ""
     if name_taken:
         return Refusal(
             AlreadyExists.code,
@@ -324,9 +326,9 @@ def _create_tasks(store: Store, command: CreateTasks, now: Instant) -> Outcome:
             continue
         task = _finalize(_task_of(store, service, spec, new, now), now)
         if slots is not None:
-            if not slots.takes(task.slot_key):
+            if not slots.is_available(task.slot_key):
                 continue  # decided on an older state: the slot is taken, or the job is full
-            slots.take(task.slot_key)
+            slots.occupy(task.slot_key)
         store.put_task(task)
     return None
 
@@ -389,7 +391,7 @@ def _applicable_fields(store: Store, task: Task, change: TaskChange) -> dict[str
 
 def _may_place(store: Store, task: Task, node_id: str) -> bool:
     """A task is placed once, while somebody wants it, and on a node that exists."""
-    return task.node_id in {"", node_id} and task.wanted and store.node(node_id) is not None
+    return task.node_id in {"", node_id} and task.is_active and store.node(node_id) is not None
 
 
 def _report_tasks(store: Store, command: ReportTasks, now: Instant) -> Outcome:

@@ -43,7 +43,7 @@ def ingress_for_service(view: StoreView, old: Service | None, now: Instant) -> N
     candidates = list_ingress_networks(view)
     attached_ids = {attachment.network_id for attachment in old.attachments} if old else set[str]()
     current = next((network for network in candidates if network.id in attached_ids), None)
-    return current or view.ingress_with_room(now) or next(iter(candidates), None)
+    return current or view.ingress_with_capacity(now) or next(iter(candidates), None)
 
 
 def free_capacity(view: StoreView, network_id: str, now: Instant) -> int:
@@ -61,14 +61,14 @@ def is_full(view: StoreView, network_id: str, now: Instant) -> bool:
         return False
     if not _has_alternatives(view, network_id):
         return True
-    return view.ingress_with_room(now) is None and not _next_subnet(view)
+    return view.ingress_with_capacity(now) is None and not _next_subnet(view)
 
 
 def network_with_capacity(store: Store, network_id: str) -> str:
     """Where somebody who is to join a network gets an address; there, if nowhere."""
     if not _has_alternatives(store, network_id) or store.free_addresses(network_id, store.at):
         return network_id
-    available = store.ingress_with_room(store.at)
+    available = store.ingress_with_capacity(store.at)
     if available is not None:
         return available.id
     subnet = _next_subnet(store)
@@ -78,14 +78,14 @@ def network_with_capacity(store: Store, network_id: str) -> str:
 def _has_alternatives(view: StoreView, network_id: str) -> bool:
     """Whether others will do as well as a network."""
     network = view.network(network_id)
-    return network is not None and network.spec.ingress and view.meaning >= _SINCE
+    return network is not None and network.spec.ingress and view.effective_format >= _SINCE
 
 
 def _make(store: Store, subnet: str) -> str:
     """Make one more, like the first, and say which."""
     first = list_ingress_networks(store)[0]
     names = (f"{first.spec.name}-{number}" for number in count(2))
-    name = next(name for name in names if store.network_named(name) is None)
+    name = next(name for name in names if store.network_by_name(name) is None)
     digest = hashlib.sha256(f"{first.id} {store.index} {name}".encode()).digest()
     network = Network(
         id=base36(int.from_bytes(digest[:16]), ID_LENGTH),

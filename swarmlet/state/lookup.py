@@ -17,19 +17,19 @@ def find_node(view: StoreView, reference: str) -> Node:
 
 def find_service(view: StoreView, reference: str) -> Service:
     """The service of that identifier, name or unique prefix of an identifier."""
-    service = view.service(reference) or view.service_named(reference)
+    service = view.service(reference) or view.service_by_name(reference)
     return service or _find("service", view.services(), reference, lambda s: s.spec.name)
 
 
 def find_secret(view: StoreView, reference: str) -> Secret:
     """The secret of that identifier, name or unique prefix of an identifier."""
-    secret = view.secrets.get(reference) or view.secrets.named(reference)
+    secret = view.secrets.get(reference) or view.secrets.by_name(reference)
     return secret or _find("secret", view.secrets.all(), reference, lambda s: s.spec.name)
 
 
 def find_config(view: StoreView, reference: str) -> Config:
     """The config of that identifier, name or unique prefix of an identifier."""
-    config = view.configs.get(reference) or view.configs.named(reference)
+    config = view.configs.get(reference) or view.configs.by_name(reference)
     return config or _find("config", view.configs.all(), reference, lambda c: c.spec.name)
 
 
@@ -40,7 +40,7 @@ def find_network(view: StoreView, reference: str) -> Network | None:
 
 def network_by_name(view: StoreView, reference: str) -> Network | None:
     """The network of that whole identifier or name."""
-    return view.network(reference) or view.network_named(reference)
+    return view.network(reference) or view.network_by_name(reference)
 
 
 def network_by_prefix(view: StoreView, prefix: str) -> Network | None:

@@ -32,14 +32,17 @@ def is_done(service: Service, task: Task) -> bool:
 def is_open(view: StoreView, service: Service, key: SlotKey) -> bool:
     """Whether a slot of a job is neither done nor taken."""
     tasks = view.tasks_in_slot(key)
-    return not any(task.wanted or may_run(view, task) or is_done(service, task) for task in tasks)
+    return not any(
+        task.is_active or may_run(view, task) or is_done(service, task) for task in tasks
+    )
 
 
 class JobSlots:
     """The slots of a job's present execution: done, taken or open.
 
     Tasks of earlier executions take slots and room as well, until they have stopped: two executions
-    never overlap further than one of them may by itself. ``room`` is how many tasks may be added.
+    never overlap further than one of them may by itself. ``capacity`` is how many tasks may be
+    added.
     """
 
     def __init__(self, view: StoreView, service: Service) -> None:
@@ -47,17 +50,19 @@ class JobSlots:
         self._service = service
         self._occupied: set[SlotKey] = set()
         job = service.spec.mode.replicated_job
-        self.room = _NO_LIMIT if job is None else job.max_concurrent or 0
-        self.room -= len(view.wanted_tasks(service.id))
-        self.room -= sum(may_run(view, task) for task in view.stopping_tasks(service.id))
+        self.capacity = _NO_LIMIT if job is None else job.max_concurrent or 0
+        self.capacity -= len(view.active_tasks(service.id))
+        self.capacity -= sum(may_run(view, task) for task in view.stopping_tasks(service.id))
 
-    def take(self, key: SlotKey) -> None:
+    def occupy(self, key: SlotKey) -> None:
         """A task is there for a slot, or will be."""
         self._occupied.add(key)
-        self.room -= 1
+        self.capacity -= 1
 
-    def takes(self, key: SlotKey) -> bool:
+    def is_available(self, key: SlotKey) -> bool:
         """Whether a task may be added for a slot."""
         return (
-            self.room > 0 and key not in self._occupied and is_open(self._view, self._service, key)
+            self.capacity > 0
+            and key not in self._occupied
+            and is_open(self._view, self._service, key)
         )

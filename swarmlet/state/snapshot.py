@@ -148,8 +148,8 @@ def _from_store(store: Store) -> Snapshot[Task]:
         store.index,
         store.cluster,
         *store.tables(),
-        store.rested(),
-        store.attached(),
+        store.snapshot_pools(),
+        store.attached_containers(),
         store.secrets.ordered(),
         store.configs.ordered(),
         store.histories(),
@@ -194,12 +194,12 @@ def restore_store(data: bytes) -> Store:
     snapshot, tasks = _decode(data)
     store = Store()
     store.index = snapshot.index
-    store.format = store.meaning = max(snapshot.format, formats.FIRST)
+    store.format = store.effective_format = max(snapshot.format, formats.FIRST)
     if snapshot.cluster is not None:
         store.put_cluster(snapshot.cluster)
     for network in snapshot.networks:  # first: the others have addresses in them
         store.put_network(network)
-    store.rest(snapshot.rested)
+    store.restore_pools(snapshot.rested)
     for node in snapshot.nodes:
         store.put_node(node)
     for secret in snapshot.secrets:
@@ -208,7 +208,7 @@ def restore_store(data: bytes) -> Store:
         store.configs.put(config)
     for service in snapshot.services:
         store.put_service(service)
-    store.remember(snapshot.histories)
+    store.restore_histories(snapshot.histories)
     store.tombstones.update(snapshot.tombstones)
     for task in tasks:
         store.put_task(task)

@@ -63,7 +63,7 @@ class StoreView(Protocol):
         ...
 
     @property
-    def meaning(self) -> int:
+    def effective_format(self) -> int:
         """The format whose rules count: of the entry that is applied, else of the next one."""
         ...
 
@@ -72,7 +72,7 @@ class StoreView(Protocol):
         """The cluster object; None before the first entry of a new cluster."""
         ...
 
-    def edited(self, ident: str) -> int:
+    def last_edit_index(self, ident: str) -> int:
         """The index at which a person last changed the cluster or a node; 0: there is none.
 
         It is only remembered: after a snapshot it is the version that the object has there.
@@ -95,7 +95,7 @@ class StoreView(Protocol):
         """The service of that identifier."""
         ...
 
-    def service_named(self, name: str) -> Service | None:
+    def service_by_name(self, name: str) -> Service | None:
         """The service of that name."""
         ...
 
@@ -119,7 +119,7 @@ class StoreView(Protocol):
         """The network of that identifier."""
         ...
 
-    def network_named(self, name: str) -> Network | None:
+    def network_by_name(self, name: str) -> Network | None:
         """The network of that name."""
         ...
 
@@ -131,7 +131,7 @@ class StoreView(Protocol):
         """The networks of published ports, the oldest first."""
         ...
 
-    def ingress_with_room(self, now: Instant) -> Network | None:
+    def ingress_with_capacity(self, now: Instant) -> Network | None:
         """The first of them that has a free address."""
         ...
 
@@ -147,7 +147,7 @@ class StoreView(Protocol):
         """The same identifiers without their addresses, at no cost."""
         ...
 
-    def taken_addresses(self, network_id: str) -> int:
+    def allocated_addresses(self, network_id: str) -> int:
         """How many addresses of a network somebody has."""
         ...
 
@@ -181,7 +181,7 @@ class StoreView(Protocol):
         """The task of that identifier."""
         ...
 
-    def task_in(self, container: str) -> Task | None:
+    def task_by_container(self, container: str) -> Task | None:
         """The task whose container's identifier begins so; at least :data:`SHORT_ID` long."""
         ...
 
@@ -193,8 +193,8 @@ class StoreView(Protocol):
         """Tasks of a service, ended ones included; also of a service that was removed."""
         ...
 
-    def wanted_tasks(self, service_id: str) -> Collection[Task]:
-        """Those tasks of a service that fill its slots, see :attr:`Task.wanted`."""
+    def active_tasks(self, service_id: str) -> Collection[Task]:
+        """Those tasks of a service that fill its slots, see :attr:`Task.is_active`."""
         ...
 
     def stopping_tasks(self, service_id: str) -> Collection[Task]:
@@ -270,7 +270,7 @@ class Store:
         self.format = formats.FIRST
         #: Time of the entry that is applied; what is given back rests from then on.
         self.at = Instant(0)
-        self.meaning = formats.FIRST
+        self.effective_format = formats.FIRST
         self.cluster: Cluster | None = None
         self._edit_indexes: dict[str, int] = {}
         self.secrets: NamedTable[Secret] = NamedTable(self._record_write)
@@ -305,7 +305,7 @@ class Store:
         self.change = ChangeSet()
         self._written: list[ObjectChange] = []
 
-    def edited(self, ident: str) -> int:
+    def last_edit_index(self, ident: str) -> int:
         """See :class:`StoreView`."""
         return self._edit_indexes.get(ident, 0)
 
@@ -325,7 +325,7 @@ class Store:
         """See :class:`StoreView`."""
         return self._services.get(service_id)
 
-    def service_named(self, name: str) -> Service | None:
+    def service_by_name(self, name: str) -> Service | None:
         """See :class:`StoreView`."""
         service_id = self.service_names.owner(name)
         return None if service_id is None else self._services[service_id]
@@ -350,7 +350,7 @@ class Store:
         """See :class:`StoreView`."""
         return self._networks.get(network_id)
 
-    def network_named(self, name: str) -> Network | None:
+    def network_by_name(self, name: str) -> Network | None:
         """See :class:`StoreView`."""
         network_id = self.network_names.owner(name)
         return None if network_id is None else self._networks[network_id]
@@ -363,7 +363,7 @@ class Store:
         """See :class:`StoreView`."""
         return (network for network, _ in self._ingress)
 
-    def ingress_with_room(self, now: Instant) -> Network | None:
+    def ingress_with_capacity(self, now: Instant) -> Network | None:
         """See :class:`StoreView`."""
         return next((net for net, pool in self._ingress if pool.unowned and pool.free(now)), None)
 
@@ -381,10 +381,10 @@ class Store:
         pool = self._pools.get(network_id)
         return () if pool is None else pool.holders
 
-    def taken_addresses(self, network_id: str) -> int:
+    def allocated_addresses(self, network_id: str) -> int:
         """See :class:`StoreView`."""
         pool = self._pools.get(network_id)
-        return 0 if pool is None else pool.taken
+        return 0 if pool is None else pool.allocated
 
     def free_addresses(self, network_id: str, now: Instant) -> int:
         """See :class:`StoreView`."""
@@ -408,7 +408,7 @@ class Store:
         """See :class:`StoreView`."""
         return self._tasks.get(task_id)
 
-    def task_in(self, container: str) -> Task | None:
+    def task_by_container(self, container: str) -> Task | None:
         """See :class:`StoreView`."""
         tasks = self._tasks_by_container.get(container[:SHORT_ID], _NONE).values()
         return next((task for task in tasks if task.container_id.startswith(container)), None)
@@ -421,7 +421,7 @@ class Store:
         """See :class:`StoreView`."""
         return self._tasks_by_service.get(service_id, _NONE).values()
 
-    def wanted_tasks(self, service_id: str) -> Collection[Task]:
+    def active_tasks(self, service_id: str) -> Collection[Task]:
         """See :class:`StoreView`."""
         return self._wanted_tasks.get(service_id, _NONE).values()
 
@@ -479,7 +479,7 @@ class Store:
         """Insert a network. Its range of addresses never changes."""
         self._record_write(None, network)
         self._networks[network.id] = network
-        self.network_names.give(network.spec.name, network.id)
+        self.network_names.reserve(network.spec.name, network.id)
         reserved = (network.gateway, *network.spec.addresses.auxiliary_addresses.values())
         self._pools[network.id] = AddressPool(network.subnet, network.pool, reserved)
         if network.spec.ingress:
@@ -491,17 +491,17 @@ class Store:
         """Remove a network that nobody uses."""
         old = self._networks.pop(network_id)
         self._record_write(old, None)
-        self.network_names.free(old.spec.name)
+        self.network_names.release(old.spec.name)
         del self._pools[network_id]
         self._ingress = [entry for entry in self._ingress if entry[0] is not old]
         self.change.networks.add(network_id)
 
-    def take_address(self, network_id: str, owner: str) -> str:
+    def allocate_address(self, network_id: str, owner: str) -> str:
         """Give an address of a network to a service or task; "" when there is none."""
         pool = self._pools.get(network_id)
-        return "" if pool is None else pool.take(owner, self.at)
+        return "" if pool is None else pool.allocate(owner, self.at)
 
-    def is_given(self, network_id: str, address: str) -> bool:
+    def is_allocatable(self, network_id: str, address: str) -> bool:
         """Whether an address is one that somebody can have there, taken or not."""
         pool = self._pools.get(network_id)
         return pool is not None and pool.has(address)
@@ -511,7 +511,7 @@ class Store:
         pool = self._pools.get(network_id)
         return "" if pool is None else pool.owner(address)
 
-    def give_back(self, owner: str, attachments: Iterable[Attachment]) -> None:
+    def release_addresses(self, owner: str, attachments: Iterable[Attachment]) -> None:
         """Take back the addresses that ``owner`` has there."""
         for attachment in attachments:
             pool = self._pools.get(attachment.network_id)
@@ -522,23 +522,23 @@ class Store:
         for attachment in attachments:
             pool = self._pools.get(attachment.network_id)
             if pool is not None and attachment.address:
-                pool.hold(owner, attachment.address)
+                pool.reserve(owner, attachment.address)
 
-    def rested(self) -> list[PoolSnapshot]:
+    def snapshot_pools(self) -> list[PoolSnapshot]:
         """What a snapshot keeps of the networks' addresses, beside the objects."""
-        return [self._pools[k].freeze(k) for k in sorted(self._pools)]
+        return [self._pools[k].snapshot(k) for k in sorted(self._pools)]
 
-    def rest(self, quarantines: Iterable[PoolSnapshot]) -> None:
+    def restore_pools(self, quarantines: Iterable[PoolSnapshot]) -> None:
         """Take over what a snapshot kept."""
         for quarantine in quarantines:
-            self._pools[quarantine.network_id].thaw(quarantine)
+            self._pools[quarantine.network_id].restore(quarantine)
 
     def put_service(self, service: Service) -> None:
         """Insert or replace a service."""
         old = self._services.get(service.id)
         self._record_write(old, service)
         if old is not None:
-            self.service_names.free(old.spec.name)
+            self.service_names.release(old.spec.name)
             self._unindex_service(old, retained=service.attachments)
         self._reserve_addresses(service.id, service.attachments)
         for attachment in service.attachments:
@@ -546,7 +546,7 @@ class Store:
         for key in ingress_ports(service.ports):
             self._published[key] = service.id
         self._services[service.id] = service
-        self.service_names.give(service.spec.name, service.id)
+        self.service_names.reserve(service.spec.name, service.id)
         self._globals.pop(service.id, None)
         if service.spec.is_global:
             self._globals[service.id] = service
@@ -561,14 +561,14 @@ class Store:
         old = self._services.pop(service_id)
         self._histories.pop(service_id, None)
         self._record_write(old, None)
-        self.service_names.free(old.spec.name)
+        self.service_names.release(old.spec.name)
         self._unindex_service(old)
         self._globals.pop(service_id, None)
         self.change.services.add(service_id)
 
     def _unindex_service(self, old: Service, *, retained: tuple[Attachment, ...] = ()) -> None:
         addresses = {attachment.address for attachment in retained}
-        self.give_back(old.id, (a for a in old.attachments if a.address not in addresses))
+        self.release_addresses(old.id, (a for a in old.attachments if a.address not in addresses))
         for attachment in old.attachments:
             _discard(self._members, attachment.network_id, old.id)
         for key in ingress_ports(old.ports):
@@ -582,7 +582,7 @@ class Store:
         if not task.status.state.ended:
             self._reserve_addresses(task.id, task.attachments)
         elif old is not None and not old.status.state.ended:
-            self.give_back(task.id, old.attachments)
+            self.release_addresses(task.id, old.attachments)
         self._tasks[task.id] = task
         self._tasks_by_service.setdefault(task.service_id, {})[task.id] = task
         key = task.slot_key
@@ -594,7 +594,7 @@ class Store:
             self._tasks_by_node.setdefault(task.node_id, {})[task.id] = task
         if task.container_id:
             self._tasks_by_container.setdefault(task.container_id[:SHORT_ID], {})[task.id] = task
-        if task.wanted:
+        if task.is_active:
             self._wanted_tasks.setdefault(task.service_id, {})[task.id] = task
             if task.status.state <= TaskState.PENDING:
                 self._unassigned[task.id] = task
@@ -610,7 +610,7 @@ class Store:
         if old.service_id not in self._tasks_by_service:
             self.tombstones.pop(old.service_id, None)
         if not old.status.state.ended:
-            self.give_back(task_id, old.attachments)
+            self.release_addresses(task_id, old.attachments)
         self.change.tasks[task_id] = old
 
     def put_container(self, container: AttachedContainer) -> None:
@@ -618,7 +618,9 @@ class Store:
         old = self._containers.get(container.id)
         if old is not None:
             addresses = {a.address for a in container.attachments}
-            self.give_back(old.id, (a for a in old.attachments if a.address not in addresses))
+            self.release_addresses(
+                old.id, (a for a in old.attachments if a.address not in addresses)
+            )
         self._reserve_addresses(container.id, container.attachments)
         self._containers[container.id] = container
         self._containers_by_node.setdefault(container.node_id, {})[container.id] = container
@@ -627,7 +629,7 @@ class Store:
     def delete_container(self, ident: str) -> None:
         """Forget an attached container."""
         old = self._containers.pop(ident)
-        self.give_back(ident, old.attachments)
+        self.release_addresses(ident, old.attachments)
         _discard(self._containers_by_node, old.node_id, ident)
         self.change.containers.add(ident)
 
@@ -652,7 +654,7 @@ class Store:
             _discard(self._tasks_by_slot, task.slot_key, task.id)
         if new is None or new.container_id != task.container_id:
             _discard(self._tasks_by_container, task.container_id[:SHORT_ID], task.id)
-        if new is None or not new.wanted:
+        if new is None or not new.is_active:
             _discard(self._wanted_tasks, task.service_id, task.id)
         _discard(self._stopping, task.service_id, task.id)
         self._unassigned.pop(task.id, None)
@@ -671,11 +673,11 @@ class Store:
         """What is remembered of all services, in the snapshot's order."""
         return {k: self._histories[k] for k in sorted(self._histories)}
 
-    def remember(self, histories: Mapping[str, tuple[Revision, ...]]) -> None:
+    def restore_histories(self, histories: Mapping[str, tuple[Revision, ...]]) -> None:
         """Take over what a snapshot kept of changes."""
         self._histories.update(histories)
 
-    def attached(self) -> list[AttachedContainer]:
+    def attached_containers(self) -> list[AttachedContainer]:
         """All attached containers, in the snapshot's order."""
         return [self._containers[k] for k in sorted(self._containers)]
 
@@ -699,7 +701,7 @@ def ingress_ports(ports: tuple[PortConfig, ...]) -> list[PortKey]:
 
 
 def _is_steady(task: Task) -> bool:
-    return task.status.state is TaskState.RUNNING and task.wanted and not task.status.err
+    return task.status.state is TaskState.RUNNING and task.is_active and not task.status.err
 
 
 def _discard(index: dict[_K, dict[_I, _V]], key: _K, ident: _I) -> None:

@@ -24,18 +24,18 @@ class NameIndex(msgspec.Struct):
         """The identifier of the object of exactly that name."""
         return self.owners.get(name)
 
-    def taken(self, name: str, meaning: int) -> str:
+    def conflict(self, name: str, meaning: int) -> str:
         """The name that keeps a new object from having this one in a format; "" if it is free."""
         if name in self.owners:
             return name
         return min(self.alike.get(name.lower(), ()), default="") if meaning > 5 else ""
 
-    def give(self, name: str, ident: str) -> None:
+    def reserve(self, name: str, ident: str) -> None:
         """Note whose name it is."""
         self.owners[name] = ident
         self.alike.setdefault(name.lower(), set()).add(name)
 
-    def free(self, name: str) -> None:
+    def release(self, name: str) -> None:
         """Nobody has the name any more."""
         del self.owners[name]
         variants = self.alike[name.lower()]
@@ -51,7 +51,7 @@ class TableView(Protocol[_C_co]):
         """The object of that identifier."""
         ...
 
-    def named(self, name: str) -> _C_co | None:
+    def by_name(self, name: str) -> _C_co | None:
         """The object of that name."""
         ...
 
@@ -75,7 +75,7 @@ class NamedTable(Generic[_S]):
         """See :class:`TableView`."""
         return self._objects.get(ident)
 
-    def named(self, name: str) -> _S | None:
+    def by_name(self, name: str) -> _S | None:
         """See :class:`TableView`."""
         ident = self.names.owner(name)
         return None if ident is None else self._objects[ident]
@@ -88,12 +88,12 @@ class NamedTable(Generic[_S]):
         """Insert or replace an object; it keeps its name."""
         self._on_write(self._objects.get(new.id), new)
         self._objects[new.id] = new
-        self.names.give(new.spec.name, new.id)
+        self.names.reserve(new.spec.name, new.id)
 
     def delete(self, ident: str) -> None:
         """Remove an object."""
         old = self._objects.pop(ident)
-        self.names.free(old.spec.name)
+        self.names.release(old.spec.name)
         self._on_write(old, None)
 
     def ordered(self) -> list[_S]:

@@ -36,13 +36,17 @@ def dispatch_action(
         return _event(state, rows[0])
     first = rows[0]
     if verb == "logs" or (verb == "open" and table == "tasks"):
-        page = pages.log_page(table, first, state.shown, state.readers + 1)
+        page = pages.log_page(table, first, state.displayed_cluster, state.readers + 1)
         kind, ident, _ = page.scope
         return _open_pager(state, page, FollowLog(state.readers + 1, kind, ident))
     if verb == "open":
         return going.push_page(state, pages.object_page(table, first))
     if (table, verb) in _PAGER_COMMANDS:
-        title = tasks.task_name(state.shown, first) if table == "tasks" else actions.row_name(first)
+        title = (
+            tasks.task_name(state.displayed_cluster, first)
+            if table == "tasks"
+            else actions.row_name(first)
+        )
         return show_command_output(state, (*_PAGER_COMMANDS[table, verb], first.id), title)
     return _change(state, verb, table, rows)
 
@@ -77,14 +81,14 @@ def _open_pager(
 
 def _change(state: DashboardState, verb: str, table: str, rows: Sequence[BoardRow]) -> UpdateResult:
     """What needs managers that answer, and is asked about before."""
-    if state.cut_off:
+    if state.is_offline:
         return going.with_notice(
             state, "actions are disabled until the managers answer again", "warn"
         ), ()
     if verb == "shell":
         return state, (RunInTerminal(("exec", rows[0].id), pause=False),)
     action = verb if verb in actions.ACTIONS else f"{verb} {table}"
-    dialog = actions.build_dialog(action, state.shown, rows)
+    dialog = actions.build_dialog(action, state.displayed_cluster, rows)
     if isinstance(dialog, str):
         return going.with_notice(state, dialog, "warn"), ()
     return replace(state, dialog=dialog), ()

@@ -20,18 +20,18 @@ SelectedRows = Sequence[Any]
 class RowAction(NamedTuple):
     """Something to do to rows of one kind.
 
-    ``command`` is swarmlet's for one row and the text that was typed; ``told`` what it means;
-    ``refuse`` why it cannot be done to a row. With ``prompt`` a text is asked for, which ``given``
-    begins; with ``name_wanted`` the name must be typed, since there is no way back.
+    ``command`` is swarmlet's for one row and the text that was typed; ``describe`` what it means;
+    ``refuse`` why it cannot be done to a row. With ``prompt`` a text is asked for, which
+    ``default`` begins; with ``confirm_by_name`` the name must be typed, since there is no way back.
     """
 
     verb: str
     command: Callable[[Any, str], tuple[str, ...]]
-    told: Callable[[ClusterModel, SelectedRows], Sequence[str]]
+    describe: Callable[[ClusterModel, SelectedRows], Sequence[str]]
     refuse: Callable[[ClusterModel, Any], str] = lambda *_: ""
     prompt: str = ""
-    given: Callable[[Any], str] = lambda _: ""
-    name_wanted: bool = False
+    default: Callable[[Any], str] = lambda _: ""
+    confirm_by_name: bool = False
 
 
 def row_name(row: BoardRow) -> str:
@@ -45,12 +45,12 @@ def build_dialog(action: str, cluster: ClusterModel, rows: Sequence[BoardRow]) -
     for row in rows:
         if reason := definition.refuse(cluster, row):
             return f"{row_name(row)}: {reason}"
-    field = TextInput() if definition.name_wanted else None
+    field = TextInput() if definition.confirm_by_name else None
     if definition.prompt:
-        texts = {definition.given(row) for row in rows}
+        texts = {definition.default(row) for row in rows}
         field = TextInput(texts.pop() if len(texts) == 1 else "")
     return Dialog(
-        action=action, rows=tuple(rows), told=tuple(definition.told(cluster, rows)), field=field
+        action=action, rows=tuple(rows), told=tuple(definition.describe(cluster, rows)), field=field
     )
 
 
@@ -64,7 +64,7 @@ def dialog_title(dialog: Dialog) -> str:
 
 def confirmation_text(dialog: Dialog) -> str:
     """What must be typed before it is done; "" for nothing in particular."""
-    if not ACTIONS[dialog.action].name_wanted:
+    if not ACTIONS[dialog.action].confirm_by_name:
         return ""
     return row_name(dialog.rows[0]) if len(dialog.rows) == 1 else "all"
 
@@ -212,7 +212,7 @@ ACTIONS: Final = {
         lambda row, text: ("service", "update", "--detach", "--image", text, row.name),
         _images,
         prompt="image",
-        given=lambda row: row.image,
+        default=lambda row: row.image,
     ),
     "back": RowAction(
         "Roll back",
@@ -259,24 +259,24 @@ ACTIONS: Final = {
         "Remove",
         lambda row, _: ("service", "rm", row.name),
         _removal_effects,
-        name_wanted=True,
+        confirm_by_name=True,
     ),
     "remove stacks": RowAction(
         "Remove stack",
         lambda row, _: ("stack", "rm", "--yes", row.id),
         _stack_removal_effects,
-        name_wanted=True,
+        confirm_by_name=True,
     ),
     "remove nodes": RowAction(
         "Remove",
         lambda row, _: ("node", "rm", row.name),
         lambda *_: ["The node will be removed from the cluster. If it is up, it must leave first."],
-        name_wanted=True,
+        confirm_by_name=True,
     ),
     "remove networks": RowAction(
         "Remove",
         lambda row, _: ("network", "rm", row.name),
         lambda *_: ["Only an unused network can be removed."],
-        name_wanted=True,
+        confirm_by_name=True,
     ),
 }

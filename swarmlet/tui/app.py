@@ -160,7 +160,7 @@ class Dashboard:
             return
         self._screen = views.render_screen(self._state)
         self._dispatch(Rendered(self._screen.windows))
-        self._terminal.write(self._painter.paint(self._screen.lines).encode())
+        self._terminal.write(self._painter.render(self._screen.lines).encode())
 
     async def _repaint_loop(self) -> None:
         while True:
@@ -211,13 +211,13 @@ class Dashboard:
                 elif number == signal.SIGCONT:
                     self._resume()
                 else:
-                    self._painter.forget()
+                    self._painter.invalidate()
                     await self._send.send(Resized(*self._terminal.size))
 
     def _resume(self) -> None:
         """Take the terminal again: others had it."""
         self._terminal.enter()
-        self._painter.forget()
+        self._painter.invalidate()
         self._dispatch(Resized(*self._terminal.size))
         self._paint()
 
@@ -230,7 +230,7 @@ class Dashboard:
             case Reconnect():
                 self._feed.retry()
             case Redraw():
-                self._painter.forget()
+                self._painter.invalidate()
             case SaveFile():
                 self._dispatch(self._save(effect))
             case StopLog():
@@ -255,7 +255,7 @@ class Dashboard:
 
         with cancel_scope:
             name_of = name if effect.kind == "service" else lambda *_: ""
-            await logs.follow_log(Client(self._feed.place), effect, name_of, self._send)
+            await logs.follow_log(Client(self._feed.address), effect, name_of, self._send)
 
     async def _show_output(self, effect: CaptureCommand) -> None:
         output = await self._run_command(effect.command)
@@ -271,7 +271,7 @@ class Dashboard:
             await self._send.send(ActionFinished(" ".join(words), output.ok))
 
     async def _run_command(self, command: Sequence[str]) -> running.CommandResult:
-        call = partial(running.run_command, self._feed.place, command)
+        call = partial(running.run_command, self._feed.address, command)
         return await trio.to_thread.run_sync(call, abandon_on_cancel=True)
 
     async def _run_in_terminal(self, effect: RunInTerminal) -> None:
@@ -284,7 +284,7 @@ class Dashboard:
         self._terminal.write(f"$ swarmlet {shlex.join(effect.command)}\n".encode())
         try:
             done = await trio.run_process(
-                running.command_argv(self._feed.place, effect.command), stdin=None, check=False
+                running.command_argv(self._feed.address, effect.command), stdin=None, check=False
             )
             if effect.pause or done.returncode:
                 self._terminal.write(b"\n[Enter] back to the dashboard ")

@@ -34,11 +34,11 @@ def refresh_pane(pane: Pane, cluster: ClusterModel) -> Pane:
         fits = filters.row_filter(table, cluster, pane.sought)
         all_rows = [row for row in all_rows if fits(row)]
     if pane.troubled:
-        all_rows = [row for row in all_rows if table.level(cluster, row)]
+        all_rows = [row for row in all_rows if table.severity(cluster, row)]
     if pane.look.sort:
         all_rows = _sort_rows(table, cluster, all_rows, pane)
     rows = tuple(all_rows)
-    viewport = pane.look._replace(at=_cursor(table, pane, rows))
+    viewport = pane.look._replace(cursor=_cursor(table, pane, rows))
     marked = viewport.marks and viewport.marks & {row.id for row in rows}
     return replace(
         pane,
@@ -58,7 +58,7 @@ def _sort_rows(
 
 
 def _cursor(table: TableSpec, pane: Pane, rows: Sequence[BoardRow]) -> int:
-    cursor = pane.look.at
+    cursor = pane.look.cursor
     if pane.row is None or (table.stream and cursor == 0):
         return 0
     if cursor < len(rows) and rows[cursor].id == pane.row.id:
@@ -69,12 +69,12 @@ def _cursor(table: TableSpec, pane: Pane, rows: Sequence[BoardRow]) -> int:
 
 def move_cursor_to(pane: Pane, index: int) -> Pane:
     """A pane with the cursor on a row, or as near as there are rows."""
-    return replace(pane, look=pane.look._replace(at=max(0, min(index, len(pane.rows) - 1))))
+    return replace(pane, look=pane.look._replace(cursor=max(0, min(index, len(pane.rows) - 1))))
 
 
 def move_cursor(pane: Pane, key: str) -> Pane:
     """A pane after a key that moves the cursor."""
-    cursor, page = pane.look.at, max(1, pane.height - 1)
+    cursor, page = pane.look.cursor, max(1, pane.height - 1)
     targets = {
         "up": cursor - 1,
         "down": cursor + 1,

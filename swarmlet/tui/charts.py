@@ -28,8 +28,8 @@ class Gauge(NamedTuple):
     """Something that is used: how much, in words and in few, and the most there can be (or 0)."""
 
     title: str
-    of: Callable[[ResourceUsage], float]
-    words: str
+    value: Callable[[ResourceUsage], float]
+    label: str
     short: str
     limit: float = 0
 
@@ -66,7 +66,7 @@ def cluster_charts(cluster: ClusterModel, width: int, height: int) -> list[Line]
     blocks = [
         (
             [
-                rule(meter.title, meter.words, chart_width),
+                rule(meter.title, meter.label, chart_width),
                 *_area(cluster, meter, chart_width, height),
             ],
             chart_width,
@@ -85,7 +85,7 @@ def _area(cluster: ClusterModel, meter: Gauge, width: int, height: int) -> list[
 
 
 def _values(cluster: ClusterModel, meter: Gauge, cells: int) -> list[float]:
-    return trend(cluster, lambda period: meter.of(period.total), cells)
+    return trend(cluster, lambda period: meter.value(period.total), cells)
 
 
 def cluster_line(cluster: ClusterModel, width: int) -> Line:

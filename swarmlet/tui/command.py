@@ -40,11 +40,11 @@ def top(app: App, view: str, refresh: float, *, readonly: bool, once: bool, plai
     from swarmlet.tui.theme import Theme
 
     unicode = not plain and sys.stdout.encoding.lower().startswith("utf")
-    theme = Theme(colours=app.colorful(), ascii=not unicode)
+    theme = Theme(colours=app.uses_color(), ascii=not unicode)
     board = fetch_board(app.client)  # what is wrong from the beginning is told as by any command
     state = dashboard.initial_state(board, view, readonly=readonly)
-    if once or not (app.terminal() and sys.stdin.isatty()):
+    if once or not (app.is_terminal() and sys.stdin.isatty()):
         app.out(dashboard.snapshot(state, theme, app.width()))
     else:
-        addresses = tuple(dict.fromkeys((app.path, *app.places)))  # who answered comes first
+        addresses = tuple(dict.fromkeys((app.path, *app.addresses)))  # who answered comes first
         dashboard.run_dashboard(addresses, state, theme, refresh)

@@ -35,7 +35,7 @@ class TableContent(NamedTuple):
     table: TableSpec
     cluster: ClusterModel
     rows: Sequence[BoardRow]
-    look: Viewport
+    viewport: Viewport
     width: int
 
 
@@ -46,8 +46,8 @@ def content_widths(
     sample = rows[:: len(rows) // MEASURED + 1]
     return tuple(
         max((display_width(column.cell(cluster, row).text) for row in sample), default=0)
-        if column.most
-        else column.least
+        if column.max_width
+        else column.min_width
         for column in table.columns
     )
 
@@ -58,12 +58,12 @@ def layout_columns(
     """The columns that fit, and their widths."""
     available -= MARGIN - GAP
     visible = [(c, w) for c, w in zip(table.columns, preferred, strict=True) if wide or not c.wide]
-    while sum(c.least + GAP for c, _ in visible) > available and len(visible) > 1:
+    while sum(c.min_width + GAP for c, _ in visible) > available and len(visible) > 1:
         visible.remove(max(visible, key=lambda pair: pair[0].rank))
-    spare = available - sum(c.least + GAP for c, _ in visible)
-    widths = {column.title: column.least for column, _ in visible}
+    spare = available - sum(c.min_width + GAP for c, _ in visible)
+    widths = {column.title: column.min_width for column, _ in visible}
     for column, preferred_width in sorted(visible, key=lambda pair: pair[0].rank):
-        extra = max(0, min(spare, min(preferred_width, column.most) - column.least))
+        extra = max(0, min(spare, min(preferred_width, column.max_width) - column.min_width))
         widths[column.title] += extra
         spare -= extra
     return [(column, widths[column.title]) for column, _ in visible]
@@ -71,7 +71,7 @@ def layout_columns(
 
 def draw_table(sheet: TableContent, preferred: Sequence[int], height: int) -> RenderedTable:
     """A table in at most so many lines: titles, and the rows around the cursor."""
-    table, viewport, width = sheet.table, sheet.look, sheet.width
+    table, viewport, width = sheet.table, sheet.viewport, sheet.width
     columns = layout_columns(table, preferred, width, wide=viewport.wide)
     head = fit_line(tuple(_titles(columns, viewport)), width)
     if not sheet.rows:
@@ -99,15 +99,15 @@ def _titles(columns: ColumnLayout, viewport: Viewport) -> Iterator[Span]:
 
 def _top(sheet: TableContent, height: int) -> int:
     """The first row that is shown: that of last time, unless the cursor would be out of sight."""
-    viewport, count = sheet.look, len(sheet.rows)
+    viewport, count = sheet.viewport, len(sheet.rows)
 
     def tall(first: int, end: int) -> int:
         return sum(1 + len(_notes(sheet, number)) for number in range(first, end))
 
     top = min(viewport.top, count - 1)
-    if viewport.at >= 0:
-        top = min(max(top, viewport.at - height + 1), viewport.at)
-        while top < viewport.at and tall(top, viewport.at + 1) > height:
+    if viewport.cursor >= 0:
+        top = min(max(top, viewport.cursor - height + 1), viewport.cursor)
+        while top < viewport.cursor and tall(top, viewport.cursor + 1) > height:
             top += 1
     # No blank lines below the last row while there are rows above the first.
     while top > 0 and count - top < height and tall(top - 1, count) <= height:
@@ -117,9 +117,13 @@ def _top(sheet: TableContent, height: int) -> int:
 
 def _row(sheet: TableContent, columns: ColumnLayout, number: int) -> Line:
     """A row. The one under the cursor has one colour, so that it can be read on every theme."""
-    row, selected = sheet.rows[number], number == sheet.look.at
-    level = sheet.table.level(sheet.cluster, row)
-    mark = Span("●", "accent") if row.id in sheet.look.marks else Span("!" if level else " ", level)
+    row, selected = sheet.rows[number], number == sheet.viewport.cursor
+    level = sheet.table.severity(sheet.cluster, row)
+    mark = (
+        Span("●", "accent")
+        if row.id in sheet.viewport.marks
+        else Span("!" if level else " ", level)
+    )
     spans = [Span("▸" if selected else " "), mark, Span(" ")]
     for column, width in columns:
         text, style = column.cell(sheet.cluster, row)
@@ -138,11 +142,11 @@ def _cell(text: str, width: int, column: ColumnSpec) -> str:
 
 def _notes(sheet: TableContent, number: int) -> list[Line]:
     """What is said below a row: one line, or under the cursor all of it."""
-    row, selected = sheet.rows[number], number == sheet.look.at
+    row, selected = sheet.rows[number], number == sheet.viewport.cursor
     note = sanitize(sheet.table.note(sheet.cluster, row))
     if not note:
         return []
-    style = sheet.table.level(sheet.cluster, row) or "dim"
+    style = sheet.table.severity(sheet.cluster, row) or "dim"
     text_width = max(1, sheet.width - MARGIN - 2)
     texts = wrap(note, text_width)[:SAID] if selected else [truncate(note, text_width)]
     branches = ["└", *" " * (SAID - 1)]

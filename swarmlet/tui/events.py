@@ -47,7 +47,7 @@ TABLE: Final[TableSpec] = TableSpec(
     ),
     rows=event_rows,
     words=lambda _, r: f"{r.event.kind} {r.event.name} {r.event.text}",
-    level=lambda _, r: "bad" if r.event.bad else "",
+    severity=lambda _, r: "bad" if r.event.bad else "",
     stream=True,
     empty="no events yet",
 )

@@ -84,7 +84,7 @@ class BoardSubscription:
     def __init__(
         self, addresses: Sequence[DaemonAddress], send: trio.abc.SendChannel[DashboardMessage]
     ) -> None:
-        self.place = addresses[0]
+        self.address = addresses[0]
         self._configured = addresses
         self._send = send
         self._lines_received = 0
@@ -108,18 +108,18 @@ class BoardSubscription:
                 await trio.sleep_forever()
             discovered = fallback_addresses(self._configured[0], self._addresses.values())
             candidates = list(dict.fromkeys((*self._configured, *discovered)))
-            self.place = candidates[failures % len(candidates)]
+            self.address = candidates[failures % len(candidates)]
 
     async def _follow(self) -> tuple[str, bool]:
         """Follow one manager; returns why that ended, and whether it said anything."""
-        client, before = Client(self.place, timeout=SILENCE), self._lines_received
-        reason = f"{self.place} has not answered for {SILENCE:g} s"
+        client, before = Client(self.address, timeout=SILENCE), self._lines_received
+        reason = f"{self.address} has not answered for {SILENCE:g} s"
         try:
             with trio.move_on_after(SILENCE) as self._timeout_scope:
                 await consume_stream(
                     lambda on_open: client.stream(PATH, on_open=on_open), self._forward_lines
                 )
-                reason = f"{self.place} closed the connection"
+                reason = f"{self.address} closed the connection"
         except SwarmletError as error:
             reason = rewrite_docker_message(error.message)
         return reason, self._lines_received > before

@@ -23,8 +23,8 @@ def header(state: DashboardState) -> Line:
     """How the cluster is, and how fresh what one sees."""
     width = state.size[0]
     right = (*freshness(state), Span(" "))
-    left = [Span(" swarmlet ", "tab"), Span(f" {sanitize(state.shown.name)} ", "bold")]
-    for part in _facts(state.shown):
+    left = [Span(" swarmlet ", "tab"), Span(f" {sanitize(state.displayed_cluster.name)} ", "bold")]
+    for part in _facts(state.displayed_cluster):
         if line_width(left) + line_width(right) + display_width(part.text) + 2 > width:
             break
         left += [Span("  "), part]
@@ -50,7 +50,7 @@ def _facts(cluster: ClusterModel) -> Iterator[Span]:
 
 def freshness(state: DashboardState) -> tuple[Span, ...]:
     """Whether what one sees is true now, and if not, of when it is."""
-    time_text = events.format_time(state.shown.at, state.shown.zone)
+    time_text = events.format_time(state.displayed_cluster.at, state.displayed_cluster.zone)
     silence = state.clock - state.heard
     if state.lost:
         remaining = max(0, round(state.lost.again - state.clock))
@@ -96,7 +96,7 @@ def footer(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
         return _prompt(state), []
     if state.notice:
         return fit_line((Span(f" {sanitize(state.notice.text)}", state.notice.style),), width), []
-    readonly = state.readonly or state.cut_off
+    readonly = state.readonly or state.is_offline
     binds = [
         bind
         for bind in keymap.bindings_for(going.key_context(state), readonly=readonly)

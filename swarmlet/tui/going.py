@@ -40,7 +40,7 @@ def with_pane(state: DashboardState, changed: Pane) -> DashboardState:
 
 def refresh_state(state: DashboardState) -> DashboardState:
     """The same with the rows of now in all lists that are shown."""
-    return with_page(state, pages.refresh_page(state.page, state.shown))
+    return with_page(state, pages.refresh_page(state.page, state.displayed_cluster))
 
 
 def push_page(state: DashboardState, page: Page, *effects: Effect) -> UpdateResult:

@@ -15,7 +15,7 @@ class KeyBinding(NamedTuple):
     ``where``: the lists in which it works, () for everywhere. ``changes``: not with ``--readonly``.
     """
 
-    act: str
+    action: str
     keys: tuple[str, ...]
     help: str
     hint: str = ""

@@ -46,9 +46,9 @@ def layout_page(state: DashboardState, width: int, height: int) -> Block:
             _overview(state, width, height) if is_large else _small_overview(state, width, height)
         )
     head = (
-        _raft(state.shown)
+        _raft(state.displayed_cluster)
         if current.name == "raft"
-        else details.detail_lines(current.scope, state.shown, width)
+        else details.detail_lines(current.scope, state.displayed_cluster, width)
     )
     if current.scope.kind and not head and not current.panes[0].rows:
         head = [(Span(f" This {current.scope.kind} does not exist any more.", "warn"),)]
@@ -71,11 +71,13 @@ def _list(state: DashboardState, number: int, width: int, height: int) -> Block:
     """A list with its title."""
     current = state.page
     pane, focused = current.panes[number], number == current.focus
-    viewport = pane.look if focused else pane.look._replace(at=-1)
-    sheet = TableContent(TABLES[pane.table], state.shown, pane.rows, viewport, width)
+    viewport = pane.look if focused else pane.look._replace(cursor=-1)
+    sheet = TableContent(TABLES[pane.table], state.displayed_cluster, pane.rows, viewport, width)
     drawn = draw_table(sheet, pane.wants, max(2, height - 1))
     style = "title" if focused or len(current.panes) == 1 else "quiet"
-    head = rule(pane.table.capitalize(), _summary(pane, state.shown), width, style=style)
+    head = rule(
+        pane.table.capitalize(), _summary(pane, state.displayed_cluster), width, style=style
+    )
     hotspots = (
         ClickTarget(y, 0, width, RowClicked(number, row)) for y, row in enumerate(drawn.rows, 2)
     )
@@ -87,7 +89,7 @@ def _summary(pane: Pane, cluster: ClusterModel) -> str:
     viewport = pane.look
     parts = [f"{len(pane.rows):,}".replace(",", " ")]
     table = TABLES[pane.table]
-    problem_count = sum(bool(table.level(cluster, row)) for row in pane.rows[:COUNTED])
+    problem_count = sum(bool(table.severity(cluster, row)) for row in pane.rows[:COUNTED])
     if problem_count and not table.stream:
         parts.append(f"{problem_count} with problems")
     if pane.sought:
@@ -106,7 +108,7 @@ def _summary(pane: Pane, cluster: ClusterModel) -> str:
 
 def _overview(state: DashboardState, width: int, height: int) -> Block:
     """Charts, services, nodes beside events, and all tasks in one line."""
-    cluster = state.shown
+    cluster = state.displayed_cluster
     services_need = 3 + sum(
         2 if services.service_note(cluster, row) else 1 for row in cluster.services.values()
     )
@@ -134,7 +136,7 @@ def _overview(state: DashboardState, width: int, height: int) -> Block:
 
 def _small_overview(state: DashboardState, width: int, height: int) -> Block:
     """One list at a time, between a line of charts and the last events."""
-    cluster, focus = state.shown, state.page.focus
+    cluster, focus = state.displayed_cluster, state.page.focus
     head = [charts.cluster_line(cluster, width)]
     foot = [*_ticker(cluster), charts.task_state_bar(cluster, width)] if height > 14 else []
     list_block = _list(state, focus, width, height - len(head) - len(foot))
@@ -175,7 +177,7 @@ def _text(state: DashboardState, reader: Pager, width: int, height: int) -> Bloc
     """A log, or what a command said."""
     current = state.page
     head = (
-        details.detail_lines(current.scope, state.shown, width)
+        details.detail_lines(current.scope, state.displayed_cluster, width)
         if current.scope.kind == "task"
         else []
     )

@@ -55,6 +55,6 @@ TABLE: Final[TableSpec] = TableSpec(
     ),
     rows=manager_rows,
     words=lambda _, r: f"{r.name} {r.addr}",
-    level=_level,
+    severity=_level,
     empty="no managers",
 )

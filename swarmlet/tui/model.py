@@ -116,7 +116,7 @@ def _on_click(state: DashboardState, message: RowClicked) -> UpdateResult:
     is_focused = message.pane == state.page.focus
     focused = going.with_page(state, replace(state.page, focus=message.pane))
     pane = focused.page.panes[message.pane]
-    if is_focused and pane.look.at == message.row:
+    if is_focused and pane.look.cursor == message.row:
         return _on_key(focused, "enter")
     return going.with_pane(focused, browsing.move_cursor_to(pane, message.row)), ()
 
@@ -139,16 +139,16 @@ def _run_binding(state: DashboardState, key: str) -> UpdateResult:
     bind = keymap.find_binding(key, context, readonly=state.readonly)
     if bind is None:
         return state, ()
-    if bind.act in _ACTS:
-        return _ACTS[bind.act](state, key)
+    if bind.action in _ACTS:
+        return _ACTS[bind.action](state, key)
     if state.page.reader:
-        return _reader(state, bind.act), ()
+        return _reader(state, bind.action), ()
     pane = state.page.panes[state.page.focus]
-    if bind.act in _MOVES:
-        return going.with_pane(state, browsing.move_cursor(pane, bind.act)), ()
-    if bind.act in _PANE_ACTIONS:
-        return going.refresh_state(going.with_pane(state, _PANE_ACTIONS[bind.act](pane))), ()
-    return acting.dispatch_action(state, bind.act, pane.table, browsing.selected_rows(pane))
+    if bind.action in _MOVES:
+        return going.with_pane(state, browsing.move_cursor(pane, bind.action)), ()
+    if bind.action in _PANE_ACTIONS:
+        return going.refresh_state(going.with_pane(state, _PANE_ACTIONS[bind.action](pane))), ()
+    return acting.dispatch_action(state, bind.action, pane.table, browsing.selected_rows(pane))
 
 
 def _reader(state: DashboardState, action: str) -> DashboardState:

@@ -64,6 +64,6 @@ TABLE: Final[TableSpec] = TableSpec(
     ),
     rows=network_rows,
     words=lambda c, r: f"{r.name} {r.subnet} {network_flags(c, r).text}",
-    level=network_severity,
+    severity=network_severity,
     empty="no networks",
 )

@@ -118,7 +118,7 @@ TABLE: Final[TableSpec] = TableSpec(
     ),
     rows=node_rows,
     words=lambda _, r: f"{r.name} {r.role} {r.state} {r.availability} {r.addr} {format_labels(r)}",
-    level=node_severity,
+    severity=node_severity,
     note=_status_note,
     labels=lambda r: r.labels,
     empty="no nodes",

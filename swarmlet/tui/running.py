@@ -26,22 +26,22 @@ class _CapturingApp(App):
 
     def __init__(self, path: DaemonAddress) -> None:
         super().__init__(path)
-        self.said: list[str] = []
+        self.output: list[str] = []
 
     def out(self, text: str) -> None:
-        self.said.append(text)
+        self.output.append(text)
 
-    def pour(self, data: bytes, *, err: bool = False) -> None:
+    def write_raw(self, data: bytes, *, err: bool = False) -> None:
         del err
-        self.said.append(data.decode(errors="replace"))
+        self.output.append(data.decode(errors="replace"))
 
     def note(self, text: str) -> None:
         """Progress is seen on the screen."""
 
     def warn(self, text: str) -> None:
-        self.said.append(f"warning: {text}")
+        self.output.append(f"warning: {text}")
 
-    def terminal(self, *, err: bool = False) -> bool:
+    def is_terminal(self, *, err: bool = False) -> bool:
         del err
         return False
 
@@ -57,7 +57,7 @@ def run_command(path: DaemonAddress, command: Sequence[str]) -> CommandResult:
         return _error_output(from_click(error))
     except Exception as error:  # noqa: BLE001 - a defect of one command must not end the dashboard
         return CommandResult(f"swarmlet itself failed: {type(error).__name__}: {error}", ok=False)
-    return CommandResult("\n".join(listener.said))
+    return CommandResult("\n".join(listener.output))
 
 
 def _error_output(error: SwarmletError) -> CommandResult:

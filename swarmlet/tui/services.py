@@ -192,7 +192,7 @@ TABLE: Final[TableSpec] = TableSpec(
     ),
     rows=service_rows,
     words=lambda _, r: f"{r.name} {r.mode} {r.image} {r.stack} {' '.join(r.ports)}",
-    level=service_severity,
+    severity=service_severity,
     note=service_note,
     empty="no services yet: swarmlet stack deploy -c FILE NAME, or swarmlet service create",
 )

@@ -91,7 +91,7 @@ TABLE: Final[TableSpec] = TableSpec(
     ),
     rows=stack_rows,
     words=lambda _, r: f"{r.id} {' '.join(service.name for service in r.services)}",
-    level=stack_severity,
+    severity=stack_severity,
     note=_status_note,
     empty="no stacks yet: swarmlet stack deploy -c FILE NAME",
 )

@@ -32,7 +32,7 @@ class Pane(msgspec.Struct, frozen=True, kw_only=True):
     scope: ListScope = ListScope()
     sought: str = ""
     troubled: bool = False
-    look: Viewport = Viewport(at=0)
+    look: Viewport = Viewport(cursor=0)
     rows: tuple[BoardRow, ...] = ()
     wants: tuple[int, ...] = ()
     height: int = 1
@@ -40,7 +40,7 @@ class Pane(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def row(self) -> BoardRow | None:
         """The row under the cursor."""
-        return self.rows[self.look.at] if self.rows else None
+        return self.rows[self.look.cursor] if self.rows else None
 
 
 class PagerLine(msgspec.Struct, frozen=True):
@@ -140,12 +140,12 @@ class DashboardState(msgspec.Struct, frozen=True, kw_only=True):
         return self.pages[-1]
 
     @property
-    def shown(self) -> ClusterModel:
+    def displayed_cluster(self) -> ClusterModel:
         """The cluster that is shown."""
         return self.frozen or self.cluster
 
     @property
-    def cut_off(self) -> bool:
+    def is_offline(self) -> bool:
         """Whether nothing can be changed now, and what is shown may be old."""
         return bool(self.lost or self.cluster.doubt)
 

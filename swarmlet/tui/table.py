@@ -19,7 +19,7 @@ class ListScope(NamedTuple):
 
 
 class ColumnSpec(NamedTuple):
-    """A column. It has ``least`` cells at least and up to ``most`` if its texts need them.
+    """A column. It has ``min_width`` cells at least and up to ``max_width`` if its texts need them.
 
     When the room is short those with the highest ``rank`` are left out first. ``key`` is what rows
     are ordered by, if that is not the text; ``high_first``: the most interesting are the highest.
@@ -27,8 +27,8 @@ class ColumnSpec(NamedTuple):
 
     title: str
     cell: Callable[[ClusterModel, Any], Span]
-    least: int
-    most: int = 0
+    min_width: int
+    max_width: int = 0
     rank: int = 0
     right: bool = False
     #: Of a text that is too long the end is shown: of an image its tag.
@@ -61,7 +61,7 @@ class TableSpec(NamedTuple):
     #: What a filter searches in.
     words: Callable[[ClusterModel, Any], str]
     #: ``bad`` or ``warn`` if a row needs somebody, else "".
-    level: Callable[[ClusterModel, Any], str]
+    severity: Callable[[ClusterModel, Any], str]
     #: What is said below a row.
     note: Callable[[ClusterModel, Any], str] = lambda *_: ""
     labels: Callable[[Any], dict[str, str]] = lambda _: {}
@@ -73,7 +73,7 @@ class TableSpec(NamedTuple):
 class Viewport(NamedTuple):
     """How a table is looked at: where the cursor is (-1: nowhere), and what is the first row."""
 
-    at: int = -1
+    cursor: int = -1
     top: int = 0
     marks: frozenset[str] = frozenset()
     sort: str = ""

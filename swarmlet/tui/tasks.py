@@ -140,7 +140,7 @@ TABLE: Final[TableSpec] = TableSpec(
     ),
     rows=task_rows,
     words=lambda c, t: f"{task_name(c, t)} {task_node(c, t)} {t.state} {t.image} {t.error} {t.id}",
-    level=task_severity,
+    severity=task_severity,
     note=task_error,
     empty="no tasks",
 )

@@ -83,15 +83,15 @@ class ScreenRenderer:
         self.theme = theme
         self._lines: list[Line] = []
 
-    def forget(self) -> None:
+    def invalidate(self) -> None:
         """Something else wrote on the screen, or it has another size."""
         self._lines = []
 
-    def paint(self, lines: Sequence[Line]) -> str:
+    def render(self, lines: Sequence[Line]) -> str:
         """What turns the last frame into this one; "" if it is the same."""
         fresh = len(lines) != len(self._lines)
         changed = [
-            f"\x1b[{number};1H{self.theme.encoded(line)}"
+            f"\x1b[{number};1H{self.theme.encode(line)}"
             for number, line in enumerate(lines, 1)
             if fresh or line != self._lines[number - 1]
         ]

@@ -62,14 +62,14 @@ class Theme(NamedTuple):
         """The rich style of a name: for pictures, and as the source of everything else."""
         return Style.parse((COLOURS if self.colours else PLAIN)[name])
 
-    def encoded(self, line: Line) -> str:
+    def encode(self, line: Line) -> str:
         """A line as a terminal takes it."""
         return "".join(
             f"{code}{text}\x1b[0m" if (code := _code(self, style)) else text
-            for text, style in self.drawn(line)
+            for text, style in self.printable_spans(line)
         )
 
-    def drawn(self, line: Line) -> Iterable[tuple[str, str]]:
+    def printable_spans(self, line: Line) -> Iterable[tuple[str, str]]:
         """The spans of a line in the characters that the terminal has."""
         return ((to_ascii(text), style) for text, style in line) if self.ascii else line
 

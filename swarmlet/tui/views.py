@@ -40,7 +40,7 @@ def render_screen(state: DashboardState) -> Screen:
     body = layouts.layout_page(state, width, body_height)
     lines = [fit_line(line, width) for line in body.lines[:body_height]]
     lines += [fit_line(EMPTY, width)] * (body_height - len(lines))
-    if state.cut_off:
+    if state.is_offline:
         lines = [tuple(Span(span.text, "dim") for span in line) for line in lines]
     hotspots = [
         hotspot._replace(y=hotspot.y + offset)

@@ -97,7 +97,7 @@ class Cluster:
         return self.client(host).get(path, query if filters else None)
 
     def _spot(self, host: str) -> Any:
-        return self.playground.site.spot(host)
+        return self.playground.layout.host(host)
 
     def address(self, host: str) -> str:
         """The address of a host."""
@@ -370,7 +370,7 @@ def holds(place: Path, text: str) -> bool:
 
 def has_on_disk(cluster: Cluster, host: str, text: str) -> bool:
     """Whether anything that a host keeps on its disk, or has in its /run, holds a text."""
-    spot = cluster.playground.site.spot(host)
+    spot = cluster.playground.layout.host(host)
     return holds(spot.data_dir, text) or holds(spot.run_dir, text)
 
 
@@ -386,7 +386,7 @@ def diagnosed(playground: Playground) -> Iterator[None]:
                 for path in (host.log, host.engine_log):
                     with suppress(OSError):
                         shutil.copy(
-                            path, f"{folder}/{playground.site.name}-{host.name}-{path.name}"
+                            path, f"{folder}/{playground.layout.name}-{host.name}-{path.name}"
                         )
 
 

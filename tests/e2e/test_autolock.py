@@ -33,7 +33,7 @@ def lock(cluster: Cluster, *, on: bool) -> str:
 
 def sealed(cluster: Cluster, host: str) -> bool:
     """Whether a manager's keys are sealed, all of them or none."""
-    directory = cluster.playground.site.spot(host).state_dir
+    directory = cluster.playground.layout.host(host).state_dir
     opens = {
         b"BEGIN PRIVATE KEY" in (directory / "identity" / "node.pem").read_bytes(),
         not (directory / "raft.key").read_bytes().startswith(b"SWARMKEY\x01\x01"),
@@ -44,7 +44,7 @@ def sealed(cluster: Cluster, host: str) -> bool:
 
 def follows(cluster: Cluster, host: str, *, on: bool) -> bool:
     """Whether a host is a manager by now, and its keys are sealed or not as they should be."""
-    keyring = cluster.playground.site.spot(host).state_dir / "raft.key"
+    keyring = cluster.playground.layout.host(host).state_dir / "raft.key"
     return keyring.exists() and sealed(cluster, host) == on
 
 
@@ -54,7 +54,7 @@ def followed(cluster: Cluster, host: str) -> int:
 
 
 def certificate(cluster: Cluster, host: str) -> x509.Certificate:
-    directory = cluster.playground.site.spot(host).state_dir / "identity"
+    directory = cluster.playground.layout.host(host).state_dir / "identity"
     return x509.load_pem_x509_certificate((directory / "node.pem").read_bytes())
 
 

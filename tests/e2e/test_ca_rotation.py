@@ -52,7 +52,7 @@ def behind(cluster: Cluster, host: str) -> set[str]:
 
 
 def state_dir(cluster: Cluster, host: str) -> Path:
-    return cluster.playground.site.spot(host).data_dir / "swarmlet"
+    return cluster.playground.layout.host(host).data_dir / "swarmlet"
 
 
 def test_a_cluster_that_was_off_while_its_certificates_expired_comes_back(

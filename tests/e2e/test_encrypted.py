@@ -39,7 +39,7 @@ class Wire:
     """Whether texts pass between hosts, on the cable of one."""
 
     def __init__(self, cluster: Cluster, host: str, *texts: bytes) -> None:
-        cable = cluster.playground.site.spot(host).cable
+        cable = cluster.playground.layout.host(host).cable
         self._hosts = {socket.inet_aton(cluster.address(name)) for name in cluster.hosts}
         self._texts = texts
         self.seen: set[bytes] = set()
@@ -67,7 +67,7 @@ class Wire:
 
 
 def links(cluster: Cluster, host: str) -> str:
-    netns = cluster.playground.site.spot(host).netns
+    netns = cluster.playground.layout.host(host).netns
     return subprocess.run(
         ["ip", "-n", netns, "-o", "link"], capture_output=True, text=True, check=True
     ).stdout

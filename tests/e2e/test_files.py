@@ -53,13 +53,13 @@ def inside(cluster: Cluster, service: str, script: str) -> str:
 
 def files_on(cluster: Cluster, host: str) -> list[str]:
     """Names of the files of secrets and configs on a host."""
-    place = cluster.playground.site.spot(host).run_dir / "swarmlet.files"
+    place = cluster.playground.layout.host(host).run_dir / "swarmlet.files"
     return sorted(path.name for path in place.rglob("*") if path.is_file())
 
 
 def in_memory_of_daemon(cluster: Cluster, host: str, text: str) -> bool:
     """Whether a host's swarmletd holds a text."""
-    pid = int(cluster.playground.site.spot(host).daemon_pidfile.read_text())
+    pid = int(cluster.playground.layout.host(host).daemon_pidfile.read_text())
     wanted = text.encode()
     with Path(f"/proc/{pid}/mem").open("rb", buffering=0) as memory:
         for line in Path(f"/proc/{pid}/maps").read_text().splitlines():
@@ -135,7 +135,7 @@ def test_only_nodes_that_need_it_ever_have_it(given: Cluster) -> None:
     assert not in_memory_of_daemon(given, "w2", fresh)
     for host in ("w2", "m1"):
         assert not has_on_disk(given, host, fresh), host
-    data = given.playground.site.spot("w1").data_dir
+    data = given.playground.layout.host("w1").data_dir
     assert not holds(data, fresh)
 
     refused = given.docker("m1", "secret", "rm", "fresh", check=False)
@@ -168,7 +168,7 @@ def test_updates_take_and_give(given: Cluster) -> None:
 def test_replicas_on_one_node_share_what_is_the_same(given: Cluster) -> None:
     given.create("app", "--replicas=5", "--constraint", "node.hostname==w2", "--secret", "key")
     given.wait_running("app", 5)
-    place = given.playground.site.spot("w2").run_dir / "swarmlet.files"
+    place = given.playground.layout.host("w2").run_dir / "swarmlet.files"
     inodes = {path.stat().st_ino for path in place.rglob("*") if path.is_file()}
     assert (len(files_on(given, "w2")), len(inodes)) == (6, 1)
 
@@ -281,7 +281,7 @@ def test_a_host_that_lost_its_power_gets_its_files_anew(given: Cluster) -> None:
     (task,) = given.wait_running("app", 1)
     _, ident = container(given, "app")
     given.playground.kill(*given.hosts)
-    assert not holds(given.playground.site.spot("w1").data_dir, SECRET)
+    assert not holds(given.playground.layout.host("w1").data_dir, SECRET)
     given.playground.start(*given.hosts)
     given.wait_all_ready()
     given.wait_running("app", 1)
@@ -296,6 +296,6 @@ def test_a_node_that_leaves_takes_nothing_along(make_playground: MakePlayground)
     cluster.create("app", "--constraint", "node.hostname==w1", "--secret", "key")
     cluster.wait_running("app", 1)
     cluster.swarmlet("w1", "leave", "--yes")
-    spot = cluster.playground.site.spot("w1")
+    spot = cluster.playground.layout.host("w1")
     assert not (spot.run_dir / "swarmlet.files").exists()
     assert not has_on_disk(cluster, "w1", SECRET)

@@ -76,7 +76,7 @@ def look(hosts: Cluster, host: str) -> Host:
     found["network"] = sorted(hosts.engine(host, "network", "ls", *NAMED).stdout.split())
     for kind, options in (("container", ("-a",)), ("volume", ())):
         found[kind] = sorted(hosts.engine(host, kind, "ls", *options, "-q").stdout.split())
-    spot = playground.site.spot(host)
+    spot = playground.layout.host(host)
     found["processes"] = sorted(_names(cgroups.list_pids(spot.processes_cgroup)))
     found["state"] = sorted(str(p.relative_to(spot.state_dir)) for p in spot.state_dir.rglob("*"))
     found["run"] = sorted(p.name for p in spot.run_dir.iterdir())
@@ -285,7 +285,7 @@ def test_a_cluster_that_lost_all_comes_back_from_its_backup(
     assert "still runs" in refused.stderr
 
     hosts.playground.stop_daemon("m1", kill=True)
-    spot = hosts.playground.site.spot("m1")
+    spot = hosts.playground.layout.host("m1")
     shutil.rmtree(spot.state_dir)
     hosts.playground.start_daemon("m1")
     hosts.swarmlet("m1", "system", "restore", *words)

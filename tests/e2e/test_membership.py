@@ -283,7 +283,7 @@ def test_the_leader_is_removed_as_the_readme_says(cluster: Cluster) -> None:
 def test_a_manager_without_its_identity_does_not_start_and_loses_nothing(cluster: Cluster) -> None:
     """With its file back it is the manager that it was."""
     playground = cluster.playground
-    pem = playground.site.spot("m3").state_dir / "identity" / "node.pem"
+    pem = playground.layout.host("m3").state_dir / "identity" / "node.pem"
     kept = pem.read_bytes()
     playground.stop_daemon("m3")
     pem.unlink()
@@ -360,7 +360,7 @@ def test_a_manager_on_an_old_copy_of_its_directory_stops_until_it_joins_anew(
     """A backup is no way back: the others count on what was acknowledged after it was made."""
     leader = cluster.wait_leader()
     old = next(host for host in ("m3", "m2") if host != leader)
-    directory = cluster.playground.site.spot(old).state_dir
+    directory = cluster.playground.layout.host(old).state_dir
     cluster.playground.stop_daemon(old)
     shutil.copytree(directory, tmp_path / "backup")
     cluster.playground.start_daemon(old)
@@ -481,7 +481,7 @@ def test_a_manager_whose_quorum_is_lost_for_good_goes_on_alone(cluster: Cluster)
     cluster.wait_running("web", 3)
     assert survivors <= {c["Id"] for c in cluster.containers("web")}
     cluster.playground.stop_daemon("m1", kill=True)
-    file = cluster.playground.site.spot("m1").state_dir / "node.json"
+    file = cluster.playground.layout.host("m1").state_dir / "node.json"
     file.write_text(json.dumps(json.loads(file.read_text()) | {"alone": True}))
     cluster.playground.start_daemon("m1")  # as if it had been killed before it was done
     cluster.playground.start("m2", "m3")

@@ -133,7 +133,7 @@ LISTEN += "sys.stdin.read()"
 
 def test_a_port_of_another_nodes_program_is_not_taken_without_a_word(cluster: Cluster) -> None:
     """That of ssh is refused; to take another one is warned of, and the doctor names it."""
-    netns = cluster.playground.site.spot("w1").netns
+    netns = cluster.playground.layout.host("w1").netns
     with ExitStack() as programs:
         for port in ("22", "18081"):
             words = ["ip", "netns", "exec", netns, sys.executable, "-c", LISTEN, port]

@@ -146,7 +146,7 @@ def test_a_frozen_host_stands_still_and_is_silent_until_it_continues(
     lab.run("w1", "docker", "run", "-d", "--name=job", "busybox:lab", "sleep", "1000")
 
     def states() -> set[str]:
-        found = cgroups.list_pids(lab.site.spot("w1").cgroup)
+        found = cgroups.list_pids(lab.layout.host("w1").cgroup)
         return {Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] for pid in found}
 
     def still() -> bool:
@@ -236,7 +236,7 @@ def test_a_root_file_system_becomes_an_image_under_the_tag_given(
 
 
 def test_status_prints_what_programs_need(lab: Playground) -> None:
-    done = CliRunner().invoke(cli, ["status", "--format", "json", "--name", lab.site.name])
+    done = CliRunner().invoke(cli, ["status", "--format", "json", "--name", lab.layout.name])
     first, second = json.loads(done.stdout)
     assert (first["name"], first["role"], first["state"]) == ("m1", "manager", "running")
     assert (second["name"], second["role"], second["cable"]) == ("w1", "worker", "up")
@@ -258,7 +258,7 @@ def test_status_prints_what_programs_need(lab: Playground) -> None:
 
 def test_exec_hands_over_status_and_terminal(lab: Playground) -> None:
     """The real command, as it replaces itself by what it runs."""
-    words = ["exec", "--name", lab.site.name, "m1", "--", "sh", "-c", "echo $DOCKER_HOST; exit 7"]
+    words = ["exec", "--name", lab.layout.name, "m1", "--", "sh", "-c", "echo $DOCKER_HOST; exit 7"]
     argv = [sys.executable, "-m", "swarmlet.playground", *words]
     done = subprocess.run(argv, check=False, capture_output=True)
     assert done.returncode == 7
@@ -274,7 +274,7 @@ def test_a_host_finds_swarmlet_without_an_installation(
 
 def test_a_name_in_use_is_refused_and_what_has_it_is_left_alone(lab: Playground) -> None:
     with pytest.raises(AlreadyExists, match="already exists"):
-        Playground.create(lab.site.name, managers=1, workers=0, options=ENGINES_ONLY)
+        Playground.create(lab.layout.name, managers=1, workers=0, options=ENGINES_ONLY)
     assert [host.state for host in lab.status()] == ["running", "running"]
 
 
@@ -290,7 +290,7 @@ def test_nothing_of_a_killed_host_runs_or_answers_until_it_is_started(
     playground.kill("m1")
 
     assert not processes(sleeper)
-    assert not processes(str(playground.site.spot("m1").run_dir))
+    assert not processes(str(playground.layout.host("m1").run_dir))
     assert not refuses(playground.host("m1").address)
     assert playground.host("m1").state == "off"
     assert "Up" in playground.run("w1", "docker", "ps", "--format={{.Status}}").stdout
@@ -444,7 +444,7 @@ def test_down_needs_no_state_file_and_may_be_repeated(
     make_playground: MakePlayground,
 ) -> None:
     playground = make_playground(managers=1, workers=0, wish=ENGINES_ONLY)
-    site = playground.site
+    site = playground.layout
     site.state_file.write_text("not json")
     cleanup.destroy(site)
     assert traces(site) == {}
@@ -460,7 +460,7 @@ def test_what_a_crash_leaves_half_made_is_taken_down(
     defer(cleanup.destroy, site)
     signs: dict[str, Callable[[], bool]] = {
         "ip netns add": lambda: bool(machine.namespaces(site)),
-        "docker.sock": site.spot("m1").engine_socket.exists,
+        "docker.sock": site.host("m1").engine_socket.exists,
         "busybox.tar": (site.run_dir / "busybox.tar").exists,
     }
     argv = [sys.executable, "-m", "swarmlet.playground", "up", "--no-daemon", "--name", site.name]

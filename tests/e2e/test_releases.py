@@ -110,7 +110,7 @@ def fill(mixed: Mixed) -> None:
         data = base64.b64encode(bytes(CONFIG_BYTES)).decode()
         cluster.client("m1").post("/configs/create", {"Name": f"c{number}", "Data": data})
     for host in cluster.managers:
-        place = cluster.playground.site.spot(host).state_dir / "raft"
+        place = cluster.playground.layout.host(host).state_dir / "raft"
         first = place / f"snapshot-{1:016d}"
         eventually(lambda: not first.exists(), f"{host} took a snapshot")  # noqa: B023
     cluster.wait_running("web", 4)

@@ -252,6 +252,6 @@ def test_removed_examples_leave_nothing(examples: Cluster) -> None:
     networks = [one["Name"] for one in api.get("/networks") if one["Driver"] == "overlay"]
     assert networks == ["ingress"]
     for host in examples.hosts:
-        engine = Client(examples.playground.site.spot(host).engine_socket)
+        engine = Client(examples.playground.layout.host(host).engine_socket)
         assert engine.get("/containers/json", {"all": "1"}) == []
         assert not engine.get("/volumes")["Volumes"]

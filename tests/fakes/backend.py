@@ -106,13 +106,13 @@ class FakeUsage:
         self.samples: list[UsageSample] = []
         self.present = UsageSample(at=START)
 
-    async def ready(self) -> None:
+    async def wait_ready(self) -> None:
         await trio.lowlevel.checkpoint()
 
-    def past(self) -> list[UsageSample]:
+    def history(self) -> list[UsageSample]:
         return self.samples
 
-    def now(self, timestamp: Instant) -> UsageSample:
+    def current(self, timestamp: Instant) -> UsageSample:
         return replace(self.present, at=timestamp)
 
 
@@ -120,7 +120,7 @@ class FakeBackend:
     """See :class:`swarmlet.api.backend.Backend`.
 
     ``works``: services get tasks that run at once (or, if False, none). ``quorum`` False makes
-    writes and barriers fail; ``behind`` is what :meth:`stale` says.
+    writes and barriers fail; ``behind`` is what :meth:`stale_reason` says.
     """
 
     def __init__(self, *, active: bool = True, works: bool = False) -> None:
@@ -211,7 +211,7 @@ class FakeBackend:
         """An overlay network."""
         spec = NetworkSpec(name=name, driver="overlay", **fields)
         self.apply(PutNetwork(network=Network(id=self.new_id(), spec=spec)))
-        found = self.store.network_named(name)
+        found = self.store.network_by_name(name)
         assert found is not None
         return found
 
@@ -225,7 +225,7 @@ class FakeBackend:
         for watch in self._watches:
             watch.notify(change)
         for before, after in self.store.take_written():
-            self.told.tell(events.object_event(before, after, batch.at))
+            self.told.publish(events.object_event(before, after, batch.at))
         for outcome in outcomes:
             if outcome is not None:
                 raise_refusal(outcome)
@@ -238,7 +238,7 @@ class FakeBackend:
 
     # --- Backend ---
 
-    def local(self) -> LocalState:
+    def local_state(self) -> LocalState:
         return self._local
 
     def now(self) -> Instant:
@@ -259,7 +259,7 @@ class FakeBackend:
     def state(self) -> Callable[[], bytes]:
         return snapshot.snapshot_store(self.view())
 
-    def stale(self) -> str:
+    def stale_reason(self) -> str:
         return self.behind
 
     async def barrier(self, *, within: float | None = None) -> None:
@@ -291,17 +291,17 @@ class FakeBackend:
         finally:
             self.used.watchers -= 1
 
-    def raft(self) -> RaftStatus:
+    def raft_status(self) -> RaftStatus:
         self.view()
         return RaftStatus(leader=self._local.node_id, term=3, commit=self.store.index)
 
-    def chronicle(self) -> EventLog | None:
+    def event_log(self) -> EventLog | None:
         return self.told if self._local.role is Role.MANAGER else None
 
-    async def measurements(self) -> list[MetricSample]:
+    async def metric_samples(self) -> list[MetricSample]:
         return self.measured
 
-    def doings(self) -> OwnEventFilter:
+    def own_events(self) -> OwnEventFilter:
         return self.done
 
     def live_tasks(self) -> set[str]:
@@ -384,7 +384,7 @@ class FakeBackend:
             roles.check_demotion(self.store, node_id, self.manager_health().keys())
         await self.propose(PutNode(node=replace(node, spec=spec, role=spec.role), expect=expect))
 
-    async def let_lead(self, node_id: str) -> None:
+    async def transfer_leadership(self, node_id: str) -> None:
         self._need_quorum()
         self.led_by = node_id
 
@@ -394,11 +394,11 @@ class FakeBackend:
         roles.check_removal(node, force=force)
         await self.propose(DeleteNode(id=node_id, expect=node.version))
 
-    async def overlay(self, reference: str) -> NetworkRecord | None:
+    async def find_overlay(self, reference: str) -> NetworkRecord | None:
         found = find_network(self.store, reference)
         return forwarding.network_record(found) if found else None
 
-    def publishing(self) -> list[ServiceRecord]:
+    def publishing_services(self) -> list[ServiceRecord]:
         records = [forwarding.service_record(one) for one in self.store.services()]
         return [record for record in records if record is not None]
 
@@ -422,7 +422,7 @@ class FakeBackend:
                 await self.detach(container.id, attachment.network_id)
             raise
 
-    def identify(self, labels: Mapping[str, str], container_id: str) -> str:
+    def resolve_container_id(self, labels: Mapping[str, str], container_id: str) -> str:
         return labels.get(ATTACHED_LABEL) or container_id[:25]
 
     async def detach(self, ident: str, network_id: str) -> None:
@@ -434,7 +434,7 @@ class FakeBackend:
             raise Unavailable(wording.NOT_IN_SWARM)
         return NetworkPlan(node_id=self._local.node_id, text="node 1\n", plan={"links": {}})
 
-    async def condition(self) -> HostFacts:
+    async def host_facts(self) -> HostFacts:
         return HostFacts(hostname="mgr-1", kernel="6.1")
 
     async def check_network(self, node_id: str, *, fix: bool) -> NodeCheck:
@@ -466,7 +466,7 @@ class FakeBackend:
 
     def _replace_tasks(self, service: Service) -> None:
         wanted = dict.fromkeys(self._slots(service))
-        for task in [t for t in self.store.tasks_of_service(service.id) if t.wanted]:
+        for task in [t for t in self.store.tasks_of_service(service.id) if t.is_active]:
             key = (task.slot, "" if task.slot else task.node_id)
             if key in wanted and task.spec_version == service.spec_version:
                 del wanted[key]
@@ -483,10 +483,10 @@ class FakeBackend:
             decision = orchestrator.decide(self.store, [job.id], self.now(), self.new_id)
             self.apply(*decision.commands)
             for task in list(self.store.tasks_of_service(job.id)):
-                if task.wanted and task.status.state is TaskState.PENDING:
+                if task.is_active and task.status.state is TaskState.PENDING:
                     node_id = task.node_id or min(node.id for node in self.store.nodes())
                     self.apply(self._observed(task.id, TaskState.RUNNING, node_id=node_id))
-                elif not task.wanted and not task.status.state.ended:
+                elif not task.is_active and not task.status.state.ended:
                     self.end(task, TaskState.SHUTDOWN)
 
     def _slots(self, service: Service) -> Iterable[tuple[int, str]]:

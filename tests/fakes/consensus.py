@@ -45,11 +45,13 @@ class MemoryConsensus:
 
     def lose_leadership(self, to: str | None = None) -> None:
         """Let ``to``, or for now nobody, lead."""
-        self._leadership.tell(Leadership(term=self.leadership.term + 1, leader=to, is_leader=False))
+        self._leadership.publish(
+            Leadership(term=self.leadership.term + 1, leader=to, is_leader=False)
+        )
 
     def gain_leadership(self) -> None:
         """Lead, in a new term."""
-        self._leadership.tell(
+        self._leadership.publish(
             Leadership(term=self.leadership.term + 1, leader=self._me, is_leader=True)
         )
 
@@ -62,7 +64,7 @@ class MemoryConsensus:
     @property
     def leadership(self) -> Leadership:
         """What the test decided last."""
-        return self._leadership.now
+        return self._leadership.current
 
     @property
     def applied(self) -> int:
@@ -75,7 +77,7 @@ class MemoryConsensus:
 
     def while_led_by(self, leader: str) -> AbstractContextManager[None]:
         """Cancel what is inside once another member leads, or none."""
-        return self._leadership.bound(leader)
+        return self._leadership.while_led_by(leader)
 
     async def propose(self, command: bytes, *, ident: ProposalId | None = None) -> ApplyResult:
         """Apply at once."""
@@ -86,7 +88,7 @@ class MemoryConsensus:
         self._sequence += 1
         identity = ident or ProposalId(self._me, self._sequence, self._sequence)
         self._advance()
-        answer = self._sessions.once(Proposal(*identity, command), self._apply)
+        answer = self._sessions.apply_once(Proposal(*identity, command), self._apply)
         if self._lose_answers > 0:
             self._lose_answers -= 1
             raise OutcomeUnknown("the test lost this answer")
@@ -110,7 +112,7 @@ class MemoryConsensus:
         """Return those the test added; they are all up and up to date."""
         return [MemberStatus(id=m, voter=True, reachable=True, lag=0) for m in self._members]
 
-    def is_in_touch(self) -> bool:
+    def has_quorum_contact(self) -> bool:
         """Whether it leads: nothing is between it and the others."""
         return self.leadership.is_leader
 

@@ -247,7 +247,7 @@ class World:
 
     def __init__(self) -> None:
         self.store = Store()
-        self.store.format = self.store.meaning = FORMAT  # all managers run this version
+        self.store.format = self.store.effective_format = FORMAT  # all managers run this version
         self.now = START
         #: How far tasks of an image get, where they do not simply run.
         self.fates: dict[str, TaskState] = {}
@@ -431,7 +431,7 @@ class World:
         self.now = Instant(self.now + int(seconds * SECOND))
 
     def wanted(self, service_id: str = "web") -> list[Task]:
-        return sorted(self.store.wanted_tasks(service_id), key=lambda task: task.slot_key)
+        return sorted(self.store.active_tasks(service_id), key=lambda task: task.slot_key)
 
     def running(self, service_id: str = "web") -> list[Task]:
         tasks = self.store.tasks_of_service(service_id)

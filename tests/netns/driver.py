@@ -31,12 +31,12 @@ HASTY = RotationSchedule(period=Nanos(0), least=Nanos(0), most=Nanos(1800 * SECO
 async def answer_keys(forwarder: Forwarder, keys: TunnelKeyManager, order: dict[str, Any]) -> Any:
     match order:
         case {"problems": _}:
-            return forwarder.planned().problems
+            return forwarder.desired_plan().problems
         case {"keys": _}:
             return keys.public
         case {"step": _}:
-            await keys.look()
-            await forwarder.applied()
+            await keys.rotate_if_due()
+            await forwarder.wait_applied()
             return keys.public
         case _:
             return await answer(forwarder, order)
@@ -52,7 +52,7 @@ async def identify(forwarder: Forwarder, guests: list[dict[str, Any]]) -> None:
             )
             for guest in guests
         ]
-        await forwarder.identify(met)
+        await forwarder.set_port_owners(met)
 
 
 async def answer(forwarder: Forwarder, order: dict[str, Any]) -> Any:  # noqa: C901, PLR0911, PLR0912  # a table of orders
@@ -60,19 +60,19 @@ async def answer(forwarder: Forwarder, order: dict[str, Any]) -> Any:  # noqa: C
         case {"tables": records}:
             forwarder.set_tables(msgspec.convert(records, ForwardingTables))
             with trio.fail_after(PATIENCE):
-                await forwarder.applied()
+                await forwarder.wait_applied()
         case {"bridge": record}:
             return forwarder.bridge(msgspec.convert(record, NetworkRecord))
         case {"adopt": record}:
-            await forwarder.adopt(msgspec.convert(record, NetworkRecord))
+            await forwarder.configure_bridge(msgspec.convert(record, NetworkRecord))
         case {"build": record}:
-            return await forwarder.build(msgspec.convert(record, NetworkRecord))
+            return await forwarder.ensure_bridge(msgspec.convert(record, NetworkRecord))
         case {"discard": network_id}:
-            await forwarder.discard(network_id)
+            await forwarder.remove_bridge(network_id)
         case {"differences": _}:
-            return await forwarder.differences()
+            return await forwarder.find_drift()
         case {"firewalls": _}:
-            return await forwarder.firewalls()
+            return await forwarder.firewall_blocks()
         case {"repair": _}:
             await forwarder.repair()
         case {"identify": guests}:

@@ -20,7 +20,7 @@ def held(store: Store) -> list[tuple[str, str, str]]:
     """By the objects alone: network, address and owner."""
     living = {t.id: t.attachments for t in store.tasks() if not t.status.state.ended}
     lasting = {s.id: s.attachments for s in store.services()}
-    plain = {c.id: c.attachments for c in store.attached()}
+    plain = {c.id: c.attachments for c in store.attached_containers()}
     return [
         (attachment.network_id, attachment.address, owner)
         for owner, attachments in [*living.items(), *lasting.items(), *plain.items()]
@@ -47,7 +47,7 @@ def check(store: Store) -> None:
             assert ipaddress.IPv4Address(address) in given
             assert ipaddress.IPv4Address(address) not in {subnet[0], subnet[-1]}
             assert address != network.gateway
-    for container in store.attached():
+    for container in store.attached_containers():
         assert store.node(container.node_id) is not None
         assert all(a.address and store.network(a.network_id) for a in container.attachments)
     ports = Counter(key for service in store.services() for key in ingress_ports(service.ports))
@@ -104,7 +104,7 @@ def test_whatever_is_removed_gives_everything_back(log: Log) -> None:
     for node in list(store.nodes()):
         gone = DeleteNode(id=node.id, expect=node.version)
         fsm.apply(store, decode(encode((gone,), START)), store.index + 1)
-    assert store.attached() == []
+    assert store.attached_containers() == []
     for network in store.networks():
         assert store.address_owners(network.id) == {}
         assert not list(store.services_in(network.id))
@@ -125,11 +125,11 @@ def test_a_pool_counts_its_free_addresses_whatever_the_clock_does(
     for action, host, second in steps:
         now = Instant(second * SECOND)
         if action == "take":
-            pool.take("owner", now)
+            pool.allocate("owner", now)
         elif action == "hold":
-            pool.hold("owner", f"10.0.0.{host}")
+            pool.reserve("owner", f"10.0.0.{host}")
         else:
             pool.release("owner", f"10.0.0.{host}", now)
-        resting = {offset for offset, at in pool.freeze("").resting if at <= now < at + REST}
+        resting = {offset for offset, at in pool.snapshot("").resting if at <= now < at + REST}
         unowned = {offset for offset in range(2, 8) if not pool.owner(f"10.0.0.{offset}")}
         assert pool.free(now) == len(unowned - resting)

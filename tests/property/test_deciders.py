@@ -52,7 +52,7 @@ def test_the_loops_come_to_rest_with_one_wanted_task_in_a_slot(log: Log, later: 
         for task in world.wanted(service.id):
             slots.setdefault(task.slot_key, []).append(task)
         for tasks in slots.values():
-            runs = [(template.fits(t), t.status.state is TaskState.RUNNING) for t in tasks]
+            runs = [(template.is_up_to_date(t), t.status.state is TaskState.RUNNING) for t in tasks]
             assert len(tasks) == 1 or sorted(runs) == [(False, True), (True, False)]
 
 
@@ -79,7 +79,7 @@ def test_a_decision_names_when_to_look_again(log: Log, later: int) -> None:
     world.settle()
     again = world.orchestrate().again
     for task in world.store.tasks():
-        held = task.wanted and task.desired is TaskState.READY and task.not_before > world.now
+        held = task.is_active and task.desired is TaskState.READY and task.not_before > world.now
         service = world.store.service(task.service_id)
         if held and service is not None and not service.spec.is_job:  # a job holds no task back
             assert again[task.service_id] <= task.not_before
@@ -89,7 +89,7 @@ def test_a_decision_names_when_to_look_again(log: Log, later: int) -> None:
 def test_the_order_of_the_tables_does_not_matter(log: Log, later: int) -> None:
     """A leader that started from a snapshot places tasks as one that saw the whole log."""
     world = world_of(log, later)
-    nodes = NodeSet.of(world.store)
+    nodes = NodeSet.from_view(world.store)
     nodes.loads = dict(reversed(nodes.loads.items()))
     waiting = [task.id for task in world.store.unassigned()]
     other = scheduler.decide(world.store, world.now, tasks=reversed(waiting), nodes=nodes)
@@ -99,9 +99,9 @@ def test_the_order_of_the_tables_does_not_matter(log: Log, later: int) -> None:
 @given(logs, seconds)
 def test_the_scheduler_leaves_the_node_set_as_it_was(log: Log, later: int) -> None:
     world = world_of(log, later)
-    nodes = NodeSet.of(world.store)
+    nodes = NodeSet.from_view(world.store)
     scheduler.decide(world.store, world.now, nodes=nodes)
-    assert nodes.loads == NodeSet.of(world.store).loads
+    assert nodes.loads == NodeSet.from_view(world.store).loads
 
 
 @given(logs, seconds)
@@ -150,13 +150,13 @@ def fits(world: World, task: Task, node: Node) -> bool:
     assert about is not None
     reserved = sum(other.spec.reservations.nano_cpus for other in [*others, task])
     ports = {port.published_port for other in others for port in other.ports}
-    limit = task.spec.where.max_replicas
-    mates = sum(other.service_id == task.service_id and other.wanted for other in others)
+    limit = task.spec.effective_placement.max_replicas
+    mates = sum(other.service_id == task.service_id and other.is_active for other in others)
     return (
         node.status.state is NodeState.READY
         and node.spec.availability is Availability.ACTIVE
         and (not task.spec.reservations.nano_cpus or reserved <= about.resources.nano_cpus)
-        and all(_meets(node, text) for text in task.spec.where.constraints)
+        and all(_meets(node, text) for text in task.spec.effective_placement.constraints)
         and not any(port.published_port in ports for port in task.ports)
         and (not limit or mates < limit)
     )

@@ -95,7 +95,7 @@ def legacy_health(world: World, shown: dict) -> dict:
     """What the command line makes of the API's objects."""
     store = world.store
     tasks = list(store.tasks())
-    up_to_date = filter(TaskTemplate(store, world.found()).fits, tasks)
+    up_to_date = filter(TaskTemplate(store, world.found()).is_up_to_date, tasks)
     return health_of(
         shown,
         [shapes.node_to_json(node, None, {}) for node in store.nodes()],
@@ -113,21 +113,23 @@ def compare(world: World) -> None:
     now = parse_progress(shown)
     row = board_rows.service_row(service, result_of(health.evaluate_health(world.store, service)))
     no_tasks = ClusterModel()  # the dashboard needs none for its answer
-    assert (now.running, now.wanted) == (dashboard.ready_count(no_tasks, row), row.wanted)
+    assert (now.running, now.desired) == (dashboard.ready_count(no_tasks, row), row.wanted)
     if not row.update:
         assert dashboard.has_all_tasks(no_tasks, row) == now.converged or now.failed
-        reasons = [] if now.running >= now.wanted else [trouble.words for trouble in now.troubles]
+        reasons = (
+            [] if now.running >= now.desired else [trouble.message for trouble in now.problems]
+        )
         assert dashboard.service_note(no_tasks, row) in (reasons or [""])
     legacy = legacy_health(world, shown)
     for key in ("State", "RunningTasks", "DesiredTasks", "CompletedTasks", "OtherTasks"):
         assert legacy[key] == shown["Health"][key]
     listed = services.format_replicas(shown)
-    assert f"{now.running}/{now.wanted}" in listed
+    assert f"{now.running}/{now.desired}" in listed
     lines = explanation_lines(now, shown)
-    assert now.count in lines[0] or (now.wanted == 0 and not now.endings)
+    assert now.count in lines[0] or (now.desired == 0 and not now.endings)
     state = result_of(health.evaluate_health(world.store, service)).state
     if state is ServiceState.RUNNING and not service.spec.is_job:
         assert now.converged
-        assert now.running == now.wanted
+        assert now.running == now.desired
     if service.spec.mode.replicated is not None:
-        assert now.running + sum(now.others.values()) == now.wanted
+        assert now.running + sum(now.others.values()) == now.desired

@@ -75,11 +75,11 @@ class Sim(World):
         assert crowded <= self.doubled, "too many of a slot at once"
         self.doubled = crowded
         self.load.update(self.store, self.store.take_change())
-        assert self.load.loads == NodeSet.of(self.store).loads
+        assert self.load.loads == NodeSet.from_view(self.store).loads
 
     def wanted_in_slots(self) -> Counter[SlotKey]:
         """How many tasks are wanted in each slot, but for those on nodes that are down."""
-        wanted = self.store.wanted_tasks("web")
+        wanted = self.store.active_tasks("web")
         return Counter(t.slot_key for t in wanted if not t.node_id or self.up(t.node_id))
 
     @property
@@ -185,7 +185,7 @@ class Sim(World):
         status = service.update_status
         assert status is None or status.state in {"completed", "rollback_completed"}
         assert image == self.image or (status is not None and status.state == "rollback_completed")
-        history = Counter(task.slot_key for task in self.store.tasks() if not task.wanted)
+        history = Counter(task.slot_key for task in self.store.tasks() if not task.is_active)
         assert all(count <= 5 for count in history.values())
 
 

@@ -51,7 +51,7 @@ def replay(log: Log, store: Store | None = None) -> tuple[Store, list[bytes]]:
 
 def objects(store: Store) -> dict[tuple[type[StoreObject], str], StoreObject]:
     found: list[StoreObject] = [one for table in store.tables() for one in table]
-    found += [*store.attached(), *store.secrets.all(), *store.configs.all()]
+    found += [*store.attached_containers(), *store.secrets.all(), *store.configs.all()]
     if store.cluster:
         found.append(store.cluster)
     return {(type(one), one.id): one for one in found}
@@ -119,9 +119,9 @@ def test_a_change_of_a_node_conflicts_with_other_peoples_changes_alone(log: Log,
             untouched = {i for i in untouched if (n := store.node(i)) and n.spec == read[i].spec}
     for node in store.nodes():
         if node.id in untouched:
-            assert store.edited(node.id) <= read[node.id].version
+            assert store.last_edit_index(node.id) <= read[node.id].version
         elif node.id in read:
-            assert store.edited(node.id) > read[node.id].version
+            assert store.last_edit_index(node.id) > read[node.id].version
 
 
 def _step(old: Task, new: Task) -> bool:
@@ -153,7 +153,7 @@ def test_what_follows_by_itself_is_settled(log: Log) -> None:
     for task in store.tasks():
         state = task.status.state
         assert state.ended <= (task.desired >= TaskState.SHUTDOWN)
-        assert task.wanted or state.ended or state >= TaskState.ASSIGNED
+        assert task.is_active or state.ended or state >= TaskState.ASSIGNED
         assert state < TaskState.ASSIGNED or state.ended or task.node_id
 
 
@@ -162,10 +162,10 @@ def test_what_was_refused_changes_nothing(log: Log, more: Log) -> None:
     store, _ = replay(log)
     for at, entry in more:
         for command in entry:
-            before = objects(store), store.rested()
+            before = objects(store), store.snapshot_pools()
             batch = Batch(1, at, (resolved(store, command),))
             (outcome,) = fsm.apply(store, batch, store.index + 1)
-            assert outcome is None or (objects(store), store.rested()) == before
+            assert outcome is None or (objects(store), store.snapshot_pools()) == before
 
 
 @given(logs, st.integers(1, 4))
@@ -177,9 +177,9 @@ def test_a_node_set_led_by_changes_equals_one_built_anew(log: Log, stride: int) 
         if number % stride == 0:
             nodes.update(store, store.take_change())
     nodes.update(store, store.take_change())
-    assert nodes.loads == NodeSet.of(store).loads
+    assert nodes.loads == NodeSet.from_view(store).loads
     nodes.reset(store)
-    assert nodes.loads == NodeSet.of(store).loads
+    assert nodes.loads == NodeSet.from_view(store).loads
 
 
 @given(logs)

@@ -145,7 +145,7 @@ class Update(Leaders):
         """Two in a slot are an old one and a new one, of which one runs."""
         if len(tasks) > 1:
             template = TaskTemplate(self.store, self.found())
-            assert sorted(map(template.fits, tasks)) == [False, True]
+            assert sorted(map(template.is_up_to_date, tasks)) == [False, True]
             assert any(task.status.state is TaskState.RUNNING for task in tasks)
 
     @property

@@ -112,7 +112,7 @@ def _always(_core: RaftCore, _witness: ReadRequester | None = None) -> float:
     return float("inf")
 
 
-_heard_at: Final = RaftCore.quorum_heard_at
+_heard_at: Final = RaftCore.last_quorum_contact
 
 
 def _of_any_term(self: RaftCore, witness: ReadRequester | None = None) -> float:
@@ -144,9 +144,9 @@ ABLATIONS: Final[dict[str, tuple[object, str, object]]] = {
     "one-change": (RaftCore, "_may_become", _ungated),
     "fsync-first": (RaftCore, "round", _send_at_once),
     "commit-after-sync": (RaftCore, "round", _place_first),
-    "exactly-once": (ClientSessions, "once", _always_apply),
-    "read-index": (RaftCore, "quorum_heard_at", _always),
-    "witness-term": (RaftCore, "quorum_heard_at", _of_any_term),
+    "exactly-once": (ClientSessions, "apply_once", _always_apply),
+    "read-index": (RaftCore, "last_quorum_contact", _always),
+    "witness-term": (RaftCore, "last_quorum_contact", _of_any_term),
     "sticky-votes": (RaftCore, "_is_sticky", _no),
     "pre-vote": (RaftCore, "round", _campaign_unasked),
     "newest-config": (RaftCore, "configuration", property(_committed_configuration)),

@@ -169,7 +169,7 @@ def deaf_leader() -> bool:
     lab = led("abc")
     lab.isolate("a")
     lab.beat(12, ids="a")
-    return lab.cores["a"].leads
+    return lab.cores["a"].is_leader
 
 
 def disruption() -> bool:
@@ -180,7 +180,7 @@ def disruption() -> bool:
     lab.beat(60)
     lab.cut.clear()
     lab.beat(20)
-    return lab.cores["a"].term != term or not lab.cores["a"].leads
+    return lab.cores["a"].term != term or not lab.cores["a"].is_leader
 
 
 def slow_repair() -> bool:
@@ -260,7 +260,7 @@ def removed_campaigns() -> bool:
     a, c = lab.cores["a"], lab.cores["c"]
     a.change_members({"a", "b"})
     lab.beat(30)
-    return not c.removed or a.term != c.term or not a.leads
+    return not c.removed or a.term != c.term or not a.is_leader
 
 
 def commit_by_chunk() -> bool:
@@ -326,10 +326,10 @@ def stale_read() -> bool:
     lab.isolate("a")
     lab.now += 0.3
     asked = lab.now
-    lab.cores["a"].ask_quorum()
+    lab.cores["a"].request_quorum_check()
     lab.round("a")
     lab.settle()
-    return lab.cores["a"].quorum_heard_at() >= asked
+    return lab.cores["a"].last_quorum_contact() >= asked
 
 
 def witness_of_a_later_term() -> bool:
@@ -338,7 +338,9 @@ def witness_of_a_later_term() -> bool:
     old = lab.cores["a"].term
     lab.isolate("a")
     lab.elect("b")
-    heard = [lab.cores["a"].quorum_heard_at(ReadRequester("c", term)) for term in (old, old + 1)]
+    heard = [
+        lab.cores["a"].last_quorum_contact(ReadRequester("c", term)) for term in (old, old + 1)
+    ]
     assert heard[0] >= lab.now  # that it was asked late is no harm: its read began before
     return heard[1] >= lab.now
 
@@ -348,7 +350,7 @@ def vote_while_led() -> bool:
     lab = led("abc")
     lab.cut = {("a", "c")}
     lab.beat(30)
-    return not lab.cores["a"].leads
+    return not lab.cores["a"].is_leader
 
 
 def vote_counted_twice() -> bool:
@@ -358,7 +360,7 @@ def vote_counted_twice() -> bool:
     a = lab.cores["a"]
     for _ in range(2):
         a.deliver("b", VoteGranted(a.term), lab.now)
-    return a.leads
+    return a.is_leader
 
 
 def vote_forgotten() -> bool:

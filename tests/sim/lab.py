@@ -63,7 +63,7 @@ class Lab:
         self.post(i, done.later)
         if done.background is not None:
             self.cores[i].snapshot_taken(done.background())
-        for one in done.answered:
+        for one in done.applied:
             self.answers += [answer.value for answer in one.answers]
         return done
 

@@ -67,7 +67,7 @@ class SimDisk:
     def read(self, name: str) -> bytes:
         return bytes(self.files[name])
 
-    def settle(self, names: Iterable[str]) -> None:
+    def sync(self, names: Iterable[str]) -> None:
         """Nobody copies files here."""
 
     def append(self, name: str, data: bytes) -> None:
@@ -336,7 +336,7 @@ class Sim:
         return node if node is not None and node.generation == generation else None
 
     def leader(self) -> Node | None:
-        leaders = [n for n in self.nodes.values() if n.core.leads]
+        leaders = [n for n in self.nodes.values() if n.core.is_leader]
         return max(leaders, key=lambda n: n.core.term, default=None)
 
     # -- the driver of each member
@@ -348,7 +348,7 @@ class Sim:
         core = node.core
         self._feed(node)
         done = core.round(self.now)
-        if core.leads:
+        if core.is_leader:
             self.stats["elections"] += self._ledger.note_leader(core)
         self._settle(node, done)
         self._send(i, done.now)
@@ -422,14 +422,14 @@ class Sim:
             self._wake(i, generation)
 
     def _settle(self, node: Node, done: Ready) -> None:
-        for placed in done.placed:
+        for placed in done.appended:
             waiting = node.tickets.pop(placed.ticket, [])
             if placed.index is None:
                 for call in waiting:
                     call(None)
             else:
                 node.committing[placed.index] = _Wait(node.core.term, waiting)
-        for one in done.answered:
+        for one in done.applied:
             wait = node.committing.pop(one.index, None)
             if wait is not None and wait.term == node.core.term:
                 for call, answer in zip(wait.done, one.answers, strict=False):
@@ -607,7 +607,7 @@ class Sim:
 
         self.at(1.0, finish, None)
         target = self.rng.choice(self.ids)
-        leading = [i for i, n in self.nodes.items() if n.core.leads]
+        leading = [i for i, n in self.nodes.items() if n.core.is_leader]
         if leading and self.rng.random() < (0.5 if op.kind == "read" else 0.9):
             target = self.rng.choice(leading)
         node = self.nodes.get(target)
@@ -615,7 +615,7 @@ class Sim:
             return
         if op.kind == "read":
             leader = self.nodes.get(node.core.leader_id or "")
-            if node.core.leads or leader is None:
+            if node.core.is_leader or leader is None:
                 self._read_index(node, op, finish, node, None)
             else:  # a follower asks, and its question takes a while
                 witness = ReadRequester(target, node.core.term)
@@ -640,15 +640,15 @@ class Sim:
             finish(None)
             return
         asked, term, index = self.now, core.term, core.commit
-        if core.quorum_heard_at(witness) < asked:
-            core.ask_quorum()
+        if core.last_quorum_contact(witness) < asked:
+            core.request_quorum_check()
             self.at(0, self._wake, core.me, leader.generation)
 
         def poll() -> None:
             alive = all(self.nodes.get(one.core.me) is one for one in (leader, reader))
-            if not alive or not core.leads or core.term != term:
+            if not alive or not core.is_leader or core.term != term:
                 finish(None)
-            elif core.quorum_heard_at(witness) >= asked and reader.core.applied_index >= index:
+            elif core.last_quorum_contact(witness) >= asked and reader.core.applied_index >= index:
                 self.stats["index reads" if witness is None else "reads of witnesses"] += 1
                 _finish_read(finish, reader, op)
             elif self.now - asked < 0.9:

@@ -16,7 +16,7 @@ def lost(lab: Lab, survivor: str) -> None:
 
 
 def leads_alone(core: RaftCore) -> bool:
-    return core.leads and core.may_read and core.configuration.members == (core.me,)
+    return core.is_leader and core.may_read and core.configuration.members == (core.me,)
 
 
 @pytest.mark.parametrize("settings", [None, SMALL], ids=["entries", "snapshot"])
@@ -34,7 +34,7 @@ def test_the_survivor_keeps_what_others_acknowledged_without_its_knowing(setting
     assert lab.values("b") == {"k": 39}
     lost(lab, "b")
     lab.beat(30)
-    assert not lab.cores["b"].leads
+    assert not lab.cores["b"].is_leader
     b = lab.start("b", alone=True)
     lab.beat(3)
     assert leads_alone(b)
@@ -56,7 +56,7 @@ def test_it_can_be_repeated_after_a_power_cut_at_any_moment() -> None:
         except PowerCutError:
             b = lab.start("b")  # as its daemon does that knows nothing of it
             lab.beat(30)
-            assert b.leads is (b.configuration.members == ("b",))
+            assert b.is_leader is (b.configuration.members == ("b",))
             b = lab.start("b", alone=True)
             lab.beat(4)
         assert leads_alone(b)
@@ -84,7 +84,7 @@ def test_others_that_come_back_change_nothing() -> None:
     assert leads_alone(b)
     assert b.term == term
     assert lab.values("b") == {"k": 5}
-    assert not any(lab.cores[i].leads for i in "ac")
+    assert not any(lab.cores[i].is_leader for i in "ac")
 
 
 def test_new_members_make_it_a_cluster_again() -> None:
@@ -102,7 +102,7 @@ def test_new_members_make_it_a_cluster_again() -> None:
         lab.beat(5)
         assert lab.values(i) == lab.values("b")
     lab.elect("a")
-    assert lab.cores["a"].leads
+    assert lab.cores["a"].is_leader
 
 
 def parted(*, write: bool) -> Lab:
@@ -129,17 +129,17 @@ def meet(lab: Lab, times: int = 100) -> None:
     """Former members dial ``b`` again and again: it tells them that they are none."""
     for _ in range(times):
         for i in set(lab.cores) - {"b"}:
-            notice = lab.cores["b"].removal(i)
+            notice = lab.cores["b"].removal_notice(i)
             lab.post("b", [(i, notice)] if notice is not None else [])
         lab.beat()
 
 
 def leaders(lab: Lab) -> list[str]:
-    return [i for i, core in sorted(lab.cores.items()) if core.leads]
+    return [i for i, core in sorted(lab.cores.items()) if core.is_leader]
 
 
 def rivals(lab: Lab) -> dict[str, list[str]]:
-    return {i: core.rivals(lab.now) for i, core in sorted(lab.cores.items())}
+    return {i: core.split_peers(lab.now) for i, core in sorted(lab.cores.items())}
 
 
 def test_two_clusters_know_of_each_other_and_lose_nothing() -> None:

@@ -104,7 +104,7 @@ def test_a_learner_of_an_earlier_leadership_is_a_new_one() -> None:
     lab.beat(1, ids="ad")
     assert a.lag("d") == 0
     lab.beat(12, ids="ad")
-    assert not a.leads
+    assert not a.is_leader
     lab.elect("b")
     lab.cut.clear()
     write(lab, 5, through="b")

@@ -28,7 +28,7 @@ def lose(lab: Lab, member: str) -> None:
 
 
 def leader(lab: Lab) -> str:
-    return "".join(i for i, core in lab.cores.items() if core.leads)
+    return "".join(i for i, core in lab.cores.items() if core.is_leader)
 
 
 @pytest.mark.parametrize("noticed", [True, False])

@@ -6,7 +6,7 @@ from tests.sim.lab import Lab, led
 def ask(lab: Lab) -> tuple[float, set[str]]:
     """Begin a read at the leader; returns when, and who is asked."""
     lab.now += 0.01
-    lab.cores["a"].ask_quorum()
+    lab.cores["a"].request_quorum_check()
     return lab.now, {to for to, _ in lab.round("a").now}
 
 
@@ -16,7 +16,7 @@ def test_a_read_asks_no_more_than_a_majority() -> None:
         begun, asked = ask(lab)
         lab.settle()
         assert len(asked) == needed
-        assert lab.cores["a"].quorum_heard_at() >= begun
+        assert lab.cores["a"].last_quorum_contact() >= begun
 
 
 def test_a_read_waits_for_one_that_fell_silent_until_the_next_heartbeat() -> None:
@@ -27,10 +27,10 @@ def test_a_read_waits_for_one_that_fell_silent_until_the_next_heartbeat() -> Non
     lab.isolate(silent)
     begun, _ = ask(lab)
     lab.settle()
-    assert lab.cores["a"].quorum_heard_at() < begun
+    assert lab.cores["a"].last_quorum_contact() < begun
     lab.beat()
-    assert lab.cores["a"].quorum_heard_at() >= begun
+    assert lab.cores["a"].last_quorum_contact() >= begun
     begun, asked = ask(lab)
     lab.settle()
     assert asked == {"b", "c"} - {silent}
-    assert lab.cores["a"].quorum_heard_at() >= begun
+    assert lab.cores["a"].last_quorum_contact() >= begun

@@ -83,25 +83,25 @@ def test_starts_that_lead_to_nothing_are_held_back_more_and_more(tmp_path: Path)
     """However they ended. One crash is mended at once; so is the next after a life of its own."""
     starts, now, pauses = daemon.StartCounter(tmp_path), 1000.0, []
     for _ in range(12):
-        pauses.append(daemon.start_delay(starts.note(now)))
+        pauses.append(daemon.start_delay(starts.record(now)))
         now += pauses[-1] + 2
     assert pauses[:4] == [0, 0, 0, 1]
     assert pauses == sorted(pauses)
     assert pauses[-2:] == [daemon.LONGEST_PAUSE] * 2
-    assert starts.note(now + daemon.STARTED_AFTER + daemon.LONGEST_PAUSE) == 0
+    assert starts.record(now + daemon.STARTED_AFTER + daemon.LONGEST_PAUSE) == 0
 
 
 def test_a_daemon_that_was_stopped_is_not_held_back(tmp_path: Path) -> None:
     """An operator who has mended the cause starts it again."""
     starts = daemon.StartCounter(tmp_path)
     for _ in range(9):
-        starts.note(time.monotonic())
+        starts.record(time.monotonic())
     with (
         mock.patch.object(time, "sleep", side_effect=lambda _: os.kill(os.getpid(), 15)),
         pytest.raises(SystemExit),
     ):
         daemon.delay_start(starts)
-    assert starts.note(time.monotonic()) == 0
+    assert starts.record(time.monotonic()) == 0
 
 
 @pytest.mark.parametrize(

@@ -67,9 +67,9 @@ class ObservedReporter(StatusReporter):
         self._reports[report.seq] = report
         return report
 
-    def acknowledged(self, seq: int) -> None:
+    def acknowledge(self, seq: int) -> None:
         self._on_commit(self._reports.pop(seq))
-        super().acknowledged(seq)
+        super().acknowledge(seq)
 
 
 class HollowNode:
@@ -143,21 +143,21 @@ class HollowNode:
             elif status.state is TaskState.RUNNING and self._statuses.get(task_id) is status:
                 self.committed.add(task_id)
 
-    def reached_at(self) -> str:
+    def advertised_ip(self) -> str:
         return ""
 
     async def dial(self, addr: str) -> trio.abc.Stream:
         self._counters["dials"] += 1
         return await self._port.dial_agent(addr)
 
-    async def finds_fit(self, node_id: str, addr: str) -> bool:
+    async def probe_readiness(self, node_id: str, addr: str) -> bool:
         self._counters["probes"] += 1
-        return bool(await self._port.finds_fit(node_id, addr))
+        return bool(await self._port.probe_readiness(node_id, addr))
 
     async def describe(self) -> NodeDescription:
         return self._description
 
-    async def engine_lost(self) -> None:
+    async def wait_engine_lost(self) -> None:
         await trio.sleep_forever()
 
     def statuses(self) -> dict[str, TaskStatus]:
@@ -167,7 +167,7 @@ class HollowNode:
         statuses = self._statuses.items()
         return tuple(task_id for task_id, status in statuses if status.state is TaskState.RUNNING)
 
-    def on_work(self, work: Payloads | Assignments) -> None:
+    def on_assignments(self, work: Payloads | Assignments) -> None:
         if isinstance(work, Payloads):
             return
         self._counters["assignments"] += 1
@@ -189,7 +189,7 @@ class HollowNode:
         records = (forwarding.peers, forwarding.networks, forwarding.services, forwarding.tasks)
         self._counters["records"] += sum(map(len, records)) + len(forwarding.gone)
 
-    async def forwards(self) -> None:
+    async def wait_forwarding_applied(self) -> None:
         return
 
     def on_settings(self, settings: SessionSettings) -> None:

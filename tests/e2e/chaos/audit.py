@@ -102,7 +102,7 @@ def swept(cluster: Cluster) -> bool:
     """Whether hosts have the networks and programs of what there is, and no others."""
     networks = {n["Id"] for n in objects(cluster, "m2", "/networks")}
     for host in cluster.hosts:
-        engine = Client(cluster.playground.site.spot(host).engine_socket)
+        engine = Client(cluster.playground.layout.host(host).engine_socket)
         ours = [n for n in engine.get("/networks") if NETWORK_LABEL in (n["Labels"] or {})]
         left = {n["Name"] for n in ours if n["Labels"][NETWORK_LABEL] not in networks}
         assert not left, f"{host} has networks that were removed: {left}"

@@ -170,7 +170,7 @@ def split(cluster: Cluster, host: str, rng: random.Random) -> Broken:
     rng.shuffle(others)
     size = rng.randrange(0, len(others))
     cluster.playground.partition([host, *others[:size]], others[size:])
-    site = cluster.playground.site
+    site = cluster.playground.layout
     undo = partial(machine.run_quietly, ["nft", "delete", "table", "bridge", site.filter_table])
     return Broken(f"from {', '.join(others[size:])}", undo, silenced=cluster.hosts)
 
@@ -245,7 +245,7 @@ def _who_loses_all_managers(cluster: Cluster, host: str) -> str:
 
     An operator must help then (docs/recovery.md).
     """
-    folders = {name: cluster.playground.site.spot(name).state_dir for name in cluster.hosts}
+    folders = {name: cluster.playground.layout.host(name).state_dir for name in cluster.hosts}
     managers = {
         cluster.address(name)
         for name, folder in folders.items()

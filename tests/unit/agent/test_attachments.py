@@ -52,15 +52,15 @@ class FakeNetworks:
         self.nameservers: dict[str, tuple[str, ...]] = {}
         self.failure: Exception | None = None
 
-    async def places(
+    async def prepare_endpoints(
         self, ident: str, attachments: Sequence[Attachment], nameservers: tuple[str, ...]
     ) -> list[Endpoint]:
-        self.know_nameservers({ident: nameservers})
+        self.set_nameservers({ident: nameservers})
         if self.failure is not None:
             raise self.failure
         return [Endpoint("f" * 64, a.address, "10.9.0.1", "front") for a in attachments]
 
-    def know_nameservers(self, nameservers: Mapping[str, tuple[str, ...]]) -> None:
+    def set_nameservers(self, nameservers: Mapping[str, tuple[str, ...]]) -> None:
         self.nameservers |= {k: v for k, v in nameservers.items() if v}
 
 
@@ -108,7 +108,7 @@ class Rig:
             case AskContainers():
                 return ContainersAre(containers=tuple(self.world.store.containers_on_node("n1")))
             case AskNetwork():
-                named = self.world.store.network_named(request.wanted)
+                named = self.world.store.network_by_name(request.wanted)
                 return NetworkIs(network=forwarding.network_record(named) if named else None)
         return Done()
 
@@ -122,18 +122,18 @@ class Rig:
         """Tell the node what to forward by."""
         if not self.late:
             self.networks.tables = self.tables()
-            self.attachments.told()
+            self.attachments.on_tables()
 
     def tables(self) -> ForwardingTables:
         """What managers say now."""
         store = self.world.store
-        records = [forwarding.container_record(store, c) for c in store.attached()]
+        records = [forwarding.container_record(store, c) for c in store.attached_containers()]
         return ForwardingTables(me=1, tasks={r.id: r for r in records if r is not None})
 
     @property
     def known(self) -> dict[str, AttachedContainer]:
         """What the cluster knows, by name."""
-        return {c.name: c for c in self.world.store.attached()}
+        return {c.name: c for c in self.world.store.attached_containers()}
 
     async def create(self, name: str = "box", **labels: str) -> str:
         """Create a container as the API does; its identifier at the engine."""
@@ -270,7 +270,7 @@ async def test_an_old_leaders_word_expels_nobody(rig: Rig) -> None:
     container_id = await rig.create()
     await eventually(lambda: rig.known["box"].container_id)
     rig.networks.tables = ForwardingTables(me=1)
-    rig.attachments.told()
+    rig.attachments.on_tables()
     await eventually(lambda: AskContainers() in rig.asked)
     rig.tell()
     await rig.start(container_id)
@@ -309,7 +309,7 @@ async def test_managers_that_were_away_hear_of_it_later(rig: Rig) -> None:
     await eventually(lambda: rig.known["box"].container_id)
     rig.deaf = True
     await rig.remove(container_id)
-    await rig.attachments.left(IDENT, "id-front")
+    await rig.attachments.on_disconnect(IDENT, "id-front")
     assert "box" in rig.known
     rig.deaf = False
     await eventually(lambda: rig.known == {})
@@ -350,7 +350,7 @@ async def test_who_leaves_takes_its_containers_out(rig: Rig) -> None:
     container_id = await rig.create()
     stray = await rig.put("stray", "10.9.0.7")
     await eventually(lambda: rig.known["box"].container_id)
-    await rig.attachments.leave(notify_managers=True)
+    await rig.attachments.detach_all(notify_managers=True)
     assert rig.places(container_id) == rig.places(stray) == {}
     assert rig.known == {}
 
@@ -362,7 +362,7 @@ async def test_a_wrong_answer_ends_nothing(rig: Rig) -> None:
     rig.tell()
     await eventually(lambda: sum(isinstance(one, AskContainers) for one in rig.asked) > 1)
     with pytest.raises(Unavailable, match="answered AskNetwork with Done"):
-        await rig.attachments.network("front")
+        await rig.attachments.find_network("front")
     with pytest.raises(Unavailable, match="answered AskAttach with Done"):
         async with rig.attachments.attaching(a_container()):
             pytest.fail("it has no place")

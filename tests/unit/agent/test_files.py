@@ -45,7 +45,7 @@ def place() -> Iterator[Path]:
 @pytest.fixture
 def files(place: Path) -> PayloadStore:
     files = PayloadStore(place)
-    files.take(Payloads(data=DATA))
+    files.update(Payloads(data=DATA))
     return files
 
 
@@ -110,10 +110,10 @@ async def test_a_hundred_tasks_share_one_file(files: PayloadStore, place: Path) 
 
 
 async def test_what_managers_take_back_is_not_there_any_more(files: PayloadStore) -> None:
-    files.take(Payloads(gone=("s1",)))
+    files.update(Payloads(gone=("s1",)))
     with pytest.raises(PreparationFailed, match=r"not found: secret name-s1$"):
         await prepare(files, task(secrets=(secret("s1", "a"), secret("s2", "b"))))
-    files.keep(["c1"])
+    files.retain(["c1"])
     with pytest.raises(PreparationFailed, match="not found: secret name-s1, secret name-s2"):
         await prepare(files, task(secrets=(secret("s2", "b"), secret("s1", "a"))))
     await prepare(files, task(configs=(config("c1", "a"),)))
@@ -126,12 +126,12 @@ async def test_a_task_goes_on_with_its_files_without_the_data(
     one, other = task(secrets=(secret("s1", "a"),)), task(secrets=(secret("s1", "a"),))
     await prepare(files, one)
     again = PayloadStore(place)
-    again.sweep([one.task_id])
-    assert not again.awaits(one)
+    again.prune([one.task_id])
+    assert not again.awaits_payloads(one)
     assert len(await prepare(again, one)) == 1
-    assert again.awaits(other)
-    again.keep([])
-    assert not again.awaits(other)  # nothing more will come
+    assert again.awaits_payloads(other)
+    again.retain([])
+    assert not again.awaits_payloads(other)  # nothing more will come
 
 
 async def test_a_sweep_removes_what_a_cut_off_step_left(files: PayloadStore, place: Path) -> None:
@@ -140,10 +140,10 @@ async def test_a_sweep_removes_what_a_cut_off_step_left(files: PayloadStore, pla
     await prepare(files, other)
     (place / "shared" / "half").write_bytes(b"secret")
     (place / one.task_id / "s1.0.0.444").unlink()
-    PayloadStore(place).sweep([other.task_id])
+    PayloadStore(place).prune([other.task_id])
     assert found(place) == [f"{other.task_id}/s2.0.0.444", "shared/s2.0.0.444"]
     await prepare(files, one)  # the directory may be half gone
-    PayloadStore(place).sweep([])
+    PayloadStore(place).prune([])
     assert found(place) == []
 
 
@@ -211,7 +211,7 @@ async def facts(task: Assignment) -> TemplateContext:
 
 async def test_a_template_is_filled_in_for_each_task(place: Path) -> None:
     files = PayloadStore(place)
-    files.take(Payloads(data={"t": TEMPLATE, **DATA, "c1": b"\xff{{"}, templates=("t",)))
+    files.update(Payloads(data={"t": TEMPLATE, **DATA, "c1": b"\xff{{"}, templates=("t",)))
     for slot in (1, 2):
         one = task(
             slot=slot,
@@ -227,13 +227,13 @@ async def test_a_template_is_filled_in_for_each_task(place: Path) -> None:
         assert mode_of(Path(filled.source)) == 0o444
     assert len([name for name in found(place) if "/t." in name]) == 2
     assert not [name for name in found(place) if name.startswith("shared/t.")]
-    files.sweep([])
+    files.prune([])
     assert found(place) == []
 
 
 async def test_what_a_template_misses_is_said(place: Path) -> None:
     files = PayloadStore(place)
-    files.take(Payloads(data={"t": b'a\n {{ secret "x" }}', **DATA}, templates=("t",)))
+    files.update(Payloads(data={"t": b'a\n {{ secret "x" }}', **DATA}, templates=("t",)))
     one = task(secrets=(secret("s1", "key"),), configs=(config("t", "app"),))
     with pytest.raises(PreparationFailed) as refusal:
         await files.prepare(one, facts)
@@ -312,7 +312,7 @@ async def test_without_managers_a_task_waits_for_its_secret(
         await trio.testing.wait_all_tasks_blocked(0.05)
         assert rig.status(keyed.task_id) is not None
         assert TaskState.READY not in rig.states(keyed.task_id)
-        rig.worker.take(Payloads(data=DATA))
+        rig.worker.update_payloads(Payloads(data=DATA))
         rig.assign(plain, keyed, full=True, payloads=tuple(DATA))
         await rig.until(keyed, TaskState.RUNNING)
 

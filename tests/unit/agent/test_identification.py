@@ -34,12 +34,12 @@ class FakeKernel:
         self._changed.set()
         self._changed = trio.Event()
 
-    async def ports_changed(self) -> None:
+    async def wait_ports_changed(self) -> None:
         await self._changed.wait()
 
-    async def identify(self, containers: Sequence[Sandbox]) -> None:
+    async def set_port_owners(self, containers: Sequence[Sandbox]) -> None:
         await trio.lowlevel.checkpoint()
-        self.met += [(os.fstat(one.namespace).st_ino, one.places) for one in containers]
+        self.met += [(os.fstat(one.namespace).st_ino, one.endpoints) for one in containers]
 
 
 class Rig:
@@ -68,7 +68,7 @@ async def rig(fake: FakeEngine, nursery: trio.Nursery) -> AsyncIterator[Rig]:
     kernel = FakeKernel()
     engine = Engine(fake.socket_path)
     part = PortOwnerResolver(engine, kernel, rng=random.Random(1))
-    nursery.start_soon(part.follow)
+    nursery.start_soon(part.run)
     await eventually(lambda: fake.count("GET /events") == 1)
     yield Rig(fake, kernel)
     nursery.cancel_scope.cancel()

@@ -39,7 +39,7 @@ async def test_what_a_full_disk_refused_is_kept_once_it_has_room(
     storage = FullStorage(tmp_path)
     keeper = TaskPersister(storage, lambda: [StoredTask(task=task())])
     nursery.start_soon(keeper.run)
-    keeper.changed()
+    keeper.mark_dirty()
     await storage.refused.wait()
     storage.room.set()
     await storage.kept.wait()
@@ -51,7 +51,7 @@ async def test_what_changes_during_a_write_is_no_failure_of_the_disk(tmp_path: P
 
     class Busy(TaskStorage):
         def save(self, records: list[StoredTask]) -> None:
-            trio.from_thread.run_sync(keeper.changed)
+            trio.from_thread.run_sync(keeper.mark_dirty)
             super().save(records)
 
     keeper = TaskPersister(Busy(tmp_path), lambda: [StoredTask(task=task())])
@@ -80,11 +80,11 @@ class FullResolver:
     async def run(self) -> None:
         """Answer nothing."""
 
-    async def trouble(self) -> str:
+    async def problem(self) -> str:
         """Have none."""
         return ""
 
-    async def renew(self) -> None:
+    async def restart(self) -> None:
         """Stay."""
 
     async def stop(self) -> None:
@@ -96,8 +96,8 @@ async def test_names_that_a_full_disk_refused_are_published_once_it_has_room(
 ) -> None:
     names = FullResolver()
     naming = DnsPublisher(names, ForwardingTables)
-    nursery.start_soon(naming.follow)
-    await naming.published()  # no container waits for a disk
+    nursery.start_soon(naming.run)
+    await naming.wait_published()  # no container waits for a disk
     assert names.refused.is_set()
     names.room.set()
     with trio.fail_after(HOUR):

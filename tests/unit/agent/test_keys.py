@@ -126,9 +126,9 @@ def test_no_lane_that_is_in_use_is_changed_before_its_time(
         assert new.lanes[ring.lane] == ring.lanes[ring.lane]
         if step is RotationStep.SWITCH:
             assert new.lanes[new.lane]
-            assert set(seen[ring.lane]) <= set(seen[ring.idle]) or now - ring.made >= PACE.most
+            assert set(seen[ring.lane]) <= set(seen[ring.idle_lane]) or now - ring.made >= PACE.most
         if step is RotationStep.FORGET:
-            assert not seen[ring.idle] or now - ring.since >= PACE.period
+            assert not seen[ring.idle_lane] or now - ring.since >= PACE.period
         ring = new
 
 
@@ -140,7 +140,7 @@ class FakeTunnels:
         self.given: list[tuple[LocalTunnel | None, dict[str, str], str]] = []
         self.seen: tuple[dict[int, int], dict[int, int]] = ({}, {})
 
-    async def cannot_encrypt(self) -> str:
+    async def encryption_unsupported_reason(self) -> str:
         await trio.lowlevel.checkpoint()
         return self.unable
 
@@ -252,7 +252,7 @@ async def test_who_leaves_forgets_its_keys(
     """And makes no others, however long that takes."""
     keeper = rig.keeper()
     await nursery.start(keeper.run)
-    keeper.forget()
+    keeper.discard_keys()
     await trio.sleep(LOOK_LATER + 1)
     assert keeper.public is None
     assert not (rig.directory / FILE).exists()
@@ -264,9 +264,9 @@ async def test_keys_that_are_forgotten_during_a_look_stay_forgotten(rig: Rig) ->
     rig.now = Instant(rig.now + PACE.period)
     heard = len(rig.heard)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(keeper.look)
+        nursery.start_soon(keeper.rotate_if_due)
         await trio.testing.wait_all_tasks_blocked()
-        keeper.forget()
+        keeper.discard_keys()
     assert keeper.public is None
     assert len(rig.heard) == heard
     assert not (rig.directory / FILE).exists()

@@ -15,12 +15,12 @@ from swarmlet.model.forwarding import ForwardingTables, PeerRecord
 def test_who_falls_silent_is_suspected_after_the_second_round() -> None:
     """And no more once it answers; one that was never heard is not judged."""
     answers = PeerProbeHistory()
-    assert answers.take({2: True, 3: False, 4: True}) == frozenset()
-    assert answers.take({2: False, 3: False, 4: True}) == frozenset()
-    assert answers.take({2: False, 3: False, 4: False}) == {2}
-    assert answers.take({2: True, 3: False, 4: False}) == {4}
-    assert answers.take({2: False, 3: True}) == frozenset()
-    assert answers.take({2: False, 4: False}) == {2}
+    assert answers.record_round({2: True, 3: False, 4: True}) == frozenset()
+    assert answers.record_round({2: False, 3: False, 4: True}) == frozenset()
+    assert answers.record_round({2: False, 3: False, 4: False}) == {2}
+    assert answers.record_round({2: True, 3: False, 4: False}) == {4}
+    assert answers.record_round({2: False, 3: True}) == frozenset()
+    assert answers.record_round({2: False, 4: False}) == {2}
 
 
 async def test_a_node_without_a_descriptor_to_ask_with_judges_nobody(

@@ -71,7 +71,7 @@ class Bench:
     async def look(self, after: float = 0) -> None:
         """Look again, so many seconds later."""
         self.kernel.now += after
-        await self.meter.look()
+        await self.meter.collect()
 
 
 @pytest.fixture
@@ -87,7 +87,7 @@ async def test_usage_of_tasks_is_added_up_by_service(bench: Bench) -> None:
             assert task.slot
         bench.kernel.host(cpu=cpu * 4)
         await bench.look(after=2)
-    with bench.meter.watching() as news:
+    with bench.meter.subscribe() as news:
         now = (await news()).now
     one = ResourceUsage(cpu=SECOND, memory=10)
     assert now.at == bench.now()
@@ -102,7 +102,7 @@ async def test_the_past_comes_first_and_then_what_is_new(bench: Bench) -> None:
     for second in range(1, 31):
         bench.kernel.host(cpu=second)
         await bench.look(after=1)
-    with bench.meter.watching() as news:
+    with bench.meter.subscribe() as news:
         first = await news()
         assert [sample.at - START for sample in first.past] == [
             10 * SECOND,
@@ -119,7 +119,7 @@ async def test_the_past_comes_first_and_then_what_is_new(bench: Bench) -> None:
 async def test_the_past_has_an_end(bench: Bench) -> None:
     for _ in range(PAST_SAMPLES + 5):
         await bench.look(after=10)
-    with bench.meter.watching() as news:
+    with bench.meter.subscribe() as news:
         assert len((await news()).past) == PAST_SAMPLES
 
 
@@ -130,7 +130,7 @@ async def test_the_engine_is_asked_where_the_kernel_shows_nothing(bench: Bench) 
     bench.stats_of["t1" * 32] = {"cpu_stats": usage, "memory_stats": {"usage": 9}}
     await bench.look()
     assert bench.asked == ["t1" * 32]
-    with bench.meter.watching() as news:
+    with bench.meter.subscribe() as news:
         assert (await news()).now.services == {"s1": ResourceUsage(memory=12)}
 
 
@@ -155,7 +155,7 @@ async def test_it_looks_often_while_somebody_watches(
     nursery.start_soon(bench.meter.run)
     await trio.sleep(21)
     assert looks == pytest.approx([0, 10, 20])
-    with bench.meter.watching():
+    with bench.meter.subscribe():
         await trio.sleep(4)
     assert looks[3:] == pytest.approx([21, 22, 24])
     await trio.sleep(16)  # past the moment of the last look
@@ -179,7 +179,7 @@ async def test_a_host_whose_files_are_strange_goes_on(
     nursery.start_soon(bench.meter.run)
     await trio.sleep(11)
     bench.kernel.host()
-    with trio.fail_after(30), bench.meter.watching() as news:
+    with trio.fail_after(30), bench.meter.subscribe() as news:
         await news()
 
 

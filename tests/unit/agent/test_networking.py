@@ -78,13 +78,13 @@ class FakeForwarder:
         #: What only one look each finds, beside it.
         self.passing: list[str] = []
 
-    def planned(self) -> ForwardingPlan:
+    def desired_plan(self) -> ForwardingPlan:
         return build_plan(self.tables, HostNetworkFacts())
 
-    async def differences(self) -> list[str]:
+    async def find_drift(self) -> list[str]:
         return [*self.wrong, *(self.passing.pop(0) for _ in self.passing[:1])]
 
-    async def firewalls(self) -> tuple[tuple[checks.FirewallBlock, ...], tuple[str, ...]]:
+    async def firewall_blocks(self) -> tuple[tuple[checks.FirewallBlock, ...], tuple[str, ...]]:
         return (), ()
 
     async def repair(self) -> None:
@@ -97,7 +97,7 @@ class FakeForwarder:
     def set_tables(self, tables: ForwardingTables) -> None:
         self.tables = tables
 
-    async def applied(self) -> None:
+    async def wait_applied(self) -> None:
         if self.stuck:
             await trio.sleep_forever()
         await trio.lowlevel.checkpoint()
@@ -110,17 +110,17 @@ class FakeForwarder:
         busy = self.busy.pop(0) if self.busy else 0
         return dict.fromkeys(addresses, ConnectionCounts(open=2, busy=busy))
 
-    async def adopt(self, network: NetworkRecord) -> None:
+    async def configure_bridge(self, network: NetworkRecord) -> None:
         if self.refusals:
             raise self.refusals.pop()
         self.adopted.append(network.name)
 
-    async def build(self, network: NetworkRecord) -> bool:
+    async def ensure_bridge(self, network: NetworkRecord) -> bool:
         missing = network.id not in self.built
         self.built.add(network.id)
         return missing
 
-    async def discard(self, network_id: str) -> None:
+    async def remove_bridge(self, network_id: str) -> None:
         self.discarded.append(network_id)
         self.built.discard(network_id)
 
@@ -131,16 +131,16 @@ class FakeForwarder:
     def ports(self) -> Mapping[str, BridgePort]:
         return {}
 
-    async def ports_changed(self) -> None:
+    async def wait_ports_changed(self) -> None:
         await trio.sleep_forever()
 
-    async def identify(self, containers: Sequence[Sandbox]) -> None:
+    async def set_port_owners(self, containers: Sequence[Sandbox]) -> None:
         await trio.lowlevel.checkpoint()
 
-    def cannot_tunnel(self) -> str:
+    def tunnel_unsupported_reason(self) -> str:
         return self.inability
 
-    def tunnel_trouble(self) -> str:
+    def tunnel_problem(self) -> str:
         return self.inability or self.trouble
 
 
@@ -164,10 +164,10 @@ class FakeNames:
     ) -> None:
         self.tables, self.listen, self.nameservers = tables, listen, nameservers
 
-    async def trouble(self) -> str:
+    async def problem(self) -> str:
         return "it does not run" if self.stopped else ""
 
-    async def renew(self) -> None:
+    async def restart(self) -> None:
         self.stopped = False
 
     async def stop(self) -> None:
@@ -188,7 +188,7 @@ class Node(NamedTuple):
         services: tuple[ServiceRecord, ...] = (),
     ) -> None:
         """Everything that a manager says."""
-        self.networking.take(
+        self.networking.apply_forwarding(
             ForwardingUpdate(
                 seq=1, full=True, me=1, networks=tuple(networks), tasks=tasks, services=services
             )
@@ -349,10 +349,10 @@ async def test_a_foreign_network_of_that_name_is_left_alone_and_named(node: Node
     with pytest.raises(EngineError, match=said) as caught:
         await node.networking.prepare(attached((FRONT, "10.9.1.5")))
     assert "x" in node.engine.networks
-    assert (await node.networking.examine()).unmade == (caught.value.message,)
+    assert (await node.networking.check()).unmade == (caught.value.message,)
     del node.engine.networks["x"]
     await node.networking.prepare(attached((FRONT, "10.9.1.5")))
-    assert (await node.networking.examine()).unmade == ()
+    assert (await node.networking.check()).unmade == ()
 
 
 async def test_an_engine_without_its_rules_is_waited_for_and_named(node: Node) -> None:
@@ -371,14 +371,14 @@ async def test_an_engine_without_its_rules_is_waited_for_and_named(node: Node) -
     assert "systemctl restart docker" in caught.value.advice
     assert node.forwarder.discarded == [FRONT.id]  # the engine leaves a part of it behind
     node.forwarder.engine_has_rules = False
-    assert "firewall rules" in (await node.networking.examine()).engine
+    assert "firewall rules" in (await node.networking.check()).engine
     node.forwarder.engine_has_rules = True  # whether or not anything was made since
-    assert (await node.networking.examine()).engine == ""
+    assert (await node.networking.check()).engine == ""
     node.forwarder.engine_has_rules = False
     await node.networking.prepare(one)
-    assert (await node.networking.examine()).engine == ""
+    assert (await node.networking.check()).engine == ""
     node.forwarder.engine_rules_gone = True
-    assert "firewall rules" in (await node.networking.examine()).engine
+    assert "firewall rules" in (await node.networking.check()).engine
 
 
 async def test_an_engine_that_makes_no_bridges_gets_them(directory: Path) -> None:
@@ -471,9 +471,9 @@ async def test_a_node_that_does_not_answer_is_avoided_until_it_does(node: Node) 
         for n, reach in ((1, Reachability.READY), (2, Reachability.READY), (3, Reachability.LOST))
     )
     told = ForwardingUpdate(seq=1, full=True, me=1, networks=(FRONT,), peers=peers)
-    node.networking.take(told)
+    node.networking.apply_forwarding(told)
     for silent, seen in (({2, 3}, Reachability.SUSPECT), (set[int](), Reachability.READY)):
-        node.networking.set_silent(frozenset(silent))
+        node.networking.set_unreachable(frozenset(silent))
         tables = node.forwarder.tables
         assert [p.reach for p in tables.peers.values()] == [
             Reachability.READY,
@@ -497,7 +497,7 @@ async def test_names_are_answered_before_a_container_begins(node: Node) -> None:
 async def test_networks_that_are_gone_leave_the_engine(node: Node) -> None:
     node.tell(FRONT, BACK)
     await node.networking.prepare(attached((FRONT, "10.9.1.5"), (BACK, "10.9.2.7")))
-    node.networking.take(ForwardingUpdate(seq=2, me=1, gone=("net1",)))
+    node.networking.apply_forwarding(ForwardingUpdate(seq=2, me=1, gone=("net1",)))
     await eventually(lambda: node.made() == {"back": "net2"}, what="front is gone")
 
 
@@ -515,7 +515,7 @@ async def test_a_network_that_is_gone_leaves_the_engine_once_its_last_container_
             raise Refusal(403, "network front has active endpoints")
 
     with node.engine.fault("DELETE /networks", in_use):
-        node.networking.take(ForwardingUpdate(seq=2, me=1, gone=("net1",)))
+        node.networking.apply_forwarding(ForwardingUpdate(seq=2, me=1, gone=("net1",)))
         await eventually(lambda: node.made() == {"back": "net2"}, what="front is gone")
 
 
@@ -592,21 +592,23 @@ async def test_what_managers_say_to_a_node_that_leaves_changes_nothing(node: Nod
 
 def test_a_change_in_pieces_counts_when_it_is_whole() -> None:
     records = ForwardingReceiver()
-    assert not records.take(ForwardingUpdate(seq=1, full=True, last=False, me=1, networks=(FRONT,)))
+    assert not records.apply(
+        ForwardingUpdate(seq=1, full=True, last=False, me=1, networks=(FRONT,))
+    )
     assert records.tables == ForwardingTables()
-    assert records.take(ForwardingUpdate(seq=1, me=1, networks=(BACK,)))
+    assert records.apply(ForwardingUpdate(seq=1, me=1, networks=(BACK,)))
     assert records.tables.networks.keys() == {"net1", "net2"}
-    assert records.take(ForwardingUpdate(seq=2, me=1, gone=("net1", "unknown")))
+    assert records.apply(ForwardingUpdate(seq=2, me=1, gone=("net1", "unknown")))
     assert records.tables.networks.keys() == {"net2"}
-    assert records.take(ForwardingUpdate(seq=1, full=True, me=1))
+    assert records.apply(ForwardingUpdate(seq=1, full=True, me=1))
     assert records.tables == ForwardingTables(me=1)
 
 
 async def test_a_check_that_repairs_renews_a_resolver_that_is_no_good(node: Node) -> None:
     node.tell(FRONT)
     node.names.stopped = True
-    assert (await node.networking.examine()).resolver == "it does not run"
-    assert (await node.networking.examine(fix=True)).resolver == ""
+    assert (await node.networking.check()).resolver == "it does not run"
+    assert (await node.networking.check(fix=True)).resolver == ""
 
 
 async def test_a_check_names_what_is_wrong_and_repairs_nothing(
@@ -614,17 +616,17 @@ async def test_a_check_names_what_is_wrong_and_repairs_nothing(
 ) -> None:
     """Unless it is asked to; then it says what is right again, and what is not."""
     async with a_node(fake, directory) as node:
-        assert "no manager has sent" in (await node.networking.examine()).failure
+        assert "no manager has sent" in (await node.networking.check()).failure
         node.tell(FRONT)
-        well = await node.networking.examine()
+        well = await node.networking.check()
         assert (well.differences, well.failure, well.resolver, well.mtu) == ((), "", "", 1450)
         node.forwarder.wrong = ["route gone!", "rule gone"]
-        looked = await node.networking.examine()
+        looked = await node.networking.check()
         assert (looked.differences, looked.repaired) == (("route gone!", "rule gone"), ())
-        fixed = await node.networking.examine(fix=True)
+        fixed = await node.networking.check(fix=True)
         assert (fixed.differences, fixed.repaired) == (("rule gone",), ("route gone!",))
         node.forwarder.wrong = [f"route {n}" for n in range(60)]
-        many = await node.networking.examine()
+        many = await node.networking.check()
         assert (len(many.differences), many.more) == (50, 10)
 
 
@@ -635,11 +637,11 @@ async def test_a_check_names_nothing_that_is_only_on_its_way(
     async with a_node(fake, directory) as node:
         node.tell(FRONT)
         node.forwarder.passing = ["port of one", "port of another"]
-        found = await node.networking.examine()
+        found = await node.networking.check()
         assert (found.differences, found.repaired) == ((), ())
         node.forwarder.wrong = ["route gone"]
         node.forwarder.passing = ["port of one", "port of another"]
-        assert (await node.networking.examine()).differences == ("route gone",)
+        assert (await node.networking.check()).differences == ("route gone",)
 
 
 async def test_a_check_says_why_kernel_and_names_lag_behind(
@@ -648,10 +650,10 @@ async def test_a_check_says_why_kernel_and_names_lag_behind(
     async with a_node(fake, directory) as node:
         node.tell(FRONT)
         node.forwarder.failure, node.names.stopped = "nft: out of memory", True
-        found = await node.networking.examine()
+        found = await node.networking.check()
         assert (found.failure, found.resolver) == ("nft: out of memory", "it does not run")
-        assert (await node.networking.examine(fix=True)).failure == "nft: out of memory"
-        assert node.networking.planned()[1] == "nft: out of memory"
+        assert (await node.networking.check(fix=True)).failure == "nft: out of memory"
+        assert node.networking.desired_plan()[1] == "nft: out of memory"
 
 
 async def test_a_network_that_is_made_during_a_sweep_stays(node: Node) -> None:
@@ -700,7 +702,7 @@ async def test_a_task_is_not_stopped_while_clients_use_their_connections(
 ) -> None:
     ours = stopping(node, OTHER)
     node.forwarder.busy = [2, 1, 1]
-    await node.networking.relieve(ours)
+    await node.networking.drain_connections(ours)
     assert node.forwarder.looks == 4
 
 
@@ -711,7 +713,7 @@ async def test_clients_that_never_leave_are_not_waited_for_for_ever(
     for drain, seconds in (("", 15.0), ("3", 3.0), ("0", 0.0)):
         node.forwarder.busy = [1] * 1000
         began = trio.current_time()
-        await node.networking.relieve(stopping(node, OTHER, drain=drain))
+        await node.networking.drain_connections(stopping(node, OTHER, drain=drain))
         assert trio.current_time() - began == pytest.approx(seconds, abs=0.3)
 
 
@@ -730,14 +732,14 @@ async def test_nobody_waits_for_clients_that_have_no_other_task_to_go_to(
 ) -> None:
     ours = stopping(node, *others)
     node.forwarder.busy = [1] * 1000
-    await node.networking.relieve(ours)
+    await node.networking.drain_connections(ours)
     assert node.forwarder.looks == 0
 
 
 async def test_a_removed_service_is_not_waited_for(node: Node) -> None:
     ours = stopping(node, OTHER)
     node.tell(FRONT, tasks=(as_record(ours), OTHER))
-    await node.networking.relieve(ours)
+    await node.networking.drain_connections(ours)
     assert node.forwarder.looks == 0
 
 

@@ -145,7 +145,7 @@ async def healths(engine: Engine, one: Container = ONE) -> list[str]:
     """How a container's health changes while it is checked."""
     found: list[str] = []
     prober = HealthChecker(
-        engine, lambda c: found.append(prober.seen(c).health), clock=lambda: AFTER
+        engine, lambda c: found.append(prober.with_health(c).health), clock=lambda: AFTER
     )
     with trio.move_on_after(60):
         await prober.run([one])
@@ -186,6 +186,6 @@ async def test_a_new_process_has_the_engines_word(autojump_clock: object) -> Non
     prober = HealthChecker(Engine(1, 1), lambda _: None, clock=lambda: AFTER)
     with trio.move_on_after(60):
         await prober.run([ONE])
-    assert prober.seen(ONE).health == "unhealthy"
-    assert prober.seen(replace(ONE, started_at=AFTER)).health == "healthy"
-    assert prober.seen(replace(ONE, id="c2")).health == "healthy"
+    assert prober.with_health(ONE).health == "unhealthy"
+    assert prober.with_health(replace(ONE, started_at=AFTER)).health == "healthy"
+    assert prober.with_health(replace(ONE, id="c2")).health == "healthy"

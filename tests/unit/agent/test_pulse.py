@@ -52,7 +52,7 @@ async def test_an_engine_that_answers_is_asked_rarely_and_never_away(
     ward: Ward, autojump_clock: MockClock
 ) -> None:
     await trio.sleep(600)
-    assert not ward.pulse.away()
+    assert not ward.pulse.downtime()
     assert ward.engine.pings <= 600 / PROBE_EVERY + 2
     assert ward.misses == 0
 
@@ -62,14 +62,14 @@ async def test_an_engine_that_takes_connections_and_never_answers_is_away(
 ) -> None:
     """From the first question that it did not answer; the one that it answers ends it."""
     ward.engine.delay = 1e9
-    await eventually(lambda: ward.pulse.away() > 0)
+    await eventually(lambda: ward.pulse.downtime() > 0)
     assert ward.misses == 1
-    assert ward.pulse.away() >= PROBE_TIMEOUT
+    assert ward.pulse.downtime() >= PROBE_TIMEOUT
     await trio.sleep(30)
-    assert ward.pulse.away() >= 30
+    assert ward.pulse.downtime() >= 30
     ward.engine.delay = 0
     await trio.sleep(PROBE_TIMEOUT + 2)
-    assert not ward.pulse.away()
+    assert not ward.pulse.downtime()
 
 
 async def test_a_busy_engine_is_not_taken_for_a_hung_one(
@@ -79,7 +79,7 @@ async def test_a_busy_engine_is_not_taken_for_a_hung_one(
     ward.engine.delay = PROBE_TIMEOUT * 0.9
     for _ in range(600):
         await trio.sleep(1)
-        assert not ward.pulse.away()
+        assert not ward.pulse.downtime()
     assert ward.misses == 0
 
 
@@ -87,8 +87,8 @@ async def test_an_engine_that_is_gone_is_away_at_once_and_asked_more_often(
     ward: Ward, autojump_clock: MockClock
 ) -> None:
     ward.engine.gone = True
-    await eventually(lambda: ward.pulse.away() > 0)
-    assert ward.pulse.away() < 1
+    await eventually(lambda: ward.pulse.downtime() > 0)
+    assert ward.pulse.downtime() < 1
     asked = ward.engine.pings
     await trio.sleep(PROBE_EVERY)
     assert ward.engine.pings > asked + 2
@@ -98,16 +98,16 @@ async def test_a_stream_that_broke_is_a_reason_to_ask_at_once(
     ward: Ward, autojump_clock: MockClock
 ) -> None:
     asked = ward.engine.pings
-    ward.pulse.doubt()
+    ward.pulse.mark_suspect()
     await trio.sleep(0.1)
     assert ward.engine.pings == asked + 1
-    assert not ward.pulse.away()
+    assert not ward.pulse.downtime()
 
 
 async def test_an_error_is_an_answer(ward: Ward, autojump_clock: MockClock) -> None:
     ward.engine.error = EngineError("a plugin is missing", status=500)
     await trio.sleep(60)
-    assert not ward.pulse.away()
+    assert not ward.pulse.downtime()
 
 
 async def test_an_engine_that_answers_pings_and_shows_no_containers_is_away(
@@ -116,11 +116,11 @@ async def test_an_engine_that_answers_pings_and_shows_no_containers_is_away(
     """A deadlock inside the engine: nothing can be run there."""
     began = trio.current_time()
     await trio.sleep(30)
-    ward.pulse.failed(began)
+    ward.pulse.record_failure(began)
     await trio.sleep(30)
-    assert ward.pulse.away() >= 60
-    ward.pulse.seen()
-    assert not ward.pulse.away()
+    assert ward.pulse.downtime() >= 60
+    ward.pulse.record_success()
+    assert not ward.pulse.downtime()
 
 
 async def test_looks_that_fail_because_the_engine_is_gone_count_as_its_absence(
@@ -128,10 +128,10 @@ async def test_looks_that_fail_because_the_engine_is_gone_count_as_its_absence(
 ) -> None:
     """Else a restart of many containers would be held against the engine that is back."""
     ward.engine.gone = True
-    await eventually(lambda: ward.pulse.away() > 0)
-    ward.pulse.failed(trio.current_time())
+    await eventually(lambda: ward.pulse.downtime() > 0)
+    ward.pulse.record_failure(trio.current_time())
     ward.engine.gone = False
-    await eventually(lambda: not ward.pulse.away())
+    await eventually(lambda: not ward.pulse.downtime())
 
 
 async def test_a_daemon_that_stood_still_itself_does_not_blame_the_engine(
@@ -141,5 +141,5 @@ async def test_a_daemon_that_stood_still_itself_does_not_blame_the_engine(
     ward.engine.delay = 1e9
     await eventually(lambda: ward.engine.pings > 1)
     autojump_clock.jump(60)
-    await eventually(lambda: ward.pulse.away() > 0)
-    assert ward.pulse.away() < PROBE_TIMEOUT + 1
+    await eventually(lambda: ward.pulse.downtime() > 0)
+    assert ward.pulse.downtime() < PROBE_TIMEOUT + 1

@@ -44,7 +44,7 @@ class Side:
     listen_port = 2377
     instance = "a"
 
-    def reached_at(self) -> str:
+    def advertised_ip(self) -> str:
         return ""
 
     def __init__(self) -> None:
@@ -64,7 +64,7 @@ class Side:
         await self.send.send(Channel(far, AgentMessage, peer=addr))
         return near
 
-    async def finds_fit(self, node_id: str, addr: str) -> bool:
+    async def probe_readiness(self, node_id: str, addr: str) -> bool:
         return bool(node_id and addr)
 
     async def describe(self) -> NodeDescription:
@@ -74,7 +74,7 @@ class Side:
             hostname=self.hostname, platform=Platform(), resources=Resources(), tunnel=self.tunnel
         )
 
-    async def engine_lost(self) -> None:
+    async def wait_engine_lost(self) -> None:
         await self.engine_gone.wait()
 
     def statuses(self) -> dict[str, TaskStatus]:
@@ -83,13 +83,13 @@ class Side:
     async def running(self) -> tuple[str, ...]:
         return ()
 
-    def on_work(self, work: Payloads | Assignments) -> None:
+    def on_assignments(self, work: Payloads | Assignments) -> None:
         pass
 
     def on_forwarding(self, forwarding: ForwardingUpdate) -> None:
         self.forwarding.append(forwarding)
 
-    async def forwards(self) -> None:
+    async def wait_forwarding_applied(self) -> None:
         await self.kernel.wait()
 
     def on_settings(self, settings: SessionSettings) -> None:
@@ -127,7 +127,7 @@ async def test_after_goodbye_no_session_follows(autojump_clock: trio.testing.Moc
     async with connected() as (side, session, manager):
         await welcome(manager)
 
-        await session.goodbye(GoodbyeReason.RESTART)
+        await session.send_goodbye(GoodbyeReason.RESTART)
 
         assert await said(manager) == Goodbye(reason=GoodbyeReason.RESTART)
         await manager.aclose()
@@ -145,7 +145,7 @@ async def test_a_goodbye_is_over_when_the_leader_hangs_up(
         done = trio.Event()
 
         async def leave() -> None:
-            await session.goodbye(GoodbyeReason.RESTART)
+            await session.send_goodbye(GoodbyeReason.RESTART)
             done.set()
 
         nursery.start_soon(leave)
@@ -176,7 +176,7 @@ async def test_what_changed_of_a_node_is_told_in_the_same_session(
     async with connected() as (side, session, manager):
         await welcome(manager)
         side.tunnel = TunnelKeys(lanes=("key", ""))
-        session.describe_again()
+        session.refresh_description()
         described = await said(manager)
         assert isinstance(described, DescriptionUpdate)
         assert described.description.tunnel == side.tunnel
@@ -186,7 +186,7 @@ async def test_what_changed_of_a_node_is_told_in_the_same_session(
         assert isinstance(hello, Hello)
         assert hello.description == described.description
         await again.send(Welcome(heartbeat=HEARTBEAT, managers=(MANAGER,), role=Role.WORKER))
-        await session.goodbye(GoodbyeReason.RESTART)
+        await session.send_goodbye(GoodbyeReason.RESTART)
         assert await said(again) == Goodbye(reason=GoodbyeReason.RESTART)
 
 
@@ -219,7 +219,7 @@ async def test_a_goodbye_waits_for_the_session_that_is_being_made(
 ) -> None:
     """A leader that has handed over says goodbye to the next one, once it knows it."""
     async with connected() as (_, session, manager), trio.open_nursery() as nursery:
-        nursery.start_soon(session.goodbye, GoodbyeReason.LEAVE)
+        nursery.start_soon(session.send_goodbye, GoodbyeReason.LEAVE)
         await trio.testing.wait_all_tasks_blocked()
         await manager.send(Welcome(heartbeat=HEARTBEAT, managers=(MANAGER,), role=Role.WORKER))
         assert isinstance(await said(manager), Hello)
@@ -231,13 +231,13 @@ async def test_a_node_is_alone_from_the_end_of_its_session(
 ) -> None:
     """Not from the last try to get another; and before the first one for ever."""
     async with connected() as (_, session, manager):
-        assert math.isinf(session.alone())
+        assert math.isinf(session.disconnected_for())
         await welcome(manager)
         await trio.sleep(1)
-        assert not session.alone()
+        assert not session.disconnected_for()
         await manager.aclose()
         await trio.sleep(10)
-        assert 9 < session.alone() <= 10
+        assert 9 < session.disconnected_for() <= 10
 
 
 async def test_a_node_without_its_engine_falls_silent_and_returns_with_it(
@@ -313,7 +313,7 @@ async def test_a_node_finds_a_manager_that_says_where_it_is(
         await manager.aclose()
         moved = Peer(MANAGER.id, "10.0.0.13:2377")
         await trio.testing.wait_all_tasks_blocked()
-        assert session.told(moved) == (moved,)
+        assert session.record_manager_address(moved) == (moved,)
         await welcome(await side.calls.receive())
         assert session.manager == moved.addr
 
@@ -321,7 +321,7 @@ async def test_a_node_finds_a_manager_that_says_where_it_is(
 async def test_a_node_that_moved_says_hello_anew(autojump_clock: trio.testing.MockClock) -> None:
     async with connected() as (side, session, manager):
         await welcome(manager)
-        session.say_hello_again()
+        session.reregister()
         assert isinstance(await said(await side.calls.receive()), Hello)
 
 

@@ -239,16 +239,16 @@ async def test_an_engine_that_hangs_is_away_until_it_answers(
     one, two = task(), task()
     rig.assign(one)
     await rig.until(one, TaskState.RUNNING)
-    await eventually(lambda: not rig.worker.engine_away())
+    await eventually(lambda: not rig.worker.engine_downtime())
     thaw = trio.Event()
     with fake.fault("", thaw.wait):
-        await eventually(lambda: rig.worker.engine_away() > 1)
+        await eventually(lambda: rig.worker.engine_downtime() > 1)
         fake.end(rig.container_id(one), 3, silent=True)
         rig.assign(two)
     thaw.set()
     await rig.until(one, TaskState.FAILED)  # what it did not tell is looked up
     await rig.until(two, TaskState.RUNNING)
-    await eventually(lambda: not rig.worker.engine_away())
+    await eventually(lambda: not rig.worker.engine_downtime())
 
 
 async def test_an_engine_that_answers_slowly_keeps_its_stream(
@@ -262,7 +262,7 @@ async def test_an_engine_that_answers_slowly_keeps_its_stream(
     with fake.fault("", slow):
         await eventually(lambda: fake.count("GET /_ping") > pings + 5)
     assert fake.count("GET /containers/json") == looks
-    assert not rig.worker.engine_away()
+    assert not rig.worker.engine_downtime()
 
 
 async def test_a_slow_inspect_of_one_task_delays_no_other(rig: Rig, fake: FakeEngine) -> None:
@@ -575,7 +575,7 @@ class BusyPlaces(NoPlaces):
         self.asked = trio.Event()
         self.left = trio.Event()
 
-    async def relieve(self, task: Assignment) -> None:
+    async def drain_connections(self, task: Assignment) -> None:
         self.asked.set()
         await self.left.wait()
 

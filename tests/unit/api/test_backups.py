@@ -20,7 +20,7 @@ async def test_what_comes_out_goes_in(api: Api, backend: FakeBackend) -> None:
     done = await ask(new, "POST", "/swarmlet/restore", taken.json | {"AdvertiseAddr": "10.0.0.7"})
     assert done.status == 200, done.body
     assert isinstance(done.json, dict)
-    assert done.json["NodeID"] == fresh.local().node_id
+    assert done.json["NodeID"] == fresh.local_state().node_id
     assert done.json["Former"] == [{"Hostname": "n9", "Role": "worker", "Labels": {"disk": "ssd"}}]
     assert fresh.restored is not None
     assert fresh.restored.state == snapshot.snapshot_store(backend.store)()
@@ -36,5 +36,5 @@ async def test_without_a_quorum_it_is_marked(api: Api, backend: FakeBackend) -> 
 
 
 async def test_only_managers_have_it(api: Api, backend: FakeBackend) -> None:
-    backend.become(FakeBackend(active=False).local())
+    backend.become(FakeBackend(active=False).local_state())
     assert (await ask(api, "GET", "/swarmlet/backup")).status == 503

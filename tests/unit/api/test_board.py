@@ -45,12 +45,12 @@ def service(backend: FakeBackend, name: str = "web", **fields: Any) -> Service:
     template = fields.pop(
         "template", TaskSpec(container_spec=ContainerSpec(image="web:1" + DIGEST))
     )
-    known = backend.store.service_named(name)
+    known = backend.store.service_by_name(name)
     spec = ServiceSpec(name=name, task_template=template, **fields)
     new = replace(known, spec=spec) if known else Service(id=backend.new_id(), spec=spec)
     backend.apply(PutService(service=new, expect=new.version))
     backend.work()
-    found = backend.store.service_named(name)
+    found = backend.store.service_by_name(name)
     assert found is not None
     return found
 
@@ -121,7 +121,7 @@ async def test_the_first_line_has_everything(backend: FakeBackend, api: Api) -> 
     assert first.whole
     assert first.cluster == "default"
     assert first.raft is not None
-    assert first.raft.leader == backend.local().node_id
+    assert first.raft.leader == backend.local_state().node_id
     [node], [row], [task] = first.rows.nodes, first.rows.services, first.rows.tasks
     assert (node.name, node.role, node.state, node.leader) == ("n1", "manager", "ready", True)
     assert (node.nano_cpus, node.memory, node.engine) == (2 * SECOND, 8 << 30, "20.10.24")
@@ -281,13 +281,13 @@ async def test_it_ends_with_the_managers_part(
     backend: FakeBackend, dashboard: Dashboard, autojump_clock: object
 ) -> None:
     await dashboard.line()
-    backend.become(replace(backend.local(), role=Role.WORKER))
+    backend.become(replace(backend.local_state(), role=Role.WORKER))
     with pytest.raises((AssertionError, h11.RemoteProtocolError)):
         await dashboard.until(lambda line: False)
 
 
 async def test_workers_have_none(backend: FakeBackend, api: Api) -> None:
-    backend.become(replace(backend.local(), role=Role.WORKER))
+    backend.become(replace(backend.local_state(), role=Role.WORKER))
     assert (await ask(api, "GET", "/swarmlet/board")).status == 503
 
 

@@ -63,7 +63,7 @@ def front(backend: FakeBackend, engine: FakeEngine) -> str:
 
 
 def attached(backend: FakeBackend) -> list[AttachedContainer]:
-    return backend.store.attached()
+    return backend.store.attached_containers()
 
 
 def sent(engine: FakeEngine, path: str) -> Json:
@@ -141,7 +141,7 @@ async def test_a_container_has_its_place_before_the_engine_hears_of_it(
     reply = await create(api, front={"Aliases": ["db"]})
     assert (reply.status, reply.json) == (201, {"Id": BOX, "Warnings": []})
     (one,) = attached(backend)
-    assert (one.name, one.hostname, one.node_id) == ("box", "h", backend.local().node_id)
+    assert (one.name, one.hostname, one.node_id) == ("box", "h", backend.local_state().node_id)
     assert [(a.network_id, a.address, a.aliases) for a in one.attachments] == [
         (front, "10.0.1.2", ("db",))
     ]

@@ -45,7 +45,7 @@ async def test_a_check_is_shown_in_full(api: Api, backend: FakeBackend) -> None:
     )
     reply = await ask(api, "GET", CHECK)
     assert reply.json == {
-        "NodeID": backend.local().node_id,
+        "NodeID": backend.local_state().node_id,
         "ClockOffset": 1.5,
         "Differences": ["x"],
         "MoreDifferences": 2,
@@ -78,7 +78,7 @@ async def test_a_check_is_shown_in_full(api: Api, backend: FakeBackend) -> None:
 async def test_a_manager_asks_others_by_name_and_repairs_when_posted_to(
     api: Api, backend: FakeBackend
 ) -> None:
-    own, other = backend.local().node_id, backend.add_node("w1").id
+    own, other = backend.local_state().node_id, backend.add_node("w1").id
     await ask(api, "GET", f"{CHECK}?node=w1")
     await ask(api, "POST", f"{CHECK}?node={own}")
     assert backend.checked == [(other, False), ("", True)]

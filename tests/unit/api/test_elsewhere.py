@@ -24,7 +24,7 @@ async def task(api: Api, engine: FakeEngine, backend: FakeBackend) -> Task:
     away = backend.add_node("w1")
     body = {"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "busybox"}}}
     await ask(api, "POST", "/services/create", body)
-    service = backend.store.service_named("web")
+    service = backend.store.service_by_name("web")
     assert service is not None
     for one in list(backend.store.tasks_of_service(service.id)):
         backend.store.delete_task(one.id)
@@ -167,7 +167,7 @@ async def test_a_node_is_asked_about_itself(
     engine.scripts["/v1.47/system/df"] = shown
     assert (await ask(api, "GET", "/swarmlet/nodes/w1/system/df")).status == 200
     assert engine.visits[-1].target == "/v1.47/system/df"
-    own = backend.local().node_id
+    own = backend.local_state().node_id
     here = (await ask(api, "GET", f"/swarmlet/nodes/{own}/swarmlet/host")).json
     assert here == (await ask(api, "GET", "/swarmlet/host")).json
     assert (await ask(api, "GET", f"/v1.44/swarmlet/nodes/{own}/system/df")).status == 200

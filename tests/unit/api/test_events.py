@@ -193,21 +193,21 @@ async def test_without_an_engine_managers_tell_what_they_know(
 ) -> None:
     engine.path.unlink()
     assert [event["Type"] for event in await past(api)] == ["node", "network"]
-    backend.become(replace(backend.local(), role=Role.WORKER))
+    backend.become(replace(backend.local_state(), role=Role.WORKER))
     assert (await ask(api, "GET", "/events?since=1&until=2")).status == 503
 
 
 async def test_a_worker_tells_its_engines_only(
     api: Api, backend: FakeBackend, told: Events
 ) -> None:
-    backend.become(replace(backend.local(), role=Role.WORKER))
+    backend.become(replace(backend.local_state(), role=Role.WORKER))
     told.past = said("create", START)
     assert [event["Action"] for event in await past(api)] == ["create"]
 
 
 @pytest.fixture
 def worker(backend: FakeBackend) -> None:
-    backend.become(replace(backend.local(), role=Role.WORKER))
+    backend.become(replace(backend.local_state(), role=Role.WORKER))
 
 
 @pytest.mark.usefixtures("worker")
@@ -221,14 +221,14 @@ async def test_a_client_that_loses_its_place_is_cut_off(
 ) -> None:
     """Others and memory do not pay for it: it asks again, and looks what there is."""
     for _ in range(KEPT + 1):
-        backend.told.tell(backend.told.page().events[-1])
+        backend.told.publish(backend.told.page().events[-1])
     assert await is_cut(client)
 
 
 async def test_a_manager_that_is_none_any_more_ends_it(
     client: Client, backend: FakeBackend
 ) -> None:
-    backend.become(replace(backend.local(), role=Role.WORKER))
+    backend.become(replace(backend.local_state(), role=Role.WORKER))
     backend.told.wake()
     assert await is_cut(client)
 

@@ -313,9 +313,9 @@ async def prepare(rig: Rig) -> None:
 def version_of(rig: Rig, ident: str) -> int:
     store = rig.backend.store
     found = (
-        store.service_named(ident)
-        or store.secrets.named(ident)
-        or store.configs.named(ident)
+        store.service_by_name(ident)
+        or store.secrets.by_name(ident)
+        or store.configs.by_name(ident)
         or next((node for node in store.nodes() if node.hostname == ident), None)
         or store.cluster
     )

@@ -92,7 +92,7 @@ async def test_who_calls_at_the_socket_is_known_by_name(
     [change] = backend.store.history(service(backend).id)
     assert change.author.user == getpass.getuser()
     assert change.author.program == f"swarmlet/{__version__}"
-    assert change.author.node_id == backend.local().node_id
+    assert change.author.node_id == backend.local_state().node_id
 
 
 async def test_a_client_may_call_itself_only_so_much(api: Api) -> None:

@@ -109,5 +109,5 @@ async def test_only_these_labels_of_a_service_replace_its_tasks(
     assert service(backend).spec_version == before
     await update(api, "web", spec(Labels={"swarmlet.shm-size": "1g"}))
     assert service(backend).spec_version > before
-    tasks = [task for task in backend.store.tasks() if task.wanted]
+    tasks = [task for task in backend.store.tasks() if task.is_active]
     assert [task.spec.container.labels for task in tasks] == [{"swarmlet.shm-size": "1g"}] * 2

@@ -147,7 +147,7 @@ async def test_a_streamed_answer_is_chunked() -> None:
 
 async def test_an_upgrade_hands_over_the_connection_with_the_bytes_after_the_head() -> None:
     async def upgrade(exchange: Exchange) -> None:
-        stream = await exchange.take_over(101, [(b"Connection", b"Upgrade"), (b"Upgrade", b"tcp")])
+        stream = await exchange.hijack(101, [(b"Connection", b"Upgrade"), (b"Upgrade", b"tcp")])
         while data := await stream.receive_some(10):
             await stream.send_all(bytes(data).upper())
         await stream.send_all(b"END")
@@ -160,7 +160,7 @@ async def test_an_upgrade_hands_over_the_connection_with_the_bytes_after_the_hea
 
 async def test_a_raw_stream_follows_a_200_without_upgrade() -> None:
     async def raw(exchange: Exchange) -> None:
-        stream = await exchange.take_over(200, [(b"Content-Type", b"x/raw")])
+        stream = await exchange.hijack(200, [(b"Content-Type", b"x/raw")])
         await stream.send_all(bytes(await stream.receive_some(10)))
 
     data = await exchange_bytes(HttpServer(raw), b"POST / HTTP/1.1\r\nHost: x\r\n\r\nhi")
@@ -333,7 +333,7 @@ def test_connections_are_as_many_as_the_process_can_hold(
     descriptors: int, connections: int
 ) -> None:
     """A proxied one takes two descriptors; half of them are for Raft, agents and the engine."""
-    assert HttpLimits.within(descriptors).connections == connections
+    assert HttpLimits.for_descriptor_limit(descriptors).connections == connections
 
 
 async def test_a_client_that_closes_after_the_answer_may_still_send_its_body() -> None:

@@ -32,7 +32,7 @@ def test_frames_are_found_however_they_arrive(lines: list[LogLine], at: list[int
     cutter = MultiplexedLogDecoder()
     data = b"".join(map(log_lines.frame_line, lines))
     assert [line for piece in cut(data, at) for line in cutter.feed(piece)] == lines
-    assert cutter.rest() == []
+    assert cutter.flush() == []
 
 
 @given(
@@ -42,7 +42,7 @@ def test_frames_are_found_however_they_arrive(lines: list[LogLine], at: list[int
 def test_a_terminals_lines_are_found_however_they_arrive(texts: list[bytes], at: list[int]) -> None:
     cutter = TtyLogDecoder()
     found = [line for piece in cut(b"\n".join(texts), at) for line in cutter.feed(piece)]
-    found += cutter.rest()
+    found += cutter.flush()
     assert b"".join(line.text for line in found) == b"\n".join(texts)
     assert all(b"\n" not in line.text[:-1] for line in found)
 

@@ -45,7 +45,7 @@ async def service(api: Api, engine: FakeEngine, backend: FakeBackend) -> Service
     backend.engine_socket = engine.path
     body = {"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "busybox"}}}
     await ask(api, "POST", "/services/create", body)
-    found = backend.store.service_named("web")
+    found = backend.store.service_by_name("web")
     assert found is not None
     return found
 

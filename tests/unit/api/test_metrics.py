@@ -57,15 +57,15 @@ async def test_asking_often_costs_no_more(
 ) -> None:
     """Anybody may ask on the port for metrics."""
     backend.measured = [MetricSample(metrics.RAFT_TERM, 1)]
-    first = await api.metrics.text()
+    first = await api.metrics.render()
     backend.measured = [MetricSample(metrics.RAFT_TERM, 2)]
-    assert await api.metrics.text() == first
+    assert await api.metrics.render() == first
     await trio.sleep(MADE_EVERY)
-    assert samples(await api.metrics.text())["swarmlet_raft_term",] == 2
+    assert samples(await api.metrics.render())["swarmlet_raft_term",] == 2
 
 
 async def test_workers_show_theirs(api: Api, backend: FakeBackend) -> None:
-    backend.become(msgspec.structs.replace(backend.local(), role=Role.WORKER))
+    backend.become(msgspec.structs.replace(backend.local_state(), role=Role.WORKER))
     assert (await ask(api, "GET", "/swarmlet/metrics")).status == 200
 
 
@@ -96,6 +96,6 @@ def test_examples_name_metrics_that_exist(file: str) -> None:
 
 def test_a_metric_with_many_readings_has_one_header() -> None:
     readings = [metrics.MetricSample(metrics.SERVICE_WANTED, n, (f"s{n}",)) for n in range(450)]
-    text = b"".join(metrics.MetricsRegistry().text(readings)).decode()
+    text = b"".join(metrics.MetricsRegistry().render(readings)).decode()
     lines = [line for line in text.splitlines() if metrics.SERVICE_WANTED.name in line]
     assert [line.split()[1] for line in lines] == ["HELP", "TYPE", *(f"{n}.0" for n in range(450))]

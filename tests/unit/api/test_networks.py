@@ -424,7 +424,7 @@ async def test_inspect_shows_containers_here_peers_and_on_demand_services(
     assert shown["Containers"] == {"c1": {"Name": "web"}, "lb-ov": balancer("10.0.1.1/24")}
     assert shown["EnableIPv4"] is True
     assert "Services" not in shown
-    node_id = backend.local().node_id
+    node_id = backend.local_state().node_id
     assert shown["Peers"] == [{"Name": f"n1-{node_id[:12]}", "IP": "10.66.0.2"}]
     web = (await get(api, "/networks/ov?verbose=true"))["Services"]["web"]
     assert web["VIP"] == "10.0.1.2"
@@ -619,7 +619,7 @@ async def test_of_networks_in_two_places_those_count_that_a_client_changed(
     ids = {backend.add_network(name).id: name for name in ("one", "two")}
 
     def joined() -> list[str]:
-        return [ids[one.target] for one in service(backend).spec.joined]
+        return [ids[one.target] for one in service(backend).spec.effective_networks]
 
     start: Json = [{"Target": "one"}]
     beside = {} if first == "within" else {"Networks": start}
@@ -770,7 +770,7 @@ async def test_a_service_may_be_in_its_nodes_own_network(
         networks = [{"Target": target}]
         body = spec(Name=f"s{number}", TaskTemplate={**template(), "Networks": networks})
         await create_service(api, body)
-        service = backend.store.service_named(f"s{number}")
+        service = backend.store.service_by_name(f"s{number}")
         assert service is not None
         assert [n.target for n in service.spec.task_template.networks] == ["host"]
         assert service.attachments == ()

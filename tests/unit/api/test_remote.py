@@ -268,7 +268,7 @@ def descriptors() -> int:
 
 async def test_a_node_that_manages_nothing_serves_nobody(rig: Rig) -> None:
     certs = await rig.enroll("laptop")
-    rig.backend.become(replace(rig.backend.local(), role=Role.WORKER))
+    rig.backend.become(replace(rig.backend.local_state(), role=Role.WORKER))
     with pytest.raises(DaemonUnreachable) as refused:
         await rig.call(certs, "GET", "/nodes")
     assert "it is not a manager" in refused.value.why
@@ -388,7 +388,7 @@ async def test_our_own_client_has_such_streams_too(rig: Rig, engine: FakeEngine)
             far.sendall(b"x" * size)
             far.shutdown(socket.SHUT_WR)
 
-        with near, far, client.upgraded("/v1.41/exec/e/start", {}) as there:
+        with near, far, client.upgrade("/v1.41/exec/e/start", {}) as there:
             writer = threading.Thread(target=send)
             writer.start()
             relay(client, there, heard.extend, source=near.fileno(), bells={})

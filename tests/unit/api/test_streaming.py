@@ -89,7 +89,7 @@ async def test_a_client_that_stops_reading_costs_one_chunk_and_is_dropped(
         shaped.append(task)
         return "x" * streaming.CHUNK_BYTES
 
-    monkeypatch.setattr(shapes.TaskSerializer, "shape", shape)
+    monkeypatch.setattr(shapes.TaskSerializer, "to_json", shape)
     with trio.fail_after(2 * HttpLimits().send_seconds):
         async with trio.open_nursery() as nursery:
             await begin_list(api, nursery)

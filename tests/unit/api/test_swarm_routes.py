@@ -78,7 +78,7 @@ async def update(api: Api, name: str, body: Json, query: str = "", **headers: st
 
 
 def service(backend: FakeBackend, name: str = "web") -> Service:
-    found = backend.store.service_named(name)
+    found = backend.store.service_by_name(name)
     assert found is not None
     return found
 
@@ -126,7 +126,7 @@ async def test_init_takes_what_the_stock_client_sends(api: Api, backend: FakeBac
         "DefaultAddrPool": [],
         "SubnetSize": 24,
     }
-    assert (await ask(api, "POST", "/swarm/init", body)).json == backend.local().node_id
+    assert (await ask(api, "POST", "/swarm/init", body)).json == backend.local_state().node_id
 
 
 async def test_init_takes_where_networks_get_their_addresses(
@@ -461,13 +461,13 @@ async def test_another_manager_is_asked_to_lead_and_a_worker_is_not(
     refused = await ask(api, "POST", "/swarmlet/nodes/worker1/lead")
     assert (refused.status, backend.led_by) == (400, "")
     assert "is not a manager" in refused.message
-    own = backend.local().node_id
+    own = backend.local_state().node_id
     assert (await ask(api, "POST", f"/swarmlet/nodes/{own}/lead")).status == 200
     assert backend.led_by == own
 
 
 async def test_refusals_of_the_daemon_come_through(api: Api, backend: FakeBackend) -> None:
-    own = backend.local().node_id
+    own = backend.local_state().node_id
     version = (await get(api, f"/nodes/{own}"))["Version"]["Index"]
     body = {"Role": "worker", "Availability": "active"}
     last = await ask(api, "POST", f"/nodes/{own}/update?version={version}", body)
@@ -1006,7 +1006,7 @@ async def test_a_task_is_restarted_once(api: Api, backend: FakeBackend) -> None:
     assert (await ask(api, "POST", path)).status == 200
     after = backend.store.task(task.id)
     assert after is not None
-    assert not after.wanted
+    assert not after.is_active
     again = await ask(api, "POST", path)
     assert (again.status, again.message) == (
         400,
@@ -1060,7 +1060,7 @@ async def test_a_manager_with_an_error_says_it_with_its_answers(
 ) -> None:
     """A list looks the same whether or not there is a second cluster."""
     assert "swarmlet-error" not in (await ask(api, "GET", "/nodes")).headers
-    backend.become(replace(backend.local(), error="two\nclusters"))
+    backend.become(replace(backend.local_state(), error="two\nclusters"))
     assert (await ask(api, "GET", "/nodes")).headers["swarmlet-error"] == "two clusters"
     assert b'"Error":"two\\nclusters"' in (await ask(api, "GET", "/info")).body
 

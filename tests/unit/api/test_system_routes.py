@@ -34,7 +34,7 @@ async def test_ping_carries_what_clients_negotiate_with(
         "cache-control": "no-cache, no-store, must-revalidate",
         "pragma": "no-cache",
         "swarm": "active/manager",
-        "swarmlet-node": backend.local().node_id,
+        "swarmlet-node": backend.local_state().node_id,
         "builder-version": "2",
         "content-length": "2" if method == "GET" else "0",
     }
@@ -109,7 +109,7 @@ async def test_info_is_the_engines_with_our_swarm(api: Api, backend: FakeBackend
     assert isinstance(body, dict)
     assert (body["ID"], body["Containers"]) == ("ENGINE", 3)
     swarm = body["Swarm"]
-    assert swarm["NodeID"] == backend.local().node_id
+    assert swarm["NodeID"] == backend.local_state().node_id
     assert swarm["ControlAvailable"] is True
     assert (swarm["Nodes"], swarm["Managers"]) == (1, 1)
     assert "JoinTokens" not in swarm["Cluster"]
@@ -147,7 +147,7 @@ async def test_every_answer_of_ours_says_which_node_gives_it(
     """Without asking the engine, and not at all outside of a cluster."""
     for path in ("/nodes", "/nodes/nope", "/_ping"):
         headers = (await ask(api, "GET", path)).headers
-        assert headers["swarmlet-node"] == backend.local().node_id
+        assert headers["swarmlet-node"] == backend.local_state().node_id
     backend.become(LocalState(state="inactive"))
     assert "swarmlet-node" not in (await ask(api, "GET", "/nodes")).headers
 

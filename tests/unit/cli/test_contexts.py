@@ -287,13 +287,13 @@ def test_a_stream_and_a_duplex_over_ssh(lab: FakeApi, ssh: Path, tmp_path: Path)
     lab.on("POST /exec/x/start", Upgraded(shout))
     client = Client(SshAddress("lab-1", path=tmp_path / "lab.sock"))
     assert b"".join(client.stream("/events")) == b"onetwo"
-    with client.upgraded("/exec/x/start", {}) as there:
+    with client.upgrade("/exec/x/start", {}) as there:
         there.sendall(b"hello")
-        there.end()
+        there.send_eof()
         said = b""
-        while not there.over:
+        while not there.at_eof:
             there.receive()
-            said += there.take()
+            said += there.read_buffered()
     assert said == b"HELLO"
 
 

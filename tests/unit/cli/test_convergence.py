@@ -73,7 +73,7 @@ def test_a_task_on_a_node_that_is_down_does_not_count() -> None:
 def test_a_pending_task_tells_the_schedulers_reason() -> None:
     web = swarm.service("web")
     why = "no suitable node (insufficient resources on 2 nodes)"
-    [trouble] = judged(web, [swarm.task(web, 1, "pending", host="", err=why)]).troubles
+    [trouble] = judged(web, [swarm.task(web, 1, "pending", host="", err=why)]).problems
     assert str(trouble) == f"web.1: {why}"
 
 
@@ -84,7 +84,7 @@ def test_a_task_that_fails_again_and_again_is_counted() -> None:
         swarm.task(web, 1, "failed", err="exit 2", age=10, desired="shutdown", number=2),
         swarm.task(web, 1, "starting", age=1, number=3),
     ]
-    [trouble] = judged(web, tasks).troubles
+    [trouble] = judged(web, tasks).problems
     assert str(trouble) == "web.1 on wrk-1: exit 2 (2 times)"
 
 
@@ -136,11 +136,11 @@ def test_the_update_has_its_say(state: str, message: str, failed: str, *, updati
 
 def test_a_rollback_was_automatic_if_no_previous_spec_is_left() -> None:
     web = swarm.service("web") | {"UpdateStatus": {"State": "rollback_completed"}}
-    assert judged(web, [swarm.task(web, 1)]).undone == "the update was rolled back"
-    assert not judged(web | {"PreviousSpec": web["Spec"]}, [swarm.task(web, 1)]).undone
+    assert judged(web, [swarm.task(web, 1)]).rolled_back == "the update was rolled back"
+    assert not judged(web | {"PreviousSpec": web["Spec"]}, [swarm.task(web, 1)]).rolled_back
 
 
-_STATES = st.sampled_from([state.word for state in TaskState])
+_STATES = st.sampled_from([state.api_name for state in TaskState])
 
 
 @given(
@@ -244,7 +244,7 @@ def test_a_slow_start_after_one_failure_is_waited_for(create) -> None:
 
 def test_a_command_that_ends_at_once_is_a_reason() -> None:
     ended = [swarm.task(WEB, 1, "complete", desired="shutdown", number=n) for n in (1, 2)]
-    [trouble] = judged(WEB, [*ended, swarm.task(WEB, 1, "ready", age=1)]).troubles
+    [trouble] = judged(WEB, [*ended, swarm.task(WEB, 1, "ready", age=1)]).problems
     assert str(trouble) == "web.1 on wrk-1: ended with exit code 0, and is started again (2 times)"
 
 

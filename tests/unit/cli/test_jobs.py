@@ -113,7 +113,7 @@ def test_attempts_on_several_nodes_are_of_one_slot() -> None:
     job = a_job(total=1)
     failed = a_task(job, 0, "failed", host="mgr-1", desired="shutdown", err="exit 1", age=9)
     once = standing(job, failed, a_task(job, 0, "running", number=1))
-    assert (once.line, [str(t) for t in once.troubles]) == (
+    assert (once.line, [str(t) for t in once.problems]) == (
         "0/1  1 running",
         ["sums.0 on mgr-1: exit 1"],
     )

@@ -143,7 +143,7 @@ def test_answers_that_make_no_sense_are_left_out(
 )
 def test_texts_lose_what_looks_like_a_secret_and_nothing_else(text: str, clean: str) -> None:
     usual = {"Env": ["LEVEL=info", "N=3"], "Args": ["sleep 1000"]}
-    assert Redactor(private_values(usual)).text(text) == clean
+    assert Redactor(private_values(usual)).redact_text(text) == clean
 
 
 def test_a_value_is_found_however_it_is_quoted() -> None:
@@ -151,7 +151,9 @@ def test_a_value_is_found_however_it_is_quoted() -> None:
     value = 'größe"of\\it'
     cleaner = Redactor(private_values({"Env": [f"WORD={value}"]}))
     for text in (value, repr(value), json.dumps(value), json.dumps(value, ensure_ascii=False)):
-        assert cleaner.text(f"{text} there") in {f"{q}{HIDDEN}{q} there" for q in ("", "'", '"')}
+        assert cleaner.redact_text(f"{text} there") in {
+            f"{q}{HIDDEN}{q} there" for q in ("", "'", '"')
+        }
 
 
 def test_a_field_that_nobody_has_looked_at_is_hidden() -> None:

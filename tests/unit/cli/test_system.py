@@ -62,9 +62,13 @@ def test_all_that_is_there_counts_once() -> None:
 @pytest.mark.parametrize(
     ("wish", "images", "volumes"),
     [
-        (PruneOptions(every=True, keep=frozenset({"old:1"})), DiskAmount(1, 100), DiskAmount()),
+        (
+            PruneOptions(all_images=True, keep=frozenset({"old:1"})),
+            DiskAmount(1, 100),
+            DiskAmount(),
+        ),
         (PruneOptions(), DiskAmount(1, 100), DiskAmount()),
-        (PruneOptions(every=True, volumes=True), DiskAmount(2, 300), DiskAmount(1, 50)),
+        (PruneOptions(all_images=True, volumes=True), DiskAmount(2, 300), DiskAmount(1, 50)),
     ],
 )
 def test_what_a_prune_takes_is_used_by_nobody(
@@ -82,7 +86,7 @@ def test_what_only_ended_containers_have_goes_with_them() -> None:
         "Images": [image(100, "app:1", users=1)],
         "Volumes": [{"Name": "a" * 64, "UsageData": {"RefCount": 1, "Size": 5}}],
     }
-    wish = PruneOptions(every=True, volumes=True)
+    wish = PruneOptions(all_images=True, volumes=True)
     assert disks.reclaimable_space(disk, (), wish) == DiskUsage(
         DiskAmount(1, 10), DiskAmount(1, 100), DiskAmount(1, 5)
     )

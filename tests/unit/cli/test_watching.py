@@ -88,10 +88,10 @@ def test_a_frame_replaces_the_one_before_and_leaves_the_rest() -> None:
     stream.feed("$ swarmlet ls -w\r\n")
     frame = LiveRegion()
     for lines in (["NAME", "web", "db"], ["NAME", "a name that is longer than a line"], ["NAME"]):
-        stream.feed(frame.drawn(lines, 20, 6).replace("\n", "\r\n"))
+        stream.feed(frame.render(lines, 20, 6).replace("\n", "\r\n"))
     assert [line.rstrip() for line in screen.display][:3] == ["$ swarmlet ls -w", "NAME", ""]
-    assert frame.drawn(["NAME"], 20, 6) == ""
-    stream.feed(frame.drawn([str(i) for i in range(9)], 20, 6).replace("\n", "\r\n"))
+    assert frame.render(["NAME"], 20, 6) == ""
+    stream.feed(frame.render([str(i) for i in range(9)], 20, 6).replace("\n", "\r\n"))
     assert [line.rstrip() for line in screen.display] == ["0", "1", "2", "3", "… and 5 more", ""]
 
 

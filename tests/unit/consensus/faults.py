@@ -20,7 +20,7 @@ class MemoryDisk:
     def read(self, name: str) -> bytes:
         return self.files[name]
 
-    def settle(self, names: Iterable[str]) -> None:
+    def sync(self, names: Iterable[str]) -> None:
         """Nobody copies files here."""
 
     def append(self, name: str, data: bytes) -> None:

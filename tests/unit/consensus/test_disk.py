@@ -32,7 +32,7 @@ def test_what_somebody_copied_is_synced_before_it_is_relied_on(tmp_path: Path) -
     """It may be in the page cache only, and lost with the power."""
     (tmp_path / "wal").write_bytes(b"written, never synced")
     with mock.patch.object(os, "fsync") as fsync:
-        FileDisk(tmp_path).settle(["wal"])
+        FileDisk(tmp_path).sync(["wal"])
     assert fsync.call_count == 2  # the file and its directory
 
 

@@ -54,14 +54,14 @@ def test_entries_in_flight_are_bounded_until_acknowledged() -> None:
     """By bytes; a new connection starts afresh."""
     progress = Progress()
     with mock.patch.object(replication, "WINDOW_BYTES", 100):
-        progress.sent([(bytes(60), 1, 1)])
+        progress.record_sent([(bytes(60), 1, 1)])
         assert progress.has_room()
-        progress.sent([(bytes(60), 2, 1)])
+        progress.record_sent([(bytes(60), 2, 1)])
         assert not progress.has_room()
-        progress.acknowledged(1)
+        progress.acknowledge(1)
         assert progress.has_room()
-        progress.sent([(bytes(60), 3, 1)])
-        progress.lost()
+        progress.record_sent([(bytes(60), 3, 1)])
+        progress.reset_inflight()
         assert progress.has_room()
 
 
@@ -69,7 +69,7 @@ def test_a_finished_transfer_is_forgotten() -> None:
     """The follower acknowledged the snapshot's index."""
     progress = Progress()
     progress.transfer = SnapshotTransfer(LogPosition(9, 2), b"blob")
-    progress.acknowledged(8)
+    progress.acknowledge(8)
     assert progress.transfer is not None
-    progress.acknowledged(9)
+    progress.acknowledge(9)
     assert progress.transfer is None

@@ -20,7 +20,7 @@ def filled() -> MemoryDisk:
         wal = Wal(disk, KEY)
         wal.setCurrentTerm(index, "a")
         wal.add(b"\0\1entry", index, 1)
-        job = wal.job()
+        job = wal.pending_write()
         assert job is not None
         job()
         if index == 3:

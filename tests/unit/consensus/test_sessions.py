@@ -21,7 +21,7 @@ class Counter:
 def ask(
     table: ClientSessions, counter: Counter, client: str, seq: int, floor: int = 0
 ) -> ProposalResult:
-    return table.once(Proposal(client, seq, floor, b""), counter)
+    return table.apply_once(Proposal(client, seq, floor, b""), counter)
 
 
 def test_a_repeated_proposal_gets_its_first_answer() -> None:
@@ -49,7 +49,7 @@ def test_the_client_silent_longest_is_forgotten_first() -> None:
         table, counter = ClientSessions(), Counter()
         for client in ("a", "b", "a", "c"):
             ask(table, counter, client, 1)
-        assert [client for client, _, _ in table.freeze()] == ["a", "c"]
+        assert [client for client, _, _ in table.snapshot()] == ["a", "c"]
 
 
 def test_a_client_that_never_raises_its_floor_is_bounded() -> None:
@@ -58,7 +58,7 @@ def test_a_client_that_never_raises_its_floor_is_bounded() -> None:
         table, counter = ClientSessions(), Counter()
         for seq in range(10):
             ask(table, counter, "a", seq)
-        (_, floor, answers), *_ = table.freeze()
+        (_, floor, answers), *_ = table.snapshot()
         assert (floor, [seq for seq, _, _ in answers]) == (7, [7, 8, 9])
 
 
@@ -68,6 +68,6 @@ def test_sessions_survive_a_snapshot() -> None:
     for client in ("a", "b", "a"):
         ask(table, counter, client, 1)
     copy = ClientSessions()
-    copy.load(table.freeze())
-    assert copy.freeze() == table.freeze()
+    copy.load(table.snapshot())
+    assert copy.snapshot() == table.snapshot()
     assert ask(copy, counter, "a", 1) == ProposalResult(ok=True, value=b"1")

@@ -28,7 +28,7 @@ def write(disk: MemoryDisk | FileDisk, *batches: list[int]) -> Wal:
 
 def run(wal: Wal) -> None:
     """Write what waits, which must be something."""
-    job = wal.job()
+    job = wal.pending_write()
     assert job is not None
     job()
 
@@ -136,8 +136,8 @@ def test_a_start_that_notes_nothing_leaves_no_file() -> None:
     for _ in range(3):
         wal = Wal(disk, KEY)
         wal.committed = 1
-        assert wal.job() is None
-        assert wal.last_note() is None
+        assert wal.pending_write() is None
+        assert wal.final_write() is None
     assert disk.files == before
 
 
@@ -203,7 +203,7 @@ def test_nothing_is_readable_on_disk() -> None:
     disk = MemoryDisk()
     wal = Wal(disk, KEY)
     wal.add(b"\0\1" + b"\x90" + b"a secret thing", 1, 1)
-    job = wal.job()
+    job = wal.pending_write()
     assert job is not None
     job()
     assert b"secret" not in b"".join(disk.files.values())
@@ -227,12 +227,12 @@ def test_segments_go_once_a_snapshot_covers_them() -> None:
     wal = write(disk, [1, 2, 3])
     written = bytes(disk.files[disk.names()[0]])
     wal.trim(3, durable=LogPosition(2, 1))
-    job = wal.job()
+    job = wal.pending_write()
     assert job is not None
     job()
     assert disk.files[disk.names()[0]] == written  # it holds entry 3, beyond the snapshot
     wal.trim(3, durable=LogPosition(3, 1))
-    job = wal.job()
+    job = wal.pending_write()
     assert job is not None
     job()
     assert len(disk.names()) == 1
@@ -254,19 +254,19 @@ def test_what_is_committed_is_noted_with_other_records_or_at_last() -> None:
     disk = MemoryDisk()
     wal = write(disk, [1, 2, 3])
     wal.committed = 3
-    assert wal.job() is None
+    assert wal.pending_write() is None
     wal.add(b"\1", 4, 2)
-    job = wal.job()
+    job = wal.pending_write()
     assert job is not None
     job()
     assert Wal(disk, KEY).committed == 3
     wal.committed = 4
-    assert wal.job() is None
-    last = wal.last_note()
+    assert wal.pending_write() is None
+    last = wal.final_write()
     assert last is not None
     last()
     assert Wal(disk, KEY).committed == 4
-    assert wal.last_note() is None
+    assert wal.final_write() is None
     (name,) = disk.names()
     whole = bytes(disk.files[name])
     for cut in range(len(whole)):

@@ -134,7 +134,7 @@ def crash(world: World, times: int) -> None:
 
 
 def history(world: World) -> int:
-    return sum(not task.wanted for task in world.store.tasks())
+    return sum(not task.is_active for task in world.store.tasks())
 
 
 @pytest.mark.parametrize(("kept", "expected"), [(5, 4), (2, 1), (0, 0), (-1, 8)])
@@ -262,9 +262,9 @@ def test_a_cluster_setting_makes_every_slot_dirty(world: World) -> None:
 def test_alarms_remember_what_the_last_decision_did_not_look_at() -> None:
     alarms = WakeupTimers()
     soon, late = START, Instant(START + 2 * SECOND)
-    alarms.note(["a", "b"], Decision(again={"a": late, "b": soon}, wake_at=soon))
-    alarms.note(["c"], Decision())
+    alarms.schedule(["a", "b"], Decision(again={"a": late, "b": soon}, wake_at=soon))
+    alarms.schedule(["c"], Decision())
     assert alarms.wake_at == soon
     assert alarms.due(soon) == {"b"}
-    alarms.note(["b"], Decision())
+    alarms.schedule(["b"], Decision())
     assert alarms.wake_at == late

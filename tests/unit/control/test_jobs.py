@@ -131,7 +131,7 @@ def test_a_job_is_not_begun_anew_while_its_node_stands_still(world: World) -> No
     world.node_state(task.node_id, NodeState.READY)
     world.run()
     assert list(world.store.tasks()) == [world.task(task.id)]
-    assert world.task(task.id).wanted
+    assert world.task(task.id).is_active
 
 
 def test_a_lost_task_that_completed_all_the_same_ends_the_second_try(world: World) -> None:

@@ -53,7 +53,7 @@ class Bench:
             for name in self.states.keys() - {*silent, *dead}:
                 self.beat(name)
             for name in (*silent, *dead):
-                self.detector.probed(name, self.now, reachable=name in silent)
+                self.detector.on_probe_result(name, self.now, reachable=name in silent)
 
     def advance(self, seconds: float) -> None:
         """Let time pass, with every tick on time."""
@@ -67,7 +67,7 @@ class Bench:
         return self._unreached
 
     def beat(self, name: str = "n") -> None:
-        self.detector.beat(name, self.now)
+        self.detector.on_heartbeat(name, self.now)
         self.tick()
 
     def when(self, state: NodeState, name: str = "n") -> float:
@@ -77,7 +77,7 @@ class Bench:
 @pytest.fixture
 def bench() -> Bench:
     bench = Bench()
-    bench.detector.beat("n", bench.now)
+    bench.detector.on_heartbeat("n", bench.now)
     return bench
 
 
@@ -111,25 +111,25 @@ def test_a_node_that_was_down_comes_back(bench: Bench) -> None:
 
 def test_a_lost_connection_is_not_death(bench: Bench) -> None:
     """A daemon that was killed and is back within the time was never away."""
-    bench.detector.lost("n", bench.now)
+    bench.detector.on_disconnect("n", bench.now)
     bench.advance(1.6)
-    bench.detector.beat("n", bench.now)
+    bench.detector.on_heartbeat("n", bench.now)
     bench.advance(1.6)
     assert bench.history == []
 
 
 def test_a_shutdown_is_believed_at_once(bench: Bench) -> None:
-    bench.detector.goodbye("n", bench.now, restart=False)
+    bench.detector.on_goodbye("n", bench.now, restart=False)
     bench.tick()
     assert bench.states["n"] is DOWN
-    bench.detector.lost("n", bench.now)
+    bench.detector.on_disconnect("n", bench.now)
     bench.advance(60)
     assert len(bench.history) == 1
 
 
 def test_a_restart_has_its_own_grace(bench: Bench) -> None:
-    bench.detector.goodbye("n", bench.now, restart=True)
-    bench.detector.lost("n", bench.now)
+    bench.detector.on_goodbye("n", bench.now, restart=True)
+    bench.detector.on_disconnect("n", bench.now)
     bench.advance(RESTART_GRACE - 0.1)
     assert bench.history == []
     bench.advance(5)
@@ -203,7 +203,7 @@ def test_a_leader_without_a_link_blames_nobody() -> None:
     bench.live(seconds=1)
     bench.linked = False
     bench.live(dead=OTHERS, seconds=60)
-    assert bench.detector.hears_nobody()
+    assert bench.detector.is_isolated()
     bench.linked = True
     bench.live(dead=OTHERS, seconds=6)
     assert DOWN not in bench.states.values()
@@ -228,7 +228,7 @@ def test_a_leader_whose_own_node_does_not_work_finds_the_dead() -> None:
 
 def test_an_answer_that_comes_too_late_raises_nobody(bench: Bench) -> None:
     bench.advance(4)
-    bench.detector.probed("n", bench.now, reachable=True)
+    bench.detector.on_probe_result("n", bench.now, reachable=True)
     bench.advance(10)
     assert [state for _, _, state in bench.history] == [SUSPECT, DOWN]
 
@@ -236,8 +236,8 @@ def test_an_answer_that_comes_too_late_raises_nobody(bench: Bench) -> None:
 def test_a_late_answer_about_a_node_that_speaks_is_forgotten(bench: Bench) -> None:
     bench.advance(2)
     bench.beat()
-    bench.detector.probed("n", bench.now, reachable=True)
-    bench.detector.probed("nobody", bench.now, reachable=True)
+    bench.detector.on_probe_result("n", bench.now, reachable=True)
+    bench.detector.on_probe_result("nobody", bench.now, reachable=True)
     bench.advance(5)
     assert bench.when(DOWN) == pytest.approx(105.3)
 
@@ -345,13 +345,13 @@ def test_whatever_was_said_silence_is_down_in_the_end(story: list[str]) -> None:
             case "beat":
                 bench.beat()
             case "lost":
-                bench.detector.lost("n", bench.now)
+                bench.detector.on_disconnect("n", bench.now)
             case "heard":
-                bench.detector.probed("n", bench.now, reachable=True)
+                bench.detector.on_probe_result("n", bench.now, reachable=True)
             case "wait":
                 bench.advance(1.0)
             case goodbye:
-                bench.detector.goodbye("n", bench.now, restart=goodbye == "restart")
+                bench.detector.on_goodbye("n", bench.now, restart=goodbye == "restart")
     bench.advance(RESTART_GRACE + 2 * SETTINGS.down_after)
     assert bench.states["n"] is DOWN
 
@@ -382,7 +382,7 @@ def test_a_certificate_was_replaced_if_its_node_was_heard_after_its_end(
 
 def test_of_a_node_that_was_silent_from_the_beginning_that_is_said() -> None:
     detector, known = FailureDetector(SETTINGS, 0.0), {"heard": READY, "silent": READY}
-    detector.beat("heard", 0.0)
+    detector.on_heartbeat("heard", 0.0)
     judged = [detector.tick(tick * TICK, known) for tick in range(20)]
     said = {one.node_id: one.message == UNHEARD for one in judged[-1].transitions}
     assert said == {"heard": False, "silent": True}
@@ -426,5 +426,5 @@ def test_shorter_times_count_from_their_change(bench: Bench) -> None:
     [(3, 1.7, 3.3), (299, 1.7, 3.3), (503, 4.25, 8.25), (1003, 8.5, 16.5), (4095, 34, 66)],
 )
 def test_the_documented_times_at_each_size(nodes: int, suspect: float, down: float) -> None:
-    settings = LivenessTimeouts.of(ClusterSpec(), nodes)
+    settings = LivenessTimeouts.for_cluster(ClusterSpec(), nodes)
     assert (settings.suspect_after, settings.down_after) == pytest.approx((suspect, down))

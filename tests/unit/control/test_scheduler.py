@@ -313,10 +313,10 @@ def test_deciding_does_not_take_what_is_not_committed() -> None:
     world = world_with(a_node("n0", cpus=2))
     world.service(a_service(replicas=2, cpus=1, ports=()))
     world.do(*world.orchestrate().commands)
-    nodes = NodeSet.of(world.store)
+    nodes = NodeSet.from_view(world.store)
     first = scheduler.decide(world.store, world.now, nodes=nodes)
     assert first.commands
-    assert nodes.loads == NodeSet.of(world.store).loads
+    assert nodes.loads == NodeSet.from_view(world.store).loads
     assert scheduler.decide(world.store, world.now, nodes=nodes) == first
 
 
@@ -329,13 +329,13 @@ def test_a_node_set_follows_nodes_that_come_and_go() -> None:
     for task in world.running():
         world.report(task.id, TaskState.FAILED)
     nodes.update(world.store, world.store.take_change())
-    assert nodes.loads == NodeSet.of(world.store).loads
+    assert nodes.loads == NodeSet.from_view(world.store).loads
     node = world.store.node("n0")
     assert node is not None
     world.ok(DeleteNode(id="n0", expect=node.version))
     world.settle()
     nodes.update(world.store, world.store.take_change())
-    assert nodes.loads == NodeSet.of(world.store).loads
+    assert nodes.loads == NodeSet.from_view(world.store).loads
 
 
 def test_a_held_task_is_placed_before_its_time() -> None:

@@ -30,7 +30,7 @@ def chosen(world: World, name: str = "shop") -> str:
     assert world.do(PutNetwork(network=network, avoid=reserved_subnets(world.store, spec))) == [
         None
     ]
-    made = world.store.network_named(name)
+    made = world.store.network_by_name(name)
     assert made is not None
     return made.subnet
 

@@ -174,10 +174,10 @@ def test_start_first_stops_the_old_task_when_the_new_one_runs(world: World) -> N
     world.settle()
     new = next(task for task in world.wanted() if task.id != old.id)
     assert new.desired is TaskState.RUNNING
-    assert world.task(old.id).wanted
+    assert world.task(old.id).is_active
     world.report(new.id, TaskState.STARTING)
     world.settle()
-    assert world.task(old.id).wanted
+    assert world.task(old.id).is_active
     world.report(new.id, TaskState.RUNNING)
     world.settle()
     assert world.task(old.id).desired is TaskState.SHUTDOWN

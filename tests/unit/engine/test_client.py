@@ -72,7 +72,7 @@ async def test_an_engine_that_is_replaced_is_asked_in_its_own_version(
         await engine.containers()  # its answer says which engine this is now
         await engine.containers()
         assert engine.api_version == used
-        assert (await engine.gate.versions()).newest == parse_version(newest)
+        assert (await engine.http.versions()).newest == parse_version(newest)
 
 
 async def test_what_an_engine_refuses_for_good_is_asked_once(
@@ -92,7 +92,7 @@ async def test_networks_are_made_on_every_engine(
     """Engine 27 refuses the mode without which 28 and later drop what comes from other nodes."""
     fake.api_version = version
     record = NetworkRecord(id="n1", name="front", subnet="10.0.1.0/24", gateway="10.0.1.1")
-    made = fake.networks[await engine.create_copy(record, bridge="sl-1", mtu=1450)]
+    made = fake.networks[await engine.create_local_network(record, bridge="sl-1", mtu=1450)]
     assert (GATEWAY_MODE in made["Options"]) == (parse_version(version) >= (1, 48))
 
 
@@ -101,7 +101,7 @@ async def test_a_long_list_is_read_whole(engine: Engine, fake: FakeEngine) -> No
     for number in range(40):
         await engine.create(f"c{number}", {"Image": "busybox:lab", "Labels": {"l": "x" * 200_000}})
     assert len(await engine.containers()) == 40
-    answer = await engine.gate.ask("GET", "/containers/json?all=1", seconds=30)
+    answer = await engine.http.request("GET", "/containers/json?all=1", seconds=30)
     assert len(json.loads(answer.body)) == 40
 
 
@@ -196,8 +196,8 @@ async def test_podman_is_asked_and_understood_like_docker(socket_path: Path) -> 
     async with FakePodman(socket_path).serve() as podman:
         engine = Engine(socket_path)
         record = NetworkRecord(id="n1", name="front", subnet="10.0.1.0/24", gateway="10.0.1.1")
-        network = await engine.create_copy(record, bridge="sl-1", mtu=1450)
-        assert [one["Id"] for one in await engine.copies()] == [network]
+        network = await engine.create_local_network(record, bridge="sl-1", mtu=1450)
+        assert [one["Id"] for one in await engine.list_local_networks()] == [network]
         async with engine.events(actions=("destroy",)) as events:
             container = await engine.create("a", {"Image": "busybox:lab"})
             await engine.connect(network, container, "10.0.1.5")

@@ -29,20 +29,22 @@ def test_an_engine_is_known_by_its_answers() -> None:
 def test_a_network_is_recognized_when_it_is_listed() -> None:
     wanted = networks.network_body(FRONT, bridge="sl-net1", mtu=1450)
     body = PodmanDialect().create_network(wanted).body
-    found = PodmanDialect().network(body | {"id": "e1"})
+    found = PodmanDialect().normalize_network(body | {"id": "e1"})
     assert networks.network_matches(found, FRONT, "sl-net1")
     assert (found["Id"], networks.network_mtu(found)) == ("e1", "1450")
-    managed = PodmanDialect().network(body | {"id": "e1", "options": {}})
+    managed = PodmanDialect().normalize_network(body | {"id": "e1", "options": {}})
     assert not networks.network_matches(managed, FRONT, "sl-net1")
 
 
 @pytest.mark.parametrize("at", [NEVER, "2026-01-01T11:59:00Z"])
 def test_what_went_down_with_its_host_did_not_succeed(at: str) -> None:
     """Podman shows no end, or that of the run before."""
-    seen = parse_container(PodmanDialect().container(ended(began="2026-01-01T12:00:00Z", at=at)))
+    seen = parse_container(
+        PodmanDialect().normalize_container(ended(began="2026-01-01T12:00:00Z", at=at))
+    )
     assert (seen.exit_code, seen.finished_at) == (255, 0)
 
 
 def test_a_run_may_end_before_its_start_was_noted() -> None:
     shown = ended(began="2026-01-01T12:00:00.3Z", at="2026-01-01T12:00:00.1Z", code=3)
-    assert PodmanDialect().container(shown) == shown
+    assert PodmanDialect().normalize_container(shown) == shown

@@ -61,7 +61,7 @@ def gate(engine: FakeEngine, nursery: trio.Nursery) -> EngineHttpClient:
 
 
 async def ask(gate: EngineHttpClient, target: str, method: str = "GET") -> bytes:
-    return (await gate.ask(method, target, seconds=5)).body
+    return (await gate.request(method, target, seconds=5)).body
 
 
 async def test_the_log_of_a_task_is_passed_on(gate: EngineHttpClient, engine: FakeEngine) -> None:
@@ -194,7 +194,7 @@ async def test_about_the_node_its_own_api_is_asked(
     async with fake_engine(tmp_path / "api.sock") as api:
         client = Engine(engine.path)
         api.scripts["/v1.47/containers/prune"] = pruned
-        door = RemoteEngineProxy(client, client.gate, api=unix_connector(api.path))
+        door = RemoteEngineProxy(client, client.http, api=unix_connector(api.path))
 
         async def connect() -> trio.abc.HalfCloseableStream:
             near, far = memory_stream_pair()

@@ -78,13 +78,13 @@ class RigEars:
         self.nodes: list[str] = []
         self.goodbyes: list[tuple[str, GoodbyeReason | None]] = []
 
-    def heard(self, node_id: str) -> None:
+    def on_heartbeat(self, node_id: str) -> None:
         self.nodes.append(node_id)
 
-    def ended(self, node_id: str, goodbye: GoodbyeReason | None) -> None:
+    def on_session_end(self, node_id: str, goodbye: GoodbyeReason | None) -> None:
         self.goodbyes.append((node_id, goodbye))
 
-    def probed(self, number: int, *, reachable: bool) -> None:
+    def on_probe_result(self, number: int, *, reachable: bool) -> None:
         raise AssertionError(f"nobody was probed: {number} {reachable}")
 
 

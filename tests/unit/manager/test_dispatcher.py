@@ -135,7 +135,7 @@ async def test_a_worker_cannot_have_the_container_of_another_ones_task(
             await agent.say(StatusReport(seq=seq, statuses=(("t1", status),)))
             await agent.acknowledged(seq)
             assert rig.status_of("t1").container == (own if seq >= 3 else None)
-        found = rig.replica.view.task_in("b" * 12)
+        found = rig.replica.view.task_by_container("b" * 12)
         assert found is not None
         assert found.id == "t2"
 
@@ -577,7 +577,7 @@ async def test_no_probe_comes_before_the_welcome(rig: Rig) -> None:
         agent = await rig.agent(nursery)
         await trio.testing.wait_all_tasks_blocked()
         assert "w1" in rig.dispatcher.sessions
-        await rig.dispatcher.ask_probe("w1", 1, "m1")
+        await rig.dispatcher.request_probe("w1", 1, "m1")
         nursery.start_soon(rig.committer.run)
         assert isinstance(await agent.hear(), Welcome)
         nursery.cancel_scope.cancel()

@@ -50,7 +50,7 @@ class Subscribers:
     async def _follow(self, node_id: str, agent: Agent) -> None:
         while True:
             message = await agent.channel.receive()
-            if isinstance(message, ForwardingUpdate) and self.records[node_id].take(message):
+            if isinstance(message, ForwardingUpdate) and self.records[node_id].apply(message):
                 self.messages[node_id] += 1
                 if message.confirm:
                     await agent.say(ForwardingAck(seq=message.seq))

@@ -270,12 +270,12 @@ async def test_a_node_is_not_known_to_have_stopped_before_it_says_so(
     table = RecordTable()
     table.refresh(rig.replica.view, "t1")
     feed = ForwardingSync("w2", table)
-    feed.next(rig.replica.view)
+    feed.next_messages(rig.replica.view)
     feed.confirm(1)
     assert table.unconfirmed(["net"]) == {}
     report = TaskReport("t2", TaskStatus(state=TaskState.FAILED, at=NOW))
     await rig.proposer.propose(ReportTasks(node_id="w2", reports=(report,)))
-    assert [message.gone for message in feed.next(rig.replica.view)] == [("t1",)]
+    assert [message.gone for message in feed.next_messages(rig.replica.view)] == [("t1",)]
     feed.confirm(1)
     assert table.unconfirmed(["net"]) == {"w2": 2}
     assert table.unconfirmed(["another"]) == {}

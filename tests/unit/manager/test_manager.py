@@ -42,7 +42,7 @@ class Member(MemoryConsensus):
         self.talking: list[str] = []
         self.regressed: list[str] = []
         self.others: list[str] = []
-        self.went_on_alone = self.removed = False
+        self.forced_new_cluster = self.removed = False
 
     def regressed_members(self) -> list[str]:
         return list(self.regressed)
@@ -58,10 +58,10 @@ class Member(MemoryConsensus):
         finally:
             self.talking.remove(peer_id)
 
-    async def dismiss(self, peer_id: str, stream: trio.abc.Stream) -> None:
+    async def notify_removed(self, peer_id: str, stream: trio.abc.Stream) -> None:
         await stream.send_all(f"farewell {peer_id}".encode())
 
-    def rivals(self) -> list[str]:
+    def split_peers(self) -> list[str]:
         return list(self.others)
 
 
@@ -202,8 +202,8 @@ async def test_a_leader_that_restarts_has_the_time_that_its_goodbye_asks_for(
         rig.member.gain_leadership()
         await trio.testing.wait_all_tasks_blocked()
         assert rig.manager.leader
-        rig.manager.leader.heard("m2")
-        rig.manager.leader.ended("m2", GoodbyeReason.RESTART)
+        rig.manager.leader.on_heartbeat("m2")
+        rig.manager.leader.on_session_end("m2", GoodbyeReason.RESTART)
         await trio.sleep(DOWN_AFTER / SECOND * 1.5)
         node = rig.manager.replica.view.node("m2")
         assert node
@@ -321,7 +321,7 @@ async def test_managers_of_another_cluster_of_two_are_named_and_not_served(
     async with trio.open_nursery() as nursery:
         await nursery.start(rig.manager.run)
         await trio.testing.wait_all_tasks_blocked()
-        assert rig.manager.rivals.describe() == ""
+        assert rig.manager.split_detector.describe() == ""
         with structlog.testing.capture_logs() as logs:
             rig.member.others = ["m2"]
             await trio.sleep(5)
@@ -332,8 +332,8 @@ async def test_managers_of_another_cluster_of_two_are_named_and_not_served(
         nursery.start_soon(rig.manager.serve_manager, ours, who)
         with pytest.raises(CallRefused, match="another cluster"):
             await call_once(theirs, AskRenew(csr=b""), peer="m1")
-        rig.member.went_on_alone = True
-        said = rig.manager.rivals.describe()
+        rig.member.forced_new_cluster = True
+        said = rig.manager.split_detector.describe()
         assert "two clusters" in said
         assert (
             "this manager continued alone (init --force-new-cluster), and m2 continued without it"
@@ -354,7 +354,7 @@ async def test_a_leader_that_hangs_up_is_perhaps_older(monkeypatch: pytest.Monke
     await rig.member.transfer_leadership("m2")
     monkeypatch.setattr(ManagerConnectionPool, "call", broken)
     with pytest.raises(Unavailable, match="did not answer this request") as caught:
-        await rig.manager.let_lead("m3")
+        await rig.manager.transfer_leadership("m3")
     assert "older version" in caught.value.advice
 
 

@@ -58,10 +58,10 @@ async def test_stranger_learns_the_ca_and_nothing_else(rig: Rig) -> None:
     """Without a certificate one may ask for the CA or to join; all else is refused."""
     cluster = rig.replica.view.cluster
     assert cluster is not None
-    answer = await rig.members.answer_stranger(AskCa(), STRANGER)
+    answer = await rig.members.handle_join_call(AskCa(), STRANGER)
     assert answer == CaIs(cert=cluster.root_ca.cert)
     with pytest.raises(NotAllowed):
-        await rig.members.answer_stranger(AskReadIndex(), STRANGER)
+        await rig.members.handle_join_call(AskReadIndex(), STRANGER)
 
 
 @pytest.mark.parametrize("role", Role)
@@ -70,7 +70,7 @@ async def test_token_makes_a_node_of_its_role(role: Role, rig: Rig) -> None:
     cluster = rig.replica.view.cluster
     assert cluster is not None
     token = cluster.tokens.manager if role is Role.MANAGER else cluster.tokens.worker
-    joined = await rig.members.answer_stranger(_ask(token), STRANGER)
+    joined = await rig.members.handle_join_call(_ask(token), STRANGER)
     assert isinstance(joined, Joined)
     subject = ca.subject_of_pem(joined.cert)
     assert (subject.node_id, subject.role, subject.cluster_id) == (joined.node_id, role, "c1")
@@ -84,7 +84,7 @@ async def test_wrong_token_leaves_no_trace(rig: Rig) -> None:
     assert cluster is not None
     pinned = tokens.parse(cluster.tokens.worker).digest
     with pytest.raises(tokens.TokenWrong):
-        await rig.members.answer_stranger(_ask(f"SWMTKN-1-{pinned}-{'0' * 25}"), STRANGER)
+        await rig.members.handle_join_call(_ask(f"SWMTKN-1-{pinned}-{'0' * 25}"), STRANGER)
     assert [node.id for node in rig.replica.view.nodes()] == ["m1"]
 
 
@@ -94,13 +94,13 @@ async def test_worker_cannot_call_what_is_the_managers(rig: Rig) -> None:
     for certified in Role:
         who = RemoteNode("w1", certified, "c1", "10.0.0.9")
         with pytest.raises(NotAllowed):
-            await rig.members.answer_node(AskReadIndex(), who)
+            await rig.members.handle_node_call(AskReadIndex(), who)
 
 
 async def test_who_cannot_take_over_is_told_so_and_nothing_changes(rig: Rig) -> None:
     manager = RemoteNode("m1", Role.MANAGER, "c1", "10.0.0.1")
     with pytest.raises(FailedPrecondition, match="m9 cannot take over now"):
-        await rig.members.answer_node(HandOver(member="m9"), manager)
+        await rig.members.handle_node_call(HandOver(member="m9"), manager)
     assert rig.consensus.leadership.is_leader
 
 
@@ -108,7 +108,7 @@ async def test_removed_node_gets_no_new_certificate(rig: Rig) -> None:
     """A certificate that is still valid does not renew itself once its node is gone."""
     request = AskRenew(csr=ca.signing_request(ca.new_key()))
     with pytest.raises(NotAllowed, match="removed"):
-        await rig.members.answer_node(request, RemoteNode("gone", Role.WORKER, "c1", "h"))
+        await rig.members.handle_node_call(request, RemoteNode("gone", Role.WORKER, "c1", "h"))
 
 
 async def test_promoted_worker_is_certified_as_manager_at_renewal(rig: Rig) -> None:
@@ -117,7 +117,7 @@ async def test_promoted_worker_is_certified_as_manager_at_renewal(rig: Rig) -> N
     node = rig.the_node("w1")
     await rig.members.update_node("w1", node.version, replace(node.spec, role=Role.MANAGER))
     request = AskRenew(csr=ca.signing_request(ca.new_key()))
-    renewed = await rig.members.answer_node(request, RemoteNode("w1", Role.WORKER, "c1", "h"))
+    renewed = await rig.members.handle_node_call(request, RemoteNode("w1", Role.WORKER, "c1", "h"))
     assert isinstance(renewed, Renewed)
     assert ca.subject_of_pem(renewed.cert).role is Role.MANAGER
     promoted = rig.the_node("w1")
@@ -205,7 +205,7 @@ async def test_manager_that_nobody_reaches_is_not_made_a_member(rig: Rig) -> Non
     rig.members.probe = silent
     who = RemoteNode("m2", Role.MANAGER, "c1", "10.0.0.9")
     with pytest.raises(InvalidInput, match="cannot connect to"):
-        await rig.members.answer_node(BecomeMember(addr="9.9.9.9:2377"), who)
+        await rig.members.handle_node_call(BecomeMember(addr="9.9.9.9:2377"), who)
     assert rig.the_node("m2").manager_addr == ""
     assert [m.id for m in rig.consensus.members()] == ["m1"]
 
@@ -218,14 +218,14 @@ async def test_manager_that_cannot_read_the_log_is_not_made_a_member(rig: Rig) -
     with pytest.raises(
         InvalidInput, match=f"write format {FORMAT}, but this node reads only up to format 5"
     ):
-        await rig.members.answer_node(BecomeMember(addr="10.0.0.9:2377"), who)
+        await rig.members.handle_node_call(BecomeMember(addr="10.0.0.9:2377"), who)
     cluster = rig.replica.view.cluster
     assert cluster is not None
     with pytest.raises(InvalidInput, match="this node reads only up to format 5"):
-        await rig.members.answer_stranger(_ask(cluster.tokens.manager), STRANGER)
-    await rig.members.answer_stranger(_ask(cluster.tokens.worker), STRANGER)
+        await rig.members.handle_join_call(_ask(cluster.tokens.manager), STRANGER)
+    await rig.members.handle_join_call(_ask(cluster.tokens.worker), STRANGER)
     assert [m.id for m in rig.consensus.members()] == ["m1"]
-    await rig.members.answer_node(BecomeMember(addr="10.0.0.9:2377", reads=FORMAT), who)
+    await rig.members.handle_node_call(BecomeMember(addr="10.0.0.9:2377", reads=FORMAT), who)
     assert [m.id for m in rig.consensus.members()] == ["m1", "m2"]
 
 
@@ -235,7 +235,7 @@ async def test_proposal_of_a_newer_version_is_refused_before_it_is_committed(rig
     newer = msgspec.msgpack.encode((99, 0, []))
     who = RemoteNode("m1", Role.MANAGER, "c1", "10.0.0.1")
     with pytest.raises(InvalidInput, match="format 99"):
-        await rig.members.answer_node(Forward(client="c", seq=1, floor=1, command=newer), who)
+        await rig.members.handle_node_call(Forward(client="c", seq=1, floor=1, command=newer), who)
     assert rig.consensus.applied == before
 
 
@@ -248,7 +248,7 @@ async def test_a_manager_that_goes_on_alone_makes_workers_of_the_others(rig: Rig
         "w1", promoted.version, replace(promoted.spec, role=Role.MANAGER, labels={"zone": "a"})
     )
     for _ in range(2):
-        await rig.members.retire_others("m1", "10.0.0.7:2377")
+        await rig.members.demote_other_managers("m1", "10.0.0.7:2377")
         found = {n.id: (n.spec.role, n.role, n.manager_addr) for n in rig.replica.view.nodes()}
         assert found == {
             "m1": (Role.MANAGER, Role.MANAGER, "10.0.0.7:2377"),
@@ -268,18 +268,20 @@ async def test_who_joins_while_the_ca_is_replaced_trusts_the_old_and_is_certifie
     successor = replace(successor, cross=ca.cross_certify(cluster.root_ca, successor, NOW))
     changed = replace(cluster, next_ca=successor)
     await rig.proposer.propose(PutCluster(cluster=changed, expect=cluster.version))
-    joined = await rig.members.answer_stranger(_ask(cluster.tokens.worker), STRANGER)
+    joined = await rig.members.handle_join_call(_ask(cluster.tokens.worker), STRANGER)
     assert isinstance(joined, Joined)
     assert joined.ca == cluster.root_ca.cert
     assert ca.credentials(joined.ca, joined.cert) == ca_rotation.desired_credentials(changed)
     before = len(list(rig.replica.view.nodes()))
     with pytest.raises(InvalidInput):
-        await rig.members.answer_stranger(replace(_ask(cluster.tokens.worker), csr=b""), STRANGER)
+        await rig.members.handle_join_call(replace(_ask(cluster.tokens.worker), csr=b""), STRANGER)
     assert len(list(rig.replica.view.nodes())) == before
 
 
 async def join(rig: Rig) -> Joined:
-    return await rig.members.answer_stranger(_ask(rig.replica.view.cluster.tokens.worker), STRANGER)
+    return await rig.members.handle_join_call(
+        _ask(rig.replica.view.cluster.tokens.worker), STRANGER
+    )
 
 
 def node_ids(rig: Rig) -> set[str]:

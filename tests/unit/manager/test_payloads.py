@@ -54,33 +54,37 @@ def test_what_many_tasks_share_is_sent_once(world: World) -> None:
     for number in range(100):
         placed(world, f"t{number}")
     ids = [f"t{number}" for number in range(100)]
-    assert said(feed.next(world.store, ids[:60])) == [({"id-conf": b"c", "id-key": b"k"}, ())]
-    assert feed.next(world.store, ids) == []
-    assert feed.given == ("id-conf", "id-key")
+    assert said(feed.next_messages(world.store, ids[:60])) == [
+        ({"id-conf": b"c", "id-key": b"k"}, ())
+    ]
+    assert feed.next_messages(world.store, ids) == []
+    assert feed.sent_ids == ("id-conf", "id-key")
 
 
 def test_it_goes_with_the_last_task_that_needs_it(world: World) -> None:
     feed = PayloadSync()
     placed(world, "t1")
     placed(world, "t2")
-    feed.next(world.store, ["t1", "t2"])
+    feed.next_messages(world.store, ["t1", "t2"])
     world.report("t1", TaskState.FAILED)
-    assert feed.next(world.store, ["t1"]) == []
+    assert feed.next_messages(world.store, ["t1"]) == []
     world.ok(ChangeTasks(changes=(TaskChange(id="t2", desired=TaskState.SHUTDOWN),)))
-    assert feed.next(world.store, ["t2"]) == []  # it runs yet
+    assert feed.next_messages(world.store, ["t2"]) == []  # it runs yet
     world.ok(DeleteTasks(ids=("t2",)))
-    assert said(feed.next(world.store, ["t2"])) == [({}, ("id-conf", "id-key"))]
-    assert feed.given == ()
+    assert said(feed.next_messages(world.store, ["t2"])) == [({}, ("id-conf", "id-key"))]
+    assert feed.sent_ids == ()
 
 
 def test_a_successor_keeps_what_it_shares(world: World) -> None:
     feed = PayloadSync()
     placed(world, "t1")
-    feed.next(world.store, ["t1"])
+    feed.next_messages(world.store, ["t1"])
     world.service(a_service(secrets=("key", "other")))
     placed(world, "t2")
     world.report("t1", TaskState.SHUTDOWN)
-    assert said(feed.next(world.store, ["t1", "t2"])) == [({"id-other": b"o"}, ("id-conf",))]
+    assert said(feed.next_messages(world.store, ["t1", "t2"])) == [
+        ({"id-other": b"o"}, ("id-conf",))
+    ]
 
 
 def test_a_task_that_waits_for_a_place_needs_nothing(world: World) -> None:
@@ -89,7 +93,7 @@ def test_a_task_that_waits_for_a_place_needs_nothing(world: World) -> None:
     task = NewTask(id="t1", slot=1, node_id="n0")
     command = CreateTasks(service_id="web", spec_version=found.spec_version, tasks=(task,))
     world.ok(command)
-    assert feed.next(world.store, ["t1"]) == []
+    assert feed.next_messages(world.store, ["t1"]) == []
 
 
 def test_much_data_goes_in_several_messages(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -98,7 +102,7 @@ def test_much_data_goes_in_several_messages(world: World, monkeypatch: pytest.Mo
     world.secrets(*(a_secret(name, data=bytes(6 if name != "c" else 20)) for name in names))
     world.service(a_service("many", secrets=names))
     placed(world, "t1", service="many")
-    messages = PayloadSync().next(world.store, ["t1"])
+    messages = PayloadSync().next_messages(world.store, ["t1"])
     assert [list(message.data) for message in messages] == [["id-a"], ["id-b"], ["id-c"], ["id-d"]]
 
 
@@ -108,7 +112,7 @@ def test_templates_are_named(world: World) -> None:
     world.configs(replace(template, spec=spec))
     world.service(a_service("many", secrets=("key",), configs=("page",)))
     placed(world, "t1", service="many")
-    (message,) = PayloadSync().next(world.store, ["t1"])
+    (message,) = PayloadSync().next_messages(world.store, ["t1"])
     assert (sorted(message.data), message.templates) == (["id-key", "id-page"], ("id-page",))
 
 

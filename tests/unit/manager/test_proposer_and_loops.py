@@ -91,7 +91,7 @@ async def test_write_waits_for_an_election(autojump_clock: object, nursery: trio
 
     nursery.start_soon(elect)
     await rig.proposer.propose(_service("web"))
-    assert rig.replica.view.service_named("web") is not None
+    assert rig.replica.view.service_by_name("web") is not None
 
 
 async def test_call_to_a_dead_leader_ends_when_another_leads(
@@ -115,7 +115,7 @@ async def test_call_to_a_dead_leader_ends_when_another_leads(
 
     nursery.start_soon(elect)
     await rig.proposer.propose(_service("web"))
-    assert rig.replica.view.service_named("web") is not None
+    assert rig.replica.view.service_by_name("web") is not None
     nursery.cancel_scope.cancel()
 
 
@@ -144,7 +144,7 @@ async def test_forwarded_write_returns_when_the_local_replica_has_it(
     await nursery.start(links.run)
     nursery.start_soon(_serve, theirs, handle)
     await follower.proposer.propose(_service("web"))
-    assert follower.replica.view.service_named("web") is not None
+    assert follower.replica.view.service_by_name("web") is not None
     nursery.cancel_scope.cancel()
 
 
@@ -202,10 +202,10 @@ async def test_committed_write_is_no_failure_where_the_replica_does_not_follow(
             await proposer.propose(_service("web", "s3"))
     assert [line["event"] for line in logs] == ["replica-behind"]
     assert [s.spec.name for s in lagging.leader.replica.view.services()] == ["web", "web2"]
-    assert "behind" in proposer.behind()
+    assert "behind" in proposer.lag_reason()
     for _ in range(3):
         await lagging.follow()
-    assert proposer.behind() == ""
+    assert proposer.lag_reason() == ""
     nursery.cancel_scope.cancel()
 
 

@@ -7,7 +7,7 @@ from tests.fakes.world import counted, named
 
 def test_named_ones_are_given_in_order_and_counted_ones_by_number() -> None:
     free = ResourceInventory((*named("gpu", "a", "b", "c"), *counted("ssd", 4)))
-    assert free.take((*named("gpu", "b"), *counted("ssd", 1)))
+    assert free.claim((*named("gpu", "b"), *counted("ssd", 1)))
     assert free.choose((*counted("gpu", 2), *counted("ssd", 3))) == (
         *named("gpu", "a", "c"),
         *counted("ssd", 3),
@@ -28,8 +28,8 @@ def test_who_asks_for_a_name_gets_that_one() -> None:
 
 def test_what_an_engine_lost_is_told() -> None:
     free = ResourceInventory((*named("gpu", "a"), *counted("ssd", 1)))
-    assert not free.take(named("gpu", "gone"))
-    assert not free.take(counted("ssd", 2))
+    assert not free.claim(named("gpu", "gone"))
+    assert not free.claim(counted("ssd", 2))
     assert free.choose(counted("gpu", 1)) == named("gpu", "a")
     assert free.choose(counted("ssd", 1)) is None
 

@@ -30,7 +30,7 @@ SCOPE = TemplateScope(
 
 
 def filled(text: str) -> str:
-    return Template(text, LOOKUPS).fill(SCOPE)
+    return Template(text, LOOKUPS).render(SCOPE)
 
 
 @pytest.mark.parametrize(
@@ -138,7 +138,7 @@ def test_what_cannot_be_read_is_refused(text: str, place: str, reason: str) -> N
 def test_what_cannot_be_filled_in_is_said(text: str, reason: str) -> None:
     template = Template(f"\n{text}", LOOKUPS)
     with pytest.raises(BadTemplate) as refusal:
-        template.fill(SCOPE)
+        template.render(SCOPE)
     assert str(refusal.value) == f"template, line 2, column 4: {reason}"
 
 
@@ -173,9 +173,9 @@ def test_the_longest_pipeline_is_filled_in() -> None:
 def test_a_result_has_a_bound(text: str) -> None:
     """A short template could name a large secret many thousand times."""
     scope = TemplateScope(FACTS.fields, {"secret": lambda _: "x" * (RESULT // 2)})
-    assert len(Template('{{secret "key"}}' * 2, LOOKUPS).fill(scope)) == RESULT
+    assert len(Template('{{secret "key"}}' * 2, LOOKUPS).render(scope)) == RESULT
     with pytest.raises(BadTemplate, match=r"longer than|cannot take"):
-        Template(text, LOOKUPS).fill(scope)
+        Template(text, LOOKUPS).render(scope)
 
 
 def test_no_refusal_quotes_the_text() -> None:

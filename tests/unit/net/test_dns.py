@@ -54,7 +54,7 @@ async def lab_in(directory: Path) -> AsyncIterator[Lab]:
     conf.write_text(f"nameserver {outside(1)}\n")
     rng = random.Random(5)
     server = DnsServer(Upstreams(rng, port=upstream_port, resolv_conf=conf), rng)
-    server.use(table(port))
+    server.set_table(table(port))
     async with trio.open_nursery() as nursery:
         host = Outside(1, upstream_port, says(ELSEWHERE))
         await nursery.start(host.run)
@@ -95,7 +95,7 @@ async def test_reverse_lookup_of_the_virtual_address(lab: Lab) -> None:
 
 
 async def test_what_does_not_fit_in_udp_is_marked_and_whole_over_tcp(lab: Lab) -> None:
-    lab.server.use(table(lab.port, tables=records(backends=100)))
+    lab.server.set_table(table(lab.port, tables=records(backends=100)))
     cut = await ask_udp(query("tasks.web."), lab.port)
     assert cut.flags & dns.flags.TC
     assert 0 < len(addresses(cut)) < 100
@@ -108,7 +108,7 @@ async def test_what_does_not_fit_in_udp_is_marked_and_whole_over_tcp(lab: Lab) -
 
 async def test_new_table_counts_from_the_next_question_on(lab: Lab) -> None:
     assert len(addresses(await ask_udp(query("tasks.web."), lab.port))) == 2
-    lab.server.use(table(lab.port, tables=records(backends=3)))
+    lab.server.set_table(table(lab.port, tables=records(backends=3)))
     assert len(addresses(await ask_udp(query("tasks.web."), lab.port))) == 3
 
 
@@ -124,7 +124,7 @@ async def test_nothing_of_an_internal_network_goes_out_in_another_class(lab: Lab
     assert addresses(await ask_udp(question, lab.port)) == [ELSEWHERE]
     known = records()
     networks = {key: replace(one, internal=True) for key, one in known.networks.items()}
-    lab.server.use(table(lab.port, tables=replace(known, networks=networks)))
+    lab.server.set_table(table(lab.port, tables=replace(known, networks=networks)))
     assert len(lab.host.asked) == 1
     for ask in (ask_udp, ask_tcp):
         assert (await ask(question, lab.port)).rcode() == dns.rcode.REFUSED
@@ -157,9 +157,9 @@ async def refuses(lab: Lab, address: str) -> bool:
 
 async def test_addresses_come_and_go_with_the_table(lab: Lab) -> None:
     second = GATEWAY.replace(".1.1", ".1.2")
-    lab.server.use(table(lab.port, listen=(GATEWAY, second)))
+    lab.server.set_table(table(lab.port, listen=(GATEWAY, second)))
     await eventually_async(partial(answers, lab, second))
-    lab.server.use(table(lab.port, listen=(second,)))
+    lab.server.set_table(table(lab.port, listen=(second,)))
     await eventually_async(partial(refuses, lab, GATEWAY))
     assert await answers(lab, second)
 
@@ -171,7 +171,7 @@ async def test_address_that_another_program_has_is_taken_when_it_is_free(
     busy = GATEWAY.replace(".1.1", ".1.3")
     with socket.socket(type=socket.SOCK_DGRAM) as other:
         other.bind((busy, lab.port))
-        lab.server.use(table(lab.port, listen=(GATEWAY, busy)))
+        lab.server.set_table(table(lab.port, listen=(GATEWAY, busy)))
         # TCP of it is free, and other addresses are not disturbed.
         await eventually_async(partial(answers, lab, busy, tcp=True))
         assert await answers(lab, GATEWAY)
@@ -190,10 +190,10 @@ async def test_two_servers_share_an_address_so_that_one_can_follow_the_other(
 ) -> None:
     rng = random.Random(6)
     successor = DnsServer(Upstreams(rng, resolv_conf=tmp_path / "none"), rng)
-    successor.use(table(lab.port))
+    successor.set_table(table(lab.port))
     async with trio.open_nursery() as nursery:
         await nursery.start(successor.run)
-        await lab.server.retire()
+        await lab.server.drain()
         for _ in range(20):
             assert addresses(await ask_udp(query("web."), lab.port)) == [VIP]
         nursery.cancel_scope.cancel()
@@ -350,7 +350,7 @@ async def test_task_with_name_servers_of_its_own_has_them_asked(
     await lab.nursery.start(own.run)
     # Only here: a loopback address of a service is never asked (test_upstreams).
     monkeypatch.setattr("swarmlet.net.upstreams._is_loopback", lambda _address: False)
-    lab.server.use(table(lab.port, nameservers={"t1": (own.address,)}))
+    lab.server.set_table(table(lab.port, nameservers={"t1": (own.address,)}))
     assert addresses(await ask_udp(query("example.com."), lab.port)) == ["192.0.2.99"]
     other = ASKER.replace(".1.11", ".1.12")
     assert addresses(await ask_udp(query("example.com."), lab.port, by=other)) == [ELSEWHERE]
@@ -370,6 +370,6 @@ async def test_question_under_way_is_answered_before_the_server_retires(
         nursery.start_soon(ask)
         await eventually(lambda: lab.host.asked)
         lab.host.answer = says(ELSEWHERE)  # the next try is answered
-        await lab.server.retire()
+        await lab.server.drain()
         assert len(lab.host.asked) == 2
     assert addresses(got[0]) == [ELSEWHERE]

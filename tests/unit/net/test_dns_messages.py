@@ -37,7 +37,7 @@ def answered(
     payload: int | None = None,
 ) -> tuple[dns.message.Message, bytes]:
     wire, asked = question(name, rtype, payload=payload)
-    raw = dns_messages.response_template(asked, answer, limit).fill(wire[:2], RNG)
+    raw = dns_messages.response_template(asked, answer, limit).render(wire[:2], RNG)
     message = dns.message.from_wire(raw)
     assert message.id == int.from_bytes(wire[:2], "big")
     return message, raw
@@ -71,7 +71,7 @@ def test_damaged_questions_are_read_or_dropped_and_readable_ones_are_answered(
     if found.refusal:
         dns_messages.error_response(found, found.refusal)
     else:
-        dns_messages.response_template(found, many(3), found.udp_size).fill(b"ab", RNG)
+        dns_messages.response_template(found, many(3), found.udp_size).render(b"ab", RNG)
 
 
 def test_answers_are_no_questions() -> None:
@@ -148,7 +148,9 @@ def test_each_answer_has_its_own_order() -> None:
     wire, asked = question()
     frame = dns_messages.response_template(asked, many(5), TCP_LARGEST)
     rng = random.Random(3)
-    orders = {tuple(addresses(dns.message.from_wire(frame.fill(wire[:2], rng)))) for _ in range(50)}
+    orders = {
+        tuple(addresses(dns.message.from_wire(frame.render(wire[:2], rng)))) for _ in range(50)
+    }
     assert len(orders) > 10
 
 
@@ -157,7 +159,7 @@ def test_each_address_has_a_chance_in_cut_answers() -> None:
     frame = dns_messages.response_template(asked, many(200), UDP_SMALL)
     rng = random.Random(3)
     seen = {
-        a for _ in range(200) for a in addresses(dns.message.from_wire(frame.fill(wire[:2], rng)))
+        a for _ in range(200) for a in addresses(dns.message.from_wire(frame.render(wire[:2], rng)))
     }
     assert len(seen) == 200
 

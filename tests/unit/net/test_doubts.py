@@ -12,27 +12,27 @@ def doubts() -> ResyncSchedule:
     """Of a host that was looked at a second before 0."""
     doubts = ResyncSchedule()
     assert doubts.due(-BREATH, full=False) == ALL
-    doubts.looking(-BREATH)
+    doubts.begin_resync(-BREATH)
     return doubts
 
 
 def test_news_is_looked_at_when_it_has_settled(doubts: ResyncSchedule) -> None:
     """All of a burst by one look, and nothing but what it is about."""
-    assert doubts.heard(KernelChange.LINKS, 0.0)
-    assert not doubts.heard(KernelChange.LINKS, SETTLE / 2)
+    assert doubts.invalidate(KernelChange.LINKS, 0.0)
+    assert not doubts.invalidate(KernelChange.LINKS, SETTLE / 2)
     assert doubts.due(SETTLE / 2, full=False) == KernelChange.NONE
-    assert doubts.next_look == SETTLE
+    assert doubts.next_resync == SETTLE
     assert doubts.due(SETTLE, full=False) == KernelChange.LINKS
 
 
 def test_looks_keep_a_distance(doubts: ResyncSchedule) -> None:
-    doubts.looking(0.0)
-    doubts.heard(KernelChange.LINKS, 0.0)
-    assert doubts.next_look == BREATH
+    doubts.begin_resync(0.0)
+    doubts.invalidate(KernelChange.LINKS, 0.0)
+    assert doubts.next_resync == BREATH
 
 
 def test_without_news_all_is_looked_at_once_a_minute(doubts: ResyncSchedule) -> None:
     at = RECONCILE - BREATH
-    assert doubts.next_look == at
+    assert doubts.next_resync == at
     assert doubts.due(at - 1, full=False) == KernelChange.NONE
     assert doubts.due(at, full=False) == ALL

@@ -46,7 +46,7 @@ def ruleset(
 
 
 def refused(found: FirewallRuleset, wanted: Sequence[Packet] = WANTED) -> set[tuple[str, str]]:
-    return {(r.chain.rpartition(" ")[2], r.traffic.value) for r in found.refusals(wanted)}
+    return {(r.chain.rpartition(" ")[2], r.traffic.value) for r in found.blocking_chains(wanted)}
 
 
 def firewalld(*opened: tuple[str, list[Json]]) -> FirewallRuleset:
@@ -80,7 +80,7 @@ EVERYTHING = {
 
 
 def test_a_host_without_rules_refuses_nothing() -> None:
-    assert FirewallRuleset(b'{"nftables": []}').refusals(WANTED) == ()
+    assert FirewallRuleset(b'{"nftables": []}').blocking_chains(WANTED) == ()
 
 
 def test_encrypted_networks_need_ports_and_devices_of_their_own() -> None:
@@ -140,19 +140,21 @@ def test_a_policy_refuses_what_no_rule_accepts() -> None:
 def test_what_is_not_understood_refuses_nothing_but_is_a_suspect(rule: list[Json]) -> None:
     found = ruleset(("input", rule), policy="drop", hooks=("input",))
     assert ("input", "vxlan") not in refused(found)
-    assert found.suspects(INCOMING) == ("nft table inet wall, chain input",)
+    assert found.suspect_chains(INCOMING) == ("nft table inet wall, chain input",)
 
 
 def test_the_program_is_named_where_its_chains_tell() -> None:
     user = ("ufw-user-input", [{"xt": None}, ACCEPT])
     jump = ("INPUT", [{"jump": {"target": "ufw-user-input"}}])
     found = ruleset(jump, user, table=("ip", "filter"), policy="drop", hooks=("INPUT",))
-    assert found.suspects(INCOMING) == ()  # hooks are in small letters; such a chain meets nothing
+    assert (
+        found.suspect_chains(INCOMING) == ()
+    )  # hooks are in small letters; such a chain meets nothing
     found = ruleset(
         ("input", jump[1]), user, table=("ip", "filter"), policy="drop", hooks=("input",)
     )
-    assert found.suspects(INCOMING) == ("ufw",)
-    assert firewalld().suspects(INCOMING) == ("firewalld",)
+    assert found.suspect_chains(INCOMING) == ("ufw",)
+    assert firewalld().suspect_chains(INCOMING) == ("firewalld",)
 
 
 def test_a_chain_may_return_and_may_call_itself() -> None:
@@ -173,7 +175,7 @@ def test_a_chain_may_return_and_may_call_itself() -> None:
 def test_our_own_table_and_other_families_are_not_judged() -> None:
     assert refused(ruleset(policy="drop", table=("ip", "swarmlet"))) == set()
     assert refused(ruleset(policy="drop", table=("ip6", "wall"))) == set()
-    found = ruleset(policy="drop").refusals(WANTED)
+    found = ruleset(policy="drop").blocking_chains(WANTED)
     assert (
         FirewallBlock(chain="nft table inet wall, chain input", traffic=TrafficKind.VXLAN) in found
     )

@@ -50,29 +50,29 @@ class FakeKernel:
         await trio.lowlevel.checkpoint()
         return self.facts.ports
 
-    async def seat(self, ports: Mapping[str, BridgePort]) -> None:
+    async def pin_port_owners(self, ports: Mapping[str, BridgePort]) -> None:
         await trio.lowlevel.checkpoint()
         self.seated += [port.owner for port in ports.values() if port.owner]
 
-    async def make_tunnels(self, changes: LinkChanges, private: Mapping[str, str]) -> None:
+    async def ensure_tunnels(self, changes: LinkChanges, private: Mapping[str, str]) -> None:
         await trio.lowlevel.checkpoint()
         if changes.tunnels and self.no_tunnels:
             raise TunnelFailed("swlw0", "wg is not installed")
         self.private |= private
         self.links = obey(self.links, LinkChanges(tunnels=changes.tunnels))
 
-    async def look(self, _tables: ForwardingTables, _sysctls: object = None) -> KernelState:
+    async def read_state(self, _tables: ForwardingTables, _sysctls: object = None) -> KernelState:
         await trio.lowlevel.checkpoint()
         self.looks += 1
         return KernelState(self.facts, self.links, self.bridges, InterfaceIndexes())
 
-    def settings(self, keys: Iterable[str]) -> dict[str, str]:
+    def read_sysctls(self, keys: Iterable[str]) -> dict[str, str]:
         return {key: self.links.sysctls[key] for key in keys if key in self.links.sysctls}
 
     def bridge_nf(self) -> bool:
         return self.facts.bridge_nf
 
-    def write(self, sysctls: dict[str, str]) -> list[str]:
+    def write_sysctls(self, sysctls: dict[str, str]) -> list[str]:
         self.links = replace(self.links, sysctls=self.links.sysctls | sysctls)
         return []
 
@@ -105,7 +105,7 @@ class FakeNft:
             raise ForwardingFailed("nft", "it is broken")
         self.scripts.append(script)
 
-    async def listing(self, _what: str) -> bytes | None:
+    async def list_json(self, _what: str) -> bytes | None:
         await trio.lowlevel.checkpoint()
         return None
 
@@ -175,9 +175,9 @@ async def test_what_is_given_is_applied_whole_and_then_by_changes(
     """The first time the tables are put in place; then only what changed."""
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
-    await rig.forwarder.applied()
+    await rig.forwarder.wait_applied()
     rig.forwarder.set_tables(tables(serving=False))
-    await rig.forwarder.applied()
+    await rig.forwarder.wait_applied()
     whole, change = rig.nft.scripts
     assert "delete table ip swarmlet" in whole
     assert change.startswith("flush chain ip swarmlet v_s_net1\nadd rule ip swarmlet v_s_net1 dnat")
@@ -209,12 +209,12 @@ async def test_tunnels_come_before_what_needs_them(rig: Rig, nursery: trio.Nurse
     own = keys(1)
     rig.forwarder.set_tunnel(LocalTunnel(own), {own.lanes[0]: "private"})
     rig.forwarder.set_tables(encrypted())
-    await rig.forwarder.applied()
+    await rig.forwarder.wait_applied()
     assert rig.kernel.links.routes["10.2.0.9/32"].startswith("via 100.64.16.2 dev swl1 ")
     assert rig.kernel.links.tunnels["swlw0"].peers.keys() == {keys(2).lanes[0]}
     assert rig.kernel.private[own.lanes[0]] == "private"
     rig.forwarder.set_tables(tables())
-    await rig.forwarder.applied()
+    await rig.forwarder.wait_applied()
     assert not rig.kernel.links.tunnels
     assert "10.1.0.9/32" in rig.kernel.links.routes
 
@@ -227,17 +227,17 @@ async def test_other_networks_do_without_tunnels_that_cannot_be_made(
     rig.kernel.no_tunnels = True
     rig.forwarder.set_tunnel(LocalTunnel(keys(1)), {})
     rig.forwarder.set_tables(encrypted())
-    await rig.forwarder.applied()
+    await rig.forwarder.wait_applied()
     assert "10.1.0.9/32" in rig.kernel.links.routes
     assert "10.2.0.9/32" not in rig.kernel.links.routes
     assert "10.2.0.9" not in rig.forwarder.plan.live
     assert "wg is not installed" in rig.forwarder.plan.problems[0]
-    assert "wg is not installed" in rig.forwarder.tunnel_trouble()
+    assert "wg is not installed" in rig.forwarder.tunnel_problem()
     rig.kernel.no_tunnels = False
     await trio.sleep(TUNNEL_RETRY + 1)
     assert "10.2.0.9/32" in rig.kernel.links.routes
     assert rig.forwarder.plan.problems == ()
-    assert rig.forwarder.tunnel_trouble() == ""
+    assert rig.forwarder.tunnel_problem() == ""
 
 
 async def test_a_burst_of_records_is_one_change(rig: Rig, nursery: trio.Nursery) -> None:
@@ -245,7 +245,7 @@ async def test_a_burst_of_records_is_one_change(rig: Rig, nursery: trio.Nursery)
     await nursery.start(rig.forwarder.run)
     for weight in range(1, 50):
         rig.forwarder.set_tables(tables(weight=weight))
-    await rig.forwarder.applied()
+    await rig.forwarder.wait_applied()
     assert len(rig.nft.scripts) == 1
     assert rig.forwarder.statistics().applied == 49
 
@@ -256,7 +256,7 @@ async def test_a_node_that_does_not_know_itself_touches_nothing(
     """What an earlier life of it left in the kernel goes on."""
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(ForwardingTables())
-    await rig.forwarder.applied()
+    await rig.forwarder.wait_applied()
     assert rig.nft.scripts == []
     assert rig.kernel.looks == 0
 
@@ -271,12 +271,12 @@ async def test_what_fails_is_tried_until_it_works(
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
     with trio.move_on_after(10 * LAST_RETRY) as waiting:
-        await rig.forwarder.applied()
+        await rig.forwarder.wait_applied()
     assert waiting.cancelled_caught
     assert "broken" in rig.forwarder.statistics().failure
     rig.kernel.broken = False
     rig.nft.refuse = lambda _: False
-    await rig.forwarder.applied()
+    await rig.forwarder.wait_applied()
     assert rig.forwarder.statistics().failure == ""
     assert "10.1.0.9/32" in rig.kernel.links.routes
 
@@ -287,11 +287,11 @@ async def test_a_change_that_the_kernel_refuses_becomes_a_replacement(
     """Somebody took away what it builds on."""
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
-    await rig.forwarder.applied()
+    await rig.forwarder.wait_applied()
     rig.nft.refuse = lambda script: "delete table" not in script
     walks = rig.walks
     rig.forwarder.set_tables(tables(serving=False))
-    await rig.forwarder.applied()
+    await rig.forwarder.wait_applied()
     assert "delete table ip swarmlet" in rig.nft.scripts[-1]
     assert rig.walks == walks + 1  # the tables no longer know where flows went
     assert rig.forwarder.statistics().failures == 0
@@ -304,7 +304,7 @@ async def test_foreign_changes_are_repaired(
     """At once where they are heard of, within a minute where not."""
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
-    await rig.forwarder.applied()
+    await rig.forwarder.wait_applied()
     rig.kernel.links = replace(rig.kernel.links, routes={})
     if heard:
         rig.forwarder._on_foreign_change(KernelChange.LINKS)
@@ -323,7 +323,7 @@ async def test_all_flows_are_walked_only_when_rules_were_in_doubt(
     """Each container that starts changes links; a walk takes milliseconds, however few flows."""
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
-    await rig.forwarder.applied()
+    await rig.forwarder.wait_applied()
     before = rig.walks
     rig.forwarder._on_foreign_change(news)
     await trio.sleep(2)
@@ -335,7 +335,7 @@ async def test_a_changed_setting_is_noticed_though_nobody_tells_of_it(
 ) -> None:
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
-    await rig.forwarder.applied()
+    await rig.forwarder.wait_applied()
     looks = rig.kernel.looks
     await trio.sleep(3 * MIND_SETTINGS)
     assert rig.kernel.looks == looks
@@ -362,13 +362,13 @@ async def test_clients_of_a_node_that_is_lost_are_made_to_speak(
     monkeypatch.setattr(prompting, "_clients", clients)
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
-    await rig.forwarder.applied()
+    await rig.forwarder.wait_applied()
     lost = replace(tables().peers["p2"], reach=Reachability.LOST)
     rig.forwarder.set_tables(replace(tables(), peers=tables().peers | {"p2": lost}))
-    await (rig.forwarder.repair() if doubted else rig.forwarder.applied())
+    await (rig.forwarder.repair() if doubted else rig.forwarder.wait_applied())
     assert asked == [{"10.1.0.8", "10.1.0.9"}]
     rig.forwarder.set_tables(replace(tables(), tasks={}))
-    await rig.forwarder.applied()
+    await rig.forwarder.wait_applied()
     assert len(asked) == 1
 
 
@@ -378,7 +378,7 @@ async def test_bridges_that_begin_to_ask_iptables_are_noticed_though_nobody_tell
     """A module is loaded: redirected packets between two tasks of this node would be lost."""
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
-    await rig.forwarder.applied()
+    await rig.forwarder.wait_applied()
     assert "redirected" not in rig.forwarder.plan.rules["ip"].chains
     rig.kernel.facts = HostNetworkFacts(bridge_nf=True)
     await trio.sleep(MIND_SETTINGS + 1)
@@ -417,7 +417,7 @@ async def host(rig: Rig, nursery: trio.Nursery) -> Host:
     await nursery.start(rig.forwarder.run)
     there = tables()
     rig.forwarder.set_tables(replace(there, me=2))
-    await rig.forwarder.applied()
+    await rig.forwarder.wait_applied()
     # Rules are no matter here: FakeNft lists none.
     await host.repairs()
     return host
@@ -450,7 +450,7 @@ async def test_what_others_did_to_bridges_and_ports_is_damage(host: Host, autoju
 async def test_a_bridge_that_was_set_up_is_nobodys_to_change(host: Host, autojump_clock) -> None:
     """Before any look at it: who had it made sets it up at once."""
     host.kernel.bridges = frozenset({host.bridge})
-    await host.forwarder.adopt(network(1))
+    await host.forwarder.configure_bridge(network(1))
     host.kernel.others_set(host.setting, "1")
     assert await host.repairs() == 1
 
@@ -489,8 +489,8 @@ async def test_a_container_that_is_named_is_pinned_at_once(
     plugged(rig.kernel, veth1=BridgePort(BRIDGE, 7, 1), veth2=BridgePort(BRIDGE, 8, 2))
     scripts = len(rig.nft.scripts)
     elsewhere = PortOwner("10.2.0.8", "02:42:0a:02:00:08")
-    await host.forwarder.identify([Sandbox(2, {BRIDGE: OWNER, "sl-net2": elsewhere})])
-    await host.forwarder.applied()
+    await host.forwarder.set_port_owners([Sandbox(2, {BRIDGE: OWNER, "sl-net2": elsewhere})])
+    await host.forwarder.wait_applied()
     (script,) = rig.nft.scripts[scripts:]
     assert f'add element bridge swarmlet macs {{ "veth2" . {OWNER.mac} }}' in script
     assert {name: port.owner for name, port in host.forwarder.ports.items()} == {
@@ -507,7 +507,7 @@ async def test_a_container_that_is_named_is_pinned_at_once(
 async def test_an_owner_goes_with_its_port(host: Host, rig: Rig, autojump_clock) -> None:
     """A number of a namespace is used again; who has it next is somebody else."""
     plugged(rig.kernel, veth1=BridgePort(BRIDGE, 7, 1))
-    await host.forwarder.identify([Sandbox(1, {BRIDGE: OWNER})])
+    await host.forwarder.set_port_owners([Sandbox(1, {BRIDGE: OWNER})])
     plugged(rig.kernel, veth1=BridgePort(BRIDGE, 9, 1))
     assert await host.repairs() == 0
     assert host.forwarder.ports["veth1"].owner is None
@@ -525,7 +525,7 @@ async def test_rules_of_before_stay_until_it_is_known_whom_they_are_about(
     await trio.sleep(OWNERS_WITHIN / 2)
     assert rig.nft.scripts == []
     if named:
-        await rig.forwarder.identify([Sandbox(1, {BRIDGE: OWNER})])
-    await rig.forwarder.applied()
+        await rig.forwarder.set_port_owners([Sandbox(1, {BRIDGE: OWNER})])
+    await rig.forwarder.wait_applied()
     assert (trio.current_time() < OWNERS_WITHIN) == named
     assert (OWNER.mac in rig.nft.scripts[0]) == named

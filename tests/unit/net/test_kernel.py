@@ -51,10 +51,10 @@ PORTS = {"veth1": BridgePort("sl-red", 7, 1, PortOwner("10.9.0.3", "02:42:0a:09:
 
 
 async def test_a_port_that_went_meanwhile_needs_no_place(tmp_path: Path) -> None:
-    await Kernel(Refusing(GONE), tmp_path).seat(PORTS)
+    await Kernel(Refusing(GONE), tmp_path).pin_port_owners(PORTS)
 
 
 async def test_a_port_that_gets_no_place_is_a_failure(tmp_path: Path) -> None:
     said = "RTNETLINK answers: Operation not permitted\nCommand failed -:1\n"
     with pytest.raises(ForwardingFailed, match="Operation not permitted"):
-        await Kernel(Refusing(said), tmp_path).seat(PORTS)
+        await Kernel(Refusing(said), tmp_path).pin_port_owners(PORTS)

@@ -35,7 +35,7 @@ MX, TXT = 15, 16
 
 
 def asker(names: DnsIndex, address: str) -> DnsClient:
-    found = names.asker(address)
+    found = names.find_client(address)
     assert found is not None, address
     return found
 
@@ -44,7 +44,7 @@ def look_up(
     *records: ForwardingRecord, by: str = "10.0.1.99", name: str, rtype: int = A
 ) -> DnsAnswer:
     names = DnsIndex(tables(*records))
-    return names.answer(asker(names, by), name, rtype)
+    return names.lookup(asker(names, by), name, rtype)
 
 
 def addresses(*records: ForwardingRecord, by: str = "10.0.1.99", name: str) -> set[str]:
@@ -161,7 +161,7 @@ def test_unknown_address_in_a_subnet_asks_as_a_member_of_that_network() -> None:
 
 def test_address_outside_of_all_networks_is_nobody() -> None:
     for address in ("192.0.2.1", "10.0.3.1", "127.0.0.1", "no address", "::1"):
-        assert DnsIndex(tables(*SMALL)).asker(address) is None, address
+        assert DnsIndex(tables(*SMALL)).find_client(address) is None, address
 
 
 @pytest.mark.parametrize("of", ["ingress", "ingress-2"])
@@ -378,7 +378,7 @@ def test_answers_stay_in_the_networks_of_the_asker(
     for one in found.tasks.values():
         mine = {place.network_id[-2:] for place in one.attachments}
         for place in one.attachments:
-            answer = names.answer(asker(names, place.address), name, A)
+            answer = names.lookup(asker(names, place.address), name, A)
             assert {f"n{a.split('.')[2]}" for a in answer.addresses} <= mine
             assert (answer.kind is DnsAnswerKind.ADDRESSES) == bool(answer.addresses)
 
@@ -399,4 +399,4 @@ def test_tasks_names_have_serving_tasks_of_that_service_only(
                 for p in t.attachments
                 if p.network_id == place.network_id
             }
-            assert set(names.answer(who, f"tasks.{of.name}", A).addresses) == serving
+            assert set(names.lookup(who, f"tasks.{of.name}", A).addresses) == serving

@@ -67,7 +67,7 @@ async def test_whoever_asked_once_leaves_no_socket(monkeypatch: pytest.MonkeyPat
 
     async def ask() -> int:
         try:
-            await LibNft(CommandRunner()).listing("ruleset")
+            await LibNft(CommandRunner()).list_json("ruleset")
         except ForwardingFailed:
             assert os.geteuid() != 0
         return len(os.listdir("/proc/self/fd"))  # noqa: PTH208 - how many

@@ -301,9 +301,9 @@ async def test_stopped_resolver_ends_and_stays_ended_until_the_next_table(direct
     async with kept(directory, port) as keeper:
         await publish(keeper, 2)
         first = await running(keeper)
-        assert await keeper.trouble() == ""
+        assert await keeper.problem() == ""
         await keeper.stop()
-        assert await keeper.trouble() == ""  # none is needed now
+        assert await keeper.problem() == ""  # none is needed now
         assert resolver_files.read_record(keeper.record) is None
         assert await backends(port) == -1
         assert not keeper.table.exists()
@@ -335,9 +335,9 @@ async def test_a_resolver_that_hangs_is_noticed_and_replaced(
         first = await running(keeper)
         os.kill(first.pid, signal.SIGSTOP)
         said = f"the resolver (process {first.pid}) does not answer at {dns_lab.GATEWAY}"
-        assert await keeper.trouble() == said
+        assert await keeper.problem() == said
         monkeypatch.setattr(resolver_keeper, "ANSWERS_WITHIN", 5.0)
-        await keeper.renew()
+        await keeper.restart()
         assert (await running(keeper, but=first.pid)).pid != first.pid
         await eventually_async(lambda: well(keeper))
 
@@ -355,11 +355,11 @@ async def test_a_resolver_answers_for_itself_while_the_hosts_own_are_silent(
         async with kept(directory, port, extra=tuple(extra)) as keeper:
             await publish(keeper, 2)
             await running(keeper)
-            assert await keeper.trouble() == ""
+            assert await keeper.problem() == ""
 
 
 async def well(keeper: ResolverSupervisor) -> bool:
-    return await keeper.trouble() == ""
+    return await keeper.problem() == ""
 
 
 async def test_resolver_that_cannot_start_is_tried_again(
@@ -372,7 +372,7 @@ async def test_resolver_that_cannot_start_is_tried_again(
         keeper = ResolverSupervisor(directory, port=port)
         await publish(keeper, 2)
         assert not await keeper._start()
-        assert await keeper.trouble() == "the resolver does not run"
+        assert await keeper.problem() == "the resolver does not run"
     broken = ResolverSupervisor(directory, extra=("--no-such-option",))
     assert not await broken._start()
     async with kept(directory, port) as keeper:

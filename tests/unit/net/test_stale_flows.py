@@ -103,7 +103,7 @@ def flow(server: str, port: int, answers: str = "", answers_from: int = 0, **mor
     ],
 )
 def test_a_flow_goes_where_a_new_one_would(found: Flow, differs: bool) -> None:
-    assert UdpRoutes(build_plan(TABLES, HostNetworkFacts()), destination).differ(found) is differs
+    assert UdpRoutes(build_plan(TABLES, HostNetworkFacts()), destination).is_stale(found) is differs
 
 
 @pytest.mark.parametrize("address", ["", HOST])
@@ -116,10 +116,10 @@ def test_a_flow_to_the_host_ends_when_a_container_gets_its_port(address: str) ->
     assert after.rules["ip"].chains["published"].rules[-1].endswith(f"515 dnat to {TASK}:5150")
     assert opens_udp_ports(before, after)
     ways = UdpRoutes(after, destination)
-    assert ways.differ(flow(HOST, 515))
-    assert ways.differ(flow(GATEWAY, 515)) is (address == "")
-    assert not ways.differ(flow(HOST, 515, TASK, 5150))
-    assert not ways.differ(flow(OUTSIDE, 515, client=HOST))
+    assert ways.is_stale(flow(HOST, 515))
+    assert ways.is_stale(flow(GATEWAY, 515)) is (address == "")
+    assert not ways.is_stale(flow(HOST, 515, TASK, 5150))
+    assert not ways.is_stale(flow(OUTSIDE, 515, client=HOST))
 
 
 def test_flows_of_the_host_are_looked_for_when_a_udp_port_opens() -> None:

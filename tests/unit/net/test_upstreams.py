@@ -40,7 +40,7 @@ async def ask(
     read = dns_messages.parse_query(wire)
     assert read is not None
     names = [server.address for server in servers]
-    raw = await upstreams.ask(wire, read.end, names, tcp=tcp)
+    raw = await upstreams.query(wire, read.end, names, tcp=tcp)
     if not raw:
         return None
     answer = dns.message.from_wire(raw)
@@ -136,7 +136,7 @@ async def test_slow_resolver_comes_last_for_a_while(
 
     monkeypatch.setattr("swarmlet.net.upstreams._HedgedQuery._query_udp", by_udp)
     assert upstreams.choose(both, ()) == both
-    assert await upstreams.ask(b"abcd", 4, both, tcp=False) == b"ab\x80\x00"
+    assert await upstreams.query(b"abcd", 4, both, tcp=False) == b"ab\x80\x00"
     assert upstreams.choose(both, ()) == both[::-1]
     await trio.sleep(20)
     assert upstreams.choose(both, ()) == both

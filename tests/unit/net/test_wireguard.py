@@ -30,18 +30,18 @@ async def test_a_peer_that_speaks_from_elsewhere_is_no_difference() -> None:
     wanted = Tunnel("own", 4793, 1420, peers={KEY: ANNOUNCED})
 
     async def differences(wanted: Tunnel) -> list[TunnelChange]:
-        have = LinkState(tunnels=await wireguard.look([DEVICE]))
+        have = LinkState(tunnels=await wireguard.read_tunnels([DEVICE]))
         return diff_links(have, LinkState(tunnels={"swlw0": wanted})).tunnels
 
     (first,) = await differences(wanted)
-    await wireguard.change(first, "private")
+    await wireguard.configure(first, "private")
     assert await differences(wanted) == []
     kernel.endpoint = "203.0.113.9:61000"
     assert await differences(wanted) == []
     # The node says that it moved: that is where a tunnel begins.
     moved = Tunnel("own", 4793, 1420, peers={KEY: TunnelPeer("10.0.0.13:4793", "100.64.0.3", 20)})
     (second,) = await differences(moved)
-    await wireguard.change(second, "private")
+    await wireguard.configure(second, "private")
     assert kernel.endpoint == "10.0.0.13:4793"
     kernel.endpoint = "(none)"
     assert len(await differences(moved)) == 1

@@ -58,7 +58,7 @@ class Host:
         advertising = AddressAdvertiser(notes, setting=setting, changed=self._changed)
         with trio.move_on_after((ALIKE + 1) * LOOK_EVERY):
             await advertising.run()
-        return self._state.load_node(), advertising.trouble
+        return self._state.load_node(), advertising.problem
 
 
 @pytest.fixture
@@ -155,7 +155,7 @@ async def test_the_others_are_told_an_address_at_which_one_of_them_reaches_the_m
     state.save_node(replace(FILE, advertise_addr="10.0.0.13:2377"))
     passage = Connectivity.WELL if reached else Connectivity.NONE
     check = NodeCheck(peers=(PeerCheck(id="m1", control=passage),))
-    port = mock.Mock(ask_check=mock.AsyncMock(return_value=check))
+    port = mock.Mock(request_check=mock.AsyncMock(return_value=check))
     managing = RoleManager(
         state, NodeFileStore(state, "m1"), mock.Mock(), port, now=wall_clock, rng=Random(1)
     )
@@ -164,7 +164,7 @@ async def test_the_others_are_told_an_address_at_which_one_of_them_reaches_the_m
         await managing._announce(manager)
     known = rig.the_node("m1").manager_addr
     assert known == ("10.0.0.13:2377" if reached else "10.0.0.1:2377")
-    assert ("no other manager can connect" in managing.address_trouble) is not reached
+    assert ("no other manager can connect" in managing.address_problem) is not reached
 
 
 @pytest.mark.parametrize(
@@ -186,4 +186,4 @@ def test_the_address_of_a_node_does_not_depend_on_who_leads(
         networking=SimpleNamespace(tables=SimpleNamespace(me=1, peers=peers)),
         _identities=SimpleNamespace(identity=SimpleNamespace(role=Role.WORKER)),
     )
-    assert Agent.reached_at(agent) == said
+    assert Agent.advertised_ip(agent) == said

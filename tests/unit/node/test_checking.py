@@ -73,7 +73,7 @@ class Networks:
         self.fixed = False
         self.encrypted_mtu = 0
 
-    async def examine(self, *, fix: bool = False) -> NodeCheck:
+    async def check(self, *, fix: bool = False) -> NodeCheck:
         self.fixed = fix
         await trio.lowlevel.checkpoint()
         return NodeCheck(mtu=1450, encrypted_mtu=self.encrypted_mtu)
@@ -94,12 +94,12 @@ class Others:
         await trio.lowlevel.checkpoint()
         return bool(addr) and node_id in self.heard
 
-    async def ask_check(self, node_id: str, addr: str, request: AskCheck) -> NodeCheck:
+    async def request_check(self, node_id: str, addr: str, request: AskCheck) -> NodeCheck:
         await trio.lowlevel.checkpoint()
         self.asked.append(request)
         return NodeCheck(began=Instant(12 * SECOND), ended=Instant(13 * SECOND))
 
-    async def ask_connections(
+    async def request_connections(
         self, node_id: str, addr: str, request: AskConnections
     ) -> dict[str, int]:
         await trio.lowlevel.checkpoint()
@@ -142,7 +142,7 @@ def an_examiner(others: Others, *seconds: int) -> NetworkChecker:
 async def test_a_node_tries_both_ways_to_each_peer(pinged: list[str]) -> None:
     """A peer that it was not told of has no address in the overlay; one without port is pinged."""
     peers = [Peer("m1", "10.0.0.1:2377"), Peer("w2", ""), Peer("w9", "10.0.0.9:2377")]
-    found = await an_examiner(Others("m1"), 10, 11).look(peers, fix=False)
+    found = await an_examiner(Others("m1"), 10, 11).check_local(peers, fix=False)
     assert found.peers == (
         PeerCheck(
             id="m1",
@@ -181,7 +181,7 @@ async def test_encrypted_networks_are_tried_where_they_lead(pinged: list[str]) -
     )
     networks.tables = replace(TABLES, peers=keyed, networks={"n": hidden}, tasks={"t": task})
     examiner = NetworkChecker(networks, Others(), now=clock(10, 11), rng=Random(1))
-    found = await examiner.look([Peer("m1", ""), Peer("w2", "")], fix=False)
+    found = await examiner.check_local([Peer("m1", ""), Peer("w2", "")], fix=False)
     assert [peer.encrypted for peer in found.peers] == [Connectivity.WELL, Connectivity.UNTRIED]
     assert sorted(pinged) == ["100.64.0.1", "100.64.0.3", "100.64.16.1"]
 
@@ -189,12 +189,12 @@ async def test_encrypted_networks_are_tried_where_they_lead(pinged: list[str]) -
 async def test_only_managers_of_now_are_answered() -> None:
     examiner = an_examiner(Others(), 10, 11)
     with pytest.raises(NotAllowed, match="w1 is not a manager"):
-        await examiner.answer(AskCheck(), WORKER, managers={"m1"})
+        await examiner.handle(AskCheck(), WORKER, managers={"m1"})
     with pytest.raises(NotAllowed, match="m1 is not a manager"):
-        await examiner.answer(AskCheck(), MANAGER, managers={"m2"})
+        await examiner.handle(AskCheck(), MANAGER, managers={"m2"})
     with pytest.raises(NotAllowed, match="another protocol"):
-        await examiner.answer(AskReadIndex(), MANAGER, managers={"m1"})
-    answer = await examiner.answer(AskCheck(fix=True), MANAGER, managers={"m1"})
+        await examiner.handle(AskReadIndex(), MANAGER, managers={"m1"})
+    answer = await examiner.handle(AskCheck(fix=True), MANAGER, managers={"m1"})
     assert isinstance(answer, Checked)
 
 
@@ -204,16 +204,16 @@ async def test_connections_are_counted_here_and_asked_of_others() -> None:
     assert await examiner.connections(None, ["t1"]) == {"t1": 7}
     assert await examiner.connections(Peer("w1", "10.0.0.2:2377"), ["t2"]) == {"t2": 8}
     request = AskConnections(tasks=("t1",))
-    answer = await examiner.answer(request, MANAGER, managers={"m1"})
+    answer = await examiner.handle(request, MANAGER, managers={"m1"})
     assert answer == ConnectionsAre(tasks={"t1": 7})
     with pytest.raises(NotAllowed, match="w1 is not a manager"):
-        await examiner.answer(request, WORKER, managers={"m1"})
+        await examiner.handle(request, WORKER, managers={"m1"})
 
 
 async def test_another_nodes_clock_is_compared_with_ours() -> None:
     """It took a second there and half a second each way, by clocks that are 1.5 s apart."""
     others = Others()
-    found = await an_examiner(others, 10, 12).ask(
+    found = await an_examiner(others, 10, 12).check_remote(
         Peer("w1", "10.0.0.2:2377"), [Peer("m1", "10.0.0.1:2377")], fix=True
     )
     assert found.offset == 1.5 * SECOND
@@ -241,7 +241,7 @@ async def ask_port(
         assert (request, asker) == (AskCheck(), who)
         return Checked(check=NodeCheck(mtu=1450))
 
-    port.examiner = examiner if able else None
+    port.network_checker = examiner if able else None
     ours, theirs = memory_stream_pair()
 
     async def serve() -> None:

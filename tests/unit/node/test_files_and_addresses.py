@@ -28,7 +28,7 @@ def test_interrupted_making_of_a_cluster_leaves_nothing(tmp_path: Path) -> None:
     """A crash before init was acknowledged is swept away at the next start."""
     state = StateDir(tmp_path)
     state.prepare()
-    state.begin()
+    state.mark_incomplete()
     state.save_node(FILE)
     state.raft.mkdir()
     StateDir(tmp_path).prepare()
@@ -39,9 +39,9 @@ def test_finished_cluster_is_kept(tmp_path: Path) -> None:
     """After init was acknowledged, a start sweeps nothing."""
     state = StateDir(tmp_path)
     state.prepare()
-    state.begin()
+    state.mark_incomplete()
     state.save_node(FILE)
-    state.finish()
+    state.mark_complete()
     StateDir(tmp_path).prepare()
     assert state.load_node() == FILE
 
@@ -49,9 +49,9 @@ def test_finished_cluster_is_kept(tmp_path: Path) -> None:
 def test_finished_cluster_is_kept_after_a_power_cut_too(tmp_path: Path) -> None:
     """The marker's end is on disk before anybody is told: back again, it would sweep all away."""
     state = StateDir(tmp_path)
-    state.begin()
+    state.mark_incomplete()
     with mock.patch.object(durable, "sync_directory") as sync:
-        state.finish()
+        state.mark_complete()
     sync.assert_called_once_with(tmp_path)
 
 
@@ -70,7 +70,7 @@ def test_what_cannot_be_forgotten_now_is_forgotten_at_the_next_start(tmp_path: P
 def test_a_full_disk_does_not_keep_a_cluster_from_being_forgotten(tmp_path: Path) -> None:
     """The marker that `begin` left serves again."""
     state = StateDir(tmp_path)
-    state.begin()
+    state.mark_incomplete()
     state.save_node(FILE)
     with mock.patch.object(durable, "save_file", side_effect=DiskFailed("full")):
         state.wipe()

@@ -19,9 +19,9 @@ def membership() -> mock.Mock:
     found.agent.listen_port = 2377
     found.file = NodeFile(listen_addr="0.0.0.0:2377", advertise_addr="10.0.0.1:2377")
     found.agent.probe = mock.AsyncMock(return_value=True)
-    found.managing.forsake_others = mock.AsyncMock()
-    found.managing.manager.is_alone.return_value = False
-    found.managing.manager.proposer.barrier = mock.AsyncMock(
+    found.role_manager.force_new_cluster = mock.AsyncMock()
+    found.role_manager.manager.is_sole_voter.return_value = False
+    found.role_manager.manager.proposer.barrier = mock.AsyncMock(
         side_effect=NoQuorum(reachable=1, needed=2)
     )
     return found
@@ -38,28 +38,28 @@ async def test_it_goes_on_where_it_was_or_where_it_is_now(
     membership: mock.Mock, asked: InitRequest, addr: str
 ) -> None:
     """A machine may have got another address since."""
-    await force_new_cluster.force_new_cluster(membership, membership.managing.manager, asked)
-    membership.managing.forsake_others.assert_awaited_once_with(addr)
+    await force_new_cluster.force_new_cluster(membership, membership.role_manager.manager, asked)
+    membership.role_manager.force_new_cluster.assert_awaited_once_with(addr)
 
 
 async def test_the_only_manager_may_be_asked_too(membership: mock.Mock) -> None:
     """As with Docker: it has a quorum, and nobody to lose."""
-    membership.managing.manager.is_alone.return_value = True
-    membership.managing.manager.proposer.barrier.side_effect = None
-    await force_new_cluster.force_new_cluster(membership, membership.managing.manager, FORCE)
-    membership.managing.forsake_others.assert_awaited_once()
+    membership.role_manager.manager.is_sole_voter.return_value = True
+    membership.role_manager.manager.proposer.barrier.side_effect = None
+    await force_new_cluster.force_new_cluster(membership, membership.role_manager.manager, FORCE)
+    membership.role_manager.force_new_cluster.assert_awaited_once()
 
 
 def _quorum(membership: mock.Mock) -> None:
-    membership.managing.manager.proposer.barrier.side_effect = None
+    membership.role_manager.manager.proposer.barrier.side_effect = None
 
 
 def _busy(membership: mock.Mock) -> None:
-    membership.managing.manager.proposer.barrier.side_effect = LeaderTimeout
+    membership.role_manager.manager.proposer.barrier.side_effect = LeaderTimeout
 
 
 def _new(membership: mock.Mock) -> None:
-    membership.managing.manager.ready.return_value = False
+    membership.role_manager.manager.is_ready.return_value = False
 
 
 def _astray(membership: mock.Mock) -> None:
@@ -72,8 +72,8 @@ async def test_behind_address_translation_its_address_is_taken_on_trust(
     """As at init: a machine does not find itself there. The operator says that others do."""
     _astray(membership)
     asked = InitRequest(advertise_addr="10.0.0.1")
-    await force_new_cluster.force_new_cluster(membership, membership.managing.manager, asked)
-    membership.managing.forsake_others.assert_awaited_once_with("10.0.0.1:2377")
+    await force_new_cluster.force_new_cluster(membership, membership.role_manager.manager, asked)
+    membership.role_manager.force_new_cluster.assert_awaited_once_with("10.0.0.1:2377")
 
 
 @pytest.mark.parametrize(
@@ -103,5 +103,7 @@ async def test_nothing_changes_where_it_is_refused(
     """Two swarms of one are worse than one that waits."""
     trouble(membership)
     with pytest.raises(kind, match=words):
-        await force_new_cluster.force_new_cluster(membership, membership.managing.manager, asked)
-    membership.managing.forsake_others.assert_not_called()
+        await force_new_cluster.force_new_cluster(
+            membership, membership.role_manager.manager, asked
+        )
+    membership.role_manager.force_new_cluster.assert_not_called()

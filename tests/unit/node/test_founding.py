@@ -23,7 +23,7 @@ def founded(request: InitRequest, *subnets: str) -> Store:
 
 
 def ingress_subnet(store: Store) -> str:
-    network = store.network_named("ingress")
+    network = store.network_by_name("ingress")
     assert network is not None
     assert network.spec.ingress
     return network.subnet

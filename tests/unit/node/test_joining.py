@@ -42,7 +42,7 @@ async def manager(folder: Path, issuer: RootCa, life: Nanos = DAY) -> AsyncItera
     await rig.found()
 
     async def answer(stream: trio.abc.Stream, who: RemoteNode) -> None:
-        await serve_calls(stream, lambda r: rig.members.answer_stranger(r, who), peer=who.host)
+        await serve_calls(stream, lambda r: rig.members.handle_join_call(r, who), peer=who.host)
 
     async with trio.open_nursery() as nursery:
         [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")

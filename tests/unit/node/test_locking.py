@@ -77,7 +77,7 @@ class Member:
     def __init__(self, root: Path, *unlock_keys: str) -> None:
         self.state = StateDir(root)
         keyring = self.state.keyring
-        if self.state.locked() is not None:
+        if self.state.locked_identity() is not None:
             self.opened_by = [key for key in unlock_keys if key and self._opens(root, key)]
             keyring.unlock(self.opened_by[0])
         else:
@@ -85,8 +85,8 @@ class Member:
         found = self.state.load_identity()
         assert found is not None
         self.identity = found
-        if keyring.former is not None:
-            reseal(FileDisk(root / "raft"), old=keyring.former.raft, new=keyring.keys.raft)
+        if keyring.previous_keys is not None:
+            reseal(FileDisk(root / "raft"), old=keyring.previous_keys.raft, new=keyring.keys.raft)
         self.read()
 
     @staticmethod
@@ -121,7 +121,7 @@ class Member:
         )
 
     async def _reseal(self, key: bytes) -> None:
-        former = self.state.keyring.former
+        former = self.state.keyring.previous_keys
         assert former is not None
         reseal(FileDisk(self.state.raft), old=former.raft, new=key)
 
@@ -143,7 +143,7 @@ def found(tmp_path: Path) -> Callable[[str], Identity]:
         SnapshotStore(disk, key).save(SNAPSHOT.mark, encode_snapshot(SNAPSHOT))
         wal = Wal(disk, key)
         wal.setCurrentTerm(3, "m1")
-        job = wal.job()
+        job = wal.pending_write()
         assert job is not None
         job()
         return loaded
@@ -175,7 +175,7 @@ async def test_a_power_cut_after_any_write_leaves_the_old_key_or_the_new_one(
         assert len(again.opened_by) == 1
         opened_by += again.opened_by
         await again.follow(after)
-        assert again.state.keyring.former is None
+        assert again.state.keyring.previous_keys is None
         assert Member(root, after).opened_by == [after]
         if not cut:
             break
@@ -201,7 +201,7 @@ async def test_nothing_that_lay_open_opens_a_locked_manager(
         Wal(FileDisk(root / "raft"), lay_open.raft)
     with pytest.raises(Damaged, match="encrypted"):
         StateDir(root).load_identity()
-    locked = StateDir(root).locked()
+    locked = StateDir(root).locked_identity()
     assert locked is not None
     assert (locked.node_id, locked.key) == ("m1", "")
 
@@ -217,7 +217,7 @@ async def test_a_worker_is_never_locked(tmp_path: Path, found: Callable[[str], I
     assert "ENCRYPTED" not in pem.read_text()
     again = StateDir(tmp_path / "m")
     with mock.patch.object(ca, "subject_of_pem", return_value=SUBJECT):
-        assert again.locked() is None
+        assert again.locked_identity() is None
         assert again.load_identity() is not None
 
 

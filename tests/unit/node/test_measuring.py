@@ -30,7 +30,7 @@ def test_the_leader_tells_what_is_missing() -> None:
     for name, mode in modes.items():
         service = Service(id=backend.new_id(), spec=ServiceSpec(name=name, mode=mode))
         backend.apply(PutService(service=service, expect=0))
-    web = backend.store.service_named("web")
+    web = backend.store.service_by_name("web")
     assert web is not None
     backend.start(web, 1)
     backend.end(backend.start(web, 2), TaskState.FAILED)

@@ -62,14 +62,14 @@ async def test_nodes_are_asked_once_and_only_while_somebody_watches(
 ) -> None:
     await trio.sleep(60)
     assert nodes.asked == []
-    with metering.watching() as usage:
-        await usage.ready()
-        with metering.watching() as other:
-            await other.ready()
+    with metering.subscribe() as usage:
+        await usage.wait_ready()
+        with metering.subscribe() as other:
+            await other.wait_ready()
         await trio.sleep(ASK_AGAIN * 3)
         assert sorted(nodes.asked) == ["n1", "n2"]
-        assert usage.now(NOW).services == {"web": ONE + ONE}
-        assert usage.now(NOW).tasks == {"n1-web": ONE, "n2-web": ONE}
+        assert usage.current(NOW).services == {"web": ONE + ONE}
+        assert usage.current(NOW).tasks == {"n1-web": ONE, "n2-web": ONE}
     await trio.sleep(1)
     assert nodes.followed == {}
 
@@ -78,9 +78,9 @@ async def test_who_comes_again_begins_anew(
     metering: UsageMonitor, nodes: Nodes, autojump_clock: object
 ) -> None:
     for _ in range(2):
-        with metering.watching() as usage:
-            await usage.ready()
-            assert set(usage.now(NOW).nodes) == {"n1", "n2"}
+        with metering.subscribe() as usage:
+            await usage.wait_ready()
+            assert set(usage.current(NOW).nodes) == {"n1", "n2"}
     assert len(nodes.asked) == 4
 
 
@@ -88,24 +88,24 @@ async def test_a_node_that_does_not_answer_is_left_out_and_asked_again(
     metering: UsageMonitor, nodes: Nodes, autojump_clock: object
 ) -> None:
     nodes.dead.add("n2")
-    with metering.watching() as usage:
-        await usage.ready()
-        assert set(usage.now(NOW).nodes) == {"n1"}
+    with metering.subscribe() as usage:
+        await usage.wait_ready()
+        assert set(usage.current(NOW).nodes) == {"n1"}
         nodes.dead.clear()
         await trio.sleep(ASK_AGAIN + 1)
-        assert set(usage.now(NOW).nodes) == {"n1", "n2"}
+        assert set(usage.current(NOW).nodes) == {"n1", "n2"}
 
 
 async def test_a_node_that_falls_silent_is_left_out(
     metering: UsageMonitor, nodes: Nodes, autojump_clock: object
 ) -> None:
-    with metering.watching() as usage:
-        await usage.ready()
+    with metering.subscribe() as usage:
+        await usage.wait_ready()
         nodes.dead.add("n2")
         await trio.sleep(SILENCE / 2)
         nodes.followed["n1"](NodeUsage(now=sample("n1")))
         await trio.sleep(SILENCE / 2 + 1)
-        assert set(usage.now(NOW).nodes) == {"n1"}
+        assert set(usage.current(NOW).nodes) == {"n1"}
 
 
 async def test_a_node_that_hangs_is_not_waited_for(
@@ -118,32 +118,32 @@ async def test_a_node_that_hangs_is_not_waited_for(
         await Nodes.follow(nodes, peer, take)
 
     metering._follow = hang
-    with metering.watching() as usage:
+    with metering.subscribe() as usage:
         began = trio.current_time()
-        await usage.ready()
+        await usage.wait_ready()
         assert trio.current_time() - began == pytest.approx(FIRST_WORD, abs=0.1)
-        assert set(usage.now(NOW).nodes) == {"n1"}
+        assert set(usage.current(NOW).nodes) == {"n1"}
 
 
 def test_the_past_of_nodes_is_added_up_by_time() -> None:
     sums = UsageAggregator()
     for node in ("n1", "n2"):
         past = tuple(sample(node, at, web=ONE) for at in (0, 10))
-        sums.take(node, NodeUsage(past=past, now=sample(node)))
-    assert [one.services for one in sums.past()] == [{"web": ONE + ONE}] * 2
-    assert [set(one.nodes) for one in sums.past()] == [{"n1", "n2"}] * 2
+        sums.add(node, NodeUsage(past=past, now=sample(node)))
+    assert [one.services for one in sums.history()] == [{"web": ONE + ONE}] * 2
+    assert [set(one.nodes) for one in sums.history()] == [{"n1", "n2"}] * 2
 
 
 def test_a_node_that_tells_its_past_again_is_not_counted_twice() -> None:
     sums = UsageAggregator()
     for until in (10, 20):
         past = tuple(sample("n1", at, web=ONE) for at in range(0, until + 1, 10))
-        sums.take("n1", NodeUsage(past=past, now=sample("n1")))
-    assert [one.services for one in sums.past()] == [{"web": ONE}] * 3
+        sums.add("n1", NodeUsage(past=past, now=sample("n1")))
+    assert [one.services for one in sums.history()] == [{"web": ONE}] * 3
 
 
 def test_the_past_does_not_grow() -> None:
     sums = UsageAggregator()
     for at in range(PAST_SAMPLES + 9):
-        sums.take("n1", NodeUsage(past=(sample("n1", at * 10),), now=sample("n1")))
-    assert len(sums.past()) == PAST_SAMPLES
+        sums.add("n1", NodeUsage(past=(sample("n1", at * 10),), now=sample("n1")))
+    assert len(sums.history()) == PAST_SAMPLES

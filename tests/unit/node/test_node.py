@@ -182,7 +182,7 @@ async def test_a_manager_that_is_demoted_meanwhile_answers_as_the_worker_that_it
     node = node_in(tmp_path)
     membership = node._membership_state.membership = mock.Mock()
     membership.identity.role = role
-    manager = membership.managing.manager
+    manager = membership.role_manager.manager
     manager.proposer.barrier.side_effect = failure
     manager.proposer.propose.side_effect = failure
     manager.members.update_node.side_effect = failure
@@ -208,7 +208,7 @@ async def test_who_writes_waits_for_a_slow_leader_as_long_as_the_proposer_does(
         return 0
 
     membership = node._membership_state.membership = mock.Mock()
-    membership.managing.manager.proposer = rig.proposer
+    membership.role_manager.manager.proposer = rig.proposer
     with mock.patch.object(rig.consensus, "read_index", slow):
         await node.barrier()
         with pytest.raises(LeaderTimeout):
@@ -266,7 +266,7 @@ async def test_a_locked_manager_starts_and_lets_nobody_guess_fast(
     manager(tmp_path / "identity")
     keyring = Keyring(tmp_path / "raft.key")
     keyring.open()
-    keyring.change(UNLOCK_KEY)
+    keyring.rotate(UNLOCK_KEY)
     node = node_in(tmp_path)
 
     async def guess() -> None:
@@ -275,7 +275,7 @@ async def test_a_locked_manager_starts_and_lets_nobody_guess_fast(
 
     async with trio.open_nursery() as nursery:
         await nursery.start(node.run)
-        assert (node.local().state, node.local().node_id) == ("locked", "m1")
+        assert (node.local_state().state, node.local_state().node_id) == ("locked", "m1")
         began = trio.current_time()
         async with trio.open_nursery() as guesses:
             for _ in range(5):
@@ -300,19 +300,21 @@ async def test_a_node_whose_certificate_is_worth_nothing_says_so_once_and_goes_o
     node._membership_state._state.save_node(
         NodeFile(listen_addr="127.0.0.1:1", advertise_addr="127.0.0.1:1")
     )
-    membership = node._membership_state.membership = node._membership_state.member_as(identity)
+    membership = node._membership_state.membership = node._membership_state.build_membership(
+        identity
+    )
     asked = mock.AsyncMock(side_effect=PeerUntrusted("h:1 is of another CA"))
     monkeypatch.setattr(joining, "is_removed", asked)
     with capture_logs() as logs, trio.move_on_after(5 * REMOVAL_CHECK):
         await membership._check_removed()
     assert asked.await_count > 1
     assert [line["event"] for line in logs] == ["certificate-worthless"]
-    assert node.local().state == "error"
-    assert "swarmlet leave --force" in node.local().error
-    monkeypatch.setattr(membership.agent.session, "alone", lambda: 0)
+    assert node.local_state().state == "error"
+    assert "swarmlet leave --force" in node.local_state().error
+    monkeypatch.setattr(membership.agent.session, "disconnected_for", lambda: 0)
     with trio.move_on_after(2 * REMOVAL_CHECK):
         await membership._check_removed()
-    assert (node.local().state, node.local().error) == ("active", "")
+    assert (node.local_state().state, node.local_state().error) == ("active", "")
 
 
 async def test_a_leader_that_stops_says_goodbye_to_the_next_one(
@@ -325,13 +327,13 @@ async def test_a_leader_that_stops_says_goodbye_to_the_next_one(
     node._membership_state._state.save_node(
         NodeFile(listen_addr="127.0.0.1:1", advertise_addr="127.0.0.1:1")
     )
-    membership = node._membership_state.member_as(identity)
-    membership.managing.manager = mock.Mock(hand_over=mock.AsyncMock(return_value=True))
+    membership = node._membership_state.build_membership(identity)
+    membership.role_manager.manager = mock.Mock(step_down=mock.AsyncMock(return_value=True))
     session = membership.agent.session
     session._disconnected, goodbye = trio.Event(), mock.AsyncMock()
-    monkeypatch.setattr(session, "goodbye", goodbye)
+    monkeypatch.setattr(session, "send_goodbye", goodbye)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(membership.say_goodbye, GoodbyeReason.RESTART)
+        nursery.start_soon(membership.send_goodbye, GoodbyeReason.RESTART)
         await trio.testing.wait_all_tasks_blocked()
         goodbye.assert_not_awaited()
         session._disconnected.set()

@@ -87,7 +87,7 @@ async def test_a_manager_answers_checks_too(tmp_path: Path) -> None:
         assert isinstance(request, AskCheck)
         return Checked(check=NodeCheck())
 
-    port.examiner = answer
+    port.network_checker = answer
     for part in (Part(), None):
         port.manager = part
         ours, theirs = trio.testing.memory_stream_pair()
@@ -173,6 +173,6 @@ async def test_a_node_finds_out_that_it_lives_elsewhere(tmp_path: Path) -> None:
         [listener] = await node.listen("127.0.0.1", 0)
         nursery.start_soon(node.serve, listener)
         addr = f"127.0.0.1:{listener.socket.getsockname()[1]}"
-        assert not await node.is_answered_elsewhere("m1", addr)
-        assert await copy.is_answered_elsewhere("m1", addr)
+        assert not await node.has_address_conflict("m1", addr)
+        assert await copy.has_address_conflict("m1", addr)
         nursery.cancel_scope.cancel()

@@ -26,7 +26,7 @@ def site(tmp_path: Path) -> Iterator[PlaygroundLayout]:
     site = PlaygroundLayout("lab", PlaygroundRoots(run=tmp_path))
     with ExitStack() as stack:
         for host in HOSTS:
-            socket = site.spot(host.name).socket
+            socket = site.host(host.name).socket
             socket.parent.mkdir(parents=True)
             server = stack.enter_context(Server(str(socket), Handler))
             threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
@@ -36,7 +36,7 @@ def site(tmp_path: Path) -> Iterator[PlaygroundLayout]:
 
 def test_every_host_becomes_a_node_of_its_role(site: PlaygroundLayout) -> None:
     cluster.form_cluster(site, HOSTS)
-    nodes = Client(site.spot("m1").socket).get("/nodes")
+    nodes = Client(site.host("m1").socket).get("/nodes")
     found = {(n["Description"]["Hostname"], n["Spec"]["Role"]) for n in nodes}
     assert found == {("m1", "manager"), ("m2", "manager"), ("w1", "worker")}
     assert {n["Status"]["Addr"] for n in nodes} == {host.address for host in HOSTS}

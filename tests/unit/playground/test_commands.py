@@ -8,7 +8,7 @@ from swarmlet.playground.layout import PlaygroundLayout
 from swarmlet.playground.records import PlaygroundRecord
 
 SITE = PlaygroundLayout("lab")
-SPOT = SITE.spot("m1")
+SPOT = SITE.host("m1")
 RECORD = PlaygroundRecord("lab", "10.99.0.0/24", "10.99.0.254", (), "/data")
 
 

@@ -29,25 +29,25 @@ def test_names_that_would_not_fit_paths_and_links_are_refused(name: str) -> None
 
 def test_link_names_fit_the_kernels_fifteen_characters_for_the_longest_name() -> None:
     site = PlaygroundLayout(check_name("x" * 20))
-    names = [site.bridge, *[site.spot(host).cable for host, _ in host_names(1, 63)]]
+    names = [site.bridge, *[site.host(host).cable for host, _ in host_names(1, 63)]]
     assert max(map(len, names)) <= 15
     assert len(set(names)) == len(names)
 
 
 def test_containerds_socket_fits_a_socket_address_for_the_longest_name() -> None:
-    spot = PlaygroundLayout("x" * 20).spot("w63")
+    spot = PlaygroundLayout("x" * 20).host("w63")
     assert len(str(spot.run_dir / "exec/containerd/containerd-debug.sock")) < 108
 
 
 def test_a_playground_does_not_take_another_ones_namespaces_for_its_own() -> None:
     """Names with dashes nest: ``a`` must not match what belongs to ``a-b`` or ``a-m1``."""
     ours = PlaygroundLayout("a").netns_pattern
-    assert ours.fullmatch(PlaygroundLayout("a").spot("m1").netns)
-    assert not ours.fullmatch(PlaygroundLayout("a-b").spot("m1").netns)
-    assert not ours.fullmatch(PlaygroundLayout("a-m1").spot("m1").netns)
+    assert ours.fullmatch(PlaygroundLayout("a").host("m1").netns)
+    assert not ours.fullmatch(PlaygroundLayout("a-b").host("m1").netns)
+    assert not ours.fullmatch(PlaygroundLayout("a-m1").host("m1").netns)
 
 
 def test_processes_and_containers_have_cgroups_of_their_own_below_the_host() -> None:
-    spot = PlaygroundLayout("lab").spot("m1")
+    spot = PlaygroundLayout("lab").host("m1")
     assert spot.processes_cgroup == "swarmlet-playground/lab/m1/system"
     assert spot.containers_cgroup == "swarmlet-playground/lab/m1/containers"

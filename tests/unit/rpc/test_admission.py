@@ -72,7 +72,7 @@ async def test_who_does_not_say_hello_gets_no_tls(data: bytes) -> None:
 async def hold(places: EvictingLimiter, ended: list[str], name: str) -> None:
     """Take a place for ever; say when it was taken away."""
     with trio.CancelScope() as scope:
-        async with places.one(scope):
+        async with places.acquire(scope):
             await trio.sleep_forever()
     ended.append(name)
 
@@ -121,7 +121,7 @@ async def test_one_host_cannot_take_the_places_of_all(
 
     async def flood() -> None:
         with trio.CancelScope() as scope:
-            async with handshakes.place("10.0.0.66", scope):
+            async with handshakes.acquire("10.0.0.66", scope):
                 await trio.sleep_forever()
 
     async with trio.open_nursery() as nursery:
@@ -129,7 +129,7 @@ async def test_one_host_cannot_take_the_places_of_all(
             nursery.start_soon(flood)
         await trio.testing.wait_all_tasks_blocked()
         began = trio.current_time()
-        async with handshakes.place("10.0.0.1", trio.CancelScope()):
+        async with handshakes.acquire("10.0.0.1", trio.CancelScope()):
             assert trio.current_time() == began
         nursery.cancel_scope.cancel()
 

@@ -9,7 +9,7 @@ async def test_who_may_not_stay_is_cut_off(nursery: trio.Nursery) -> None:
     there: list[str] = []
 
     async def serve(node_id: str) -> None:
-        with guests.admitted(node_id):
+        with guests.admit(node_id):
             there.append(node_id)
             try:
                 await trio.sleep_forever()
@@ -19,6 +19,6 @@ async def test_who_may_not_stay_is_cut_off(nursery: trio.Nursery) -> None:
     for node_id in ("n1", "n2", "n2"):
         nursery.start_soon(serve, node_id)
     await trio.testing.wait_all_tasks_blocked()
-    guests.keep(lambda node_id: node_id == "n1")
+    guests.retain(lambda node_id: node_id == "n1")
     await trio.testing.wait_all_tasks_blocked()
     assert there == ["n1"]

@@ -21,8 +21,8 @@ def changed(path: Path, unlock_key: str) -> Keyring:
     """A keyring that was sealed with a key, with nothing left to do."""
     keyring = Keyring(path)
     keyring.open()
-    keyring.change(unlock_key)
-    keyring.finish()
+    keyring.rotate(unlock_key)
+    keyring.finish_rotation()
     return keyring
 
 
@@ -71,13 +71,13 @@ def test_a_change_draws_fresh_keys_and_keeps_the_former_until_it_is_finished(pat
     """Those that lay open are worth nothing afterwards."""
     keyring = Keyring(path)
     open_keys = keyring.keys
-    keyring.change(unlock_key_for(LOCKING))
-    assert keyring.former == open_keys
+    keyring.rotate(unlock_key_for(LOCKING))
+    assert keyring.previous_keys == open_keys
     assert keyring.passwords() == (keyring.keys.identity, "")
     assert keyring.keys.raft != open_keys.raft
-    keyring.finish()
+    keyring.finish_rotation()
     assert keyring.passwords() == (keyring.keys.identity,)
-    keyring.change("")
+    keyring.rotate("")
     assert Keyring(path).keys.identity == ""
 
 

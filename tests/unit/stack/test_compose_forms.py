@@ -153,7 +153,7 @@ def test_the_last_file_that_names_a_variable_wins_in_whatever_form(
         tree = {"environment": _environment(values, as_list=as_list)}
         roots.append(load(json.dumps(tree).encode(), "x"))
         expected |= values
-    found = merge_trees(roots).plain()["environment"]
+    found = merge_trees(roots).to_builtins()["environment"]
     if isinstance(found, list):
         found = {one.split("=", 1)[0]: (one.split("=", 1)[1:] or [None])[0] for one in found}
     assert found == expected
@@ -163,8 +163,8 @@ def test_the_last_file_that_names_a_variable_wins_in_whatever_form(
 def test_it_makes_no_difference_which_files_are_merged_first(layers: list[Json]) -> None:
     a, b, c = (load(json.dumps({"labels": one, "x": [*one]}).encode(), "x") for one in layers)
     assert (
-        merge_trees([merge_trees([a, b]), c]).plain()
-        == merge_trees([a, merge_trees([b, c])]).plain()
+        merge_trees([merge_trees([a, b]), c]).to_builtins()
+        == merge_trees([a, merge_trees([b, c])]).to_builtins()
     )
 
 

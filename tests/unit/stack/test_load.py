@@ -42,7 +42,7 @@ def test_words_and_numbers_are_those_of_yaml_1_2(text: str, value: object) -> No
 def test_what_windows_saves_is_read(coding: str) -> None:
     """With a mark at the beginning that tells the coding, and its line ends."""
     root = load("services:\r\n  wéb: {image: a}\r\n".encode(coding), "x.yml")
-    assert root.plain() == {"services": {"wéb": {"image": "a"}}}
+    assert root.to_builtins() == {"services": {"wéb": {"image": "a"}}}
 
 
 def test_a_number_keeps_its_text() -> None:
@@ -51,7 +51,7 @@ def test_a_number_keeps_its_text() -> None:
 
 
 def test_a_last_line_of_dashes_begins_no_document() -> None:
-    assert load(b"services: {a: 1}\n---\n# end\n", "x.yml").plain() == {"services": {"a": 1}}
+    assert load(b"services: {a: 1}\n---\n# end\n", "x.yml").to_builtins() == {"services": {"a": 1}}
 
 
 def test_every_key_and_item_knows_its_place() -> None:
@@ -65,7 +65,7 @@ def test_every_key_and_item_knows_its_place() -> None:
 def test_merge_keys_and_anchors_work_and_own_keys_win() -> None:
     text = b"x-a: &a {image: a, user: u}\nservices:\n  web: {<<: *a, image: b}\n"
     web = load(text, "x").fields["services"].fields["web"]
-    assert web.plain() == {"image": "b", "user": "u"}
+    assert web.to_builtins() == {"image": "b", "user": "u"}
     assert web.keys["user"].line == 0
 
 

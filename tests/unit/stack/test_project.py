@@ -407,5 +407,5 @@ def test_a_dumped_tree_reads_back_to_the_letter() -> None:
     text += "c: ['yes', yes, ~, '~', '', 0x10, '22:22', \"a\\nb\", '$x', '#', ' ']\n"
     source = load(text.encode(), "x")
     again = load(dump_stack(source).replace("$$", "$").encode(), "y")
-    assert again.plain() == source.plain()
+    assert again.to_builtins() == source.to_builtins()
     assert again.fields["a"].text == "1.10"

@@ -182,4 +182,4 @@ def test_a_network_stays_while_containers_are_in_it_and_they_go_with_their_node(
     node = world.store.node("n1")
     assert node is not None
     world.ok(DeleteNode(id="n1", expect=node.version), DeleteNetwork(id="id-open"))
-    assert world.store.attached() == []
+    assert world.store.attached_containers() == []

@@ -56,14 +56,14 @@ def a_noted_node() -> World:
 def test_what_managers_note_of_a_node_is_no_edit() -> None:
     world = a_noted_node()
     (node,) = world.store.nodes()
-    assert world.store.edited("n0") == node.version - 1
+    assert world.store.last_edit_index("n0") == node.version - 1
     spec = replace(node.spec, availability=Availability.DRAIN)
     world.ok(PutNode(node=replace(node, spec=spec), expect=node.version))
-    assert world.store.edited("n0") == world.store.index
+    assert world.store.last_edit_index("n0") == world.store.index
 
 
 def test_after_a_snapshot_an_objects_version_counts() -> None:
     """When it was edited is not replicated: no reader of that manager has an older version."""
     again = snapshot.restore_store(snapshot.snapshot_store(a_noted_node().store)())
     (node,) = again.nodes()
-    assert again.edited("n0") == node.version
+    assert again.last_edit_index("n0") == node.version

@@ -40,7 +40,7 @@ def refusal(world: World, command: PutNetwork | PutService | DeleteNetwork) -> s
 
 
 def subnet(world: World, name: str) -> str:
-    network = world.store.network_named(name)
+    network = world.store.network_by_name(name)
     assert network is not None
     return network.subnet
 
@@ -256,9 +256,9 @@ def test_a_task_that_finds_no_node_keeps_no_address_from_another(world: World) -
 
 def test_addresses_go_round_in_a_ring() -> None:
     pool = AddressPool("10.9.0.0/29", "", ("10.9.0.1",))
-    first = pool.take("t1", START)
+    first = pool.allocate("t1", START)
     pool.release("t1", first, START)
-    assert pool.take("t2", START) != first
+    assert pool.allocate("t2", START) != first
     assert pool.free(START) == 3
 
 

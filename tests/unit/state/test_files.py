@@ -140,7 +140,7 @@ def test_a_snapshot_holds_secrets_and_configs() -> None:
     world.configs(a_config("a", data=b"\0\xff"))
     again = snapshot.restore_store(snapshot.snapshot_store(world.store)())
     assert [one.spec.name for one in again.secrets.ordered()] == ["a", "b"]
-    named = again.configs.named("a")
+    named = again.configs.by_name("a")
     assert named is not None
     assert named.data == b"\0\xff"
 

@@ -193,8 +193,8 @@ def test_a_service_that_is_renamed_frees_its_name(world: World) -> None:
     assert service is not None
     renamed = replace(service, spec=replace(service.spec, name="new"))
     world.ok(PutService(service=renamed, expect=service.version))
-    assert world.store.service_named("name-web") is None
-    assert world.store.service_named("new") is not None
+    assert world.store.service_by_name("name-web") is None
+    assert world.store.service_by_name("new") is not None
 
 
 def spec_version(world: World) -> int:
@@ -342,7 +342,7 @@ def test_nobody_wants_a_task_that_has_ended(world: World) -> None:
     assigned(world)
     report(world, "n0", status(TaskState.FAILED, err="exit 1"))
     assert world.task("t1").desired is TaskState.SHUTDOWN
-    assert not world.task("t1").wanted
+    assert not world.task("t1").is_active
 
 
 def test_states_only_grow_and_a_container_stays_known(world: World) -> None:
@@ -380,7 +380,7 @@ def test_forgotten_tasks_leave_every_index(world: World) -> None:
     assert list(world.store.tasks_of_service("web")) == []
     assert list(world.store.tasks_on_node("n0")) == []
     assert list(world.store.tasks_in_slot(("web", 1, ""))) == []
-    assert list(world.store.wanted_tasks("web")) == []
+    assert list(world.store.active_tasks("web")) == []
 
 
 def test_watchers_learn_what_was_touched(world: World) -> None:
