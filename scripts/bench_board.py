@@ -13,7 +13,7 @@ from collections.abc import Callable
 import msgspec
 from msgspec.structs import replace
 from swarmlet.api.board_tables import BoardDelta, BoardTables
-from swarmlet.api.streaming import join_fragments, json_array, json_object
+from swarmlet.api.json_stream import join_fragments, json_array, json_object
 from swarmlet.clock import SECOND, Instant
 from swarmlet.model.board import Board, ResourceUsage, UsageSample
 from swarmlet.model.objects import Node, Service, TaskState, TaskStatus

@@ -19,7 +19,7 @@ from swarmlet.api.backend import ClusterUsage
 from swarmlet.api.board_tables import BoardTables
 from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.freshness import check_staleness, fresh_view, require_cluster, stale_reason
-from swarmlet.api.streaming import Fragments, json_array, json_object
+from swarmlet.api.json_stream import Fragments, json_array, json_object
 from swarmlet.clock import SECOND
 from swarmlet.manager.chronicle import EventPage
 from swarmlet.model.board import Board, BoardEvent, RaftStatus, UsageSample

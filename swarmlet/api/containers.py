@@ -204,8 +204,8 @@ async def start_container(call: ApiCall) -> ApiResponse | None:
         await call.request_engine("DELETE", f"/containers/{quote(details['Id'])}?v=1")
     name = str(details["Name"]).removeprefix("/")
     raise PortTaken(
-        f"{wording.PORT_TAKEN.format(container=name, at=port)}: service {service.name} publishes "
-        f"it on {service.publish_address or 'every node'}",
+        f"{wording.PORT_TAKEN.format(container=name, at=port)}: service {service.name} "
+        f"publishes it on {service.publish_address or 'every node'}",
         advice="publish another port, or the same port at an address that the service does not "
         "use; to take the port from the service, run docker service update --publish-rm "
         f"TARGET_PORT {service.name}",

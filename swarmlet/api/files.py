@@ -14,7 +14,7 @@ from typing import Final, Generic, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.api import bodies, filters, shapes, streaming, wording
+from swarmlet.api import bodies, filters, json_stream, shapes, streaming, wording
 from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.freshness import fresh_view
 from swarmlet.errors import InvalidInput, OutOfSequence
@@ -69,9 +69,9 @@ class FileObjectRoutes(Generic[_F]):
         objects = self._table(await fresh_view(call)).all()
         entries = (
             shapes.file_to_json(file) if file and filters.matches_file(file, criteria) else None
-            for file in streaming.sort_incrementally(objects)
+            for file in json_stream.sort_incrementally(objects)
         )
-        return await streaming.respond_json(call, streaming.json_array(entries))
+        return await streaming.respond_json(call, json_stream.json_array(entries))
 
     async def create(self, call: ApiCall) -> ApiResponse:
         """Create one."""

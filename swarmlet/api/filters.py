@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from swarmlet.api.streaming import sort_incrementally
+from swarmlet.api.json_stream import sort_incrementally
 from swarmlet.clock import SECOND, Instant
 from swarmlet.control import lost_nodes
 from swarmlet.control.template import TaskTemplate

@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from swarmlet.api import service_status
-from swarmlet.api.streaming import join_fragments
+from swarmlet.api.json_stream import join_fragments
 from swarmlet.clock import SECOND, Instant
 from swarmlet.model.objects import (
     JobStatus,

@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 from typing import Any, Final
 
+from swarmlet.api.json_stream import Fragments, json_array, json_object, sort_incrementally
 from swarmlet.api.shapes import ipam_config_to_json, rfc3339
-from swarmlet.api.streaming import Fragments, json_array, json_object, sort_incrementally
 from swarmlet.clock import Instant
 from swarmlet.control.forwarding import networks_on
 from swarmlet.engine.networks import NETWORK_LABEL

@@ -13,7 +13,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from swarmlet.api import bodies, filters, pruning, streaming, wording
+from swarmlet.api import bodies, filters, json_stream, pruning, streaming, wording
 from swarmlet.api import network_shapes as shapes
 from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.engine_networks import EngineNetworks
@@ -112,7 +112,7 @@ async def list_networks(call: ApiCall) -> ApiResponse | None:
     view = call.backend.view() if view else None
     overlays = (shape and _as_of(call, shape) for shape in _overlays(view, copies, criteria))
     local = (network for network in engine_networks if not shapes.is_local_overlay(network))
-    return await streaming.respond_json(call, streaming.json_array(chain(overlays, local)))
+    return await streaming.respond_json(call, json_stream.json_array(chain(overlays, local)))
 
 
 def _overlays(
@@ -167,7 +167,7 @@ async def inspect_network(call: ApiCall) -> ApiResponse | None:
     shape["Containers"] = shapes.containers_to_json(local) if local else None
     if call.checked_flag("verbose"):
         shape["Services"] = shapes.network_services_to_json(network, view)
-    return await streaming.respond_json(call, streaming.json_object(_as_of(call, shape)))
+    return await streaming.respond_json(call, json_stream.json_object(_as_of(call, shape)))
 
 
 async def _local_network(call: ApiCall, network: Network) -> Json:

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from swarmlet.api import filters, shapes, streaming
+from swarmlet.api import filters, json_stream, shapes, streaming
 from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.freshness import fresh_view, require_unedited
 from swarmlet.errors import FailedPrecondition, InvalidInput
@@ -30,11 +30,11 @@ async def list_nodes(call: ApiCall) -> ApiResponse:
     """``GET /nodes``."""
     criteria = filters.parse_filters(call.query.get("filters", ""), filters.NODE_FILTERS)
     view, health = await fresh_view(call), call.backend.manager_health()
-    nodes = streaming.sort_incrementally(
+    nodes = json_stream.sort_incrementally(
         await call.pacer.call(lambda: filters.filter_nodes(view, criteria))
     )
     entries = (node and shapes.node_to_json(node, view.cluster, health) for node in nodes)
-    return await streaming.respond_json(call, streaming.json_array(entries))
+    return await streaming.respond_json(call, json_stream.json_array(entries))
 
 
 async def inspect_node(call: ApiCall) -> ApiResponse:

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator
 
 from msgspec.structs import replace
 
-from swarmlet.api import streaming
+from swarmlet.api import json_stream, streaming
 from swarmlet.api.backend import Backend
 from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.freshness import fresh_view
@@ -54,7 +54,9 @@ async def list_port_conflicts(call: ApiCall) -> ApiResponse:
     view = await fresh_view(call)
     services = [s for s in view.services() if s.ports and OVERRIDE_LABEL not in s.spec.labels]
     hosts = await _hosts(call.backend) if any(ingress_ports(s.ports) for s in services) else []
-    return await streaming.respond_json(call, streaming.json_array(_list_entries(services, hosts)))
+    return await streaming.respond_json(
+        call, json_stream.json_array(_list_entries(services, hosts))
+    )
 
 
 def _list_entries(

@@ -4,8 +4,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from swarmlet.api.json_stream import Fragments, json_array, json_object
 from swarmlet.api.shapes import rfc3339
-from swarmlet.api.streaming import Fragments, json_array, json_object
 from swarmlet.control import health
 from swarmlet.control.health import SlotProblem, SlotProblemCause
 from swarmlet.control.lacking import unmet_requirements

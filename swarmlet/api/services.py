@@ -13,6 +13,7 @@ from swarmlet.api import (
     callers,
     filters,
     history,
+    json_stream,
     port_conflicts,
     service_status,
     shapes,
@@ -67,7 +68,7 @@ async def list_services(call: ApiCall) -> ApiResponse:
     criteria = filters.parse_filters(call.query.get("filters", ""), filters.SERVICE_FILTERS)
     view = await fresh_view(call)
     entries = _list_entries(view, criteria, with_status=call.checked_flag("status"))
-    return await streaming.respond_json(call, streaming.json_array(entries))
+    return await streaming.respond_json(call, json_stream.json_array(entries))
 
 
 def _list_entries(
@@ -101,7 +102,7 @@ async def inspect_service(call: ApiCall) -> ApiResponse:
     if call.flag("health"):
         detailed = call.query["health"] == "why"
         response["Health"] = service_status.health_to_json(service, view, detailed=detailed)
-        return await streaming.respond_json(call, streaming.json_object(response))
+        return await streaming.respond_json(call, json_stream.json_object(response))
     return ApiResponse(response)
 
 

@@ -1,70 +1,13 @@
-"""JSON that is built and sent in time slices, so that its size costs neither memory nor latency.
+"""Sends the documents of :mod:`swarmlet.api.json_stream` as responses, in time slices."""
 
-A document is an iterator of fragments. Each fragment takes little time to make; None marks
-a step of work without output. The state may change between two fragments, so a producer copies a
-table (``list(view.tasks())``) before it iterates over it. The objects themselves are immutable.
-"""
-
-import heapq
-from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
-from operator import attrgetter
-from typing import Any, Final, TypeVar
+from typing import Final
 
-import msgspec
-
-from swarmlet.api.calls import ApiCall, ApiResponse, Json
-
-T = TypeVar("T")
-
-Fragments = Iterator[bytes | None]
+from swarmlet.api.calls import ApiCall, ApiResponse
+from swarmlet.api.json_stream import Fragments
 
 #: An answer of up to this many bytes is sent whole, with its length; a longer one in such chunks.
 CHUNK_BYTES: Final = 128 * 1024
-
-#: Objects that are sorted in one step.
-SORT_RUN: Final = 2_000
-
-_encode: Final = msgspec.json.Encoder().encode
-
-
-def json_array(items: Iterable[Json | None]) -> Fragments:
-    """An array. None stands for a step without an item."""
-    yield b"["
-    separator = b""
-    for item in items:
-        if item is None:
-            yield None
-        else:
-            yield separator + _encode(item)
-            separator = b","
-    yield b"]"
-
-
-def json_object(fields: Mapping[str, Json | Fragments]) -> Fragments:
-    """An object. A value that is an iterator is a document; values are encoded in their order."""
-    yield b"{"
-    for number, (name, value) in enumerate(fields.items()):
-        yield (b"," if number else b"") + _encode(name) + b":"
-        yield from value if isinstance(value, Iterator) else (_encode(value),)
-    yield b"}"
-
-
-def sort_incrementally(
-    objects: Iterable[T], key: Callable[[T], Any] = attrgetter("id")
-) -> Iterator[T | None]:
-    """Copy objects in one step and sort them in many; None stands for such a step."""
-    unsorted, runs = list(objects), list[list[T]]()
-    while unsorted:
-        runs.append(sorted(unsorted[-SORT_RUN:], key=key))
-        del unsorted[-SORT_RUN:]
-        yield None
-    yield from heapq.merge(*runs, key=key)
-
-
-def join_fragments(document: Fragments) -> bytes:
-    """A whole document at once, for a caller without an event loop."""
-    return b"".join(filter(None, document))
 
 
 async def respond_json(call: ApiCall, document: Fragments) -> ApiResponse:

@@ -1,6 +1,6 @@
 """``/tasks``."""
 
-from swarmlet.api import filters, shapes, streaming
+from swarmlet.api import filters, json_stream, shapes, streaming
 from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.freshness import fresh_view
 from swarmlet.control.decision import shut_down
@@ -20,7 +20,7 @@ async def list_tasks(call: ApiCall) -> ApiResponse:
         criteria["node"] = tuple(find_node(view, name).id for name in criteria["node"])
     shape = shapes.TaskSerializer(view).to_json
     tasks = (task and shape(task) for task in filters.filter_tasks(view, criteria))
-    return await streaming.respond_json(call, streaming.json_array(tasks))
+    return await streaming.respond_json(call, json_stream.json_array(tasks))
 
 
 def _service_id(view: StoreView, name: str) -> str:

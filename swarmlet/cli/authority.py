@@ -7,10 +7,10 @@ from typing import Any, Final
 import click
 
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.durations import parse_duration_option, parse_timeout
 from swarmlet.cli.options import DETACH, HUSH, TIMEOUT
+from swarmlet.cli.patience import POLL, RetryingPoller
 from swarmlet.cli.problems import DidNotConverge, UsageError, strip_control_chars
-from swarmlet.cli.settings import parse_duration_option, parse_timeout
-from swarmlet.cli.waiting import POLL, RetryingPoller
 
 Json = Any
 

@@ -8,9 +8,9 @@ from typing import Any, Final
 import click
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.durations import parse_duration_option
 from swarmlet.cli.options import CLIENT, FOLDER, list_options
 from swarmlet.cli.problems import BadValue
-from swarmlet.cli.settings import parse_duration_option
 from swarmlet.cli.table import Column, print_table
 from swarmlet.client import quote_segment
 

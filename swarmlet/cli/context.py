@@ -9,8 +9,8 @@ import click
 from swarmlet.cli import contexts, hosts
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.options import CONTEXT, FOLDER, INSPECT_FORMAT, list_options
+from swarmlet.cli.printing import print_objects
 from swarmlet.cli.problems import BadValue
-from swarmlet.cli.settings import print_objects
 from swarmlet.cli.table import Column, print_table
 from swarmlet.dial import DEFAULT_SOCKET, TlsAddress
 

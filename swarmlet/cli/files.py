@@ -20,8 +20,8 @@ from swarmlet.cli.options import (
     parse_pairs,
 )
 from swarmlet.cli.pretty import describe_file_object
+from swarmlet.cli.printing import print_objects
 from swarmlet.cli.problems import BadValue, NoSuchObject, sanitize_line
-from swarmlet.cli.settings import print_objects
 from swarmlet.cli.table import Column, print_table
 from swarmlet.client import quote_segment
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind

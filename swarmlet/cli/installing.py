@@ -235,8 +235,7 @@ class Installer:
         self._app.note(f"installed the service {self._paths.unit.stem}, which runs {command}")
 
     def _write_help(self) -> None:
-        from swarmlet.cli.main import cli
-
+        cli = click.get_current_context().find_root().command
         for page in self._paths.man_pages():  # of commands that there may be no more
             page.unlink()
         man.write_pages(self._paths.manual.parent)

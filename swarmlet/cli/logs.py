@@ -3,41 +3,35 @@
 import queue
 import re
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import click
 
-from swarmlet.api.log_lines import MultiplexedLogDecoder, TtyLogDecoder
-from swarmlet.cli import log_lines, places, services
+from swarmlet.cli import places, services
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.log_lines import TaskLogLine
+from swarmlet.cli.log_reader import (
+    EVERYTHING,
+    LogSource,
+    service_log_source,
+    stream_lines,
+    task_log_source,
+)
 from swarmlet.cli.log_view import LogPrinter
 from swarmlet.cli.options import SERVICE, STACK, TASK, F
 from swarmlet.cli.problems import BadValue
 from swarmlet.cli.stack import require_stack_services
 from swarmlet.cli.times import to_unix_time
-from swarmlet.client import quote_segment
-from swarmlet.errors import SwarmletError
 
 Json = Any
 
 #: Pieces of logs that may wait to be printed.
 WAITING: Final = 16
 
-#: What the API is asked for, so that each line tells whose it is.
-EVERYTHING: Final = {"stdout": "1", "stderr": "1", "details": "1", "timestamps": "1"}
-
 _TAIL: Final = re.compile(r"all|\d{1,9}")
-
-
-class LogSource(NamedTuple):
-    """A log of the API, and whether its containers have terminals."""
-
-    path: str
-    tty: bool
 
 
 def _options(function: F) -> F:
@@ -95,22 +89,6 @@ def task(app: App, /, task: tuple[str, ...], **how: Json) -> None:
     )
 
 
-def service_log_source(service: Json) -> LogSource:
-    """The log of a service."""
-    return LogSource(
-        f"/services/{quote_segment(service['ID'])}/logs", _tty(service["Spec"]["TaskTemplate"])
-    )
-
-
-def task_log_source(task: Json) -> LogSource:
-    """The log of a task."""
-    return LogSource(f"/tasks/{quote_segment(task['ID'])}/logs", _tty(task["Spec"]))
-
-
-def _tty(template: Json) -> bool:
-    return bool((template.get("ContainerSpec") or {}).get("TTY"))
-
-
 def _show(
     app: App, sources: Sequence[LogSource], options: Mapping[str, Json], *, show_names: bool = True
 ) -> None:
@@ -127,7 +105,7 @@ def _show(
     view = LogPrinter(
         app, timestamps=options["timestamps"], show_names=show_names and not options["raw"]
     )
-    readers = [partial(_lines, app, source, query) for source in sources]
+    readers = [partial(stream_lines, app, source, query) for source in sources]
     if options["follow"]:
         batches = _read_concurrently(readers)
     else:
@@ -138,31 +116,6 @@ def _show(
     for lines in batches:
         view.show(lines)
     view.end()
-
-
-def last_lines(app: App, task: str, count: int) -> list[str]:
-    """The last lines of a task, by its identifier; none where they cannot be had."""
-    query = {"stdout": "1", "stderr": "1", "details": "1", "timestamps": "1", "tail": str(count)}
-    try:
-        source = task_log_source(app.client.get(f"/tasks/{quote_segment(task)}"))
-        entries = [line for lines in _lines(app, source, query) for line in lines if line.task]
-    except SwarmletError:
-        return []
-    last = sorted(entries, key=attrgetter("time"))[-count:]
-    return [line.text.decode(errors="replace").rstrip() for line in last]
-
-
-def _lines(app: App, source: LogSource, query: Mapping[str, str]) -> Iterator[list[TaskLogLine]]:
-    """A log, in pieces as they come."""
-    return read_log_lines(source, app.client.stream(source.path, query))
-
-
-def read_log_lines(source: LogSource, pieces: Iterable[bytes]) -> Iterator[list[TaskLogLine]]:
-    """The lines of a log that was asked for with :data:`EVERYTHING`."""
-    splitter = TtyLogDecoder() if source.tty else MultiplexedLogDecoder()
-    for piece in pieces:
-        yield [log_lines.parse_log_line(line) for line in splitter.feed(piece)]
-    yield [log_lines.parse_log_line(line) for line in splitter.flush()]
 
 
 def _read_concurrently(

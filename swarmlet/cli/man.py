@@ -133,8 +133,7 @@ def man(app: App, folder: str) -> None:
 
 def write_pages(folder: Path) -> list[Path]:
     """Write all pages. Return where they are. Raises OSError."""
-    from swarmlet.cli.main import cli
-
+    cli = click.get_current_context().find_root().command
     root = click.Context(cli, info_name="swarmlet", **cli.context_settings)
     folder.mkdir(parents=True, exist_ok=True)
     pages = {

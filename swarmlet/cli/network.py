@@ -16,7 +16,7 @@ from swarmlet.cli.options import (
     list_options,
     parse_pairs,
 )
-from swarmlet.cli.settings import print_objects
+from swarmlet.cli.printing import print_objects
 from swarmlet.cli.table import Column, print_table
 from swarmlet.client import RemoteError, quote_segment
 

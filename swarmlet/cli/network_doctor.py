@@ -9,8 +9,8 @@ import click
 from swarmlet.cli import verdicts
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.options import FORMAT
+from swarmlet.cli.printing import print_object
 from swarmlet.cli.problems import CliError, strip_control_chars
-from swarmlet.cli.settings import print_object
 from swarmlet.cli.table import Column, print_table
 from swarmlet.cli.verdicts import CheckResult, CheckTarget, QueryFailure
 from swarmlet.errors import SwarmletError

@@ -14,7 +14,7 @@ from swarmlet.cli.options import (
     filters_query,
     list_options,
 )
-from swarmlet.cli.settings import print_objects
+from swarmlet.cli.printing import print_objects
 from swarmlet.cli.table import Column, TableRow, print_table
 from swarmlet.client import encode_filters, quote_segment
 

@@ -7,10 +7,10 @@ import click
 
 from swarmlet.cli import emptying, tasks
 from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.durations import parse_timeout
 from swarmlet.cli.node import resolve_node
 from swarmlet.cli.options import NODE, TIMEOUT
 from swarmlet.cli.problems import BadValue, DidNotConverge, UsageError
-from swarmlet.cli.settings import parse_timeout
 from swarmlet.client import RemoteError, encode_filters, quote_segment
 from swarmlet.errors import OutOfSequence
 

@@ -7,10 +7,10 @@ import click
 
 from swarmlet.cli import files, service_edit, service_flags, services
 from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.durations import parse_timeout
 from swarmlet.cli.node_change import is_out_of_sequence
 from swarmlet.cli.options import DETACH, HUSH, SERVICE, TIMEOUT, ObjectNameType
 from swarmlet.cli.problems import BadValue, UsageError, strip_control_chars
-from swarmlet.cli.settings import parse_timeout
 from swarmlet.client import RemoteError, quote_segment
 
 Json = Any

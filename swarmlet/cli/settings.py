@@ -1,17 +1,15 @@
-"""``update`` (settings of the cluster), ``info``, ``version``, ``completion``."""
+"""``update``: the settings of the cluster."""
 
-import json
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
 import click
 
-from swarmlet import __version__
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.options import AUTOLOCK, FORMAT
-from swarmlet.cli.problems import BadValue, UsageError
+from swarmlet.cli.durations import parse_duration_option
+from swarmlet.cli.options import AUTOLOCK
+from swarmlet.cli.problems import UsageError
 from swarmlet.cli.unlocking import print_unlock_key
-from swarmlet.errors import SwarmletError
 from swarmlet.model import host_access
 from swarmlet.stack import quantities
 
@@ -29,23 +27,6 @@ HEARTBEAT: Final = click.option(
 CERT_EXPIRY: Final = click.option(
     "--cert-expiry", metavar="TIME", help="Validity of node certificates."
 )
-
-
-def parse_duration_option(flag: str, text: str) -> int:
-    """The value of an option that is a length of time."""
-    return _parse_flag(flag, text, quantities.parse_duration)
-
-
-def parse_timeout(timeout: str) -> float | None:
-    """The value of ``--timeout``; None for no limit."""
-    return parse_duration_option("--timeout", timeout) / 1e9 if timeout else None
-
-
-def _parse_flag(flag: str, text: str, parse: Callable[[str], int]) -> int:
-    try:
-        return parse(text)
-    except ValueError as exc:
-        raise BadValue(f"{flag}: {exc}") from exc
 
 
 @click.command(
@@ -148,92 +129,3 @@ def _set(spec: Json, key: str, value: int) -> None:
             spec["Labels"] = (spec.get("Labels") or {}) | {defaults.SUSPECT_LABEL: seconds}
         case _:
             spec["Labels"] = (spec.get("Labels") or {}) | {defaults.DOWN_LABEL: seconds}
-
-
-@click.command(epilog=example("swarmlet info", "swarmlet info --format json"))
-@FORMAT
-@pass_app
-def info(app: App, style: str) -> None:
-    """Show the state of this node and its cluster."""
-    system_info = app.client.get("/info")
-    style = style or app.style
-    if style and style != "table":
-        print_object(app, system_info, style)
-        return
-    swarm = system_info.get("Swarm") or {}
-    cluster = swarm.get("Cluster") or {}
-    facts = [
-        ("Node", f"{system_info.get('Name', '')} ({swarm.get('NodeID') or 'none'})"),
-        ("Address", swarm.get("NodeAddr") or "-"),
-        ("Swarm", swarm.get("LocalNodeState", "inactive")),
-        ("Manager", "yes" if swarm.get("ControlAvailable") else "no"),
-        ("Cluster", cluster.get("ID") or "-"),
-        ("Managers", swarm.get("Managers", "-") if swarm.get("ControlAvailable") else "-"),
-        ("Nodes", swarm.get("Nodes", "-") if swarm.get("ControlAvailable") else "-"),
-        ("Error", swarm.get("Error") or ""),
-        ("Engine", system_info.get("ServerVersion") or "does not answer"),
-    ]
-    for name, value in facts:
-        if value != "":
-            app.out(f"{name + ':':<10} {value}")
-
-
-@click.command(epilog=example("swarmlet version"))
-@FORMAT
-@pass_app
-def version(app: App, style: str) -> None:
-    """Show the versions of the command line and of the daemon."""
-    try:
-        daemon: Json = app.client.get("/version")
-        problem = ""
-    except SwarmletError as error:
-        daemon, problem = {}, error.message
-    style = style or app.style
-    if style and style != "table":
-        print_object(app, {"Client": {"Version": __version__}, "Server": daemon or None}, style)
-        return
-    app.out(f"Client: swarmlet {__version__}")
-    if problem:
-        app.out("Server: does not answer")
-        app.note(problem)
-        return
-    parts = {str(c.get("Name")): str(c.get("Version")) for c in daemon.get("Components") or ()}
-    app.out(f"Server: swarmlet {parts.get('swarmlet', '?')}, API {daemon.get('ApiVersion', '?')}")
-    if "Engine" in parts:
-        app.out(f"Engine: {parts['Engine']}")
-
-
-@click.command(
-    epilog=example('eval "$(swarmlet completion bash)"', "swarmlet completion fish | source")
-)
-@click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
-@pass_app
-def completion(app: App, shell: str) -> None:
-    """Print the script that completes commands, options and names in a shell.
-
-    bash: eval "$(swarmlet completion bash)" in ~/.bashrc; zsh: the same in ~/.zshrc, after
-    compinit; fish: swarmlet completion fish > ~/.config/fish/completions/swarmlet.fish
-    """
-    from swarmlet.cli import shells
-    from swarmlet.cli.main import cli
-
-    app.out(shells.completion_script(cli, shell))
-
-
-def print_object(app: App, value: Json, style: str) -> None:
-    """One object as JSON on one line, or through a template."""
-    if style == "json":
-        app.out(json.dumps(value))
-        return
-    from swarmlet.cli import template
-
-    app.out(template.parse_template(style).render(value))
-
-
-def print_objects(app: App, values: list[Json], style: str) -> None:
-    """What ``inspect`` prints: a JSON array, or one line for each object."""
-    if style and style != "table":
-        for value in values:
-            print_object(app, value, style)
-    else:
-        app.out(json.dumps(values, indent=4, ensure_ascii=False))

@@ -8,6 +8,7 @@ import click
 from swarmlet.cli import emptying, stack_files, stack_networks, stack_sharing, stack_volumes, tasks
 from swarmlet.cli import services as listing
 from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.durations import parse_timeout
 from swarmlet.cli.options import (
     NO_RESOLVE,
     STACK,
@@ -18,7 +19,6 @@ from swarmlet.cli.options import (
     list_options,
 )
 from swarmlet.cli.problems import DidNotConverge, NoSuchObject
-from swarmlet.cli.settings import parse_timeout
 from swarmlet.cli.table import Column, print_table
 from swarmlet.client import encode_filters, quote_segment
 from swarmlet.model.naming import STACK_LABEL

@@ -16,9 +16,9 @@ from swarmlet.cli import (
     stack_sharing,
 )
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.durations import parse_timeout
 from swarmlet.cli.options import DETACH, ENV_FILE, FILE, HUSH, PROFILE, STACK
 from swarmlet.cli.service_change import wait_unless_detached
-from swarmlet.cli.settings import parse_timeout
 from swarmlet.cli.stack import list_stack_services
 from swarmlet.cli.stack_file import LoadedStack, StackInputs, load_stack
 from swarmlet.cli.stack_powers import drop_forbidden_privileges

@@ -12,8 +12,8 @@ from swarmlet.cli.options import (
     filters_query,
     list_options,
 )
+from swarmlet.cli.printing import print_objects
 from swarmlet.cli.problems import UsageError
-from swarmlet.cli.settings import print_objects
 from swarmlet.client import quote_segment
 
 

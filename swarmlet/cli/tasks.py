@@ -165,7 +165,7 @@ def print_tasks(
 
 def _with_log_tails(app: App, tasks: Sequence[Json], names: NameCache) -> list[Json]:
     """The tasks; the last ones that failed say how their logs end."""
-    from swarmlet.cli.logs import last_lines  # it costs, and is rarely needed
+    from swarmlet.cli.log_reader import last_lines  # it costs, and is rarely needed
 
     failed = {names.task(t): t["ID"] for t in reversed(sort_tasks(tasks, names)) if _has_failed(t)}
     selected = list(failed.values())[:ASKED]

@@ -66,7 +66,7 @@ def _files(noun: str, help_: str) -> GroupEntry:
 
 
 SYSTEM: Final[CommandTree] = {
-    "info": _entry("settings:info", "Show the state of this node and its cluster"),
+    "info": _entry("info:info", "Show the state of this node and its cluster"),
     "df": _entry("system:df", "Show the disk usage of all nodes"),
     "prune": _entry("system:prune", "Remove unused data on all nodes"),
     "backup": _entry("backups:backup", "Save the state of the cluster in a file"),
@@ -76,7 +76,7 @@ SYSTEM: Final[CommandTree] = {
     "support-bundle": _entry(
         "support_bundle:bundle", "Collect information for support, without secrets"
     ),
-    "version": _entry("settings:version", "Show the versions of command line and daemon"),
+    "version": _entry("info:version", "Show the versions of command line and daemon"),
     "events": _entry("events:events", "Show events as they happen"),
 }
 
@@ -190,9 +190,9 @@ ROOT: Final[CommandTree] = {
     "doctor": _entry("doctor:doctor", "Check this machine or all nodes, and fix problems"),
     "events": _entry("events:events", "Show events as they happen"),
     "stats": _entry("stats:stats", "Show the resource usage of all tasks"),
-    "info": _entry("settings:info", "Show the state of this node and its cluster"),
-    "version": _entry("settings:version", "Show the versions of command line and daemon"),
-    "completion": _entry("settings:completion", "Print the completion script of a shell"),
+    "info": _entry("info:info", "Show the state of this node and its cluster"),
+    "version": _entry("info:version", "Show the versions of command line and daemon"),
+    "completion": _entry("info:completion", "Print the completion script of a shell"),
     "man": _entry("man:man", "Write man pages into a folder"),
     "playground": CommandEntry(
         "swarmlet.playground.cli:playground", "Run a test cluster on this machine"

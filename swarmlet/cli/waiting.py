@@ -7,25 +7,19 @@ from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import replace
 from math import ceil
 from types import TracebackType
-from typing import Any, Final, Protocol, Self, TypeVar
+from typing import Any, Final, Protocol, Self
 
 from swarmlet.cli.app import App
 from swarmlet.cli.convergence import ServiceProgress, TaskProblem, fetch_progress
+from swarmlet.cli.patience import POLL, RetryingPoller
 from swarmlet.cli.problems import DidNotConverge, strip_control_chars
-from swarmlet.client import DaemonUnreachable, RemoteError
 
 Json = Any
-T = TypeVar("T")
 
 _DIGITS: Final = re.compile(r"\d+")
-
-#: Docker's rhythm.
-POLL: Final = 0.2
 #: What runs must go on running for so long, unless the service's update says another time.
 MONITOR: Final = 5.0
 NANOS: Final = 1e9
-#: A lost leader or a restarted daemon is no failure of the service: this long it may be silent.
-SILENCE: Final = 30.0
 #: Lines of trouble that are shown of one service.
 SHOWN: Final = 3
 #: A global service for which no node fits never gets a task; after this it counts as converged.
@@ -147,7 +141,7 @@ def failure_log_tail(app: App, problems: Iterable[TaskProblem]) -> list[str]:
     idents = [problem.ident for problem in problems if problem.ident]
     if not idents:
         return []
-    from swarmlet.cli.logs import last_lines  # it costs, and is rarely needed
+    from swarmlet.cli.log_reader import last_lines  # it costs, and is rarely needed
 
     lines = last_lines(app, idents[-1], SHOWN)
     hint = f"  (end of its log; for all lines: swarmlet task logs {idents[-1]})"
@@ -166,32 +160,6 @@ def _is_dumb_terminal() -> bool:
     import os
 
     return os.environ.get("TERM") == "dumb"
-
-
-class RetryingPoller:
-    """Asks the daemon again and again: a lost leader or a restart is silence, for a while."""
-
-    def __init__(self, app: App, notify: Callable[[str], None]) -> None:
-        self._app = app
-        self._notify = notify
-        self._silent_since: float | None = None
-
-    def poll(self, read: Callable[[], T]) -> T | None:
-        """What is read; None while nobody answers. Raises what was wrong after too long."""
-        try:
-            response = read()
-        except (DaemonUnreachable, RemoteError) as error:
-            if isinstance(error, RemoteError) and error.status != 503:
-                raise
-            now = self._app.monotonic()
-            if self._silent_since is None:
-                self._silent_since = now
-                self._notify(f"no answer at the moment ({error.message}); still trying")
-            if now - self._silent_since > SILENCE:
-                raise
-            return None
-        self._silent_since = None
-        return response
 
 
 class _ProgressDeadline:
@@ -411,13 +379,3 @@ def _timeout_error(
         why=str(problems.get(first.name, first.line)),
         advice=f"swarmlet service why {first.name}; the cluster keeps trying",
     )
-
-
-__all__ = [
-    "POLL",
-    "PlainProgress",
-    "ProgressView",
-    "RetryingPoller",
-    "failure_log_tail",
-    "wait_for_convergence",
-]

@@ -10,8 +10,8 @@ import click
 
 from swarmlet.cli import template
 from swarmlet.cli.app import App, CapturedOutput
+from swarmlet.cli.patience import RetryingPoller
 from swarmlet.cli.problems import strip_control_chars
-from swarmlet.cli.waiting import RetryingPoller
 
 Json = Any
 

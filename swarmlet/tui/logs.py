@@ -9,7 +9,7 @@ import trio
 import trio.abc
 
 from swarmlet.api.log_lines import SYSTEM_ERROR
-from swarmlet.cli import log_lines, logs
+from swarmlet.cli import log_lines, log_reader
 from swarmlet.cli.problems import rewrite_docker_message
 from swarmlet.client import Client, quote_segment
 from swarmlet.errors import SwarmletError
@@ -33,14 +33,14 @@ async def follow_log(
 ) -> None:
     """Hand on a log until it ends, and say why it did."""
 
-    def use(source: logs.LogSource, pieces: Iterator[bytes]) -> None:
-        for lines in logs.read_log_lines(source, pieces):
+    def use(source: log_reader.LogSource, pieces: Iterator[bytes]) -> None:
+        for lines in log_reader.read_log_lines(source, pieces):
             batch = LinesReceived(effect.number, tuple(_pager_line(line, name) for line in lines))
             trio.from_thread.run(send.send, batch)
 
     try:
         source = await trio.to_thread.run_sync(_source, client, effect, abandon_on_cancel=True)
-        query = {**logs.EVERYTHING, "follow": "1", "tail": str(TAIL)}
+        query = {**log_reader.EVERYTHING, "follow": "1", "tail": str(TAIL)}
         await feed.consume_stream(partial(_open, client, source, query), partial(use, source))
         end_message = "end of the log"
     except SwarmletError as error:
@@ -49,18 +49,21 @@ async def follow_log(
 
 
 def _open(
-    client: Client, source: logs.LogSource, query: dict[str, str], on_open: feed.SocketCallback
+    client: Client,
+    source: log_reader.LogSource,
+    query: dict[str, str],
+    on_open: feed.SocketCallback,
 ) -> Iterator[bytes]:
     return client.stream(source.path, query, on_open=on_open)
 
 
-def _source(client: Client, effect: FollowLog) -> logs.LogSource:
+def _source(client: Client, effect: FollowLog) -> log_reader.LogSource:
     """Where the log is, and whether its containers have terminals."""
     details = client.get(f"/{effect.kind}s/{quote_segment(effect.id)}")
     return (
-        logs.service_log_source(details)
+        log_reader.service_log_source(details)
         if effect.kind == "service"
-        else logs.task_log_source(details)
+        else log_reader.task_log_source(details)
     )
 
 

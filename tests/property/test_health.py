@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from swarmlet.api import board_rows, service_status, shapes
+from swarmlet.api.json_stream import join_fragments
 from swarmlet.api.legacy_health import health_of
-from swarmlet.api.streaming import join_fragments
 from swarmlet.cli import services
 from swarmlet.cli.convergence import parse_progress
 from swarmlet.cli.why import explanation_lines

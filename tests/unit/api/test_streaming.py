@@ -6,7 +6,7 @@ import h11
 import msgspec
 import pytest
 import trio
-from swarmlet.api import shapes, streaming
+from swarmlet.api import json_stream, shapes, streaming
 from swarmlet.api.http1 import HttpLimits
 from swarmlet.api.server import Api
 from swarmlet.state.commands import PutNetwork, PutService
@@ -46,7 +46,7 @@ async def test_chunks_add_up_to_the_whole_answer(
 ) -> None:
     whole = await ask(api, "GET", path)
     monkeypatch.setattr(streaming, "CHUNK_BYTES", 1)
-    monkeypatch.setattr(streaming, "SORT_RUN", 3)
+    monkeypatch.setattr(json_stream, "SORT_RUN", 3)
     chunked = await ask(api, "GET", path)
     assert whole.headers.pop("content-length") == str(len(whole.body))
     assert chunked.headers.pop("transfer-encoding") == "chunked"

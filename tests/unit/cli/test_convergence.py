@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.api.legacy_health import health_of
-from swarmlet.cli import convergence, waiting
+from swarmlet.cli import convergence, patience
 from swarmlet.cli.app import App
 from swarmlet.cli.convergence import ServiceProgress
 from swarmlet.cli.live import render_progress
@@ -200,7 +200,7 @@ RUNNING = swarm.health(WEB, "running")
 @pytest.fixture
 def create(api: FakeApi, cli: Cli, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Result]:
     """Creates a service that runs after half an hour, and has this reason until then."""
-    monkeypatch.setattr(waiting, "POLL", 50.0)
+    monkeypatch.setattr(patience, "POLL", 50.0)
 
     def run(reason: Callable[[], Json], state: str, *options: str) -> Result:
         def answer(request: Json) -> Json:
