@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final, NamedTuple
 
-from swarmlet import unit
+from swarmlet import systemd
 from swarmlet.duplex import DuplexStream
 from swarmlet.errors import NotAllowed, Unavailable
 
@@ -124,8 +124,8 @@ class DaemonTimeout(DaemonUnreachable):
     def __init__(self, address: DaemonAddress, why: str) -> None:
         super().__init__(address, why)
         if isinstance(address, Path):
-            restart = unit.restart_command(
-                installed=address == DEFAULT_SOCKET and unit.is_installed()
+            restart = systemd.restart_command(
+                installed=address == DEFAULT_SOCKET and systemd.is_installed()
             )
             self.advice = f"if it hangs, {restart} (containers continue)"
 
@@ -356,7 +356,7 @@ def _connection_hint(address: DaemonAddress) -> str:
             )
         case _:
             # Another socket is that of a playground, or of a daemon that somebody started.
-            start = unit.start_command() if address == DEFAULT_SOCKET else "start it"
+            start = systemd.start_command() if address == DEFAULT_SOCKET else "start it"
             return f"{start}, or set its socket with -H unix://PATH"
 
 

@@ -19,7 +19,7 @@ from swarmlet.engine.request import EngineRequest
 from swarmlet.model.ids import new_id
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.specs import ContainerSpec, PortConfig, ResourceRequirements, TaskSpec
-from swarmlet.rpc.messages import Assignment, Assignments
+from swarmlet.rpc.core.messages import Assignment, Assignments
 
 from tests.waiting import eventually
 

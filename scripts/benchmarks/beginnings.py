@@ -9,7 +9,7 @@ from scripts.benchmarks.lab import HOSTS, MANAGERS, Lab, at_once, say, spec, unt
 from swarmlet.engine import convert
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import TaskSpec
-from swarmlet.rpc.messages import Assignment
+from swarmlet.rpc.core.messages import Assignment
 
 LISTEN = "0.0.0.0:2377"
 

@@ -19,10 +19,10 @@ from swarmlet.engine.client import Engine
 from swarmlet.engine.convert import Container
 from swarmlet.engine.versions import parse_version
 from swarmlet.errors import EngineError, NotFound, PreparationFailed
-from swarmlet.model.expansion import expand_spec, has_templates
 from swarmlet.model.objects import TaskState
+from swarmlet.model.template_expansion import expand_spec, has_templates
 from swarmlet.model.templates import BadTemplate
-from swarmlet.rpc.messages import Assignment
+from swarmlet.rpc.core.messages import Assignment
 
 
 class TaskExecutor:

@@ -10,7 +10,7 @@ from swarmlet.clock import Seconds
 from swarmlet.errors import ForwardingFailed
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net.connections import ConnectionCounts
-from swarmlet.rpc.messages import Assignment
+from swarmlet.rpc.core.messages import Assignment
 
 log = structlog.get_logger(__name__)
 

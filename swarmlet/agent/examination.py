@@ -6,7 +6,7 @@ import trio
 
 from swarmlet.clock import Seconds
 from swarmlet.errors import ForwardingFailed
-from swarmlet.model.checks import FirewallBlock, NodeCheck
+from swarmlet.model.diagnostics import FirewallBlock, NodeCheck
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net.numbers import DEVICE, ENCRYPTED_DEVICE
 from swarmlet.net.plan import ForwardingPlan

@@ -2,9 +2,9 @@
 
 from swarmlet.agent.describe import describe_node
 from swarmlet.engine.client import Engine
-from swarmlet.model.expansion import TemplateContext
 from swarmlet.model.objects import NodeDescription
-from swarmlet.rpc.messages import Assignment
+from swarmlet.model.template_expansion import TemplateContext
+from swarmlet.rpc.core.messages import Assignment
 
 
 class TemplateContextProvider:

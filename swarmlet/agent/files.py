@@ -24,11 +24,11 @@ import structlog
 
 from swarmlet.agent import memory
 from swarmlet.errors import PreparationFailed
-from swarmlet.model.expansion import TemplateContext
-from swarmlet.model.files import ContainerFile, files_of
+from swarmlet.model.secret_files import ContainerFile, files_of
 from swarmlet.model.specs import ContainerSpec
+from swarmlet.model.template_expansion import TemplateContext
 from swarmlet.model.templates import LOOKUPS, BadTemplate, Template, TemplateLookup, TemplateScope
-from swarmlet.rpc.messages import Assignment, Payloads
+from swarmlet.rpc.core.messages import Assignment, Payloads
 
 log = structlog.get_logger(__name__)
 

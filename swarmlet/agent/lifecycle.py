@@ -15,7 +15,7 @@ import msgspec
 from swarmlet.clock import Instant
 from swarmlet.engine.convert import Container
 from swarmlet.model.objects import TaskState, TaskStatus
-from swarmlet.rpc.messages import Assignment
+from swarmlet.rpc.core.messages import Assignment
 
 UNHEALTHY: Final = "unhealthy container"
 

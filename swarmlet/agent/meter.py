@@ -19,9 +19,15 @@ from swarmlet.agent.kernel_counters import ContainerProcess, KernelCounters
 from swarmlet.clock import SECOND, Instant, Nanos, Seconds, WallClock
 from swarmlet.engine.convert import Container
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
-from swarmlet.model.board import ResourceUsage, UsageSample
-from swarmlet.model.usage import LIVE_STEP, PAST_SAMPLES, PAST_STEP, NodeUsage
-from swarmlet.rpc.messages import Assignment
+from swarmlet.model.board import (
+    LIVE_STEP,
+    PAST_SAMPLES,
+    PAST_STEP,
+    NodeUsage,
+    ResourceUsage,
+    UsageSample,
+)
+from swarmlet.rpc.core.messages import Assignment
 
 log = structlog.get_logger(__name__)
 

@@ -31,11 +31,11 @@ from swarmlet.errors import (
     ForwardingFailed,
     SwarmletError,
 )
-from swarmlet.model.checks import NodeCheck
+from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import Attachment, ForwardingTables, NetworkRecord
 from swarmlet.net.connections import ConnectionCounts
 from swarmlet.net.plan import ForwardingPlan
-from swarmlet.rpc.messages import Assignment, ForwardingUpdate
+from swarmlet.rpc.core.messages import Assignment, ForwardingUpdate
 
 log = structlog.get_logger(__name__)
 

@@ -5,7 +5,7 @@ from collections.abc import Set as AbstractSet
 from msgspec.structs import replace
 
 from swarmlet.clock import Rng
-from swarmlet.model.checks import Connectivity
+from swarmlet.model.diagnostics import Connectivity
 from swarmlet.model.forwarding import ForwardingTables, Reachability
 from swarmlet.model.networks import node_address
 from swarmlet.net.ping import SMALL, ping_peers

@@ -3,7 +3,7 @@
 from typing import Protocol
 
 from swarmlet.engine.networks import Endpoint
-from swarmlet.rpc.messages import Assignment
+from swarmlet.rpc.core.messages import Assignment
 
 
 class TaskNetworks(Protocol):

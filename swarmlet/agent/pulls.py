@@ -7,7 +7,7 @@ import trio
 
 from swarmlet.engine.client import Engine
 from swarmlet.errors import EngineError, NotFound
-from swarmlet.rpc.messages import Assignment
+from swarmlet.rpc.core.messages import Assignment
 
 #: Pulls wait for the network: two at once fill it.
 PARALLEL_PULLS: Final = 2

@@ -5,7 +5,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from swarmlet.model.forwarding import ForwardingRecord, ForwardingTables
-from swarmlet.rpc.messages import ForwardingUpdate
+from swarmlet.rpc.core.messages import ForwardingUpdate
 
 R = TypeVar("R", bound=ForwardingRecord)
 

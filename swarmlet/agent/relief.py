@@ -11,7 +11,7 @@ from typing import Final
 from swarmlet.clock import SECOND, Seconds
 from swarmlet.model import defaults
 from swarmlet.model.forwarding import ForwardingTables, Reachability
-from swarmlet.rpc.messages import Assignment
+from swarmlet.rpc.core.messages import Assignment
 
 #: Seconds between two looks at a task's connections; longer when a look takes long: there are many
 #: flows then, and forwarding has to be looked after meanwhile.

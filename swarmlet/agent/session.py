@@ -18,8 +18,8 @@ from swarmlet.model.defaults import HEARTBEAT
 from swarmlet.model.objects import NodeDescription, TaskState, TaskStatus
 from swarmlet.model.specs import Role
 from swarmlet.rpc.channel import Channel, ConnectionLost
-from swarmlet.rpc.frames import RemoteProtocolError
-from swarmlet.rpc.messages import (
+from swarmlet.rpc.core.frames import RemoteProtocolError
+from swarmlet.rpc.core.messages import (
     REPORT_WINDOW,
     Assignments,
     DescriptionUpdate,

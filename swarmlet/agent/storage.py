@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from swarmlet import durable
 from swarmlet.model.objects import TaskStatus
-from swarmlet.rpc.messages import Assignment
+from swarmlet.rpc.core.messages import Assignment
 
 #: Raised when a change needs a migration; new fields with defaults do not.
 VERSION: Final = 1

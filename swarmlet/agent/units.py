@@ -7,10 +7,10 @@ import trio
 
 from swarmlet.agent.lifecycle import ObservedTask
 from swarmlet.agent.storage import StoredTask
-from swarmlet.model.generic import named_resources
+from swarmlet.model.generic_resources import named_resources
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import TaskSpec
-from swarmlet.rpc.messages import Assignment
+from swarmlet.rpc.core.messages import Assignment
 
 
 class TaskHandle:

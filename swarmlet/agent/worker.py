@@ -27,7 +27,7 @@ from swarmlet.clock import Rng, Seconds, WallClock
 from swarmlet.engine.client import Engine
 from swarmlet.engine.convert import Container
 from swarmlet.model.objects import TaskState, TaskStatus
-from swarmlet.rpc.messages import Assignment, Assignments, Payloads
+from swarmlet.rpc.core.messages import Assignment, Assignments, Payloads
 
 #: How long a node that starts waits for a manager before it runs its tasks from disk; and how much
 #: longer for a leader that is there: it may say that this machine is a copy of a node.

@@ -19,7 +19,7 @@ from swarmlet.errors import EngineUnavailable, NotAllowed, NotFound
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.problems import raise_problems
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec
-from swarmlet.model.validate_endpoint import node_local_problems
+from swarmlet.model.validate.endpoint import node_local_problems
 from swarmlet.state.lookup import find_network
 from swarmlet.state.store import StoreView
 

@@ -13,7 +13,7 @@ from swarmlet.engine.networks import Endpoint
 from swarmlet.host.facts import HostFacts
 from swarmlet.manager.chronicle import EventLog
 from swarmlet.model.board import RaftStatus, UsageSample
-from swarmlet.model.checks import NodeCheck
+from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord, ServiceRecord
 from swarmlet.model.listeners import Listener
 from swarmlet.model.networks import DEFAULT_DATA_PORT, DEFAULT_SUBNET_SIZE

@@ -22,9 +22,8 @@ from swarmlet.api.freshness import check_staleness, fresh_view, require_cluster,
 from swarmlet.api.json_stream import Fragments, json_array, json_object
 from swarmlet.clock import SECOND
 from swarmlet.manager.chronicle import EventPage
-from swarmlet.model.board import Board, BoardEvent, RaftStatus, UsageSample
+from swarmlet.model.board import LIVE_STEP, Board, BoardEvent, RaftStatus, UsageSample
 from swarmlet.model.objects import Task
-from swarmlet.model.usage import LIVE_STEP
 from swarmlet.state.store import ChangeSet, StoreView, full_change_set
 
 #: Seconds between two lines at most: new samples have come by then.

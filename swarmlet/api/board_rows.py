@@ -3,7 +3,7 @@
 from swarmlet.api.backend import ManagerHealth
 from swarmlet.clock import Instant
 from swarmlet.control.health import ServiceHealth, total_completions
-from swarmlet.control.template import TaskTemplate
+from swarmlet.control.task_template import TaskTemplate
 from swarmlet.model.board import HealthSummary, NetworkRow, NodeRow, ServiceRow, TaskRow
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Network, Node, Service, Task, TaskState

@@ -15,7 +15,7 @@ import trio
 
 from swarmlet.api.calls import ApiCall
 from swarmlet.api.secured import HalfCloseableTlsStream
-from swarmlet.model.revisions import Author
+from swarmlet.model.objects import Author
 
 #: Process, user and group of a unix socket's peer (struct ucred, unix(7)).
 _CREDENTIALS: Final = struct.Struct("=iII")

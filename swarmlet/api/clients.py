@@ -14,7 +14,7 @@ from swarmlet.errors import AlreadyExists, InvalidInput, NotFound, Unavailable
 from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model.naming import docker_name
 from swarmlet.model.objects import ApiClient, Cluster
-from swarmlet.security import access
+from swarmlet.security import api_certificates
 from swarmlet.state.commands import PutCluster
 
 #: Life of a client's certificate unless asked otherwise: that of a node's.
@@ -68,7 +68,7 @@ async def _create(call: ApiCall, body: CreateClientBody) -> ApiResponse:
     await fresh_view(call)
     cluster, now = require_cluster(call.backend), call.backend.now()
     same_name = [client for client in cluster.api_clients if client.name == body.name]
-    if any(access.is_authorized(client, cluster, now) for client in same_name):
+    if any(api_certificates.is_authorized(client, cluster, now) for client in same_name):
         raise AlreadyExists(
             f"client {body.name} already exists",
             advice=f"choose another name, or revoke it first: swarmlet client rm {body.name}",
@@ -85,13 +85,13 @@ async def _create(call: ApiCall, body: CreateClientBody) -> ApiResponse:
         )
     lifetime = Nanos(body.life or DEFAULT_LIFE)
     request = body.signing_request.encode()
-    cert = access.issue_client(cluster, request, body.name, now=now, lifetime=lifetime)
+    cert = api_certificates.issue_client(cluster, request, body.name, now=now, lifetime=lifetime)
     client = ApiClient(
         name=body.name,
-        serial=access.serial_of_pem(cert),
+        serial=api_certificates.serial_of_pem(cert),
         created_at=now,
         expires_at=Instant(now + lifetime),
-        roots=access.root_digests(cluster),
+        roots=api_certificates.root_digests(cluster),
     )
     await _put(call, cluster, (*retained, client))
     response = {"Certificate": cert, "CA": cluster.root_ca.cert}
@@ -125,5 +125,5 @@ def _shape(client: ApiClient, cluster: Cluster, now: Instant) -> Json:
         "CreatedAt": shapes.rfc3339(client.created_at),
         "ExpiresAt": shapes.rfc3339(client.expires_at),
         "Expired": client.expires_at <= now,
-        "Void": access.has_retired_issuer(client, cluster),
+        "Void": api_certificates.has_retired_issuer(client, cluster),
     }

@@ -4,7 +4,7 @@ from typing import Any
 
 from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.clock import SECOND
-from swarmlet.model.checks import NodeCheck
+from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.state.lookup import find_node
 

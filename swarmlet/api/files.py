@@ -21,7 +21,7 @@ from swarmlet.errors import InvalidInput, OutOfSequence
 from swarmlet.model.objects import Config, Secret
 from swarmlet.model.problems import FieldProblem
 from swarmlet.model.specs import ConfigSpec, SecretSpec
-from swarmlet.model.validate_files import config_problems, secret_problems
+from swarmlet.model.validate.secrets import config_problems, secret_problems
 from swarmlet.state.commands import AnyCommand, DeleteConfig, DeleteSecret, PutConfig, PutSecret
 from swarmlet.state.lookup import find_config, find_secret
 from swarmlet.state.store import StoreView

@@ -11,7 +11,7 @@ import msgspec
 from swarmlet.api.json_stream import sort_incrementally
 from swarmlet.clock import SECOND, Instant
 from swarmlet.control import lost_nodes
-from swarmlet.control.template import TaskTemplate
+from swarmlet.control.task_template import TaskTemplate
 from swarmlet.errors import InvalidInput
 from swarmlet.model.objects import Config, Node, Secret, Service, Task, TaskState
 from swarmlet.model.specs import Role

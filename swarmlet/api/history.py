@@ -6,9 +6,8 @@ from swarmlet.api import shapes
 from swarmlet.api.calls import ApiCall, ApiResponse, Json
 from swarmlet.api.freshness import fresh_view
 from swarmlet.errors import NotFound
-from swarmlet.model.differences import FieldDiff, comparable, diff_specs
-from swarmlet.model.objects import Service
-from swarmlet.model.revisions import THE_CLUSTER, Author
+from swarmlet.model.objects import THE_CLUSTER, Author, Service
+from swarmlet.model.spec_diff import FieldDiff, comparable, diff_specs
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state.history import SpecChange, spec_changes
 from swarmlet.state.lookup import find_service

@@ -34,8 +34,8 @@ from swarmlet.model import defaults
 from swarmlet.model.networks import NODE_LOCAL, NetworkSpec
 from swarmlet.model.objects import Network, Task
 from swarmlet.model.problems import NOT_YET, FieldProblem
-from swarmlet.model.validate import raise_problems
-from swarmlet.model.validate_network import PREDEFINED, network_problems, network_warnings
+from swarmlet.model.validate.network import PREDEFINED, network_problems, network_warnings
+from swarmlet.model.validate.specs import raise_problems
 from swarmlet.state import ingress
 from swarmlet.state.commands import DeleteNetwork, PutNetwork
 from swarmlet.state.lookup import network_by_name, network_by_prefix

@@ -9,7 +9,7 @@ from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model.objects import Node
 from swarmlet.model.specs import Availability, Labels, NodeSpec, Role
-from swarmlet.model.validate import node_problems, raise_problems
+from swarmlet.model.validate.specs import node_problems, raise_problems
 from swarmlet.state.lookup import find_node
 
 

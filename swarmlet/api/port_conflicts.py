@@ -13,7 +13,7 @@ from swarmlet.model.forwarding import PUBLISH_ADDRESS_LABEL
 from swarmlet.model.listeners import OVERRIDE_LABEL, HostListeners, PortConflict, find_conflicts
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import PortConfig, ServiceSpec
-from swarmlet.state.endpoints import FIRST_PORT, LAST_PORT
+from swarmlet.state.allocator import FIRST_PORT, LAST_PORT
 from swarmlet.state.store import PortKey, StoreView, ingress_ports
 
 

@@ -22,7 +22,7 @@ from swarmlet.api.secured import HalfCloseableTlsStream, ServerTlsStream, wrap_s
 from swarmlet.errors import NotAllowed, SwarmletError, Unavailable
 from swarmlet.rpc.admission import HandshakeLimiter
 from swarmlet.rpc.listener import enable_keepalive, handshake
-from swarmlet.security import access, tls
+from swarmlet.security import api_certificates, tls
 
 log: Final = structlog.get_logger("swarmlet.api")
 
@@ -99,7 +99,9 @@ class RemoteApi:
             return {}  # it is none
         now = self._backend.now()
         valid = (
-            client for client in cluster.api_clients if access.is_authorized(client, cluster, now)
+            client
+            for client in cluster.api_clients
+            if api_certificates.is_authorized(client, cluster, now)
         )
         return {client.serial: client.name for client in valid}
 
@@ -137,7 +139,7 @@ class RemoteApi:
             self._certificate,
         )
         if cached is None or cached.authority != cluster.root_ca.cert or cached.until < now:
-            pair = access.server_pair(cluster, self._hosts(), now=self._backend.now())
+            pair = api_certificates.server_pair(cluster, self._hosts(), now=self._backend.now())
             context = tls.api_context(pair.key, pair.cert, cluster.root_ca.cert)
             cached = self._certificate = _ServerCertificate(
                 context, cluster.root_ca.cert, now + _CERTIFICATE_REUSE
@@ -145,7 +147,7 @@ class RemoteApi:
         return cached.context
 
     async def _serve(self, stream: ServerTlsStream) -> None:
-        serial = access.serial_of_client(stream.getpeercert(binary_form=True))
+        serial = api_certificates.serial_of_client(stream.getpeercert(binary_form=True))
         client = self._valid_clients().get(serial)
         if client is None:
             await self._refusal_server.serve_stream(HalfCloseableTlsStream(stream, ""))

@@ -7,8 +7,7 @@ from typing import Any
 from swarmlet.api.json_stream import Fragments, json_array, json_object
 from swarmlet.api.shapes import rfc3339
 from swarmlet.control import health
-from swarmlet.control.health import SlotProblem, SlotProblemCause
-from swarmlet.control.lacking import unmet_requirements
+from swarmlet.control.health import SlotProblem, SlotProblemCause, unmet_requirements
 from swarmlet.model.objects import Service, Task
 from swarmlet.state.store import StoreView
 

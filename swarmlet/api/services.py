@@ -33,11 +33,10 @@ from swarmlet.control.updater import (
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, OutOfSequence
 from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model import host_access
-from swarmlet.model.nicknames import generate_name
-from swarmlet.model.objects import Service
-from swarmlet.model.revisions import Author
+from swarmlet.model.ids import generate_name
+from swarmlet.model.objects import Author, Service
 from swarmlet.model.specs import ResourceRequirements, ServiceSpec
-from swarmlet.model.validate import (
+from swarmlet.model.validate.specs import (
     FieldProblem,
     raise_problems,
     service_change_problems,

@@ -39,8 +39,8 @@ from swarmlet.model.specs import (
     TaskSpec,
     UpdateConfig,
 )
-from swarmlet.model.validate_container import is_name_server
-from swarmlet.model.validate_references import MODE_MAX
+from swarmlet.model.validate.container import is_name_server
+from swarmlet.model.validate.secrets import MODE_MAX
 from swarmlet.security.ca import digest, issuer_info
 from swarmlet.state.events import ClusterEvent
 from swarmlet.state.store import StoreView

@@ -13,8 +13,8 @@ from swarmlet.model.naming import docker_name
 from swarmlet.model.networks import DEFAULT_DATA_PORT, DEFAULT_POOLS, DEFAULT_SUBNET_SIZE
 from swarmlet.model.objects import Cluster
 from swarmlet.model.specs import Availability, ClusterSpec, EncryptionConfig
-from swarmlet.model.validate import cluster_problems, raise_problems
-from swarmlet.model.validate_network import pool_problems
+from swarmlet.model.validate.network import pool_problems
+from swarmlet.model.validate.specs import cluster_problems, raise_problems
 from swarmlet.security import ca_rotation, keyring
 from swarmlet.state.commands import PutCluster
 

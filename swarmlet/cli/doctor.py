@@ -9,7 +9,7 @@ import click
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet import __version__, unit
+from swarmlet import __version__, systemd
 from swarmlet.cli import services, verdicts
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.network_doctor import (
@@ -143,7 +143,7 @@ def _check_local(app: App, to_fix: Sequence[str], selected: Sequence[str]) -> li
 
 
 def _run_checks(facts: HostFacts, selected: Collection[str] = ()) -> list[HostCheckResult]:
-    program = str(unit.program_path())
+    program = str(systemd.program_path())
     return checks.run_checks(CheckContext(facts, wall_clock(), __version__, program), selected)
 
 

@@ -6,8 +6,8 @@ from typing import Any, Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.problems import strip_control_chars
-from swarmlet.model.differences import FieldDiff
 from swarmlet.model.naming import IMAGE_LABEL
+from swarmlet.model.spec_diff import FieldDiff
 
 Json = Any
 

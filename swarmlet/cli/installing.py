@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 import click
 
-from swarmlet import __version__, unit
+from swarmlet import __version__, systemd
 from swarmlet.cli import contexts, man, shells
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.problems import CliError, NotConfirmed
@@ -75,7 +75,7 @@ def local_install_paths() -> InstallPaths:
     settings = config.load({}, {}, config.DEFAULT_FILE).config
     shared = Path("/usr/local/share")
     return InstallPaths(
-        unit=unit.FILE,
+        unit=systemd.FILE,
         # The second one is for systems whose sudo does not look into the first: Red Hat's.
         links=(Path("/usr/local/bin", _PROGRAM), Path("/usr/bin", _PROGRAM)),
         manual=shared / "man/man1/swarmlet.1",
@@ -134,7 +134,7 @@ def install(app: App) -> None:
 
     Run it again after an upgrade. It restarts no daemon.
     """
-    program = unit.program_path()
+    program = systemd.program_path()
     if os.geteuid() != 0:
         raise NotConfirmed("only root can install the service", advice=f"sudo {program} install")
     paths = local_install_paths()

@@ -14,7 +14,7 @@ from swarmlet.cli.problems import NoSuchObject, UsageError, strip_control_chars
 from swarmlet.cli.services import SHORT_ID
 from swarmlet.cli.table import Column, TableRow, print_table
 from swarmlet.client import quote_segment
-from swarmlet.model.differences import FieldDiff
+from swarmlet.model.spec_diff import FieldDiff
 
 Json = Any
 

@@ -5,8 +5,8 @@ from typing import Any, Final
 from swarmlet.cli import pinning
 from swarmlet.cli.service_edit import image_of
 from swarmlet.model.defaults import ON_CHANGE, RERUN_LABEL
-from swarmlet.model.differences import comparable, diff_specs
 from swarmlet.model.naming import IMAGE_LABEL
+from swarmlet.model.spec_diff import comparable, diff_specs
 
 Json = Any
 

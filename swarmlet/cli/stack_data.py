@@ -14,10 +14,10 @@ from swarmlet.cli.files import create_body, read_data
 from swarmlet.cli.problems import BadValue
 from swarmlet.cli.stack_files import VERSION_LABEL, DesiredFile
 from swarmlet.model.specs import ConfigSpec, Driver, SecretSpec
-from swarmlet.model.validate_files import config_problems, secret_problems
-from swarmlet.stack.files import DataSource, StackFileObject
+from swarmlet.model.validate.secrets import config_problems, secret_problems
 from swarmlet.stack.problems import Diagnostic
 from swarmlet.stack.references import SECRET
+from swarmlet.stack.resources import DataSource, StackFileObject
 
 Json = Any
 

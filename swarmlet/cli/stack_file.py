@@ -17,13 +17,12 @@ from swarmlet.cli import stack_data
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.options import ENV_FILE, FILE, PROFILE
 from swarmlet.cli.problems import BadValue, InvalidSpec
-from swarmlet.stack.check import validate_namespace, validate_stack
 from swarmlet.stack.dump import dump_stack
-from swarmlet.stack.files import StackFileObject
 from swarmlet.stack.load import YamlNode
-from swarmlet.stack.plan import Stack
+from swarmlet.stack.plan import Stack, validate_namespace, validate_stack
 from swarmlet.stack.problems import Diagnostic, StackError
 from swarmlet.stack.project import load_project
+from swarmlet.stack.resources import StackFileObject
 
 Json = Any
 #: The name that a stack has while its file is only checked.

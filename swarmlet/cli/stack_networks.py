@@ -25,7 +25,7 @@ _FIXED: Final[tuple[tuple[str, Json], ...]] = (
 
 
 class DesiredNetwork(Protocol):
-    """A network of a stack (:class:`swarmlet.stack.networks.StackNetwork`, not imported here)."""
+    """A network of a stack (:class:`swarmlet.stack.resources.StackNetwork`, not imported here)."""
 
     @property
     def name(self) -> str:

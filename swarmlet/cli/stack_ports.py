@@ -7,7 +7,7 @@ from typing import Any
 from swarmlet.cli import services
 from swarmlet.cli.app import App
 from swarmlet.cli.problems import InvalidSpec
-from swarmlet.stack.sequence import Dependency, deployment_stages
+from swarmlet.stack.dependencies import Dependency, deployment_stages
 
 Json = Any
 ProtocolPort = tuple[str, int]

@@ -21,8 +21,8 @@ from swarmlet.cli.stack_change import (
 )
 from swarmlet.cli.waiting import wait_for_convergence
 from swarmlet.client import RemoteError, quote_segment
-from swarmlet.model.differences import comparable, diff_specs
-from swarmlet.stack.sequence import Dependency, DependencyCondition, deployment_stages
+from swarmlet.model.spec_diff import comparable, diff_specs
+from swarmlet.stack.dependencies import Dependency, DependencyCondition, deployment_stages
 
 Json = Any
 

@@ -13,10 +13,10 @@ from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.control import lost_nodes
 from swarmlet.control.decision import Decision, DirtyKey, build_decision, change_commands, shut_down
 from swarmlet.control.filters import is_eligible
-from swarmlet.control.template import TaskTemplate
+from swarmlet.control.task_template import TaskTemplate
 from swarmlet.model.objects import Node, NodeState, Task, TaskState, TaskStatus
 from swarmlet.model.specs import Availability, TaskSpec
-from swarmlet.state import claims
+from swarmlet.state import placement
 from swarmlet.state.commands import TaskChange
 from swarmlet.state.store import StoreView
 
@@ -92,7 +92,7 @@ def _tasks_to_evict(
 def _overcommitted_tasks(view: StoreView, node: Node) -> set[str]:
     """Tasks that hold generic resources which their node no longer has, the youngest first."""
     claimants = [task for task in _active_tasks(view, node.id) if task.generic_resources]
-    inventory = claims.node_inventory(node)
+    inventory = placement.node_inventory(node)
     return {
         task.id
         for task in sorted(claimants, key=lambda task: (task.created_at, task.id))

@@ -7,7 +7,6 @@ networks are told to all: there are few, and they change seldom.
 
 from typing import Final
 
-from swarmlet.model.expansion import TemplateContext, expand_text
 from swarmlet.model.forwarding import (
     MAX_WEIGHT,
     PUBLISH_ADDRESS_LABEL,
@@ -32,6 +31,7 @@ from swarmlet.model.objects import (
     TaskState,
 )
 from swarmlet.model.specs import Platform
+from swarmlet.model.template_expansion import TemplateContext, expand_text
 from swarmlet.model.templates import BadTemplate, TemplateScope, is_template
 from swarmlet.state.store import StoreView
 

@@ -7,7 +7,7 @@ is the same (tests/property). So it can be thrown away at any time, and a new le
 from typing import Final, TypeVar
 
 from swarmlet.clock import Instant
-from swarmlet.model.generic import count_by_kind, named_resources
+from swarmlet.model.generic_resources import count_by_kind, named_resources
 from swarmlet.model.objects import Node, Task, TaskState
 from swarmlet.model.specs import NamedResource, PortConfig, Resources
 from swarmlet.state.store import ChangeSet, StoreView

@@ -1,7 +1,7 @@
-"""Services to tasks: one wanted task in each slot, replaced when the template changes.
+"""Services and jobs to tasks: one wanted task in each slot, replaced when the template changes.
 
 A replicated service has as many slots as replicas; a global one has a slot on each node that fits.
-Jobs, whose tasks complete, have rules of their own (:mod:`.jobs`).
+Jobs, whose tasks complete, have rules of their own (:mod:`.orchestrator`).
 Everything is derived from the tasks in the view, so a new leader carries on wherever the old one
 stopped. Three rules carry the module:
 
@@ -17,24 +17,26 @@ stopped. Three rules carry the module:
 
 import heapq
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import chain, count, islice
+from itertools import chain, count, islice, takewhile
 from typing import Final
 
 from msgspec.structs import replace
 
 from swarmlet.clock import Instant
 from swarmlet.control import dirty
+from swarmlet.control.command_batch import BaseReconciler
 from swarmlet.control.decision import Decision, DirtyKey, build_decision
-from swarmlet.control.draft import BaseReconciler
-from swarmlet.control.jobs import GlobalJobReconciler, ReplicatedJobReconciler
 from swarmlet.control.nodeset import host_ports
-from swarmlet.control.plan import ServiceReconciler
+from swarmlet.control.reconciler import ServiceReconciler
 from swarmlet.control.slot_index import SlotIndex, SlotPosition
 from swarmlet.control.slot_status import SlotCondition, SlotRank
 from swarmlet.model.objects import Task
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state.commands import AnyCommand
-from swarmlet.state.store import ChangeSet, StoreView
+from swarmlet.state.placement import JobSlots
+from swarmlet.state.store import ChangeSet, SlotKey, StoreView
+
+# --- orchestrator -------------------------------------------------------------------------------
 
 _NO_LIMIT: Final = 1 << 31
 
@@ -121,7 +123,7 @@ class _ReplicatedReconciler(ServiceReconciler):
     """So many slots, numbered from 1. After scaling down, numbers may have gaps."""
 
     def scale(self) -> bool:
-        """See :class:`.plan.Plan`."""
+        """See :class:`.reconciler.Plan`."""
         index = self.index
         occupied = index.count(SlotCondition.RUNNING) + index.count(SlotCondition.STARTING)
         missing = self.service.spec.replicas - occupied
@@ -162,13 +164,13 @@ class _GlobalReconciler(ServiceReconciler):
     """One slot on each node that fits, number 0. A paused node keeps its task and gets no new."""
 
     def scale(self) -> bool:
-        """See :class:`.plan.Plan`."""
+        """See :class:`.reconciler.Plan`."""
         for slot in self.first_slots(SlotCondition.STARTABLE):
             self.fill_slot(slot.key)
         return True
 
     def keeps_running(self, task: Task) -> bool:
-        """See :class:`.plan.Plan`. Two tasks on one node cannot bind the same port of it."""
+        """See :class:`.reconciler.Plan`. Two tasks on one node cannot bind the same port of it."""
         return not set(host_ports(task.ports)) & set(host_ports(self.service.spec.ports))
 
 
@@ -182,3 +184,48 @@ def _pick_from_busiest_nodes(running: Mapping[str, list[SlotPosition]]) -> Itera
         yield slots[remaining]
         if remaining:
             heapq.heappush(heap, (-remaining, -slots[remaining - 1][1], node_id))
+
+
+# --- jobs ---------------------------------------------------------------------------------------
+# Jobs to tasks: each slot is filled until one of its tasks has completed.
+#
+# A replicated job has as many slots as completions are wanted, and fills so many at a time; a
+# global one has a slot on each node that fits, at any time. What is done and what is taken is read
+# off the tasks (:mod:`swarmlet.state.placement`), so a new leader carries on wherever the old one
+# stopped. Unlike those of services (:mod:`.reconciler`), a job's tasks are made when they may run,
+# never held before: a slot that waits for its restart delay leaves its room to others.
+
+
+class _JobReconciler(BaseReconciler):
+    """What one job needs."""
+
+    def slots(self) -> Iterable[SlotKey]:
+        """The slots that may get a task now, in the order in which they begin."""
+        raise NotImplementedError
+
+    def reconcile(self) -> None:
+        """See :class:`.command_batch.BaseReconciler`."""
+        for slot in self.first_slots(SlotCondition.ACTIONABLE):
+            self._changes += slot.stops
+        capacity = JobSlots(self.view, self.service).capacity
+        for key in islice(self.slots(), max(0, min(capacity, self.limit))):
+            self.add(key)
+
+
+class ReplicatedJobReconciler(_JobReconciler):
+    """So many completions, so many at a time."""
+
+    def slots(self) -> Iterable[SlotKey]:
+        """See :class:`_JobReconciler`."""
+        job = self.service.spec.mode.replicated_job
+        total = job.total_completions or 0 if job else 0
+        numbers = takewhile(lambda number: number <= total, map(self.index.free_number, count()))
+        return ((self.service.id, number, "") for number in numbers)
+
+
+class GlobalJobReconciler(_JobReconciler):
+    """One completion on each node that fits, also on those that come later."""
+
+    def slots(self) -> Iterable[SlotKey]:
+        """See :class:`_JobReconciler`."""
+        return (slot.key for slot in self.index.slots(SlotCondition.STARTABLE))

@@ -13,7 +13,7 @@ from swarmlet.control.lost_nodes import may_resume
 from swarmlet.model.defaults import HISTORY_LIMIT, history_limit, restart_policy
 from swarmlet.model.objects import NodeState, Service, Task, TaskState
 from swarmlet.state.commands import AnyCommand, ChangeTasks, DeleteTasks, TaskChange
-from swarmlet.state.slots import is_done
+from swarmlet.state.placement import is_done
 from swarmlet.state.store import SlotKey, StoreView
 
 

@@ -17,13 +17,13 @@ from swarmlet.control.decision import Decision, change_commands
 from swarmlet.control.filters import FilterReason, TaskRequirements, explain
 from swarmlet.control.lost_nodes import is_down
 from swarmlet.control.nodeset import NodeInfo, NodeSet
-from swarmlet.control.places import scheduling_priority
-from swarmlet.model.generic import named_resources
+from swarmlet.control.updater import scheduling_priority
+from swarmlet.model.generic_resources import named_resources
 from swarmlet.model.objects import Task, TaskState, TaskStatus
 from swarmlet.state import ingress
-from swarmlet.state.addresses import REST
+from swarmlet.state.allocator import network_full_message
 from swarmlet.state.commands import TaskChange
-from swarmlet.state.endpoints import network_full_message
+from swarmlet.state.ipam import REST
 from swarmlet.state.store import StoreView
 
 #: A node on which a version of a service failed this often within the period comes last
@@ -64,7 +64,7 @@ def decide(
 def _pending_tasks(view: StoreView, tasks: Iterable[str] | None) -> list[Task]:
     """Tasks to place, the oldest first; the order does not depend on that of the tables.
 
-    But before all others those that replace a task which an update stops (:mod:`.places`).
+    But before all others those that replace a task which an update stops (:mod:`.updater`).
     """
     if tasks is None:
         pending = list(view.unassigned())

@@ -15,13 +15,13 @@ from swarmlet.control import lost_nodes, restart, updater
 from swarmlet.control.decision import earlier, shut_down
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import is_eligible
-from swarmlet.control.places import is_unschedulable, was_already_unschedulable
-from swarmlet.control.template import TaskTemplate
+from swarmlet.control.task_template import TaskTemplate
+from swarmlet.control.updater import is_unschedulable, was_already_unschedulable
 from swarmlet.model.defaults import LAST_GRACE, restart_policy
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.specs import Availability
 from swarmlet.state.commands import TaskChange
-from swarmlet.state.slots import is_done, is_open, may_run
+from swarmlet.state.placement import is_done, is_open, may_run
 from swarmlet.state.store import SlotKey, StoreView
 
 
@@ -71,7 +71,7 @@ class SlotCondition(enum.IntEnum):
     BUSY = enum.auto()
     FAILED = enum.auto()
     #: Its task has no place, and the update waits for it; passes over it; passes over it if the
-    #: new version fits anywhere (:mod:`.places`).
+    #: new version fits anywhere (:mod:`.updater`).
     WAITING = enum.auto()
     SKIPPED = enum.auto()
     SKIPPED_IF_FEASIBLE = enum.auto()

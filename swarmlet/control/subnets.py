@@ -12,7 +12,7 @@ from swarmlet.model.networks import (
     NetworkSpec,
     find_overlap,
 )
-from swarmlet.state.addresses import first_free_subnet, subnets_to_avoid
+from swarmlet.state.ipam import first_free_subnet, subnets_to_avoid
 from swarmlet.state.store import StoreView
 
 #: A link has no more addresses than such a subnet; what is wider, a host routes to many places.

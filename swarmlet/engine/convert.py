@@ -10,7 +10,7 @@ import msgspec
 
 from swarmlet.clock import Instant, Nanos, Seconds
 from swarmlet.engine.networks import Endpoint
-from swarmlet.model import generic, host_access
+from swarmlet.model import generic_resources, host_access
 from swarmlet.model.defaults import HEALTH_PERIOD, HEALTH_RETRIES, stop_grace
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.objects import ContainerStatus
@@ -23,7 +23,7 @@ from swarmlet.model.specs import (
     ResourceRequirements,
     TaskSpec,
 )
-from swarmlet.rpc.messages import Assignment
+from swarmlet.rpc.core.messages import Assignment
 
 Json = dict[str, Any]
 
@@ -71,7 +71,7 @@ def create_body(
         "Image": spec.image,
         "Labels": container_labels(task),
         "Hostname": spec.hostname,
-        "Env": [*spec.env, *generic.resource_env(task.generic_resources)],
+        "Env": [*spec.env, *generic_resources.resource_env(task.generic_resources)],
         "WorkingDir": spec.dir,
         "User": spec.user,
         "Tty": spec.tty,

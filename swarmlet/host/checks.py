@@ -6,11 +6,11 @@ Each check has a name that does not change: ``doctor --only`` and ``--fix`` take
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from swarmlet import packages, unit
+from swarmlet import packages, systemd
 from swarmlet.clock import SECOND, Instant
 from swarmlet.errors import LET_THROUGH
 from swarmlet.host.facts import DiskFacts, HostFacts, PortFacts
-from swarmlet.model.checks import TrafficKind
+from swarmlet.model.diagnostics import TrafficKind
 from swarmlet.model.networks import (
     DEFAULT_POOLS,
     DEFAULT_SUBNET_SIZE,
@@ -18,7 +18,7 @@ from swarmlet.model.networks import (
     NODE_POOL,
 )
 from swarmlet.model.sizes import format_bytes
-from swarmlet.state.addresses import first_free_subnet, subnets_to_avoid
+from swarmlet.state.ipam import first_free_subnet, subnets_to_avoid
 
 OK: Final = "ok"
 WARNING: Final = "warning"
@@ -116,7 +116,7 @@ def advertise_advice(*, installed: bool) -> str:
     """How a member gets another address, if the unit of swarmletd is installed, or not."""
     return (
         'set the address in /etc/swarmlet/swarmletd.toml: advertise_addr = "ADDRESS" (it is the '
-        f"--advertise-addr of swarmlet daemon); then {unit.restart_command(installed=installed)}"
+        f"--advertise-addr of swarmlet daemon); then {systemd.restart_command(installed=installed)}"
     )
 
 
@@ -402,7 +402,7 @@ def _addresses(case: CheckContext) -> CheckOutcome:
 
 
 def _log(case: CheckContext) -> str:
-    return f"{unit.log_command(installed=case.facts.unit)} says why"
+    return f"{systemd.log_command(installed=case.facts.unit)} says why"
 
 
 def _daemon(case: CheckContext) -> CheckOutcome:
@@ -431,7 +431,7 @@ def _daemon(case: CheckContext) -> CheckOutcome:
         return (
             WARNING,
             detail,
-            f"{unit.restart_command(installed=facts.unit)} (no container is touched)",
+            f"{systemd.restart_command(installed=facts.unit)} (no container is touched)",
         )
     return OK, f"swarmletd {facts.daemon} answers", ""
 

@@ -6,7 +6,7 @@ They travel as JSON between nodes, so each one may be missing: None, or empty, i
 import msgspec
 
 from swarmlet.clock import Instant
-from swarmlet.model.checks import FirewallBlock
+from swarmlet.model.diagnostics import FirewallBlock
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
 
 
@@ -93,11 +93,11 @@ class HostFacts(_Facts, frozen=True, kw_only=True):
 
     ``missing`` are programs that are not installed. ``refused`` is what the kernel would not make
     in a network namespace of its own, and what it said; None: that could not be tried.
-    ``refusals`` and ``suspects`` are firewalls, as in :class:`swarmlet.model.checks.NodeCheck`.
-    ``subnets`` are those that the machine uses itself, ``pools`` where overlay networks get theirs.
-    ``daemon`` is the version of the daemon, "" where none answers, None where that was not tried;
-    ``remains``: a node's state is on the disk. ``unit``: systemd has the unit swarmletd.
-    ``packager`` installs packages of the system.
+    ``refusals`` and ``suspects`` are firewalls, as in
+    :class:`swarmlet.model.diagnostics.NodeCheck`. ``subnets`` are those that the machine uses
+    itself, ``pools`` where overlay networks get theirs. ``daemon`` is the version of the daemon, ""
+    where none answers, None where that was not tried; ``remains``: a node's state is on the disk.
+    ``unit``: systemd has the unit swarmletd. ``packager`` installs packages of the system.
     """
 
     hostname: str = ""

@@ -17,7 +17,7 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from swarmlet import packages, unit
+from swarmlet import packages, systemd
 from swarmlet.agent.subnets import addresses_in_vtep_range, own_subnets
 from swarmlet.config import DaemonConfig
 from swarmlet.engine import dialect
@@ -25,7 +25,7 @@ from swarmlet.engine.client import Engine
 from swarmlet.errors import EngineError, EngineUnavailable, ForwardingFailed
 from swarmlet.host.checks import PROGRAMS, WIREGUARD
 from swarmlet.host.facts import DiskFacts, EngineFacts, HostFacts, PortFacts
-from swarmlet.model.checks import FirewallBlock
+from swarmlet.model.diagnostics import FirewallBlock
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
 from swarmlet.net.commands import CommandRunner
@@ -148,7 +148,7 @@ def _essential_facts(engine: EngineFacts, state_dir: Path, data_port: int) -> Ho
         disks=tuple(_disks(filter(None, (str(state_dir), engine.root_dir)))),
         taken_addresses=addresses_in_vtep_range(),
         remains=_has_member(state_dir),
-        unit=unit.is_installed(),
+        unit=systemd.is_installed(),
         packager=packages.detect_package_manager(),
     )
 

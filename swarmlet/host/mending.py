@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
-from swarmlet import unit
+from swarmlet import systemd
 from swarmlet.config import DEFAULT_FILE, load
 from swarmlet.engine import dialect
 from swarmlet.errors import SwarmletError
@@ -82,10 +82,10 @@ def _engine() -> str:
 
 
 def _daemon() -> str:
-    if not unit.is_installed():
+    if not systemd.is_installed():
         raise FixFailed(
             "this machine has no service swarmletd",
-            advice=f"run sudo {unit.program_path()} install",
+            advice=f"run sudo {systemd.program_path()} install",
         )
     _run("systemctl", "enable", "swarmletd.service")
     _run("systemctl", "restart", "swarmletd.service")  # it may hang, and no container is touched

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from swarmlet.model import defaults
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.specs import ClusterSpec, Role, TaskSpec
-from swarmlet.rpc.messages import Assignment, Peer, SessionSettings
+from swarmlet.rpc.core.messages import Assignment, Peer, SessionSettings
 from swarmlet.security import ca_rotation
 from swarmlet.state.store import StoreView
 

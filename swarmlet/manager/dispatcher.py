@@ -23,16 +23,11 @@ from swarmlet.manager.committer import Committer
 from swarmlet.manager.fanout import Fanout
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.session import DispatcherSession
-from swarmlet.model.objects import (
-    Credentials,
-    NodeDescription,
-    NodeState,
-    NodeStatus,
-)
+from swarmlet.model.objects import Credentials, NodeDescription, NodeState, NodeStatus
 from swarmlet.model.specs import Role
 from swarmlet.rpc.channel import SEND_TIMEOUT, Channel, ConnectionLost
-from swarmlet.rpc.frames import RemoteProtocolError
-from swarmlet.rpc.messages import (
+from swarmlet.rpc.core.frames import RemoteProtocolError
+from swarmlet.rpc.core.messages import (
     REPORT_WINDOW,
     AgentMessage,
     DescriptionUpdate,

@@ -20,7 +20,7 @@ from swarmlet.manager.session import DispatcherSession
 from swarmlet.manager.withdrawals import DrainTracker
 from swarmlet.model.objects import NodeState, Task
 from swarmlet.pacing import Pacer
-from swarmlet.rpc.messages import SessionMessage, SessionSettings
+from swarmlet.rpc.core.messages import SessionMessage, SessionSettings
 from swarmlet.state.store import StoreView, full_change_set
 
 log = structlog.get_logger()

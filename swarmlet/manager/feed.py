@@ -22,7 +22,7 @@ from swarmlet.model.forwarding import (
     TaskRecord,
 )
 from swarmlet.model.networks import DEFAULT_DATA_PORT
-from swarmlet.rpc.messages import ForwardingUpdate
+from swarmlet.rpc.core.messages import ForwardingUpdate
 from swarmlet.state.store import StoreView
 
 T = TypeVar("T")

@@ -15,8 +15,8 @@ from swarmlet.errors import InvalidInput
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.objects import AttachedContainer, NodeDescription, TaskStatus
 from swarmlet.rpc.channel import UNREADABLE
-from swarmlet.rpc.frames import RemoteProtocolError
-from swarmlet.rpc.messages import AgentMessage, Hello, StatusReport
+from swarmlet.rpc.core.frames import RemoteProtocolError
+from swarmlet.rpc.core.messages import AgentMessage, Hello, StatusReport
 from swarmlet.state.commands import (
     AttachContainer,
     ContainerReport,

@@ -15,12 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.clock import Instant, Rng, WallClock
-from swarmlet.control import (
-    dirty,
-    enforcer,
-    orchestrator,
-    reaper,
-)
+from swarmlet.control import dirty, enforcer, orchestrator, reaper
 from swarmlet.control.decision import Decision
 from swarmlet.control.liveness import (
     FailureDetector,
@@ -47,7 +42,7 @@ from swarmlet.model import defaults, ids
 from swarmlet.model.objects import NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
 from swarmlet.pacing import Pacer
-from swarmlet.rpc.messages import GoodbyeReason
+from swarmlet.rpc.core.messages import GoodbyeReason
 from swarmlet.security import ca_rotation
 from swarmlet.state import formats
 from swarmlet.state.commands import FORMAT, ChangeNodes, NodeChange, PutCluster

@@ -7,7 +7,7 @@ import trio
 
 from swarmlet.rpc.calls import RpcClient, RpcRequest, RpcResponse
 from swarmlet.rpc.channel import ConnectionLost
-from swarmlet.rpc.frames import RemoteProtocolError
+from swarmlet.rpc.core.frames import RemoteProtocolError
 
 #: Dials a member by its identifier on the MANAGER protocol. Raises ConnectionLost.
 ManagerDialer = Callable[[str], Awaitable[trio.abc.Stream]]

@@ -42,10 +42,9 @@ from swarmlet.rpc.calls import (
     serve_calls,
 )
 from swarmlet.rpc.channel import Channel, ConnectionLost, stream_errors
-from swarmlet.rpc.frames import MAX_FRAME
-from swarmlet.rpc.guests import ConnectionRegistry
-from swarmlet.rpc.listener import RemoteNode
-from swarmlet.rpc.messages import AgentMessage, Peer, Redirect
+from swarmlet.rpc.core.frames import MAX_FRAME
+from swarmlet.rpc.core.messages import AgentMessage, Peer, Redirect
+from swarmlet.rpc.listener import ConnectionRegistry, RemoteNode
 from swarmlet.state import events
 
 log = structlog.get_logger()

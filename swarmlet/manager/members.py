@@ -55,6 +55,7 @@ from swarmlet.rpc.calls import (
 )
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.security import ca, tokens
+from swarmlet.state.allocator import LAST_NUMBER
 from swarmlet.state.commands import (
     ChangeNodes,
     DeleteNode,
@@ -64,7 +65,6 @@ from swarmlet.state.commands import (
     decode,
     encode,
 )
-from swarmlet.state.endpoints import LAST_NUMBER
 
 log = structlog.get_logger()
 

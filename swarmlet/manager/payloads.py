@@ -10,9 +10,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.manager import briefing
-from swarmlet.model.files import payloads_of
 from swarmlet.model.objects import Config, Secret, Task
-from swarmlet.rpc.messages import Payloads
+from swarmlet.model.secret_files import payloads_of
+from swarmlet.rpc.core.messages import Payloads
 from swarmlet.state.store import StoreView
 
 #: Bytes of data in one message; one that is larger goes alone.

@@ -16,8 +16,7 @@ import trio
 from swarmlet.clock import next_tick
 from swarmlet.errors import NotAllowed
 from swarmlet.manager.replica import Replica
-from swarmlet.rpc.guests import ConnectionRegistry
-from swarmlet.rpc.listener import RemoteNode
+from swarmlet.rpc.listener import ConnectionRegistry, RemoteNode
 
 log = structlog.get_logger()
 

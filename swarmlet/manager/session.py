@@ -17,7 +17,7 @@ from swarmlet.manager.feed import ForwardingSync
 from swarmlet.manager.payloads import PayloadSync
 from swarmlet.model.objects import NodeDescription, Task, TaskState
 from swarmlet.rpc.channel import Channel, ConnectionLost
-from swarmlet.rpc.messages import (
+from swarmlet.rpc.core.messages import (
     AgentMessage,
     Assignment,
     Assignments,

@@ -1,4 +1,4 @@
-"""What a dashboard shows of a cluster, as ``GET /swarmlet/board`` streams it: one JSON line each.
+"""What a dashboard shows, as ``GET /swarmlet/board`` streams it, and the usage that nodes report.
 
 The first line has everything; later ones have what changed, a table's row at a time, and what tasks
 use. Rows are flat and ready to be shown: whoever follows needs no other call to draw its screen.
@@ -7,11 +7,14 @@ words. Times are nanoseconds since the epoch, amounts bytes and billionths of a 
 """
 
 import operator
+from typing import Final
 
 import msgspec
 from msgspec.structs import astuple
 
-from swarmlet.clock import Instant
+from swarmlet.clock import SECOND, Instant, Nanos
+
+# --- board --------------------------------------------------------------------------------------
 
 
 class BoardRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -200,3 +203,30 @@ class Board(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     samples: tuple[UsageSample, ...] = ()
     events: tuple[BoardEvent, ...] = ()
     raft: RaftStatus | None = None
+
+
+# --- usage reports ------------------------------------------------------------------------------
+# What a node tells managers of its usage while somebody watches, as JSON lines.
+
+#: Where a node's door has it.
+USAGE_PATH: Final = "/swarmlet/usage"
+
+#: Bytes of a line at most: ten minutes of a thousand services are a few megabytes.
+USAGE_BYTES: Final = 1 << 24
+
+#: Between two samples of the past. They are of whole multiples of it, so that those of all nodes
+#: can be added up.
+PAST_STEP: Final = Nanos(10 * SECOND)
+
+#: How many of those there are: ten minutes.
+PAST_SAMPLES: Final = 60
+
+#: Between two samples while somebody watches.
+LIVE_STEP: Final = Nanos(2 * SECOND)
+
+
+class NodeUsage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What is new: samples of the past, all of them at first, and what is used now."""
+
+    past: tuple[UsageSample, ...] = ()
+    now: UsageSample

@@ -28,6 +28,8 @@ from swarmlet.model.specs import (
 )
 from swarmlet.model.tunnels import TunnelKeys
 
+# --- objects ------------------------------------------------------------------------------------
+
 
 class StoreObject(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """Base of everything in the store. Times are nanoseconds since the epoch, UTC."""
@@ -215,9 +217,9 @@ class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
 
     ``spec_version`` is the index at which its tasks' template last changed, or its latest update or
     rollback began: a task that carries it was made by that update. A task is up to date when it is
-    what would be made now (:mod:`swarmlet.control.template`). ``attachments`` are its networks,
-    with its virtual addresses; ``ports`` are the spec's, each with the number that is published.
-    ``job_status`` is that of a job. All three are the state machine's to give.
+    what would be made now (:mod:`swarmlet.control.task_template`). ``attachments`` are its
+    networks, with its virtual addresses; ``ports`` are the spec's, each with the number that is
+    published. ``job_status`` is that of a job. All three are the state machine's to give.
     ``registry_auth`` is the client's ``X-Registry-Auth``, passed on to pulls; "" for none.
     ``written`` is the version that clients see: the index at which it was last written as a whole.
     The progress of an update, in ``update_status``, leaves it alone: who changes a service that is
@@ -435,3 +437,42 @@ class Cluster(StoreObject, frozen=True, kw_only=True, gc=False):
         """The CA that certifies nodes now."""
         successor = self.next_ca
         return successor if successor is not None and successor.cross else self.root_ca
+
+
+# --- revisions ----------------------------------------------------------------------------------
+# Who changed the spec of a service, and what it was before.
+
+
+class Author(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """Who asked for a change, and by what means; "" for what does not apply or is not known.
+
+    ``user`` has the process that called, and ``login`` is who logged in to become that user (sudo).
+    ``client`` is the name of a certificate, and ``address`` where its holder called from.
+    ``program`` is what the client calls itself; ``node_id`` is the node whose API took the call.
+    """
+
+    user: str = ""
+    login: str = ""
+    client: str = ""
+    address: str = ""
+    program: str = ""
+    node_id: str = ""
+
+
+#: The author of what nobody asked for at that moment: an update that rolls itself back.
+THE_CLUSTER: Final = Author()
+
+
+class Revision(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """A change of a service's spec.
+
+    ``version`` is what clients saw as the service's from then on. ``before`` is the spec that was
+    replaced, as msgpack: b"" when there was none yet, None when it is not kept any more. ``reason``
+    says why a service went back to an earlier spec; "" for all other changes.
+    """
+
+    version: int
+    at: Instant
+    author: Author
+    reason: str = ""
+    before: bytes | None = b""

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from swarmlet.model.checks import FirewallBlock, TrafficKind
+from swarmlet.model.diagnostics import FirewallBlock, TrafficKind
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.net.numbers import (
     ACCEPTED,

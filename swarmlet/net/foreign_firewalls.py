@@ -3,7 +3,7 @@
 from collections.abc import Collection
 
 from swarmlet.errors import ForwardingFailed
-from swarmlet.model.checks import FirewallBlock, TrafficKind
+from swarmlet.model.diagnostics import FirewallBlock, TrafficKind
 from swarmlet.net.firewall import FirewallRuleset, Packet
 from swarmlet.net.nft import Nft
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from swarmlet.clock import next_tick
 from swarmlet.errors import FailedPrecondition, ForwardingFailed
-from swarmlet.model.checks import FirewallBlock
+from swarmlet.model.diagnostics import FirewallBlock
 from swarmlet.model.forwarding import ForwardingTables, NetworkRecord
 from swarmlet.net import (
     connections,

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import trio
 
 from swarmlet.clock import Rng
-from swarmlet.model.checks import Connectivity
+from swarmlet.model.diagnostics import Connectivity
 from swarmlet.net import icmp
 from swarmlet.net.numbers import DEVICE
 

@@ -11,14 +11,14 @@ from typing import Final
 import structlog
 import trio
 
-from swarmlet import unit
+from swarmlet import systemd
 from swarmlet.clock import next_tick
 from swarmlet.errors import DiskFailed, ForwardingFailed, InvalidInput
 from swarmlet.host.checks import advertise_advice
 from swarmlet.net.commands import CommandRunner
 from swarmlet.node import addresses, interfaces
 from swarmlet.node.files import NodeFileStore
-from swarmlet.rpc.messages import Peer
+from swarmlet.rpc.core.messages import Peer
 
 log = structlog.get_logger()
 
@@ -187,6 +187,6 @@ class AddressAdvertiser:
             log.warning(
                 "advertised-address-in-doubt",
                 reason=problem,
-                advice=advertise_advice(installed=unit.is_installed()),
+                advice=advertise_advice(installed=systemd.is_installed()),
             )
         self.problem = problem

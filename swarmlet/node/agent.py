@@ -30,7 +30,7 @@ from swarmlet.node.files import NodeFileStore, StateDir
 from swarmlet.node.port import NodeTransport
 from swarmlet.node.renewal import CertificateRenewer
 from swarmlet.rpc.calls import AttachmentRpcRequest, CallRefused, RpcResponse
-from swarmlet.rpc.messages import Assignments, ForwardingUpdate, Payloads, SessionSettings
+from swarmlet.rpc.core.messages import Assignments, ForwardingUpdate, Payloads, SessionSettings
 
 log = structlog.get_logger()
 

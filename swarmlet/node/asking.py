@@ -19,9 +19,9 @@ from swarmlet.engine.lines import LineSplitter
 from swarmlet.engine.tunnel import unix_connector
 from swarmlet.errors import NotAllowed, SwarmletError, Unavailable
 from swarmlet.host import listeners
-from swarmlet.model.checks import NodeCheck
+from swarmlet.model.board import USAGE_BYTES, USAGE_PATH, NodeUsage
+from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.listeners import LISTENERS_PATH, Listener
-from swarmlet.model.usage import USAGE_BYTES, USAGE_PATH, NodeUsage
 from swarmlet.node.agent import Agent
 from swarmlet.node.checking import NetworkChecker, known_peers
 from swarmlet.node.files import NodeFileStore
@@ -30,9 +30,8 @@ from swarmlet.node.metering import UsageMonitor
 from swarmlet.node.port import NodeTransport
 from swarmlet.pacing import Pacer, RateLimiter
 from swarmlet.rpc.calls import ManagersAt, RpcRequest, RpcResponse, TellAddress
-from swarmlet.rpc.guests import ConnectionRegistry
-from swarmlet.rpc.listener import RemoteNode
-from swarmlet.rpc.messages import Peer
+from swarmlet.rpc.core.messages import Peer
+from swarmlet.rpc.listener import ConnectionRegistry, RemoteNode
 
 #: Seconds for nodes to say who listens there. A service waits for it, and it takes milliseconds.
 LISTENERS_WITHIN: Final = Seconds(1.5)

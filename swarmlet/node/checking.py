@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from swarmlet.clock import Rng, WallClock
 from swarmlet.errors import NotAllowed
-from swarmlet.model.checks import Connectivity, NodeCheck, PeerCheck, clock_offset
+from swarmlet.model.diagnostics import Connectivity, NodeCheck, PeerCheck, clock_offset
 from swarmlet.model.forwarding import ForwardingTables, Reachability
 from swarmlet.model.networks import NodeAddressKind, node_address
 from swarmlet.net.numbers import DEVICE, ENCRYPTED_DEVICE
@@ -22,8 +22,8 @@ from swarmlet.rpc.calls import (
     RpcRequest,
     RpcResponse,
 )
+from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import RemoteNode
-from swarmlet.rpc.messages import Peer
 
 #: Control ports that are tried at the same time.
 AT_ONCE: Final = 32

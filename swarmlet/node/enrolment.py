@@ -39,7 +39,7 @@ from swarmlet.node.founding import ClusterBootstrap
 from swarmlet.node.managing import manager_health
 from swarmlet.node.membership import Membership
 from swarmlet.node.standing import MembershipState
-from swarmlet.rpc.messages import Peer
+from swarmlet.rpc.core.messages import Peer
 from swarmlet.security.identity import Identity
 from swarmlet.security.keyring import WrongUnlockKey
 

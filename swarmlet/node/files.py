@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from swarmlet import durable
 from swarmlet.errors import JOIN_ANEW, Damaged
 from swarmlet.model.specs import Role
-from swarmlet.rpc.messages import Peer
+from swarmlet.rpc.core.messages import Peer
 from swarmlet.security.identity import Identity, IdentityFiles, identity_errors
 from swarmlet.security.keyring import RESTORE_KEY, Keyring
 

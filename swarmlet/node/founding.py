@@ -11,8 +11,8 @@ from swarmlet.model.specs import ClusterSpec, NodeSpec, Role
 from swarmlet.node import addresses
 from swarmlet.security import ca, ca_rotation, keyring, tokens
 from swarmlet.security.identity import Identity
-from swarmlet.state.addresses import first_free_subnet, subnets_to_avoid
 from swarmlet.state.commands import AnyCommand, PutCluster, PutNetwork, PutNode
+from swarmlet.state.ipam import first_free_subnet, subnets_to_avoid
 
 
 class ClusterBootstrap(msgspec.Struct, frozen=True):

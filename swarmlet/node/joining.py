@@ -21,9 +21,9 @@ from swarmlet.rpc.calls import (
     call_once,
 )
 from swarmlet.rpc.channel import ConnectionLost, PeerUntrusted
-from swarmlet.rpc.frames import RemoteProtocolError
+from swarmlet.rpc.core.frames import RemoteProtocolError
+from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import dial
-from swarmlet.rpc.messages import Peer
 from swarmlet.security import ca, tokens
 from swarmlet.security.identity import Identity
 from swarmlet.security.tls import joining_context

@@ -11,7 +11,7 @@ from swarmlet.api.backend import ManagerHealth
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.node.managing import RoleManager
 from swarmlet.node.membership import Membership
-from swarmlet.rpc.messages import GoodbyeReason
+from swarmlet.rpc.core.messages import GoodbyeReason
 
 log = structlog.get_logger()
 

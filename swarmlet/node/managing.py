@@ -17,7 +17,7 @@ from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.manager.manager import Manager
 from swarmlet.manager.replica import Replica
 from swarmlet.model.board import RaftStatus
-from swarmlet.model.checks import Connectivity
+from swarmlet.model.diagnostics import Connectivity
 from swarmlet.model.objects import STATE_DIFFERS
 from swarmlet.model.specs import Role
 from swarmlet.node import addresses
@@ -26,7 +26,7 @@ from swarmlet.node.locking import AutolockManager
 from swarmlet.node.port import NodeTransport
 from swarmlet.node.renewal import CHECK, CertificateRenewer
 from swarmlet.rpc.calls import AskCheck, BecomeMember, LeaveRaft, RemoveMember
-from swarmlet.rpc.messages import Peer
+from swarmlet.rpc.core.messages import Peer
 from swarmlet.state.commands import FORMAT, AnyCommand, PutNode
 
 log = structlog.get_logger()

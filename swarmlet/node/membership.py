@@ -26,7 +26,7 @@ from swarmlet.node.managing import RoleManager
 from swarmlet.node.port import NodeTransport
 from swarmlet.node.renewal import CertificateRenewer
 from swarmlet.rpc.channel import PeerUntrusted
-from swarmlet.rpc.messages import GoodbyeReason, Peer, SessionSettings
+from swarmlet.rpc.core.messages import GoodbyeReason, Peer, SessionSettings
 from swarmlet.security.identity import Identity
 from swarmlet.state.commands import AnyCommand
 

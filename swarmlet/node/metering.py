@@ -15,10 +15,9 @@ import trio
 
 from swarmlet.clock import Instant
 from swarmlet.errors import SwarmletError
-from swarmlet.model.board import UsageSample
-from swarmlet.model.usage import PAST_SAMPLES, NodeUsage
+from swarmlet.model.board import PAST_SAMPLES, NodeUsage, UsageSample
 from swarmlet.pacing import RateLimiter
-from swarmlet.rpc.messages import Peer
+from swarmlet.rpc.core.messages import Peer
 
 log = structlog.get_logger(__name__)
 

@@ -32,7 +32,7 @@ from swarmlet.manager.chronicle import EventLog
 from swarmlet.manager.manager import Manager
 from swarmlet.model import ids
 from swarmlet.model.board import RaftStatus
-from swarmlet.model.checks import NodeCheck
+from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord, ServiceRecord
 from swarmlet.model.listeners import Listener
 from swarmlet.model.objects import AttachedContainer
@@ -45,7 +45,7 @@ from swarmlet.node.files import StateDir
 from swarmlet.node.managing import manager_health, raft_status
 from swarmlet.node.standing import MembershipState
 from swarmlet.obs.metrics import MetricSample
-from swarmlet.rpc.messages import GoodbyeReason
+from swarmlet.rpc.core.messages import GoodbyeReason
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.store import ChangeSet, StoreView
 

@@ -11,7 +11,7 @@ import trio
 from swarmlet.errors import EngineUnavailable, InvalidInput, NotAllowed, SwarmletError, Unavailable
 from swarmlet.host.checks import listen_failure
 from swarmlet.manager.manager import Manager
-from swarmlet.model.checks import NodeCheck
+from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import (
     AskCheck,
@@ -27,10 +27,10 @@ from swarmlet.rpc.calls import (
     serve_calls,
 )
 from swarmlet.rpc.channel import ConnectionLost, stream_errors
-from swarmlet.rpc.frames import RemoteProtocolError
+from swarmlet.rpc.core.frames import RemoteProtocolError
+from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.halves import FramedDuplexStream
 from swarmlet.rpc.listener import ConnectionHandler, RemoteNode, dial, serve
-from swarmlet.rpc.messages import Peer
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.security.ca import MANAGER_NAME
 from swarmlet.security.identity import IdentityFiles

@@ -18,7 +18,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from swarmlet import unit
+from swarmlet import systemd
 from swarmlet.client import Client
 from swarmlet.errors import AlreadyExists, FailedPrecondition, InvalidInput, NotFound
 from swarmlet.playground import (
@@ -385,7 +385,7 @@ class Playground:
         address = f"unix://{socket}"
         environ = {**os.environ, "DOCKER_HOST": address, "SWARMLET_HOST": address}
         # sudo leaves a virtual environment out of the PATH.
-        environ["PATH"] = os.pathsep.join([*os.get_exec_path(), str(unit.program_path().parent)])
+        environ["PATH"] = os.pathsep.join([*os.get_exec_path(), str(systemd.program_path().parent)])
         return commands.nsenter_command(self.layout, paths, command, procs=procs), environ
 
     def run(self, name: str, *command: str, check: bool = True) -> subprocess.CompletedProcess[str]:

@@ -8,13 +8,13 @@ import msgspec
 import trio
 
 from swarmlet.errors import NotSupported, SwarmletError
-from swarmlet.model.checks import NodeCheck
+from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord
 from swarmlet.model.objects import AttachedContainer
 from swarmlet.model.specs import Availability, Role
 from swarmlet.rpc.channel import MAX_REASON, UNREADABLE, Channel, ConnectionLost
-from swarmlet.rpc.frames import MAX_FRAME, RemoteProtocolError
-from swarmlet.rpc.messages import Peer
+from swarmlet.rpc.core.frames import MAX_FRAME, RemoteProtocolError
+from swarmlet.rpc.core.messages import Peer
 from swarmlet.state.commands import ContainerReport
 from swarmlet.state.formats import FIRST
 
@@ -55,7 +55,7 @@ class AskJoin(RpcBody, frozen=True, kw_only=True, tag="AskJoin"):
     """Let me in. ``addr`` is ``host:port`` of the asker's own listener.
 
     The host is unspecified where nobody chose one: it is the address that the question comes from.
-    ``reads`` is the newest format that it reads, as in :class:`~swarmlet.rpc.messages.Hello`.
+    ``reads`` is the newest format that it reads, as in :class:`~swarmlet.rpc.core.messages.Hello`.
     """
 
     token: str
@@ -82,7 +82,7 @@ class Joined(RpcBody, frozen=True, kw_only=True, tag="Joined"):
 class AskRenew(RpcBody, frozen=True, kw_only=True, tag="AskRenew"):
     """A fresh certificate, please, for the role that I shall have (any node).
 
-    ``instance`` as in :class:`swarmlet.rpc.messages.Hello`.
+    ``instance`` as in :class:`swarmlet.rpc.core.messages.Hello`.
     """
 
     csr: bytes

@@ -11,7 +11,7 @@ import structlog
 import trio
 
 from swarmlet.errors import Unavailable, first_of
-from swarmlet.rpc.frames import MAX_FRAME, FrameDecoder, RemoteProtocolError, encode_frame
+from swarmlet.rpc.core.frames import MAX_FRAME, FrameDecoder, RemoteProtocolError, encode_frame
 
 log = structlog.get_logger()
 

@@ -1,13 +1,13 @@
 """A connection of which each side can end its own direction, on one that cannot (TLS).
 
-Bytes travel in frames (:mod:`.frames`); an empty one is the end of a direction.
+Bytes travel in frames (:mod:`.core.frames`); an empty one is the end of a direction.
 """
 
 from typing import Final
 
 import trio
 
-from swarmlet.rpc.frames import FrameDecoder, RemoteProtocolError, encode_frame
+from swarmlet.rpc.core.frames import FrameDecoder, RemoteProtocolError, encode_frame
 
 #: Bytes in one frame at most, and taken from the stream below at once.
 CHUNK: Final = 65_536

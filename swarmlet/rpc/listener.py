@@ -1,10 +1,10 @@
-"""The port of a node: accepts TLS, learns who calls and what they want to speak, hands over."""
+"""The port of a node: accepts TLS, identifies callers, and drops those that lose their rights."""
 
 import os
 import socket
 import ssl
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -19,6 +19,11 @@ from swarmlet.rpc.channel import ConnectionLost, PeerUntrusted, stream_errors
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.security.ca import not_after, subject_of
 from swarmlet.security.tls import AlpnProtocol
+
+log = structlog.get_logger()
+
+
+# --- listener -----------------------------------------------------------------------------------
 
 #: Seconds for TCP and TLS to stand. A LAN needs milliseconds; more is a stranger who holds a slot.
 HANDSHAKE_TIMEOUT: Final = 5.0
@@ -37,8 +42,6 @@ MAX_CONNECTIONS: Final = 16_384
 #: New connections in one turn of the loop; the others wait in the kernel. So their handshakes
 #: neither stall the loop nor starve while a new leader's other work makes its turns long.
 ACCEPT_BATCH: Final = 3
-
-log = structlog.get_logger()
 
 T = TypeVar("T", bound=TlsStream | trio.SSLStream[Any])
 
@@ -200,3 +203,33 @@ def enable_keepalive(raw: trio.SocketStream) -> None:
     raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, ASKED_AFTER)
     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+
+
+# --- revocation ---------------------------------------------------------------------------------
+# Connections that end when the node at their other end loses its right to them.
+
+
+class ConnectionRegistry:
+    """The connections that are served now, by node."""
+
+    def __init__(self) -> None:
+        self._scopes: dict[str, set[trio.CancelScope]] = {}
+
+    @contextmanager
+    def admit(self, node_id: str) -> Iterator[None]:
+        """Serve a node inside; what is inside is cancelled when the node may not stay."""
+        with trio.CancelScope() as scope:
+            self._scopes.setdefault(node_id, set()).add(scope)
+            try:
+                yield
+            finally:
+                self._scopes[node_id].discard(scope)
+                if not self._scopes[node_id]:
+                    del self._scopes[node_id]
+
+    def retain(self, may_stay: Callable[[str], bool]) -> None:
+        """End the connections of all other nodes."""
+        for node_id, scopes in self._scopes.items():
+            if not may_stay(node_id):
+                for scope in scopes:
+                    scope.cancel()

@@ -1,22 +1,37 @@
-"""What a stack stands for: Docker's specs of services, and what must be there before them. Pure."""
+"""What a stack stands for in Docker's specs, and all that is wrong with it, at once."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
-from swarmlet.stack import values
+import msgspec
+
+from swarmlet.model.networks import NetworkSpec
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.validate.network import network_problems
+from swarmlet.model.validate.specs import restart_limit_warning, service_problems
+from swarmlet.stack import schema, values
 from swarmlet.stack.container import ContainerConverter
-from swarmlet.stack.files import FileObjectConverter, StackFileObject
+from swarmlet.stack.dependencies import Dependency, dependencies, to_complete
 from swarmlet.stack.load import YamlNode
-from swarmlet.stack.mounts import MountConverter
-from swarmlet.stack.networks import NetworkConverter, StackNetwork
-from swarmlet.stack.problems import Diagnostic, Diagnostics
-from swarmlet.stack.reading import FieldReader
+from swarmlet.stack.problems import Diagnostic, Diagnostics, StackError, sort_diagnostics
+from swarmlet.stack.project import Project
+from swarmlet.stack.reader import FieldReader
 from swarmlet.stack.references import CONFIG, SECRET
-from swarmlet.stack.sequence import Dependency, dependencies, to_complete
+from swarmlet.stack.resources import (
+    FileObjectConverter,
+    MountConverter,
+    NetworkConverter,
+    StackFileObject,
+    StackNetwork,
+)
 from swarmlet.stack.service import ServiceConverter
 
 Json = Any
+
+
+# --- plan ---------------------------------------------------------------------------------------
 
 _KINDS: Final = (SECRET, CONFIG)
 
@@ -57,3 +72,120 @@ def convert_stack(root: YamlNode, namespace: str, findings: Diagnostics) -> Stac
         files=[file for kind in _KINDS for file in files[kind].used.values()],
         after=after,
     )
+
+
+# --- validation ---------------------------------------------------------------------------------
+# All that is wrong with a stack, at once: what schema, plan and cluster say against it.
+
+#: What the cluster calls a part of a service, and the key that it comes from.
+_KEYS: Final = {
+    "ContainerSpec.Image": "image",
+    "ContainerSpec.Healthcheck": "healthcheck",
+    "ContainerSpec.Mounts": "volumes",
+    "ContainerSpec.StopSignal": "stop_signal",
+    "ContainerSpec.Dir": "working_dir",
+    "ContainerSpec.Hosts": "extra_hosts",
+    "DNSConfig.Nameservers": "dns",
+    "ContainerSpec.Isolation": "isolation",
+    "ContainerSpec.Secrets": "secrets",
+    "ContainerSpec.Configs": "configs",
+    "EndpointSpec.Ports": "ports",
+    "TaskTemplate.Networks": "networks",
+}
+
+
+def validate_stack(
+    project: Project,
+    namespace: str,
+    data_problems: Callable[[Sequence[StackFileObject]], Iterable[Diagnostic]] = lambda _: (),
+) -> Stack:
+    """What a stack stands for. Raises StackError with all its problems.
+
+    ``data_problems`` says what is wrong with the data of secrets and configs, wherever that is.
+    """
+    root, findings, _ = project
+    schema.validate_schema(root, findings)
+    stack = convert_stack(root, namespace, findings)
+    _validate_services(root, stack, namespace, findings)
+    _validate_networks(root, stack, namespace, findings)
+    findings.problems.extend(data_problems(stack.files))
+    if findings.problems:
+        raise StackError(findings.problems_with_warnings)
+    return stack._replace(warnings=sort_diagnostics(findings.warnings))
+
+
+def validate_namespace(name: str) -> str:
+    """The name of a stack. Raises ValueError."""
+    return values.service_name(name)
+
+
+def _with_placeholder_ids(spec: Json) -> Json:
+    """A spec as it will be: with identifiers of its secrets and configs, which are made later."""
+    template = spec["TaskTemplate"]
+    container = template["ContainerSpec"]
+    files = {
+        kind.field: [
+            reference | {kind.ident: reference[kind.name]}
+            for reference in container.get(kind.field) or ()
+        ]
+        for kind in (SECRET, CONFIG)
+    }
+    return spec | {"TaskTemplate": template | {"ContainerSpec": container | files}}
+
+
+def _validate_services(root: YamlNode, stack: Stack, namespace: str, findings: Diagnostics) -> None:
+    """What the cluster would say against services in which nothing wrong was found so far."""
+    services = FieldReader(root, "", findings).child("services")
+    specs = {spec["Name"]: spec for spec in stack.services}
+    paths = (problem.path.split(".") for problem in findings.problems)
+    invalid_paths = {prefix for steps in paths for prefix in accumulate(steps, "{}.{}".format)}
+    published: dict[tuple[str, int], tuple[str, str]] = {}
+    for name, node in services.fields.items():
+        reader = services.child(name)
+        if reader.path in invalid_paths or "image" not in reader or not _is_valid(node):
+            continue
+        spec = specs[f"{namespace}_{name}"]
+        service_spec = msgspec.convert(_with_placeholder_ids(spec), ServiceSpec)
+        if warning := restart_limit_warning(service_spec):
+            policy = reader.child("deploy").child("restart_policy")
+            findings.warn(policy.mark("window"), policy.path_of("window"), warning)
+        for problem in service_problems(service_spec):
+            key = next((key for part, key in _KEYS.items() if part in problem.path), "")
+            if key in reader:
+                findings.report(reader.mark(key), reader.path_of(key), problem.message)
+            else:
+                findings.report(services.mark(name), reader.path, str(problem))
+        _publish(name, spec, reader, published)
+
+
+def _validate_networks(root: YamlNode, stack: Stack, namespace: str, findings: Diagnostics) -> None:
+    """Note what the cluster would say against networks that are to be made, before any is."""
+    section = FieldReader(root, "", findings).child("networks")
+    bodies = {network.name: network.body for network in stack.networks}
+    for name, node in section.fields.items():
+        reader = section.child(name)
+        body = bodies.get(reader.text("name") or f"{namespace}_{name}")
+        if body is None or not _is_valid(node):
+            continue
+        for problem in network_problems(msgspec.convert(body, NetworkSpec)):
+            if "ipam" in reader and problem.path.startswith("IPAM"):
+                findings.report(reader.mark("ipam"), reader.path_of("ipam"), problem.message)
+            else:
+                findings.report(section.mark(name), reader.path, str(problem))
+
+
+def _is_valid(node: YamlNode) -> bool:
+    return not node.bad and all(map(_is_valid, (*node.items, *node.fields.values())))
+
+
+def _publish(
+    name: str, spec: Json, reader: FieldReader, published: dict[tuple[str, int], tuple[str, str]]
+) -> None:
+    """Note the ports of a service; two services may share one in mode host only."""
+    for port in (spec.get("EndpointSpec") or {}).get("Ports") or ():
+        key = port["Protocol"], port.get("PublishedPort") or 0
+        other, mode = published.setdefault(key, (name, port["PublishMode"]))
+        if key[1] and other != name and {mode, port["PublishMode"]} != {"host"}:
+            reader.refuse(
+                "ports", f"the service {other} has published port {key[1]}/{key[0]} already"
+            )

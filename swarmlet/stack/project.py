@@ -1,22 +1,21 @@
-"""A stack's files, and all that they refer to, as one tree.
+"""A stack's files and all that they refer to, as one tree with absolute paths.
 
 Each file has its variables filled in by itself, its services are laid over those that they extend,
 and the whole over the files that it includes; later files are laid over earlier ones. What is left
 refers to no other file, but for the data of secrets and configs.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+import posixpath
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from swarmlet.model.sizes import quote_input
 from swarmlet.stack import variables
-from swarmlet.stack.extends import ExtendsResolver
 from swarmlet.stack.interpolation import interpolate
 from swarmlet.stack.load import MAX_NODES, YamlNode, display_name, folder_of, load_file
 from swarmlet.stack.merge import merge_documents, merge_trees
-from swarmlet.stack.paths import resolve_paths
 from swarmlet.stack.problems import (
     Diagnostic,
     Diagnostics,
@@ -25,6 +24,8 @@ from swarmlet.stack.problems import (
     StackError,
     did_you_mean,
 )
+
+# --- project ------------------------------------------------------------------------------------
 
 #: Files that one stack may be made of; a chain of includes has a few.
 MAX_FILES: Final = 100
@@ -240,3 +241,172 @@ class _ProjectLoader:
             project_dir,
             variables.load_environment(project_dir, env_files, environ, self._findings),
         )
+
+
+# --- extends ------------------------------------------------------------------------------------
+# Services that extend others: each laid over the one that it names, in its own or another file.
+
+#: A file and the name of one of its services.
+ServiceKey = tuple[str, str]
+
+
+class ExtendsResolver:
+    """Knows the services of every file that takes part.
+
+    ``services_of`` reads the services of a file, by its path, and raises StackError.
+    """
+
+    def __init__(self, findings: Diagnostics, services_of: Callable[[str], YamlNode]) -> None:
+        self._findings = findings
+        self._services_of = services_of
+        self._files: dict[str, YamlNode] = {}
+        self._resolved: dict[ServiceKey, YamlNode] = {}
+        #: Services that are being extended, the first one first.
+        self._open: list[ServiceKey] = []
+
+    def resolve(self, file: str, services: YamlNode, included: Mapping[str, YamlNode]) -> YamlNode:
+        """The services of a file, each whole. They may extend those of files that it includes."""
+        if not any("extends" in service.fields for service in services.fields.values()):
+            return services
+        self._files[file] = services.with_value({**included, **services.fields})
+        resolved = {name: self._service(file, name) for name in services.fields}
+        return services.with_value(resolved)
+
+    def _service(self, file: str, name: str) -> YamlNode:
+        key = (file, name)
+        if key not in self._resolved:
+            self._open.append(key)
+            self._resolved[key] = self._resolve(file, name)
+            self._open.pop()
+        return self._resolved[key]
+
+    def _resolve(self, file: str, name: str) -> YamlNode:
+        node = self._files[file].fields[name]
+        extends = node.fields.get("extends")
+        if extends is None:
+            return node
+        fields = {key: child for key, child in node.fields.items() if key != "extends"}
+        overrides = YamlNode(node.mark, fields, keys=node.keys)
+        path = f"services.{name}.extends"
+        try:
+            return merge_trees([self._base_service(file, extends), overrides])
+        except ValueError as exc:
+            self._findings.report(extends.mark, path, str(exc))
+        except StackError as error:
+            self._findings.adopt(error, extends.mark, path)
+        return node  # with its wish, so that nobody asks for what would have come from there
+
+    def _base_service(self, file: str, extends: YamlNode) -> YamlNode:
+        """The service that is extended. Raises ValueError, StackError."""
+        service_name = extends.fields.get("service") if extends.fields else extends
+        if service_name is None or not service_name.text:
+            raise ValueError("the name of a service, or service: and file:, is wanted")
+        other = extends.fields.get("file")
+        if other is not None and other.text:
+            file = str(Path(other.mark.source.folder, other.text).resolve())
+        if file not in self._files:
+            self._files[file] = self._services_of(file)
+        if service_name.text not in self._files[file].fields:
+            hint = did_you_mean(service_name.text, self._files[file].fields)
+            raise ValueError(f"there is no service {service_name.text} in {Path(file).name}{hint}")
+        if (file, service_name.text) in self._open:
+            raise ValueError(f"the service {service_name.text} extends itself")
+        return self._service(file, service_name.text)
+
+
+# --- paths --------------------------------------------------------------------------------------
+# Paths in a stack's tree, made absolute: each is meant from the folder of its file.
+
+#: How the source of a mount begins that is a path, and meant from somewhere.
+_RELATIVE: Final = (".", "~")
+
+
+def resolve_paths(root: YamlNode, findings: Diagnostics) -> YamlNode:
+    """The tree with whole paths for bind mounts, and for the data of secrets and configs."""
+    fields = dict(root.fields)
+    for key in ("secrets", "configs"):
+        if key in fields:
+            files = {name: _file(entry) for name, entry in fields[key].fields.items()}
+            fields[key] = _with(fields[key], files)
+    if "volumes" in fields:
+        volumes = {
+            name: _device(volume, f"volumes.{name}.driver_opts.device", findings)
+            for name, volume in fields["volumes"].fields.items()
+        }
+        fields["volumes"] = _with(fields["volumes"], volumes)
+    if "services" in fields:
+        services = {
+            name: _mounts(service, f"services.{name}.volumes", findings)
+            for name, service in fields["services"].fields.items()
+        }
+        fields["services"] = _with(fields["services"], services)
+    return root.with_value(fields)
+
+
+def _with(node: YamlNode, fields: dict[str, YamlNode]) -> YamlNode:
+    """A mapping with these fields; what is no mapping stays as it is, for who judges it."""
+    return node.with_value(fields) if isinstance(node.value, dict) else node
+
+
+def _file(entry: YamlNode) -> YamlNode:
+    """A secret or config."""
+    if "file" not in entry.fields or not entry.fields["file"].text:
+        return entry
+    return entry.with_value({**entry.fields, "file": _rebase(entry.fields["file"])})
+
+
+def _rebase(node: YamlNode) -> YamlNode:
+    path = _absolute_path(node.text, node.mark.source.folder)
+    return YamlNode(node.mark, path, path)
+
+
+def _absolute_path(path: str, folder: str) -> str:
+    return posixpath.normpath(posixpath.join(folder, posixpath.expanduser(path)))
+
+
+def _mounts(service: YamlNode, path: str, findings: Diagnostics) -> YamlNode:
+    mounts = service.fields.get("volumes")
+    if mounts is None or not isinstance(mounts.value, list):
+        return service
+    items = [_mount(mount, f"{path}[{i}]", findings) for i, mount in enumerate(mounts.value)]
+    return service.with_value({**service.fields, "volumes": mounts.with_value(items)})
+
+
+def _mount(mount: YamlNode, path: str, findings: Diagnostics) -> YamlNode:
+    """An item of ``volumes:``, in either form."""
+    source = mount.fields.get("source", mount)
+    if mount is not source and _text(mount, "type") == "bind":
+        relative = source.text != "" and not source.text.startswith("/")
+    else:
+        relative = source.text.startswith(_RELATIVE) and (mount is not source or ":" in mount.text)
+    if not relative:
+        return mount
+    written, colon, rest = source.text.partition(":") if mount is source else (source.text, "", "")
+    resolved = _resolve_host_path(source, written, path, findings, colon + rest)
+    return resolved if mount is source else mount.with_value({**mount.fields, "source": resolved})
+
+
+def _resolve_host_path(
+    node: YamlNode, written: str, path: str, findings: Diagnostics, rest: str = ""
+) -> YamlNode:
+    """The whole path of something that is mounted, with what follows it in the text."""
+    full_path = _absolute_path(written, node.mark.source.folder)
+    message = f"each node has its own {full_path}: nothing is copied there from here"
+    findings.warn(node.mark, path, message)
+    return YamlNode(node.mark, full_path + rest, full_path + rest)
+
+
+def _device(volume: YamlNode, path: str, findings: Diagnostics) -> YamlNode:
+    """A volume; the device of one that is a bind mount is a path."""
+    options = volume.fields.get("driver_opts", volume)
+    device = options.fields.get("device")
+    bound = "bind" in _text(options, "o").split(",") and _text(volume, "driver") in ("", "local")
+    if device is None or not bound or not device.text or device.text.startswith("/"):
+        return volume
+    resolved = _resolve_host_path(device, device.text, path, findings)
+    new_options = options.with_value({**options.fields, "device": resolved})
+    return volume.with_value({**volume.fields, "driver_opts": new_options})
+
+
+def _text(node: YamlNode, key: str) -> str:
+    return node.fields[key].text if key in node.fields else ""

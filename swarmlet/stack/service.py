@@ -1,23 +1,28 @@
-"""One service of a stack as Docker's ``ServiceSpec``. Pure.
+"""One service of a stack as Docker's ``ServiceSpec``, with what ``x-swarmlet`` adds.
 
 Values that the schema cannot judge (lengths of time, ports, constraints, …) are read here, and
 what is wrong with one is reported at its place; the reading goes on, so that all is found at once.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from swarmlet.model import defaults, forwarding, host_access, listeners
 from swarmlet.model.forwarding import PUBLISH_ADDRESS_LABEL
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.stack import quantities, values
 from swarmlet.stack.container import ContainerConverter
-from swarmlet.stack.extensions import convert_extensions
-from swarmlet.stack.networks import NetworkConverter
-from swarmlet.stack.pieces import PortBinding, convert_ports, convert_restart, unknown_port_mode
-from swarmlet.stack.reading import NAMESPACE_LABEL, FieldReader, omit_empty
+from swarmlet.stack.load import YamlNode
+from swarmlet.stack.problems import did_you_mean
+from swarmlet.stack.reader import NAMESPACE_LABEL, FieldReader, omit_empty
+from swarmlet.stack.resources import NetworkConverter
+from swarmlet.stack.spec_parts import PortBinding, convert_ports, convert_restart, unknown_port_mode
 
 Json = Any
+
+
+# --- service ------------------------------------------------------------------------------------
 
 #: Keys from before ``deploy``, by where they are now; those below ``deploy`` win.
 _LIMITS: Final = {"cpus": "cpus", "memory": "mem_limit", "pids": "pids_limit"}
@@ -290,3 +295,77 @@ def _generic(reservations: FieldReader) -> list[Json]:
         if kind := reader.text("kind"):
             resources.append(reader.read("value", partial(values.generic_resource, kind)))
     return [resource for resource in resources if resource]
+
+
+# --- x-swarmlet ---------------------------------------------------------------------------------
+# ``x-swarmlet`` below ``deploy``: what only swarmlet has, in place of its labels.
+#
+# ``x-swarmlet: {lb: {sticky: client-ip}}`` says what the label ``swarmlet.lb.sticky=client-ip``
+# says.
+
+EXTENSION_KEY: Final = "x-swarmlet"
+
+_PREFIX: Final = "swarmlet."
+
+#: Labels that count on the containers.
+_CONTAINER_LABELS: Final = frozenset({forwarding.WEIGHT_LABEL, forwarding.DRAIN_LABEL})
+_SERVICE_LABELS: Final = frozenset(
+    {
+        forwarding.STICKY_LABEL,
+        forwarding.PUBLISH_ADDRESS_LABEL,
+        listeners.OVERRIDE_LABEL,
+        defaults.RERUN_LABEL,
+        host_access.PRIVILEGED,
+        host_access.DEVICES,
+        host_access.GPUS,
+        host_access.SECURITY,
+        host_access.SHM_SIZE,
+    }
+)
+
+
+class ExtensionLabels(NamedTuple):
+    """Labels that stand for them, by where they belong."""
+
+    service: dict[str, str]
+    container: dict[str, str]
+
+
+def convert_extensions(deploy: FieldReader) -> ExtensionLabels:
+    """The labels of a service and of its containers; what is unknown is reported."""
+    labels = ExtensionLabels({}, {})
+    node = deploy.fields.get(EXTENSION_KEY)
+    if node is None or node.empty:
+        return labels
+    if not isinstance(node.value, dict):
+        deploy.refuse(EXTENSION_KEY, "a mapping is wanted, such as {lb: {sticky: client-ip}}")
+        return labels
+    for name, leaf in _leaves(node, ""):
+        label = f"{_PREFIX}{name}"
+        if label in _SERVICE_LABELS:
+            labels.service[label] = _text(leaf)
+        elif label in _CONTAINER_LABELS:
+            labels.container[label] = _text(leaf)
+        else:
+            supported = sorted(
+                text.removeprefix(_PREFIX) for text in _SERVICE_LABELS | _CONTAINER_LABELS
+            )
+            hint = did_you_mean(name, supported) or f"; there are {', '.join(supported)}"
+            path = f"{deploy.path_of(EXTENSION_KEY)}.{name}"
+            deploy.findings.report(leaf.mark, path, f"swarmlet has no such setting{hint}")
+    return labels
+
+
+def _leaves(node: YamlNode, name: str) -> Iterator[tuple[str, YamlNode]]:
+    for key, child in node.fields.items():
+        dotted = f"{name}.{key}" if name else key
+        if isinstance(child.value, dict):
+            yield from _leaves(child, dotted)
+        else:
+            yield dotted, child
+
+
+def _text(node: YamlNode) -> str:
+    if isinstance(node.value, bool):
+        return str(node.value).lower()
+    return ",".join(child.text for child in node.items) if node.items else node.text

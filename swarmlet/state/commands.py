@@ -15,6 +15,7 @@ from swarmlet.clock import Instant
 from swarmlet.errors import Damaged
 from swarmlet.model.objects import (
     AttachedContainer,
+    Author,
     Cluster,
     Config,
     Network,
@@ -27,7 +28,6 @@ from swarmlet.model.objects import (
     TaskStatus,
     UpdateStatus,
 )
-from swarmlet.model.revisions import Author
 from swarmlet.model.specs import Role
 from swarmlet.state import formats
 
@@ -93,7 +93,7 @@ class PutService(Command, frozen=True, kw_only=True, gc=False, tag="PutService")
 
     With an author the change is remembered. A log from before authors were named leaves no trace:
     a manager that began from a later snapshot would not have it. ``reason``: see
-    :class:`~swarmlet.model.revisions.Revision`.
+    :class:`~swarmlet.model.objects.Revision`.
     """
 
     service: Service

@@ -26,7 +26,8 @@ from swarmlet.model.objects import (
     TaskStatus,
 )
 from swarmlet.model.specs import TaskSpec
-from swarmlet.state import attaching, claims, endpoints, files, history, ingress
+from swarmlet.state import allocator, history, ingress, placement, secrets
+from swarmlet.state import attachments as state_attachments
 from swarmlet.state.commands import (
     AnyCommand,
     AttachContainer,
@@ -55,7 +56,7 @@ from swarmlet.state.commands import (
     SetUpdateStatus,
     TaskChange,
 )
-from swarmlet.state.slots import JobSlots
+from swarmlet.state.placement import JobSlots
 from swarmlet.state.store import Store
 from swarmlet.state.tables import NamedTable
 
@@ -105,7 +106,7 @@ def _put_node(store: Store, command: PutNode, now: Instant) -> Outcome:
     if not _fits(old, command.expect):
         return _STALE
     fields = _metadata(store, command.node, old, now)
-    fields["number"] = old.number if old is not None else endpoints.free_node_number(store)
+    fields["number"] = old.number if old is not None else allocator.free_node_number(store)
     store.put_node(replace(command.node, **fields))
     return None
 
@@ -164,10 +165,10 @@ def _put_service(store: Store, command: PutService, now: Instant) -> Outcome:
             "rpc error: code = AlreadyExists desc = name conflicts with an existing object: "
             f"service {name_taken} already exists",
         )
-    missing = files.missing_references(store, new, old)
+    missing = secrets.missing_references(store, new, old)
     if missing is not None:
         return missing
-    endpoint = endpoints.allocate_endpoint(store, new, old)
+    endpoint = allocator.allocate_endpoint(store, new, old)
     if isinstance(endpoint, Refusal):
         return endpoint
     fields = _metadata(store, new, old, now)
@@ -242,7 +243,7 @@ def _delete_service(store: Store, command: DeleteService, now: Instant) -> Outco
 
 
 def _put_network(store: Store, command: PutNetwork, now: Instant) -> Outcome:
-    network = endpoints.allocate_network(store, command.network, command.avoid)
+    network = allocator.allocate_network(store, command.network, command.avoid)
     if isinstance(network, Refusal):
         return network
     store.put_network(replace(network, **_metadata(store, network, None, now)))
@@ -253,7 +254,7 @@ def _delete_network(store: Store, command: DeleteNetwork, now: Instant) -> Outco
     del now
     network_ids = ingress.removed_together(store, command.id)
     for network_id in network_ids:
-        refusal = endpoints.network_in_use(store, network_id)
+        refusal = allocator.network_in_use(store, network_id)
         if refusal is not None:
             return refusal
     for network_id in network_ids:
@@ -302,7 +303,7 @@ def _delete_named(store: Store, kind: str, table: NamedTable[_N], ident: str) ->
     stored = table.get(ident)
     if stored is None:
         return Refusal(NotFound.code, f"{kind} {ident} not found")
-    users = files.referencing_services(store, kind, ident)
+    users = secrets.referencing_services(store, kind, ident)
     if users:
         services = "service" if len(users) == 1 else "services"
         return Refusal(
@@ -346,7 +347,7 @@ def _task_of(store: Store, service: Service, spec: TaskSpec, new: NewTask, now: 
         spec=spec,
         spec_version=service.spec_version,
         ports=service.ports,
-        attachments=endpoints.task_attachments(service),
+        attachments=allocator.task_attachments(service),
         status=TaskStatus(state=TaskState.PENDING, at=now, message="pending task scheduling"),
         desired=new.desired,
         not_before=new.not_before,
@@ -373,10 +374,10 @@ def _applicable_fields(store: Store, task: Task, change: TaskChange) -> dict[str
         fields["late_at"] = task.late_at or change.late_at
     status = change.status
     if change.node_id is not None:
-        claimed = claims.claim_resources(store, task, change.node_id)
+        claimed = placement.claim_resources(store, task, change.node_id)
         if claimed is None:
-            return {**fields, "status": endpoints.pending_status(store, task, claims.NONE_LEFT)}
-        attachments = endpoints.allocate_task_addresses(store, task)
+            return {**fields, "status": allocator.pending_status(store, task, placement.NONE_LEFT)}
+        attachments = allocator.allocate_task_addresses(store, task)
         if isinstance(attachments, TaskStatus):  # it waits, and says for what
             return {**fields, "status": attachments}
         fields |= {
@@ -417,7 +418,7 @@ def _delete_tasks(store: Store, command: DeleteTasks, now: Instant) -> Outcome:
 def _attach_container(store: Store, command: AttachContainer, now: Instant) -> Outcome:
     new = command.container
     old = store.container(new.id)
-    attachments = attaching.allocate_attachments(store, new, old)
+    attachments = state_attachments.allocate_attachments(store, new, old)
     if isinstance(attachments, Refusal):
         return attachments
     if old is None or attachments != old.attachments:

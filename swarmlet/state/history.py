@@ -6,8 +6,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.model.objects import Service
-from swarmlet.model.revisions import Author, Revision
+from swarmlet.model.objects import Author, Revision, Service
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state.store import Store, StoreView
 

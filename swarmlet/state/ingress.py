@@ -17,7 +17,7 @@ from swarmlet.clock import Instant
 from swarmlet.model.ids import ID_LENGTH, base36
 from swarmlet.model.networks import DEFAULT_POOLS, NODE_POOL
 from swarmlet.model.objects import Network, Service
-from swarmlet.state.addresses import first_free_subnet
+from swarmlet.state.ipam import first_free_subnet
 from swarmlet.state.store import Store, StoreView
 
 #: The format from which on there can be several.

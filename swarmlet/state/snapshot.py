@@ -18,15 +18,15 @@ from swarmlet.model.objects import (
     Config,
     Network,
     Node,
+    Revision,
     Secret,
     Service,
     Task,
 )
-from swarmlet.model.revisions import Revision
 from swarmlet.model.specs import Labels
 from swarmlet.state import formats
-from swarmlet.state.addresses import PoolSnapshot
 from swarmlet.state.commands import FORMAT
+from swarmlet.state.ipam import PoolSnapshot
 from swarmlet.state.store import Store
 
 _T = TypeVar("_T")

@@ -20,15 +20,15 @@ from swarmlet.model.objects import (
     Network,
     Node,
     NodeState,
+    Revision,
     Secret,
     Service,
     Task,
     TaskState,
 )
-from swarmlet.model.revisions import Revision
 from swarmlet.model.specs import Labels, PortConfig
-from swarmlet.state import edits, formats
-from swarmlet.state.addresses import AddressPool, PoolSnapshot
+from swarmlet.state import formats, tables
+from swarmlet.state.ipam import AddressPool, PoolSnapshot
 from swarmlet.state.tables import NamedTable, NameIndex, TableView
 
 _I = TypeVar("_I")
@@ -451,7 +451,7 @@ class Store:
 
     def put_cluster(self, cluster: Cluster) -> None:
         """Replace the cluster object."""
-        if edits.is_edit(self.cluster, cluster):
+        if tables.is_edit(self.cluster, cluster):
             self._edit_indexes[cluster.id] = cluster.version
         self.cluster = cluster
         self.change.cluster = True
@@ -460,7 +460,7 @@ class Store:
         """Insert or replace a node."""
         old = self._nodes.get(node.id)
         self._record_write(old, node)
-        if edits.is_edit(old, node):
+        if tables.is_edit(old, node):
             self._edit_indexes[node.id] = node.version
         self._nodes[node.id] = node
         self._down.discard(node.id)

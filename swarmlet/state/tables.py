@@ -1,14 +1,17 @@
-"""Tables of objects that have a name, each its own."""
+"""Parts of the store: tables of named objects, and which changes count as edits by users."""
 
 from collections.abc import Callable, Iterable
 from typing import Generic, Protocol, TypeVar
 
 import msgspec
 
-from swarmlet.model.objects import Config, Secret
+from swarmlet.model.objects import Cluster, Config, Node, Secret
 
 _S = TypeVar("_S", Secret, Config)
 _C_co = TypeVar("_C_co", Secret, Config, covariant=True)
+
+
+# --- tables -------------------------------------------------------------------------------------
 
 
 class NameIndex(msgspec.Struct):
@@ -99,3 +102,31 @@ class NamedTable(Generic[_S]):
     def ordered(self) -> list[_S]:
         """All objects, in the snapshot's order."""
         return [self._objects[k] for k in sorted(self._objects)]
+
+
+# --- edits --------------------------------------------------------------------------------------
+# What people decide about the cluster and its nodes, as opposed to what managers note there.
+#
+# Versions grow with both. But a change that somebody asks for conflicts only with other people's
+# changes, never with a note.
+
+
+def is_edit(old: Node | Cluster | None, new: Node | Cluster) -> bool:
+    """Whether it takes a person to make ``new`` of ``old``."""
+    if isinstance(old, Cluster) and isinstance(new, Cluster):
+        return _choices(old) != _choices(new) or _are_tokens_rotated(old, new)
+    return old is None or old.spec != new.spec
+
+
+def _choices(cluster: Cluster) -> object:
+    """What people decide about the cluster.
+
+    A rotation of the CA goes on by itself: only its end is somebody's choice. Clients of the API
+    are objects of their own to people.
+    """
+    return cluster.spec, cluster.unlock_key, (cluster.next_ca or cluster.root_ca).cert
+
+
+def _are_tokens_rotated(old: Cluster, new: Cluster) -> bool:
+    """Another CA brings other tokens: nobody asked for those."""
+    return old.tokens != new.tokens and old.root_ca == new.root_ca

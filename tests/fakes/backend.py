@@ -47,7 +47,7 @@ from swarmlet.manager.chronicle import EventLog
 from swarmlet.manager.proposer import raise_refusal
 from swarmlet.manager.replica import Watch
 from swarmlet.model.board import RaftStatus, UsageSample
-from swarmlet.model.checks import NodeCheck
+from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord, ServiceRecord
 from swarmlet.model.ids import new_id
 from swarmlet.model.listeners import Listener

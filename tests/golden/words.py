@@ -6,7 +6,8 @@ from typing import Any
 
 from msgspec import inspect
 from swarmlet.consensus import messages as raft
-from swarmlet.rpc import calls, messages
+from swarmlet.rpc import calls
+from swarmlet.rpc.core import messages
 from swarmlet.state.commands import AnyCommand
 
 FILE = Path(__file__).with_name("words.txt")

@@ -7,8 +7,10 @@ from hypothesis import strategies as st
 from swarmlet.clock import SECOND, Instant
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.objects import (
+    THE_CLUSTER,
     ApiClient,
     AttachedContainer,
+    Author,
     Cluster,
     JoinTokens,
     NodeState,
@@ -19,7 +21,6 @@ from swarmlet.model.objects import (
     UpdateState,
     UpdateStatus,
 )
-from swarmlet.model.revisions import THE_CLUSTER, Author
 from swarmlet.model.specs import (
     Availability,
     ClusterSpec,

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.clock import SECOND, Instant
 from swarmlet.state import fsm, snapshot
-from swarmlet.state.addresses import REST, AddressPool
 from swarmlet.state.commands import AttachContainer, DeleteNode, decode, encode
+from swarmlet.state.ipam import REST, AddressPool
 from swarmlet.state.store import Store, ingress_ports
 
 from tests.fakes.world import START

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.control import orchestrator, scheduler
 from swarmlet.control.nodeset import NodeSet
-from swarmlet.control.template import TaskTemplate
+from swarmlet.control.task_template import TaskTemplate
 from swarmlet.model.objects import Node, NodeState, Service, Task, TaskState
 from swarmlet.model.specs import Availability, Placement, PlacementPreference, SpreadOver
 from swarmlet.state.commands import AnyCommand, CreateTasks, DeleteTasks, NewTask, PutService

@@ -5,7 +5,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.control.decision import Decision
-from swarmlet.model.generic import count_by_kind, named_resources
+from swarmlet.model.generic_resources import count_by_kind, named_resources
 from swarmlet.model.objects import TaskState
 from swarmlet.state.store import StoreView
 

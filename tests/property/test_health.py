@@ -13,7 +13,7 @@ from swarmlet.cli.why import explanation_lines
 from swarmlet.clock import SECOND
 from swarmlet.control import health
 from swarmlet.control.health import ServiceState
-from swarmlet.control.template import TaskTemplate
+from swarmlet.control.task_template import TaskTemplate
 from swarmlet.model.objects import NodeState, Service, TaskState
 from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
 from swarmlet.tui import services as dashboard

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from swarmlet.model.revisions import Author
+from swarmlet.model.objects import Author
 from swarmlet.state import history
 from swarmlet.state.commands import PutService
 

@@ -14,7 +14,7 @@ from swarmlet.clock import Instant
 from swarmlet.engine.convert import Container
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.specs import ContainerSpec, TaskSpec
-from swarmlet.rpc.messages import Assignment
+from swarmlet.rpc.core.messages import Assignment
 
 from tests.property.commands import DESIRED
 

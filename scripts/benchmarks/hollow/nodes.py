@@ -27,7 +27,7 @@ from swarmlet.model.specs import Availability, Platform, Resources
 from swarmlet.model.tunnels import TunnelKeys
 from swarmlet.node import joining
 from swarmlet.node.port import NodeTransport
-from swarmlet.rpc.messages import (
+from swarmlet.rpc.core.messages import (
     Assignments,
     ForwardingUpdate,
     Payloads,

@@ -11,10 +11,10 @@ import trio
 from swarmlet.agent import memory
 from swarmlet.agent.files import FileMount, PayloadStore
 from swarmlet.errors import PreparationFailed
-from swarmlet.model.expansion import TemplateContext
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import ConfigReference, FileTarget, Platform, SecretReference
-from swarmlet.rpc.messages import Assignment, Payloads
+from swarmlet.model.template_expansion import TemplateContext
+from swarmlet.rpc.core.messages import Assignment, Payloads
 
 from tests.fakes.fake_engine import FakeEngine
 from tests.rig import Rig, running, task, wanting

@@ -13,11 +13,10 @@ from swarmlet.agent.meter import RunningTask, UsageCollector, delay_until_next_s
 from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.engine.convert import Container
 from swarmlet.errors import EngineUnavailable
-from swarmlet.model.board import ResourceUsage
+from swarmlet.model.board import PAST_SAMPLES, ResourceUsage
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import TaskSpec
-from swarmlet.model.usage import PAST_SAMPLES
-from swarmlet.rpc.messages import Assignment
+from swarmlet.rpc.core.messages import Assignment
 
 from tests.fakes.kernel import FakeKernel
 

@@ -19,7 +19,7 @@ from swarmlet.agent.records import ForwardingReceiver
 from swarmlet.engine.client import Engine
 from swarmlet.engine.networks import NETWORK_LABEL
 from swarmlet.errors import EngineError, EngineUnavailable, ForwardingFailed
-from swarmlet.model import checks
+from swarmlet.model import diagnostics
 from swarmlet.model.forwarding import (
     DRAIN_LABEL,
     Attachment,
@@ -35,7 +35,7 @@ from swarmlet.net.connections import ConnectionCounts
 from swarmlet.net.facts import BridgePort, HostNetworkFacts
 from swarmlet.net.owners import Sandbox
 from swarmlet.net.plan import ForwardingPlan, build_plan
-from swarmlet.rpc.messages import Assignment, ForwardingUpdate
+from swarmlet.rpc.core.messages import Assignment, ForwardingUpdate
 
 from tests.fakes.fake_engine import FakeEngine, Refusal
 from tests.fakes.fake_podman import FakePodman
@@ -84,7 +84,9 @@ class FakeForwarder:
     async def find_drift(self) -> list[str]:
         return [*self.wrong, *(self.passing.pop(0) for _ in self.passing[:1])]
 
-    async def firewall_blocks(self) -> tuple[tuple[checks.FirewallBlock, ...], tuple[str, ...]]:
+    async def firewall_blocks(
+        self,
+    ) -> tuple[tuple[diagnostics.FirewallBlock, ...], tuple[str, ...]]:
         return (), ()
 
     async def repair(self) -> None:

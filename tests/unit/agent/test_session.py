@@ -16,7 +16,7 @@ from swarmlet.model.objects import NodeDescription, TaskState, TaskStatus
 from swarmlet.model.specs import ClusterSpec, Platform, Resources, Role
 from swarmlet.model.tunnels import TunnelKeys
 from swarmlet.rpc.channel import Channel, ConnectionLost
-from swarmlet.rpc.messages import (
+from swarmlet.rpc.core.messages import (
     AgentMessage,
     Assignments,
     DescriptionUpdate,

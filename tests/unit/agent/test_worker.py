@@ -15,7 +15,7 @@ from swarmlet.agent.storage import StoredTask, TaskStorage
 from swarmlet.engine.client import Engine
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import Driver, HealthConfig, Mount, VolumeOptions
-from swarmlet.rpc.messages import Assignment, Assignments
+from swarmlet.rpc.core.messages import Assignment, Assignments
 
 from tests.fakes.fake_engine import Dropped, FakeEngine, Refusal
 from tests.fakes.fake_podman import FakePodman

@@ -3,7 +3,7 @@
 from swarmlet.api.backend import LocalState
 from swarmlet.api.server import Api
 from swarmlet.clock import Nanos
-from swarmlet.model.checks import Connectivity, NodeCheck, PeerCheck
+from swarmlet.model.diagnostics import Connectivity, NodeCheck, PeerCheck
 from swarmlet.model.specs import Role
 
 from tests.fakes.backend import FakeBackend

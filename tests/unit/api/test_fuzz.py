@@ -17,8 +17,8 @@ from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.objects import Network, Service
 from swarmlet.model.specs import ClusterSpec, ServiceSpec
-from swarmlet.model.validate import cluster_problems, service_problems
-from swarmlet.model.validate_network import network_problems
+from swarmlet.model.validate.network import network_problems
+from swarmlet.model.validate.specs import cluster_problems, service_problems
 from swarmlet.state.commands import PutNetwork, PutService, decode, encode
 from swarmlet.state.store import Store
 

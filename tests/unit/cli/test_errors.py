@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 from click.testing import CliRunner
-from swarmlet import dial, unit
+from swarmlet import dial, systemd
 from swarmlet.cli.app import wants_color
 from swarmlet.cli.main import run
 from swarmlet.client import Client, DaemonTimeout, DaemonUnreachable, SocketDenied
@@ -73,12 +73,12 @@ def test_no_error_advises_a_service_that_is_not_there(
 ) -> None:
     """The socket is the service's own, so its absence is a matter of the service."""
     monkeypatch.setattr(dial, "DEFAULT_SOCKET", tmp_path / "swarmlet.sock")
-    monkeypatch.setattr(unit, "FILE", tmp_path / "swarmletd.service")
+    monkeypatch.setattr(systemd, "FILE", tmp_path / "swarmletd.service")
     unreachable = partial(DaemonUnreachable, dial.DEFAULT_SOCKET, "it does not run")
     silent = partial(DaemonTimeout, dial.DEFAULT_SOCKET, "no answer")
-    assert f"sudo {unit.program_path()} install" in (unreachable().advice or "")
+    assert f"sudo {systemd.program_path()} install" in (unreachable().advice or "")
     assert "systemctl" not in f"{unreachable().advice} {silent().advice}"
-    unit.FILE.touch()
+    systemd.FILE.touch()
     assert "sudo systemctl start swarmletd" in (unreachable().advice or "")
     assert "sudo systemctl restart swarmletd" in (silent().advice or "")
 

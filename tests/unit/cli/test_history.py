@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from swarmlet.cli.fields import summarize_fields
-from swarmlet.model.differences import diff_specs
+from swarmlet.model.spec_diff import diff_specs
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi

@@ -4,7 +4,7 @@ import os
 from pathlib import Path
 
 import pytest
-from swarmlet import config, unit
+from swarmlet import config, systemd
 from swarmlet.cli import installing
 from swarmlet.cli.problems import CliError
 
@@ -33,8 +33,8 @@ def test_uninstall_takes_away_what_install_has_made(cli: Cli, machine: Machine) 
     result = cli("install")
     assert result.status == 0, result.err
     places = machine.places
-    assert f"ExecStart={unit.program_path()} daemon" in places.unit.read_text()
-    assert places.links[0].readlink() == unit.program_path()
+    assert f"ExecStart={systemd.program_path()} daemon" in places.unit.read_text()
+    assert places.links[0].readlink() == systemd.program_path()
     assert (places.manual.parent / "swarmlet-node-ls.1").exists()
     assert "complete " in places.completions["bash"].read_text()
     assert not places.completions["no-such-shell"].exists()
@@ -119,7 +119,7 @@ def test_the_link_is_where_sudo_looks(
     elsewhere.symlink_to("/opt/earlier/bin/swarmlet")
     monkeypatch.setenv("PATH", f"{booted}:{machine.places.links[0].parent}")
     assert cli("install").status == 0
-    assert {link.readlink() for link in machine.places.links} == {unit.program_path()}
+    assert {link.readlink() for link in machine.places.links} == {systemd.program_path()}
 
 
 def test_what_cannot_be_written_is_named(cli: Cli, machine: Machine) -> None:
@@ -157,7 +157,7 @@ def test_without_systemd_or_root_nothing_is_changed(
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     refused = cli("install")
     assert refused.status == 7
-    assert f"sudo {unit.program_path()} install" in refused.err
+    assert f"sudo {systemd.program_path()} install" in refused.err
     assert list(machine.places.unit.parent.iterdir()) == []
 
 

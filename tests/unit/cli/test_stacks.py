@@ -9,7 +9,7 @@ import pytest
 from swarmlet.api.shapes import service_spec_to_json, strip_client_defaults
 from swarmlet.cli.stack_change import preserve_unmanaged_fields
 from swarmlet.cli.stack_ports import describe_published_ports
-from swarmlet.model.differences import comparable
+from swarmlet.model.spec_diff import comparable
 from swarmlet.model.specs import ServiceSpec
 
 from tests.fakes import swarm

@@ -3,7 +3,7 @@
 from functools import partial
 
 import pytest
-from swarmlet.control.lacking import unmet_requirements
+from swarmlet.control.health import unmet_requirements
 from swarmlet.model.specs import Placement
 
 from tests.fakes.world import World, a_node, a_service, counted, named, result_of

@@ -4,8 +4,15 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.clock import SECOND
 from swarmlet.control.lost_nodes import is_down
-from swarmlet.model.objects import NodeState, Service, Task, TaskState, UpdateState, UpdateStatus
-from swarmlet.model.revisions import THE_CLUSTER
+from swarmlet.model.objects import (
+    THE_CLUSTER,
+    NodeState,
+    Service,
+    Task,
+    TaskState,
+    UpdateState,
+    UpdateStatus,
+)
 from swarmlet.model.specs import (
     Availability,
     DnsConfig,

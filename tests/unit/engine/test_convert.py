@@ -27,7 +27,7 @@ from swarmlet.model.specs import (
     TaskSpec,
     TmpfsOptions,
 )
-from swarmlet.rpc.messages import Assignment
+from swarmlet.rpc.core.messages import Assignment
 
 from tests.fakes.world import named
 

@@ -18,7 +18,7 @@ from swarmlet.host.checks import (
 )
 from swarmlet.host.facts import DiskFacts, EngineFacts, HostFacts, MembershipFacts, PortFacts
 from swarmlet.host.mending import MENDERS
-from swarmlet.model.checks import FirewallBlock, TrafficKind
+from swarmlet.model.diagnostics import FirewallBlock, TrafficKind
 
 DAY = 86_400 * SECOND
 NOW = Instant(1_000 * DAY)

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from swarmlet import unit
+from swarmlet import systemd
 from swarmlet.host import mending
 from swarmlet.host.mending import FixFailed
 
@@ -26,10 +26,10 @@ def test_what_cannot_be_written_is_named(tmp_path: Path) -> None:
 def test_without_its_service_the_daemon_is_not_started(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(unit, "FILE", tmp_path / "none.service")
+    monkeypatch.setattr(systemd, "FILE", tmp_path / "none.service")
     with pytest.raises(FixFailed, match="has no service swarmletd") as caught:
         mending.MENDERS["daemon"]()
-    assert f"sudo {unit.program_path()} install" in caught.value.advice
+    assert f"sudo {systemd.program_path()} install" in caught.value.advice
 
 
 def test_what_a_program_says_is_passed_on() -> None:

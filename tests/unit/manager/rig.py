@@ -34,7 +34,7 @@ from swarmlet.model.specs import (
     TaskSpec,
 )
 from swarmlet.rpc.channel import Channel
-from swarmlet.rpc.messages import (
+from swarmlet.rpc.core.messages import (
     Assignments,
     ForwardingUpdate,
     GoodbyeReason,

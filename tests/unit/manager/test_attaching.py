@@ -17,8 +17,8 @@ from swarmlet.rpc.calls import (
     NetworkIs,
     TellContainers,
 )
+from swarmlet.rpc.core.messages import ForwardingUpdate
 from swarmlet.rpc.listener import RemoteNode
-from swarmlet.rpc.messages import ForwardingUpdate
 from swarmlet.state.commands import ContainerReport, DeleteNode, PutNetwork
 
 from tests.unit.manager.rig import Agent, Rig

@@ -19,8 +19,8 @@ from swarmlet.model.objects import (
 from swarmlet.model.specs import DispatcherConfig, Role
 from swarmlet.model.tunnels import TunnelKeys
 from swarmlet.rpc.channel import Channel, ConnectionLost
-from swarmlet.rpc.frames import RemoteProtocolError, encode_frame
-from swarmlet.rpc.messages import (
+from swarmlet.rpc.core.frames import RemoteProtocolError, encode_frame
+from swarmlet.rpc.core.messages import (
     Assignments,
     DescriptionUpdate,
     Goodbye,

@@ -12,7 +12,7 @@ from swarmlet.model.forwarding import ForwardingRecord
 from swarmlet.model.objects import Service, Task, TaskState, TaskStatus
 from swarmlet.model.specs import PortConfig
 from swarmlet.pacing import TIME_SLICE
-from swarmlet.rpc.messages import Assignments, ForwardingAck, ForwardingUpdate
+from swarmlet.rpc.core.messages import Assignments, ForwardingAck, ForwardingUpdate
 from swarmlet.state.commands import (
     ChangeTasks,
     CreateTasks,

@@ -22,7 +22,7 @@ from swarmlet.model.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from swarmlet.rpc.messages import Assignments, ForwardingAck, ForwardingUpdate
+from swarmlet.rpc.core.messages import Assignments, ForwardingAck, ForwardingUpdate
 from swarmlet.state.commands import (
     ChangeNodes,
     ChangeTasks,

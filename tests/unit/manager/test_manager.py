@@ -24,8 +24,8 @@ from swarmlet.rpc.calls import (
     call_once,
 )
 from swarmlet.rpc.channel import Channel, ConnectionLost
+from swarmlet.rpc.core.messages import GoodbyeReason, Hello, ManagerMessage
 from swarmlet.rpc.listener import RemoteNode
-from swarmlet.rpc.messages import GoodbyeReason, Hello, ManagerMessage
 from swarmlet.security import ca
 from swarmlet.state.commands import FORMAT, ChangeNodes, DeleteNode, NodeChange
 from swarmlet.state.formats import FIRST

@@ -29,7 +29,7 @@ from swarmlet.rpc.calls import (
 )
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.security import ca, ca_rotation, tokens
-from swarmlet.state import endpoints
+from swarmlet.state import allocator
 from swarmlet.state.commands import FORMAT, PutCluster
 
 from tests.unit.manager.rig import NOW, Rig
@@ -321,7 +321,7 @@ async def test_a_node_that_never_connects_expires(rig: Rig, autojump_clock: obje
         assert node_ids(rig) == {"m1", slow.node_id, recent.node_id}
 
 
-@pytest.mark.parametrize("noticed_by", [members, endpoints], ids=["before", "at the commit"])
+@pytest.mark.parametrize("noticed_by", [members, allocator], ids=["before", "at the commit"])
 async def test_a_full_cluster_refuses_a_join(
     noticed_by: object, rig: Rig, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
 ) -> None:

@@ -6,7 +6,7 @@ from swarmlet.manager import payloads
 from swarmlet.manager.payloads import PayloadSync
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.specs import Driver
-from swarmlet.rpc.messages import Assignments, Payloads, StatusReport
+from swarmlet.rpc.core.messages import Assignments, Payloads, StatusReport
 from swarmlet.state.commands import (
     ChangeTasks,
     CreateTasks,

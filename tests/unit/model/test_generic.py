@@ -1,6 +1,6 @@
 """Generic resources: what is free, what is chosen, and what a container is told."""
 
-from swarmlet.model.generic import ResourceInventory, count_by_kind, resource_env
+from swarmlet.model.generic_resources import ResourceInventory, count_by_kind, resource_env
 
 from tests.fakes.world import counted, named
 

@@ -2,8 +2,7 @@
 
 import random
 
-from swarmlet.model.ids import is_service_name, new_id
-from swarmlet.model.nicknames import generate_name
+from swarmlet.model.ids import generate_name, is_service_name, new_id
 
 
 def test_every_identifier_has_a_name_that_a_service_may_have() -> None:

@@ -3,8 +3,8 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.model.expansion import TemplateContext, expand_spec, has_templates
 from swarmlet.model.specs import ContainerSpec, Driver, Mount, Platform, VolumeOptions
+from swarmlet.model.template_expansion import TemplateContext, expand_spec, has_templates
 from swarmlet.model.templates import LOOKUPS, RESULT, BadTemplate, Template, TemplateScope
 
 FACTS = TemplateContext(

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from swarmlet.clock import SECOND
 from swarmlet.model.specs import Availability, ClusterSpec, NodeSpec, Role, ServiceSpec
-from swarmlet.model.validate import (
+from swarmlet.model.validate.specs import (
     cluster_problems,
     node_problems,
     service_change_problems,

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import pytest
-from swarmlet.model.checks import FirewallBlock, TrafficKind
+from swarmlet.model.diagnostics import FirewallBlock, TrafficKind
 from swarmlet.net.firewall import FirewallRuleset, Packet, required_packets
 
 Json = Any

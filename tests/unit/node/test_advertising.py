@@ -11,7 +11,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.clock import wall_clock
-from swarmlet.model.checks import Connectivity, NodeCheck, PeerCheck
+from swarmlet.model.diagnostics import Connectivity, NodeCheck, PeerCheck
 from swarmlet.model.specs import Role
 from swarmlet.node import interfaces
 from swarmlet.node.advertising import ALIKE, LOOK_EVERY, AddressAdvertiser
@@ -19,7 +19,7 @@ from swarmlet.node.agent import Agent
 from swarmlet.node.files import NodeFile, NodeFileStore, StateDir
 from swarmlet.node.interfaces import Interface, parse_interfaces, usable_addresses
 from swarmlet.node.managing import RoleManager
-from swarmlet.rpc.messages import Peer
+from swarmlet.rpc.core.messages import Peer
 
 from tests.unit.manager.rig import Rig
 

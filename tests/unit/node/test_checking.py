@@ -9,7 +9,7 @@ import trio
 from msgspec.structs import replace
 from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.errors import NotAllowed
-from swarmlet.model.checks import Connectivity, NodeCheck, PeerCheck, clock_offset
+from swarmlet.model.diagnostics import Connectivity, NodeCheck, PeerCheck, clock_offset
 from swarmlet.model.forwarding import (
     Attachment,
     ForwardingTables,
@@ -36,8 +36,8 @@ from swarmlet.rpc.calls import (
     call_once,
 )
 from swarmlet.rpc.channel import ConnectionLost
+from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import RemoteNode
-from swarmlet.rpc.messages import Peer
 from trio.testing import memory_stream_pair
 
 MANAGER = RemoteNode("m1", Role.MANAGER, "c", "10.0.0.1")

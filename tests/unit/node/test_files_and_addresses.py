@@ -10,7 +10,7 @@ from swarmlet import durable
 from swarmlet.errors import Damaged, DiskFailed, InvalidInput
 from swarmlet.node import addresses
 from swarmlet.node.files import NodeFile, StateDir
-from swarmlet.rpc.messages import Peer
+from swarmlet.rpc.core.messages import Peer
 
 FILE = NodeFile(
     listen_addr="0.0.0.0:2377", advertise_addr="10.0.0.1:2377", managers=(Peer("a", "h:1"),)

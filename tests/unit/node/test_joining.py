@@ -13,8 +13,8 @@ from swarmlet.model.specs import Role
 from swarmlet.node import joining
 from swarmlet.rpc.calls import serve_calls
 from swarmlet.rpc.channel import PeerUntrusted
+from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import RemoteNode, serve
-from swarmlet.rpc.messages import Peer
 from swarmlet.security import ca
 from swarmlet.security.identity import Identity, IdentityFiles
 from swarmlet.security.tls import AlpnProtocol, server_context

@@ -35,7 +35,7 @@ from swarmlet.node.files import NodeFile
 from swarmlet.node.membership import REMOVAL_CHECK
 from swarmlet.node.node import LocalNode
 from swarmlet.rpc.channel import PeerUntrusted
-from swarmlet.rpc.messages import GoodbyeReason, Peer
+from swarmlet.rpc.core.messages import GoodbyeReason, Peer
 from swarmlet.security.identity import Identity
 from swarmlet.security.keyring import Keyring, WrongUnlockKey
 from swarmlet.state import fsm, snapshot

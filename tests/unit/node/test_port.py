@@ -7,7 +7,7 @@ import trio
 from msgspec.structs import replace
 from swarmlet.clock import SECOND, Instant, Nanos, wall_clock
 from swarmlet.errors import NotAllowed
-from swarmlet.model.checks import NodeCheck
+from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.objects import RootCa
 from swarmlet.model.specs import Role
 from swarmlet.node import port as port_module

@@ -22,8 +22,8 @@ from swarmlet.rpc.calls import (
     serve_calls,
 )
 from swarmlet.rpc.channel import Channel, ConnectionLost
-from swarmlet.rpc.frames import MAX_FRAME, FrameDecoder, RemoteProtocolError, encode_frame
-from swarmlet.rpc.messages import AgentMessage, Heartbeat, ManagerMessage, StatusAck
+from swarmlet.rpc.core.frames import MAX_FRAME, FrameDecoder, RemoteProtocolError, encode_frame
+from swarmlet.rpc.core.messages import AgentMessage, Heartbeat, ManagerMessage, StatusAck
 from trio.testing import memory_stream_pair
 
 

@@ -1,7 +1,7 @@
 """Connections that end with their node's right to them."""
 
 import trio
-from swarmlet.rpc.guests import ConnectionRegistry
+from swarmlet.rpc.listener import ConnectionRegistry
 
 
 async def test_who_may_not_stay_is_cut_off(nursery: trio.Nursery) -> None:

@@ -15,7 +15,7 @@ from swarmlet.clock import SECOND, Nanos, wall_clock
 from swarmlet.errors import InvalidInput
 from swarmlet.model.objects import Cluster, JoinTokens, RootCa
 from swarmlet.model.specs import CaConfig, ClusterSpec, Role
-from swarmlet.security import ca, ca_rotation, trial
+from swarmlet.security import ca, ca_rotation
 from swarmlet.security.identity import Identity, IdentityFiles
 from swarmlet.security.tls import AlpnProtocol, client_context, server_context
 
@@ -39,7 +39,9 @@ def _files(folder: Path, *, trusted: RootCa, issuer: RootCa) -> IdentityFiles:
 
 
 def _shake_hands(one: IdentityFiles, other: IdentityFiles) -> None:
-    trial.handshake_in_memory(client_context(one, AlpnProtocol.RAFT), server_context(other), "m1")
+    ca_rotation.handshake_in_memory(
+        client_context(one, AlpnProtocol.RAFT), server_context(other), "m1"
+    )
 
 
 @pytest.mark.parametrize("client", [(OLD, OLD), (OLD, NEXT), (NEXT, NEXT)])

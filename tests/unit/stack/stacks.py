@@ -5,8 +5,7 @@ from contextlib import chdir
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from swarmlet.stack.check import validate_stack
-from swarmlet.stack.plan import Stack
+from swarmlet.stack.plan import Stack, validate_stack
 from swarmlet.stack.project import load_project
 
 #: What a file is called that a test has no name for.

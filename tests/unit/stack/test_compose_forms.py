@@ -10,15 +10,15 @@ import pytest
 import yaml
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.model.differences import comparable
-from swarmlet.stack.check import validate_stack
-from swarmlet.stack.dotenv import parse_dotenv
+from swarmlet.model.spec_diff import comparable
 from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.interpolation import substitute
 from swarmlet.stack.load import load
 from swarmlet.stack.merge import merge_trees
+from swarmlet.stack.plan import validate_stack
 from swarmlet.stack.problems import Diagnostics, SourceFile, StackError
 from swarmlet.stack.project import load_project
+from swarmlet.stack.variables import parse_dotenv
 
 from tests.unit.stack.stacks import stack_of
 

@@ -4,7 +4,7 @@ import os
 from pathlib import Path
 
 import pytest
-from swarmlet.stack.check import validate_stack
+from swarmlet.stack.plan import validate_stack
 from swarmlet.stack.problems import StackError
 from swarmlet.stack.project import load_project
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from swarmlet.stack.check import validate_stack
 from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.load import MAX_BYTES, YamlNode, load, load_file
+from swarmlet.stack.plan import validate_stack
 from swarmlet.stack.problems import Diagnostics, StackError
 from swarmlet.stack.project import Project, load_project
 

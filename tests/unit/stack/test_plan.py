@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.stack import quantities, values
-from swarmlet.stack.pieces import parse_short_mount
 from swarmlet.stack.problems import StackError
+from swarmlet.stack.spec_parts import parse_short_mount
 
 from tests.unit.stack.stacks import stack_of
 

@@ -4,13 +4,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from swarmlet.stack.check import validate_stack
+from swarmlet.stack.dependencies import Dependency, DependencyCondition, deployment_stages
 from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.load import load
-from swarmlet.stack.plan import Stack
+from swarmlet.stack.plan import Stack, validate_stack
 from swarmlet.stack.problems import StackError
 from swarmlet.stack.project import load_project
-from swarmlet.stack.sequence import Dependency, DependencyCondition, deployment_stages
 
 from tests.unit.stack.stacks import stack_of
 

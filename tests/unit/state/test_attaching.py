@@ -3,7 +3,7 @@
 import pytest
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.objects import AttachedContainer
-from swarmlet.state import attaching
+from swarmlet.state import attachments
 from swarmlet.state.commands import (
     AttachContainer,
     ContainerReport,
@@ -123,7 +123,7 @@ def test_a_full_network_names_the_node_that_fills_it(world: World) -> None:
 
 
 def test_a_node_can_have_so_many_and_no_more(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(attaching, "MAX_CONTAINERS", 1)
+    monkeypatch.setattr(attachments, "MAX_CONTAINERS", 1)
     world.ok(a_container(at("open")), a_container(at("open"), ident="c2", node_id="n2"))
     world.ok(a_container(at("part")))
     refused = why(world.do(a_container(at("part"), ident="c3")))

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.model.objects import Cluster, JoinTokens, NodeState, RootCa
 from swarmlet.model.specs import Availability, ClusterSpec
-from swarmlet.state import edits, snapshot
+from swarmlet.state import snapshot, tables
 from swarmlet.state.commands import PutNode
 
 from tests.fakes.world import World, a_node
@@ -30,7 +30,7 @@ CLUSTER = Cluster(
     ],
 )
 def test_what_people_change_of_the_cluster(by_a_person: Callable[[Cluster], Cluster]) -> None:
-    assert edits.is_edit(CLUSTER, by_a_person(CLUSTER))
+    assert tables.is_edit(CLUSTER, by_a_person(CLUSTER))
 
 
 def test_a_rotation_of_the_ca_that_goes_on_is_no_edit() -> None:
@@ -40,9 +40,9 @@ def test_a_rotation_of_the_ca_that_goes_on_is_no_edit() -> None:
     over = replace(
         CLUSTER, root_ca=replace(NEXT, cross="x"), tokens=JoinTokens(worker="w2", manager="m2")
     )
-    assert not edits.is_edit(begun, crossed)
-    assert not edits.is_edit(crossed, over)
-    assert edits.is_edit(crossed, CLUSTER)
+    assert not tables.is_edit(begun, crossed)
+    assert not tables.is_edit(crossed, over)
+    assert tables.is_edit(crossed, CLUSTER)
 
 
 def a_noted_node() -> World:

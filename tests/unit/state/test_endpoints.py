@@ -6,7 +6,6 @@ import pytest
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import PortConfig
 from swarmlet.state import snapshot
-from swarmlet.state.addresses import REST, AddressPool, first_free_subnet
 from swarmlet.state.commands import (
     ChangeTasks,
     CreateTasks,
@@ -22,6 +21,7 @@ from swarmlet.state.commands import (
     encode,
 )
 from swarmlet.state.fsm import apply
+from swarmlet.state.ipam import REST, AddressPool, first_free_subnet
 
 from tests.fakes.world import START, World, a_network, a_node, a_service
 

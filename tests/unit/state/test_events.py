@@ -3,14 +3,7 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.clock import SECOND, Instant
-from swarmlet.model.objects import (
-    Node,
-    NodeState,
-    NodeStatus,
-    Service,
-    UpdateState,
-    UpdateStatus,
-)
+from swarmlet.model.objects import Node, NodeState, NodeStatus, Service, UpdateState, UpdateStatus
 from swarmlet.model.specs import Availability, Role
 from swarmlet.state import events, snapshot
 from swarmlet.state.commands import DeleteService, PutService

@@ -3,8 +3,7 @@
 import msgspec
 import pytest
 from msgspec.structs import replace
-from swarmlet.model.objects import Service
-from swarmlet.model.revisions import THE_CLUSTER, Author
+from swarmlet.model.objects import THE_CLUSTER, Author, Service
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state import history, snapshot
 from swarmlet.state.commands import DeleteService, PutService

@@ -1,4 +1,4 @@
-"""Is a container's spec sound? See :mod:`swarmlet.model.validate`."""
+"""Is a container's spec sound? See :mod:`swarmlet.model.validate.specs`."""
 
 import base64
 import ipaddress
@@ -7,7 +7,6 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from swarmlet.model.expansion import template_problems
 from swarmlet.model.problems import (
     INT64_MAX,
     NOT_YET,
@@ -30,8 +29,9 @@ from swarmlet.model.specs import (
     Resources,
     Seccomp,
 )
+from swarmlet.model.template_expansion import template_problems
 from swarmlet.model.templates import is_template
-from swarmlet.model.validate_references import MODE_MAX, file_problems
+from swarmlet.model.validate.secrets import MODE_MAX, file_problems
 
 #: The engine refuses containers below this (daemon/container_linux.go, linuxMinMemory: 6 MiB; the
 #: scheduler's own bound, which clients match, is 4 MiB).

@@ -35,12 +35,8 @@ from swarmlet.model.specs import (
     TaskSpec,
     UpdateConfig,
 )
-from swarmlet.model.validate_container import container_problems, mount_warnings, resource_problems
-from swarmlet.model.validate_endpoint import (
-    ON_THE_SERVICE,
-    endpoint_problems,
-    endpoint_warnings,
-)
+from swarmlet.model.validate.container import container_problems, mount_warnings, resource_problems
+from swarmlet.model.validate.endpoint import ON_THE_SERVICE, endpoint_problems, endpoint_warnings
 
 __all__ = [
     "FieldProblem",

@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 
 from swarmlet.stack import quantities, values
 from swarmlet.stack.load import YamlNode
-from swarmlet.stack.reading import standard_fields, valid_fields
+from swarmlet.stack.reader import standard_fields, valid_fields
 
 Json = Any
 

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.stack.merge import names_to_mapping
 from swarmlet.stack.problems import did_you_mean
-from swarmlet.stack.reading import FieldReader
+from swarmlet.stack.reader import FieldReader
 
 #: Circles that are told at once; to look for one takes time.
 MAX_CYCLES: Final = 20

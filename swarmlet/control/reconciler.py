@@ -10,8 +10,7 @@ from typing import Final
 
 from swarmlet.clock import Instant
 from swarmlet.control import updater
-from swarmlet.control.draft import AT_ONCE, BaseReconciler
-from swarmlet.control.places import fits_instead
+from swarmlet.control.command_batch import AT_ONCE, BaseReconciler
 from swarmlet.control.slot_index import SlotIndex, SlotPosition
 from swarmlet.control.slot_status import (
     SlotCondition,
@@ -20,6 +19,7 @@ from swarmlet.control.slot_status import (
     SlotStatus,
     is_occupied,
 )
+from swarmlet.control.updater import fits_instead
 from swarmlet.model.objects import Service, Task
 from swarmlet.state.commands import AnyCommand, PutService
 from swarmlet.state.store import SlotKey, StoreView
@@ -76,7 +76,7 @@ class ServiceReconciler(BaseReconciler):
                 self._changes += slot.followups
 
     def commands(self) -> list[AnyCommand]:
-        """See :class:`.draft.BaseReconciler`."""
+        """See :class:`.command_batch.BaseReconciler`."""
         if isinstance(self._update_command, PutService):
             return [self._update_command]  # all else is decided on the spec that comes back
         commands = super().commands()

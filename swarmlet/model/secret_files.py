@@ -34,7 +34,7 @@ class ContainerFile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def files_of(container: ContainerSpec) -> list[ContainerFile]:
-    """The files of a sound container spec (:mod:`swarmlet.model.validate_container`)."""
+    """The files of a sound container spec (:mod:`swarmlet.model.validate.container`)."""
     return [
         _file(kind, ident, name, reference.file, path_of(reference))
         for kind, ident, name, reference in _references(container)

@@ -1,4 +1,4 @@
-"""Who takes a slot: read off the tasks alone.
+"""What a task holds: its slot, and generic resources of its node.
 
 The orchestrator decides on a job by :class:`JobSlots`, and the state machine drops by it what was
 decided too late: a slot never has two wanted tasks, nor has a job more than may run at a time,
@@ -7,8 +7,12 @@ whoever led when.
 
 from typing import Final
 
-from swarmlet.model.objects import NodeState, Service, Task, TaskState
+from swarmlet.model.generic_resources import ResourceInventory
+from swarmlet.model.objects import Node, NodeState, Service, Task, TaskState
+from swarmlet.model.specs import GenericResource
 from swarmlet.state.store import SlotKey, StoreView
+
+# --- slots --------------------------------------------------------------------------------------
 
 #: More tasks than any job has: those of a global one are limited by its nodes alone.
 _NO_LIMIT: Final = 1 << 62
@@ -66,3 +70,33 @@ class JobSlots:
             and key not in self._occupied
             and is_open(self._view, self._service, key)
         )
+
+
+# --- generic resources --------------------------------------------------------------------------
+# Who holds which of a node's generic resources: decided where a placement is written.
+#
+# So no two tasks can get the same one, whatever two leaders thought at a time. A task holds its own
+# until it has ended.
+
+#: The scheduler's words, for the one node that it chose on older knowledge.
+NONE_LEFT: Final = "no suitable node (insufficient resources on 1 node)"
+
+
+def node_inventory(node: Node | None) -> ResourceInventory:
+    """All that a node has."""
+    description = node.description if node else None
+    return ResourceInventory(description.resources.generic_resources if description else ())
+
+
+def claim_resources(
+    store: StoreView, task: Task, node_id: str
+) -> tuple[GenericResource, ...] | None:
+    """What a task gets of a node; None when too little of it is free."""
+    requests = task.spec.reservations.generic_resources
+    if task.generic_resources or not requests:
+        return task.generic_resources
+    free = node_inventory(store.node(node_id))
+    for other in store.tasks_on_node(node_id):
+        if not other.status.state.ended:
+            free.claim(other.generic_resources)
+    return free.choose(requests)

@@ -9,8 +9,8 @@ from swarmlet.errors import AlreadyExists, FailedPrecondition, InvalidInput, Not
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.networks import is_address
 from swarmlet.model.objects import AttachedContainer, Network
+from swarmlet.state.allocator import hostname, no_address_message
 from swarmlet.state.commands import Refusal
-from swarmlet.state.endpoints import hostname, no_address_message
 from swarmlet.state.store import Store
 
 #: Attached containers of one node: who has one node must not be able to take all that there is.

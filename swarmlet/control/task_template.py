@@ -19,7 +19,7 @@ from swarmlet.control.filters import is_eligible
 from swarmlet.model.naming import familiar_image_name
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.specs import DnsConfig, TaskSpec
-from swarmlet.model.validate_container import is_name_server
+from swarmlet.model.validate.container import is_name_server
 from swarmlet.state.store import StoreView
 
 

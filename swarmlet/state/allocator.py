@@ -25,8 +25,8 @@ from swarmlet.model.objects import Network, Service, Task, TaskState, TaskStatus
 from swarmlet.model.specs import PortConfig, ServiceSpec
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.state import ingress
-from swarmlet.state.addresses import first_free_subnet
 from swarmlet.state.commands import Refusal
+from swarmlet.state.ipam import first_free_subnet
 from swarmlet.state.store import PortKey, Store, StoreView
 
 #: Published ports that the cluster chooses (swarmkit's range).

@@ -1,6 +1,6 @@
 """What managers and agents say to each other, and the version they agree on.
 
-Every message is one msgpack map in one frame (:mod:`swarmlet.rpc.frames`), tagged by its type.
+Every message is one msgpack map in one frame (:mod:`swarmlet.rpc.core.frames`), tagged by its type.
 Neighbours may run different releases. Unknown fields are ignored, and new ones have defaults. A
 message with an unknown type or value is skipped (:mod:`swarmlet.rpc.channel`), so a release sends
 new ones only to those that say that they read them (``Hello.reads``). What changes a meaning raises
@@ -21,13 +21,7 @@ from swarmlet.model.forwarding import (
     TaskRecord,
 )
 from swarmlet.model.networks import DEFAULT_DATA_PORT
-from swarmlet.model.objects import (
-    Credentials,
-    NodeDescription,
-    TaskState,
-    TaskStatus,
-    slot_number,
-)
+from swarmlet.model.objects import Credentials, NodeDescription, TaskState, TaskStatus, slot_number
 from swarmlet.model.specs import GenericResource, PortConfig, Role, TaskSpec
 from swarmlet.state.formats import FIRST
 

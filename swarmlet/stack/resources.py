@@ -1,0 +1,262 @@
+"""The volumes, networks, secrets and configs of a stack, and which services use them."""
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from swarmlet.model.networks import NODE_LOCAL
+from swarmlet.stack import values
+from swarmlet.stack.load import YamlNode
+from swarmlet.stack.merge import names_to_mapping
+from swarmlet.stack.problems import SourceLocation, did_you_mean
+from swarmlet.stack.reader import NAMESPACE_LABEL, FieldReader, omit_empty, standard_fields
+from swarmlet.stack.references import FileObjectKind, build_reference
+from swarmlet.stack.spec_parts import convert_tmpfs, mount_fields, unknown_mount_options
+
+Json = Any
+
+
+# --- mounts -------------------------------------------------------------------------------------
+
+
+class MountConverter:
+    """Reads the volumes that a stack declares, and what its services mount."""
+
+    def __init__(self, top: FieldReader, namespace: str) -> None:
+        self._volumes = top.child("volumes")
+        self._declared = top.declared("volumes")
+        self._namespace = namespace
+
+    def convert(self, service: FieldReader) -> list[Json]:
+        """The mounts of one service."""
+        for node, path in service.items("volumes"):
+            for option, reason in unknown_mount_options(node.text).items():
+                service.findings.warn(node.mark, path, f"{option} has no effect: {reason}")
+        return service.parse_items("volumes", self._mount) + service.parse_strings(
+            "tmpfs", convert_tmpfs
+        )
+
+    def _mount(self, node: YamlNode) -> Json:
+        """Raises ValueError."""
+        mount = values.mount_from_fields(mount_fields(node).items())
+        if mount["Type"] == "volume" and mount.get("Source"):
+            self._name(mount, mount["Source"])
+        return mount
+
+    def _name(self, mount: Json, name: str) -> None:
+        """Give a named volume the stack's name, its driver and its labels. Raises ValueError."""
+        if name not in self._declared:
+            hint = did_you_mean(name, self._declared)
+            raise ValueError(f'the volume "{name}" is not declared below volumes{hint}')
+        reader = self._volumes.child(name)
+        if (other := external_name(reader, name)) is not None:
+            mount["Source"] = other
+            return
+        mount["Source"] = reader.text("name") or f"{self._namespace}_{name}"
+        options = mount.setdefault("VolumeOptions", {})
+        options["Labels"] = reader.pairs("labels") | {NAMESPACE_LABEL: self._namespace}
+        driver = omit_empty({"Name": reader.text("driver"), "Options": reader.pairs("driver_opts")})
+        if driver:
+            options["DriverConfig"] = driver
+
+
+def external_name(reader: FieldReader, name: str) -> str | None:
+    """What something is called in the cluster that must exist already; None if the stack makes it.
+
+    ``external`` may be a mapping with the name, as in old files.
+    """
+    external = reader.fields.get("external")
+    if external is None or external.value in (False, None):
+        return None
+    for key in reader.fields.keys() - {"external", "name"}:
+        if not key.startswith("x-"):
+            reader.findings.warn(
+                reader.mark(key), reader.path_of(key), "has no effect: external: it exists already"
+            )
+    return reader.child("external").text("name") or reader.text("name") or name
+
+
+# --- networks -----------------------------------------------------------------------------------
+# The networks of a stack: which it makes, which exist before it, and who is in which.
+
+#: The network of services that name none.
+DEFAULT_NETWORK: Final = "default"
+
+
+class StackNetwork(NamedTuple):
+    """A network that a stack's services join: its name in the cluster, and how to make it.
+
+    ``body`` is what ``POST /networks/create`` takes; None for one that must exist already.
+    """
+
+    name: str
+    body: Json | None
+
+
+class NetworkConverter:
+    """Reads the networks of one stack. ``used`` holds those that a service is in."""
+
+    def __init__(self, top: FieldReader, namespace: str) -> None:
+        self._namespace = namespace
+        self._declared = top.declared("networks")
+        self._section = top.child("networks")
+        # All that are declared, so that what is wrong with an unused one is found too.
+        self._read = {
+            name: self._parse_network(name) for name in {DEFAULT_NETWORK, *self._section.fields}
+        }
+        self.used: dict[str, StackNetwork] = {}
+
+    def attachments(self, name: str, service: FieldReader) -> list[Json]:
+        """What a service's template says of its networks; its short name is an alias in each."""
+        node = service.fields.get("networks")
+        section = FieldReader(
+            names_to_mapping(node) if node else None, service.path_of("networks"), service.findings
+        )
+        if not section.fields and (node is None or not node.items):
+            return [self._attachment(DEFAULT_NETWORK, [name])]
+        entries = []
+        for network in section.fields:
+            if network not in self._declared and network != DEFAULT_NETWORK:
+                hint = did_you_mean(network, self._declared)
+                message = f'the network "{network}" is not declared below networks{hint}'
+                section.refuse(network, message)
+            elif network in self._read:  # else something is wrong with it, which is told already
+                reader = section.child(network)
+                attachment = self._attachment(
+                    network, [*reader.parse_strings("aliases", str), name]
+                )
+                entries.append(attachment | omit_empty({"DriverOpts": reader.pairs("driver_opts")}))
+        return sorted(entries, key=lambda entry: str(entry["Target"]))
+
+    def _attachment(self, network: str, aliases: list[str]) -> Json:
+        declared = self._read[network]
+        if declared.name not in self.used:
+            self._check_driver(self._section.child(network), declared)
+        self.used[declared.name] = declared
+        if declared.name in NODE_LOCAL:  # nobody is found by name there
+            return {"Target": declared.name}
+        return {"Target": declared.name, "Aliases": aliases}
+
+    @staticmethod
+    def _check_driver(reader: FieldReader, network: StackNetwork) -> None:
+        """Only of one that is used: nobody makes others, such as files for one machine have."""
+        driver = reader.text("driver")
+        if network.body is not None and driver not in ("overlay", "", None):
+            reader.refuse("driver", f"services join overlay networks, not {driver} ones")
+
+    def _parse_network(self, name: str) -> StackNetwork:
+        reader = self._section.child(name)
+        if (external := external_name(reader, name)) is not None:
+            return StackNetwork(external, None)
+        full_name = reader.text("name") or f"{self._namespace}_{name}"
+        if name in self._section:
+            mark = reader.mark("name") if "name" in reader else self._section.mark(name)
+            reader.attempt(mark, reader.path, partial(values.service_name, full_name))
+        body = {
+            "Name": full_name,
+            "Driver": "overlay",
+            "CheckDuplicate": True,
+            "Labels": reader.pairs("labels") | {NAMESPACE_LABEL: self._namespace},
+            "Options": reader.pairs("driver_opts"),
+            "Internal": reader.flag("internal") or None,
+            "Attachable": reader.flag("attachable") or None,
+            "IPAM": _ipam(reader.child("ipam")),
+        }
+        return StackNetwork(full_name, omit_empty(body))
+
+
+def _ipam(reader: FieldReader) -> Json:
+    ranges = []
+    for node, path in reader.items("config"):
+        part = FieldReader(node, path, reader.findings)
+        texts = {
+            "Subnet": part.text("subnet"),
+            "IPRange": part.text("ip_range"),
+            "Gateway": part.text("gateway"),
+            "AuxiliaryAddresses": part.pairs("aux_addresses"),
+        }
+        ranges.append(omit_empty(texts))
+    return omit_empty({"Driver": reader.text("driver"), "Config": ranges})
+
+
+# --- secrets and configs ------------------------------------------------------------------------
+# The secrets and configs of a stack: where their data is, and which services get them.
+
+#: Where data may be: in a file, in a variable of the environment, in the stack file itself.
+DATA_SOURCES: Final = ("file", "environment", "content")
+
+
+class DataSource(NamedTuple):
+    """Where data is: one of SOURCES, and its text (a path, a name, the data), at a place."""
+
+    source: str
+    text: str
+    mark: SourceLocation
+    path: str
+
+
+class StackFileObject(NamedTuple):
+    """A secret or a config that services of a stack get. ``origin`` is None if it must exist.
+
+    ``fixed``: its name in the cluster is the user's choice. Otherwise each content may have one.
+    """
+
+    kind: FileObjectKind
+    name: str
+    fixed: bool = True
+    origin: DataSource | None = None
+    labels: Mapping[str, str] = {}
+    driver: str = ""
+
+
+class FileObjectConverter:
+    """Reads the secrets or the configs of one stack. ``used`` holds those that a service gets."""
+
+    def __init__(self, top: FieldReader, namespace: str, kind: FileObjectKind) -> None:
+        self._namespace = namespace
+        self._kind = kind
+        self._declared = top.declared(kind.nouns)
+        self._section = top.child(kind.nouns)
+        self._read = {name: self._parse_declaration(name) for name in self._section.fields}
+        self.used: dict[str, StackFileObject] = {}
+
+    def references(self, service: FieldReader) -> list[Json]:
+        """What a container's spec says of its files, by name."""
+        parsed = service.parse_items(self._kind.nouns, self._reference)
+        return sorted(parsed, key=lambda entry: str(entry[self._kind.name]))
+
+    def _reference(self, node: YamlNode) -> Json:
+        """One reference. Raises ValueError."""
+        fields = {key: child.text for key, child in standard_fields(node).items()}
+        fields = fields or {"source": node.text}
+        key = fields.get("source", "")
+        if key not in self._declared:
+            hint = did_you_mean(key, self._declared)
+            noun, nouns = self._kind.noun, self._kind.nouns
+            raise ValueError(f'the {noun} "{key}" is not declared below {nouns}{hint}')
+        parsed = build_reference(self._kind, fields)
+        if key in self._read:
+            self.used[key] = self._read[key]
+            parsed[self._kind.name] = self._read[key].name
+        return parsed
+
+    def _parse_declaration(self, name: str) -> StackFileObject:
+        reader = self._section.child(name)
+        if (external := external_name(reader, name)) is not None:
+            return StackFileObject(self._kind, external)
+        full_name = reader.text("name") or f"{self._namespace}_{name}"
+        sources = [source for source in DATA_SOURCES if source in reader]
+        if len(sources) != 1:
+            expected = ", ".join(f"{source}:" for source in DATA_SOURCES)
+            self._section.refuse(name, f"one of {expected} or external: is wanted")
+            return StackFileObject(self._kind, full_name)
+        [source] = sources
+        node = reader.fields[source]
+        return StackFileObject(
+            self._kind,
+            full_name,
+            fixed="name" in reader,
+            origin=DataSource(source, node.text, node.mark, reader.path_of(source)),
+            labels=reader.pairs("labels") | {NAMESPACE_LABEL: self._namespace},
+            driver=reader.text("template_driver") or "",
+        )
