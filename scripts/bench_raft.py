@@ -31,7 +31,7 @@ from swarmlet.rpc.tls_stream import TlsStream
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from swarmlet.consensus.driver import SyncObjConsensus
-from swarmlet.consensus.port import NotLeader, OutcomeUnknown
+from swarmlet.consensus.interface import NotLeader, OutcomeUnknown
 from swarmlet.security.keyring import Keyring
 
 IDS = ("n0", "n1", "n2")

@@ -14,8 +14,8 @@ from swarmlet.agent.storage import TaskStorage
 from swarmlet.agent.worker import Worker
 from swarmlet.clock import Seconds, wall_clock
 from swarmlet.engine.client import Engine
-from swarmlet.engine.networks import Endpoint
-from swarmlet.engine.request import EngineRequest
+from swarmlet.engine.core.dialect import EngineRequest
+from swarmlet.engine.core.networks import Endpoint
 from swarmlet.model.ids import new_id
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.specs import ContainerSpec, PortConfig, ResourceRequirements, TaskSpec

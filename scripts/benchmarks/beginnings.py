@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 from scripts.benchmarks.figures import Figure, at_most
 from scripts.benchmarks.lab import HOSTS, MANAGERS, Lab, at_once, say, spec, until
-from swarmlet.engine import convert
+from swarmlet.engine.core import convert
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import TaskSpec
 from swarmlet.rpc.core.messages import Assignment

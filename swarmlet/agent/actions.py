@@ -14,10 +14,10 @@ from swarmlet.agent.places import TaskNetworks
 from swarmlet.agent.pulls import ImagePuller
 from swarmlet.agent.units import TaskHandle
 from swarmlet.agent.watch import EngineWatcher
-from swarmlet.engine import convert
 from swarmlet.engine.client import Engine
-from swarmlet.engine.convert import Container
-from swarmlet.engine.versions import parse_version
+from swarmlet.engine.core import convert
+from swarmlet.engine.core.convert import Container
+from swarmlet.engine.core.versions import parse_version
 from swarmlet.errors import EngineError, NotFound, PreparationFailed
 from swarmlet.model.objects import TaskState
 from swarmlet.model.template_expansion import expand_spec, has_templates

@@ -24,11 +24,11 @@ from swarmlet.agent.counterparts import (
 )
 from swarmlet.clock import Rng, Seconds
 from swarmlet.control.forwarding import container_record_on
-from swarmlet.engine import attached
-from swarmlet.engine.attached import ATTACHED_LABEL, PlainContainer
 from swarmlet.engine.client import ContainerEvent, Engine
-from swarmlet.engine.convert import TASK_LABEL
-from swarmlet.engine.networks import NETWORK_LABEL, Endpoint
+from swarmlet.engine.core import attachments
+from swarmlet.engine.core.attachments import ATTACHED_LABEL, PlainContainer
+from swarmlet.engine.core.convert import TASK_LABEL
+from swarmlet.engine.core.networks import NETWORK_LABEL, Endpoint
 from swarmlet.errors import (
     EngineError,
     EngineUnavailable,
@@ -358,7 +358,7 @@ class AttachmentManager:
         containers = [
             container
             for entry in entries
-            if (container := attached.parse_listed_container(entry)) is not None
+            if (container := attachments.parse_listed_container(entry)) is not None
         ]
         return [
             await self._inspect(container) if container.container_id in stale else container
@@ -367,7 +367,7 @@ class AttachmentManager:
 
     async def _inspect(self, container: PlainContainer) -> PlainContainer:
         try:
-            return attached.with_inspection(
+            return attachments.with_inspection(
                 container, await self._engine.inspect(container.container_id)
             )
         except NotFound:

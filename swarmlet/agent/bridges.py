@@ -8,9 +8,9 @@ from typing import Any, Final, Protocol
 import structlog
 import trio
 
-from swarmlet.engine import networks
 from swarmlet.engine.client import Engine
-from swarmlet.engine.networks import NETWORK_LABEL
+from swarmlet.engine.core import networks
+from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.errors import EngineError, EngineRulesGone, ForwardingFailed
 from swarmlet.model.forwarding import NetworkRecord
 

@@ -9,7 +9,7 @@ from swarmlet.agent import relief
 from swarmlet.clock import Seconds
 from swarmlet.errors import ForwardingFailed
 from swarmlet.model.forwarding import ForwardingTables
-from swarmlet.net.connections import ConnectionCounts
+from swarmlet.net.kernel.conntrack import ConnectionCounts
 from swarmlet.rpc.core.messages import Assignment
 
 log = structlog.get_logger(__name__)

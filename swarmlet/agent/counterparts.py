@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.engine.attached import PlainContainer
+from swarmlet.engine.core.attachments import PlainContainer
 from swarmlet.model.forwarding import TaskRecord
 from swarmlet.state.commands import ContainerReport
 

@@ -8,14 +8,14 @@ from swarmlet.clock import Seconds
 from swarmlet.errors import ForwardingFailed
 from swarmlet.model.diagnostics import FirewallBlock, NodeCheck
 from swarmlet.model.forwarding import ForwardingTables
-from swarmlet.net.numbers import DEVICE, ENCRYPTED_DEVICE
-from swarmlet.net.plan import ForwardingPlan
+from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
+from swarmlet.net.plan.planner import ForwardingPlan
 
 #: Seconds for what was said last to reach the kernel: until then it differs for a good reason.
 SETTLED_WITHIN: Final = Seconds(2.0)
 
 #: Looks at what differs, and seconds between two of them. The kernel follows tasks that come and go
-#: within about a second (:mod:`swarmlet.net.doubts`): only what every look finds is wrong.
+#: within about a second (:mod:`swarmlet.net.kernel.monitor`): only what every look finds is wrong.
 LOOKS: Final = 5
 BETWEEN_LOOKS: Final = Seconds(0.5)
 

@@ -16,14 +16,14 @@ import trio
 
 from swarmlet.agent.backoff import Backoff
 from swarmlet.clock import Rng
-from swarmlet.engine import networks
 from swarmlet.engine.client import Engine
-from swarmlet.engine.networks import NETWORK_LABEL
+from swarmlet.engine.core import networks
+from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.errors import SwarmletError
 from swarmlet.model.networks import is_address
-from swarmlet.net.facts import BridgePort, PortMapping, PortOwner
-from swarmlet.net.numbers import bridge_name
-from swarmlet.net.owners import Sandbox, unowned_ports
+from swarmlet.net.kernel.port_owners import Sandbox, unowned_ports
+from swarmlet.net.plan.constants import bridge_name
+from swarmlet.net.plan.facts import BridgePort, PortMapping, PortOwner
 
 log = structlog.get_logger(__name__)
 

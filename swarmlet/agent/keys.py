@@ -17,7 +17,7 @@ from swarmlet.agent.key_rotation import RotationSchedule, RotationStep, TunnelKe
 from swarmlet.clock import Seconds, WallClock
 from swarmlet.errors import DiskFailed, SwarmletError
 from swarmlet.model.tunnels import TunnelKeys
-from swarmlet.net.facts import LocalTunnel
+from swarmlet.net.plan.facts import LocalTunnel
 from swarmlet.security import tunnel_keys
 
 log = structlog.get_logger(__name__)

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from swarmlet.clock import Instant
-from swarmlet.engine.convert import Container
+from swarmlet.engine.core.convert import Container
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.rpc.core.messages import Assignment
 

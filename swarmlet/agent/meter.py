@@ -17,7 +17,7 @@ from swarmlet.agent import counters
 from swarmlet.agent.counters import UsageCounters
 from swarmlet.agent.kernel_counters import ContainerProcess, KernelCounters
 from swarmlet.clock import SECOND, Instant, Nanos, Seconds, WallClock
-from swarmlet.engine.convert import Container
+from swarmlet.engine.core.convert import Container
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.model.board import (
     LIVE_STEP,

@@ -15,7 +15,7 @@ log = structlog.get_logger(__name__)
 
 
 class DnsService(Protocol):
-    """What answers the names of services and tasks (:mod:`swarmlet.net.resolver_keeper`)."""
+    """What answers the names of services and tasks (:mod:`swarmlet.net.dns.supervisor`)."""
 
     async def run(self) -> None:
         """See to it that names are answered, until cancelled; then they still are."""

@@ -24,7 +24,7 @@ from swarmlet.agent.naming import DnsPublisher, DnsService
 from swarmlet.agent.records import ForwardingReceiver
 from swarmlet.clock import Rng, Seconds
 from swarmlet.engine.client import Engine
-from swarmlet.engine.networks import Endpoint
+from swarmlet.engine.core.networks import Endpoint
 from swarmlet.errors import (
     EngineError,
     EngineUnavailable,
@@ -33,8 +33,8 @@ from swarmlet.errors import (
 )
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import Attachment, ForwardingTables, NetworkRecord
-from swarmlet.net.connections import ConnectionCounts
-from swarmlet.net.plan import ForwardingPlan
+from swarmlet.net.kernel.conntrack import ConnectionCounts
+from swarmlet.net.plan.planner import ForwardingPlan
 from swarmlet.rpc.core.messages import Assignment, ForwardingUpdate
 
 log = structlog.get_logger(__name__)

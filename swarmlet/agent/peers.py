@@ -8,7 +8,7 @@ from swarmlet.clock import Rng
 from swarmlet.model.diagnostics import Connectivity
 from swarmlet.model.forwarding import ForwardingTables, Reachability
 from swarmlet.model.networks import node_address
-from swarmlet.net.ping import SMALL, ping_peers
+from swarmlet.net.kernel.ping import SMALL, ping_peers
 
 
 async def probe_peers(tables: ForwardingTables, rng: Rng) -> dict[int, bool]:

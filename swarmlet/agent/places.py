@@ -2,7 +2,7 @@
 
 from typing import Protocol
 
-from swarmlet.engine.networks import Endpoint
+from swarmlet.engine.core.networks import Endpoint
 from swarmlet.rpc.core.messages import Assignment
 
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from swarmlet.agent.probing import ContainerHealth, health_after_check
 from swarmlet.clock import SECOND, Nanos, Seconds, WallClock
-from swarmlet.engine.convert import Container, HealthCheck
+from swarmlet.engine.core.convert import Container, HealthCheck
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 
 #: Seconds between two looks whether a check has ended: the first, and the longest.

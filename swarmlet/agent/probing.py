@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from swarmlet.clock import Nanos
-from swarmlet.engine.convert import Container, HealthCheck
+from swarmlet.engine.core.convert import Container, HealthCheck
 from swarmlet.engine.incarnation import Incarnation
 
 #: The first API version of which the engines go on to check.

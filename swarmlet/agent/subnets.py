@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmlet.model.networks import LAN_LENGTH, NODE_ADDRESSES, NODE_POOL
-from swarmlet.net.numbers import BRIDGE_PREFIX, DEVICE, OUR_DEVICES
+from swarmlet.net.plan.constants import BRIDGE_PREFIX, DEVICE, OUR_DEVICES
 
 _ROUTES: Final = Path("/proc/net/route")
 _ADDRESSES: Final = Path("/proc/net/fib_trie")

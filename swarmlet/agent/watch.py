@@ -19,11 +19,11 @@ from swarmlet.agent.pulse import EngineMonitor
 from swarmlet.agent.reboot import ContainerExit, ended_by_host
 from swarmlet.agent.units import TaskHandle, TaskHandles
 from swarmlet.clock import Rng, Seconds, WallClock
-from swarmlet.engine import convert
 from swarmlet.engine.client import ContainerEvent, Engine
-from swarmlet.engine.convert import Container
+from swarmlet.engine.core import convert
+from swarmlet.engine.core.convert import Container
+from swarmlet.engine.core.versions import parse_version
 from swarmlet.engine.incarnation import Incarnation
-from swarmlet.engine.versions import parse_version
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 
 #: What supervisors need to know; other events (exec, attach, rename...) never leave the engine.

@@ -25,7 +25,7 @@ from swarmlet.agent.units import TaskHandle, TaskHandles
 from swarmlet.agent.watch import EngineWatcher
 from swarmlet.clock import Rng, Seconds, WallClock
 from swarmlet.engine.client import Engine
-from swarmlet.engine.convert import Container
+from swarmlet.engine.core.convert import Container
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.rpc.core.messages import Assignment, Assignments, Payloads
 

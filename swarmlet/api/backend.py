@@ -7,10 +7,10 @@ from typing import Any, Protocol
 import msgspec
 
 from swarmlet.clock import Instant
-from swarmlet.engine.doings import OwnEventFilter
-from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.networks import Endpoint
-from swarmlet.host.facts import HostFacts
+from swarmlet.engine.core.networks import Endpoint
+from swarmlet.engine.http import EngineHttpClient
+from swarmlet.engine.own_events import OwnEventFilter
+from swarmlet.host.core.facts import HostFacts
 from swarmlet.manager.chronicle import EventLog
 from swarmlet.model.board import RaftStatus, UsageSample
 from swarmlet.model.diagnostics import NodeCheck

@@ -9,9 +9,9 @@ import msgspec
 from swarmlet.api import bodies
 from swarmlet.api.backend import Backend
 from swarmlet.api.exchange import Exchange
-from swarmlet.engine.gate import EngineHttpClient, EngineResponse
-from swarmlet.engine.tunnel import RawHeaders
-from swarmlet.engine.versions import clamp, format_version
+from swarmlet.engine.connection import RawHeaders
+from swarmlet.engine.core.versions import clamp, format_version
+from swarmlet.engine.http import EngineHttpClient, EngineResponse
 from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.pacing import Pacer
 

@@ -15,8 +15,8 @@ from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.engine_networks import EngineNetworks
 from swarmlet.api.versions import require_supported
 from swarmlet.control import forwarding
-from swarmlet.engine import attached, host_ports
-from swarmlet.engine.convert import SERVICE_LABEL, TASK_LABEL, task_id_of
+from swarmlet.engine.core import attachments
+from swarmlet.engine.core.convert import SERVICE_LABEL, TASK_LABEL, task_id_of
 from swarmlet.errors import (
     EngineError,
     EngineUnavailable,
@@ -113,20 +113,20 @@ async def create_container(call: ApiCall) -> ApiResponse | None:
     """``POST /containers/create``: the engine's, unless it names a network of the cluster."""
     body = await _body(call)
     engine_version = (await call.engine.versions()).newest
-    if reason := attached.required_features(body, engine_version, call.version):
+    if reason := attachments.required_features(body, engine_version, call.version):
         raise InvalidInput(reason)
-    warnings = attached.ignored_features(body, engine_version, call.version)
-    network_names = attached.requested_networks(body)
+    warnings = attachments.ignored_features(body, engine_version, call.version)
+    network_names = attachments.requested_networks(body)
     resolved = {
         name: await _overlay(call, name)
         for name in network_names
-        if not attached.is_builtin_mode(name)
+        if not attachments.is_builtin_mode(name)
     }
     overlays = {name: record for name, record in resolved.items() if record is not None}
-    mode = attached.network_mode(body)
+    mode = attachments.network_mode(body)
     is_exclusive = mode in {"host", "none"} or mode.startswith("container:")
     if not overlays:
-        create_body, extra_endpoints = attached.before_1_44(body)
+        create_body, extra_endpoints = attachments.before_1_44(body)
         if is_exclusive or create_body == body or engine_version >= _BY_NETWORK:
             return await _create(call, body, {}, warnings) if warnings else None
         return await _create(call, create_body, extra_endpoints, warnings)
@@ -136,19 +136,19 @@ async def create_container(call: ApiCall) -> ApiResponse | None:
         )
     for record in overlays.values():
         _require_attachable(record)
-    requested = {r.id: attached.requested_endpoint(body, name) for name, r in overlays.items()}
+    requested = {r.id: attachments.requested_endpoint(body, name) for name, r in overlays.items()}
     container = AttachedContainer(
         id=call.backend.new_id(),
         node_id=call.backend.local_state().node_id,
         name=call.query.get("name", "").removeprefix("/"),
-        hostname=attached.requested_hostname(body),
+        hostname=attachments.requested_hostname(body),
         attachments=tuple(Attachment(i, p.address, p.aliases) for i, p in requested.items()),
     )
     names = {name: overlays[name].name if name in overlays else name for name in network_names}
     records = {record.id: record for record in overlays.values()}
-    async with call.backend.attaching(container, attached.requested_dns(body)) as endpoints:
+    async with call.backend.attaching(container, attachments.requested_dns(body)) as endpoints:
         allocated = dict(zip([records[i].name for i in requested], endpoints, strict=True))
-        create_body, extra_endpoints = attached.create_body(
+        create_body, extra_endpoints = attachments.create_body(
             body, ident=container.id, names=names, endpoints=allocated
         )
         return await _create(call, create_body, extra_endpoints, warnings)
@@ -179,7 +179,9 @@ async def _create(
 
 async def update_container(call: ApiCall) -> None:
     """``POST /containers/{id}/update``: the engine's, if it knows all that is asked for."""
-    await require_supported(call.engine, call.version, attached.update_features(await _body(call)))
+    await require_supported(
+        call.engine, call.version, attachments.update_features(await _body(call))
+    )
 
 
 async def start_container(call: ApiCall) -> ApiResponse | None:
@@ -195,7 +197,7 @@ async def start_container(call: ApiCall) -> ApiResponse | None:
         details = await _inspect(call, {"Container": call.params["id"]})
     except (EngineError, NotFound):
         return None  # it will say so itself
-    conflict = host_ports.find_port_conflict(details.get("HostConfig") or {}, services)
+    conflict = attachments.find_port_conflict(details.get("HostConfig") or {}, services)
     if conflict is None:
         return None
     port, service = conflict
@@ -215,8 +217,8 @@ async def start_container(call: ApiCall) -> ApiResponse | None:
 async def connect_container(call: ApiCall) -> ApiResponse | None:
     """``POST /networks/{id}/connect``."""
     body = await _body(call)
-    config = attached.get_field(body, "EndpointConfig")
-    await require_supported(call.engine, call.version, attached.connect_features(config))
+    config = attachments.get_field(body, "EndpointConfig")
+    await require_supported(call.engine, call.version, attachments.connect_features(config))
     record = await _overlay(call, call.params["id"])
     if record is None:
         return None
@@ -228,7 +230,7 @@ async def connect_container(call: ApiCall) -> ApiResponse | None:
         raise _task_container_error(name, "--network-add", record.name)
     if record.name in (details["NetworkSettings"].get("Networks") or {}):
         raise NotAllowed(wording.ALREADY_IN_NETWORK.format(container=name, network=record.name))
-    attachment = attached.parse_endpoint_config(record.name, config)
+    attachment = attachments.parse_endpoint_config(record.name, config)
     hostname = str(details["Config"].get("Hostname") or "")
     container = AttachedContainer(
         id=call.backend.resolve_container_id(labels, details["Id"]),
@@ -238,10 +240,10 @@ async def connect_container(call: ApiCall) -> ApiResponse | None:
         hostname="" if details["Id"].startswith(hostname) else hostname,
         attachments=(Attachment(record.id, attachment.address, attachment.aliases),),
     )
-    async with call.backend.attaching(container, attached.nameservers(labels)) as [endpoint]:
+    async with call.backend.attaching(container, attachments.nameservers(labels)) as [endpoint]:
         changed = {
             "Container": details["Id"],
-            "EndpointConfig": attached.with_address(config, endpoint.address),
+            "EndpointConfig": attachments.with_address(config, endpoint.address),
         }
         await call.request_engine("POST", f"/networks/{endpoint.network}/connect", changed)
     return ApiResponse()
@@ -256,21 +258,21 @@ async def disconnect_container(call: ApiCall) -> ApiResponse | None:
     try:
         details = await _inspect(call, body)
     except EngineError as exc:
-        own_place = attached.get_field(body, "Container") == network_shapes.node_endpoint_to_json(
-            record.name
-        )
-        if exc.status == 404 and own_place and attached.get_field(body, "Force"):
+        own_place = attachments.get_field(
+            body, "Container"
+        ) == network_shapes.node_endpoint_to_json(record.name)
+        if exc.status == 404 and own_place and attachments.get_field(body, "Force"):
             return ApiResponse()  # it goes with the last container
         raise
     labels = details["Config"].get("Labels") or {}
     if TASK_LABEL in labels:
-        if attached.get_field(body, "Force") and _is_leaving(call, labels):
+        if attachments.get_field(body, "Force") and _is_leaving(call, labels):
             return ApiResponse()
         raise _task_container_error(
             str(details["Name"]).removeprefix("/"), "--network-rm", record.name
         )
     network = quote(record.name, safe="")
-    changed = attached.replace_fields(body, Container=details["Id"])
+    changed = attachments.replace_fields(body, Container=details["Id"])
     await call.request_engine("POST", f"/networks/{network}/disconnect", changed)
     await call.backend.detach(call.backend.resolve_container_id(labels, details["Id"]), record.id)
     return ApiResponse()
@@ -317,7 +319,7 @@ async def _is_of_engine(call: ApiCall, reference: str) -> bool:
 
 async def _inspect(call: ApiCall, body: Mapping[str, Json]) -> Json:
     """The container that a body names, as the engine shows it. Raises EngineError."""
-    reference = str(attached.get_field(body, "Container") or "")
+    reference = str(attachments.get_field(body, "Container") or "")
     if not reference:
         raise InvalidInput("Container: the name of a container is needed")
     answer = await call.request_engine("GET", f"/containers/{quote(reference)}/json")

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from swarmlet.api.backend import Backend
-from swarmlet.engine.door import MAY_ASK, OF_NODES
+from swarmlet.engine.remote_proxy import MAY_ASK, OF_NODES
 from swarmlet.errors import NotASwarmManager, Unavailable
 from swarmlet.model.ids import ENGINE_ID, SHORT_ID
 from swarmlet.model.objects import Task

@@ -9,7 +9,7 @@ import msgspec
 
 from swarmlet.api.calls import ApiCall
 from swarmlet.clock import SECOND, Instant
-from swarmlet.engine.lines import LineSplitter
+from swarmlet.engine.core.lines import LineSplitter
 
 #: Seconds for an engine to tell what it remembers: some hundred events.
 _PAST_SECONDS: Final = 10.0

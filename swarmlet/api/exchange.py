@@ -9,7 +9,7 @@ from typing import Final
 import h11
 import trio
 
-from swarmlet.engine.tunnel import CHUNK, PushbackStream, RawHeaders
+from swarmlet.engine.connection import CHUNK, PushbackStream, RawHeaders
 from swarmlet.errors import InvalidInput
 
 #: Bytes of further requests that are kept while one is answered; a client that sends more waits.

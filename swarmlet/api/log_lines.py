@@ -11,7 +11,7 @@ from datetime import datetime
 from typing import Final, NamedTuple
 from urllib.parse import quote_plus
 
-from swarmlet.engine.lines import LINE_LIMIT, LineSplitter
+from swarmlet.engine.core.lines import LINE_LIMIT, LineSplitter
 from swarmlet.errors import EngineUnavailable
 
 _HEADER: Final = struct.Struct(">BxxxI")

@@ -7,7 +7,7 @@ from swarmlet.api.json_stream import Fragments, json_array, json_object, sort_in
 from swarmlet.api.shapes import ipam_config_to_json, rfc3339
 from swarmlet.clock import Instant
 from swarmlet.control.forwarding import networks_on
-from swarmlet.engine.networks import NETWORK_LABEL
+from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.model.objects import AttachedContainer, Network, NodeState, Service, Task
 from swarmlet.state.store import StoreView
 

@@ -21,7 +21,7 @@ from swarmlet.api.freshness import UNCONFIRMED, fresh_view
 from swarmlet.api.versions import require_supported
 from swarmlet.clock import SECOND
 from swarmlet.control import subnets
-from swarmlet.engine.older import ApiFeature
+from swarmlet.engine.core.versions import ApiFeature
 from swarmlet.errors import (
     AlreadyExists,
     EngineUnavailable,

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 from msgspec import structs
 from msgspec.structs import replace
 
-from swarmlet.engine.versions import ApiVersion
+from swarmlet.engine.core.versions import ApiVersion
 from swarmlet.model.specs import (
     BindOptions,
     ContainerSpec,

@@ -11,9 +11,8 @@ import h11
 import trio
 
 from swarmlet.api.exchange import ClientGone, Exchange, RequestTooSlow, ResponseTruncated
-from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.joining import splice
-from swarmlet.engine.tunnel import EngineConnection, RawHeaders
+from swarmlet.engine.connection import EngineConnection, RawHeaders, splice
+from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import EngineUnavailable
 
 #: Headers about one connection, not about the message; each side has its own.

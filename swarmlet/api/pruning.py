@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from swarmlet.api import bodies, filters, network_shapes
 from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.clock import SECOND
-from swarmlet.engine import convert
+from swarmlet.engine.core import convert
 from swarmlet.errors import EngineError
 
 Json = dict[str, Any]

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import trio
 
-from swarmlet.engine.tunnel import CHUNK
+from swarmlet.engine.connection import CHUNK
 
 
 class _Transport(trio.abc.Stream):

@@ -36,10 +36,10 @@ from swarmlet.api.versions import (
     require_supported,
     split_version,
 )
-from swarmlet.engine import older
-from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.tunnel import RawHeaders
-from swarmlet.engine.versions import ApiVersion, clamp, format_version
+from swarmlet.engine.connection import RawHeaders
+from swarmlet.engine.core import versions
+from swarmlet.engine.core.versions import ApiVersion, clamp, format_version
+from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import InvalidInput, NotFound, SwarmletError, Unavailable, first_of
 from swarmlet.pacing import Pacer
 
@@ -142,12 +142,12 @@ class Api:
         query: bytes,
         body: bytes | None = None,
     ) -> None:
-        features = older.query_features(
+        features = versions.query_features(
             exchange.request.method, unquote(path.decode("latin-1")), query.decode("latin-1")
         )
         await require_supported(self._engine, version, features)
         engine_version = clamp(version, await self._engine.versions())
-        query = older.translate_query(engine_version, path, query)
+        query = versions.translate_query(engine_version, path, query)
         target = (
             b"/v"
             + format_version(engine_version).encode()

@@ -12,7 +12,7 @@ from swarmlet import __version__
 from swarmlet.api import shapes
 from swarmlet.api.calls import ApiCall, ApiResponse
 from swarmlet.api.versions import NEWEST, OLDEST
-from swarmlet.engine.versions import ApiVersion, EngineVersions, format_version
+from swarmlet.engine.core.versions import ApiVersion, EngineVersions, format_version
 from swarmlet.errors import EngineError, EngineUnavailable, Unavailable
 from swarmlet.model.specs import Role
 from swarmlet.obs.metrics import CONTENT_TYPE

@@ -5,9 +5,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from swarmlet.api import wording
-from swarmlet.engine import older
-from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.versions import ApiVersion, format_version, parse_version
+from swarmlet.engine.core import versions
+from swarmlet.engine.core.versions import ApiVersion, format_version, parse_version
+from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import InvalidInput
 
 #: The range of API versions that is implemented, whatever the engine speaks (``engine.older``):
@@ -48,10 +48,10 @@ def check_version(requested: ApiVersion | None) -> ApiVersion:
 
 
 async def require_supported(
-    engine: EngineHttpClient, client: ApiVersion, features: Iterable[older.ApiFeature]
+    engine: EngineHttpClient, client: ApiVersion, features: Iterable[versions.ApiFeature]
 ) -> None:
     """Raise InvalidInput for what a client's version has, and the engine would ignore."""
-    if unsupported := older.unsupported_features(
+    if unsupported := versions.unsupported_features(
         features, client, (await engine.versions()).newest
     ):
         raise InvalidInput("; ".join(unsupported))

@@ -224,8 +224,8 @@ def join(app: App, /, token: str, remote: tuple[str, ...], **rest: str) -> None:
 
 def _warn_of_routes(app: App) -> None:
     """Tell what the doctor says of this machine's subnets, if it is no good."""
-    from swarmlet.host import checks
-    from swarmlet.host.facts import HostFacts
+    from swarmlet.host.core import checks
+    from swarmlet.host.core.facts import HostFacts
 
     try:
         facts = msgspec.convert(app.client.get("/swarmlet/host"), HostFacts)

@@ -37,9 +37,9 @@ from swarmlet.client import (
 from swarmlet.clock import wall_clock
 from swarmlet.config import DEFAULT_FILE, load
 from swarmlet.errors import SwarmletError
-from swarmlet.host import checks
-from swarmlet.host.checks import CHECKS, OK, PROBLEM, WARNING, CheckContext, HostCheckResult
-from swarmlet.host.facts import HostFacts
+from swarmlet.host.core import checks
+from swarmlet.host.core.checks import CHECKS, OK, PROBLEM, WARNING, CheckContext, HostCheckResult
+from swarmlet.host.core.facts import HostFacts
 from swarmlet.model.listeners import OVERRIDE_LABEL
 from swarmlet.model.objects import STATE_DIFFERS
 
@@ -168,13 +168,13 @@ def _facts(app: App) -> HostFacts:
 def _collect_facts() -> HostFacts:
     import trio
 
-    from swarmlet.host import looking
+    from swarmlet.host import probe
 
-    return trio.run(looking.gather_facts_offline, load({}, os.environ, DEFAULT_FILE).config)
+    return trio.run(probe.gather_facts_offline, load({}, os.environ, DEFAULT_FILE).config)
 
 
 def _apply_fixes(app: App, names: Sequence[str], results: Sequence[HostCheckResult]) -> None:
-    from swarmlet.host.mending import MENDERS
+    from swarmlet.host.repair import MENDERS
 
     passing = {verdict.check for verdict in results if verdict.result == OK}
     for name in _validate_checks(names):

@@ -70,7 +70,7 @@ def is_swarmlet_link(link: Path) -> bool:
 def local_install_paths() -> InstallPaths:
     """The places of this machine, by the daemon's settings."""
     from swarmlet import config
-    from swarmlet.host.mending import SYSCTL_FILE
+    from swarmlet.host.repair import SYSCTL_FILE
 
     settings = config.load({}, {}, config.DEFAULT_FILE).config
     shared = Path("/usr/local/share")
@@ -222,7 +222,7 @@ class Installer:
         )
 
     def _write_unit(self) -> None:
-        from swarmlet.host.mending import detect_engine, engine_unit
+        from swarmlet.host.repair import detect_engine, engine_unit
 
         config = self._paths.config
         if not self._paths.member.exists() and (socket := detect_engine(config)):

@@ -3,8 +3,9 @@
 After one failed write or sync nothing more is written: the kernel may have dropped the dirty pages
 and report success the next time, so an fsync that failed must never be tried again. That holds for
 the next process too: it may read what no disk has. So what was appended counts after a start only
-once it was written anew (:mod:`swarmlet.consensus.wal`); what was replaced got its name after its
-sync, and a file system with a journal that cannot write a directory takes no more writes at all.
+once it was written anew (:mod:`swarmlet.consensus.core.wal`); what was replaced got its name after
+its sync, and a file system with a journal that cannot write a directory takes no more writes at
+all.
 """
 
 import os

@@ -16,36 +16,39 @@ import trio
 from trio.abc import Stream
 
 from swarmlet.clock import Rng
-from swarmlet.consensus.changes import MembershipChanger
-from swarmlet.consensus.disk import FileDisk
-from swarmlet.consensus.entries import MAX_COMMAND_BYTES, Proposal
-from swarmlet.consensus.leadership import LeadershipNotifier
-from swarmlet.consensus.messages import (
+from swarmlet.consensus.core.entries import MAX_COMMAND_BYTES, Proposal
+from swarmlet.consensus.core.messages import (
     FrameReader,
     ProtocolError,
     RaftMessage,
     RemovalRejected,
     encode_frame,
 )
-from swarmlet.consensus.peers import PeerDialer, RaftTransport
-from swarmlet.consensus.port import (
+from swarmlet.consensus.core.raft import OutgoingMessage, RaftCore, Ready
+from swarmlet.consensus.core.sessions import ApplyFailed
+from swarmlet.consensus.core.snapshot import SavedSnapshot
+from swarmlet.consensus.core.storage import reseal
+from swarmlet.consensus.disk import FileDisk
+from swarmlet.consensus.interface import (
+    LAN,
     ApplyResult,
     Leadership,
     MemberStatus,
     NotLeader,
     OutcomeUnknown,
     ProposalId,
+    RaftSettings,
     RaftStatistics,
     ReadRequester,
     StateMachine,
 )
-from swarmlet.consensus.promises import PendingProposals
-from swarmlet.consensus.resealing import reseal
-from swarmlet.consensus.sessions import ApplyFailed
-from swarmlet.consensus.settings import LAN, RaftSettings
-from swarmlet.consensus.snapshot import SavedSnapshot
-from swarmlet.consensus.syncobj_core import OutgoingMessage, RaftCore, Ready
-from swarmlet.consensus.turns import RoundNotifier
+from swarmlet.consensus.requests import (
+    LeadershipNotifier,
+    MembershipChanger,
+    PendingProposals,
+    RoundNotifier,
+)
+from swarmlet.consensus.transport import PeerDialer, RaftTransport
 from swarmlet.errors import (
     Damaged,
     DiskFailed,
@@ -82,7 +85,7 @@ class RunBlocking(Protocol):
 
 
 class SyncObjConsensus:
-    """A Raft member: :class:`swarmlet.consensus.port.Consensus` over PySyncObj's cured core.
+    """A Raft member: :class:`swarmlet.consensus.interface.Consensus` over PySyncObj's cured core.
 
     Made inside trio; blocks while it reads its files; raises Damaged if they are. ``bootstrap``
     names the first members and counts only when the directory is empty; None waits to be added.

@@ -1,6 +1,6 @@
 """What swarmlet asks of the local Docker Engine, one method a call.
 
-A caller meets the errors of :mod:`swarmlet.engine.gate`, below which HTTP is.
+A caller meets the errors of :mod:`swarmlet.engine.http`, below which HTTP is.
 """
 
 import contextlib
@@ -15,13 +15,12 @@ import trio
 
 from swarmlet.clock import Seconds
 from swarmlet.engine import incarnation
-from swarmlet.engine.dialect import EngineDialect
-from swarmlet.engine.doings import OwnEventFilter
-from swarmlet.engine.gate import EngineHttpClient
+from swarmlet.engine.connection import FOREVER, unix_connector
+from swarmlet.engine.core.dialect import READ_TIMEOUT, EngineDialect, EngineRequest, Json
+from swarmlet.engine.core.networks import NETWORK_LABEL, network_body
+from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.incarnation import Incarnation
-from swarmlet.engine.networks import NETWORK_LABEL, network_body
-from swarmlet.engine.request import READ_TIMEOUT, EngineRequest, Json
-from swarmlet.engine.tunnel import FOREVER, unix_connector
+from swarmlet.engine.own_events import OwnEventFilter
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.model.forwarding import NetworkRecord
 

@@ -8,7 +8,7 @@ import structlog
 import trio
 
 from swarmlet.clock import Instant, Rng, WallClock
-from swarmlet.consensus.port import Consensus, NotLeader
+from swarmlet.consensus.interface import Consensus, NotLeader
 from swarmlet.control import roles
 from swarmlet.errors import FailedPrecondition, NotAllowed, SwarmletError, Unavailable
 from swarmlet.manager.agreement import ConsistencyChecker

@@ -15,7 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.clock import Rng, WallClock
-from swarmlet.consensus.port import Consensus, NotLeader, ProposalId, ReadRequester
+from swarmlet.consensus.interface import Consensus, NotLeader, ProposalId, ReadRequester
 from swarmlet.control import roles
 from swarmlet.errors import (
     Damaged,

@@ -13,7 +13,7 @@ import structlog
 import trio
 
 from swarmlet.clock import Rng, WallClock
-from swarmlet.consensus.port import (
+from swarmlet.consensus.interface import (
     ApplyResult,
     Consensus,
     NotLeader,

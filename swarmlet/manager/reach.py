@@ -12,7 +12,7 @@ import structlog
 import trio
 
 from swarmlet.clock import next_tick
-from swarmlet.consensus.port import Consensus
+from swarmlet.consensus.interface import Consensus
 from swarmlet.errors import LET_THROUGH, SwarmletError
 from swarmlet.manager.replica import Replica
 

@@ -47,7 +47,7 @@ class Watch:
 
 
 class Replica:
-    """The state machine behind consensus (:class:`swarmlet.consensus.port.StateMachine`)."""
+    """The state machine behind consensus (:class:`swarmlet.consensus.interface.StateMachine`)."""
 
     def __init__(self) -> None:
         self._store = Store()

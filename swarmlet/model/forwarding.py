@@ -1,7 +1,7 @@
 """What a node needs to know of the cluster to forward packets and to answer names.
 
 Records, one for each object, keyed by its identifier: managers send a node those that concern it,
-and then only those that change. What a node does with them is :mod:`swarmlet.net.plan`.
+and then only those that change. What a node does with them is :mod:`swarmlet.net.plan.planner`.
 """
 
 import enum

@@ -1,6 +1,6 @@
 """This node's part in encrypted networks as it is now: its keys, and whether its tunnels work.
 
-What tunnels there should be is :mod:`.tunnels`; how they are made is :mod:`.wireguard`.
+What tunnels there should be is :mod:`.plan.tunnels`; how they are made is :mod:`.kernel.wireguard`.
 """
 
 import math
@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from swarmlet.errors import TunnelFailed
 from swarmlet.model.forwarding import PeerRecord
-from swarmlet.net.facts import HostNetworkFacts, LocalTunnel
-from swarmlet.net.kernel import Kernel
-from swarmlet.net.links import LinkChanges
-from swarmlet.net.numbers import LANE_DEVICES
+from swarmlet.net.kernel.host import Kernel
+from swarmlet.net.plan.constants import LANE_DEVICES
+from swarmlet.net.plan.facts import HostNetworkFacts, LocalTunnel
+from swarmlet.net.plan.links import LinkChanges
 
 #: Seconds before tunnels that could not be made are tried again: other networks wait for the try.
 TUNNEL_RETRY: Final = 15.0

@@ -21,34 +21,38 @@ from swarmlet.clock import next_tick
 from swarmlet.errors import FailedPrecondition, ForwardingFailed
 from swarmlet.model.diagnostics import FirewallBlock
 from swarmlet.model.forwarding import ForwardingTables, NetworkRecord
-from swarmlet.net import (
-    connections,
-    encryption,
-    foreign_firewalls,
-    namespaces,
-    prompting,
-    stale_flows,
-)
-from swarmlet.net.commands import CommandRunner
-from swarmlet.net.connections import ConnectionCounts
-from swarmlet.net.doubts import ResyncSchedule
+from swarmlet.net import encryption
 from swarmlet.net.encryption import OverlayEncryption
-from swarmlet.net.facts import BridgePort, HostNetworkFacts, LocalTunnel
-from swarmlet.net.firewall import required_packets
-from swarmlet.net.flows import delete_flows
-from swarmlet.net.journal import ForwardingLogger
-from swarmlet.net.kernel import Kernel, KernelState
-from swarmlet.net.links import LinkChanges, LinkState, diff_links
-from swarmlet.net.listing import ObservedTable, expected_listing, parse_listing
-from swarmlet.net.nft import open_nft
-from swarmlet.net.numbers import ENGINE_CHAIN, bridge_name
-from swarmlet.net.owners import PortOwners, Sandbox, unowned_ports
-from swarmlet.net.plan import ForwardingPlan, build_plan, empty_plan
-from swarmlet.net.report import ObservedHost, find_drift, without_pending
-from swarmlet.net.routing import bridge_sysctls
-from swarmlet.net.ruleset import delete_script, replace_script, update_script
-from swarmlet.net.topology import Bridge, bridge_of, in_subnets, new_bridge
-from swarmlet.net.watch import InterfaceIndexes, KernelChange, watch_links, watch_rules
+from swarmlet.net.forwarder_log import ForwardingLogger
+from swarmlet.net.kernel import conntrack, firewall, rtnetlink, stale_flows
+from swarmlet.net.kernel.commands import CommandRunner
+from swarmlet.net.kernel.conntrack import ConnectionCounts, delete_flows
+from swarmlet.net.kernel.firewall import required_packets
+from swarmlet.net.kernel.host import Kernel, KernelState
+from swarmlet.net.kernel.monitor import (
+    InterfaceIndexes,
+    KernelChange,
+    ResyncSchedule,
+    watch_links,
+    watch_rules,
+)
+from swarmlet.net.kernel.nft import open_nft
+from swarmlet.net.kernel.port_owners import PortOwners, Sandbox, unowned_ports
+from swarmlet.net.plan.constants import ENGINE_CHAIN, bridge_name
+from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts, LocalTunnel
+from swarmlet.net.plan.links import LinkChanges, LinkState, diff_links
+from swarmlet.net.plan.planner import ForwardingPlan, build_plan, empty_plan
+from swarmlet.net.plan.report import ObservedHost, find_drift, without_pending
+from swarmlet.net.plan.routing import bridge_sysctls
+from swarmlet.net.plan.ruleset import (
+    ObservedTable,
+    delete_script,
+    expected_listing,
+    parse_listing,
+    replace_script,
+    update_script,
+)
+from swarmlet.net.plan.topology import Bridge, bridge_of, in_subnets, new_bridge
 
 log = structlog.get_logger()
 
@@ -198,7 +202,7 @@ class Forwarder:
         """Take in who is plugged in now. Raises ForwardingFailed."""
         async with self._lock:
             ports = await self._kernel.ports()
-            numbers = await namespaces.namespace_ids(
+            numbers = await rtnetlink.namespace_ids(
                 self._commands, [guest.namespace for guest in containers]
             )
             namespace_owners = zip(numbers, (guest.endpoints for guest in containers), strict=True)
@@ -317,7 +321,7 @@ class Forwarder:
             underlay=self._facts.underlay,
             encrypted=bool(self.desired_plan().links.tunnels),
         )
-        return await foreign_firewalls.find_firewall_blocks(self._nft, samples)
+        return await firewall.find_firewall_blocks(self._nft, samples)
 
     async def repair(self) -> None:
         """Look at everything now, and repair it."""
@@ -327,7 +331,7 @@ class Forwarder:
 
     async def connections(self, addresses: Collection[str]) -> dict[str, ConnectionCounts]:
         """The TCP connections to tasks of this node, by address. Raises ForwardingFailed."""
-        return await connections.count_connections(self._commands, addresses)
+        return await conntrack.count_connections(self._commands, addresses)
 
     async def clear(self) -> None:
         """Take everything away and put the host's own settings back: the node leaves.
@@ -491,7 +495,7 @@ class Forwarder:
 
         ``full_reload``: the tables may not know where flows went so far.
         """
-        waiting = await prompting.stalled_connections(self._commands, self._plan, new)
+        waiting = await stale_flows.stalled_connections(self._commands, self._plan, new)
         if full_reload:
             await stale_flows.flush_stale_flows(self._commands, new)
         else:
@@ -502,7 +506,7 @@ class Forwarder:
                 new=new,
                 bridge_nf=self._facts.bridge_nf,
             )
-        await prompting.probe_clients(self._commands, waiting)
+        await stale_flows.probe_clients(self._commands, waiting)
 
     async def _repair_neighbours(self) -> None:
         """Undo what was said in the names of owners while nobody knew them. Rules are first."""

@@ -2,7 +2,7 @@
 
 Names are part of the data path, and the daemon is not: this process goes on answering while the
 daemon restarts or is upgraded. So it imports no more than it needs; the agent starts it and watches
-over it (:mod:`swarmlet.net.resolver_keeper`) and tells it everything by replacing a file.
+over it (:mod:`swarmlet.net.dns.supervisor`) and tells it everything by replacing a file.
 
     python -m swarmlet.net.resolver --table FILE [--record FILE] [--ready-fd N]...
 
@@ -25,10 +25,10 @@ import trio
 
 from swarmlet import __version__
 from swarmlet.clock import system_rng
-from swarmlet.net import resolver_files
-from swarmlet.net.dns import DnsServer
-from swarmlet.net.resolver_files import BadNameTable, NameTable, WatchedFile
-from swarmlet.net.upstreams import RESOLV_CONF, Upstreams
+from swarmlet.net.dns import files
+from swarmlet.net.dns.files import BadNameTable, NameTable, WatchedFile
+from swarmlet.net.dns.server import DnsServer
+from swarmlet.net.dns.upstreams import RESOLV_CONF, Upstreams
 
 #: Seconds between looks at the files. A name is as late as this, which adds to the time to live of
 #: its answers; five looks a second cost less than two thousandths of a core.
@@ -65,7 +65,7 @@ def parse_args(argv: Sequence[str]) -> ResolverOptions:
     parser.add_argument("--version", default=__version__, help="of whoever starts it, for --record")
     parser.add_argument("--resolv-conf", type=Path, default=RESOLV_CONF, help="of the host")
     parser.add_argument(
-        "--upstream-port", type=int, default=resolver_files.PORT, help="of all other resolvers"
+        "--upstream-port", type=int, default=files.PORT, help="of all other resolvers"
     )
     return parser.parse_args(argv, namespace=ResolverOptions())
 
@@ -122,7 +122,7 @@ class NameTableWatcher:
         if not self._file.changed():
             return None
         try:
-            return resolver_files.decode_table(self._file.path.read_bytes())
+            return files.decode_table(self._file.path.read_bytes())
         except (OSError, BadNameTable) as exc:
             log.warning(
                 "table-not-read file=%s reason=%s consequence=%s",
@@ -164,8 +164,8 @@ class _PidFile:
 
     def __init__(self, path: Path, version: str) -> None:
         self._path = path
-        self._text = resolver_files.encode_record(resolver_files.this_process(version))
-        resolver_files.replace(path, self._text)
+        self._text = files.encode_record(files.this_process(version))
+        files.replace(path, self._text)
 
     def is_owned(self) -> bool:
         """Whether it still names us."""

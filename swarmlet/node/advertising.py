@@ -14,8 +14,8 @@ import trio
 from swarmlet import systemd
 from swarmlet.clock import next_tick
 from swarmlet.errors import DiskFailed, ForwardingFailed, InvalidInput
-from swarmlet.host.checks import advertise_advice
-from swarmlet.net.commands import CommandRunner
+from swarmlet.host.core.checks import advertise_advice
+from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.node import addresses, interfaces
 from swarmlet.node.files import NodeFileStore
 from swarmlet.rpc.core.messages import Peer

@@ -23,8 +23,8 @@ from swarmlet.engine.client import Engine
 from swarmlet.errors import REFUSALS, EngineError, EngineUnavailable, Unavailable
 from swarmlet.model.objects import NodeDescription, TaskStatus
 from swarmlet.model.specs import Role
+from swarmlet.net.dns.supervisor import ResolverSupervisor
 from swarmlet.net.forwarder import Forwarder
-from swarmlet.net.resolver_keeper import ResolverSupervisor
 from swarmlet.node import addresses, interfaces
 from swarmlet.node.files import NodeFileStore, StateDir
 from swarmlet.node.port import NodeTransport

@@ -13,10 +13,10 @@ import trio
 
 from swarmlet.clock import Seconds
 from swarmlet.engine.client import Engine
-from swarmlet.engine.door import RemoteEngineProxy
-from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.lines import LineSplitter
-from swarmlet.engine.tunnel import unix_connector
+from swarmlet.engine.connection import unix_connector
+from swarmlet.engine.core.lines import LineSplitter
+from swarmlet.engine.http import EngineHttpClient
+from swarmlet.engine.remote_proxy import RemoteEngineProxy
 from swarmlet.errors import NotAllowed, SwarmletError, Unavailable
 from swarmlet.host import listeners
 from swarmlet.model.board import USAGE_BYTES, USAGE_PATH, NodeUsage

@@ -12,8 +12,8 @@ from swarmlet.errors import NotAllowed
 from swarmlet.model.diagnostics import Connectivity, NodeCheck, PeerCheck, clock_offset
 from swarmlet.model.forwarding import ForwardingTables, Reachability
 from swarmlet.model.networks import NodeAddressKind, node_address
-from swarmlet.net.numbers import DEVICE, ENCRYPTED_DEVICE
-from swarmlet.net.ping import PingResults, ping_peers
+from swarmlet.net.kernel.ping import PingResults, ping_peers
+from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
 from swarmlet.rpc.calls import (
     AskCheck,
     AskConnections,

@@ -8,8 +8,8 @@ from swarmlet import __version__
 from swarmlet.api.backend import LocalState
 from swarmlet.config import DaemonConfig
 from swarmlet.engine.client import Engine
-from swarmlet.host import looking
-from swarmlet.host.facts import HostFacts, MembershipFacts
+from swarmlet.host import probe
+from swarmlet.host.core.facts import HostFacts, MembershipFacts
 from swarmlet.manager.manager import Manager
 from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.node import addresses
@@ -26,7 +26,7 @@ async def gather_node_facts(
     data_port = membership.agent.networking.tables.data_port if membership else DEFAULT_DATA_PORT
     listen_addr = membership.file.listen_addr if membership else config.listen_addr
     _, control_port = addresses.parse_listen_addr(listen_addr)
-    facts = await looking.gather_facts(
+    facts = await probe.gather_facts(
         engine, Path(config.state_dir), control_port=control_port, data_port=data_port
     )
     manager = membership.role_manager.manager if membership else None

@@ -12,7 +12,7 @@ from swarmlet.api import wording
 from swarmlet.api.backend import InitRequest, JoinRequest, RestoreRequest, RestoreResult
 from swarmlet.clock import Rng, WallClock
 from swarmlet.config import DaemonConfig
-from swarmlet.consensus.beginning import bootstrap_from_state
+from swarmlet.consensus.core.storage import bootstrap_from_state
 from swarmlet.engine.client import Engine
 from swarmlet.errors import (
     AlreadyInSwarm,
@@ -23,7 +23,8 @@ from swarmlet.errors import (
     SwarmLocked,
     Unavailable,
 )
-from swarmlet.host import checks, looking
+from swarmlet.host import probe
+from swarmlet.host.core import checks
 from swarmlet.node import (
     addresses,
     force_new_cluster,
@@ -254,7 +255,7 @@ class MembershipOperations:
         Raises EngineUnavailable, or FailedPrecondition with all that is missing: what ``swarmlet
         doctor`` says of it.
         """
-        facts = await looking.gather_essential_facts(
+        facts = await probe.gather_essential_facts(
             self._engine, self._state.root, data_port=data_port
         )
         blockers = checks.blocking_problems(facts)

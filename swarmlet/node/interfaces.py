@@ -6,8 +6,8 @@ import socket
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from swarmlet.net.commands import CommandRunner
-from swarmlet.net.numbers import BRIDGE_PREFIX, OUR_DEVICES
+from swarmlet.net.kernel.commands import CommandRunner
+from swarmlet.net.plan.constants import BRIDGE_PREFIX, OUR_DEVICES
 
 #: Interfaces of ours, and those that a Docker Engine makes for its containers.
 _VIRTUAL: Final = re.compile(

@@ -21,13 +21,13 @@ from swarmlet.api.backend import (
 )
 from swarmlet.clock import Instant, Rng, WallClock
 from swarmlet.config import DaemonConfig
-from swarmlet.consensus.port import OutcomeUnknown
+from swarmlet.consensus.interface import OutcomeUnknown
 from swarmlet.engine.client import Engine
-from swarmlet.engine.doings import OwnEventFilter
-from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.networks import Endpoint
+from swarmlet.engine.core.networks import Endpoint
+from swarmlet.engine.http import EngineHttpClient
+from swarmlet.engine.own_events import OwnEventFilter
 from swarmlet.errors import NoQuorum, NotASwarmManager, Unavailable
-from swarmlet.host.facts import HostFacts
+from swarmlet.host.core.facts import HostFacts
 from swarmlet.manager.chronicle import EventLog
 from swarmlet.manager.manager import Manager
 from swarmlet.model import ids
@@ -37,7 +37,7 @@ from swarmlet.model.forwarding import NetworkRecord, ServiceRecord
 from swarmlet.model.listeners import Listener
 from swarmlet.model.objects import AttachedContainer
 from swarmlet.model.specs import NodeSpec, Role
-from swarmlet.net import report
+from swarmlet.net.plan import report
 from swarmlet.node import addresses, condition, measuring
 from swarmlet.node.agent import Agent
 from swarmlet.node.enrolment import MembershipOperations

@@ -9,7 +9,7 @@ from typing import Final
 import trio
 
 from swarmlet.errors import EngineUnavailable, InvalidInput, NotAllowed, SwarmletError, Unavailable
-from swarmlet.host.checks import listen_failure
+from swarmlet.host.core.checks import listen_failure
 from swarmlet.manager.manager import Manager
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.specs import Role

@@ -6,8 +6,8 @@ from pathlib import Path
 import trio
 from swarmlet.api.server import Api
 from swarmlet.api.sockets import listening
-from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.tunnel import unix_connector
+from swarmlet.engine.connection import unix_connector
+from swarmlet.engine.http import EngineHttpClient
 
 from tests.fakes.backend import FakeBackend
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from swarmlet.engine.networks import network_body
+from swarmlet.engine.core.networks import network_body
 from swarmlet.model.forwarding import (
     Attachment,
     ForwardingTables,
@@ -16,7 +16,7 @@ from swarmlet.model.forwarding import (
     ServiceRecord,
     TaskRecord,
 )
-from swarmlet.net.numbers import bridge_name
+from swarmlet.net.plan.constants import bridge_name
 
 from tests.docker import host
 from tests.docker.host import EngineHost

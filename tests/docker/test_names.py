@@ -7,8 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from swarmlet.net import resolver, resolver_files
-from swarmlet.net.resolver_files import TABLE, NameTable
+from swarmlet.net import resolver
+from swarmlet.net.dns import files
+from swarmlet.net.dns.files import TABLE, NameTable
 
 from tests.docker.host import EngineHost
 from tests.unit.net.records import network, service, tables, task
@@ -35,7 +36,7 @@ def named_host(engine_host: EngineHost, tmp_path_factory: pytest.TempPathFactory
     """A resolver in the engine's namespace, that listens before the bridges are made."""
     assert engine_host.process is not None
     directory = tmp_path_factory.mktemp("names")
-    resolver_files.replace(directory / TABLE, resolver_files.encode_table(NAMES))
+    files.replace(directory / TABLE, files.encode_table(NAMES))
     (directory / "resolv.conf").write_text("nameserver 127.0.0.1\n")  # where nobody listens
     read_end, write_end = os.pipe()
     running = subprocess.Popen(

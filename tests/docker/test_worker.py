@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 import trio
-from swarmlet.engine.convert import create_body
+from swarmlet.engine.core.convert import create_body
 from swarmlet.errors import EngineError, NotFound
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import (

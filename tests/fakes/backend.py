@@ -29,11 +29,11 @@ from swarmlet.api.backend import (
 )
 from swarmlet.clock import SECOND, Instant
 from swarmlet.control import forwarding, orchestrator, roles, updater
-from swarmlet.engine.attached import ATTACHED_LABEL
-from swarmlet.engine.doings import OwnEventFilter
-from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.networks import Endpoint
-from swarmlet.engine.tunnel import unix_connector
+from swarmlet.engine.connection import unix_connector
+from swarmlet.engine.core.attachments import ATTACHED_LABEL
+from swarmlet.engine.core.networks import Endpoint
+from swarmlet.engine.http import EngineHttpClient
+from swarmlet.engine.own_events import OwnEventFilter
 from swarmlet.errors import (
     EngineError,
     NoQuorum,
@@ -42,7 +42,7 @@ from swarmlet.errors import (
     SwarmLocked,
     Unavailable,
 )
-from swarmlet.host.facts import HostFacts
+from swarmlet.host.core.facts import HostFacts
 from swarmlet.manager.chronicle import EventLog
 from swarmlet.manager.proposer import raise_refusal
 from swarmlet.manager.replica import Watch

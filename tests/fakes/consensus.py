@@ -7,9 +7,9 @@ from collections.abc import AsyncGenerator
 from contextlib import AbstractContextManager
 
 import trio
-from swarmlet.consensus.entries import MAX_COMMAND_BYTES, Proposal
-from swarmlet.consensus.leadership import LeadershipNotifier
-from swarmlet.consensus.port import (
+from swarmlet.consensus.core.entries import MAX_COMMAND_BYTES, Proposal
+from swarmlet.consensus.core.sessions import ClientSessions, ProposalResult, apply_command
+from swarmlet.consensus.interface import (
     ApplyResult,
     Leadership,
     MemberStatus,
@@ -21,12 +21,12 @@ from swarmlet.consensus.port import (
     ReadRequester,
     StateMachine,
 )
-from swarmlet.consensus.sessions import ClientSessions, ProposalResult, apply_command
+from swarmlet.consensus.requests import LeadershipNotifier
 from swarmlet.errors import Damaged, FailedPrecondition, InvalidInput, SwarmletError
 
 
 class MemoryConsensus:
-    """:class:`swarmlet.consensus.port.Consensus` without peers, disk, or waiting."""
+    """:class:`swarmlet.consensus.interface.Consensus` without peers, disk, or waiting."""
 
     def __init__(self, member_id: str, state_machine: StateMachine, *, leads: bool = True) -> None:
         self._me = member_id

@@ -7,7 +7,7 @@ from pathlib import Path
 import h11
 import msgspec
 import trio
-from swarmlet.engine.tunnel import PushbackStream
+from swarmlet.engine.connection import PushbackStream
 
 VERSION = {
     "Version": "20.10.24",

@@ -15,8 +15,8 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 import h11
 import trio
-from swarmlet.engine.networks import GATEWAY_MODE
-from swarmlet.engine.versions import parse_version
+from swarmlet.engine.core.networks import GATEWAY_MODE
+from swarmlet.engine.core.versions import parse_version
 
 Json = dict[str, Any]
 Matches = Callable[[str, str], bool]

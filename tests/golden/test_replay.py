@@ -16,8 +16,8 @@ import msgspec
 import pytest
 import trio
 from swarmlet.api.server import Api
-from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.tunnel import unix_connector
+from swarmlet.engine.connection import unix_connector
+from swarmlet.engine.http import EngineHttpClient
 
 from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import FakeEngine, Visit, fake_engine

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from msgspec import inspect
-from swarmlet.consensus import messages as raft
+from swarmlet.consensus.core import messages as raft
 from swarmlet.rpc import calls
 from swarmlet.rpc.core import messages
 from swarmlet.state.commands import AnyCommand

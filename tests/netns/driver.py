@@ -16,10 +16,10 @@ from swarmlet.agent.key_rotation import RotationSchedule
 from swarmlet.agent.keys import TunnelKeyManager
 from swarmlet.clock import SECOND, Nanos, Seconds, wall_clock
 from swarmlet.model.forwarding import ForwardingTables, NetworkRecord
-from swarmlet.net import nft
-from swarmlet.net.facts import PortOwner
 from swarmlet.net.forwarder import Forwarder
-from swarmlet.net.owners import Sandbox
+from swarmlet.net.kernel import nft
+from swarmlet.net.kernel.port_owners import Sandbox
+from swarmlet.net.plan.facts import PortOwner
 from swarmlet.obs import log
 
 #: Seconds for a kernel to take what it is given, repeated if need be.

@@ -29,8 +29,8 @@ from swarmlet.model.forwarding import (
     TaskRecord,
 )
 from swarmlet.model.tunnels import TunnelKeys
-from swarmlet.net.facts import PortOwner
-from swarmlet.net.numbers import bridge_name
+from swarmlet.net.plan.constants import bridge_name
+from swarmlet.net.plan.facts import PortOwner
 
 from tests.netns.driven import PATIENCE, Driven
 

@@ -10,7 +10,7 @@ import termios
 import pytest
 from msgspec.structs import replace
 from swarmlet.model.forwarding import Attachment, PublishedPort, Reachability
-from swarmlet.net.kernel import REMEMBERED
+from swarmlet.net.kernel.host import REMEMBERED
 
 from tests.netns.rig import Lan, Namespace, connect, eventually, exchange, tcp, udp
 

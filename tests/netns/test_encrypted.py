@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from swarmlet.model.forwarding import Attachment, PublishedPort
 from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.model.tunnels import TunnelKeys, lane_ports
-from swarmlet.net.numbers import ENCRYPTED_VNI, VNI
+from swarmlet.net.plan.constants import ENCRYPTED_VNI, VNI
 
 from tests.netns.conftest import MODES, bridge_nf
 from tests.netns.rig import Lan, connect, eventually, exchange, lan_of, tcp, udp

@@ -4,7 +4,7 @@ import socket
 
 import pytest
 from swarmlet.model.forwarding import Attachment
-from swarmlet.net.numbers import bridge_name
+from swarmlet.net.plan.constants import bridge_name
 
 from tests.netns.rig import Container, Lan, connect, eventually, tcp, udp
 from tests.netns.test_isolation import datagram, send, speak

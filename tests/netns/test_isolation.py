@@ -5,7 +5,7 @@ import struct
 import time
 
 import pytest
-from swarmlet.net.numbers import VNI, bridge_name, vtep_mac
+from swarmlet.net.plan.constants import VNI, bridge_name, vtep_mac
 
 from tests.netns.rig import Lan, Namespace, connect, eventually, tcp, udp
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from swarmlet.agent.counterparts import diff_attachments, resolve_container_id
 from swarmlet.control import forwarding
-from swarmlet.engine.attached import PlainContainer
+from swarmlet.engine.core.attachments import PlainContainer
 from swarmlet.model.forwarding import Attachment, TaskRecord
 from swarmlet.model.objects import AttachedContainer
 from swarmlet.state import fsm

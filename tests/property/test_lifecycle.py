@@ -11,7 +11,7 @@ from swarmlet.agent.lifecycle import (
     next_step,
 )
 from swarmlet.clock import Instant
-from swarmlet.engine.convert import Container
+from swarmlet.engine.core.convert import Container
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.specs import ContainerSpec, TaskSpec
 from swarmlet.rpc.core.messages import Assignment

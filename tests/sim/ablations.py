@@ -5,17 +5,17 @@ from contextlib import contextmanager
 from typing import Final
 from unittest import mock
 
-from swarmlet.consensus import snapshot, syncobj_core, wal
+from swarmlet.consensus.core import raft, snapshot, wal
+from swarmlet.consensus.core.entries import Proposal
+from swarmlet.consensus.core.messages import AppendEntries, VoteGranted
+from swarmlet.consensus.core.raft import AppendedEntry, RaftCore, Ready
+from swarmlet.consensus.core.replication import AppendMatch, match_append
+from swarmlet.consensus.core.segments import LoadedSegments, load_segments
+from swarmlet.consensus.core.sessions import ClientSessions, ProposalResult
+from swarmlet.consensus.core.syncobj_seam import LEADER, RaftPeer
+from swarmlet.consensus.core.wal import LogPosition, RaftConfiguration, Wal
 from swarmlet.consensus.disk import Disk
-from swarmlet.consensus.entries import Proposal
-from swarmlet.consensus.matching import AppendMatch, match_append
-from swarmlet.consensus.messages import AppendEntries, VoteGranted
-from swarmlet.consensus.port import ReadRequester
-from swarmlet.consensus.segments import LoadedSegments, load_segments
-from swarmlet.consensus.sessions import ClientSessions, ProposalResult
-from swarmlet.consensus.syncobj_core import AppendedEntry, RaftCore, Ready
-from swarmlet.consensus.syncobj_seam import LEADER, RaftPeer
-from swarmlet.consensus.wal import LogPosition, RaftConfiguration, Wal
+from swarmlet.consensus.interface import ReadRequester
 
 
 def _cut_always(wal: Wal, commit: int, message: AppendEntries) -> AppendMatch:
@@ -138,8 +138,8 @@ def _believe(disk: Disk, key: bytes) -> LoadedSegments:
 
 #: name -> (where, attribute, replacement). What each one breaks stands in docs/design/consensus.md.
 ABLATIONS: Final[dict[str, tuple[object, str, object]]] = {
-    "no-conflict-truncation": (syncobj_core, "match_append", _cut_always),
-    "ack-cap": (syncobj_core, "match_append", _claim_all),
+    "no-conflict-truncation": (raft, "match_append", _cut_always),
+    "ack-cap": (raft, "match_append", _claim_all),
     "ack-term": (RaftCore, "_is_answer", _any_term),
     "one-change": (RaftCore, "_may_become", _ungated),
     "fsync-first": (RaftCore, "round", _send_at_once),
@@ -156,7 +156,7 @@ ABLATIONS: Final[dict[str, tuple[object, str, object]]] = {
     "sticky-after-boot": (RaftCore, "_prepare", _boot_deaf),
     "log-anew": (wal, "load_segments", _believe),
     "snapshot-before-log": (RaftCore, "round", _log_before_snapshot),
-    "loss-noticed": (syncobj_core, "has_lost_entries", _no),
+    "loss-noticed": (raft, "has_lost_entries", _no),
 }
 
 
@@ -166,5 +166,5 @@ def ablated(name: str) -> Iterator[None]:
     where, attribute, replacement = ABLATIONS[name]
     with mock.patch.object(where, attribute, replacement):
         handler = {VoteGranted: RaftCore._on_vote_granted}
-        with mock.patch.dict(syncobj_core._HANDLERS, handler):
+        with mock.patch.dict(raft._HANDLERS, handler):
             yield

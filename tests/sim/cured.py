@@ -3,8 +3,8 @@
 Run with a cure taken out (:mod:`tests.sim.ablations`), the one that needs it must return True.
 """
 
-from swarmlet.consensus.entries import REGULAR
-from swarmlet.consensus.messages import (
+from swarmlet.consensus.core.entries import REGULAR
+from swarmlet.consensus.core.messages import (
     AppendEntries,
     AppendResponse,
     ChunkAck,
@@ -12,10 +12,9 @@ from swarmlet.consensus.messages import (
     VoteGranted,
     VoteRequest,
 )
-from swarmlet.consensus.port import ReadRequester
-from swarmlet.consensus.settings import RaftSettings
-from swarmlet.consensus.snapshot import RaftSnapshot, encode_snapshot, take_snapshot
-from swarmlet.consensus.wal import LogPosition, RaftConfiguration
+from swarmlet.consensus.core.snapshot import RaftSnapshot, encode_snapshot, take_snapshot
+from swarmlet.consensus.core.wal import LogPosition, RaftConfiguration
+from swarmlet.consensus.interface import RaftSettings, ReadRequester
 from swarmlet.errors import Damaged, DiskFailed
 
 from tests.sim.lab import Damage, Lab, led

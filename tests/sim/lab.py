@@ -4,10 +4,10 @@ import random
 from collections import defaultdict, deque
 from collections.abc import Callable
 
-from swarmlet.consensus.entries import Proposal
-from swarmlet.consensus.messages import RaftMessage
-from swarmlet.consensus.settings import RaftSettings
-from swarmlet.consensus.syncobj_core import OutgoingMessage, RaftCore, Ready
+from swarmlet.consensus.core.entries import Proposal
+from swarmlet.consensus.core.messages import RaftMessage
+from swarmlet.consensus.core.raft import OutgoingMessage, RaftCore, Ready
+from swarmlet.consensus.interface import RaftSettings
 
 from tests.sim.raft import KEY, Registers, SimDisk, command
 

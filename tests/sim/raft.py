@@ -16,13 +16,12 @@ from typing import Any, Final
 from unittest import mock
 
 import msgpack
-from swarmlet.consensus import replication
-from swarmlet.consensus.entries import LogEntry, Proposal
-from swarmlet.consensus.messages import FrameReader, encode_frame
-from swarmlet.consensus.port import ReadRequester
-from swarmlet.consensus.settings import RaftSettings
-from swarmlet.consensus.snapshot import SavedSnapshot
-from swarmlet.consensus.syncobj_core import OutgoingMessage, RaftCore, Ready
+from swarmlet.consensus.core import replication
+from swarmlet.consensus.core.entries import LogEntry, Proposal
+from swarmlet.consensus.core.messages import FrameReader, encode_frame
+from swarmlet.consensus.core.raft import OutgoingMessage, RaftCore, Ready
+from swarmlet.consensus.core.snapshot import SavedSnapshot
+from swarmlet.consensus.interface import RaftSettings, ReadRequester
 from swarmlet.errors import DiskFailed
 
 from tests.sim.linearizable import Op, is_linearizable

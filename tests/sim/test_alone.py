@@ -1,7 +1,7 @@
 """A quorum that is lost for good: one member goes on alone, with all that it holds."""
 
 import pytest
-from swarmlet.consensus.syncobj_core import RaftCore
+from swarmlet.consensus.core.raft import RaftCore
 
 from tests.sim.cured import SMALL
 from tests.sim.lab import Lab, led

@@ -1,7 +1,7 @@
 """A member whose log is not what it acknowledged: it says so and stops; nobody else ever does."""
 
 import pytest
-from swarmlet.consensus.messages import AppendEntries, AppendResponse
+from swarmlet.consensus.core.messages import AppendEntries, AppendResponse
 from swarmlet.errors import JOIN_ANEW, Damaged
 
 from tests.sim.cured import SMALL

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmlet.client import Client, Json
-from swarmlet.engine.networks import NETWORK_LABEL
+from swarmlet.engine.core.networks import NETWORK_LABEL
 
 from tests.e2e.chaos.faults import STEADY
 from tests.e2e.chaos.monkey import Monkey

@@ -11,10 +11,10 @@ import trio.testing
 from msgspec.structs import replace
 from swarmlet.agent.attachments import AttachmentManager
 from swarmlet.control import forwarding
-from swarmlet.engine.attached import ATTACHED_LABEL, DNS_LABEL
 from swarmlet.engine.client import Engine
-from swarmlet.engine.convert import TASK_LABEL
-from swarmlet.engine.networks import NETWORK_LABEL, Endpoint
+from swarmlet.engine.core.attachments import ATTACHED_LABEL, DNS_LABEL
+from swarmlet.engine.core.convert import TASK_LABEL
+from swarmlet.engine.core.networks import NETWORK_LABEL, Endpoint
 from swarmlet.errors import EngineError, EngineUnavailable, FailedPrecondition, Unavailable
 from swarmlet.model.forwarding import Attachment, ForwardingTables
 from swarmlet.model.objects import AttachedContainer

@@ -10,9 +10,9 @@ import trio
 from swarmlet.agent import identification
 from swarmlet.agent.identification import PortOwnerResolver
 from swarmlet.engine.client import Engine
-from swarmlet.engine.networks import NETWORK_LABEL
-from swarmlet.net.facts import BridgePort, PortOwner
-from swarmlet.net.owners import Sandbox
+from swarmlet.engine.core.networks import NETWORK_LABEL
+from swarmlet.net.kernel.port_owners import Sandbox
+from swarmlet.net.plan.facts import BridgePort, PortOwner
 
 from tests.fakes.fake_engine import FakeEngine, Refusal
 from tests.waiting import eventually

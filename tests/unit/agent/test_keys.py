@@ -21,7 +21,7 @@ from swarmlet.agent.key_rotation import (
 from swarmlet.agent.keys import FILE, LOOK_LATER, TunnelKeyManager
 from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.model.tunnels import TunnelKeys, is_key
-from swarmlet.net.facts import LocalTunnel
+from swarmlet.net.plan.facts import LocalTunnel
 from swarmlet.security import tunnel_keys
 
 PACE = RotationSchedule()

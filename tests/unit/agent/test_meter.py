@@ -11,7 +11,7 @@ from swarmlet.agent.counters import UsageCounters
 from swarmlet.agent.kernel_counters import ContainerProcess
 from swarmlet.agent.meter import RunningTask, UsageCollector, delay_until_next_step
 from swarmlet.clock import SECOND, Instant, Nanos
-from swarmlet.engine.convert import Container
+from swarmlet.engine.core.convert import Container
 from swarmlet.errors import EngineUnavailable
 from swarmlet.model.board import PAST_SAMPLES, ResourceUsage
 from swarmlet.model.objects import TaskState

@@ -17,7 +17,7 @@ from swarmlet.agent import networking
 from swarmlet.agent.networking import NetworkManager
 from swarmlet.agent.records import ForwardingReceiver
 from swarmlet.engine.client import Engine
-from swarmlet.engine.networks import NETWORK_LABEL
+from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.errors import EngineError, EngineUnavailable, ForwardingFailed
 from swarmlet.model import diagnostics
 from swarmlet.model.forwarding import (
@@ -31,10 +31,10 @@ from swarmlet.model.forwarding import (
     TaskRecord,
 )
 from swarmlet.model.specs import DnsConfig
-from swarmlet.net.connections import ConnectionCounts
-from swarmlet.net.facts import BridgePort, HostNetworkFacts
-from swarmlet.net.owners import Sandbox
-from swarmlet.net.plan import ForwardingPlan, build_plan
+from swarmlet.net.kernel.conntrack import ConnectionCounts
+from swarmlet.net.kernel.port_owners import Sandbox
+from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts
+from swarmlet.net.plan.planner import ForwardingPlan, build_plan
 from swarmlet.rpc.core.messages import Assignment, ForwardingUpdate
 
 from tests.fakes.fake_engine import FakeEngine, Refusal

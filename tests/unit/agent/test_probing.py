@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from swarmlet.agent.prober import HealthChecker
 from swarmlet.agent.probing import ContainerHealth, health_after_check, unchecked_containers
 from swarmlet.clock import SECOND, Instant, Nanos
-from swarmlet.engine import convert
-from swarmlet.engine.convert import Container, HealthCheck
+from swarmlet.engine.core import convert
+from swarmlet.engine.core.convert import Container, HealthCheck
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.errors import EngineError, EngineUnavailable
 

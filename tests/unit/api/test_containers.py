@@ -8,8 +8,8 @@ import pytest
 from swarmlet.api import wording
 from swarmlet.api.backend import LocalState
 from swarmlet.api.server import Api
-from swarmlet.engine.attached import ATTACHED_LABEL
-from swarmlet.engine.convert import SERVICE_LABEL, TASK_LABEL
+from swarmlet.engine.core.attachments import ATTACHED_LABEL
+from swarmlet.engine.core.convert import SERVICE_LABEL, TASK_LABEL
 from swarmlet.model.objects import AttachedContainer, Service
 from swarmlet.model.specs import (
     ContainerSpec,

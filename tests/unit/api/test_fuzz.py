@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 from swarmlet.api import bodies, filters, network_shapes, shapes
 from swarmlet.api.server import Api
 from swarmlet.clock import Instant
-from swarmlet.engine import attached
-from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.networks import Endpoint
-from swarmlet.engine.tunnel import unix_connector
+from swarmlet.engine.connection import unix_connector
+from swarmlet.engine.core import attachments
+from swarmlet.engine.core.networks import Endpoint
+from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.objects import Network, Service
@@ -143,13 +143,13 @@ def test_any_json_is_a_sound_cluster_or_a_refusal(value: object) -> None:
 @given(CONTAINERS)
 def test_any_json_is_a_container_with_networks_or_without(body: dict[str, object]) -> None:
     """What of it is for the engine to refuse goes there as it came."""
-    names = {name: name for name in attached.requested_networks(body)}
-    attached.requested_hostname(body)
+    names = {name: name for name in attachments.requested_networks(body)}
+    attachments.requested_hostname(body)
     place = Endpoint("f" * 64, "10.9.0.5", "10.9.0.1", "front")
     for name in names:
-        asked = attached.requested_endpoint(body, name)
+        asked = attachments.requested_endpoint(body, name)
         msgspec.json.encode((asked.address, asked.aliases))
-        own, _ = attached.create_body(body, ident="c", names=names, endpoints={name: place})
+        own, _ = attachments.create_body(body, ident="c", names=names, endpoints={name: place})
         assert own["HostConfig"]["Dns"] == ["10.9.0.1"]
         msgspec.json.encode(own)
 

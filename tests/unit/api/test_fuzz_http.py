@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from swarmlet.api.exchange import final_response_head, response_head
 from swarmlet.api.http1 import HttpLimits
 from swarmlet.api.server import Api
-from swarmlet.engine.gate import EngineHttpClient
+from swarmlet.engine.http import EngineHttpClient
 
 from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import FakeEngine, Visit

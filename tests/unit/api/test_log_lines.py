@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.api import log_lines
 from swarmlet.api.log_lines import LogLine, MultiplexedLogDecoder, TtyLogDecoder
-from swarmlet.engine.lines import LINE_LIMIT
+from swarmlet.engine.core.lines import LINE_LIMIT
 from swarmlet.errors import EngineUnavailable
 
 TIME = b"2026-11-22T13:10:33.341763070Z"

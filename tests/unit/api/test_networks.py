@@ -12,8 +12,8 @@ from swarmlet.api import wording
 from swarmlet.api.backend import LocalState
 from swarmlet.api.network_shapes import COPY_LABEL
 from swarmlet.api.server import Api
-from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.tunnel import unix_connector
+from swarmlet.engine.connection import unix_connector
+from swarmlet.engine.http import EngineHttpClient
 from swarmlet.model.objects import Network, NodeState, TaskState
 from swarmlet.model.specs import Role
 from swarmlet.state.commands import (

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from swarmlet.api.server import Api
 from swarmlet.clock import SECOND
-from swarmlet.engine.convert import TASK_LABEL
+from swarmlet.engine.core.convert import TASK_LABEL
 from swarmlet.model.objects import TaskState
 
 from tests.fakes.backend import START, FakeBackend

@@ -9,8 +9,8 @@ import pytest
 import trio
 from swarmlet.api.server import Api
 from swarmlet.api.sockets import listening, open_unix_listener
-from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.tunnel import unix_connector
+from swarmlet.engine.connection import unix_connector
+from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import FailedPrecondition
 
 from tests.fakes.backend import FakeBackend

@@ -8,8 +8,8 @@ import trio.testing
 from swarmlet.api.backend import LocalState
 from swarmlet.api.exchange import ResponseTruncated
 from swarmlet.api.server import Api, unwrap_errors
-from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.tunnel import unix_connector
+from swarmlet.engine.connection import unix_connector
+from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import Unavailable
 from swarmlet.model.specs import Role
 

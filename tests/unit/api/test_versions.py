@@ -6,8 +6,8 @@ from urllib.parse import quote
 import msgspec
 import pytest
 from swarmlet.api.server import Api
-from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.tunnel import unix_connector
+from swarmlet.engine.connection import unix_connector
+from swarmlet.engine.http import EngineHttpClient
 
 from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import VERSION, FakeEngine, Visit

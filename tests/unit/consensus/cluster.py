@@ -10,7 +10,7 @@ import msgpack
 import trio
 import trio.testing
 from swarmlet.consensus.driver import SyncObjConsensus
-from swarmlet.consensus.settings import LAN, RaftSettings
+from swarmlet.consensus.interface import LAN, RaftSettings
 from swarmlet.errors import Damaged
 
 from tests.unit.consensus.faults import KEY

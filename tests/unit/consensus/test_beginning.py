@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import msgpack
-from swarmlet.consensus.beginning import bootstrap_from_state
+from swarmlet.consensus.core.storage import bootstrap_from_state
 from trio.testing import MockClock
 
 from tests.unit.consensus.cluster import running

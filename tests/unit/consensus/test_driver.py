@@ -14,22 +14,23 @@ import pytest
 import trio
 import trio.testing
 from structlog.testing import capture_logs
-from swarmlet.consensus import syncobj_core
+from swarmlet.consensus.core import raft
+from swarmlet.consensus.core.entries import FORMAT, REGULAR, TooNew
+from swarmlet.consensus.core.messages import FrameReader, Ping, Pong, encode_frame
+from swarmlet.consensus.core.snapshot import take_snapshot
+from swarmlet.consensus.core.storage import reseal
 from swarmlet.consensus.driver import SyncObjConsensus
-from swarmlet.consensus.entries import FORMAT, REGULAR, TooNew
-from swarmlet.consensus.messages import FrameReader, Ping, Pong, encode_frame
-from swarmlet.consensus.peers import SILENCE
-from swarmlet.consensus.port import (
+from swarmlet.consensus.interface import (
+    LAN,
     Consensus,
     NoSuccessor,
     NotLeader,
     OutcomeUnknown,
     ProposalId,
+    RaftSettings,
     ReadRequester,
 )
-from swarmlet.consensus.resealing import reseal
-from swarmlet.consensus.settings import LAN, RaftSettings
-from swarmlet.consensus.snapshot import take_snapshot
+from swarmlet.consensus.transport import SILENCE
 from swarmlet.errors import (
     JOIN_ANEW,
     Damaged,
@@ -209,7 +210,7 @@ async def test_an_entry_of_a_later_format_stops_the_member(
             leader = await cluster.leader()
             newer = bytes((REGULAR, FORMAT + 1))
             with (
-                mock.patch.object(syncobj_core, "encode_proposals", return_value=newer),
+                mock.patch.object(raft, "encode_proposals", return_value=newer),
                 pytest.raises(TooNew),
             ):
                 await leader.propose(b"x")

@@ -2,10 +2,10 @@
 
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.consensus.entries import LogEntry
-from swarmlet.consensus.matching import has_lost_entries, match_append
-from swarmlet.consensus.messages import AppendEntries
-from swarmlet.consensus.wal import LogPosition, Wal
+from swarmlet.consensus.core.entries import LogEntry
+from swarmlet.consensus.core.messages import AppendEntries
+from swarmlet.consensus.core.replication import has_lost_entries, match_append
+from swarmlet.consensus.core.wal import LogPosition, Wal
 
 from tests.unit.consensus.faults import KEY, MemoryDisk
 

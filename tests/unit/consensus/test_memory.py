@@ -2,7 +2,7 @@
 
 import pytest
 import trio
-from swarmlet.consensus.port import Consensus, NotLeader, OutcomeUnknown, ProposalId
+from swarmlet.consensus.interface import Consensus, NotLeader, OutcomeUnknown, ProposalId
 from swarmlet.errors import Damaged
 
 from tests.fakes.consensus import MemoryConsensus

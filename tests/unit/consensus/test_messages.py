@@ -4,7 +4,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.consensus.messages import (
+from swarmlet.consensus.core.messages import (
     MAX_FRAME_BYTES,
     PROTOCOL,
     AppendEntries,

@@ -3,9 +3,9 @@
 from unittest import mock
 
 import pytest
-from swarmlet.consensus import replication
-from swarmlet.consensus.replication import Progress, SnapshotTransfer
-from swarmlet.consensus.wal import LogPosition
+from swarmlet.consensus.core import replication
+from swarmlet.consensus.core.replication import Progress, SnapshotTransfer
+from swarmlet.consensus.core.wal import LogPosition
 
 
 @pytest.fixture

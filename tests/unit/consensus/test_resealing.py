@@ -1,9 +1,9 @@
 """All files of a member get another key."""
 
 import pytest
-from swarmlet.consensus.resealing import reseal
-from swarmlet.consensus.snapshot import RaftSnapshot, SnapshotStore, encode_snapshot
-from swarmlet.consensus.wal import LogPosition, RaftConfiguration, Wal
+from swarmlet.consensus.core.snapshot import RaftSnapshot, SnapshotStore, encode_snapshot
+from swarmlet.consensus.core.storage import reseal
+from swarmlet.consensus.core.wal import LogPosition, RaftConfiguration, Wal
 from swarmlet.errors import Damaged, DiskFailed
 
 from tests.unit.consensus.faults import KEY, FullDisk, MemoryDisk

@@ -2,9 +2,9 @@
 
 from unittest import mock
 
-from swarmlet.consensus import sessions
-from swarmlet.consensus.entries import Proposal
-from swarmlet.consensus.sessions import STALE, ClientSessions, ProposalResult
+from swarmlet.consensus.core import sessions
+from swarmlet.consensus.core.entries import Proposal
+from swarmlet.consensus.core.sessions import STALE, ClientSessions, ProposalResult
 
 
 class Counter:

@@ -1,9 +1,9 @@
 """Snapshots: round trip, seal, format, and chunks on their way in."""
 
 import pytest
-from swarmlet.consensus.entries import TooNew
-from swarmlet.consensus.sessions import SessionSnapshot
-from swarmlet.consensus.snapshot import (
+from swarmlet.consensus.core.entries import TooNew
+from swarmlet.consensus.core.sessions import SessionSnapshot
+from swarmlet.consensus.core.snapshot import (
     RaftSnapshot,
     SnapshotReceiver,
     SnapshotStore,
@@ -11,7 +11,7 @@ from swarmlet.consensus.snapshot import (
     encode_snapshot,
     take_snapshot,
 )
-from swarmlet.consensus.wal import LogPosition, RaftConfiguration
+from swarmlet.consensus.core.wal import LogPosition, RaftConfiguration
 from swarmlet.errors import Damaged
 
 from tests.unit.consensus.faults import KEY, FullDisk, MemoryDisk

@@ -4,10 +4,10 @@ import zlib
 from pathlib import Path
 
 import pytest
+from swarmlet.consensus.core.entries import TooNew
+from swarmlet.consensus.core.segments import SegmentWriter
+from swarmlet.consensus.core.wal import LogPosition, Wal
 from swarmlet.consensus.disk import FileDisk
-from swarmlet.consensus.entries import TooNew
-from swarmlet.consensus.segments import SegmentWriter
-from swarmlet.consensus.wal import LogPosition, Wal
 from swarmlet.errors import Damaged
 
 from tests.unit.consensus.faults import KEY, MemoryDisk

@@ -3,10 +3,10 @@
 from typing import Any
 
 import pytest
-from swarmlet.engine import attached
-from swarmlet.engine.attached import ATTACHED_LABEL, DNS_LABEL, PlainContainer
-from swarmlet.engine.convert import TASK_LABEL
-from swarmlet.engine.networks import Endpoint
+from swarmlet.engine.core import attachments
+from swarmlet.engine.core.attachments import ATTACHED_LABEL, DNS_LABEL, PlainContainer
+from swarmlet.engine.core.convert import TASK_LABEL
+from swarmlet.engine.core.networks import Endpoint
 
 Json = Any
 
@@ -40,15 +40,15 @@ BACK = Endpoint("b" * 64, "10.9.1.5", "10.9.1.1", "back")
     ],
 )
 def test_a_create_names_its_networks_that_of_its_mode_first(body: Json, names: list[str]) -> None:
-    assert attached.requested_networks(body) == names
+    assert attachments.requested_networks(body) == names
 
 
 def test_what_is_asked_for_in_a_network_is_read() -> None:
     config = {"IPAMConfig": {"IPv4Address": "10.9.0.7"}, "Aliases": ["a", "b"]}
     body = {"NetworkingConfig": {"EndpointsConfig": {"front": config, "back": None}}}
-    asked = attached.requested_endpoint(body, "front")
+    asked = attachments.requested_endpoint(body, "front")
     assert (asked.address, asked.aliases) == ("10.9.0.7", ("a", "b"))
-    asked = attached.requested_endpoint(body, "back")
+    asked = attachments.requested_endpoint(body, "back")
     assert (asked.address, asked.aliases) == ("", ())
 
 
@@ -66,7 +66,7 @@ def test_a_body_for_the_engine_has_the_address_the_resolver_and_who_it_is() -> N
             }
         },
     }
-    own, further = attached.create_body(
+    own, further = attachments.create_body(
         body,
         ident="c1",
         names={"f-id": "front", "back": "back", "own": "own"},
@@ -93,7 +93,7 @@ def test_a_body_for_the_engine_has_the_address_the_resolver_and_who_it_is() -> N
 
 def test_without_a_mode_the_first_network_becomes_it() -> None:
     body: Json = {"NetworkingConfig": {"EndpointsConfig": {"front": {}}}}
-    own, _ = attached.create_body(
+    own, _ = attachments.create_body(
         body, ident="c1", names={"front": "front"}, endpoints={"front": FRONT}
     )
     assert own["HostConfig"] == {"NetworkMode": "front", "Dns": ["10.9.0.1"]}
@@ -114,7 +114,7 @@ def test_a_listed_container_is_read_and_a_tasks_is_not() -> None:
             }
         },
     }
-    found = attached.parse_listed_container(listed)
+    found = attachments.parse_listed_container(listed)
     assert found == PlainContainer(
         label="c1",
         container_id="0123",
@@ -124,6 +124,6 @@ def test_a_listed_container_is_read_and_a_tasks_is_not() -> None:
     )
     seen = {"Name": "/new", "State": {"Status": "paused"}}
     assert found is not None
-    assert attached.with_inspection(found, seen).running
-    assert attached.with_inspection(found, seen).name == "new"
-    assert attached.parse_listed_container({**listed, "Labels": {TASK_LABEL: "t1"}}) is None
+    assert attachments.with_inspection(found, seen).running
+    assert attachments.with_inspection(found, seen).name == "new"
+    assert attachments.parse_listed_container({**listed, "Labels": {TASK_LABEL: "t1"}}) is None

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import trio
 from swarmlet.engine.client import Engine
-from swarmlet.engine.networks import GATEWAY_MODE
-from swarmlet.engine.versions import parse_version
+from swarmlet.engine.core.networks import GATEWAY_MODE
+from swarmlet.engine.core.versions import parse_version
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.model.forwarding import NetworkRecord
 

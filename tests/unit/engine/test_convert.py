@@ -6,9 +6,9 @@ from typing import Any
 import msgspec
 import pytest
 from swarmlet.clock import Instant
-from swarmlet.engine import convert
-from swarmlet.engine.convert import create_body, parse_container, parse_instant
-from swarmlet.engine.networks import Endpoint
+from swarmlet.engine.core import convert
+from swarmlet.engine.core.convert import create_body, parse_container, parse_instant
+from swarmlet.engine.core.networks import Endpoint
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import (
     AppArmor,

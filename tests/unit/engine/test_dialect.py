@@ -3,9 +3,9 @@
 from typing import Any
 
 import pytest
-from swarmlet.engine import dialect, networks
-from swarmlet.engine.convert import parse_container
-from swarmlet.engine.dialect import EngineDialect, PodmanDialect
+from swarmlet.engine.core import dialect, networks
+from swarmlet.engine.core.convert import parse_container
+from swarmlet.engine.core.dialect import EngineDialect, PodmanDialect
 from swarmlet.model.forwarding import NetworkRecord
 
 NEVER = "0001-01-01T00:00:00Z"

@@ -3,7 +3,7 @@
 from typing import Any
 
 import msgspec
-from swarmlet.engine.doings import REMEMBERED, OwnEventFilter
+from swarmlet.engine.own_events import REMEMBERED, OwnEventFilter
 
 
 def event(kind: str, action: str, ident: str, **attributes: str) -> bytes:

@@ -8,10 +8,10 @@ import msgspec
 import pytest
 import trio
 from swarmlet.engine.client import Engine
-from swarmlet.engine.convert import TASK_LABEL
-from swarmlet.engine.door import HEAD_BYTES, RemoteEngineProxy
-from swarmlet.engine.gate import EngineHttpClient
-from swarmlet.engine.tunnel import unix_connector
+from swarmlet.engine.connection import unix_connector
+from swarmlet.engine.core.convert import TASK_LABEL
+from swarmlet.engine.http import EngineHttpClient
+from swarmlet.engine.remote_proxy import HEAD_BYTES, RemoteEngineProxy
 from swarmlet.errors import EngineError, NotFound
 from swarmlet.rpc.halves import FramedDuplexStream
 from trio.testing import memory_stream_pair

@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from swarmlet.engine import host_ports
+from swarmlet.engine.core import attachments
 from swarmlet.model.forwarding import PublishedPort, ServiceRecord
 
 Json = Any
@@ -30,7 +30,7 @@ def asking(port: str, ip: str = "", *, target: str = "80/tcp", mode: str = "defa
     ],
 )
 def test_a_port_that_a_service_has_is_taken(asked: Json, at: str, service: ServiceRecord) -> None:
-    assert host_ports.find_port_conflict(asked, [WEB, AT]) == (at, service)
+    assert attachments.find_port_conflict(asked, [WEB, AT]) == (at, service)
 
 
 @pytest.mark.parametrize(
@@ -51,4 +51,4 @@ def test_a_port_that_a_service_has_is_taken(asked: Json, at: str, service: Servi
     ],
 )
 def test_other_ports_are_free(asked: Json) -> None:
-    assert host_ports.find_port_conflict(asked, [WEB, AT]) is None
+    assert attachments.find_port_conflict(asked, [WEB, AT]) is None

@@ -2,7 +2,7 @@
 
 import pytest
 import trio
-from swarmlet.engine.joining import splice
+from swarmlet.engine.connection import splice
 from swarmlet.rpc.halves import FramedDuplexStream
 from trio.testing import memory_stream_pair
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 from swarmlet.clock import SECOND, Instant
-from swarmlet.host.checks import (
+from swarmlet.host.core.checks import (
     CHECKS,
     OK,
     PROBLEM,
@@ -16,8 +16,8 @@ from swarmlet.host.checks import (
     blocking_problems,
     run_checks,
 )
-from swarmlet.host.facts import DiskFacts, EngineFacts, HostFacts, MembershipFacts, PortFacts
-from swarmlet.host.mending import MENDERS
+from swarmlet.host.core.facts import DiskFacts, EngineFacts, HostFacts, MembershipFacts, PortFacts
+from swarmlet.host.repair import MENDERS
 from swarmlet.model.diagnostics import FirewallBlock, TrafficKind
 
 DAY = 86_400 * SECOND

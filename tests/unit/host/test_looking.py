@@ -7,9 +7,9 @@ from pathlib import Path
 import msgspec
 import pytest
 from swarmlet.engine.client import Engine
-from swarmlet.host import looking
-from swarmlet.host.facts import HostFacts
-from swarmlet.host.looking import find_socket_inode, parse_probe_output
+from swarmlet.host import probe
+from swarmlet.host.core.facts import HostFacts
+from swarmlet.host.probe import find_socket_inode, parse_probe_output
 
 from tests.fakes.engine import Visit, fake_engine
 
@@ -28,7 +28,7 @@ async def test_this_machine_is_looked_at(tmp_path: Path) -> None:
     async with fake_engine(tmp_path / "engine.sock") as engine:
         engine.scripts["/v1.41/info"] = engine_says
         client = Engine(engine.path)
-        facts = await looking.gather_facts(client, tmp_path / "not" / "yet")
+        facts = await probe.gather_facts(client, tmp_path / "not" / "yet")
     assert facts.hostname == socket.gethostname()
     assert facts.root == (os.geteuid() == 0)
     assert facts.kernel[0].isdecimal()
@@ -43,21 +43,21 @@ async def test_this_machine_is_looked_at(tmp_path: Path) -> None:
 @pytest.mark.skipif(os.geteuid() != 0, reason="a network namespace needs root")
 async def test_the_kernel_is_tried_with_the_rules_of_a_node(tmp_path: Path) -> None:
     client = Engine(tmp_path / "none.sock")
-    facts = await looking.gather_essential_facts(client, tmp_path)
+    facts = await probe.gather_essential_facts(client, tmp_path)
     assert facts.refused is not None
     assert facts.refused.keys() <= {"wireguard"}
     assert facts.engine.error == f"cannot reach the Docker Engine: there is no {tmp_path}/none.sock"
 
 
 async def test_who_wants_podman_is_not_told_to_start_docker(tmp_path: Path) -> None:
-    facts = await looking.gather_essential_facts(Engine(tmp_path / "podman.sock"), tmp_path)
+    facts = await probe.gather_essential_facts(Engine(tmp_path / "podman.sock"), tmp_path)
     assert facts.engine.advice.endswith("sudo systemctl enable --now podman.socket")
 
 
 def test_who_has_a_port_is_named() -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taken:
         taken.bind(("127.0.0.1", 0))
-        assert f"(process {os.getpid()})" in looking._owner("udp", taken.getsockname()[1])
+        assert f"(process {os.getpid()})" in probe._owner("udp", taken.getsockname()[1])
 
 
 def test_only_a_listener_has_a_tcp_port() -> None:

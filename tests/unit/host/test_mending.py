@@ -4,14 +4,14 @@ from pathlib import Path
 
 import pytest
 from swarmlet import systemd
-from swarmlet.host import mending
-from swarmlet.host.mending import FixFailed
+from swarmlet.host import repair
+from swarmlet.host.repair import FixFailed
 
 
 def test_forwarding_is_on_now_and_after_a_boot(tmp_path: Path) -> None:
     file, setting = tmp_path / "99-swarmlet.conf", tmp_path / "ip_forward"
     setting.write_text("0\n")
-    said = mending.enable_ip_forward(file, setting)
+    said = repair.enable_ip_forward(file, setting)
     assert setting.read_text() == "1\n"
     assert "net.ipv4.ip_forward = 1" in file.read_text()
     assert str(file) in said
@@ -19,7 +19,7 @@ def test_forwarding_is_on_now_and_after_a_boot(tmp_path: Path) -> None:
 
 def test_what_cannot_be_written_is_named(tmp_path: Path) -> None:
     with pytest.raises(FixFailed, match="no/x cannot be written: No such file") as caught:
-        mending.enable_ip_forward(tmp_path / "no" / "x", tmp_path / "y")
+        repair.enable_ip_forward(tmp_path / "no" / "x", tmp_path / "y")
     assert "sudo" in caught.value.advice
 
 
@@ -28,12 +28,12 @@ def test_without_its_service_the_daemon_is_not_started(
 ) -> None:
     monkeypatch.setattr(systemd, "FILE", tmp_path / "none.service")
     with pytest.raises(FixFailed, match="has no service swarmletd") as caught:
-        mending.MENDERS["daemon"]()
+        repair.MENDERS["daemon"]()
     assert f"sudo {systemd.program_path()} install" in caught.value.advice
 
 
 def test_what_a_program_says_is_passed_on() -> None:
     with pytest.raises(FixFailed, match="ls /no/such/thing: ls: cannot access"):
-        mending._run("ls", "/no/such/thing")
+        repair._run("ls", "/no/such/thing")
     with pytest.raises(FixFailed, match="No such file or directory: 'no-such-program'"):
-        mending._run("no-such-program")
+        repair._run("no-such-program")

@@ -2,7 +2,7 @@
 
 import pytest
 import trio
-from swarmlet.consensus.port import ApplyResult, ProposalId
+from swarmlet.consensus.interface import ApplyResult, ProposalId
 from swarmlet.manager.committer import MAX_BATCH, Committer
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.state.commands import DeleteTasks, ReportTasks, TaskReport

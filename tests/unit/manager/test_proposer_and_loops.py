@@ -8,7 +8,7 @@ import pytest
 import structlog
 import trio
 from swarmlet.clock import Instant
-from swarmlet.consensus.port import MemberStatus, OutcomeUnknown, ProposalId
+from swarmlet.consensus.interface import MemberStatus, OutcomeUnknown, ProposalId
 from swarmlet.control.decision import Decision
 from swarmlet.errors import (
     AlreadyExists,

@@ -14,8 +14,8 @@ from swarmlet.model.forwarding import (
     TaskRecord,
 )
 from swarmlet.model.tunnels import TunnelKeys
-from swarmlet.net.facts import BridgePort, HostNetworkFacts, LocalTunnel, PortOwner
-from swarmlet.net.numbers import bridge_name
+from swarmlet.net.plan.constants import bridge_name
+from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts, LocalTunnel, PortOwner
 
 NETWORKS = 4
 

@@ -14,7 +14,7 @@ import dns.message
 import dns.rcode
 import trio
 from swarmlet.model.forwarding import ForwardingTables
-from swarmlet.net.resolver_files import NameTable
+from swarmlet.net.dns.files import NameTable
 
 from tests.unit.net.records import network, service, tables, task
 from tests.waiting import PATIENCE

@@ -1,7 +1,7 @@
-"""A kernel that obeys the commands of :mod:`swarmlet.net.links`, as far as they go."""
+"""A kernel that obeys the commands of :mod:`swarmlet.net.plan.links`, as far as they go."""
 
 from msgspec.structs import replace
-from swarmlet.net.links import LinkChanges, LinkState, TunnelChange, Vxlan, without_device
+from swarmlet.net.plan.links import LinkChanges, LinkState, TunnelChange, Vxlan, without_device
 
 
 class Model:

@@ -13,9 +13,9 @@ import dns.rcode
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.net import dns as server_module
-from swarmlet.net.dns import DnsServer
-from swarmlet.net.upstreams import Upstreams
+from swarmlet.net.dns import server
+from swarmlet.net.dns.server import DnsServer
+from swarmlet.net.dns.upstreams import Upstreams
 
 from tests.unit.net import dns_lab
 from tests.unit.net.dns_lab import (
@@ -167,7 +167,7 @@ async def test_addresses_come_and_go_with_the_table(lab: Lab) -> None:
 async def test_address_that_another_program_has_is_taken_when_it_is_free(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server_module, "LISTEN_AGAIN_AFTER", 0.01)
+    monkeypatch.setattr(server, "LISTEN_AGAIN_AFTER", 0.01)
     busy = GATEWAY.replace(".1.1", ".1.3")
     with socket.socket(type=socket.SOCK_DGRAM) as other:
         other.bind((busy, lab.port))
@@ -181,7 +181,7 @@ async def test_address_that_another_program_has_is_taken_when_it_is_free(
 @pytest.mark.parametrize("kind", [socket.SOCK_DGRAM, socket.SOCK_STREAM])
 def test_address_is_listened_on_before_the_node_has_it(kind: socket.SocketKind) -> None:
     """The bridge comes with the first task of its network, and goes when somebody removes it."""
-    with server_module._open(("203.0.113.1", dns_lab.free_port()), kind) as sock:
+    with server._open(("203.0.113.1", dns_lab.free_port()), kind) as sock:
         assert sock.getsockname()[0] == "203.0.113.1"
 
 
@@ -255,7 +255,7 @@ async def test_a_mistake_of_ours_costs_one_question_only(
         raise ZeroDivisionError
 
     with monkeypatch.context() as patch:
-        patch.setattr("swarmlet.net.dns_messages.parse_query", broken)
+        patch.setattr("swarmlet.net.dns.messages.parse_query", broken)
         with socket.socket(type=socket.SOCK_DGRAM) as sock:
             sock.bind((ASKER, 0))
             sock.sendto(query("web.").to_wire(), (GATEWAY, lab.port))
@@ -271,7 +271,7 @@ async def test_one_asker_cannot_use_up_what_others_need(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lab.host.answer = silent
-    most = server_module.MOST_FORWARDED_FOR_ONE
+    most = server.MOST_FORWARDED_FOR_ONE
     async with trio.open_nursery() as nursery:
         for _ in range(most):
             nursery.start_soon(ask_udp, query("slow.example."), lab.port)
@@ -290,7 +290,7 @@ async def test_connections_of_one_asker_are_bounded(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with contextlib.AsyncExitStack() as stack:
-        for _ in range(server_module.MOST_CONNECTIONS_OF_ONE):
+        for _ in range(server.MOST_CONNECTIONS_OF_ONE):
             stream = await stack.enter_async_context(await dns_lab.connect_tcp(lab.port))
             assert addresses(await dns_lab.ask_stream(stream, query("web."))) == [VIP]
         with pytest.raises((EOFError, trio.BrokenResourceError)):
@@ -300,7 +300,7 @@ async def test_connections_of_one_asker_are_bounded(
 
 
 async def test_silent_connection_is_closed(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server_module, "IDLE_FOR", 0.01)
+    monkeypatch.setattr(server, "IDLE_FOR", 0.01)
     async with await dns_lab.connect_tcp(lab.port) as stream:
         await stream.send_all(b"\0")
         with trio.fail_after(PATIENCE):
@@ -337,7 +337,7 @@ async def test_truncated_answer_is_passed_on_so_that_the_asker_comes_by_tcp(lab:
 
 
 async def test_nobody_outside_answers(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarmlet.net.upstreams.ANSWER_WITHIN", 0.05)
+    monkeypatch.setattr("swarmlet.net.dns.upstreams.ANSWER_WITHIN", 0.05)
     lab.host.answer = silent
     assert (await ask_udp(query("example.com."), lab.port)).rcode() == dns.rcode.SERVFAIL
     assert (await ask_tcp(query("example.com."), lab.port)).rcode() == dns.rcode.SERVFAIL
@@ -349,7 +349,7 @@ async def test_task_with_name_servers_of_its_own_has_them_asked(
     own = Outside(2, lab.host.port, says("192.0.2.99"))
     await lab.nursery.start(own.run)
     # Only here: a loopback address of a service is never asked (test_upstreams).
-    monkeypatch.setattr("swarmlet.net.upstreams._is_loopback", lambda _address: False)
+    monkeypatch.setattr("swarmlet.net.dns.upstreams._is_loopback", lambda _address: False)
     lab.server.set_table(table(lab.port, nameservers={"t1": (own.address,)}))
     assert addresses(await ask_udp(query("example.com."), lab.port)) == ["192.0.2.99"]
     other = ASKER.replace(".1.11", ".1.12")
@@ -359,7 +359,7 @@ async def test_task_with_name_servers_of_its_own_has_them_asked(
 async def test_question_under_way_is_answered_before_the_server_retires(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server_module, "RETIRE_WITHIN", PATIENCE)
+    monkeypatch.setattr(server, "RETIRE_WITHIN", PATIENCE)
     lab.host.answer = silent
     got: list[dns.message.Message] = []
 

@@ -8,9 +8,9 @@ import dns.rcode
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.net import dns_messages
-from swarmlet.net.dns_messages import TCP_LARGEST, UDP_LARGE, UDP_SMALL, DnsQuery
-from swarmlet.net.names import DnsAnswer, DnsAnswerKind
+from swarmlet.net.core.dns_names import DnsAnswer, DnsAnswerKind
+from swarmlet.net.dns import messages
+from swarmlet.net.dns.messages import TCP_LARGEST, UDP_LARGE, UDP_SMALL, DnsQuery
 
 RNG = random.Random(1)
 
@@ -23,7 +23,7 @@ def question(
     if payload is not None:
         message.use_edns(version, payload=payload)
     wire = message.to_wire()
-    found = dns_messages.parse_query(wire)
+    found = messages.parse_query(wire)
     assert found is not None
     return wire, found
 
@@ -37,7 +37,7 @@ def answered(
     payload: int | None = None,
 ) -> tuple[dns.message.Message, bytes]:
     wire, asked = question(name, rtype, payload=payload)
-    raw = dns_messages.response_template(asked, answer, limit).render(wire[:2], RNG)
+    raw = messages.response_template(asked, answer, limit).render(wire[:2], RNG)
     message = dns.message.from_wire(raw)
     assert message.id == int.from_bytes(wire[:2], "big")
     return message, raw
@@ -54,7 +54,7 @@ def addresses(message: dns.message.Message) -> list[str]:
 
 @given(st.binary(max_size=600))
 def test_any_bytes_are_a_question_or_dropped(wire: bytes) -> None:
-    dns_messages.parse_query(wire)
+    messages.parse_query(wire)
 
 
 @given(st.data())
@@ -65,20 +65,20 @@ def test_damaged_questions_are_read_or_dropped_and_readable_ones_are_answered(
     for _ in range(data.draw(st.integers(1, 6))):
         wire[data.draw(st.integers(0, len(wire) - 1))] = data.draw(st.integers(0, 255))
     cut = bytes(wire[: data.draw(st.integers(0, len(wire)))] + data.draw(st.binary(max_size=20)))
-    found = dns_messages.parse_query(cut)
+    found = messages.parse_query(cut)
     if found is None:
         return
     if found.refusal:
-        dns_messages.error_response(found, found.refusal)
+        messages.error_response(found, found.refusal)
     else:
-        dns_messages.response_template(found, many(3), found.udp_size).render(b"ab", RNG)
+        messages.response_template(found, many(3), found.udp_size).render(b"ab", RNG)
 
 
 def test_answers_are_no_questions() -> None:
     """Answering them would have two servers talk forever."""
     wire, asked = question()
-    assert dns_messages.parse_query(dns_messages.error_response(asked, dns.rcode.REFUSED)) is None
-    assert dns_messages.parse_query(wire[:2] + bytes([wire[2] | 0x80]) + wire[3:]) is None
+    assert messages.parse_query(messages.error_response(asked, dns.rcode.REFUSED)) is None
+    assert messages.parse_query(wire[:2] + bytes([wire[2] | 0x80]) + wire[3:]) is None
 
 
 def test_answer_keeps_the_letters_of_the_question() -> None:
@@ -146,7 +146,7 @@ def test_sizes_that_askers_may_wish() -> None:
 
 def test_each_answer_has_its_own_order() -> None:
     wire, asked = question()
-    frame = dns_messages.response_template(asked, many(5), TCP_LARGEST)
+    frame = messages.response_template(asked, many(5), TCP_LARGEST)
     rng = random.Random(3)
     orders = {
         tuple(addresses(dns.message.from_wire(frame.render(wire[:2], rng)))) for _ in range(50)
@@ -156,7 +156,7 @@ def test_each_answer_has_its_own_order() -> None:
 
 def test_each_address_has_a_chance_in_cut_answers() -> None:
     wire, asked = question()
-    frame = dns_messages.response_template(asked, many(200), UDP_SMALL)
+    frame = messages.response_template(asked, many(200), UDP_SMALL)
     rng = random.Random(3)
     seen = {
         a for _ in range(200) for a in addresses(dns.message.from_wire(frame.render(wire[:2], rng)))
@@ -172,7 +172,7 @@ def test_transfers_are_refused(rtype: str) -> None:
 def test_other_operations_are_not_implemented() -> None:
     message = dns.message.make_query("web.", "A")
     message.set_opcode(dns.opcode.NOTIFY)
-    found = dns_messages.parse_query(message.to_wire())
+    found = messages.parse_query(message.to_wire())
     assert found is not None
     assert found.refusal == dns.rcode.NOTIMP
 
@@ -180,7 +180,7 @@ def test_other_operations_are_not_implemented() -> None:
 def test_unknown_edns_version_is_bad() -> None:
     found = question("web.", payload=512, version=1)[1]
     assert found.refusal == dns.rcode.BADVERS
-    assert dns.message.from_wire(dns_messages.error_response(found, found.refusal)).rcode() == 16
+    assert dns.message.from_wire(messages.error_response(found, found.refusal)).rcode() == 16
 
 
 # --- answers of others --------------------------------------------------------------------------
@@ -195,24 +195,24 @@ def reply(wire: bytes, rcode: int = dns.rcode.NOERROR) -> bytes:
 def test_an_answer_has_the_identifier_and_the_question() -> None:
     wire, asked = question("example.com.")
     other = dns.message.make_query("example.org.", "A", id=int.from_bytes(wire[:2], "big"))
-    assert dns_messages.is_response_to(wire, asked.end, reply(wire))
-    assert dns_messages.is_response_to(wire, asked.end, reply(wire).replace(b"example", b"exAMple"))
-    assert not dns_messages.is_response_to(wire, asked.end, reply(other.to_wire()))
-    assert not dns_messages.is_response_to(wire, asked.end, bytes([wire[0] ^ 1]) + reply(wire)[1:])
-    assert not dns_messages.is_response_to(wire, asked.end, wire)
-    assert not dns_messages.is_response_to(wire, asked.end, b"")
+    assert messages.is_response_to(wire, asked.end, reply(wire))
+    assert messages.is_response_to(wire, asked.end, reply(wire).replace(b"example", b"exAMple"))
+    assert not messages.is_response_to(wire, asked.end, reply(other.to_wire()))
+    assert not messages.is_response_to(wire, asked.end, bytes([wire[0] ^ 1]) + reply(wire)[1:])
+    assert not messages.is_response_to(wire, asked.end, wire)
+    assert not messages.is_response_to(wire, asked.end, b"")
 
 
 def test_only_a_refusal_may_leave_the_question_out() -> None:
     wire, asked = question("example.com.")
     bare = dns.message.Message(id=int.from_bytes(wire[:2], "big"))
     bare.flags = dns.flags.QR
-    assert not dns_messages.is_response_to(wire, asked.end, bare.to_wire())
+    assert not messages.is_response_to(wire, asked.end, bare.to_wire())
     bare.set_rcode(dns.rcode.REFUSED)
-    assert dns_messages.is_response_to(wire, asked.end, bare.to_wire())
+    assert messages.is_response_to(wire, asked.end, bare.to_wire())
 
 
 @given(st.binary(max_size=60))
 def test_any_bytes_may_come_from_a_resolver(wire: bytes) -> None:
     asked, found = question("example.com.")
-    dns_messages.is_response_to(asked, found.end, wire)
+    messages.is_response_to(asked, found.end, wire)

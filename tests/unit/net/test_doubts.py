@@ -1,8 +1,7 @@
 """When a host is looked at: soon after news, not too often, and once a minute whatever happens."""
 
 import pytest
-from swarmlet.net.doubts import BREATH, RECONCILE, SETTLE, ResyncSchedule
-from swarmlet.net.watch import KernelChange
+from swarmlet.net.kernel.monitor import BREATH, RECONCILE, SETTLE, KernelChange, ResyncSchedule
 
 ALL = KernelChange.RULES | KernelChange.LINKS
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from swarmlet.model.diagnostics import FirewallBlock, TrafficKind
-from swarmlet.net.firewall import FirewallRuleset, Packet, required_packets
+from swarmlet.net.kernel.firewall import FirewallRuleset, Packet, required_packets
 
 Json = Any
 

@@ -17,16 +17,15 @@ from swarmlet.model.forwarding import (
     TaskRecord,
 )
 from swarmlet.net import forwarder as module
-from swarmlet.net import namespaces, prompting, stale_flows
-from swarmlet.net.doubts import RECONCILE
 from swarmlet.net.encryption import TUNNEL_RETRY
-from swarmlet.net.facts import BridgePort, HostNetworkFacts, LocalTunnel, PortOwner
 from swarmlet.net.forwarder import LAST_RETRY, MIND_SETTINGS, OWNERS_WITHIN, Forwarder
-from swarmlet.net.kernel import KernelState
-from swarmlet.net.links import LinkChanges, LinkState
-from swarmlet.net.numbers import bridge_name
-from swarmlet.net.owners import Sandbox
-from swarmlet.net.watch import InterfaceIndexes, KernelChange
+from swarmlet.net.kernel import rtnetlink, stale_flows
+from swarmlet.net.kernel.host import KernelState
+from swarmlet.net.kernel.monitor import RECONCILE, InterfaceIndexes, KernelChange
+from swarmlet.net.kernel.port_owners import Sandbox
+from swarmlet.net.plan.constants import bridge_name
+from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts, LocalTunnel, PortOwner
+from swarmlet.net.plan.links import LinkChanges, LinkState
 
 from tests.unit.net.clusters import keys, network
 from tests.unit.net.kernel_model import obey
@@ -137,7 +136,7 @@ def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Rig:
     monkeypatch.setattr(module, "watch_rules", deaf)
     monkeypatch.setattr(stale_flows, "delete_flows", forget)
     monkeypatch.setattr(stale_flows, "udp_destinations", datagrams)
-    monkeypatch.setattr(namespaces, "namespace_ids", numbers)
+    monkeypatch.setattr(rtnetlink, "namespace_ids", numbers)
     forwarder, kernel, nft = Forwarder(tmp_path), FakeKernel(), FakeNft()
     monkeypatch.setattr(forwarder, "_kernel", kernel)
     monkeypatch.setattr(forwarder, "_nft", nft)
@@ -355,11 +354,11 @@ async def test_clients_of_a_node_that_is_lost_are_made_to_speak(
     """Also when all that the host holds is looked at in the same moment; and nobody else's are."""
     asked: list[set[str]] = []
 
-    def clients(left: set[str]) -> list[prompting.ConnectionTuple]:
+    def clients(left: set[str]) -> list[stale_flows.ConnectionTuple]:
         asked.append(set(left))
         return []
 
-    monkeypatch.setattr(prompting, "_clients", clients)
+    monkeypatch.setattr(stale_flows, "_clients", clients)
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
     await rig.forwarder.wait_applied()

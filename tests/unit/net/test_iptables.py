@@ -1,7 +1,7 @@
 """Which chains of iptables need a rule of ours."""
 
 import pytest
-from swarmlet.net.iptables import evaluate_chains
+from swarmlet.net.kernel.iptables import evaluate_chains
 
 OURS = "-m connmark --mark 0x10000000/0x10000000 -j ACCEPT"
 

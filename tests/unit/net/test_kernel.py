@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 import trio
 from swarmlet.errors import ForwardingFailed
-from swarmlet.net.commands import CommandOutput, CommandRunner
-from swarmlet.net.facts import BridgePort, PortOwner
-from swarmlet.net.kernel import Kernel
-from swarmlet.net.links import LinkChanges
+from swarmlet.net.kernel.commands import CommandOutput, CommandRunner
+from swarmlet.net.kernel.host import Kernel
+from swarmlet.net.plan.facts import BridgePort, PortOwner
+from swarmlet.net.plan.links import LinkChanges
 
 #: What iproute2 6.1 says to ``ip -force -batch -`` when others were there before.
 GONE = """RTNETLINK answers: No such process

@@ -1,11 +1,12 @@
 """The kernel's listing in nft's words."""
 
 import msgspec
-from swarmlet.net.listing import expected_listing, parse_listing
-from swarmlet.net.ruleset import (
+from swarmlet.net.plan.ruleset import (
     NftChain,
     NftSet,
     NftTable,
+    expected_listing,
+    parse_listing,
     replace_script,
     rule_digest,
     update_script,

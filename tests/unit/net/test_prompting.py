@@ -4,17 +4,17 @@ import errno
 import socket
 
 import pytest
-from swarmlet.net import prompting
-from swarmlet.net.commands import CommandRunner
-from swarmlet.net.icmp import checksum
-from swarmlet.net.prompting import ConnectionTuple
+from swarmlet.net.core.icmp import checksum
+from swarmlet.net.kernel import stale_flows
+from swarmlet.net.kernel.commands import CommandRunner
+from swarmlet.net.kernel.stale_flows import ConnectionTuple
 
 ENDS = ConnectionTuple(socket.inet_aton("192.0.2.9"), 40_000, socket.inet_aton("192.0.2.1"), 8080)
 
 
 def test_a_segment_comes_from_the_server_and_its_sum_is_right() -> None:
     """A client drops one whose sum is wrong, and says nothing."""
-    packet = prompting.probe_segment(ENDS)
+    packet = stale_flows.probe_segment(ENDS)
     assert (packet[12:16], packet[16:20]) == (ENDS.server, ENDS.client)
     assert packet[20:24] == bytes.fromhex("1f90 9c40")
     pseudo = packet[12:20] + bytes([0, socket.IPPROTO_TCP, 0, len(packet) - 20])
@@ -26,4 +26,4 @@ async def test_a_host_without_descriptors_forwards_on(monkeypatch: pytest.Monkey
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr(socket, "socket", none_left)
-    await prompting.probe_clients(CommandRunner(), [ENDS])
+    await stale_flows.probe_clients(CommandRunner(), [ENDS])

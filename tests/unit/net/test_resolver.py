@@ -16,9 +16,10 @@ import trio.testing
 from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.errors import DiskFailed
-from swarmlet.net import resolver, resolver_files, resolver_keeper
-from swarmlet.net.resolver_files import RECORD, TABLE, BadNameTable, NameTable, ProcessRecord
-from swarmlet.net.resolver_keeper import ResolverSupervisor
+from swarmlet.net import resolver
+from swarmlet.net.dns import files, supervisor
+from swarmlet.net.dns.files import RECORD, TABLE, BadNameTable, NameTable, ProcessRecord
+from swarmlet.net.dns.supervisor import ResolverSupervisor
 
 from tests.unit.net import dns_lab
 from tests.unit.net.dns_lab import addresses, ask_udp, query, records, table
@@ -52,34 +53,34 @@ def with_backends(count: int, port: int) -> NameTable:
 
 def test_table_is_read_back_as_it_was_written() -> None:
     whole = table(53, nameservers={"t1": ("192.0.2.53",)})
-    assert resolver_files.decode_table(resolver_files.encode_table(whole)) == whole
+    assert files.decode_table(files.encode_table(whole)) == whole
 
 
 @given(st.data())
 def test_damaged_table_is_never_taken_for_a_good_one(data: st.DataObject) -> None:
-    good = resolver_files.encode_table(with_backends(2, 53))
+    good = files.encode_table(with_backends(2, 53))
     at = data.draw(st.integers(0, len(good) - 1))
     bad = bytearray(good)
     bad[at] ^= data.draw(st.integers(1, 255))
     with pytest.raises(BadNameTable):
-        resolver_files.decode_table(bytes(bad))
+        files.decode_table(bytes(bad))
     with pytest.raises(BadNameTable):
-        resolver_files.decode_table(good[:at])
+        files.decode_table(good[:at])
 
 
 @given(st.binary(max_size=100))
 def test_any_bytes_as_a_table_are_damaged(raw: bytes) -> None:
     with pytest.raises(BadNameTable):
-        resolver_files.decode_table(raw)
+        files.decode_table(raw)
 
 
 def test_table_of_another_format_says_so() -> None:
     with pytest.raises(BadNameTable, match="format 9"):
-        resolver_files.decode_table(b"\x09" + resolver_files.encode_table(with_backends(1, 53))[1:])
+        files.decode_table(b"\x09" + files.encode_table(with_backends(1, 53))[1:])
 
 
 def test_table_is_its_owners_only(tmp_path: Path) -> None:
-    resolver_files.replace(tmp_path / "new" / "file", b"x")
+    files.replace(tmp_path / "new" / "file", b"x")
     assert (tmp_path / "new" / "file").stat().st_mode & 0o777 == 0o600
     assert (tmp_path / "new").stat().st_mode & 0o777 == 0o700
     assert [path.name for path in (tmp_path / "new").iterdir()] == ["file"]
@@ -87,19 +88,19 @@ def test_table_is_its_owners_only(tmp_path: Path) -> None:
 
 def test_record_names_a_running_process_only(tmp_path: Path) -> None:
     file = tmp_path / RECORD
-    assert resolver_files.read_record(file) is None
-    mine = resolver_files.this_process("1")
-    file.write_bytes(resolver_files.encode_record(mine))
-    assert resolver_files.read_record(file) == mine
+    assert files.read_record(file) is None
+    mine = files.this_process("1")
+    file.write_bytes(files.encode_record(mine))
+    assert files.read_record(file) == mine
     for other in (
         msgspec.structs.replace(mine, started=mine.started + 1),
         msgspec.structs.replace(mine, boot="another boot"),
         msgspec.structs.replace(mine, pid=2**22 + 1),
     ):
-        file.write_bytes(resolver_files.encode_record(other))
-        assert resolver_files.read_record(file) is None
+        file.write_bytes(files.encode_record(other))
+        assert files.read_record(file) is None
     file.write_bytes(b"{")
-    assert resolver_files.read_record(file) is None
+    assert files.read_record(file) is None
 
 
 # --- the process --------------------------------------------------------------------------------
@@ -128,8 +129,8 @@ async def process(directory: Path, *more: str) -> AsyncIterator[trio.Process]:
 
 
 def write(directory: Path, data: NameTable | bytes) -> None:
-    raw = data if isinstance(data, bytes) else resolver_files.encode_table(data)
-    resolver_files.replace(directory / TABLE, raw)
+    raw = data if isinstance(data, bytes) else files.encode_table(data)
+    files.replace(directory / TABLE, raw)
 
 
 async def test_process_follows_its_table_and_keeps_the_last_good_one(tmp_path: Path) -> None:
@@ -139,7 +140,7 @@ async def test_process_follows_its_table_and_keeps_the_last_good_one(tmp_path: P
         assert await backends(port) == 1
         write(tmp_path, with_backends(2, port))
         await until_backends(2, port)
-        for bad in (b"", b"\x09abc", resolver_files.encode_table(with_backends(4, port))[:-1]):
+        for bad in (b"", b"\x09abc", files.encode_table(with_backends(4, port))[:-1]):
             seen = (tmp_path / "log").read_text().count("table-not-read")
             write(tmp_path, bad)
             await eventually(
@@ -155,7 +156,7 @@ async def test_process_follows_its_table_and_keeps_the_last_good_one(tmp_path: P
 async def test_process_ends_at_sigterm_and_takes_its_name_off_the_record(tmp_path: Path) -> None:
     write(tmp_path, with_backends(1, dns_lab.free_port()))
     async with process(tmp_path, "--record", str(tmp_path / RECORD)) as running:
-        record = resolver_files.read_record(tmp_path / RECORD)
+        record = files.read_record(tmp_path / RECORD)
         assert record is not None
         assert record.pid == running.pid
         running.send_signal(signal.SIGHUP)  # a terminal that closes: nothing
@@ -196,7 +197,7 @@ def directory(tmp_path: Path) -> Iterator[Path]:
     """Where a keeper keeps a resolver. It outlives its keeper, so it is killed here."""
     yield tmp_path
     (tmp_path / TABLE).unlink(missing_ok=True)
-    if (record := resolver_files.read_record(tmp_path / RECORD)) is not None:
+    if (record := files.read_record(tmp_path / RECORD)) is not None:
         os.kill(record.pid, signal.SIGKILL)
     (tmp_path / RECORD).unlink(missing_ok=True)  # so that any other one ends
 
@@ -218,7 +219,7 @@ async def running(keeper: ResolverSupervisor, *, but: int = 0) -> ProcessRecord:
     """The record of the resolver that runs, once it is another than ``but``."""
 
     def other() -> ProcessRecord | None:
-        found = resolver_files.read_record(keeper.record)
+        found = files.read_record(keeper.record)
         return found if found is not None and found.pid != but else None
 
     with trio.fail_after(PATIENCE):
@@ -273,7 +274,7 @@ async def test_resolver_killed_while_no_daemon_ran_is_started_by_the_next(direct
         await publish(keeper, 2)
         first = await running(keeper)
     os.kill(first.pid, signal.SIGKILL)
-    await eventually(lambda: resolver_files.read_record(keeper.record) is None)
+    await eventually(lambda: files.read_record(keeper.record) is None)
     async with kept(directory, port) as keeper:
         await running(keeper)
         assert await backends(port) == 2
@@ -304,7 +305,7 @@ async def test_stopped_resolver_ends_and_stays_ended_until_the_next_table(direct
         assert await keeper.problem() == ""
         await keeper.stop()
         assert await keeper.problem() == ""  # none is needed now
-        assert resolver_files.read_record(keeper.record) is None
+        assert files.read_record(keeper.record) is None
         assert await backends(port) == -1
         assert not keeper.table.exists()
         await publish(keeper, 2)
@@ -315,7 +316,7 @@ async def test_stopped_resolver_ends_and_stays_ended_until_the_next_table(direct
 async def test_stop_ends_a_resolver_that_is_deaf(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(resolver_keeper, "ENDS_WITHIN", 0.2)
+    monkeypatch.setattr(supervisor, "ENDS_WITHIN", 0.2)
     async with kept(directory) as keeper:
         await publish(keeper, 2)
         first = await running(keeper)
@@ -328,15 +329,15 @@ async def test_a_resolver_that_hangs_is_noticed_and_replaced(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has its process and its port, and no word comes from it."""
-    monkeypatch.setattr(resolver_keeper, "ENDS_WITHIN", 0.2)
-    monkeypatch.setattr(resolver_keeper, "ANSWERS_WITHIN", 0.2)
+    monkeypatch.setattr(supervisor, "ENDS_WITHIN", 0.2)
+    monkeypatch.setattr(supervisor, "ANSWERS_WITHIN", 0.2)
     async with kept(directory) as keeper:
         await publish(keeper, 2)
         first = await running(keeper)
         os.kill(first.pid, signal.SIGSTOP)
         said = f"the resolver (process {first.pid}) does not answer at {dns_lab.GATEWAY}"
         assert await keeper.problem() == said
-        monkeypatch.setattr(resolver_keeper, "ANSWERS_WITHIN", 5.0)
+        monkeypatch.setattr(supervisor, "ANSWERS_WITHIN", 5.0)
         await keeper.restart()
         assert (await running(keeper, but=first.pid)).pid != first.pid
         await eventually_async(lambda: well(keeper))
@@ -365,7 +366,7 @@ async def well(keeper: ResolverSupervisor) -> bool:
 async def test_resolver_that_cannot_start_is_tried_again(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(resolver_keeper, "FIRST_PAUSE", 0.01)
+    monkeypatch.setattr(supervisor, "FIRST_PAUSE", 0.01)
     port = dns_lab.free_port()
     with monkeypatch.context() as patch:
         patch.setenv("PATH", str(directory))  # no setsid there

@@ -3,8 +3,12 @@
 import struct
 
 import pytest
-from swarmlet.net.netlink import encode_attribute, parse_attributes, parse_messages
-from swarmlet.net.route_messages import encode_routes
+from swarmlet.net.core.netlink import (
+    encode_attribute,
+    encode_routes,
+    parse_attributes,
+    parse_messages,
+)
 
 NEW, DELETE = 24, 25
 WAY = "via 100.64.0.2 dev swl0 onlink src 100.64.0.1 proto 94"

@@ -12,12 +12,12 @@ from swarmlet.model.forwarding import (
     ServiceRecord,
     TaskRecord,
 )
-from swarmlet.net.facts import BridgePort, HostNetworkFacts, PortMapping, PortOwner
-from swarmlet.net.flows import Flow
-from swarmlet.net.numbers import PUBLISHED
-from swarmlet.net.plan import build_plan, opens_udp_ports
-from swarmlet.net.route_messages import RouteType
-from swarmlet.net.stale_flows import UdpRoutes
+from swarmlet.net.core.netlink import RouteType
+from swarmlet.net.kernel.conntrack import Flow
+from swarmlet.net.kernel.stale_flows import UdpRoutes
+from swarmlet.net.plan.constants import PUBLISHED
+from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts, PortMapping, PortOwner
+from swarmlet.net.plan.planner import build_plan, opens_udp_ports
 
 from tests.unit.net.clusters import network
 

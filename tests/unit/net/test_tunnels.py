@@ -7,12 +7,12 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from swarmlet.model.forwarding import Attachment, ForwardingTables, PeerRecord, TaskRecord
 from swarmlet.model.tunnels import TunnelKeys
-from swarmlet.net.facts import HostNetworkFacts, LocalTunnel
-from swarmlet.net.filtering import ip_chains
-from swarmlet.net.links import diff_links
-from swarmlet.net.numbers import DEVICE, ENCRYPTED_DEVICE, LANE_DEVICES
-from swarmlet.net.plan import build_plan
-from swarmlet.net.report import format_plan, plan_to_json
+from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE, LANE_DEVICES
+from swarmlet.net.plan.facts import HostNetworkFacts, LocalTunnel
+from swarmlet.net.plan.filtering import ip_chains
+from swarmlet.net.plan.links import diff_links
+from swarmlet.net.plan.planner import build_plan
+from swarmlet.net.plan.report import format_plan, plan_to_json
 
 from tests.unit.net.clusters import clusters, hosts, key, keys, network
 from tests.unit.net.kernel_model import obey

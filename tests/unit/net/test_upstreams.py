@@ -9,8 +9,8 @@ import dns.message
 import dns.rcode
 import pytest
 import trio
-from swarmlet.net import dns_messages
-from swarmlet.net.upstreams import Upstreams, parse_nameservers
+from swarmlet.net.dns import messages
+from swarmlet.net.dns.upstreams import Upstreams, parse_nameservers
 
 from tests.unit.net import dns_lab
 from tests.unit.net.dns_lab import Outside, Says, addresses, fails, query, says, silent
@@ -37,7 +37,7 @@ async def ask(
 ) -> dns.message.Message | None:
     asked = query("example.com.")
     wire = asked.to_wire()
-    read = dns_messages.parse_query(wire)
+    read = messages.parse_query(wire)
     assert read is not None
     names = [server.address for server in servers]
     raw = await upstreams.query(wire, read.end, names, tcp=tcp)
@@ -63,7 +63,7 @@ async def test_next_one_is_asked_when_the_first_does_not_help(
     first: Says | None, tcp: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if first is silent:
-        monkeypatch.setattr("swarmlet.net.upstreams.NEXT_AFTER", 0.05)
+        monkeypatch.setattr("swarmlet.net.dns.upstreams.NEXT_AFTER", 0.05)
     async with resolvers(first, says(HERE)) as (upstreams, made):
         answer = await ask(upstreams, made, tcp=tcp)
         assert answer is not None
@@ -87,7 +87,7 @@ async def test_of_failures_only_the_last_is_passed_on_and_each_is_asked_once() -
 
 
 async def test_a_lost_packet_is_sent_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarmlet.net.upstreams.NEXT_AFTER", 0.05)
+    monkeypatch.setattr("swarmlet.net.dns.upstreams.NEXT_AFTER", 0.05)
     async with resolvers(silent) as (upstreams, made):
 
         def second_time(wire: bytes) -> list[bytes]:
@@ -134,7 +134,7 @@ async def test_slow_resolver_comes_last_for_a_while(
             await trio.sleep_forever()
         return b"xx\x80\x00"
 
-    monkeypatch.setattr("swarmlet.net.upstreams._HedgedQuery._query_udp", by_udp)
+    monkeypatch.setattr("swarmlet.net.dns.upstreams._HedgedQuery._query_udp", by_udp)
     assert upstreams.choose(both, ()) == both
     assert await upstreams.query(b"abcd", 4, both, tcp=False) == b"ab\x80\x00"
     assert upstreams.choose(both, ()) == both[::-1]

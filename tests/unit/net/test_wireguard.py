@@ -1,8 +1,8 @@
 """What is read of WireGuard interfaces, without any."""
 
-from swarmlet.net.commands import CommandOutput, CommandRunner
-from swarmlet.net.links import LinkState, Tunnel, TunnelChange, TunnelPeer, diff_links
-from swarmlet.net.wireguard import WireGuard
+from swarmlet.net.kernel.commands import CommandOutput, CommandRunner
+from swarmlet.net.kernel.wireguard import WireGuard
+from swarmlet.net.plan.links import LinkState, Tunnel, TunnelChange, TunnelPeer, diff_links
 
 KEY = "k" * 43 + "="
 ANNOUNCED = TunnelPeer("10.0.0.3:4793", "100.64.0.3", 20)

@@ -20,7 +20,7 @@ from swarmlet.model.forwarding import (
 )
 from swarmlet.model.specs import Role
 from swarmlet.model.tunnels import TunnelKeys
-from swarmlet.net.ping import PingResults
+from swarmlet.net.kernel.ping import PingResults
 from swarmlet.node import checking
 from swarmlet.node.checking import NetworkChecker, known_peers
 from swarmlet.node.files import StateDir

@@ -12,10 +12,10 @@ import pytest
 import trio
 from swarmlet import durable
 from swarmlet.clock import wall_clock
+from swarmlet.consensus.core.snapshot import RaftSnapshot, SnapshotStore, encode_snapshot
+from swarmlet.consensus.core.storage import reseal
+from swarmlet.consensus.core.wal import LogPosition, RaftConfiguration, Wal
 from swarmlet.consensus.disk import FileDisk
-from swarmlet.consensus.resealing import reseal
-from swarmlet.consensus.snapshot import RaftSnapshot, SnapshotStore, encode_snapshot
-from swarmlet.consensus.wal import LogPosition, RaftConfiguration, Wal
 from swarmlet.errors import Damaged, NoQuorum
 from swarmlet.manager.manager import Manager
 from swarmlet.model.specs import ClusterSpec, EncryptionConfig, Role

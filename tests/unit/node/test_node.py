@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 from swarmlet.api.backend import InitRequest, JoinRequest, RestoreRequest
 from swarmlet.clock import wall_clock
 from swarmlet.config import DaemonConfig
-from swarmlet.consensus.port import OutcomeUnknown
+from swarmlet.consensus.interface import OutcomeUnknown
 from swarmlet.engine.client import Engine
 from swarmlet.errors import (
     AlreadyInSwarm,
@@ -25,8 +25,8 @@ from swarmlet.errors import (
     SwarmletError,
     SwarmLocked,
 )
-from swarmlet.host import looking
-from swarmlet.host.facts import EngineFacts, HostFacts
+from swarmlet.host import probe
+from swarmlet.host.core.facts import EngineFacts, HostFacts
 from swarmlet.manager.proposer import NO_QUORUM_AFTER
 from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.model.specs import Availability, NodeSpec, Role
@@ -160,7 +160,7 @@ async def test_a_restored_cluster_needs_the_port_that_its_networks_had(
 ) -> None:
     """A program that has it is named before anything changes, as by an init."""
     look = mock.AsyncMock(side_effect=DiskFailed("enough"))
-    monkeypatch.setattr(looking, "gather_essential_facts", look)
+    monkeypatch.setattr(probe, "gather_essential_facts", look)
     async with trio.open_nursery() as nursery:
         node = node_in(tmp_path)
         await nursery.start(node.run)
@@ -219,7 +219,7 @@ async def test_a_machine_with_an_address_that_a_node_may_have_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its packets would go astray, whichever of the two they are for."""
-    monkeypatch.setattr(looking, "addresses_in_vtep_range", lambda: ("100.64.0.7",))
+    monkeypatch.setattr(probe, "addresses_in_vtep_range", lambda: ("100.64.0.7",))
     node = node_in(tmp_path)
     for enter in (lambda: node.init(INIT), lambda: node.join(JOIN)):
         with pytest.raises(FailedPrecondition, match=r"has the address 100\.64\.0\.7") as caught:
@@ -251,7 +251,7 @@ async def test_a_machine_that_cannot_be_a_node_is_told_all_that_it_lacks(
         await trio.lowlevel.checkpoint()
         return facts
 
-    monkeypatch.setattr(looking, "gather_essential_facts", found)
+    monkeypatch.setattr(probe, "gather_essential_facts", found)
     node = node_in(tmp_path)
     for enter in (lambda: node.init(INIT), lambda: node.join(JOIN)):
         with pytest.raises(error, match=said):

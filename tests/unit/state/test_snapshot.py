@@ -2,7 +2,7 @@
 
 import msgspec
 import pytest
-from swarmlet.consensus.packing import pack, pack_with_blob
+from swarmlet.consensus.core.entries import pack, pack_with_blob
 from swarmlet.model.objects import Task
 from swarmlet.security import sealed
 from swarmlet.state import fsm, snapshot

@@ -1,0 +1,1182 @@
+"""One member's Raft state: a filter around PySyncObj, and what that library lacks. Sans-IO.
+
+**Rounds.** A driver calls ``deliver(...)*``, then ``round(now)``; it sends ``now``, runs ``jobs``
+(blocking disk work, in order, in a thread), sends ``later``, and only then starts the next round.
+A leader's entries are among ``now``: replication runs beside its own sync. Everything else waits
+for the disk, and a member's own copy of an entry counts for the commit only after its sync.
+
+**Elections.** The library counts the votes. This module decides whether a campaign may begin
+(pre-vote), whose votes reach the library, and whether this member votes at all: it does not while
+it hears a leader.
+
+**Replication.** The library sees only appends that were checked against the log. Its own
+acknowledgements carry no term and claim too much, so this module replaces them.
+
+**Membership.** An entry holds the whole configuration, and the newest one in the log counts,
+committed or not (Raft's rule for one change at a time). The library's sets of nodes follow it.
+
+docs/design/consensus.md gives the reasons. Each correction of the library has a test in
+tests/sim/test_holes.py that fails against the stock library.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+import msgspec
+
+from swarmlet.clock import Rng, next_tick
+from swarmlet.consensus.core.entries import (
+    MEMBERSHIP,
+    REGULAR,
+    LogEntry,
+    Proposal,
+    check_readable,
+    decode_members,
+    decode_proposals,
+    encode_members,
+    encode_proposals,
+)
+from swarmlet.consensus.core.messages import (
+    AppendEntries,
+    AppendResponse,
+    ChunkAck,
+    MemberRemoved,
+    Ping,
+    Pong,
+    PreVote,
+    PreVoteReply,
+    RaftHeartbeat,
+    RaftHeartbeatResponse,
+    RaftMessage,
+    RemovalRejected,
+    SnapshotChunk,
+    StaleTerm,
+    TimeoutNow,
+    VoteGranted,
+    VoteRequest,
+)
+from swarmlet.consensus.core.replication import (
+    FORSAKEN_TERMS,
+    MESSAGE_BYTES,
+    Progress,
+    SnapshotTransfer,
+    fork_term,
+    has_lost_entries,
+    has_own_writes,
+    match_append,
+)
+from swarmlet.consensus.core.sessions import ClientSessions, ProposalResult, apply_command
+from swarmlet.consensus.core.snapshot import (
+    RaftSnapshot,
+    SavedSnapshot,
+    SnapshotReceiver,
+    SnapshotStore,
+    decode_snapshot,
+    encode_snapshot,
+    take_snapshot,
+)
+from swarmlet.consensus.core.storage import reseal
+from swarmlet.consensus.core.syncobj_seam import (
+    FOLLOWER,
+    LEADER,
+    RaftPeer,
+    RawMessage,
+    SyncObjAdapter,
+)
+from swarmlet.consensus.core.wal import LogPosition, RaftConfiguration, Wal
+from swarmlet.consensus.disk import Disk
+from swarmlet.consensus.interface import RaftSettings, ReadRequester, StateMachine
+from swarmlet.errors import JOIN_ANEW, Damaged
+
+NEVER: Final = float("-inf")
+ALWAYS: Final = float("inf")
+
+OutgoingMessage = tuple[str, RaftMessage]
+
+#: Seconds for which a member of another cluster counts after its last word; it says it each second.
+RIVAL_SECONDS: Final = 10.0
+
+#: Seconds for which a member may reach others, and not be dialled by them, before that counts. Each
+#: restart breaks streams, and they are not all back at once.
+UNDIALLED_SECONDS: Final = 0.7
+
+#: Entries a learner may lack when it gets its vote.
+CLOSE_ENOUGH: Final = 10
+
+
+#: Seconds between a leader's first two tries to hand over because others cannot dial it; and at
+#: most.
+GIVE_WAY_AGAIN: Final = 4.0
+GIVE_WAY_LATEST: Final = 64.0
+
+#: Election timeouts for which a member that others cannot dial gets no vote of one that they can.
+PRECEDENCE: Final = 3
+
+
+#: Proposals applied in one round; then the loop gets its turn: a follower may have
+#: 100,000 to catch up.
+APPLY_AT_ONCE: Final = 500
+
+
+class AppendedEntry(msgspec.Struct, frozen=True):
+    """Where a submitted entry went; ``index`` is None if this member may not append it (now)."""
+
+    ticket: int
+    index: int | None
+
+
+class AppliedEntry(msgspec.Struct, frozen=True):
+    """Answers to the proposals of an entry that this member appended as a leader."""
+
+    index: int
+    answers: list[ProposalResult]
+
+
+class Ready(NamedTuple):
+    """What is to be done, in this order; see the module's docstring."""
+
+    now: list[OutgoingMessage]
+    jobs: list[Callable[[], None]]
+    later: list[OutgoingMessage]
+    appended: list[AppendedEntry]
+    applied: list[AppliedEntry]
+    background: Callable[[], SavedSnapshot] | None
+
+
+class _Submitted(NamedTuple):
+    ticket: int
+    command: bytes
+    members: tuple[str, ...] | None
+
+
+class RaftCore(SyncObjAdapter):
+    """One member's Raft state."""
+
+    # -- start
+
+    def __init__(  # noqa: PLR0913 -- a core has that many parts; all but the first are by keyword
+        self,
+        own_id: str,
+        *,
+        bootstrap: Sequence[str] | None,
+        disk: Disk,
+        key: bytes,
+        machine: StateMachine,
+        settings: RaftSettings,
+        rng: Rng,
+        now: float,
+        alone: bool = False,
+    ) -> None:
+        """``alone``: be the only member from now on, whoever else was one."""
+        self.me = own_id
+        self._own_peer = RaftPeer(own_id)
+        self._machine = machine
+        self._sessions = ClientSessions()
+        self._disk = disk
+        self._store = SnapshotStore(disk, key)
+        wal = Wal(disk, key)
+        snapshot = self._load_or_begin(wal, bootstrap)
+        wal.anchor(snapshot.mark)
+        if alone:
+            self._force_single_member(wal)
+        self._prepare(now)
+        super().__init__(own_id, wal=wal, settings=settings, rng=rng, now=now)
+        self._restore(snapshot)
+        self.commit = max(self.commit, min(wal.committed, wal.last))
+        self._reconfigure()
+        if self.configuration.members == (own_id,):
+            self.deadline = now - 1.0  # alone: nobody to wait for
+
+    def _prepare(self, now: float) -> None:
+        """Set what the library's constructor will find when it walks over this object."""
+        self._out: list[OutgoingMessage] = []
+        self._progress: dict[RaftPeer, Progress] = {}
+        # Send times that each peer answered, as this leader's clock read then (ReadIndex).
+        self._acked_at: dict[RaftPeer, float] = {}
+        self._last_led_term = -1
+        self._successor: RaftPeer | None = None
+        # Booting counts as hearing the leader: a restart must not help to depose a healthy one.
+        self._leader_contact_at = now
+        # When each peer became a member: what one of that name said before is another's word.
+        self._since: dict[RaftPeer, float] = {}
+        self._removed_at = 0
+        # When members of the other cluster of two spoke last: see
+        # swarmlet.consensus.core.replication.
+        self._split_peers: dict[str, float] = {}
+        self._active_configuration: RaftConfiguration | None = (
+            None  # the one that ``voters`` are of
+        )
+        # Who dials this member, and who says to this leader that it cannot: a broken stream may
+        # look whole here. And since when a member that takes part cannot be dialled.
+        self._callers: set[RaftPeer] = set()
+        self._cannot_dial_us: set[RaftPeer] = set()
+        self._undialable_since: dict[RaftPeer, float] = {}
+
+        self._pre_votes: set[RaftPeer] | None = None
+        self._may_campaign = False
+        self._votes: set[RaftPeer] = set()
+        self._transfer_term = -1
+        self._successor_until = 0.0
+        self._timeout_now_sent_at = NEVER
+        self._resend = False
+        self._read_requested = False
+        self._first_to_answer: list[RaftPeer] = []  # since the last heartbeat
+        # Tries to hand over because others cannot dial this leader, and when the next is due.
+        self._step_down_count = 0
+        self._step_down_at = NEVER
+
+        self._incoming = SnapshotReceiver()
+        self._lost_at = 0.0  # when it was found that acknowledged entries are missing here
+
+        self._results: list[AppliedEntry] = []
+        self._submitted: list[_Submitted] = []
+        self._tickets = 0
+        self._snapshot_to_install: tuple[LogPosition, bytes] | None = None
+        self._snapshotting = False
+        self._new_key: bytes | None = None
+        self._resealing = False
+        self._retained_bytes = 0
+
+    def _load_or_begin(self, wal: Wal, bootstrap: Sequence[str] | None) -> RaftSnapshot:
+        snapshot = self._store.load()
+        if snapshot is not None:
+            if wal.empty_disk and snapshot.mark.index > 1:
+                raise Damaged("the log is missing, but there is a snapshot", advice=JOIN_ANEW)
+            return snapshot
+        if not wal.empty_disk:
+            raise Damaged("the snapshot is missing, but there is a log", advice=JOIN_ANEW)
+        members = tuple(sorted(bootstrap or ()))
+        state = self._machine.snapshot()()
+        first = RaftSnapshot(
+            LogPosition(1, 0), RaftConfiguration(1 if members else 0, members), [], state
+        )
+        blob = encode_snapshot(first)
+        self._store.adopt(first, blob)
+        self._store.save(first.mark, blob)
+        return first
+
+    def _force_single_member(self, wal: Wal) -> None:
+        """Write a configuration of one behind all that is in the log; the first round syncs it.
+
+        Whatever this member holds will be committed with it: some of that the others have
+        acknowledged without its knowing.
+        """
+        newest = wal.configurations[-1] if wal.configurations else self._store.configuration
+        if newest.members != (self.me,):
+            fork = max(wal.term, wal.last_term)
+            term = fork + FORSAKEN_TERMS
+            wal.fork(fork)
+            wal.add(encode_members([self.me]), wal.last + 1, term)
+            wal.setCurrentTerm(term, None)
+
+    # -- input from the driver
+
+    def propose(self, proposals: list[Proposal]) -> int:
+        """Submit one entry; the next round says where it went."""
+        return self._submit(encode_proposals(proposals), None)
+
+    def change_members(self, members: set[str]) -> int:
+        """Submit a configuration that differs by one member."""
+        return self._submit(encode_members(sorted(members)), tuple(sorted(members)))
+
+    def _submit(self, command: bytes, members: tuple[str, ...] | None) -> int:
+        self._tickets += 1
+        self._submitted.append(_Submitted(self._tickets, command, members))
+        return self._tickets
+
+    def deliver(self, source: str, message: RaftMessage, now: float) -> None:
+        """Take one message of an authenticated peer."""
+        self.set_time(now)
+        if not isinstance(message, RemovalRejected | Ping | Pong) and self._is_from_old_cluster(
+            source, message.term
+        ):
+            self._notify_if_removed(RaftPeer(source))
+            return
+        _HANDLERS[type(message)](self, RaftPeer(source), message)
+        self._reconfigure()
+
+    def is_urgent(self, message: RaftMessage) -> bool:
+        """Whether a round should follow soon: the next will do for "I have all that you have".
+
+        An idle leader hears that from each follower after each heartbeat.
+        """
+        return not (
+            isinstance(message, AppendResponse)
+            and message.matched
+            and message.next_index > self.wal.last == self.commit
+        )
+
+    def rekey(self, key: bytes) -> None:
+        """Seal all files with another key: in the next round, or once a snapshot is written."""
+        self._new_key = key if key != self._store.key else None
+
+    @property
+    def rekeying(self) -> bool:
+        """Whether a new key waits for its round."""
+        return self._new_key is not None
+
+    # -- one round
+
+    @property
+    def next_deadline(self) -> float:
+        """When the next round is due if nothing happens."""
+        return self.heartbeat_due if self.role == LEADER else self.deadline
+
+    def round(self, now: float) -> Ready:
+        """Do what is due and return what must follow."""
+        self.set_time(now)
+        was_leader, last, commit = self.role == LEADER, self.wal.last, self.commit
+        self._campaign_if_due()
+        self.tick_library()
+        self._may_campaign = self._may_campaign and self.deadline < now
+        placements = self._place()
+        self._reconfigure()
+        if self.role == LEADER:
+            self._transfer_if_undialable()
+            self._send_timeout_now()
+            beat = self.commit != commit
+            if self._resend or self.wal.last != last or beat:
+                self._replicate(self.voters | self.learners, beat=beat)
+            if self._read_requested and not beat:
+                self._replicate(self._quick_majority(), beat=True)
+        self._resend = self._read_requested = False
+        return self._finish(placements, parallel=was_leader and self.role == LEADER)
+
+    def _place(self) -> list[AppendedEntry]:
+        """Append what was submitted, after the commit rule: it must not count before its sync."""
+        if self._successor is not None and self.role == LEADER:
+            return []
+        submitted, self._submitted = self._submitted, []
+        placements = []
+        for ticket, command, members in submitted:
+            index = None
+            if self.role == LEADER and (members is None or self._may_become(members)):
+                index = self.wal.last + 1
+                self.wal.add(command, index, self.term)
+            placements.append(AppendedEntry(ticket, index))
+        return placements
+
+    def _finish(self, placements: list[AppendedEntry], *, parallel: bool) -> Ready:
+        out, self._out = self._out, []
+        results, self._results = self._results, []
+        jobs = self._jobs()
+        before_sync, after_sync = (out, []) if not jobs else ([], out)
+        if jobs and parallel:
+            before_sync = [o for o in out if isinstance(o[1], AppendEntries)]
+            after_sync = [o for o in out if not isinstance(o[1], AppendEntries)]
+        return Ready(before_sync, jobs, after_sync, placements, results, self._background())
+
+    def _jobs(self) -> list[Callable[[], None]]:
+        jobs: list[Callable[[], None]] = []
+        if self._snapshot_to_install is not None:  # before the log that relies on it
+            jobs.append(partial(self._store.save, *self._snapshot_to_install))
+            self._snapshot_to_install = None
+        self.wal.committed = max(self.wal.committed, self.commit)
+        older_files = self._reseal()
+        jobs += filter(None, [self.wal.pending_write()])
+        return [*jobs, *older_files]  # the segment that was written to is one of them by then
+
+    def _reseal(self) -> list[Callable[[], None]]:
+        """Use the new key from now on. Nothing else may write while older files get it."""
+        self._resealing = self._new_key is not None and not self._snapshotting
+        if self._new_key is None or self._snapshotting:
+            return []
+        old, new = self._store.key, self._new_key
+        self._store.key, self._new_key = new, None
+        self.wal.rekey(new)
+        return [partial(reseal, self._disk, old=old, new=new)]
+
+    def _emit(self, peer: RaftPeer, message: RaftMessage) -> None:
+        self._out.append((str(peer.id), message))
+
+    # -- elections
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this member believes that it leads."""
+        return self.role == LEADER
+
+    @property
+    def leader_id(self) -> str | None:
+        """The member that leads, if one is known."""
+        return None if self.leader_peer is None else str(self.leader_peer.id)
+
+    def _campaign_if_due(self) -> None:
+        if self.role == LEADER:
+            if self.deadline < self.now:
+                self.deadline = self.now + self.election_timeout()
+            return
+        if self.deadline >= self.now:
+            return
+        if self.removed:
+            self.deadline = ALWAYS
+        elif not self.is_voter:
+            self.deadline = self.now + self.settings.election_max
+            if self._member_since() is not None:
+                self._request_pre_votes()  # not to win: members answer that this one was removed
+        elif not self._may_campaign:
+            self.deadline = self.now + self.election_timeout()
+            self.leader_peer = None
+            self._pre_votes = {self._own_peer}
+            self._request_pre_votes()
+            self._count_pre_votes()
+
+    def _request_pre_votes(self) -> None:
+        question = PreVote(self.term + 1, self.wal.last, self.wal.last_term)
+        for peer in sorted(self.voters, key=_by_id):
+            self._emit(peer, question)
+
+    def _on_pre_vote(self, peer: RaftPeer, m: PreVote) -> None:
+        if self._notify_if_removed(peer):
+            return
+        up_to_date = (m.last_term, m.last_index) >= (self.wal.last_term, self.wal.last)
+        granted = not self._is_sticky() and m.term > self.term and up_to_date
+        granted = granted and not self._has_precedence(peer, m)
+        if granted:  # let it try first: fewer split votes
+            self.deadline = max(self.deadline, self.now + self.settings.election_min / 2)
+        self._emit(peer, PreVoteReply(m.term, granted=granted, current=self.term))
+
+    def _is_sticky(self) -> bool:
+        """Whether the leader was heard so recently that voting for another would disturb it."""
+        since = self.last_quorum_contact() if self.role == LEADER else self._leader_contact_at
+        return self.now - since < self.settings.election_min
+
+    def _has_precedence(self, peer: RaftPeer, m: PreVote) -> bool:
+        """Whether this member should lead rather than a candidate with the same log.
+
+        Others can dial it, and not the candidate. That counts for a while: it may fail to win.
+        """
+        return (
+            not self.is_dialable(str(peer.id))
+            and self.is_dialable(self.me)
+            and self.is_voter
+            and (m.last_term, m.last_index) == (self.wal.last_term, self.wal.last)
+            and self.now - self._leader_contact_at < PRECEDENCE * self.settings.election_max
+        )
+
+    def _on_pre_vote_reply(self, peer: RaftPeer, m: PreVoteReply) -> None:
+        if m.current > self.term:
+            self.become_follower(m.current)
+        elif (
+            m.granted
+            and self._pre_votes is not None
+            and m.term == self.term + 1
+            and peer in self.voters
+        ):
+            self._pre_votes.add(peer)
+            self._count_pre_votes()
+
+    def _count_pre_votes(self) -> None:
+        if self._pre_votes is not None and len(self._pre_votes) * 2 > len(self.voters) + 1:
+            self._pre_votes, self._may_campaign, self.deadline = None, True, NEVER
+
+    def emit_raw(self, peer: RaftPeer, raw: RawMessage) -> None:
+        """Translate the few messages that the library still makes itself."""
+        if raw["type"] == "request_vote":
+            self._votes = {self._own_peer}
+            transfer = self._transfer_term == self.term
+            self._emit(
+                peer, VoteRequest(self.term, self.wal.last, self.wal.last_term, transfer=transfer)
+            )
+        elif raw["type"] == "response_vote":
+            self._emit(peer, VoteGranted(raw["term"]))
+
+    def _on_vote_request(self, peer: RaftPeer, m: VoteRequest) -> None:
+        if (not m.transfer and self._is_sticky()) or self._is_old(peer, m.term):
+            return
+        if m.term == self.term and self.wal.vote == str(peer.id):
+            self._emit(peer, VoteGranted(self.term))  # the first answer was lost
+            return
+        self.hand_to_library(
+            peer,
+            {
+                "type": "request_vote",
+                "term": m.term,
+                "last_log_index": m.last_index,
+                "last_log_term": m.last_term,
+            },
+        )
+
+    def _on_vote_granted(self, peer: RaftPeer, m: VoteGranted) -> None:
+        if peer in self.voters and peer not in self._votes and m.term == self.term:
+            self._votes.add(peer)
+            self.hand_to_library(peer, {"type": "response_vote", "term": m.term})
+
+    def _is_old(self, peer: RaftPeer, term: int) -> bool:
+        """Whether a leader or candidate is of an old term; it is told so."""
+        if term >= self.term:
+            return False
+        self._emit(peer, StaleTerm(self.term))
+        return True
+
+    def _on_stale(self, _peer: RaftPeer, m: StaleTerm) -> None:
+        if m.term > self.term:
+            self.become_follower(m.term)
+
+    # -- replication: the leader
+
+    def replicate_all(self) -> None:
+        """Heartbeat: everybody gets something."""
+        self.heartbeat_due = next_tick(self.now, self.settings.heartbeat)
+        self._read_requested, self._first_to_answer = False, []
+        for progress in self._progress.values():
+            if progress.transfer is not None:
+                progress.transfer.rewind_if_stuck()
+        self._replicate(self.voters | self.learners, beat=True)
+
+    def heartbeats(self, now: float) -> list[OutgoingMessage]:
+        """Return what to send while the disk is slow: alive, nothing else."""
+        self.set_time(now)
+        if self.role != LEADER:
+            return []
+        beat = RaftHeartbeat(self.term, now)
+        return [(str(peer.id), beat) for peer in self.voters | self.learners]
+
+    def _replicate(self, peers: Iterable[RaftPeer], *, beat: bool) -> None:
+        for peer in sorted(peers, key=_by_id):
+            if peer not in self.reachable:
+                continue
+            progress = self._progress.setdefault(peer, Progress())
+            if self.next_index[peer] <= self.wal.first:
+                self._send_chunks(peer, progress, beat=beat)
+            else:
+                self._send_entries(peer, progress, beat=beat)
+
+    def _send_entries(self, peer: RaftPeer, progress: Progress, *, beat: bool) -> None:
+        start = self.next_index[peer]
+        while start <= self.wal.last and progress.has_room():
+            entries = self.wal.batch(start, limit=MESSAGE_BYTES)
+            progress.record_sent(entries)
+            self._emit(peer, self._append_after(start - 1, entries, peer))
+            start, beat = entries[-1][1] + 1, False
+        self.next_index[peer] = start
+        if beat:
+            self._emit(peer, self._append_after(start - 1, [], peer))
+
+    def _append_after(self, index: int, entries: list[LogEntry], peer: RaftPeer) -> AppendEntries:
+        return AppendEntries(
+            self.term,
+            self.commit,
+            index,
+            self.wal.at(index)[2],
+            entries,
+            self.now,
+            acked=self._durable_index(peer),
+            lost=self._progress[peer].regressed,
+        )
+
+    def _durable_index(self, peer: RaftPeer) -> int:
+        """How much of the log a follower may never lose. A learner counts for nothing yet."""
+        return self.match_index[peer] if peer in self.voters else 0
+
+    def _send_chunks(self, peer: RaftPeer, progress: Progress, *, beat: bool) -> None:
+        transfer = progress.transfer
+        if transfer is None:
+            transfer = progress.transfer = SnapshotTransfer(
+                self._store.mark, self._store.blob or b""
+            )
+        mark, total = transfer.mark, len(transfer.blob)
+        while (chunk := transfer.next_chunk()) is not None:
+            message = SnapshotChunk(
+                self.term,
+                mark.index,
+                mark.term,
+                chunk[0],
+                total,
+                chunk[1],
+                self.now,
+                acked=self._durable_index(peer),
+                lost=progress.regressed,
+            )
+            self._emit(peer, message)
+            beat = False
+        if beat:
+            self._emit(peer, RaftHeartbeat(self.term, self.now))
+
+    def _on_ack(self, peer: RaftPeer, m: AppendResponse) -> None:
+        if not self._is_answer(peer, m.term, m.sent):
+            return
+        progress = self._progress.setdefault(peer, Progress())
+        progress.dialled = m.dialled
+        self._record_dial_report(peer, dials=m.dials)
+        if m.lost:
+            # What it acknowledged stays known, so that it stops each time that it is started.
+            progress.regressed = m.lost
+            progress.reset_inflight()
+            return
+        # Never beyond our own log: a follower's longer one was not compared.
+        index = min(m.next_index - 1, self.wal.last)
+        if m.matched:
+            self.match_index[peer] = max(self.match_index[peer], index)
+            self.next_index[peer] = max(self.next_index[peer], self.match_index[peer] + 1)
+            progress.acknowledge(index)
+            self._resend |= self.next_index[peer] <= self.wal.last
+        else:
+            progress.reset_inflight()
+            if peer in self.learners:  # it may begin anew: nothing depends on what it had
+                self.match_index[peer] = min(self.match_index[peer], index)
+            self.next_index[peer] = max(self.match_index[peer], index) + 1
+            self._resend = True
+
+    def _on_chunk_ack(self, peer: RaftPeer, m: ChunkAck) -> None:
+        if self._is_answer(peer, m.term, m.sent):
+            progress = self._progress.get(peer)
+            if progress is not None and progress.transfer is not None:
+                if progress.transfer.mark.index == m.index:
+                    progress.transfer.acknowledge(m.have)
+                self._resend = True
+
+    def _on_alive(self, peer: RaftPeer, m: RaftHeartbeatResponse) -> None:
+        self._is_answer(peer, m.term, m.sent)
+
+    def _is_answer(self, peer: RaftPeer, term: int, sent: float) -> bool:
+        """Whether a follower answers this very leadership; one of another term must not count.
+
+        Nor must one of a member of the same name that was removed since.
+        """
+        if self.role != LEADER or term != self.term or peer not in self.next_index:
+            return False
+        if sent < self._since.get(peer, NEVER):
+            return False
+        self._acked_at[peer] = max(self._acked_at.get(peer, NEVER), sent)
+        self.last_answer[peer] = self.now
+        if peer not in self._first_to_answer:
+            self._first_to_answer.append(peer)
+        return True
+
+    def lag(self, member: str) -> int:
+        """Entries that a follower lacks, as its leader knows."""
+        return self.wal.last - self.match_index.get(RaftPeer(member), 0)
+
+    def regressed_ids(self) -> list[str]:
+        """Followers that said that they lack what they acknowledged."""
+        return sorted(str(peer.id) for peer, p in self._progress.items() if p.regressed)
+
+    # -- replication: a follower
+
+    def _on_append(self, peer: RaftPeer, m: AppendEntries) -> None:
+        if self._is_old(peer, m.term) or self._has_lost_entries(peer, m):
+            return
+        log_match = match_append(self.wal, self.commit, m)
+        if log_match.hint is not None:
+            self._follow_leader(peer, m.term)
+            self._answer(peer, log_match.hint, m.sent, matched=False)
+            return
+        self._leader_contact_at, self._pre_votes = self.now, None
+        self.hand_to_library(
+            peer,
+            {
+                "type": "append_entries",
+                "term": m.term,
+                "commit_index": min(m.commit, log_match.matched),
+                "prevLogIdx": log_match.prev_index,
+                "prevLogTerm": log_match.prev_term,
+                "entries": log_match.entries,
+            },
+        )
+        self._answer(peer, log_match.matched + 1, m.sent, matched=True)
+
+    def _on_chunk(self, peer: RaftPeer, m: SnapshotChunk) -> None:
+        if self._is_old(peer, m.term) or self._has_lost_entries(peer, m):
+            return
+        self._follow_leader(peer, m.term)
+        if m.index > self.applied_index:
+            received = self._incoming.feed(LogPosition(m.index, m.snapshot_term), m.offset, m.data)
+            if received < m.total or not self._install(self._incoming.complete()):
+                received = received if received < m.total else 0
+                self._emit(peer, ChunkAck(self.term, m.index, received, m.sent))
+                return
+        self._answer(peer, m.index + 1, m.sent, matched=True)
+
+    def _on_heartbeat(self, peer: RaftPeer, m: RaftHeartbeat) -> None:
+        if self._is_old(peer, m.term):
+            return
+        if m.term == self.term and peer == self.leader_peer and self.role == FOLLOWER:
+            self._leader_contact_at, self._pre_votes = self.now, None
+            if self._transfer_term != self.term + 1:
+                self.deadline = self.now + self.election_timeout()
+            self._emit(peer, RaftHeartbeatResponse(m.term, m.sent))
+
+    def _follow_leader(self, peer: RaftPeer, term: int) -> None:
+        """Follow a leader, without touching the log or the commit index."""
+        self._leader_contact_at, self._pre_votes = self.now, None
+        raw = {"type": "append_entries", "term": term, "commit_index": self.commit}
+        self.hand_to_library(peer, raw)
+
+    def _has_lost_entries(self, peer: RaftPeer, m: AppendEntries | SnapshotChunk) -> bool:
+        """Whether entries that were acknowledged are missing here. Raises Damaged if that is sure.
+
+        It is sure once the leader has confirmed it. A message alone may be one that was sent to an
+        earlier member of this name (a node that was demoted and promoted again), and came late.
+        """
+        if not has_lost_entries(self.wal, self.term, m):
+            return False
+        if m.lost and m.lost == self._lost_at:
+            raise Damaged(
+                f"this manager's log ends at entry {self.wal.last}, but this manager had "
+                f"acknowledged entries up to {m.acked}: its state directory was replaced by an "
+                "older copy, or its disk lost data that it had confirmed",
+                advice=JOIN_ANEW,
+            )
+        self._lost_at = self._lost_at or self.now
+        self._follow_leader(peer, m.term)
+        self._answer(peer, self.wal.last + 1, m.sent, matched=False, lost=self._lost_at)
+        return True
+
+    def _answer(
+        self, peer: RaftPeer, next_index: int, sent: float, *, matched: bool, lost: float = 0.0
+    ) -> None:
+        dialled, dials = self.is_dialled, peer not in self._undialable_since
+        self._emit(peer, AppendResponse(self.term, next_index, matched, sent, lost, dialled, dials))
+
+    # -- the state machine: total, deterministic, exactly once
+
+    def apply_committed(self) -> None:
+        """Apply some of what is committed."""
+        budget = APPLY_AT_ONCE
+        while self.applied_index < self.commit and budget > 0:
+            entry = self.wal.at(self.applied_index + 1)
+            budget -= self.apply_entry(entry)
+            self.applied_index = entry[1]
+
+    def apply_entry(self, entry: LogEntry) -> int:
+        """Apply one committed entry; return how much work it was."""
+        command, index, term = entry
+        check_readable(command)
+        if command[0] == MEMBERSHIP:
+            self._record_removal(index, decode_members(command) or ())
+        answers: list[ProposalResult] = []
+        if command[0] == REGULAR:
+            apply = partial(apply_command, self._machine, index)
+            answers = [self._sessions.apply_once(p, apply) for p in decode_proposals(command)]
+        if term == self._last_led_term:
+            self._results.append(AppliedEntry(index, answers))
+        return len(answers) + 1
+
+    # -- snapshots
+
+    @property
+    def snapshot_index(self) -> int:
+        """Where the newest snapshot ends."""
+        return self._store.mark.index
+
+    def _background(self) -> Callable[[], SavedSnapshot] | None:
+        if self._snapshotting or self._resealing or not self._snapshot_due():
+            return None
+        self._snapshotting = True
+        mark = LogPosition(self.applied_index, self.wal.at(self.applied_index)[2])
+        configurations = [c for c in self.wal.configurations if c.index <= mark.index]
+        configuration = configurations[-1] if configurations else self._store.configuration
+        frozen = RaftSnapshot(mark, configuration, self._sessions.snapshot(), b"")
+        return partial(take_snapshot, self._store, frozen, self._machine.snapshot())
+
+    def _snapshot_due(self) -> bool:
+        entries = self.applied_index - self._store.mark.index
+        last_size = len(self._store.blob or b"")
+        grown = self.wal.size - self._retained_bytes
+        if entries <= 0:
+            return False
+        return (
+            entries >= self.settings.snapshot_entries and grown * 4 >= last_size
+        ) or grown >= max(self.settings.snapshot_bytes, last_size)
+
+    def snapshot_taken(self, snapshot: SavedSnapshot) -> None:
+        """Note that the background work of an earlier round is done and durable."""
+        self._snapshotting = False
+        if snapshot.snapshot.mark.index <= self._store.mark.index:
+            return  # the leader's own came in between
+        mark = snapshot.snapshot.mark
+        self._store.adopt(snapshot.snapshot, snapshot.blob)
+        self.wal.trim(self._first_retained_index(mark), durable=mark)
+        self._retained_bytes = self.wal.size
+
+    def _first_retained_index(self, mark: LogPosition) -> int:
+        """Oldest entry worth keeping for followers that lag, while that costs little memory."""
+        sending = [p.transfer.mark.index for p in self._progress.values() if p.transfer]
+        if self.wal.size < 2 * self.settings.snapshot_bytes:
+            return min([mark.index - self.settings.retain_entries, *sending])
+        if self.wal.size < 8 * self.settings.snapshot_bytes:
+            return min([mark.index, *sending])
+        return mark.index
+
+    def _install(self, blob: bytes) -> bool:
+        """Replace the state by the leader's; False if the bytes are damaged (never stored then)."""
+        try:
+            snapshot = decode_snapshot(blob)
+        except Damaged as exc:
+            if exc.code == "too-new":
+                raise
+            return False
+        mark = snapshot.mark
+        self._store.adopt(snapshot._replace(state=b"", sessions=[]), blob)
+        self._snapshot_to_install = (mark, blob)
+        if self.wal.holds(mark):
+            self.wal.trim(mark.index, durable=mark)
+        else:
+            self.wal.reset(mark)
+        self._restore(snapshot)
+        return True
+
+    def _restore(self, snapshot: RaftSnapshot) -> None:
+        self.applied_index = snapshot.mark.index
+        self.commit = max(self.commit, snapshot.mark.index)
+        self._machine.load(snapshot.state)
+        self._sessions.load(snapshot.sessions)
+
+    # -- reads, by ReadIndex
+
+    @property
+    def may_read(self) -> bool:
+        """Whether this leader knows everything committed before its term."""
+        return (
+            self.role == LEADER
+            and self.no_op_index is not None
+            and self.applied_index >= self.no_op_index
+        )
+
+    def request_quorum_check(self) -> None:
+        """Let the next round ask a majority, whose answers renew :meth:`last_quorum_contact`."""
+        self._read_requested = True
+
+    def _quick_majority(self) -> set[RaftPeer]:
+        """As many voters as make a majority with this one: the first to answer the last heartbeat.
+
+        To ask costs more than all else that a read does, here and there. One that has fallen silent
+        since holds up a read until the next heartbeat, which asks everybody.
+        """
+        required = (len(self.voters) + 1) // 2
+        quick = [peer for peer in self._first_to_answer if peer in self.voters][:required]
+        return set(quick) if len(quick) == required else self.voters
+
+    def last_quorum_contact(self, witness: ReadRequester | None = None) -> float:
+        """Newest time such that a majority answered something sent then or later.
+
+        ``witness`` need not be asked, if it was in this term.
+        """
+        answered_at = self._acked_at
+        if witness is not None and witness.term == self.term:
+            answered_at = answered_at | {RaftPeer(witness.member): ALWAYS}
+        ack_times = [ALWAYS, *(answered_at.get(peer, NEVER) for peer in self.voters)]
+        return sorted(ack_times, reverse=True)[len(ack_times) // 2]
+
+    # -- membership
+
+    @property
+    def configuration(self) -> RaftConfiguration:
+        """The newest configuration in the log, committed or not: Raft's rule."""
+        newest = self.wal.configurations
+        return newest[-1] if newest else self._store.configuration
+
+    @property
+    def is_voter(self) -> bool:
+        """Whether this member votes."""
+        return self.me in self.configuration.members
+
+    @property
+    def may_change(self) -> bool:
+        """Whether a membership change may begin: the last one and this term's no-op committed."""
+        return (
+            self.role == LEADER
+            and self.no_op_index is not None
+            and self.commit >= self.no_op_index
+            and self.configuration.index <= self.commit
+        )
+
+    def _may_become(self, members: tuple[str, ...]) -> bool:
+        """One change of one member at a time, by a leader that has committed in its own term."""
+        difference = set(members) ^ set(self.configuration.members)
+        return len(difference) == 1 and self.me in members and self.may_change
+
+    def add_learner(self, member: str) -> None:
+        """Start replicating to a member that has no vote yet."""
+        peer = RaftPeer(member)
+        if peer not in self.voters and peer not in self.learners and peer != self._own_peer:
+            self.learners.add(peer)
+            self._track(peer)
+
+    def drop_learner(self, member: str) -> None:
+        """Stop replicating to it."""
+        self.learners.discard(RaftPeer(member))
+        self._forget(RaftPeer(member))
+
+    def learner_ids(self) -> list[str]:
+        """Members that receive the log and do not vote."""
+        return sorted(str(peer.id) for peer in self.learners)
+
+    def has_caught_up(self, member: str) -> bool:
+        """Whether a learner has so much of the log that its vote would not hold up commits."""
+        return self.match_index.get(RaftPeer(member), 0) > 0 and self.lag(member) <= CLOSE_ENOUGH
+
+    def _reconfigure(self) -> None:
+        """Make the library's sets follow the newest configuration in the log."""
+        if self.role != LEADER:
+            for peer in self.learners:
+                self._forget(peer)  # what it acknowledged is nothing to the next leadership
+            self.learners.clear()
+            self._successor = None
+            if self._cannot_dial_us:
+                self._cannot_dial_us.clear()
+                self._update_own_dialability()
+        elif self._last_led_term != self.term:
+            self._last_led_term, self._acked_at = self.term, {}
+            for progress in self._progress.values():
+                progress.reset_inflight()
+                progress.regressed = 0.0
+        if self.configuration is self._active_configuration:
+            return
+        self._active_configuration = self.configuration
+        peers = {
+            RaftPeer(member) for member in self._active_configuration.members if member != self.me
+        }
+        for peer in peers - self.voters:
+            self.learners.discard(peer)
+            self._track(peer)
+        for peer in self.voters - peers:
+            self._forget(peer)
+        self.voters = peers
+        self._update_own_dialability()
+
+    def _track(self, peer: RaftPeer) -> None:
+        self.next_index.setdefault(peer, self.wal.last + 1)
+        self.match_index.setdefault(peer, 0)
+        self._since.setdefault(peer, self.now)
+        self.last_answer[peer] = self.now
+
+    def _forget(self, peer: RaftPeer) -> None:
+        for table in (self.next_index, self.match_index):
+            table.pop(peer, None)
+        for times in (self.last_answer, self._acked_at, self._since):
+            times.pop(peer, None)
+        self._progress.pop(peer, None)
+
+    # -- removed members, and clusters that split
+
+    @property
+    def removed(self) -> bool:
+        """Whether this member was removed, and not let in again since."""
+        return self._removed_at > (self._member_since() or 0)
+
+    def _member_since(self) -> int | None:
+        """Index of the newest known configuration that has this member in it."""
+        configurations = [self._store.configuration, *self.wal.configurations]
+        return max((c.index for c in configurations if self.me in c.members), default=None)
+
+    def _record_removal(self, index: int, members: tuple[str, ...]) -> None:
+        since = self._member_since()
+        if self.me not in members and since is not None and since < index:
+            self._removed_at = index
+
+    def removal_notice(self, member: str) -> MemberRemoved | None:
+        """What a former member is told; None for one that is a member, or may be one."""
+        current = self.configuration
+        if (
+            member in current.members
+            or RaftPeer(member) in self.learners
+            or not current.members
+            or current.index > self.commit
+        ):
+            return None
+        return MemberRemoved(self.term, current.index, self.wal.forks)
+
+    def _notify_if_removed(self, peer: RaftPeer) -> bool:
+        notice = self.removal_notice(str(peer.id))
+        if notice is not None:
+            self._emit(peer, notice)
+        return notice is not None
+
+    def _on_removed(self, peer: RaftPeer, m: MemberRemoved) -> None:
+        since, fork = self._member_since(), fork_term(m.forks, self.wal.last_term)
+        if since is None:
+            return
+        if fork is None:
+            if m.index > since:
+                self._removed_at = m.index
+        elif has_own_writes(self.wal, fork):
+            self._refuse_removal(peer)
+        else:
+            self._removed_at = max(m.index, since + 1)  # indexes of two logs: only terms compare
+            if self.role == LEADER:
+                self.become_follower(self.term + 1)
+
+    def _refuse_removal(self, peer: RaftPeer) -> None:
+        """Stay a member, and say so: to give way would throw away what was acknowledged."""
+        if self.removed:
+            self.deadline = self.now + self.election_timeout()
+        self._removed_at = 0
+        self._split_peers[str(peer.id)] = self.now
+        self._emit(peer, RemovalRejected(self.term))
+
+    def _on_kept(self, peer: RaftPeer, _m: RemovalRejected) -> None:
+        if self.wal.forks:
+            self._split_peers[str(peer.id)] = self.now
+
+    def split_peers(self, now: float) -> list[str]:
+        """Managers of another cluster that was this one, and has writes that this one lacks."""
+        return sorted(
+            peer for peer, seen_at in self._split_peers.items() if now - seen_at < RIVAL_SECONDS
+        )
+
+    def _is_from_old_cluster(self, member: str, term: int) -> bool:
+        """Whether a message is of those that this member went on without.
+
+        Their terms and this cluster's must never mix.
+        """
+        is_member = member in self.configuration.members or RaftPeer(member) in self.learners
+        return not is_member and fork_term(self.wal.forks, term) is not None
+
+    # -- connectivity
+
+    def contact_ids(self) -> set[str]:
+        """Everybody this member may have to send to."""
+        ids = {*self.configuration.members, *self.learner_ids()}
+        if not self.wal.forks:
+            ids |= self._split_peers.keys()  # removed here, it is still another cluster
+        return (ids | ({self.leader_id} if self.leader_id else set())) - {self.me}
+
+    def set_streams(self, member: str, *, dials: bool, dialled: bool) -> None:
+        """A stream came up or went down: what was on the old one is lost.
+
+        ``dials``: the one that this member dialled is up; ``dialled``: the other one's is.
+        """
+        peer = RaftPeer(member)
+        (self.reachable.add if dials or dialled else self.reachable.discard)(peer)
+        (self._callers.add if dialled else self._callers.discard)(peer)
+        self._set_undialable(peer, undialable=dialled and not dials)
+        self._update_own_dialability()
+        if peer in self._progress:
+            self._progress[peer].reset_inflight()
+
+    def is_reachable(self, member: str) -> bool:
+        """Whether a stream to that member is up, whoever dialled it."""
+        return RaftPeer(member) in self.reachable
+
+    def is_responsive(self, member: str) -> bool:
+        """Whether a follower answered this leader within an election timeout."""
+        sent = self._acked_at.get(RaftPeer(member), NEVER)
+        return self.is_leader and self.now - sent < self.settings.election_min
+
+    def has_quorum_contact(self, now: float) -> bool:
+        """Whether a majority answers this leader, and can dial it."""
+        self.set_time(now)
+        heard_at = self.last_quorum_contact()
+        return self.is_leader and self.is_dialled and now - heard_at < self.settings.election_min
+
+    @property
+    def is_dialled(self) -> bool:
+        """Whether a majority, this member included, has dialled it."""
+        return self._is_majority(self.voters & self._callers - self._cannot_dial_us)
+
+    def is_dialable(self, member: str) -> bool:
+        """Whether others can dial a member, as agents and other managers must dial a leader.
+
+        One that only dials itself takes part in Raft, which uses both directions of each stream.
+        """
+        return self.now - self._undialable_since.get(RaftPeer(member), ALWAYS) < UNDIALLED_SECONDS
+
+    def _is_majority(self, others: set[RaftPeer]) -> bool:
+        return 2 * (len(others) + 1) > len(self.voters) + 1
+
+    def _record_dial_report(self, peer: RaftPeer, *, dials: bool) -> None:
+        """A follower says whether it can dial this leader."""
+        if dials is (peer in self._cannot_dial_us):
+            (self._cannot_dial_us.discard if dials else self._cannot_dial_us.add)(peer)
+            self._update_own_dialability()
+
+    def _set_undialable(self, peer: RaftPeer, *, undialable: bool) -> None:
+        if undialable:
+            self._undialable_since.setdefault(peer, self.now)
+        else:
+            self._undialable_since.pop(peer, None)
+
+    def _update_own_dialability(self) -> None:
+        """Note whether this member takes part though others cannot dial it.
+
+        One without a majority knows nothing of that: the others may be off.
+        """
+        has_quorum = self._is_majority(self.voters & self.reachable)
+        self._set_undialable(self._own_peer, undialable=has_quorum and not self.is_dialled)
+
+    # -- leadership transfer
+
+    @property
+    def transferring(self) -> bool:
+        """Whether a hand-over is under way."""
+        return self._successor is not None
+
+    def start_transfer(self, member: str, *, until: float) -> None:
+        """Append nothing more until ``member`` has it all and took over, or until that time."""
+        self._successor, self._successor_until = RaftPeer(member), until
+        self._timeout_now_sent_at = NEVER
+        self._resend = True
+
+    def _send_timeout_now(self) -> None:
+        """Tell the successor to campaign once it has everything."""
+        successor = self._successor
+        if successor is None:
+            return
+        if self.now > self._successor_until or successor not in self.voters:
+            self._successor = None
+            self._resend = True  # what was held back goes out
+        elif (
+            self.match_index[successor] == self.wal.last
+            and self.now - self._timeout_now_sent_at > self.settings.heartbeat
+        ):
+            self._timeout_now_sent_at = self.now
+            self._emit(successor, TimeoutNow(self.term))
+
+    def _on_timeout_now(self, peer: RaftPeer, m: TimeoutNow) -> None:
+        if m.term == self.term and peer == self.leader_peer and self.is_voter:
+            self._transfer_term, self._may_campaign = self.term + 1, True
+            self.hand_to_library(peer, {"type": "timeout_now", "term": m.term})
+
+    def _transfer_if_undialable(self) -> None:
+        """Hand over if others cannot dial this leader, and can dial another member.
+
+        Where that one does not take over, the next is tried, and ever more seldom.
+        """
+        if self.is_dialable(self.me):
+            self._step_down_count, self._step_down_at = 0, NEVER
+        elif self.now >= self._step_down_at and not self.transferring:
+            successors = list(filter(self._may_lead, self.successors()))
+            if successors:
+                successor = successors[self._step_down_count % len(successors)]
+                self.start_transfer(successor, until=self.now + 2 * self.settings.election_max)
+                pause = min(GIVE_WAY_AGAIN * 2**self._step_down_count, GIVE_WAY_LATEST)
+                self._step_down_count, self._step_down_at = (
+                    self._step_down_count + 1,
+                    self.now + pause,
+                )
+
+    def successors(self) -> list[str]:
+        """Members that answer this leader: first those that others can dial, then by their lag."""
+        candidates = sorted(str(peer.id) for peer in self.voters & self.reachable)
+        return sorted(candidates, key=lambda member: (not self._may_lead(member), self.lag(member)))
+
+    def _may_lead(self, member: str) -> bool:
+        """Whether a majority can dial a follower, as it says, and this leader is part of that."""
+        progress = self._progress.get(RaftPeer(member))
+        return self.is_dialable(member) and progress is not None and progress.dialled
+
+
+def _by_id(peer: RaftPeer) -> str:
+    """Order peers the same in every process."""
+    return str(peer.id)
+
+
+_HANDLERS: Final[dict[type, Callable[..., None]]] = {
+    AppendEntries: RaftCore._on_append,  # noqa: SLF001 -- the class's own table
+    AppendResponse: RaftCore._on_ack,  # noqa: SLF001
+    SnapshotChunk: RaftCore._on_chunk,  # noqa: SLF001
+    ChunkAck: RaftCore._on_chunk_ack,  # noqa: SLF001
+    RaftHeartbeat: RaftCore._on_heartbeat,  # noqa: SLF001
+    RaftHeartbeatResponse: RaftCore._on_alive,  # noqa: SLF001
+    StaleTerm: RaftCore._on_stale,  # noqa: SLF001
+    PreVote: RaftCore._on_pre_vote,  # noqa: SLF001
+    PreVoteReply: RaftCore._on_pre_vote_reply,  # noqa: SLF001
+    VoteRequest: RaftCore._on_vote_request,  # noqa: SLF001
+    VoteGranted: RaftCore._on_vote_granted,  # noqa: SLF001
+    TimeoutNow: RaftCore._on_timeout_now,  # noqa: SLF001
+    MemberRemoved: RaftCore._on_removed,  # noqa: SLF001
+    RemovalRejected: RaftCore._on_kept,  # noqa: SLF001
+}

@@ -1,0 +1,58 @@
+"""Operations on all files of a member: create them from a saved state, or seal them anew.
+
+Whoever starts on them goes on at that state's index, so that versions of objects never go back.
+"""
+
+from contextlib import closing
+from pathlib import Path
+
+from swarmlet.consensus.core.segments import is_segment, reseal_segment
+from swarmlet.consensus.core.snapshot import (
+    RaftSnapshot,
+    SnapshotStore,
+    encode_snapshot,
+    reseal_snapshot,
+)
+from swarmlet.consensus.core.wal import LogPosition, RaftConfiguration, Wal
+from swarmlet.consensus.disk import Disk, FileDisk
+from swarmlet.errors import Damaged
+
+# --- bootstrap ----------------------------------------------------------------------------------
+
+
+def bootstrap_from_state(
+    state: bytes, index: int, *, member: str, directory: Path, key: bytes
+) -> None:
+    """Write a snapshot, and the log that stands on it. Blocks. Raises DiskFailed."""
+    mark = LogPosition(index, 0)
+    snapshot = RaftSnapshot(mark, RaftConfiguration(index, (member,)), [], state)
+    with closing(FileDisk(directory)) as disk:
+        SnapshotStore(disk, key).save(mark, encode_snapshot(snapshot))
+        wal = Wal(disk, key)
+        wal.anchor(mark)
+        wal.committed = index
+        job = wal.pending_write()
+        assert job is not None, "a log begins with a segment"
+        job()
+
+
+# --- key rotation -------------------------------------------------------------------------------
+# Sealing all files of a member with another key, file by file.
+#
+# Each is replaced whole, so an interruption leaves some with the old key and some with the new one;
+# done again, it goes on from there. What the old key does not open has the new one, or is damaged:
+# who reads it says that.
+
+
+def reseal(disk: Disk, *, old: bytes, new: bytes) -> None:
+    """Seal every file that the old key opens with the new one. Blocks. Raises DiskFailed."""
+    for name in disk.names():
+        raw = disk.read(name)
+        try:
+            if is_segment(name):
+                sealed = reseal_segment(name, raw, old=old, new=new)
+            else:
+                sealed = reseal_snapshot(raw, old=old, new=new)
+        except Damaged:
+            continue
+        disk.replace(name, sealed)

@@ -1,0 +1,197 @@
+"""Streams between managers: who is dialled, what is written, what is read. No Raft in here.
+
+Each member dials every other one it knows; both directions of a stream are used, so a member that
+cannot dial back (it was added a moment ago and knows no addresses) answers on the stream it was
+dialled on. Messages may be lost or, when a stream replaces another, reordered: Raft does not mind.
+Who can dial whom is told to Raft all the same: a leader must be dialled by agents and managers.
+"""
+
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import trio
+from trio.abc import Stream
+
+from swarmlet.clock import Rng, next_tick
+from swarmlet.consensus.core.messages import (
+    FrameReader,
+    Ping,
+    Pong,
+    ProtocolError,
+    RaftMessage,
+    encode_frame,
+)
+from swarmlet.rpc.channel import SkippedMessages
+
+PeerDialer = Callable[[str], Awaitable[Stream]]
+
+#: Bytes that may wait for one stream. Raft's own windows keep below it; beyond, frames are lost.
+OUTBOX_BYTES: Final = 32 << 20
+
+#: A dialer pings that often; a stream that is silent for ``SILENCE`` is given up. TCP alone would
+#: go on sending into a healed partition with back-off of many seconds.
+PING_EVERY: Final = 1.0
+SILENCE: Final = 4.0
+DIAL_TIMEOUT: Final = 3.0
+#: For an older stream to answer when the same peer dials again.
+ANSWER: Final = 1.0
+#: Between attempts, plus up to as much again.
+REDIAL_AFTER: Final = 0.1
+
+_RECEIVE_BYTES: Final = 256 << 10
+_BROKEN: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError, ProtocolError)
+
+
+class _PeerConnection:
+    """One stream that is up."""
+
+    def __init__(self) -> None:
+        self.scope = trio.CancelScope()
+        self._frames: deque[bytes] = deque()
+        self._size = 0
+        self._has_frames = trio.Event()
+        self.last_seen = trio.Event()
+
+    async def is_responsive(self) -> bool:
+        """Whether the peer is there still: the stream may be dead without knowing it."""
+        if self.last_seen.is_set():
+            self.last_seen = trio.Event()
+        reply_received = self.last_seen
+        self.put(encode_frame(Ping()))
+        with trio.move_on_after(ANSWER):
+            await reply_received.wait()
+        return reply_received.is_set()
+
+    def put(self, frame: bytes) -> None:
+        """Queue a frame, or drop it if the peer is far behind."""
+        if self._size + len(frame) <= OUTBOX_BYTES:
+            self._frames.append(frame)
+            self._size += len(frame)
+            self._has_frames.set()
+
+    async def take(self) -> bytes:
+        """Return all that waits, as one write."""
+        await self._has_frames.wait()
+        data = b"".join(self._frames)
+        self._frames.clear()
+        self._size, self._has_frames = 0, trio.Event()
+        return data
+
+
+class RaftTransport:
+    """All streams of one member."""
+
+    def __init__(
+        self,
+        *,
+        dial: PeerDialer,
+        rng: Rng,
+        received: Callable[[str, RaftMessage], Awaitable[None]],
+        changed: Callable[[str], None],
+    ) -> None:
+        self._dial = dial
+        self._rng = rng
+        self._received = received
+        self._changed = changed
+        self._outbound: dict[str, _PeerConnection] = {}
+        self._inbound: dict[str, _PeerConnection] = {}
+        self._dialers: dict[str, trio.CancelScope] = {}
+
+    def send(self, peer: str, message: RaftMessage) -> None:
+        """Queue a message if there is any stream to that peer."""
+        conversation = self._outbound.get(peer) or self._inbound.get(peer)
+        if conversation is not None:
+            conversation.put(encode_frame(message))
+
+    def has_outbound(self, peer: str) -> bool:
+        """Whether the stream stands that this member dialled."""
+        return peer in self._outbound
+
+    def has_inbound(self, peer: str) -> bool:
+        """Whether the stream stands that the other one dialled."""
+        return peer in self._inbound
+
+    def set_peers(self, peers: set[str], nursery: trio.Nursery) -> None:
+        """Dial exactly these members."""
+        for peer in self._dialers.keys() - peers:
+            self._dialers.pop(peer).cancel()
+        for peer in sorted(peers - self._dialers.keys()):
+            scope = self._dialers[peer] = trio.CancelScope()
+            nursery.start_soon(self._dial_loop, peer, scope)
+
+    async def serve(self, peer: str, stream: Stream) -> None:
+        """Talk on a stream that ``peer`` dialled, until it ends. A newer one replaces it.
+
+        Unless it lives: then another machine has a copy of that member, which must not vote, too.
+        """
+        previous = self._inbound.get(peer)
+        if previous is not None:
+            if await previous.is_responsive():
+                await trio.aclose_forcefully(stream)
+                return
+            previous.scope.cancel()
+            if (
+                peer in self._outbound
+            ):  # the peer restarted, or the network broke: ours is doubtful too
+                self._outbound[peer].scope.cancel()
+        await self._run_connection(peer, stream, self._inbound, pings=False)
+
+    async def _dial_loop(self, peer: str, scope: trio.CancelScope) -> None:
+        with scope:
+            while True:
+                try:
+                    with trio.fail_after(DIAL_TIMEOUT):
+                        stream = await self._dial(peer)
+                except (*_BROKEN, trio.TooSlowError):
+                    pass
+                else:
+                    await self._run_connection(peer, stream, self._outbound, pings=True)
+                await trio.sleep(REDIAL_AFTER * (1 + self._rng.random()))
+
+    async def _run_connection(
+        self, peer: str, stream: Stream, table: dict[str, _PeerConnection], *, pings: bool
+    ) -> None:
+        conversation = table[peer] = _PeerConnection()
+        self._changed(peer)
+        try:
+            with conversation.scope:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(_write, stream, conversation)
+                    if pings:
+                        nursery.start_soon(_ping, conversation)
+                    await self._read(peer, stream, conversation)
+                    nursery.cancel_scope.cancel()
+        except* _BROKEN:
+            pass  # the stream is closed below; the dialler tries again
+        finally:
+            if table.get(peer) is conversation:
+                del table[peer]
+                self._changed(peer)
+            await trio.aclose_forcefully(stream)
+
+    async def _read(self, peer: str, stream: Stream, conversation: _PeerConnection) -> None:
+        reader = FrameReader(skipped=SkippedMessages(peer).add)
+        while True:
+            data: bytes | bytearray = b""
+            with trio.move_on_after(SILENCE):
+                data = await stream.receive_some(_RECEIVE_BYTES)
+            if not data:
+                return
+            conversation.last_seen.set()
+            for message in reader.feed(bytes(data)):
+                if isinstance(message, Ping):
+                    conversation.put(encode_frame(Pong()))
+                elif not isinstance(message, Pong):
+                    await self._received(peer, message)
+
+
+async def _write(stream: Stream, conversation: _PeerConnection) -> None:
+    while True:
+        await stream.send_all(await conversation.take())
+
+
+async def _ping(conversation: _PeerConnection) -> None:
+    while True:
+        conversation.put(encode_frame(Ping()))
+        await trio.sleep_until(next_tick(trio.current_time(), PING_EVERY))

@@ -1,0 +1,229 @@
+"""One connection to an engine: for one request, or spliced to a client's after an upgrade.
+
+The API's proxy must see more than a client library shows: bytes after an upgrade, half-closed
+connections, trailers, raw streams that follow a 200. So this speaks h11: to the local engine on its
+unix socket (a connect there costs less than the book-keeping of a pool), to another node's through
+its daemon.
+"""
+
+import enum
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+import h11
+import trio
+
+from swarmlet.clock import Seconds
+from swarmlet.engine.core.dialect import systemd_unit
+from swarmlet.errors import EngineUnavailable
+
+# --- connection ---------------------------------------------------------------------------------
+
+#: Bytes taken from a socket at once: the size of a pipe's buffer, past which nothing gets faster.
+CHUNK: Final = 65_536
+
+#: As the longest silence: none is a reason to give up.
+FOREVER: Final = Seconds(float("inf"))
+
+#: Largest header of an engine's answer. Container stats of an archive travel in one header.
+_HEADER_BYTES: Final = 1024 * 1024
+
+RawHeaders = list[tuple[bytes, bytes]]
+
+
+class PushbackStream(trio.abc.HalfCloseableStream):
+    """A stream whose first bytes were read already, by the parser of the HTTP head before it."""
+
+    def __init__(self, stream: trio.abc.HalfCloseableStream, first: bytes) -> None:
+        self._stream = stream
+        self._first = first
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
+        """See trio.abc.ReceiveStream."""
+        if not self._first:
+            return await self._stream.receive_some(max_bytes)
+        await trio.lowlevel.checkpoint()
+        size = len(self._first) if max_bytes is None else max_bytes
+        data, self._first = self._first[:size], self._first[size:]
+        return data
+
+    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
+        """See trio.abc.SendStream."""
+        await self._stream.send_all(data)
+
+    async def wait_send_all_might_not_block(self) -> None:
+        """See trio.abc.SendStream."""
+        await self._stream.wait_send_all_might_not_block()
+
+    async def send_eof(self) -> None:
+        """See trio.abc.HalfCloseableStream."""
+        await self._stream.send_eof()
+
+    async def aclose(self) -> None:
+        """See trio.abc.AsyncResource."""
+        await self._stream.aclose()
+
+
+class EngineConnection:
+    """One connection to the engine, for one request.
+
+    ``on_headers`` gets the headers of its answer.
+    """
+
+    def __init__(
+        self, stream: trio.abc.HalfCloseableStream, on_headers: Callable[[RawHeaders], None]
+    ) -> None:
+        self._stream = stream
+        self._on_headers = on_headers
+        self._http = h11.Connection(h11.CLIENT, max_incomplete_event_size=_HEADER_BYTES)
+        self._call = ""
+
+    async def send(self, event: h11.Event) -> None:
+        """Send a part of the request."""
+        if isinstance(event, h11.Request):
+            path = event.target.partition(b"?")[0]
+            self._call = f"{event.method.decode()} {path.decode('latin-1')}"
+        with self._errors():
+            data = self._http.send(event)
+            if data:
+                await self._stream.send_all(data)
+
+    async def next_event(self, silence: Seconds = FOREVER) -> h11.Event:
+        """The next part of the answer: response heads, data, end of message.
+
+        Raises EngineUnavailable, also after ``silence``.
+        """
+        while True:
+            with self._errors():
+                event = self._http.next_event()
+                if event is h11.NEED_DATA:
+                    self._http.receive_data(await self._receive(silence))
+                    continue
+            if event is h11.PAUSED:  # bytes after the answer: the caller takes them with raw()
+                raise EngineUnavailable("the Docker Engine sent bytes after its answer")
+            if isinstance(event, h11.ConnectionClosed):
+                raise EngineUnavailable("the Docker Engine closed the connection without an answer")
+            if isinstance(event, h11.Response):
+                self._on_headers(list(event.headers))
+            return event  # type: ignore[return-value]  # both sentinels were handled
+
+    async def _receive(self, silence: Seconds) -> bytes:
+        with trio.move_on_after(silence):
+            return bytes(await self._stream.receive_some(CHUNK))
+        raise EngineUnavailable(f"the Docker Engine did not answer in time ({self._call})")
+
+    async def read_response(self, silence: Seconds = FOREVER) -> h11.Response:
+        """The head of the answer."""
+        while not isinstance(event := await self.next_event(silence), h11.Response):
+            pass
+        return event
+
+    async def iter_body(self, silence: Seconds = FOREVER) -> AsyncGenerator[bytes, None]:
+        """The body of the answer, after its head."""
+        while not isinstance(event := await self.next_event(silence), h11.EndOfMessage):
+            if isinstance(event, h11.Data):
+                yield bytes(event.data)
+
+    async def send_eof(self) -> None:
+        """End our direction: to the engine, its client has gone."""
+        with self._errors():
+            await self._stream.send_eof()
+
+    def raw(self) -> PushbackStream:
+        """The connection below, with what has arrived after the answer's head."""
+        return PushbackStream(self._stream, bytes(self._http.trailing_data[0]))
+
+    async def aclose(self) -> None:
+        """Close the connection; never blocks."""
+        await trio.aclose_forcefully(self._stream)
+
+    @contextmanager
+    def _errors(self) -> Iterator[None]:
+        try:
+            yield
+        except (trio.BrokenResourceError, trio.ClosedResourceError, OSError) as exc:
+            raise EngineUnavailable(
+                f"the connection to the Docker Engine broke ({self._call}): {exc}"
+            ) from exc
+        except h11.RemoteProtocolError as exc:
+            raise EngineUnavailable(
+                f"the Docker Engine's answer broke off, or is not HTTP ({self._call}): {exc}"
+            ) from exc
+
+
+#: Connects to an engine. Raises EngineUnavailable.
+Connector = Callable[[], Awaitable[trio.abc.HalfCloseableStream]]
+
+
+def unix_connector(path: str | Path) -> Callable[[], Awaitable[trio.SocketStream]]:
+    """How to connect to the engine that listens on a unix socket."""
+
+    async def connect() -> trio.SocketStream:
+        try:
+            return await trio.open_unix_socket(str(path))
+        except OSError as exc:
+            raise EngineUnavailable(
+                f"cannot connect to the Docker Engine at {path}: {exc.strerror or exc}",
+                advice=f"start the engine (systemctl start {systemd_unit(Path(path))}); swarmlet "
+                "then "
+                "connects by itself",
+            ) from exc
+
+    return connect
+
+
+# --- splicing -----------------------------------------------------------------------------------
+# After an upgrade, bytes are copied both ways between a client and an engine.
+
+Stream = trio.abc.HalfCloseableStream
+
+#: Seconds for a client to end its side after the engine has ended its own: the client has all
+#: output by then, so only one that forgot its connection takes longer.
+_HALF_OPEN_SECONDS: Final = 10.0
+
+
+class _CopyResult(enum.Enum):
+    """Why no more is copied in one direction."""
+
+    ENDED = enum.auto()
+    SOURCE_BROKE = enum.auto()
+    TARGET_BROKE = enum.auto()
+
+
+async def splice(client: Stream, engine: Stream) -> None:
+    """Copy both ways until both sides have ended, or one is broken.
+
+    A connection that breaks is no end of what is sent over it, and not passed on as one: the caller
+    closes both. An engine that takes no more input may have output still.
+    """
+    async with trio.open_nursery() as nursery:
+
+        async def up() -> None:
+            if await _copy(client, engine) is _CopyResult.SOURCE_BROKE:
+                nursery.cancel_scope.cancel()
+
+        async def down() -> None:
+            if await _copy(engine, client) is not _CopyResult.ENDED:
+                nursery.cancel_scope.cancel()
+            nursery.cancel_scope.deadline = trio.current_time() + _HALF_OPEN_SECONDS
+
+        nursery.start_soon(up)
+        nursery.start_soon(down)
+
+
+async def _copy(source: Stream, target: Stream) -> _CopyResult:
+    """Copy to the end, and pass it on."""
+    while True:
+        try:
+            data = await source.receive_some(CHUNK)
+        except (trio.BrokenResourceError, trio.ClosedResourceError):
+            return _CopyResult.SOURCE_BROKE
+        try:
+            if not data:
+                await target.send_eof()
+                return _CopyResult.ENDED
+            await target.send_all(data)
+        except (trio.BrokenResourceError, trio.ClosedResourceError):
+            return _CopyResult.TARGET_BROKE

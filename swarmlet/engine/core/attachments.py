@@ -1,0 +1,360 @@
+"""Plain containers in the cluster's networks, and the host ports that they ask for.
+
+A container that is created in such a network carries a label that says which of the cluster's
+objects it is. One that was connected later has none, and is told by its own identifier.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmlet.engine.core import versions
+from swarmlet.engine.core.convert import TASK_LABEL, mount_too_new
+from swarmlet.engine.core.networks import Endpoint
+from swarmlet.engine.core.versions import ApiFeature, ApiVersion
+from swarmlet.model.forwarding import ServiceRecord
+
+Json = Any
+
+
+# --- attachments --------------------------------------------------------------------------------
+
+#: The identifier of the container in the cluster.
+ATTACHED_LABEL: Final = "swarmlet.attached"
+
+#: The name servers that a user gave; the container itself asks the node's resolver.
+DNS_LABEL: Final = "swarmlet.dns"
+
+#: Options of a container's place in a network: the name of its interface there, and its sysctls.
+_INTERFACE: Final = "com.docker.network.endpoint.ifname"
+_SYSCTLS: Final = "com.docker.network.endpoint.sysctls"
+
+#: Limits by device that a container's update may have.
+_DEVICE_LIMITS: Final = (
+    "BlkioWeightDevice",
+    "BlkioDeviceReadBps",
+    "BlkioDeviceWriteBps",
+    "BlkioDeviceReadIOps",
+    "BlkioDeviceWriteIOps",
+)
+
+#: States of a container whose processes are there.
+_RUNS: Final = frozenset({"running", "paused"})
+
+#: Networks that every engine has, and words that name none (``NetworkMode``).
+_MODES: Final = frozenset({"", "default", "bridge", "host", "none", "nat"})
+
+
+class PlainContainer(msgspec.Struct, frozen=True, kw_only=True):
+    """A container that an engine has. ``places`` are its addresses by the name of the network."""
+
+    label: str = ""
+    container_id: str
+    name: str
+    running: bool = False
+    places: dict[str, str] = msgspec.field(default_factory=dict[str, str])
+    nameservers: tuple[str, ...] = ()
+
+
+class EndpointRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """What a user asks for in one network; ``address`` and ``aliases`` are optional."""
+
+    network: str
+    address: str = ""
+    aliases: tuple[str, ...] = ()
+
+
+# --- what an engine shows -----------------------------------------------------------------------
+
+
+def parse_listed_container(summary: Mapping[str, Json]) -> PlainContainer | None:
+    """One entry of ``GET /containers/json``; None for a task's."""
+    labels = summary.get("Labels") or {}
+    if TASK_LABEL in labels:
+        return None
+    networks = (summary.get("NetworkSettings") or {}).get("Networks") or {}
+    return PlainContainer(
+        label=labels.get(ATTACHED_LABEL, ""),
+        container_id=summary["Id"],
+        name=next(iter(summary.get("Names") or ["/"])).removeprefix("/"),
+        running=summary.get("State") in _RUNS,
+        places={name: _address(endpoint or {}) for name, endpoint in networks.items()},
+        nameservers=nameservers(labels),
+    )
+
+
+def with_inspection(container: PlainContainer, details: Mapping[str, Json]) -> PlainContainer:
+    """What ``GET /containers/ID/json`` knows better than a list: whether it runs, and its name."""
+    return replace(
+        container,
+        name=str(details["Name"]).removeprefix("/"),
+        running=(details.get("State") or {}).get("Status") in _RUNS,
+    )
+
+
+def nameservers(labels: Mapping[str, str]) -> tuple[str, ...]:
+    """The name servers that a container's user gave."""
+    return tuple(filter(None, labels.get(DNS_LABEL, "").split(",")))
+
+
+def _address(endpoint: Mapping[str, Json]) -> str:
+    """The address of an endpoint: one that was asked for, also while it does not run."""
+    requested = (endpoint.get("IPAMConfig") or {}).get("IPv4Address") or ""
+    return str(requested or endpoint.get("IPAddress") or "")
+
+
+# --- what a user asks for -----------------------------------------------------------------------
+
+
+def requested_networks(body: Mapping[str, Json]) -> list[str]:
+    """The networks that the body of a create names, that of the network mode first."""
+    mode, endpoints = network_mode(body), _endpoints(body)
+    primary = [mode] if mode in endpoints or not is_builtin_mode(mode) else []
+    return list(dict.fromkeys([*primary, *endpoints]))
+
+
+def network_mode(body: Mapping[str, Json]) -> str:
+    """The mode that a create asks for, which may be the name of a network."""
+    return str(get_field(_host_config(body), "NetworkMode") or "")
+
+
+def is_builtin_mode(name: str) -> bool:
+    """Whether it is a mode or network of every engine, and never one of the cluster."""
+    return name in _MODES or name.startswith("container:")
+
+
+def requested_endpoint(body: Mapping[str, Json], network: str) -> EndpointRequest:
+    """What the body of a create asks for in a network that it names."""
+    return parse_endpoint_config(network, _endpoints(body).get(network))
+
+
+def parse_endpoint_config(network: str, config: Json) -> EndpointRequest:
+    """What an ``EndpointConfig`` asks for."""
+    config = _object(config)
+    ipam = _object(get_field(config, "IPAMConfig"))
+    aliases = get_field(config, "Aliases")
+    return EndpointRequest(
+        network=network,
+        address=str(get_field(ipam, "IPv4Address") or ""),
+        aliases=tuple(map(str, aliases)) if isinstance(aliases, list) else (),
+    )
+
+
+def requested_hostname(body: Mapping[str, Json]) -> str:
+    """The host name that a create asks for, or ""."""
+    return str(get_field(body, "Hostname") or "")
+
+
+def requested_dns(body: Mapping[str, Json]) -> tuple[str, ...]:
+    """The name servers that a create asks for."""
+    servers = get_field(_host_config(body), "Dns")
+    return tuple(map(str, servers)) if isinstance(servers, list) else ()
+
+
+def required_features(body: Mapping[str, Json], api: ApiVersion, client: ApiVersion) -> str:
+    """What a create must not go without, on an engine that would ignore it; see convert.
+
+    ``client`` is the version that its client speaks.
+    """
+    for mount in _mounts(body):
+        volume, bind = (_object(get_field(mount, f"{kind}Options")) for kind in ("Volume", "Bind"))
+        if reason := mount_too_new(
+            api,
+            subpath=bool(get_field(volume, "Subpath")),
+            read_only=bool(get_field(bind, "ReadOnlyForceRecursive")),
+        ):
+            return reason
+    required = [
+        feature for config in _endpoints(body).values() for feature in _required_features(config)
+    ]
+    if any(get_field(mount, "Type") == "image" for mount in _mounts(body)):
+        required.append(ApiFeature((1, 48), "a mount of an image"))
+    return "; ".join(versions.unsupported_features(required, client, api))
+
+
+def ignored_features(body: Mapping[str, Json], api: ApiVersion, client: ApiVersion) -> list[str]:
+    """What a create goes without on an older engine, as clients are warned of it."""
+    host, health = _host_config(body), _object(get_field(body, "Healthcheck"))
+    features = [
+        feature for config in _endpoints(body).values() for feature in _optional_features(config)
+    ]
+    features += [ApiFeature((1, 43), "an annotation")] if get_field(host, "Annotations") else []
+    features += (
+        [ApiFeature((1, 44), "health-start-interval")] if get_field(health, "StartInterval") else []
+    )
+    if any(
+        get_field(_object(get_field(mount, "TmpfsOptions")), "Options") for mount in _mounts(body)
+    ):
+        features.append(ApiFeature((1, 46), "an option of a tmpfs beside its size and mode"))
+    ignored = versions.unsupported_features(dict.fromkeys(features), client, api)
+    return [f"{reason}, and has no effect on this node" for reason in ignored]
+
+
+def connect_features(config: Json) -> list[ApiFeature]:
+    """What a container asks for that joins one more network; the answer can warn of nothing.
+
+    A MAC address is not among it: clients have sent one since API 1.25, and engines accept it.
+    """
+    return [*_required_features(config), *_optional_features(config)]
+
+
+def update_features(body: Mapping[str, Json]) -> list[ApiFeature]:
+    """What a change of a container's limits asks for."""
+    has_limits = any(get_field(body, name) for name in _DEVICE_LIMITS)
+    return (
+        [ApiFeature((1, 55), "a limit for a block device of a running container")]
+        if has_limits
+        else []
+    )
+
+
+def _required_features(endpoint: Json) -> list[ApiFeature]:
+    options = _object(get_field(_object(endpoint), "DriverOpts"))
+    return [ApiFeature((1, 48), "the name of an interface")] if _INTERFACE in options else []
+
+
+def _optional_features(endpoint: Json) -> list[ApiFeature]:
+    config = _object(endpoint)
+    options = _object(get_field(config, "DriverOpts"))
+    return [
+        *([ApiFeature((1, 46), "a sysctl of one interface")] if _SYSCTLS in options else []),
+        *([ApiFeature((1, 48), "gw-priority")] if get_field(config, "GwPriority") else []),
+    ]
+
+
+def create_body(
+    body: Mapping[str, Json],
+    *,
+    ident: str,
+    names: Mapping[str, str],
+    endpoints: Mapping[str, Endpoint],
+) -> tuple[Json, dict[str, Json]]:
+    """The body for the engine, and the further networks to connect: by name, ``EndpointConfig``.
+
+    ``names`` are all networks that the body names, as it does, and as the engine does;
+    ``endpoints`` the cluster's, by the latter. One network is for the create: engines before API
+    1.44 take no more.
+    """
+    requested = _endpoints(body)
+    configs = {
+        name: with_address(requested.get(reference), endpoints[name].address)
+        if name in endpoints
+        else _object(requested.get(reference))
+        for reference, name in names.items()
+    }
+    labels = {
+        **_object(get_field(body, "Labels")),
+        ATTACHED_LABEL: ident,
+        **({DNS_LABEL: ",".join(requested_dns(body))} if requested_dns(body) else {}),
+    }
+    host = _host_config(body)
+    first = names.get(network_mode(body), next(iter(configs)))
+    gateways = list(dict.fromkeys(endpoint.gateway for endpoint in endpoints.values()))
+    host = replace_fields(host, NetworkMode=first, Dns=gateways)
+    networking = replace_fields(
+        _object(get_field(body, "NetworkingConfig")), EndpointsConfig={first: configs.pop(first)}
+    )
+    return replace_fields(
+        body, Labels=labels, HostConfig=host, NetworkingConfig=networking
+    ), configs
+
+
+def before_1_44(body: Mapping[str, Json]) -> tuple[Json, dict[str, Json]]:
+    """The same for a container in the engine's own networks only, if the engine is as old.
+
+    It also takes a MAC address for the container, not for a network.
+    """
+    configs = dict(_endpoints(body))
+    if not configs:
+        return body, {}
+    mode = network_mode(body)
+    first = mode if mode in configs else next(iter(configs))
+    primary = configs.pop(first)
+    networking = replace_fields(
+        _object(get_field(body, "NetworkingConfig")), EndpointsConfig={first: primary}
+    )
+    mac = get_field(_object(primary), "MacAddress") or get_field(body, "MacAddress")
+    mac_field = {"MacAddress": mac} if mac else {}
+    return replace_fields(body, NetworkingConfig=networking, **mac_field), configs
+
+
+def with_address(config: Json, address: str) -> Json:
+    """An ``EndpointConfig`` at this address."""
+    config = _object(config)
+    ipam = _object(get_field(config, "IPAMConfig"))
+    return replace_fields(config, IPAMConfig=replace_fields(ipam, IPv4Address=address))
+
+
+def get_field(document: Mapping[str, Json], name: str) -> Json:
+    """A field as Go's decoder finds it: spelled so, else in any case of letters."""
+    if name in document:
+        return document[name]
+    return next((v for k, v in document.items() if k.casefold() == name.casefold()), None)
+
+
+def replace_fields(document: Mapping[str, Json], **fields: Json) -> dict[str, Json]:
+    """The object with these fields, and none of their other spellings."""
+    folded_names = {name.casefold() for name in fields}
+    return {k: v for k, v in document.items() if k.casefold() not in folded_names} | fields
+
+
+def _host_config(body: Mapping[str, Json]) -> dict[str, Json]:
+    return _object(get_field(body, "HostConfig"))
+
+
+def _mounts(body: Mapping[str, Json]) -> list[dict[str, Json]]:
+    mounts = get_field(_host_config(body), "Mounts")
+    return [_object(mount) for mount in mounts] if isinstance(mounts, list) else []
+
+
+def _endpoints(body: Mapping[str, Json]) -> dict[str, Json]:
+    return _object(get_field(_object(get_field(body, "NetworkingConfig")), "EndpointsConfig"))
+
+
+def _object(value: Json) -> dict[str, Json]:
+    return value if isinstance(value, dict) else {}
+
+
+# --- host ports ---------------------------------------------------------------------------------
+# Ports of the host that plain containers ask for, beside those that services have.
+#
+# Services are published at IPv4 addresses, so what is bound to an IPv6 address is in nobody's way.
+# A port that the engine chooses itself is not asked for.
+
+#: Modes without ports of their own: the engine ignores those that are given.
+_NONE: Final = ("host", "none", "container:")
+
+_WILDCARDS: Final = frozenset({"", "0.0.0.0"})  # noqa: S104 - compared, not listened on
+
+
+def find_port_conflict(
+    host_config: Mapping[str, Json], services: Sequence[ServiceRecord]
+) -> tuple[str, ServiceRecord] | None:
+    """The first port (``ADDRESS:PORT``) that a service has already, and which.
+
+    ``host_config`` is the engine's ``HostConfig``. Of a range, the engine may choose any.
+    """
+    for address, first, last, protocol in _requested_ranges(host_config):
+        for service in services:
+            publish_address = service.publish_address
+            if publish_address and address not in _WILDCARDS and address != publish_address:
+                continue
+            for port in service.ports:
+                if port.protocol == protocol and first <= port.published <= last:
+                    return f"{address or '0.0.0.0'}:{port.published}", service  # noqa: S104
+    return None
+
+
+def _requested_ranges(host_config: Mapping[str, Json]) -> Iterator[tuple[str, int, int, str]]:
+    """Address, first and last port, protocol."""
+    if str(host_config.get("NetworkMode") or "").startswith(_NONE):
+        return
+    for target, bindings in (host_config.get("PortBindings") or {}).items():
+        protocol = target.partition("/")[2] or "tcp"
+        for binding in bindings or ():
+            address = str(binding.get("HostIp") or "")
+            first, _, last = str(binding.get("HostPort") or "").partition("-")
+            if ":" not in address and first.isdecimal() and int(first):
+                yield address, int(first), int(last) if last.isdecimal() else int(first), protocol

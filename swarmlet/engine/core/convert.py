@@ -1,0 +1,505 @@
+"""An assignment as the engine's container-create body; a container as the engine shows it. Pure."""
+
+import base64
+import datetime as dt
+import posixpath
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from swarmlet.clock import Instant, Nanos, Seconds
+from swarmlet.engine.core.networks import Endpoint
+from swarmlet.model import generic_resources, host_access
+from swarmlet.model.defaults import HEALTH_PERIOD, HEALTH_RETRIES, stop_grace
+from swarmlet.model.networks import NODE_LOCAL
+from swarmlet.model.objects import ContainerStatus
+from swarmlet.model.specs import (
+    ContainerSpec,
+    HealthConfig,
+    Mount,
+    PortConfig,
+    Privileges,
+    ResourceRequirements,
+    TaskSpec,
+)
+from swarmlet.rpc.core.messages import Assignment
+
+Json = dict[str, Any]
+
+#: Marks what swarmlet made; its value is the task. Docker's own labels of a swarm task are there
+#: too, for clients, but containers of a real Swarm carry them as well: those are never touched.
+TASK_LABEL: Final = "swarmlet.task"
+
+_SWARM_PREFIX: Final = "com.docker.swarm."
+
+#: The service that a task's container is of.
+SERVICE_LABEL: Final = f"{_SWARM_PREFIX}service.id"
+
+#: Where clients look for Docker's API on any host.
+DOCKER_SOCKETS: Final = frozenset({"/var/run/docker.sock", "/run/docker.sock"})
+
+#: What carries out a line of shell, unless the image names another.
+_SHELL: Final = ("/bin/sh", "-c")
+
+
+def stop_seconds(spec: TaskSpec) -> Seconds:
+    """How long its container may take to stop."""
+    return Seconds(stop_grace(spec.container) / 1e9)
+
+
+# --- create -------------------------------------------------------------------------------------
+
+
+def create_body(
+    task: Assignment,
+    endpoints: Sequence[Endpoint] = (),
+    files: Sequence[tuple[str, str]] = (),
+    *,
+    api: str = "",
+) -> Json:
+    """Body of ``POST /containers/create`` for a task; its name is ``task.name``.
+
+    Zero values are left out, so that the image's and the engine's own defaults count. The container
+    gets the first of its networks here: engines before API 1.44 take one only. ``files`` are paths
+    on this host, and in the container, where nobody can write to them. ``api`` is the socket of
+    this daemon: who mounts Docker's gets that, as what mounts it (Traefik, Portainer's agent) wants
+    the Swarm behind it, which the engine knows nothing of.
+    """
+    spec = task.spec.container
+    body: Json = {
+        "Image": spec.image,
+        "Labels": container_labels(task),
+        "Hostname": spec.hostname,
+        "Env": [*spec.env, *generic_resources.resource_env(task.generic_resources)],
+        "WorkingDir": spec.dir,
+        "User": spec.user,
+        "Tty": spec.tty,
+        "OpenStdin": spec.open_stdin,
+        "StopSignal": spec.stop_signal,
+        "StopTimeout": int(-(-stop_seconds(task.spec) // 1)),
+        "HostConfig": _host_config(task, spec, files, api),
+    }
+    if spec.command:  # Docker's rule: the command replaces the entry point, and drops its Cmd
+        body |= {"Entrypoint": list(spec.command), "Cmd": list(spec.args)}
+    elif spec.args:
+        body["Cmd"] = list(spec.args)
+    if spec.healthcheck is not None:
+        body["Healthcheck"] = _health(spec.healthcheck)
+    if ports := _host_ports(task.ports):
+        body["ExposedPorts"] = {_port_key(port): {} for port in ports}
+    if endpoints:
+        first = endpoints[0]
+        # Names are the cluster's to answer: the node's resolver listens at the gateway's address,
+        # and asks the task's own servers for the rest.
+        body["HostConfig"] |= {"NetworkMode": first.network, "Dns": [first.gateway]}
+        if (dns := spec.dns_config) and any(o.startswith("ndots:") for o in dns.options):
+            # With this option an engine passes no name without a dot on to us: so they get one.
+            domains = (endpoint.name for endpoint in endpoints)
+            body["HostConfig"]["DnsSearch"] = [*dict.fromkeys((*domains, *dns.search))]
+        endpoint = {"IPAMConfig": {"IPv4Address": first.address}}
+        body["NetworkingConfig"] = {"EndpointsConfig": {first.network: endpoint}}
+    return _present(body)
+
+
+def networks_of(details: Json) -> set[str]:
+    """Identifiers of the engine's networks that a container has a place in."""
+    endpoints = (details.get("NetworkSettings") or {}).get("Networks") or {}
+    return {str(endpoint.get("NetworkID") or "") for endpoint in endpoints.values()}
+
+
+def container_labels(task: Assignment) -> dict[str, str]:
+    """The user's labels, then those that say whose container it is; the latter win."""
+    return {
+        **task.spec.container.labels,
+        f"{_SWARM_PREFIX}task": "",
+        f"{_SWARM_PREFIX}task.id": task.task_id,
+        f"{_SWARM_PREFIX}task.name": task.name,
+        f"{_SWARM_PREFIX}node.id": task.node_id,
+        SERVICE_LABEL: task.service_id,
+        f"{_SWARM_PREFIX}service.name": task.service_name,
+        TASK_LABEL: task.task_id,
+    }
+
+
+def _host_config(
+    task: Assignment, spec: ContainerSpec, files: Sequence[tuple[str, str]], api: str
+) -> Json:
+    limits = task.spec.limits
+    access = host_access.parse_host_access(spec.labels)
+    dns = spec.dns_config
+    config: Json = {
+        "RestartPolicy": {"Name": "no"},  # a task that ended stays ended: managers decide
+        "NanoCpus": limits.nano_cpus,
+        "Memory": limits.memory_bytes,
+        "PidsLimit": limits.pids,
+        "GroupAdd": list(spec.groups),
+        "Mounts": [
+            *(_mount(mount, api) for mount in spec.mounts if mount.type != "tmpfs"),
+            *(
+                {"Type": "bind", "Source": source, "Target": target, "ReadOnly": True}
+                for source, target in files
+            ),
+        ],
+        "Tmpfs": {m.target: _tmpfs_options(m) for m in spec.mounts if m.type == "tmpfs"},
+        "ReadonlyRootfs": spec.read_only,
+        "Init": spec.init,
+        "Sysctls": dict(spec.sysctls),
+        "CapAdd": list(spec.capability_add),
+        "CapDrop": list(spec.capability_drop),
+        "Ulimits": [{"Name": u.name, "Soft": u.soft, "Hard": u.hard} for u in spec.ulimits],
+        "OomScoreAdj": spec.oom_score_adj,
+        "ExtraHosts": _extra_hosts(spec.hosts),
+        "SecurityOpt": [*_security(spec.privileges), *access.security],
+        "Privileged": access.privileged,
+        "Devices": [
+            {
+                "PathOnHost": d.source,
+                "PathInContainer": d.target,
+                "CgroupPermissions": d.permissions,
+            }
+            for d in access.devices
+        ],
+        "DeviceRequests": [{"Count": access.gpus, "Capabilities": [["gpu"]]}]
+        if access.gpus
+        else [],
+        "ShmSize": access.shm_size,
+        "Isolation": spec.isolation,
+    }
+    if (mode := _network_mode(task.spec)) is not None:
+        config["NetworkMode"] = mode
+    if dns is not None:
+        config |= {
+            "Dns": list(dns.nameservers),
+            "DnsSearch": list(dns.search),
+            "DnsOptions": list(dns.options),
+        }
+    if (log := task.spec.log_driver) is not None:
+        config["LogConfig"] = {"Type": log.name, "Config": dict(log.options)}
+    if ports := _host_ports(task.ports):
+        config["PortBindings"] = _bindings(ports)
+    present = {
+        key: value
+        for key, value in config.items()
+        if value not in (0, "", None, [], {}) or (value is False and key == "Init")
+    }
+    return present | _swap(task.spec.resources)
+
+
+def _swap(needs: ResourceRequirements | None) -> Json:
+    """A service's swap comes on top of its memory; a container's limit is that of both."""
+    if needs is None:
+        return {}
+    swap, memory = needs.swap_bytes, needs.limits.memory_bytes if needs.limits else 0
+    swappiness = needs.memory_swappiness
+    return {
+        **(
+            {}
+            if swap is None or not memory
+            else {"MemorySwap": swap if swap < 0 else memory + swap}
+        ),
+        **({} if swappiness is None or swappiness < 0 else {"MemorySwappiness": swappiness}),
+    }
+
+
+def _network_mode(spec: TaskSpec) -> str | None:
+    """The engine's predefined networks are modes of a container; others are not its business."""
+    modes = [n.target for n in spec.networks if n.target in NODE_LOCAL]
+    return modes[0] if modes else None
+
+
+def _present(body: Json) -> Json:
+    """Drop zero values, but two that mean something.
+
+    An empty Cmd keeps the image's Cmd from following a new entry point; no grace is a grace.
+    """
+    keep_if_empty = ("Cmd", "StopTimeout")
+    return {k: v for k, v in body.items() if v not in (0, "", None, [], {}) or k in keep_if_empty}
+
+
+def _health(health: HealthConfig) -> Json:
+    body: Json = {
+        "Test": list(health.test),
+        "Interval": health.interval,
+        "Timeout": health.timeout,
+        "Retries": health.retries,
+        "StartPeriod": health.start_period,
+        "StartInterval": health.start_interval,
+    }
+    return _present(body)
+
+
+def too_new(task: Assignment, api: tuple[int, int]) -> str:
+    """What a task must not run without, on an engine that would ignore it; "" if there is nothing.
+
+    Of a mount it would show more than was asked for, or let more be written.
+    """
+    for mount in task.spec.container.mounts:
+        volume, bind = mount.volume_options, mount.bind_options
+        if reason := mount_too_new(
+            api,
+            subpath=volume is not None and bool(volume.subpath),
+            read_only=bind is not None and bind.read_only_force_recursive,
+        ):
+            return reason
+    return ""
+
+
+def mount_too_new(api: tuple[int, int], *, subpath: bool, read_only: bool) -> str:
+    """Why an engine cannot have a mount of a part of a volume, or one read-only to its bottom."""
+    if subpath and api < (1, 45):
+        return "volume-subpath needs Docker Engine 26.0 or newer"
+    if read_only and api < (1, 44):
+        return "bind-recursive=readonly needs Docker Engine 25.0 or newer"
+    return ""
+
+
+def _normalize_path(path: str) -> str:
+    """A path without doubled slashes: shells of Windows want one more, so manuals have it."""
+    return posixpath.normpath("/" + path.lstrip("/"))
+
+
+def _mount(mount: Mount, api: str) -> Json:
+    is_docker = mount.type == "bind" and _normalize_path(mount.source) in DOCKER_SOCKETS
+    body: Json = {
+        "Type": mount.type,
+        "Source": api if api and is_docker else mount.source,
+        "Target": mount.target,
+        "ReadOnly": mount.read_only,
+        "Consistency": mount.consistency,
+    }
+    if (bind := mount.bind_options) is not None:
+        body["BindOptions"] = _present(
+            {
+                "Propagation": bind.propagation,
+                "NonRecursive": bind.non_recursive,
+                "CreateMountpoint": bind.create_mountpoint,
+                "ReadOnlyNonRecursive": bind.read_only_non_recursive,
+                "ReadOnlyForceRecursive": bind.read_only_force_recursive,
+            }
+        )
+    if (volume := mount.volume_options) is not None:
+        driver = volume.driver_config
+        body["VolumeOptions"] = _present(
+            {
+                "NoCopy": volume.no_copy,
+                "Labels": dict(volume.labels),
+                "DriverConfig": driver and {"Name": driver.name, "Options": dict(driver.options)},
+                "Subpath": volume.subpath,
+            }
+        )
+    return _present(body)
+
+
+def _tmpfs_options(mount: Mount) -> str:
+    """Options of mount(8): all that a tmpfs needs goes through ``HostConfig.Tmpfs``.
+
+    ``Mounts`` of API 1.41 cannot express options beyond size and mode.
+    """
+    options = mount.tmpfs_options
+    flags = ["ro"] if mount.read_only else []
+    if options is not None:
+        flags += [f"size={options.size_bytes}"] if options.size_bytes else []
+        flags += [f"mode={options.mode:o}"] if options.mode else []
+        flags += ["=".join(option) for option in options.options]
+    return ",".join(flags)
+
+
+def _extra_hosts(lines: tuple[str, ...]) -> list[str]:
+    """A service's hosts are lines of hosts(5), ``IP name [alias...]``; a container's ``name:IP``.
+
+    ``name:IP`` is what some clients send to services too; it passes as it is.
+    """
+    hosts = []
+    for line in lines:
+        address, *names = line.split()
+        hosts += [f"{name}:{address}" for name in names] or [address]
+    return hosts
+
+
+def _security(privileges: Privileges | None) -> list[str]:
+    if privileges is None:
+        return []
+    options = ["no-new-privileges:true"] if privileges.no_new_privileges else []
+    if (seccomp := privileges.seccomp) is not None:
+        if seccomp.mode == "unconfined":
+            options.append("seccomp=unconfined")
+        elif seccomp.mode == "custom":
+            profile = base64.b64decode(seccomp.profile).decode()
+            options.append(f"seccomp={profile}")
+    if privileges.app_armor is not None and privileges.app_armor.mode == "disabled":
+        options.append("apparmor=unconfined")
+    if (selinux := privileges.selinux_context) is not None:
+        options += ["label=disable"] if selinux.disable else []
+        parts = ("user", "role", "type", "level")
+        options += [f"label={p}:{v}" for p in parts if (v := getattr(selinux, p))]
+    return options
+
+
+def _host_ports(ports: tuple[PortConfig, ...]) -> list[PortConfig]:
+    return [port for port in ports if port.publish_mode == "host" and port.target_port]
+
+
+def _port_key(port: PortConfig) -> str:
+    return f"{port.target_port}/{port.protocol or 'tcp'}"
+
+
+def _bindings(ports: list[PortConfig]) -> dict[str, list[Json]]:
+    """One target may have several published ports. Port 0 lets the engine choose."""
+    bound: dict[str, list[Json]] = {}
+    for port in ports:
+        host = str(port.published_port) if port.published_port else ""
+        bound.setdefault(_port_key(port), []).append({"HostPort": host})
+    return bound
+
+
+# --- inspect ------------------------------------------------------------------------------------
+
+
+class HealthCheck(msgspec.Struct, frozen=True, kw_only=True):
+    """A health check as its engine carries it out, defaults filled in."""
+
+    command: tuple[str, ...]
+    interval: Nanos
+    timeout: Nanos
+    retries: int
+    start_period: Nanos
+
+
+class Container(msgspec.Struct, frozen=True, kw_only=True):
+    """A task's container, as its engine last showed it.
+
+    ``health`` is "" without a health check, else starting, healthy or unhealthy, of which only the
+    last stays after the end; ``checked_at`` is when the last check was begun, 0 before the first.
+    ``finished_at`` is 0 for one that never ended. ``error`` says why it could not be started.
+    """
+
+    id: str
+    task_id: str
+    state: str
+    pid: int = 0
+    exit_code: int = 0
+    oom_killed: bool = False
+    error: str = ""
+    health: str = ""
+    check: HealthCheck | None = None
+    checked_at: Instant = Instant(0)
+    started_at: Instant = Instant(0)
+    finished_at: Instant = Instant(0)
+    memory_limit: int = 0
+
+    @property
+    def running(self) -> bool:
+        """Whether it has a process."""
+        return self.state in ("running", "paused", "restarting")
+
+    @property
+    def created(self) -> bool:
+        """Whether it was never started (or could not be)."""
+        return self.state == "created"
+
+    @property
+    def status(self) -> ContainerStatus:
+        """The part that managers are told."""
+        # One that could not be started stays "created", and has the code that a shell would give.
+        open_end = self.running or (self.created and not self.exit_code)
+        return ContainerStatus(
+            container_id=self.id,
+            pid=self.pid,
+            exit_code=None if open_end else self.exit_code,
+            oom_killed=self.oom_killed,
+        )
+
+
+def parse_container(details: Json) -> Container:
+    """Read the answer to ``GET /containers/ID/json``."""
+    state = details.get("State") or {}
+    config = details.get("Config") or {}
+    health, check = state.get("Health") or {}, _check(config)
+    checks = health.get("Log") or []
+    return Container(
+        id=details["Id"],
+        task_id=(config.get("Labels") or {}).get(TASK_LABEL, ""),
+        state=state.get("Status", ""),
+        pid=state.get("Pid", 0),
+        exit_code=state.get("ExitCode", 0),
+        oom_killed=state.get("OOMKilled", False),
+        error=state.get("Error", ""),
+        health=_health_of(state, check),
+        check=check,
+        checked_at=parse_instant(checks[-1].get("Start", "")) if checks else Instant(0),
+        started_at=parse_instant(state.get("StartedAt", "")),
+        finished_at=parse_instant(state.get("FinishedAt", "")),
+        memory_limit=(details.get("HostConfig") or {}).get("Memory", 0),
+    )
+
+
+def _health_of(state: Json, check: HealthCheck | None) -> str:
+    """What the checks said.
+
+    Engines call every container with a check unhealthy once it has ended (moby,
+    container/health.go); one that really was so has failed as many checks as it may.
+    """
+    health = state.get("Health") or {}
+    status = str(health.get("Status", ""))
+    allowed = check.retries if check else 1
+    caused_by_exit = not state.get("Running") and health.get("FailingStreak", 0) < allowed
+    return "" if status == "none" or (status == "unhealthy" and caused_by_exit) else status
+
+
+def _check(config: Json) -> HealthCheck | None:
+    """The health check of a container, out of its ``Config`` (moby, daemon/health.go)."""
+    healthcheck = config.get("Healthcheck") or {}
+    match healthcheck.get("Test") or []:
+        case ["CMD", *argv]:
+            command = argv
+        case ["CMD-SHELL", line]:
+            command = [*(config.get("Shell") or _SHELL), line]
+        case _:
+            return None
+    return HealthCheck(
+        command=tuple(command),
+        interval=Nanos(healthcheck.get("Interval") or HEALTH_PERIOD),
+        timeout=Nanos(healthcheck.get("Timeout") or HEALTH_PERIOD),
+        retries=healthcheck.get("Retries") or HEALTH_RETRIES,
+        start_period=Nanos(healthcheck.get("StartPeriod") or 0),
+    )
+
+
+def parse_instant(text: str) -> Instant:
+    """Read the engine's RFC 3339 time with up to nine decimals; its year 1 means never."""
+    if not text or text.startswith("0001-"):
+        return Instant(0)
+    seconds, _, rest = text.removesuffix("Z").partition(".")
+    digits = rest[:9].rstrip("+-:") if rest.isdigit() else "".join(_leading_digits(rest))
+    zone = dt.UTC
+    moment = dt.datetime.fromisoformat(seconds[:19]).replace(tzinfo=zone)
+    offset = _offset(text)
+    nanos = int(digits.ljust(9, "0")) if digits else 0
+    return Instant((int(moment.timestamp()) - offset) * 1_000_000_000 + nanos)
+
+
+def _leading_digits(text: str) -> str:
+    return text[: next((i for i, c in enumerate(text) if not c.isdigit()), len(text))]
+
+
+def _offset(text: str) -> int:
+    """Seconds east of Greenwich, from the end of an RFC 3339 time."""
+    if text.endswith("Z"):
+        return 0
+    sign: Callable[[int], int] = (lambda n: -n) if text[-6:-5] == "-" else (lambda n: n)
+    hours, _, minutes = text[-5:].partition(":")
+    return sign(int(hours) * 3600 + int(minutes) * 60)
+
+
+def task_id_of(summary: Mapping[str, Any]) -> str:
+    """The task of one entry of ``GET /containers/json``, "" when it is not swarmlet's."""
+    return str((summary.get("Labels") or {}).get(TASK_LABEL, ""))
+
+
+def orphan_slot(summary: Mapping[str, Any]) -> tuple[str, str, str]:
+    """``(service id, service name, slot or node)`` of a listed container, from its labels."""
+    marks = summary.get("Labels") or {}
+    service = marks.get(f"{_SWARM_PREFIX}service.name", "")
+    rest = marks.get(f"{_SWARM_PREFIX}task.name", "").removeprefix(f"{service}.")
+    return marks.get(f"{_SWARM_PREFIX}service.id", ""), service, rest.partition(".")[0]

@@ -1,0 +1,95 @@
+"""An overlay network as the engine sees it: a bridge whose packets our rules forward."""
+
+from typing import Any, Final, NamedTuple
+
+from swarmlet.engine.core.versions import ApiVersion
+from swarmlet.model.forwarding import NetworkRecord
+from swarmlet.model.networks import MTU
+
+Json = dict[str, Any]
+
+#: Marks the engine's copy of a cluster's network; its value is the network's identifier.
+NETWORK_LABEL: Final = "com.docker.swarm.network.id"
+
+GATEWAY_MODE: Final = "com.docker.network.bridge.gateway_mode_ipv4"
+
+#: The API version of Docker Engine 28.0.
+_HAS_GATEWAY_MODES: Final[ApiVersion] = (1, 48)
+
+
+class Endpoint(NamedTuple):
+    """A container's place in a network of the engine. ``network`` is the engine's identifier.
+
+    ``name`` is the cluster's name of the network.
+    """
+
+    network: str
+    address: str
+    gateway: str
+    name: str
+
+
+def network_body(
+    record: NetworkRecord, *, bridge: str, mtu: int, api: ApiVersion = _HAS_GATEWAY_MODES
+) -> Json:
+    """Body of ``POST /networks/create``, for an engine that speaks ``api``."""
+    # Engines from 28 on drop what comes to a container from outside its bridge. Engine 27 has
+    # other modes, and refuses this one.
+    modes = {GATEWAY_MODE: "nat-unprotected"} if api >= _HAS_GATEWAY_MODES else {}
+    return {
+        "Name": record.name,
+        "Driver": "bridge",
+        "CheckDuplicate": True,
+        "IPAM": {"Config": [{"Subnet": record.subnet, "Gateway": record.gateway}]},
+        "Attachable": record.attachable,
+        "Labels": {NETWORK_LABEL: record.id},
+        "Options": {
+            "com.docker.network.bridge.name": bridge,
+            MTU: str(mtu),
+            # Who may reach whom is for our own rules to say, at every node alike.
+            "com.docker.network.bridge.enable_ip_masquerade": "false",
+            **modes,
+        },
+    }
+
+
+def network_matches(network: Json, record: NetworkRecord, bridge: str) -> bool:
+    """Whether the engine's network is the one that :func:`network_body` asks for."""
+    pools = (network.get("IPAM") or {}).get("Config") or [{}]
+    options = network.get("Options") or {}
+    return (
+        (network.get("Labels") or {}).get(NETWORK_LABEL) == record.id
+        and pools[0].get("Subnet") == record.subnet
+        and pools[0].get("Gateway") == record.gateway
+        and options.get("com.docker.network.bridge.name") == bridge
+    )
+
+
+def network_mtu(network: Json) -> str:
+    """The size of packets that an engine's network was made for, "" if it does not say."""
+    return str((network.get("Options") or {}).get(MTU, ""))
+
+
+def container_endpoints(container: Json) -> dict[str, tuple[str, str]]:
+    """What the engine gave a container, by its networks' identifiers: IPv4 and hardware addresses.
+
+    Of a container as it is listed or inspected. What is not plugged into a network is left out.
+    """
+    networks = (container.get("NetworkSettings") or {}).get("Networks") or {}
+    return {
+        str(endpoint["NetworkID"]): (
+            str(endpoint["IPAddress"]),
+            str(endpoint["MacAddress"]).lower(),
+        )
+        for endpoint in networks.values()
+        if endpoint
+        and endpoint.get("NetworkID")
+        and endpoint.get("IPAddress")
+        and endpoint.get("MacAddress")
+    }
+
+
+def container_pid(details: Json) -> int:
+    """The process of a container, 0 if it has none."""
+    state = details.get("State") or {}
+    return int(state.get("Pid") or 0) if state.get("Running") else 0

@@ -1,0 +1,228 @@
+"""This node's engine, for managers on other nodes: HTTP about what tasks have there, little else.
+
+That is their containers, and the volumes that stacks leave. How this machine is, how full its disk
+is, and to remove what nobody uses, they ask of this node's own API, which knows what is used.
+
+What the node itself knows of them is asked for in the same way. A manager may have a node run any
+task, so this guards against mistakes, not against managers. One request a connection; after it,
+bytes are passed on both ways.
+"""
+
+import re
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final, Protocol
+from urllib.parse import urlsplit
+
+import h11
+import msgspec
+import trio
+
+from swarmlet.clock import Seconds
+from swarmlet.engine.connection import CHUNK, Connector, splice
+from swarmlet.engine.core import convert
+from swarmlet.engine.core.versions import clamp, format_version, parse_version
+from swarmlet.engine.http import EngineHttpClient
+from swarmlet.errors import InvalidInput, NotAllowed, NotFound, SwarmletError
+from swarmlet.model.ids import ENGINE_ID
+from swarmlet.model.naming import STACK_LABEL
+
+Json = Any  # what the engine answers
+
+#: Seconds for a manager to say what it wants: it does so at once.
+ASKED_WITHIN: Final = Seconds(10.0)
+
+#: Longest head of a request.
+HEAD_BYTES: Final = 16_384
+
+_READ_METHODS: Final = frozenset({"GET", "HEAD"})
+_WORK: Final = frozenset({"POST"})
+
+#: What may be asked of a container, and of a command in one, by which methods: to look at it, and
+#: to work in it. Its life is its task's.
+MAY_ASK: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
+    "containers": {
+        **dict.fromkeys(("json", "logs", "top", "stats"), _READ_METHODS),
+        "archive": _READ_METHODS | {"PUT"},
+        **dict.fromkeys(("attach", "exec", "resize", "wait"), _WORK),
+    },
+    "exec": {"json": frozenset({"GET"}), **dict.fromkeys(("start", "resize"), _WORK)},
+}
+
+#: What this node's own API is asked for other nodes.
+OF_NODES: Final = frozenset(
+    {
+        ("GET", "/swarmlet/host"),
+        ("GET", "/system/df"),
+        *(
+            ("POST", f"/{kind}/prune")
+            for kind in ("containers", "images", "networks", "volumes", "build")
+        ),
+    }
+)
+
+#: A list of volumes, or the removal of one.
+_VOLUME: Final = re.compile(r"GET /volumes|DELETE /volumes/([a-zA-Z0-9][a-zA-Z0-9_.-]*)")
+
+_PATH: Final = re.compile(f"/(containers|exec)/({ENGINE_ID.pattern})/([a-z]+)")
+
+#: What turns its connection into a raw stream.
+_RAW: Final = re.compile(r"/(?:attach|start)$")
+
+#: Before an answer of the node's own, which has no length and ends with its direction.
+_HEAD: Final = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nConnection: close\r\n\r\n"
+
+_VERSIONED: Final = re.compile(r"/v(\d{1,3}\.\d{1,5})(/.*)", re.DOTALL)
+
+
+class EngineInspector(Protocol):
+    """The part of :class:`swarmlet.engine.client.Engine` that is asked here."""
+
+    async def inspect(self, container: str) -> Json:
+        """Inspect a container. Raises NotFound."""
+        ...
+
+    async def inspect_exec(self, ident: str) -> Json:
+        """Inspect a command in a container. Raises NotFound."""
+        ...
+
+    async def volume(self, name: str) -> Json:
+        """Inspect a volume. Raises NotFound."""
+        ...
+
+
+#: Says something until the stream breaks, or until there is no more.
+StreamHandler = Callable[[trio.abc.SendStream], Awaitable[None]]
+
+
+class RemoteEngineProxy:
+    """Serves managers, one connection after the other has been let in.
+
+    ``local_routes`` is what the node answers to a GET of a path, instead of its engine; ``api``
+    leads to its own API.
+    """
+
+    def __init__(
+        self,
+        engine: EngineInspector,
+        gate: EngineHttpClient,
+        local_routes: Mapping[str, StreamHandler] | None = None,
+        *,
+        api: Connector | None = None,
+    ) -> None:
+        self._engine = engine
+        self._gate = gate
+        self._local_routes = local_routes or {}
+        self._api = api
+
+    async def serve(self, stream: trio.abc.HalfCloseableStream) -> None:
+        """Pass one request on, and everything after it. A refusal is an answer, too."""
+        try:
+            head = await _head(stream)
+            method, target = _request(head)
+            version, target = _split(target)
+            if not target.startswith("/") or target.startswith("//") or "#" in target:
+                raise InvalidInput("invalid path")
+            path = urlsplit(target).path
+            if method == "GET" and path in self._local_routes:
+                await _serve_local(stream, self._local_routes[path])
+                return
+            if self._api is not None and (method, path) in OF_NODES:
+                engine = await self._api()
+            else:
+                await self._check(method, path)
+                version = version and clamp(version, await self._gate.versions())
+                engine = await self._gate.connect()
+            if version is not None:
+                target = f"/v{format_version(version)}{target}"
+        except SwarmletError as exc:
+            await _refuse(stream, exc)
+            return
+        try:
+            _, _, rest = head.partition(b"\r\n")
+            # The first such header counts (Go, net/http): nothing after this request is one.
+            close_header = "" if _RAW.search(path) else "Connection: close\r\n"
+            line = f"{method} {target} HTTP/1.1\r\n{close_header}"
+            await engine.send_all(line.encode("latin-1") + rest)
+            await splice(stream, engine)
+        finally:
+            await trio.aclose_forcefully(engine)
+
+    async def _check(self, method: str, path: str) -> None:
+        """Raises NotAllowed, NotFound, EngineUnavailable."""
+        if volume := _VOLUME.fullmatch(f"{method} {path}"):
+            await self._check_volume(volume[1])
+            return
+        match = _PATH.fullmatch(path)
+        if match is None or method not in MAY_ASK[match[1]].get(match[3], ()):
+            raise NotAllowed(f"managers may not ask this of a node's engine: {method} {path}")
+        container = match[2]
+        if match[1] == "exec":
+            container = msgspec.convert(
+                await self._engine.inspect_exec(container), _ExecBody
+            ).ContainerID
+        if not convert.parse_container(await self._engine.inspect(container)).task_id:
+            raise NotFound(f"No such container: {container}")
+
+    async def _check_volume(self, name: str | None) -> None:
+        """Raises NotFound, NotAllowed."""
+        if name is None:
+            return
+        labels = (await self._engine.volume(name)).get("Labels") or {}
+        if STACK_LABEL not in labels:
+            raise NotAllowed(f"managers may remove only volumes of stacks, not {name}")
+
+
+class _ExecBody(msgspec.Struct):
+    ContainerID: str
+
+
+async def _head(stream: trio.abc.ReceiveStream) -> bytes:
+    """What comes first, up to the end of a request's head at least. Raises InvalidInput."""
+    head = bytearray()
+    with trio.move_on_after(ASKED_WITHIN):
+        while b"\r\n\r\n" not in head:
+            data = await stream.receive_some(CHUNK)
+            head += data
+            if not data or len(head) > HEAD_BYTES:
+                break
+        else:
+            return bytes(head)
+    raise InvalidInput("invalid request")
+
+
+def _request(head: bytes) -> tuple[str, str]:
+    """Method and target. Raises InvalidInput."""
+    http = h11.Connection(h11.SERVER)
+    try:
+        http.receive_data(head)
+        event = http.next_event()
+    except h11.RemoteProtocolError as exc:
+        raise InvalidInput(f"invalid request: {exc}") from exc
+    if not isinstance(event, h11.Request):
+        raise InvalidInput("invalid request")
+    return event.method.decode("latin-1"), event.target.decode("latin-1")
+
+
+def _split(target: str) -> tuple[tuple[int, int] | None, str]:
+    """The API version that a target names, and the rest of it."""
+    match = _VERSIONED.fullmatch(target)
+    return (parse_version(match[1]), match[2]) if match else (None, target)
+
+
+async def _serve_local(stream: trio.abc.HalfCloseableStream, handler: StreamHandler) -> None:
+    """Answer for the node."""
+    await stream.send_all(_HEAD)
+    await handler(stream)
+    await stream.send_eof()
+
+
+async def _refuse(stream: trio.abc.SendStream, exc: SwarmletError) -> None:
+    http = h11.Connection(h11.SERVER)
+    body = msgspec.json.encode({"message": exc.message})
+    headers = [("Content-Length", str(len(body))), ("Connection", "close")]
+    answer = [
+        h11.Response(status_code=exc.http_status, headers=headers),
+        h11.Data(data=body),
+        h11.EndOfMessage(),
+    ]
+    await stream.send_all(b"".join(http.send(event) or b"" for event in answer))

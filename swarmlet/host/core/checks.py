@@ -1,0 +1,581 @@
+"""From what was found out about a machine to what is wrong with it and the way out: pure.
+
+Each check has a name that does not change: ``doctor --only`` and ``--fix`` take it, and scripts.
+"""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from swarmlet import packages, systemd
+from swarmlet.clock import SECOND, Instant
+from swarmlet.errors import LET_THROUGH
+from swarmlet.host.core.facts import DiskFacts, HostFacts, PortFacts
+from swarmlet.model.diagnostics import TrafficKind
+from swarmlet.model.networks import (
+    DEFAULT_POOLS,
+    DEFAULT_SUBNET_SIZE,
+    NODE_ADDRESSES,
+    NODE_POOL,
+)
+from swarmlet.model.sizes import format_bytes
+from swarmlet.state.ipam import first_free_subnet, subnets_to_avoid
+
+OK: Final = "ok"
+WARNING: Final = "warning"
+PROBLEM: Final = "problem"
+
+#: What a node runs.
+PROGRAMS: Final = ("ip", "nft", "iptables")
+
+#: The same for encrypted networks, the second where the kernel has no WireGuard.
+WIREGUARD: Final = ("wg", "wireguard-go")
+
+#: What brings the kernel's further modules, by apt-get and by dnf.
+_KERNEL_PARTS: Final = (
+    "sudo apt-get install linux-image-amd64 (or linux-modules-extra-$(uname -r))",
+    "sudo dnf install kernel-modules",
+)
+
+#: The first engine that is tested: 20.10.
+OLDEST_API: Final = (1, 41)
+
+_MIB: Final = 1024 * 1024
+
+#: Below this, an image may not fit any more; below that, a log will not.
+LOW_DISK: Final = 1024 * _MIB
+FULL_DISK: Final = 100 * _MIB
+FEW_FILES: Final = 1000
+
+#: The daemon takes some 80 MiB, the engine as much, and something shall run there, too.
+LOW_MEMORY: Final = 256 * _MIB
+
+#: Certificates are renewed when a third of their life is left. At this part that has failed.
+OVERDUE: Final = 1 / 4
+
+_DAY: Final = 86_400 * SECOND
+_FIX_COMMAND: Final = "sudo swarmlet doctor --fix {}"
+
+#: Never to leave: a manager would throw the cluster's state away.
+_EXPIRED: Final = "the node gets a new certificate as soon as a manager answers; if it does not, {}"
+
+#: Nodes do without the dates of their CA, other programs do not.
+_AUTHORITY_ENDS: Final = 90 * _DAY
+
+#: Not swarmlet's own ``system prune``: its daemon ends where a manager's disk is full.
+_FREE_SPACE_HINT: Final = (
+    "free some space: docker system df shows what images use, docker system prune removes "
+    "unused images, journalctl --vacuum-size=500M removes old logs"
+)
+
+
+class HostCheckResult(NamedTuple):
+    """A check's outcome: ``detail`` is what was found, ``fix`` the way out."""
+
+    check: str
+    result: str = OK
+    detail: str = ""
+    fix: str = ""
+
+
+class CheckContext(NamedTuple):
+    """What is judged, when, by which version of swarmlet, and how that is called here."""
+
+    facts: HostFacts
+    now: Instant
+    version: str
+    program: str = "swarmlet"
+
+
+#: The result, what was found, the way out; None: that was not looked at, or does not matter here.
+CheckOutcome = tuple[str, str, str] | None
+
+
+def run_checks(case: CheckContext, selected: Collection[str] = ()) -> list[HostCheckResult]:
+    """Every check that says something, or only the ``selected`` ones."""
+    return [
+        HostCheckResult(name, *outcome)
+        for name, check in CHECKS.items()
+        if (not selected or name in selected) and (outcome := check(case)) is not None
+    ]
+
+
+def blocking_problems(facts: HostFacts) -> list[HostCheckResult]:
+    """What would keep this machine from being a node of any cluster."""
+    verdicts = run_checks(CheckContext(facts, Instant(0), ""), selected=_REQUIRED_CHECKS)
+    return [verdict for verdict in verdicts if verdict.result == PROBLEM]
+
+
+def summarize_results(results: Sequence[str]) -> str:
+    """``1 problem, 2 warnings``, or ``no problem``."""
+    numbers = {kind: results.count(kind) for kind in (PROBLEM, WARNING)}
+    parts = [f"{n} {kind}{'' if n == 1 else 's'}" for kind, n in numbers.items() if n]
+    return ", ".join(parts) or "no problem"
+
+
+def advertise_advice(*, installed: bool) -> str:
+    """How a member gets another address, if the unit of swarmletd is installed, or not."""
+    return (
+        'set the address in /etc/swarmlet/swarmletd.toml: advertise_addr = "ADDRESS" (it is the '
+        f"--advertise-addr of swarmlet daemon); then {systemd.restart_command(installed=installed)}"
+    )
+
+
+def listen_failure(address: str, reason: str, option: str = "--listen-addr") -> tuple[str, str]:
+    """That a port of ours is not to be had, and the way out."""
+    return (
+        f"cannot listen on {address}: {reason}",
+        f"free the port, or choose another with {option}",
+    )
+
+
+# --- the machine ---------------------------------------------------------------------------------
+
+
+def _root(case: CheckContext) -> CheckOutcome:
+    if case.facts.root:
+        return None
+    detail = "without root, some checks are not possible"
+    return WARNING, detail, "sudo swarmlet doctor"
+
+
+def _kernel(case: CheckContext) -> CheckOutcome:
+    facts = case.facts
+    if not facts.cgroups:
+        fix = "mount cgroups (systemd does it), or run swarmlet on the host and not in a container"
+        return PROBLEM, f"Linux {facts.kernel} without cgroups: containers cannot run", fix
+    summary = f"Linux {facts.kernel}, cgroup v{facts.cgroups}"
+    if not facts.limits_memory:
+        fix = "boot the kernel with cgroup_enable=memory"
+        detail = f"{summary}, which does not limit memory: memory limits of services have no effect"
+        return WARNING, detail, fix
+    return OK, summary, ""
+
+
+def _programs(case: CheckContext) -> CheckOutcome:
+    if missing := [name for name in PROGRAMS if name in case.facts.missing]:
+        # Engines that make no rules of their own do without iptables, and so do we.
+        result = WARNING if missing == ["iptables"] else PROBLEM
+        fix = packages.install_command(missing, case.facts.packager)
+        return result, f"not installed: {', '.join(missing)}", fix
+    return OK, f"{', '.join(PROGRAMS)} are installed", ""
+
+
+def _device_check(kind: str) -> Callable[[CheckContext], CheckOutcome]:
+    """A check of what the kernel was asked to make."""
+
+    def check(case: CheckContext) -> CheckOutcome:
+        errors = case.facts.refused
+        if errors is None:
+            return None
+        if reason := errors.get(kind):
+            fix = _KERNEL_PARTS[case.facts.packager == packages.DNF]
+            return PROBLEM, f"the kernel cannot create {kind} devices: {reason}", fix
+        return OK, f"the kernel can create {kind} devices", ""
+
+    return check
+
+
+def _nft(case: CheckContext) -> CheckOutcome:
+    errors = case.facts.refused
+    if errors is None or "nft" in case.facts.missing:
+        return None
+    if reason := errors.get("nft"):
+        fix = "update the kernel and nftables (Linux 5.10 and nft 0.9.8 are new enough)"
+        return PROBLEM, f"nftables does not accept swarmlet's rules: {reason}", fix
+    return OK, "nftables accepts swarmlet's rules", ""
+
+
+def _wireguard(case: CheckContext) -> CheckOutcome:
+    if case.facts.refused is None:
+        return None
+    in_kernel = "wireguard" not in case.facts.refused
+    required = ["wg"] if in_kernel else list(WIREGUARD)
+    if missing := [name for name in required if name in case.facts.missing]:
+        detail = f"not installed: {', '.join(missing)}; encrypted networks need it"
+        return WARNING, detail, packages.install_command(missing, case.facts.packager)
+    if in_kernel:
+        return OK, "the kernel has WireGuard", ""
+    return OK, "wireguard-go is used, because the kernel has no WireGuard", ""
+
+
+def _ip_forward(case: CheckContext) -> CheckOutcome:
+    enabled = case.facts.ip_forward
+    if enabled is None:
+        return None
+    if enabled:
+        return OK, "net.ipv4.ip_forward is 1", ""
+    fix = _FIX_COMMAND.format("ip-forward")
+    if case.facts.member.is_member:
+        return PROBLEM, "net.ipv4.ip_forward is 0: networks do not work", fix
+    detail = (
+        "net.ipv4.ip_forward is 0: swarmlet sets it to 1, but a program that loads kernel "
+        "settings later may reset it"
+    )
+    return WARNING, detail, fix
+
+
+def _clock(case: CheckContext) -> CheckOutcome:
+    if case.facts.clock_synchronized is None:
+        return None
+    if case.facts.clock_synchronized:
+        return OK, "the clock is synchronised", ""
+    detail = "nothing synchronises the clock: certificates and logs need the correct time"
+    return WARNING, detail, _FIX_COMMAND.format("clock")
+
+
+def _disk(case: CheckContext) -> CheckOutcome:
+    disks = case.facts.disks
+    if not disks:
+        return None
+    if stuck := [disk.path for disk in disks if disk.read_only]:
+        fix = "dmesg shows the cause; repair the disk, then mount it again or reboot"
+        detail = f"nothing can be written to {', '.join(stuck)}: the file system is read-only"
+        return PROBLEM, detail, fix
+    full = [d for d in disks if d.free < FULL_DISK or 0 <= d.files < FEW_FILES]
+    if full:
+        return (
+            PROBLEM,
+            "; ".join(f"{disk.path} is full: {_format_free(disk)}" for disk in full),
+            _FREE_SPACE_HINT,
+        )
+    fullest = min(disks, key=lambda disk: disk.free)
+    if fullest.free < LOW_DISK:
+        return WARNING, f"{fullest.path} has {_format_free(fullest)}", _FREE_SPACE_HINT
+    return OK, ", ".join(f"{disk.path} has {_format_free(disk)}" for disk in disks), ""
+
+
+def _format_free(disk: DiskFacts) -> str:
+    if 0 <= disk.files < FEW_FILES:
+        return f"room for {disk.files} more files"
+    return f"{format_bytes(disk.free)} left"
+
+
+def _memory(case: CheckContext) -> CheckOutcome:
+    facts = case.facts
+    if not facts.memory:
+        return None
+    detail = f"{format_bytes(facts.memory_free)} of {format_bytes(facts.memory)} are free"
+    if facts.memory_free < LOW_MEMORY:
+        fix = "run less on this machine, or move its tasks away: swarmlet node drain NODE"
+        return WARNING, detail, fix
+    return OK, detail, ""
+
+
+# --- the engine ----------------------------------------------------------------------------------
+
+
+def _engine(case: CheckContext) -> CheckOutcome:
+    engine = case.facts.engine
+    if engine.error:
+        start = "" if engine.hangs else _FIX_COMMAND.format("engine")
+        fix = "; ".join(filter(None, (start, engine.advice)))
+        return PROBLEM, engine.error, fix
+    if not engine.version:
+        return None
+    summary = f"{engine.name} {engine.version}" + (f", API {engine.api}" if engine.api else "")
+    if engine.oldest and _numbers(engine.version) < _numbers(engine.oldest):
+        return PROBLEM, f"{summary}: too old", f"install {engine.name} {engine.oldest} or newer"
+    if engine.api and _numbers(engine.api) < OLDEST_API:
+        return PROBLEM, f"{summary}: too old", "install Docker Engine 20.10 or newer"
+    if "nftables" in engine.firewall:
+        detail = (
+            f"{summary}, keeps its firewall rules in nftables: swarmlet cannot accept packets "
+            "that these rules refuse"
+        )
+        return WARNING, detail, "start dockerd with --firewall-backend=iptables"
+    return OK, summary, ""
+
+
+def _numbers(version: str) -> tuple[int, ...]:
+    return tuple(int(part) for part in version.split(".") if part.isdecimal())
+
+
+def _swarm_mode(case: CheckContext) -> CheckOutcome:
+    engine = case.facts.engine
+    if not engine.version:
+        return None
+    if engine.swarm in {"", "inactive"}:
+        return OK, "the engine is not in a Docker Swarm", ""
+    force = " --force" if engine.is_manager else ""
+    detail = f"the Docker Engine is in a Docker Swarm ({engine.swarm})"
+    fix = f"sudo docker swarm leave{force} (the services of that swarm end on this machine)"
+    return PROBLEM, detail, fix
+
+
+# --- its network ---------------------------------------------------------------------------------
+
+
+def _control_port(case: CheckContext) -> CheckOutcome:
+    port, missed_at = case.facts.control_port, case.facts.member.missed_at
+    if missed_at:
+        return (
+            PROBLEM,
+            f"other nodes cannot connect to this manager at {missed_at}",
+            LET_THROUGH,
+        )
+    return _port(case, port, "tcp", "--listen-addr")
+
+
+def _data_port(case: CheckContext) -> CheckOutcome:
+    return _port(case, case.facts.data_port, "udp", "--data-path-port")
+
+
+def _port(case: CheckContext, port: PortFacts, protocol: str, option: str) -> CheckOutcome:
+    if case.facts.member.is_member:
+        return OK, f"this node uses {port.number}/{protocol}", ""
+    if port.taken_by:
+        port_name = f"{port.number}/{protocol}"
+        return PROBLEM, *listen_failure(port_name, f"{port.taken_by} uses it", option)
+    return OK, f"{port.number}/{protocol} is free", ""
+
+
+def _firewall(case: CheckContext) -> CheckOutcome:
+    facts = case.facts
+    if facts.refused is None:
+        return None
+    ports = {
+        TrafficKind.CONTROL: f"{facts.control_port.number}/tcp",
+        TrafficKind.VXLAN: f"{facts.data_port.number}/udp",
+    }
+    blocked = {ports[r.traffic]: r.chain for r in facts.refusals if r.traffic in ports}
+    if blocked:
+        chains = ", ".join(sorted(set(blocked.values())))
+        detail = (
+            f"packets from other nodes to {' and '.join(sorted(blocked))} are refused by {chains}"
+        )
+        return PROBLEM, detail, _firewall_fix(chains, list(blocked))
+    if facts.suspects and not facts.member.is_member:  # whether packets pass, nodes can try
+        names = ", ".join(facts.suspects)
+        detail = f"{names} may refuse packets from other nodes to {' and '.join(ports.values())}"
+        return WARNING, detail, _firewall_fix(names, list(ports.values()))
+    return OK, "no firewall refuses packets from other nodes", ""
+
+
+def _firewall_fix(names: str, ports: Sequence[str]) -> str:
+    if "ufw" in names:
+        return " && ".join(f"sudo ufw allow {port}" for port in ports)
+    if "firewalld" in names:
+        added = " ".join(f"--add-port={port}" for port in ports)
+        return f"sudo firewall-cmd --permanent {added} && sudo firewall-cmd --reload"
+    return f"change it so that it accepts {' and '.join(ports)} from other nodes"
+
+
+def _addresses(case: CheckContext) -> CheckOutcome:
+    facts = case.facts
+    if facts.taken_addresses:
+        detail = (
+            f"this machine has the address {facts.taken_addresses[0]}, but swarmlet uses "
+            f"{NODE_ADDRESSES} for the addresses of nodes inside the overlay: another node may "
+            "have the same address there"
+        )
+        fix = (
+            f"give the interface an address outside of {NODE_ADDRESSES} (other addresses of "
+            "100.64.0.0/10 do no harm)"
+        )
+        return PROBLEM, detail, fix
+    pools = facts.pools or DEFAULT_POOLS
+    pool_list = ", ".join(pools)
+    clear = subnets_to_avoid(pools, DEFAULT_SUBNET_SIZE, facts.subnets)
+    is_member = facts.member.is_member
+    fix = (
+        "choose the subnet of each new network: swarmlet network create --subnet SUBNET NAME"
+        if is_member
+        else "choose other address pools: swarmlet init --default-addr-pool 172.30.0.0/16"
+    )
+    if not first_free_subnet(pools, DEFAULT_SUBNET_SIZE, [*clear, NODE_POOL]):
+        detail = (
+            f"overlay networks get their subnets from {pool_list}, but this machine uses all of "
+            "these addresses itself"
+        )
+        return WARNING, detail, fix
+    if wide := ", ".join(subnet for subnet in facts.subnets if subnet not in clear):
+        detail = (
+            f"this machine has a route to {wide}, from which overlay networks get their "
+            "subnets: if a network gets the address of another machine, this machine can no "
+            "longer reach that machine"
+        )
+        return WARNING, detail, fix
+    return OK, f"networks can get subnets from {pool_list}", ""
+
+
+# --- its part in a cluster -----------------------------------------------------------------------
+
+
+def _log(case: CheckContext) -> str:
+    return f"{systemd.log_command(installed=case.facts.unit)} says why"
+
+
+def _daemon(case: CheckContext) -> CheckOutcome:
+    facts = case.facts
+    if facts.daemon is None:
+        return None
+    if not facts.daemon:
+        fix_command = _FIX_COMMAND.format("daemon")
+        fix = (
+            f"{_log(case)}; to start it: {fix_command}"
+            if facts.unit
+            else f"sudo {case.program} install"
+        )
+        if facts.remains:
+            detail = (
+                "swarmletd does not answer: for the managers this node is down, and other nodes "
+                "run its tasks"
+            )
+            return PROBLEM, detail, fix
+        return WARNING, "swarmletd does not answer; init and join need it", fix
+    if facts.daemon != case.version:
+        detail = (
+            f"swarmletd has version {facts.daemon}, but this command line has version "
+            f"{case.version}"
+        )
+        return (
+            WARNING,
+            detail,
+            f"{systemd.restart_command(installed=facts.unit)} (no container is touched)",
+        )
+    return OK, f"swarmletd {facts.daemon} answers", ""
+
+
+def _membership(case: CheckContext) -> CheckOutcome:
+    member = case.facts.member
+    if not member.is_member or member.state == "locked":
+        return None
+    if member.error:
+        return PROBLEM, member.error, _log(case)
+    return OK, "a manager" if member.managers else "a worker", ""
+
+
+def _advertised_address(case: CheckContext) -> CheckOutcome:
+    member = case.facts.member
+    if member.address_trouble:
+        return PROBLEM, member.address_trouble, advertise_advice(installed=case.facts.unit)
+    return (OK, f"other nodes reach this node at {member.address}", "") if member.address else None
+
+
+def _certificate(case: CheckContext) -> CheckOutcome:
+    member = case.facts.member
+    if not member.expires:
+        return None
+    remaining = member.expires - case.now
+    if remaining <= 0:
+        fix = (
+            "run sudo swarmlet unlock; the node then gets a new certificate"
+            if member.state == "locked"
+            else _EXPIRED.format(_log(case))
+        )
+        return PROBLEM, "this node's certificate has expired: other nodes refuse it", fix
+    if member.issued > case.now:
+        wait = (member.issued - case.now) // (60 * SECOND) + 1
+        detail = f"this node's certificate is not valid yet: it becomes valid in {wait} minutes"
+        fix = (
+            "correct the clock that is wrong: this machine's clock is behind, or a manager's "
+            "clock was ahead; the node then gets a new certificate"
+        )
+        return WARNING, detail, fix
+    if member.authority_expires and member.authority_expires - case.now < _AUTHORITY_ENDS:
+        last = max(0, (member.authority_expires - case.now) // _DAY)
+        detail = (
+            f"the cluster's CA expires in {last} days: API clients will then refuse the managers"
+        )
+        fix = "run swarmlet ca --rotate, then swarmlet client create NAME for each API client"
+        return WARNING, detail, fix
+    days = (
+        f"{remaining // _DAY} days"
+        if remaining >= 2 * _DAY
+        else f"{remaining // (3600 * SECOND)} hours"
+    )
+    if remaining < (member.expires - member.issued) * OVERDUE:
+        return WARNING, f"this node's certificate expires in {days} and was not renewed", _log(case)
+    return OK, f"it is valid for another {days} and is renewed automatically", ""
+
+
+def _autolock(case: CheckContext) -> CheckOutcome:
+    member = case.facts.member
+    if member.state == "locked":
+        fix = (
+            "run sudo swarmlet unlock with the key that swarmlet unlock-key shows on another "
+            "manager"
+        )
+        detail = "this manager is locked: it takes no part in the cluster until it is unlocked"
+        return PROBLEM, detail, fix
+    if not member.managers:
+        return None
+    enabled_detail = "on: after a restart, a manager needs the key that swarmlet unlock-key shows"
+    return OK, enabled_detail if member.autolock else "off", ""
+
+
+def _managers(case: CheckContext) -> CheckOutcome:
+    count, nodes = case.facts.member.managers, case.facts.member.nodes
+    if not count:
+        return None
+    promote_hint = "make another node a manager: swarmlet node promote NODE"
+    if count == 1 and nodes > 2:
+        detail = (
+            f"the cluster has {nodes} nodes but only 1 manager: if that manager is lost, the "
+            "state of the cluster is lost"
+        )
+        return WARNING, detail, "make two more nodes managers: swarmlet node promote NODE NODE"
+    if count % 2 == 0:
+        tolerance = (
+            f"with {count} managers, {(count - 1) // 2} may fail: no more than with {count - 1}"
+        )
+        return (
+            WARNING,
+            tolerance,
+            f"{promote_hint}; or make one of them a worker: swarmlet node demote NODE",
+        )
+    if count == 1:
+        return OK, "1, which must not fail", ""
+    return OK, f"{count}, of which {(count - 1) // 2} may fail", ""
+
+
+def _quorum(case: CheckContext) -> CheckOutcome:
+    member = case.facts.member
+    if not member.managers:
+        return None
+    quorum = member.managers // 2 + 1
+    detail = f"{member.reachable} of {member.managers} managers answer"
+    start = "start the missing managers: swarmlet node ls shows them"
+    if not member.has_leader or member.reachable < quorum:
+        fix = f"{start}; if they are permanently lost, see docs/recovery.md"
+        return PROBLEM, f"there is no leader: {detail}, {quorum} are needed", fix
+    if member.reachable < member.managers:
+        return WARNING, f"{detail}, {quorum} are needed", start
+    if member.missed:
+        names = ", ".join(member.missed)
+        return WARNING, f"{detail}, but other nodes cannot connect to {names}", LET_THROUGH
+    return OK, detail, ""
+
+
+#: All checks by name, in the order in which they are shown.
+CHECKS: Final[Mapping[str, Callable[[CheckContext], CheckOutcome]]] = {
+    "root": _root,
+    "kernel": _kernel,
+    "programs": _programs,
+    "engine": _engine,
+    "swarm-mode": _swarm_mode,
+    "nft": _nft,
+    "vxlan": _device_check("vxlan"),
+    "bridge": _device_check("bridge"),
+    "wireguard": _wireguard,
+    "control-port": _control_port,
+    "data-port": _data_port,
+    "firewall": _firewall,
+    "addresses": _addresses,
+    "ip-forward": _ip_forward,
+    "clock": _clock,
+    "disk": _disk,
+    "memory": _memory,
+    "daemon": _daemon,
+    "membership": _membership,
+    "advertised": _advertised_address,
+    "certificate": _certificate,
+    "autolock": _autolock,
+    "managers": _managers,
+    "quorum": _quorum,
+}
+
+#: Those whose problems no cluster can live with.
+_REQUIRED_CHECKS: Final = frozenset(
+    {"programs", "engine", "swarm-mode", "nft", "vxlan", "bridge", "data-port", "addresses", "disk"}
+)

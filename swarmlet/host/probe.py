@@ -1,0 +1,304 @@
+"""Finds out about this machine what a node needs. Nothing is changed by it.
+
+What the kernel can do is tried where nobody sees it: in a network namespace that ends with the try.
+"""
+
+import ctypes
+import os
+import platform
+import shutil
+import socket
+import subprocess
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import trio
+from msgspec.structs import replace
+
+from swarmlet import packages, systemd
+from swarmlet.agent.subnets import addresses_in_vtep_range, own_subnets
+from swarmlet.config import DaemonConfig
+from swarmlet.engine.client import Engine
+from swarmlet.engine.core import dialect
+from swarmlet.errors import EngineError, EngineUnavailable, ForwardingFailed
+from swarmlet.host.core.checks import PROGRAMS, WIREGUARD
+from swarmlet.host.core.facts import DiskFacts, EngineFacts, HostFacts, PortFacts
+from swarmlet.model.diagnostics import FirewallBlock
+from swarmlet.model.forwarding import ForwardingTables
+from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
+from swarmlet.net.kernel.commands import CommandRunner
+from swarmlet.net.kernel.firewall import find_firewall_blocks, required_packets
+from swarmlet.net.kernel.nft import LIBRARY, open_nft
+from swarmlet.net.plan.facts import HostNetworkFacts
+from swarmlet.net.plan.planner import build_plan
+from swarmlet.net.plan.ruleset import replace_script
+
+#: Where root finds programs; a user's PATH may lack the latter two.
+_PATH: Final = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
+
+#: Makes one of each; what fails is printed with its name. The rules come on standard input.
+_TRIAL: Final = r"""
+try() { name=$1; shift; said=$("$@" 2>&1) || printf '%s\037%s\036' "$name" "$said"; }
+! command -v nft >/dev/null || try nft nft -f -
+try vxlan ip link add swl0 type vxlan id 1 dstport 4789
+try bridge ip link add sl-0 type bridge
+try wireguard ip link add swlw0 type wireguard
+printf done
+"""
+
+#: Seconds for the engine to say what it is: with thousands of containers it takes two or three.
+_ENGINE_WITHIN: Final = 15.0
+
+#: Seconds for the trial, which takes some hundredths; a kernel may have to load modules for it.
+_TRIAL_WITHIN: Final = 20.0
+
+#: What adjtimex(2) returns of a clock that nobody synchronises, and more room than it fills.
+_UNSYNCHRONIZED: Final = 5
+_TIMEX_BYTES: Final = 512
+
+_LISTENING: Final = "0A"
+
+
+async def gather_essential_facts(
+    engine: Engine, state_dir: Path, *, data_port: int = DEFAULT_DATA_PORT
+) -> HostFacts:
+    """What no node can do without, and little more: ``init`` and ``join`` wait for it.
+
+    The ``data_port`` 0 is one that is not known yet.
+    """
+    engine_facts = await _engine_facts(engine)
+    return await trio.to_thread.run_sync(_essential_facts, engine_facts, state_dir, data_port)
+
+
+async def gather_facts_offline(config: DaemonConfig) -> HostFacts:
+    """The same where no daemon answers, by the settings that it would have."""
+    return await gather_facts(Engine(config.engine_socket), Path(config.state_dir))
+
+
+async def gather_facts(
+    engine: Engine,
+    state_dir: Path,
+    *,
+    control_port: int = DEFAULT_CONTROL_PORT,
+    data_port: int = DEFAULT_DATA_PORT,
+) -> HostFacts:
+    """Everything about the machine; its part in a cluster is for the daemon to add."""
+    facts = await gather_essential_facts(engine, state_dir, data_port=data_port)
+    blocked, suspects = await _firewalls(control_port, data_port)
+    rest = await trio.to_thread.run_sync(_rest, facts, control_port)
+    return replace(rest, refusals=blocked, suspects=suspects)
+
+
+async def _engine_facts(engine: Engine) -> EngineFacts:
+    """What the engine says of itself, or why it says nothing."""
+    serving = dialect.systemd_unit(engine.socket_path)
+    if not engine.socket_path.exists() and serving != "docker":
+        return EngineFacts(
+            error=f"cannot reach the engine: there is no {engine.socket_path}",
+            advice=f"install it, then run sudo systemctl enable --now {serving}",
+        )
+    if not engine.socket_path.exists():
+        docker = packages.install_command(["dockerd"], packages.detect_package_manager())
+        return EngineFacts(
+            error=f"cannot reach the Docker Engine: there is no {engine.socket_path}",
+            advice=f"if Docker is not installed, run {docker}; if it is, "
+            "systemctl status docker says why it does not run",
+        )
+    try:
+        with trio.fail_after(_ENGINE_WITHIN):
+            info = await engine.info()
+    except (EngineUnavailable, EngineError) as exc:
+        return EngineFacts(error=exc.message, advice=exc.advice)
+    except trio.TooSlowError:
+        service = serving.removesuffix(".socket")
+        return EngineFacts(
+            error=f"the Docker Engine does not answer within {_ENGINE_WITHIN:g} s",
+            advice=f"journalctl -u {service} says why; if the engine hangs, run sudo systemctl "
+            f"restart {service} (its containers may restart too)",
+            hangs=True,
+        )
+    swarm = info.get("Swarm") or {}
+    engine_dialect = engine.http.dialect
+    return EngineFacts(
+        name=engine_dialect.name,
+        oldest=engine_dialect.oldest,
+        version=str(info.get("ServerVersion", "")),
+        api=engine.api_version,
+        swarm=str(swarm.get("LocalNodeState", "")),
+        is_manager=bool(swarm.get("ControlAvailable")),
+        root_dir=str(info.get("DockerRootDir", "")),
+        firewall=str((info.get("FirewallBackend") or {}).get("Driver", "")),
+    )
+
+
+def _essential_facts(engine: EngineFacts, state_dir: Path, data_port: int) -> HostFacts:
+    missing = _missing_programs((*PROGRAMS, *WIREGUARD))
+    return HostFacts(
+        hostname=socket.gethostname(),
+        root=os.geteuid() == 0,
+        engine=engine,
+        missing=missing,
+        refused=_try_kernel() if "ip" not in missing else None,
+        data_port=PortFacts(
+            number=data_port, taken_by=_owner("udp", data_port) if data_port else ""
+        ),
+        disks=tuple(_disks(filter(None, (str(state_dir), engine.root_dir)))),
+        taken_addresses=addresses_in_vtep_range(),
+        remains=_has_member(state_dir),
+        unit=systemd.is_installed(),
+        packager=packages.detect_package_manager(),
+    )
+
+
+def _rest(facts: HostFacts, control_port: int) -> HostFacts:
+    cgroups, limits_memory = _cgroups()
+    total, free = _memory()
+    return replace(
+        facts,
+        kernel=platform.release(),
+        cgroups=cgroups,
+        limits_memory=limits_memory,
+        control_port=PortFacts(number=control_port, taken_by=_owner("tcp", control_port)),
+        ip_forward=_read("/proc/sys/net/ipv4/ip_forward").strip() != "0",
+        clock_synchronized=_clock_synchronized(),
+        memory=total,
+        memory_free=free,
+        subnets=own_subnets(),
+    )
+
+
+def _has_member(state_dir: Path) -> bool:
+    with suppress(PermissionError):  # only root may know
+        return (state_dir / "identity").exists()
+    return False
+
+
+def _missing_programs(programs: Iterable[str]) -> tuple[str, ...]:
+    """Those that are not installed. Where nft's library is, nobody needs the program."""
+    missing = [name for name in programs if shutil.which(name, path=_PATH) is None]
+    if "nft" in missing:
+        with suppress(OSError):
+            ctypes.CDLL(LIBRARY)
+            missing.remove("nft")
+    return tuple(missing)
+
+
+def _try_kernel() -> dict[str, str] | None:
+    """What the kernel does not make, and what was said; None where nothing can be tried."""
+    rules = replace_script(
+        build_plan(ForwardingTables(me=1), HostNetworkFacts(underlay="eth0")).rules
+    )
+    try:
+        done = subprocess.run(  # noqa: S603  # no shell of ours: a text that does not change
+            ["unshare", "--net", "sh", "-c", _TRIAL],  # noqa: S607  # by PATH, as all programs
+            input=rules,
+            capture_output=True,
+            check=False,
+            env={"PATH": _PATH, "LC_ALL": "C"},
+            text=True,
+            timeout=_TRIAL_WITHIN,
+        )
+    except (OSError, subprocess.TimeoutExpired):
+        return None
+    return parse_probe_output(done.stdout)
+
+
+def parse_probe_output(printed: str) -> dict[str, str] | None:
+    """Read what the trial printed; None if it did not come to its end."""
+    *failures, end = printed.split("\036")
+    if end != "done":
+        return None
+    pairs = (failure.partition("\037") for failure in failures)
+    return {name: " ".join(message.split("\n", 1)[0].split()) for name, _, message in pairs}
+
+
+async def _firewalls(
+    control_port: int, data_port: int
+) -> tuple[tuple[FirewallBlock, ...], tuple[str, ...]]:
+    """Who refuses, or may refuse, what comes from other nodes; nobody where it cannot be read."""
+    samples = required_packets(data_port=data_port, control_port=control_port, underlay="")
+    try:
+        return await find_firewall_blocks(open_nft(CommandRunner()), samples)
+    except ForwardingFailed:
+        return (), ()
+
+
+def _owner(protocol: str, number: int) -> str:
+    """The program that has a port, or nothing. VXLAN devices share theirs, and are no programs."""
+    tables = (_read(f"/proc/net/{protocol}{family}") for family in ("", "6"))
+    inode = next(filter(None, (find_socket_inode(table, protocol, number) for table in tables)), "")
+    if not inode:
+        return ""
+    return _program(inode) or ("" if protocol == "udp" else "another program")
+
+
+def find_socket_inode(table: str, protocol: str, number: int) -> str:
+    """The inode of the socket that has a port, by ``/proc/net/tcp`` and its like; or nothing."""
+    for line in table.splitlines()[1:]:
+        fields = line.split()
+        has_port = int(fields[1].rpartition(":")[2], 16) == number
+        if has_port and (protocol == "udp" or fields[3] == _LISTENING):
+            return fields[9]
+    return ""
+
+
+def _program(inode: str) -> str:
+    link = f"socket:[{inode}]"
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # it has ended, or is not ours to look at
+            if any(str(descriptor.readlink()) == link for descriptor in (process / "fd").iterdir()):
+                name = (process / "comm").read_text().strip()
+                return f"{name} (process {process.name})"
+    return ""
+
+
+def _disks(paths: Iterable[str]) -> Iterator[DiskFacts]:
+    """The file systems of these, each once; of what is not there yet, where it will be."""
+    seen = set[int]()
+    for path in map(Path, paths):
+        with suppress(OSError):  # an engine elsewhere keeps its images elsewhere
+            existing = next(ancestor for ancestor in (path, *path.parents) if ancestor.exists())
+            if (device := existing.stat().st_dev) in seen:
+                continue
+            seen.add(device)
+            stats = os.statvfs(existing)
+            files = stats.f_favail if stats.f_files else -1  # btrfs makes them as it goes
+            yield DiskFacts(
+                path=str(path),
+                free=stats.f_bavail * stats.f_frsize,
+                files=files,
+                read_only=bool(stats.f_flag & os.ST_RDONLY),
+            )
+
+
+def _cgroups() -> tuple[int, bool]:
+    """The version of cgroups, 0 without, and whether they limit memory."""
+    root = Path("/sys/fs/cgroup")
+    if (root / "cgroup.controllers").exists():
+        return 2, "memory" in _read(str(root / "cgroup.controllers")).split()
+    return int((root / "devices").exists()), (root / "memory").exists()
+
+
+def _memory() -> tuple[int, int]:
+    """All of it and what is free, in bytes."""
+    lines = (line.partition(":") for line in _read("/proc/meminfo").splitlines())
+    sizes = {name: int(rest.split()[0]) * 1024 for name, _, rest in lines}
+    return sizes.get("MemTotal", 0), sizes.get("MemAvailable", 0)
+
+
+def _clock_synchronized() -> bool | None:
+    """Whether the kernel is told the time; a question, as its first field says to set nothing."""
+    try:
+        state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES))
+    except (OSError, AttributeError):
+        return None
+    return None if state < 0 else state != _UNSYNCHRONIZED
+
+
+def _read(path: str) -> str:
+    try:
+        return Path(path).read_text("utf-8")
+    except (OSError, UnicodeDecodeError):
+        return ""

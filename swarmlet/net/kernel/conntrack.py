@@ -1,0 +1,275 @@
+"""Connection tracking by netlink: lists and deletes flows, and counts the connections of tasks.
+
+Not by the program ``conntrack``: it asks the kernel to walk its whole table for each address, which
+takes ten milliseconds where the table has the usual quarter of a million buckets.
+"""
+
+import errno
+import os
+import socket
+import struct
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import trio
+
+from swarmlet.errors import ForwardingFailed
+from swarmlet.net.core.netlink import (
+    HEADER,
+    NetlinkMessage,
+    encode_attribute,
+    parse_attributes,
+    parse_messages,
+)
+from swarmlet.net.kernel.commands import CommandRunner
+from swarmlet.net.plan.constants import TABLE
+
+# --- flows --------------------------------------------------------------------------------------
+
+# linux/netfilter/nfnetlink_conntrack.h, linux/netlink.h
+_NETLINK_NETFILTER: Final = 12
+_GET: Final = 1 << 8 | 1
+_DELETE: Final = 1 << 8 | 2
+_ERROR: Final = 2
+_DONE: Final = 3
+_REQUEST: Final = 1
+_ACK: Final = 4
+_DUMP: Final = 0x300
+_ORIGINAL: Final = 1
+_REPLY: Final = 2
+_MARK: Final = 8
+_ID: Final = 12
+_ZONE: Final = 18
+_TUPLE_IP: Final = 1
+_TUPLE_PROTOCOL: Final = 2
+_IP_SOURCE: Final = 1
+_IP_DESTINATION: Final = 2
+_PROTOCOL_NUMBER: Final = 1
+_SOURCE_PORT: Final = 2
+_DESTINATION_PORT: Final = 3
+
+#: struct nfgenmsg: IPv4.
+_IPV4: Final = struct.pack("=BBH", socket.AF_INET, 0, 0)
+
+#: An element of a set of nftables (linux/netfilter/nf_tables.h), and the set where it is sought.
+_GET_ELEMENT: Final = 10 << 8 | 13
+_DATAGRAMS: Final = encode_attribute(1, TABLE.encode() + b"\0") + encode_attribute(
+    2, b"datagrams\0"
+)
+
+#: Seconds: the kernel answers at once.
+_SOCKET_TIMEOUT: Final = 10.0
+
+
+class Flow(NamedTuple):
+    """A flow that was redirected, or one of UDP. ``key`` is how the kernel knows it.
+
+    ``client`` asked for ``port`` of ``server``; ``reply_address`` is who answers, from
+    ``reply_port``, to the address that it takes for the client's (``seen_client``).
+    """
+
+    protocol: int
+    client: str
+    server: str
+    port: int
+    reply_address: str
+    reply_port: int
+    seen_client: str
+    mark: int
+    key: bytes
+
+    @property
+    def redirected(self) -> bool:
+        """Whether somebody else answers than was asked."""
+        return self.reply_address != self.server
+
+
+async def delete_flows(commands: CommandRunner, stale: Callable[[Flow], bool]) -> int:
+    """Delete the flows that are ``stale``, of those that a :class:`Flow` can be; return how many.
+
+    The kernel chooses a backend when a flow begins, and a busy UDP client's flow never ends. The
+    next packet of a flow that was deleted begins a new one.
+    """
+    return await trio.to_thread.run_sync(_forget, stale, limiter=commands.limiter)
+
+
+@contextmanager
+def conntrack_socket() -> Iterator[socket.socket]:
+    """A socket to the kernel's connection tracking; what fails there is a ForwardingFailed."""
+    try:
+        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER) as sock:
+            sock.settimeout(_SOCKET_TIMEOUT)
+            yield sock
+    except OSError as exc:
+        raise ForwardingFailed("connection tracking", str(exc)) from exc
+
+
+async def udp_destinations(commands: CommandRunner, addresses: Collection[str]) -> set[str]:
+    """To which of these UDP flows were redirected, as rules noted it. Raises ForwardingFailed."""
+    return await trio.to_thread.run_sync(_datagrams, addresses, limiter=commands.limiter)
+
+
+def _datagrams(addresses: Collection[str]) -> set[str]:
+    with conntrack_socket() as sock:
+        return {address for address in addresses if _is_in_set(sock, address)}
+
+
+def _is_in_set(sock: socket.socket, address: str) -> bool:
+    """Whether the rules' set has it: to list that takes the kernel longer, however empty it is."""
+    key = encode_attribute(1, encode_attribute(1, socket.inet_aton(address)), nested=True)
+    elements = encode_attribute(3, encode_attribute(1, key, nested=True), nested=True)
+    _send_request(sock, _GET_ELEMENT, _REQUEST, _DATAGRAMS + elements)
+    (answer,) = parse_messages(sock.recv(65_536))
+    if answer.kind != _ERROR:
+        return True
+    _raise_unless_missing(answer)
+    return False
+
+
+def dump_flows(sock: socket.socket) -> Iterator[dict[int, bytes]]:
+    """The attributes of each IPv4 flow. Raises OSError."""
+    _send_request(sock, _GET, _REQUEST | _DUMP)
+    while True:
+        for message in parse_messages(sock.recv(65_536)):
+            if message.kind == _DONE:
+                return
+            if message.kind == _ERROR:
+                code = -int.from_bytes(message.body[:4], "little", signed=True)
+                raise OSError(code, os.strerror(code))
+            yield dict(parse_attributes(message.body[len(_IPV4) :]))
+
+
+def reply_source(entry: dict[int, bytes]) -> bytes:
+    """The address that a flow's replies come from, 4 bytes; b"" for another family."""
+    reply = dict(parse_attributes(entry.get(_REPLY, b"")))
+    address = dict(parse_attributes(reply.get(_TUPLE_IP, b""))).get(_IP_SOURCE, b"")
+    return address if len(address) == 4 else b""
+
+
+def original_tuple(entry: dict[int, bytes]) -> tuple[bytes, int, bytes, int]:
+    """Who began a flow, and whom it asked: addresses of 4 bytes, each with its port."""
+    original = dict(parse_attributes(entry[_ORIGINAL]))
+    addresses = dict(parse_attributes(original[_TUPLE_IP]))
+    ports = dict(parse_attributes(original[_TUPLE_PROTOCOL]))
+    source, destination = (
+        int.from_bytes(ports[kind], "big") for kind in (_SOURCE_PORT, _DESTINATION_PORT)
+    )
+    return addresses[_IP_SOURCE], source, addresses[_IP_DESTINATION], destination
+
+
+def _forget(stale: Callable[[Flow], bool]) -> int:
+    with conntrack_socket() as sock:
+        stale_flows = [flow for flow in filter(None, map(_flow, dump_flows(sock))) if stale(flow)]
+        for flow in stale_flows:
+            _send_request(sock, _DELETE, _REQUEST | _ACK, flow.key)
+            _read_ack(sock)
+        return len(stale_flows)
+
+
+def _send_request(sock: socket.socket, kind: int, flags: int, body: bytes = b"") -> None:
+    length = HEADER.size + len(_IPV4) + len(body)
+    sock.send(HEADER.pack(length, kind, flags, 0, 0) + _IPV4 + body)
+
+
+def _read_ack(sock: socket.socket) -> None:
+    for message in parse_messages(sock.recv(65_536)):
+        if message.kind == _ERROR:
+            # It may have ended by itself meanwhile.
+            _raise_unless_missing(message)
+
+
+def _raise_unless_missing(refusal: NetlinkMessage) -> None:
+    """Raise what the kernel says, but for that something is not there."""
+    code = -int.from_bytes(refusal.body[:4], "little", signed=True)
+    if code not in {0, errno.ENOENT}:
+        raise OSError(code, os.strerror(code))
+
+
+def _flow(entry: dict[int, bytes]) -> Flow | None:
+    """A flow, if it is of UDP or was redirected."""
+    original = dict(parse_attributes(entry.get(_ORIGINAL, b"")))
+    addresses = dict(parse_attributes(original.get(_TUPLE_IP, b"")))
+    transport = dict(parse_attributes(original.get(_TUPLE_PROTOCOL, b"")))
+    protocol = int.from_bytes(transport.get(_PROTOCOL_NUMBER, b""), "big")
+    server, answers = addresses.get(_IP_DESTINATION, b""), reply_source(entry)
+    if not answers or (server == answers and protocol != socket.IPPROTO_UDP):
+        return None
+    reply = dict(parse_attributes(entry[_REPLY]))
+    answering = dict(parse_attributes(reply.get(_TUPLE_PROTOCOL, b"")))
+    key = encode_attribute(_ORIGINAL, entry[_ORIGINAL], nested=True)
+    for kind in (_ID, _ZONE):
+        if kind in entry:
+            key += encode_attribute(kind, entry[kind])
+    return Flow(
+        protocol=protocol,
+        client=socket.inet_ntoa(addresses[_IP_SOURCE]),
+        server=socket.inet_ntoa(server),
+        port=int.from_bytes(transport.get(_DESTINATION_PORT, b""), "big"),
+        reply_address=socket.inet_ntoa(answers),
+        reply_port=int.from_bytes(answering.get(_SOURCE_PORT, b""), "big"),
+        seen_client=socket.inet_ntoa(dict(parse_attributes(reply[_TUPLE_IP]))[_IP_DESTINATION]),
+        mark=int.from_bytes(entry.get(_MARK, b""), "big"),
+        key=key,
+    )
+
+
+# --- connections of tasks -----------------------------------------------------------------------
+# How many TCP connections tasks have, and whether clients still use them: by connection tracking.
+#
+# Every packet of a task passes its node's IP layer, so that node's table has all of its
+# connections, whichever way they came in.
+
+# linux/netfilter/nfnetlink_conntrack.h, linux/netfilter/nf_conntrack_tcp.h
+_PROTOCOL_INFO: Final = 4
+_TIMEOUT: Final = 7
+_TCP: Final = 1
+_STATE: Final = 1
+_ESTABLISHED: Final = 3
+
+#: Seconds without a packet after which a connection is idle. A client that is slow now and then
+#: must not be taken for one that left.
+QUIET: Final = 3
+
+#: Seconds that the kernel remembers a connection from its last packet on: one whose data was
+#: acknowledged, and one whose was not.
+_REMEMBERED: Final = tuple(
+    Path("/proc/sys/net/netfilter", f"nf_conntrack_tcp_timeout_{name}")
+    for name in ("established", "unacknowledged")
+)
+
+
+class ConnectionCounts(NamedTuple):
+    """Established connections to a task, and how many of them are not idle."""
+
+    open: int = 0
+    busy: int = 0
+
+
+async def count_connections(
+    commands: CommandRunner, addresses: Collection[str]
+) -> dict[str, ConnectionCounts]:
+    """Those to each of ``addresses``. Raises ForwardingFailed."""
+    return await trio.to_thread.run_sync(_count, addresses, limiter=commands.reading)
+
+
+def _count(addresses: Collection[str]) -> dict[str, ConnectionCounts]:
+    by_packed = {socket.inet_aton(address): address for address in addresses}
+    counts = dict.fromkeys(addresses, ConnectionCounts())
+    with conntrack_socket() as sock:
+        # In whole seconds, rounded down: within the first of them it is one less.
+        fresh = {int(path.read_bytes()) - 1 - n for path in _REMEMBERED for n in range(QUIET)}
+        for entry in dump_flows(sock):
+            address = by_packed.get(reply_source(entry))
+            if address is not None and is_established(entry):
+                is_active = int.from_bytes(entry.get(_TIMEOUT, b""), "big") in fresh
+                number, busy = counts[address]
+                counts[address] = ConnectionCounts(number + 1, busy + is_active)
+    return counts
+
+
+def is_established(entry: dict[int, bytes]) -> bool:
+    """Whether a flow is an open TCP connection."""
+    info = dict(parse_attributes(entry.get(_PROTOCOL_INFO, b"")))
+    return dict(parse_attributes(info.get(_TCP, b""))).get(_STATE) == bytes([_ESTABLISHED])

@@ -1,0 +1,277 @@
+"""Finds the rules of other programs' firewalls that refuse packets which this node needs.
+
+A packet must pass every base chain of its hook, whatever another one accepted, so rules of ours
+cannot open what a firewall refuses. Rules are judged only where they are understood: a verdict is
+certain, or it is none.
+"""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from swarmlet.errors import ForwardingFailed
+from swarmlet.model.diagnostics import FirewallBlock, TrafficKind
+from swarmlet.model.tunnels import lane_ports
+from swarmlet.net.kernel.nft import Nft
+from swarmlet.net.plan.constants import (
+    ACCEPTED,
+    BRIDGE_PREFIX,
+    DEVICE,
+    ENCRYPTED_DEVICE,
+    LANE_DEVICES,
+    TABLE,
+)
+
+Json = Any
+
+
+# --- rules --------------------------------------------------------------------------------------
+
+_ACCEPT: Final = "accept"
+_DROP: Final = "drop"
+_CONTINUE: Final = "on"  # to the next rule, or back to the caller's
+_ANY: Final = frozenset({_ACCEPT, _DROP, _CONTINUE})
+
+#: Rules call each other no deeper than the kernel allows (NFT_JUMP_STACK_SIZE).
+_DEPTH: Final = 16
+
+#: Statements that decide nothing.
+_SILENT: Final = frozenset({"counter", "log", "limit", "mangle", "notrack", "comment", "meta"})
+
+_UFW: Final = "ufw-"
+
+
+class Packet(msgspec.Struct, frozen=True):
+    """A packet at a hook. ``fields`` are what is known of it; what is not there is not known."""
+
+    traffic: TrafficKind
+    hook: str
+    fields: Mapping[str, str | int]
+
+
+def required_packets(
+    *, data_port: int, control_port: int, underlay: str, encrypted: bool = False
+) -> list[Packet]:
+    """The packets that a node must get, and pass on: from other nodes, and from its tasks.
+
+    ``encrypted``: those of encrypted networks too.
+    """
+    fresh: dict[str, str | int] = {"ct state": "new", "ct status": "", "meta nfproto": "ipv4"}
+    wire = fresh | ({"meta iifname": underlay} if underlay else {})
+    # Our own rules keep it out of connection tracking.
+    tunnel = wire | {
+        "ct state": "untracked",
+        "meta l4proto": "udp",
+        "udp dport": data_port,
+    }
+    samples = [
+        Packet(TrafficKind.VXLAN, "input", tunnel),
+        Packet(
+            TrafficKind.CONTROL, "input", wire | {"meta l4proto": "tcp", "tcp dport": control_port}
+        ),
+        *_task_packets(TrafficKind.TASKS, DEVICE, fresh),
+        Packet(TrafficKind.NAMES, "input", fresh | _QUESTION),
+    ]
+    if encrypted:
+        samples += [
+            Packet(
+                TrafficKind.WIREGUARD, "input", wire | {"meta l4proto": "udp", "udp dport": port}
+            )
+            for port in lane_ports(data_port)
+        ]
+        samples += [
+            Packet(TrafficKind.ENCRYPTED, "input", tunnel | {"meta iifname": device})
+            for device in LANE_DEVICES
+        ]
+        samples += _task_packets(TrafficKind.ENCRYPTED, ENCRYPTED_DEVICE, fresh)
+    return samples
+
+
+#: What our own rules have let through, to the address of a bridge.
+_QUESTION: Final[dict[str, str | int]] = {
+    "ct mark": ACCEPTED,
+    "meta iifname": f"{BRIDGE_PREFIX}any",
+    "meta l4proto": "udp",
+    "udp dport": 53,
+}
+
+
+def _task_packets(
+    traffic: TrafficKind, device: str, fresh: Mapping[str, str | int]
+) -> Iterator[Packet]:
+    """To and from bridges, by the device of an overlay."""
+    bridge = f"{BRIDGE_PREFIX}any"
+    for inbound, outbound in ((device, bridge), (bridge, device)):
+        interfaces: dict[str, str | int] = {"meta iifname": inbound, "meta oifname": outbound}
+        yield Packet(traffic, "forward", {**fresh, "ct mark": ACCEPTED, **interfaces})
+
+
+class FirewallRuleset:
+    """``nft -j list ruleset``. Raises ValueError if it is none."""
+
+    def __init__(self, document: bytes) -> None:
+        self._rules: dict[tuple[str, str, str], list[Sequence[Json]]] = {}
+        self._bases: dict[tuple[str, str, str], tuple[str, str]] = {}
+        for entry in msgspec.json.decode(document)["nftables"]:
+            if chain := entry.get("chain"):
+                key = (chain["family"], chain["table"], chain["name"])
+                self._rules.setdefault(key, [])
+                if chain.get("type") == "filter":
+                    self._bases[key] = (chain["hook"], chain.get("policy", _ACCEPT))
+            elif rule := entry.get("rule"):
+                key = (rule["family"], rule["table"], rule["chain"])
+                self._rules.setdefault(key, []).append(rule["expr"])
+
+    def blocking_chains(self, samples: Collection[Packet]) -> tuple[FirewallBlock, ...]:
+        """The chains that refuse these for certain."""
+        blocked = {
+            FirewallBlock(chain=f"nft table {family} {table}, chain {name}", traffic=packet.traffic)
+            for packet in samples
+            for (family, table, name), policy in self._base_chains_for(packet)
+            if self._verdicts((family, table, name), policy, packet) == {_DROP}
+        }
+        return tuple(sorted(blocked, key=lambda r: (r.chain, r.traffic)))
+
+    def suspect_chains(self, samples: Collection[Packet]) -> tuple[str, ...]:
+        """Who may refuse one of these: what to look at when packets do not come in."""
+        programs = {
+            self._program(family, table) or f"nft table {family} {table}, chain {name}"
+            for packet in samples
+            for (family, table, name), policy in self._base_chains_for(packet)
+            if _DROP in self._verdicts((family, table, name), policy, packet)
+        }
+        return tuple(sorted(programs))
+
+    def _program(self, family: str, table: str) -> str:
+        """The program whose table it is, where that is known."""
+        is_ufw = any(k[:2] == (family, table) and k[2].startswith(_UFW) for k in self._rules)
+        return "ufw" if is_ufw else table if table == "firewalld" else ""
+
+    def _base_chains_for(self, packet: Packet) -> Iterator[tuple[tuple[str, str, str], str]]:
+        for key, (hook, policy) in self._bases.items():
+            family, table, _ = key
+            if family in {"ip", "inet"} and table != TABLE and hook in {packet.hook, "prerouting"}:
+                yield key, policy
+
+    def _verdicts(self, key: tuple[str, str, str], policy: str, packet: Packet) -> set[str]:
+        verdicts = self._chain(key, packet, _DEPTH)
+        return (verdicts - {_CONTINUE}) | ({policy} if _CONTINUE in verdicts else set[str]())
+
+    def _chain(self, key: tuple[str, str, str], packet: Packet, depth: int) -> set[str]:
+        """Every way that a packet may leave a chain."""
+        if depth == 0:
+            return set(_ANY)
+        outcomes: set[str] = set()
+        for rule in self._rules.get(key, ()):
+            matched, verdicts = self._rule(rule, key, packet, depth)
+            if matched is False:
+                continue
+            if "return" in verdicts:
+                verdicts = (verdicts - {"return"}) | {_CONTINUE}
+                outcomes.add(_CONTINUE)
+                if matched and verdicts == {_CONTINUE}:
+                    return outcomes
+            outcomes |= verdicts - {_CONTINUE}
+            if matched and _CONTINUE not in verdicts:
+                return outcomes
+        return outcomes | {_CONTINUE}
+
+    def _rule(
+        self, rule: Sequence[Json], key: tuple[str, str, str], packet: Packet, depth: int
+    ) -> tuple[bool | None, set[str]]:
+        """Whether a rule is met (None: perhaps), and what becomes of a packet then."""
+        matched: bool | None = True
+        for statement in rule:
+            ((kind, body),) = statement.items()
+            if kind == "match":
+                holds = _holds(body, packet.fields)
+                if holds is False:
+                    return False, set()
+                matched = matched if holds else None
+            elif kind in {_ACCEPT, _DROP, "return"}:
+                return matched, {kind}
+            elif kind == "reject":
+                return matched, {_DROP}
+            elif kind in {"jump", "goto"}:
+                target_verdicts = self._chain((*key[:2], body["target"]), packet, depth - 1)
+                if kind == "goto" and _CONTINUE in target_verdicts:
+                    target_verdicts = (target_verdicts - {_CONTINUE}) | {"return"}
+                return matched, target_verdicts
+            elif kind not in _SILENT:
+                return None, set(_ANY)
+        return matched, {_CONTINUE}
+
+
+def _holds(match: Json, fields: Mapping[str, str | int]) -> bool | None:
+    """Whether a comparison is true, None where that is not known."""
+    value = _value(match["left"], fields)
+    if value is None:
+        return None
+    if match["op"] not in {"==", "in", "!="}:
+        return None
+    matched = value is not _OTHER and _contains(match["right"], value)
+    return matched if matched is None or match["op"] != "!=" else not matched
+
+
+#: A field that our packets do not have, such as an IPv6 address.
+_OTHER: Final = object()
+
+
+def _value(expression: Json, fields: Mapping[str, str | int]) -> object:
+    match expression:
+        case {"meta": {"key": key}}:
+            return fields.get(f"meta {key}")
+        case {"ct": {"key": key}}:
+            return fields.get(f"ct {key}")
+        case {"payload": {"protocol": protocol, "field": field}}:
+            return _payload_field(protocol, field, fields)
+        case {"&": [inner, int(mask)]}:
+            value = _value(inner, fields)
+            return value & mask if isinstance(value, int) else None
+        case _:
+            return None
+
+
+def _payload_field(protocol: str, field: str, fields: Mapping[str, str | int]) -> object:
+    if (protocol, field) == ("ip", "protocol"):
+        return fields.get("meta l4proto")
+    if protocol in {"tcp", "udp"} and fields.get("meta l4proto", protocol) == protocol:
+        return fields.get(f"{protocol} {field}")
+    return None if protocol in {"ip", "th"} else _OTHER
+
+
+def _contains(right: Json, value: object) -> bool | None:
+    match right:
+        case {"set": list(items)} | list(items):
+            matches = [_contains(item, value) for item in items]
+            return True if True in matches else None if None in matches else False
+        case {"range": [int(first), int(last)]}:
+            return isinstance(value, int) and first <= value <= last
+        case str() if right.startswith("@"):
+            return None
+        case str() if right.endswith("*"):
+            return isinstance(value, str) and value.startswith(right[:-1])
+        case str() | int():
+            return bool(right == value)
+        case _:
+            return None
+
+
+# --- this host ----------------------------------------------------------------------------------
+
+
+async def find_firewall_blocks(
+    nft: Nft, samples: Collection[Packet]
+) -> tuple[tuple[FirewallBlock, ...], tuple[str, ...]]:
+    """Chains of other programs that refuse ``samples``; who may refuse other nodes' packets.
+
+    Raises ForwardingFailed.
+    """
+    listing = await nft.list_json("ruleset")
+    try:
+        ruleset = FirewallRuleset(listing or b'{"nftables": []}')
+    except (ValueError, KeyError, TypeError) as exc:
+        raise ForwardingFailed("nft", f"unexpected output: {exc!r}") from exc
+    from_nodes = [p for p in samples if p.hook == "input" and p.traffic is not TrafficKind.NAMES]
+    return ruleset.blocking_chains(samples), ruleset.suspect_chains(from_nodes)

@@ -1,0 +1,414 @@
+"""Links, routes and settings of this host: look at them, and change them.
+
+By the programs ip, bridge and iptables (one ``-batch`` each), and by files below /proc/sys.
+"""
+
+import contextlib
+import json
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from swarmlet.errors import ForwardingFailed
+from swarmlet.model.forwarding import ForwardingTables
+from swarmlet.net.kernel import iptables, rtnetlink
+from swarmlet.net.kernel.commands import CommandRunner
+from swarmlet.net.kernel.iptables import IptablesChains
+from swarmlet.net.kernel.monitor import InterfaceIndexes
+from swarmlet.net.kernel.rtnetlink import UNKNOWN_NAMESPACE
+from swarmlet.net.kernel.wireguard import WireGuard
+from swarmlet.net.plan.constants import BRIDGE_PREFIX, LANE_DEVICES, OUR_DEVICES, PROTOCOL
+from swarmlet.net.plan.facts import DEFAULT_MTU, BridgePort, HostNetworkFacts
+from swarmlet.net.plan.links import LinkChanges, LinkState, Vxlan
+from swarmlet.net.plan.routing import host_sysctls
+
+_SYSCTLS: Final = Path("/proc/sys")
+_BRIDGE_NF: Final = "net/bridge/bridge-nf-call-iptables"
+_FORWARD: Final = "net/ipv4/ip_forward"
+
+#: The settings of the host as they were before us, in the directory that the caller gives.
+REMEMBERED: Final = "host-settings.json"
+
+#: What one ``ip -batch`` asks for. Without filters that can fail: each line must give one answer.
+_QUESTIONS: Final = (
+    f"address show\nroute show table all proto {PROTOCOL}\nrule show\nneigh show nud permanent\n"
+)
+
+
+class KernelState(msgspec.Struct, frozen=True):
+    """The host as it is: what a plan depends on, and what a plan asks for."""
+
+    facts: HostNetworkFacts
+    links: LinkState
+    #: Our bridges that exist.
+    bridges: frozenset[str]
+    indexes: InterfaceIndexes
+
+
+#: How ip says that what it shall change is not there (ESRCH, ENOENT, ENODEV, and its own words).
+_ABSENCE: Final = (
+    "No such process",
+    "No such file or directory",
+    "No such device",
+    "FIB table does not exist",
+    "Cannot find device",
+    "unknown ifindex",
+)
+
+
+class Kernel:
+    """The links of this host. ``directory`` keeps what must be put back one day."""
+
+    def __init__(self, commands: CommandRunner, directory: Path) -> None:
+        self._commands = commands
+        self.wireguard = WireGuard(commands)
+        self._saved_sysctls_path = directory / REMEMBERED
+
+    async def read_state(
+        self, tables: ForwardingTables, sysctls: "dict[str, str] | None" = None
+    ) -> KernelState:
+        """Read everything that plans are about; of the settings those in ``sysctls``."""
+        answers = await self._commands.check_output(
+            "ip", "-j", "-d", "-batch", "-", stdin=_QUESTIONS
+        )
+        fdb = await self._commands.check_output("bridge", "-j", "fdb", "show")
+        chains = await iptables.read_chains(self._commands)
+        try:
+            documents = _documents(answers + fdb)
+            devices = documents[0]
+            tunnels = await self.wireguard.read_tunnels(
+                d for d in devices if d.get("ifname") in LANE_DEVICES
+            )
+            observed = _parse_state(tables, documents, chains, sysctls or {})
+            return replace(observed, links=replace(observed.links, tunnels=tunnels))
+        except (ValueError, KeyError, TypeError) as exc:
+            raise ForwardingFailed("ip", f"unexpected output: {exc!r}") from exc
+
+    async def ports(self) -> dict[str, BridgePort]:
+        """The ports of our bridges as they are now."""
+        answer = await self._commands.check_output("ip", "-j", "-d", "link", "show")
+        try:
+            return _ports(json.loads(answer))
+        except (ValueError, KeyError, TypeError) as exc:
+            raise ForwardingFailed("ip", f"unexpected output: {exc!r}") from exc
+
+    async def pin_port_owners(self, ports: Mapping[str, BridgePort]) -> None:
+        """Send to the owners of these ports what is theirs, whatever was believed before.
+
+        It stays so as long as nobody else may speak in their names.
+        """
+        owners = [(name, port.bridge, port.owner) for name, port in ports.items() if port.owner]
+        failures = [
+            *await self._batch(
+                "ip",
+                [
+                    f"neigh replace {o.address} lladdr {o.mac} dev {b} nud stale"
+                    for _, b, o in owners
+                ],
+            ),
+            *await self._batch(
+                # For good: what is for somebody whom the bridge forgot goes to all ports.
+                "bridge",
+                [f"fdb replace {o.mac} dev {n} master static" for n, _, o in owners],
+            ),
+        ]
+        _raise(_without_not_found(failures))
+
+    async def ensure_tunnels(self, changes: LinkChanges, private: Mapping[str, str]) -> None:
+        """Do what comes first of all. ``private`` keys are by public ones. Raises TunnelFailed."""
+        for change in changes.tunnels:
+            key = change.wanted.key if change.wanted else ""
+            await self.wireguard.configure(change, private.get(key, ""))
+
+    async def apply(self, changes: LinkChanges) -> None:
+        """Do what comes before the rules. All of it is tried, whatever of it fails."""
+        failures = [
+            *await self._ip(changes.ip),
+            *await self._batch("bridge", changes.bridge),
+            *self.write_sysctls(changes.sysctls),
+        ]
+        for chain in changes.accept:
+            failures += await iptables.change_accept_rule(self._commands, "-I", chain)
+        _raise(failures)
+
+    async def finish(self, changes: LinkChanges) -> None:
+        """Do what comes after the rules: nothing leads to it any more."""
+        failures = _without_not_found(await self._ip(changes.removals))
+        for change in changes.gone_tunnels:
+            await self.wireguard.remove(change.name)
+        for chain in changes.no_accept:
+            failures += await iptables.change_accept_rule(self._commands, "-D", chain)
+        _raise(failures)
+
+    def read_sysctls(self, keys: Iterable[str]) -> dict[str, str]:
+        """These settings as they are now; devices that are not there have none."""
+        return _settings(keys)
+
+    def has_device(self, name: str) -> bool:
+        """Whether a network device is there."""
+        return (_SYSCTLS / "net/ipv4/conf" / name).exists()
+
+    def bridge_nf(self) -> bool:
+        """Whether packets inside of bridges pass iptables now."""
+        return _bridge_nf()
+
+    def write_sysctls(self, sysctls: dict[str, str]) -> list[str]:
+        """Change settings, remembering those of the whole host; return what failed.
+
+        Devices that are not there (yet) have none.
+        """
+        if host_keys := sysctls.keys() & host_sysctls().keys():
+            self._remember(sorted(host_keys))
+        failures: list[str] = []
+        for key, value in sysctls.items():
+            try:
+                (_SYSCTLS / key).write_text(value)
+            except FileNotFoundError:
+                continue
+            except OSError as exc:
+                failures.append(f"{key}: {exc.strerror}")
+        return failures
+
+    async def restore_sysctls(self) -> None:
+        """Put the host's settings back as they were before us.
+
+        Forwarding too: an engine that runs sets it itself, unless it was told to leave it alone.
+        """
+        await trio.lowlevel.checkpoint()
+        failures: list[str] = []
+        # Forwarding first: with it the kernel changes the settings that go along with it.
+        for key, value in sorted(self._memory().items(), key=lambda item: item[0] != _FORWARD):
+            if _settings({key: ""}).get(key) == value:
+                continue
+            try:
+                (_SYSCTLS / key).write_text(value)
+            except FileNotFoundError:
+                continue
+            except OSError as exc:
+                failures.append(f"{key}: {exc.strerror}")
+        _raise(failures)
+        self._saved_sysctls_path.unlink(missing_ok=True)
+
+    async def _ip(self, lines: list[str]) -> list[str]:
+        """Mostly they are routes to tasks, which need no program."""
+        failures = await rtnetlink.apply_routes(self._commands, lines) if lines else []
+        return await self._batch("ip", lines) if failures is None else failures
+
+    async def _batch(self, program: str, lines: list[str]) -> list[str]:
+        if not lines:
+            return []
+        # -force: go on after a line that fails; what is right need not wait for what is not.
+        argv = (program, "-force", "-batch", "-")
+        output = await self._commands.run(*argv, stdin="\n".join(lines) + "\n")
+        return [f"{program}: {output.stderr.decode(errors='replace')}"] if output.status else []
+
+    def _remember(self, keys: list[str]) -> None:
+        memory = self._memory()
+        if _FORWARD in keys and _FORWARD not in memory:
+            keys = [*keys, *_coupled_sysctls()]
+        new = _settings(dict.fromkeys(keys, ""))
+        if new.keys() <= memory.keys():
+            return
+        self._saved_sysctls_path.parent.mkdir(parents=True, exist_ok=True)
+        fresh = self._saved_sysctls_path.with_suffix(".new")
+        fresh.write_text(json.dumps(new | memory))
+        fresh.replace(self._saved_sysctls_path)
+
+    def _memory(self) -> dict[str, str]:
+        try:
+            return msgspec.json.decode(self._saved_sysctls_path.read_bytes(), type=dict[str, str])
+        except (FileNotFoundError, ValueError, msgspec.MsgspecError):
+            return {}
+
+
+def _without_not_found(failures: list[str]) -> list[str]:
+    """What failed for another reason than that it is not there: somebody else removed it."""
+    return [
+        text
+        for text in failures
+        if not all(
+            line.startswith("Command failed") or _is_absence(line) for line in text.splitlines()
+        )
+    ]
+
+
+def _is_absence(line: str) -> bool:
+    return any(word in line for word in _ABSENCE)
+
+
+def _coupled_sysctls() -> list[str]:
+    """The settings that the kernel changes when forwarding is switched (inet_forward_change)."""
+    conf = _SYSCTLS / "net/ipv4/conf"
+    return [
+        "net/ipv4/conf/all/accept_redirects",
+        *(f"net/ipv4/conf/{device.name}/forwarding" for device in sorted(conf.iterdir())),
+    ]
+
+
+def _raise(failures: list[str]) -> None:
+    if failures:
+        raise ForwardingFailed("forwarding", "; ".join(failures))
+
+
+def _parse_state(
+    tables: ForwardingTables,
+    documents: list[list[dict[str, Any]]],
+    chains: IptablesChains,
+    sysctls: dict[str, str],
+) -> KernelState:
+    devices, routes, rules, neighbours, fdb = documents
+    own_devices = {d["ifname"]: d for d in devices if d.get("ifname") in OUR_DEVICES}
+    return KernelState(
+        _facts(tables, devices, chains),
+        LinkState(
+            devices={
+                name: _vxlan(device)
+                for name, device in own_devices.items()
+                if name not in LANE_DEVICES
+            },
+            addresses=frozenset(
+                f"{address['local']}/{address['prefixlen']} dev {name}"
+                for name, device in own_devices.items()
+                for address in _addresses(device)
+            ),
+            fdb={
+                f"{entry['mac']} dev {entry['ifname']}": entry["dst"]
+                for entry in fdb
+                if entry.get("ifname") in own_devices and "dst" in entry
+            },
+            neighbours={
+                f"{entry['dst']} dev {entry['dev']}": entry.get("lladdr", "")
+                for entry in neighbours
+                if entry.get("dev") in own_devices and ":" not in entry["dst"]
+            },
+            rules=dict(map(_rule, filter(_is_own_rule, rules))),
+            routes=dict(map(_route, routes)),
+            sysctls=_settings(sysctls),
+            accept=chains.accept,
+            hairpin=frozenset(
+                d["ifname"]
+                for d in devices
+                if d.get("linkinfo", {}).get("info_slave_data", {}).get("hairpin")
+                and d.get("master", "").startswith(BRIDGE_PREFIX)
+            ),
+        ),
+        _bridges(devices),
+        InterfaceIndexes(
+            frozenset(d["ifindex"] for d in own_devices.values()),
+            frozenset(d["ifindex"] for d in devices if d["ifname"] in _bridges(devices)),
+            bearer["ifindex"] if (bearer := _bearer(tables, devices)) else 0,
+        ),
+    )
+
+
+def _documents(answers: bytes) -> list[list[dict[str, Any]]]:
+    """The answers to our questions: several JSON texts, one after the other."""
+    text, decoder, documents, offset = answers.decode(errors="replace"), json.JSONDecoder(), [], 0
+    while offset < len(text):
+        document, offset = decoder.raw_decode(text, offset)
+        documents.append(document)
+        while offset < len(text) and text[offset].isspace():
+            offset += 1
+    return documents
+
+
+def _facts(
+    tables: ForwardingTables, devices: list[dict[str, Any]], chains: IptablesChains
+) -> HostNetworkFacts:
+    bearer, bridges = _bearer(tables, devices), _bridges(devices)
+    # Loopback may hold a node's address; that says nothing of where packets go.
+    underlay = bearer if bearer and bearer["ifname"] != "lo" else None
+    return HostNetworkFacts(
+        has_address=bearer is not None,
+        underlay=underlay["ifname"] if underlay and '"' not in underlay["ifname"] else "",
+        underlay_mtu=min(underlay["mtu"], 9000) if underlay else DEFAULT_MTU,
+        bridge_nf=_bridge_nf(),
+        accept_chain=chains.accept_chain,
+        guarded=chains.guarded,
+        ports=_ports(devices),
+        gateways=frozenset(d["address"] for d in devices if d["ifname"] in bridges),
+    )
+
+
+def _bridge_nf() -> bool:
+    return _settings({_BRIDGE_NF: ""}).get(_BRIDGE_NF) == "1"
+
+
+def _bearer(tables: ForwardingTables, devices: list[dict[str, Any]]) -> dict[str, Any] | None:
+    """The device that bears the address by which peers know this node."""
+    own_addr = next((p.addr for p in tables.peers.values() if p.number == tables.me), "")
+    return next((d for d in devices if any(a["local"] == own_addr for a in _addresses(d))), None)
+
+
+def _ports(devices: list[dict[str, Any]]) -> dict[str, BridgePort]:
+    bridges = _bridges(devices)
+    return {
+        d["ifname"]: BridgePort(d["master"], d["ifindex"], d.get("link_netnsid", UNKNOWN_NAMESPACE))
+        for d in devices
+        if d.get("master") in bridges
+    }
+
+
+def _bridges(devices: list[dict[str, Any]]) -> frozenset[str]:
+    return frozenset(
+        d["ifname"]
+        for d in devices
+        if d.get("ifname", "").startswith(BRIDGE_PREFIX)
+        and d.get("linkinfo", {}).get("info_kind") == "bridge"
+    )
+
+
+def _addresses(device: dict[str, Any]) -> list[dict[str, Any]]:
+    return [a for a in device.get("addr_info", []) if a.get("family") == "inet"]
+
+
+def _vxlan(device: dict[str, Any]) -> Vxlan:
+    data = device.get("linkinfo", {}).get("info_data", {})
+    return Vxlan(
+        vni=data.get("id", 0),
+        port=data.get("port", 0),
+        local=data.get("local", ""),
+        mac=device.get("address", ""),
+        mtu=device.get("mtu", 0),
+        up="UP" in device.get("flags", ()),
+    )
+
+
+def _is_own_rule(rule: dict[str, Any]) -> bool:
+    return rule.get("protocol") == str(PROTOCOL)
+
+
+def _rule(rule: dict[str, Any]) -> tuple[str, str]:
+    if "nop" in rule:
+        return str(rule["priority"]), "nop"
+    action = f"goto {rule['goto']}" if "goto" in rule else f"lookup {rule.get('table', '')}"
+    action = rule.get("action", action)
+    return f"{rule['priority']} fwmark {rule.get('fwmark', 0)}/{rule.get('fwmask', 0)}", action
+
+
+def _route(route: dict[str, Any]) -> tuple[str, str]:
+    dst, table = route["dst"], route.get("table", "main")
+    key = dst if dst == "default" or "/" in dst else f"{dst}/32"
+    if table != "main":
+        key += f" table {table}"
+    if route.get("type", "unicast") != "unicast":
+        return f"{route['type']} {key}", ""
+    parts = [f"via {route['gateway']}"] if "gateway" in route else []
+    parts.append(f"dev {route.get('dev', '')}")
+    parts += ["onlink"] if "onlink" in route.get("flags", ()) else []
+    parts += [f"src {route['prefsrc']}"] if "prefsrc" in route else []
+    parts += [f"mtu {metric['mtu']}" for metric in route.get("metrics", ()) if "mtu" in metric]
+    return key, " ".join(parts)
+
+
+def _settings(keys: Iterable[str]) -> dict[str, str]:
+    """Those that exist, of these."""
+    values: dict[str, str] = {}
+    for key in keys:
+        with contextlib.suppress(OSError):
+            values[key] = (_SYSCTLS / key).read_text().strip()
+    return values

@@ -1,0 +1,314 @@
+"""Notices when others change the kernel's tables, and decides when to compare them with the plan.
+
+Two netlink sockets: one for nftables, one for links and routes. Each message says which process
+(or thread) asked for the change, so our own changes are no news. What is read here is a hint to
+look, never the truth; if the kernel has more to say than the socket holds, that is a hint, too.
+"""
+
+import ctypes
+import enum
+import errno
+import functools
+import math
+import operator
+import socket
+import struct
+import sys
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+import trio
+
+from swarmlet.net.core.netlink import HEADER, encode_attribute, parse_attributes, parse_messages
+from swarmlet.net.plan.constants import (
+    BRIDGE_PREFIX,
+    ENGINE_CHAIN,
+    FIRST_ENCRYPTED_RULE,
+    INPUT_CHAIN,
+    LAST_RULE,
+    OUR_DEVICES,
+    PROTOCOL,
+    TABLE,
+)
+
+# --- monitor ------------------------------------------------------------------------------------
+
+# linux/netlink.h, linux/rtnetlink.h, linux/netfilter/nfnetlink.h, linux/netfilter/nf_tables.h
+_AF_NETLINK: Final = 16
+_SO_RCVBUFFORCE: Final = 33
+_SO_ATTACH_FILTER: Final = 26
+_NETLINK_ROUTE: Final = 0
+_NETLINK_NETFILTER: Final = 12
+_GROUP_NFTABLES: Final = 7
+#: RTNLGRP_LINK, NEIGH, IPV4_IFADDR, IPV4_ROUTE, IPV4_RULE, IPV4_NETCONF.
+_ROUTE_GROUPS: Final = (1, 3, 5, 7, 8, 24)
+#: NFNL_SUBSYS_NFTABLES, NFT_MSG_NEWGEN.
+_NEW_GENERATION: Final = 10 << 8 | 15
+_NFTA_GEN_PROC_PID: Final = 2
+_RTM_LINK: Final = (16, 17)
+_RTM_ADDR: Final = (20, 21)
+_RTM_ROUTE: Final = (24, 25)
+_RTM_NEIGH: Final = (28, 29)
+_RTM_RULE: Final = (32, 33)
+_RTM_NETCONF: Final = 80
+_NETCONFA_IFINDEX: Final = 1
+_NETCONF_ALL: Final = -1
+_FRA_PRIORITY: Final = 6
+_IFLA_IFNAME: Final = 3
+_IFLA_MASTER: Final = 10
+
+# linux/filter.h: a word at a place, jumps, the length of what is let through.
+_LOAD: Final = 0x20
+_IF_EQUAL: Final = 0x15
+_RETURN: Final = 0x06
+
+#: One datagram of the kernel: it makes them no longer than that.
+_DATAGRAM: Final = 65_536
+
+#: Bytes that may wait to be read: enough for what we change ourselves with 5,000 tasks.
+_BUFFER: Final = 8 << 20
+
+#: Datagrams that are read before others get their turn.
+_READ_BATCH: Final = 256
+
+#: The table is the first attribute of every message about nftables.
+_OUR_TABLE: Final = encode_attribute(1, TABLE.encode() + b"\0")
+#: What concerns our rules in chains of iptables: these chains, and in table raw our bridges.
+_IPTABLES: Final = (
+    (encode_attribute(1, b"filter\0"), ENGINE_CHAIN.encode() + b"\0"),
+    (encode_attribute(1, b"filter\0"), INPUT_CHAIN.encode() + b"\0"),
+    (encode_attribute(1, b"raw\0"), BRIDGE_PREFIX.encode()),
+)
+
+
+class KernelChange(enum.Flag):
+    """Where somebody changed something."""
+
+    NONE = 0
+    RULES = enum.auto()
+    LINKS = enum.auto()
+
+
+async def watch_rules(
+    notify: Callable[[KernelChange], None], *, is_own_pid: Callable[[int], bool]
+) -> None:
+    """Tell of changes to our nft tables, and to the iptables chain that lets our packets pass."""
+    reader = RuleChangeDecoder(is_own_pid)
+    with _subscribe(_NETLINK_NETFILTER, _GROUP_NFTABLES) as sock:
+        while True:
+            for datagram in await _datagrams(sock):
+                notify(
+                    reader.read(datagram) if datagram else KernelChange.RULES | KernelChange.LINKS
+                )
+
+
+async def watch_links(
+    notify: Callable[[KernelChange], None],
+    *,
+    is_own_pid: Callable[[int], bool],
+    port: int,
+    indexes: "Callable[[], InterfaceIndexes]",
+) -> None:
+    """Tell of changes to our links, addresses, routes and neighbours, and ports of our bridges.
+
+    And to the device that carries packets to other nodes. Of settings the kernel tells few
+    (``forwarding``, ``rp_filter``, ``proxy_arp``), and not who changed them. What is asked for at
+    the netlink ``port`` is not even heard: it may be a thousand routes.
+    """
+    reader = LinkChangeDecoder(is_own_pid, indexes)
+    with _subscribe(_NETLINK_ROUTE, *_ROUTE_GROUPS) as sock:
+        _ignore(sock, port)
+        while True:
+            for datagram in await _datagrams(sock):
+                if not datagram or reader.read(datagram):
+                    notify(KernelChange.LINKS)
+
+
+def _subscribe(protocol: int, *groups: int) -> socket.socket:
+    sock = socket.socket(_AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol)
+    sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER)
+    sock.bind((0, sum(1 << (group - 1) for group in groups)))
+    return sock
+
+
+def _ignore(sock: socket.socket, port: int) -> None:
+    """Have the kernel leave out what a port of netlink asked for."""
+    # filters read in the network's order, the kernel writes in its own
+    port_id = socket.htonl(port)
+    steps = b"".join(
+        struct.pack("=HBBI", *step)
+        for step in (
+            (_LOAD, 0, 0, HEADER.size - 4),
+            (_IF_EQUAL, 0, 1, port_id),
+            (_RETURN, 0, 0, 0),
+            (_RETURN, 0, 0, 0xFFFF_FFFF),
+        )
+    )
+    buffer = ctypes.create_string_buffer(steps, len(steps))
+    program = struct.pack("@HP", len(steps) // 8, ctypes.addressof(buffer))
+    sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, program)
+
+
+async def _datagrams(sock: socket.socket) -> list[bytes]:
+    """What the kernel said since; an empty one where it had to leave something out.
+
+    All at once: a thousand new routes are a thousand datagrams.
+    """
+    await trio.lowlevel.wait_readable(sock)
+    datagrams: list[bytes] = []
+    while len(datagrams) < _READ_BATCH:
+        try:
+            datagrams.append(sock.recv(_DATAGRAM))
+        except BlockingIOError:
+            break
+        except OSError as exc:
+            if exc.errno != errno.ENOBUFS:
+                raise
+            datagrams.append(b"")
+    return datagrams
+
+
+class RuleChangeDecoder:
+    """Reads nftables messages. A transaction's last datagram says who made it."""
+
+    def __init__(self, is_own_pid: Callable[[int], bool]) -> None:
+        self._is_own_pid = is_own_pid
+        self._pending: list[bytes] = []
+
+    def read(self, datagram: bytes) -> KernelChange:
+        """What others changed by the transaction that ends with this datagram."""
+        first = next(parse_messages(datagram), None)
+        if first is None or first.kind != _NEW_GENERATION:
+            self._pending.append(datagram)
+            return KernelChange.NONE
+        pid = dict(parse_attributes(first.body[4:])).get(_NFTA_GEN_PROC_PID, b"")
+        pending, self._pending = self._pending, []
+        if self._is_own_pid(int.from_bytes(pid, "big")):
+            return KernelChange.NONE
+        return functools.reduce(operator.or_, map(_classify, pending), KernelChange.NONE)
+
+
+def _classify(datagram: bytes) -> KernelChange:
+    """By names only: there may be thousands of messages."""
+    changes = KernelChange.RULES if _OUR_TABLE in datagram else KernelChange.NONE
+    iptables = any(table in datagram and change in datagram for table, change in _IPTABLES)
+    return changes | KernelChange.LINKS if iptables else changes
+
+
+class InterfaceIndexes(NamedTuple):
+    """Interface numbers: of our devices, of our bridges, of what carries VXLAN (0 if not there)."""
+
+    devices: frozenset[int] = frozenset()
+    bridges: frozenset[int] = frozenset()
+    underlay: int = 0
+
+
+class LinkChangeDecoder:
+    """Reads rtnetlink messages."""
+
+    def __init__(
+        self, is_own_pid: Callable[[int], bool], indexes: Callable[[], InterfaceIndexes]
+    ) -> None:
+        self._is_own_pid = is_own_pid
+        self._indexes = indexes
+
+    def read(self, datagram: bytes) -> bool:
+        """Whether others changed something that concerns us."""
+        return any(
+            self._is_relevant(kind, body)
+            for kind, pid, body in parse_messages(datagram)
+            if not self._is_own_pid(pid)
+        )
+
+    def _is_relevant(self, kind: int, body: bytes) -> bool:
+        indexes, index = self._indexes(), int.from_bytes(body[4:8], sys.byteorder)
+        relevant = False
+        if kind in _RTM_LINK:
+            # Of the underlay: what fits through it may be something else now.
+            relevant = index == indexes.underlay or _is_own_link(
+                dict(parse_attributes(body[16:])), indexes
+            )
+        elif kind in _RTM_ROUTE:
+            relevant = body[5] == PROTOCOL
+        elif kind in _RTM_RULE:
+            pref = dict(parse_attributes(body[12:])).get(_FRA_PRIORITY, b"")
+            relevant = FIRST_ENCRYPTED_RULE <= int.from_bytes(pref, sys.byteorder) <= LAST_RULE
+        elif kind == _RTM_NETCONF:
+            raw_index = dict(parse_attributes(body[4:])).get(_NETCONFA_IFINDEX, b"")
+            ifindex = int.from_bytes(raw_index, sys.byteorder, signed=True)
+            relevant = ifindex in {_NETCONF_ALL, *indexes.devices, *indexes.bridges}
+        elif kind in _RTM_ADDR:
+            relevant = index in {*indexes.devices, indexes.underlay}
+        elif kind in _RTM_NEIGH:
+            # Neighbours of bridges come and go by themselves.
+            relevant = index in indexes.devices
+        return relevant
+
+
+def _is_own_link(attrs: dict[int, bytes], indexes: InterfaceIndexes) -> bool:
+    """Whether a link is a device of ours, a bridge of ours, or a port of one."""
+    name = _text(attrs.get(_IFLA_IFNAME, b""))
+    master = int.from_bytes(attrs.get(_IFLA_MASTER, b""), sys.byteorder)
+    return name in OUR_DEVICES or name.startswith(BRIDGE_PREFIX) or master in indexes.bridges
+
+
+def _text(value: bytes) -> str:
+    return value.rstrip(b"\0").decode(errors="replace")
+
+
+# --- when to resync -----------------------------------------------------------------------------
+# When the host is inspected, and which part of it. Pure; times are seconds of one clock.
+
+#: Seconds between two looks at the whole host, if nothing happens.
+RECONCILE: Final = 60.0
+
+#: Seconds after news of a foreign change before the look: such changes come in bursts (an engine
+#: that starts, a container's links), and one look serves all.
+SETTLE: Final = 0.1
+
+#: Seconds between two looks for the same sort of news, so that a host full of containers that come
+#: and go costs no more than a few per cent of a processor.
+BREATH: Final = 1.0
+
+_ALL: Final = KernelChange.RULES | KernelChange.LINKS
+
+
+class ResyncSchedule:
+    """What is in doubt, and when it may be looked at. Everything is, in the beginning."""
+
+    def __init__(self) -> None:
+        self._pending = _ALL
+        self._check_at = -math.inf
+        self._looked_at = -math.inf
+        self.resyncs = 0
+
+    @property
+    def next_resync(self) -> float:
+        """When the next look is due, if nothing happens."""
+        return self._check_at if self._pending else self._looked_at + RECONCILE
+
+    def invalidate_all(self) -> None:
+        """Whatever is known may be wrong: look at once."""
+        self._pending, self._check_at = _ALL, -math.inf
+
+    def invalidate(self, changes: KernelChange, now: float) -> bool:
+        """Somebody changed something; says whether a look became due that was not before."""
+        if not changes:
+            return False
+        self._pending |= changes
+        if not math.isinf(self._check_at):
+            return False
+        self._check_at = max(now + SETTLE, self._looked_at + BREATH)
+        return True
+
+    def due(self, now: float, *, full: bool) -> KernelChange:
+        """What to look at now; with ``full`` everything, whether or not it is time."""
+        if full or now >= self._looked_at + RECONCILE:
+            return _ALL
+        return self._pending if now >= self._check_at else KernelChange.NONE
+
+    def begin_resync(self, now: float) -> None:
+        """A look at what was due begins."""
+        self._pending = KernelChange.NONE
+        self._looked_at, self._check_at = now, math.inf
+        self.resyncs += 1

@@ -1,0 +1,121 @@
+"""Whether packets pass between nodes: echo requests through the VXLAN device."""
+
+import socket
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import trio
+
+from swarmlet.clock import Rng
+from swarmlet.model.diagnostics import Connectivity
+from swarmlet.net.core import icmp
+from swarmlet.net.plan.constants import DEVICE
+
+#: Nodes that are asked at the same time.
+AT_ONCE: Final = 32
+
+#: A node is asked so often, and so many seconds are given to each answer: a second in all, in
+#: which one lost packet, or a path that has to be learnt first, does no harm.
+TRIES: Final = 3
+ANSWER_WITHIN: Final = 0.35
+
+#: Bytes of a packet that passes wherever any does.
+SMALL: Final = 64
+
+#: From linux/in.h: set "don't fragment", and heed no limit that was learnt before.
+_IP_MTU_DISCOVER: Final = 10
+_IP_PMTUDISC_PROBE: Final = 3
+
+_LARGEST: Final = 65_535
+
+
+class PingResults(NamedTuple):
+    """For each address: how packets pass there and back, and which came in from there meanwhile."""
+
+    round_trip: dict[str, Connectivity]
+    inbound: dict[str, Connectivity]
+
+
+async def ping_peers(
+    addresses: Sequence[str], *, mtu: int, rng: Rng, device: str = DEVICE
+) -> PingResults:
+    """How packets of ``mtu`` bytes, unfragmented, and small ones pass to each address and back."""
+    try:
+        sock = trio.socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP)
+    except OSError:  # not allowed, or no descriptor is left: that says nothing of other nodes
+        untried = dict.fromkeys(addresses, Connectivity.UNTRIED)
+        return PingResults(untried, untried)
+    with sock:
+        try:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device.encode())
+        except OSError:
+            unreachable = dict.fromkeys(addresses, Connectivity.NONE)
+            return PingResults(unreachable, unreachable)
+        sock.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE)
+        pinger = _Pinger(sock, mtu=mtu, ident=rng.getrandbits(16))
+        return await pinger.ping_all(addresses)
+
+
+class _Pinger:
+    """One socket for all; an answer is told by its number, which is that of the address."""
+
+    def __init__(self, sock: trio.socket.SocketType, *, mtu: int, ident: int) -> None:
+        self._socket = sock
+        self._mtu = mtu
+        self._ident = ident
+        self._replies: dict[str, Connectivity] = {}
+        self._requests_seen: dict[str, Connectivity] = {}
+        self._full: dict[str, trio.Event] = {}
+        self._limit = trio.CapacityLimiter(AT_ONCE)
+
+    async def ping_all(self, addresses: Sequence[str]) -> PingResults:
+        self._replies = dict.fromkeys(addresses, Connectivity.NONE)
+        self._requests_seen = dict.fromkeys(addresses, Connectivity.NONE)
+        self._full = {address: trio.Event() for address in addresses}
+        async with trio.open_nursery() as listening:
+            listening.start_soon(self._listen)
+            async with trio.open_nursery() as senders:
+                for number, address in enumerate(addresses):
+                    senders.start_soon(self._ping, address, number & 0xFFFF)
+            listening.cancel_scope.cancel()
+        return PingResults(self._replies, self._requests_seen)
+
+    async def _ping(self, address: str, number: int) -> None:
+        async with self._limit:
+            for _ in range(TRIES):
+                await self._send(address, number, SMALL)
+                await self._send(address, number, self._mtu)
+                with trio.move_on_after(ANSWER_WITHIN):
+                    await self._full[address].wait()
+                    return
+
+    async def _send(self, address: str, number: int, size: int) -> None:
+        packet = icmp.echo_request(self._ident, number, size=size)
+        try:
+            await self._socket.sendto(packet, (address, 0))
+        except OSError:
+            return  # no way there, or too big for our own link: no answer comes
+
+    async def _listen(self) -> None:
+        while True:
+            try:
+                packet, (address, _) = await self._socket.recvfrom(_LARGEST)
+            except OSError:
+                continue  # an error that an earlier packet met
+            echo = icmp.parse_echo(packet)
+            if echo is None or address not in self._replies:
+                continue
+            if not echo.is_reply:
+                _record(self._requests_seen, address, full=echo.size > SMALL)
+            elif echo.ident == self._ident:
+                full = echo.size >= self._mtu
+                _record(self._replies, address, full=full)
+                if full:
+                    self._full[address].set()
+
+
+def _record(results: dict[str, Connectivity], address: str, *, full: bool) -> None:
+    if full:
+        results[address] = Connectivity.WELL
+    elif results[address] is Connectivity.NONE:
+        results[address] = Connectivity.SMALL

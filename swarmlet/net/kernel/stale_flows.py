@@ -1,0 +1,238 @@
+"""Ends flows that lead to a backend that is gone, and resets clients that wait for a lost node.
+
+Rules do without this where they can refuse; what the kernel tracks already, they do not see. A busy
+UDP client's flow never ends by itself, and its packets go where the first of them went.
+"""
+
+import functools
+import ipaddress
+import socket
+import struct
+from bisect import bisect
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+from socket import IPPROTO_UDP
+from typing import Final, NamedTuple
+
+import trio
+
+from swarmlet.model.forwarding import Reachability
+from swarmlet.model.tunnels import lane_ports
+from swarmlet.net.core.icmp import checksum
+from swarmlet.net.core.netlink import RouteType
+from swarmlet.net.kernel.commands import CommandRunner
+from swarmlet.net.kernel.conntrack import (
+    Flow,
+    conntrack_socket,
+    delete_flows,
+    dump_flows,
+    is_established,
+    original_tuple,
+    reply_source,
+    udp_destinations,
+)
+from swarmlet.net.kernel.nft import Nft
+from swarmlet.net.kernel.rtnetlink import lookup_route_type
+from swarmlet.net.plan.constants import PROMPT, PUBLISHED, TABLE
+from swarmlet.net.plan.planner import (
+    ForwardingPlan,
+    newly_dead_addresses,
+    opens_udp_ports,
+    removed_backends,
+    udp_mappings,
+)
+
+# --- stale flows --------------------------------------------------------------------------------
+
+_DNS = 53
+
+
+async def flush_stale_flows(commands: CommandRunner, new: ForwardingPlan) -> None:
+    """End the flows to what is no backend or not alive, whoever redirected them and when."""
+    paths, live = UdpRoutes(new, lookup_route_type), new.live
+
+    def stale(flow: Flow) -> bool:
+        if flow.protocol == IPPROTO_UDP:
+            return paths.is_stale(flow)
+        return flow.reply_address not in live and paths.overlay(flow.reply_address)
+
+    await delete_flows(commands, stale)
+
+
+async def flush_changed_flows(
+    commands: CommandRunner, nft: Nft, *, old: ForwardingPlan, new: ForwardingPlan, bridge_nf: bool
+) -> None:
+    """End the flows that a change gives another way, if there are any: to walk all is not cheap."""
+    removed = removed_backends(old, new)
+    active = await udp_destinations(commands, removed) if removed else removed
+    # What was redirected inside a bridge cannot be refused in the name of the address that was
+    # asked; by its next packet it is a new flow, which can. Elsewhere rules do without this.
+    dead = newly_dead_addresses(old, new) if bridge_nf else frozenset[str]()
+    if not active and not dead and not opens_udp_ports(old, new):
+        return
+    paths, retained = UdpRoutes(new, lookup_route_type), set[str]()
+
+    def stale(flow: Flow) -> bool:
+        if flow.protocol != IPPROTO_UDP:
+            return flow.reply_address in dead
+        if paths.is_stale(flow):
+            return True
+        retained.add(flow.reply_address)
+        return False
+
+    await delete_flows(commands, stale)
+    # An address that is still a backend of something may get its next flow at this moment.
+    if unused := active - retained - paths.backends:
+        await nft.run(f"delete element ip {TABLE} datagrams {{ {', '.join(unused)} }}")
+
+
+class UdpRoutes:
+    """Where a plan's rules send the first packet of a UDP flow.
+
+    ``destination_of`` says what an address is to this host.
+    """
+
+    def __init__(self, plan: ForwardingPlan, destination_of: Callable[[str], RouteType]) -> None:
+        self._frontends = plan.parts.whole.frontends
+        self._backends = {
+            frontend: {backend.address for backend in backends}
+            for frontend, backends in plan.balanced.items()
+        }
+        #: The addresses of all backends.
+        self.backends = set[str]().union(*self._backends.values())
+        self._live = plan.live
+        self._udp_mappings = udp_mappings(plan)
+        self._own_ports = {plan.tables.data_port, *lane_ports(plan.tables.data_port)}
+        self._destination = functools.cache(destination_of)
+        #: Whether an address is one of the cluster's networks.
+        self.overlay = _subnet_matcher(plan.rules["ip"].sets["overlay"].items)
+
+    def is_stale(self, flow: Flow) -> bool:
+        """Whether the next packet of a UDP flow would go another way if it was the first one."""
+        frontend = self._frontend(flow)
+        if frontend:
+            target = self._frontends.udp_targets.get(frontend, flow.port)
+            return flow.reply_address not in self._backends[frontend] or flow.reply_port != target
+        is_remote_task = self.overlay(flow.server) and self._is(flow.server, RouteType.ELSEWHERE)
+        if flow.redirected and self.overlay(flow.reply_address):
+            # By us; or by the engine, from a port that it publishes for a container.
+            return (
+                is_remote_task
+                or bool(flow.mark & PUBLISHED)
+                or flow.reply_address not in self._live
+            )
+        if flow.redirected or is_remote_task:
+            return is_remote_task and flow.server not in self._live
+        mapped = ("", flow.port) in self._udp_mappings or (
+            flow.server,
+            flow.port,
+        ) in self._udp_mappings
+        if mapped and self._is(flow.server, RouteType.LOCAL):
+            return True  # it began before the container had its rule
+        # A container's way out, from before there were rules that gave it this node's address.
+        is_direct = flow.client == flow.seen_client and self.overlay(flow.client)
+        return is_direct and self._is(flow.server, RouteType.ELSEWHERE)
+
+    def _frontend(self, flow: Flow) -> str:
+        """The virtual address or published port that was asked for, or nothing."""
+        if flow.server in self._frontends.vips:
+            return flow.server
+        if flow.port in self._own_ports or (flow.port == _DNS and self.overlay(flow.server)):
+            return ""
+        port = f"udp . {flow.port}"
+        for key in (f"{flow.server} . {port}", port):
+            if key in self._frontends.udp_targets and self._is(flow.server, RouteType.LOCAL):
+                return key
+        return ""
+
+    def _is(self, address: str, expected: RouteType) -> bool:
+        return self._destination(address) is expected
+
+
+def _subnet_matcher(subnets: Iterable[str]) -> Callable[[str], bool]:
+    """Whether an address is in one of these subnets, which do not overlap. Asked for each flow."""
+    networks = sorted(map(ipaddress.IPv4Network, subnets))
+    starts = [int(network.network_address) for network in networks]
+    ends = [int(network.broadcast_address) for network in networks]
+
+    def within(address: str) -> bool:
+        number = int(ipaddress.IPv4Address(address))
+        index = bisect(starts, number) - 1
+        return index >= 0 and number <= ends[index]
+
+    return within
+
+
+# --- idle clients -------------------------------------------------------------------------------
+# Clients that wait for a lost node are made to send a segment, so that they can be reset.
+#
+# Rules refuse whatever is sent to a lost task; who only waits sends nothing, and would wait for as
+# long as it likes. A segment from outside of its window it must answer with one that says where it
+# is (RFC 9293, 3.10.7.4), and that one is refused by a reset that fits.
+
+#: IPv4 without options (the kernel fills in length, number and checksum), and TCP.
+_IP: Final = struct.Struct("!BBHHHBBH4s4s")
+_TCP: Final = struct.Struct("!HHIIBBHHH")
+_ACK: Final = 0x10
+
+
+class ConnectionTuple(NamedTuple):
+    """Who asked whom: IPv4 addresses of 4 bytes, and ports."""
+
+    client: bytes
+    client_port: int
+    server: bytes
+    server_port: int
+
+
+async def stalled_connections(
+    commands: CommandRunner, old: ForwardingPlan, new: ForwardingPlan
+) -> list[ConnectionTuple]:
+    """The open TCP connections to tasks whose node was lost from one plan to the next.
+
+    As their clients know them. Tasks that end close their own. Raises ForwardingFailed.
+    """
+    dead_addresses = newly_dead_addresses(old, new)
+    if not dead_addresses or _lost_nodes(new) <= _lost_nodes(old):
+        return []
+    return await trio.to_thread.run_sync(_clients, dead_addresses, limiter=commands.reading)
+
+
+async def probe_clients(commands: CommandRunner, ends: Collection[ConnectionTuple]) -> None:
+    """Make these clients speak, as far as there is a way to them."""
+    if ends:
+        await trio.to_thread.run_sync(_prompt, ends, limiter=commands.reading)
+
+
+def _lost_nodes(plan: ForwardingPlan) -> set[int]:
+    return {peer.number for peer in plan.tables.peers.values() if peer.reach is Reachability.LOST}
+
+
+def _clients(tasks: Collection[str]) -> list[ConnectionTuple]:
+    packed_addresses = set(map(socket.inet_aton, tasks))
+    with conntrack_socket() as sock:
+        return [
+            ConnectionTuple(*original_tuple(entry))
+            for entry in dump_flows(sock)
+            if reply_source(entry) in packed_addresses and is_established(entry)
+        ]
+
+
+def _prompt(ends: Iterable[ConnectionTuple]) -> None:
+    with (
+        suppress(OSError),  # they wait on: no reason to forward for nobody else
+        socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as sock,
+    ):
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, PROMPT)
+        for connection in ends:
+            with suppress(OSError):
+                sock.sendto(probe_segment(connection), (socket.inet_ntoa(connection.client), 0))
+
+
+def probe_segment(ends: ConnectionTuple) -> bytes:
+    """An IP packet from the server to the client that is no part of their conversation."""
+    ip = _IP.pack(0x45, 0, 0, 0, 0, 64, socket.IPPROTO_TCP, 0, ends.server, ends.client)
+    pseudo = ends.server + ends.client + struct.pack("!HH", socket.IPPROTO_TCP, _TCP.size)
+    fields = (ends.server_port, ends.client_port, 0, 0, _TCP.size // 4 << 4, _ACK, 0)
+    total = checksum(pseudo + _TCP.pack(*fields, 0, 0))
+    return ip + _TCP.pack(*fields, total, 0)

@@ -1,0 +1,212 @@
+"""What a node's kernel must hold so that the cluster's tasks reach each other: a pure function.
+
+The same records and the same host give the same plan, so nothing is remembered: a node that
+restarts, or whose state somebody destroyed, gets back to where it was.
+"""
+
+from collections.abc import Mapping
+from collections.abc import Set as AbstractSet
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmlet.model.forwarding import ForwardingTables
+from swarmlet.model.networks import NodeAddressKind, node_address
+from swarmlet.net.plan import filtering, sets, tunnels
+from swarmlet.net.plan.constants import TABLE
+from swarmlet.net.plan.facts import HostNetworkFacts
+from swarmlet.net.plan.links import LinkState
+from swarmlet.net.plan.routing import plan_links
+from swarmlet.net.plan.ruleset import NftTable
+from swarmlet.net.plan.services import ServicePlans, WeightedBackend, plan_services
+from swarmlet.net.plan.topology import Bridge, Topology, bridge_of, checked
+
+
+class BasePlanInputs(NamedTuple):
+    """All that a frame depends on. ``sealed``: other nodes may have to get encrypted packets."""
+
+    topology: Topology
+    control_port: int
+    host: HostNetworkFacts
+    local: sets.LocalAddresses
+    sealed: bool
+
+
+class BasePlan(msgspec.Struct, frozen=True, kw_only=True):
+    """What a plan holds whatever runs on other nodes."""
+
+    basis: BasePlanInputs | None = None
+    links: LinkState = LinkState()
+    ip: NftTable = NftTable(family="ip", name=TABLE)
+    bridge: NftTable = NftTable(family="bridge", name=TABLE)
+    bridges: dict[str, Bridge] = msgspec.field(default_factory=dict[str, Bridge])
+
+
+class ForwardingPlan(msgspec.Struct, frozen=True, kw_only=True):
+    """What the kernel must hold. ``balanced`` are the backends of each virtual address and port.
+
+    ``problems`` say what was left out: records that contradict each other, or that need what is not
+    here. ``tables``, ``frame`` and ``parts`` are what it was made of.
+    """
+
+    links: LinkState = LinkState()
+    rules: dict[str, NftTable] = msgspec.field(default_factory=dict[str, NftTable])
+    bridges: dict[str, Bridge] = msgspec.field(default_factory=dict[str, Bridge])
+    balanced: dict[str, tuple[WeightedBackend, ...]] = msgspec.field(
+        default_factory=dict[str, tuple[WeightedBackend, ...]]
+    )
+    problems: tuple[str, ...] = ()
+    tables: ForwardingTables = ForwardingTables()
+    frame: BasePlan = BasePlan()
+    parts: ServicePlans = ServicePlans()
+
+    @property
+    def live(self) -> Mapping[str, str]:
+        """Addresses of the tasks that are not known to be dead, as keys."""
+        table = self.rules.get("ip")
+        return table.sets["live"].items if table and "live" in table.sets else {}
+
+
+_NO_PLAN: Final = ForwardingPlan()
+
+
+def build_plan(
+    tables: ForwardingTables, host: HostNetworkFacts, before: ForwardingPlan = _NO_PLAN
+) -> ForwardingPlan:
+    """The plan of node ``tables.me``; an empty one while that is not known.
+
+    The plan ``before`` only saves work: what did not change is taken from it, so that the cost is
+    that of the change.
+    """
+    if not tables.me:
+        return ForwardingPlan(tables=tables)
+    peers, networks = tuple(tables.peers.values()), tuple(tables.networks.values())
+    topology = checked(tables.me, tables.data_port, peers, networks, host.tunnel, host.underlay_mtu)
+    new_parts = plan_services(topology, tables, before.parts)
+    tasks = new_parts.whole
+    basis = BasePlanInputs(topology, tables.control_port, host, tasks.local, bool(tasks.sealed))
+    frame = before.frame if before.frame.basis == basis else _frame(basis)
+    clients = tasks.frontends
+    same_routes = frame is before.frame and tasks.routes is before.parts.whole.routes
+    return ForwardingPlan(
+        links=(
+            before.links
+            if same_routes
+            else replace(frame.links, routes=frame.links.routes | tasks.routes)
+        ),
+        rules={
+            "ip": replace(
+                frame.ip,
+                sets=frame.ip.sets | sets.live_set(tasks.live) | sets.frontend_maps(clients),
+                chains=frame.ip.chains | clients.chains,
+            ),
+            "bridge": frame.bridge,
+        },
+        bridges=frame.bridges,
+        balanced=clients.balanced,
+        problems=(
+            *topology.problems,
+            *new_parts.disputes,
+            *clients.problems,
+            *tunnels.tunnel_problems(topology, host.no_tunnel, tasks.sealed),
+        ),
+        tables=tables,
+        frame=frame,
+        parts=new_parts,
+    )
+
+
+def _frame(basis: BasePlanInputs) -> BasePlan:
+    topology, control_port, host, local, sealed = basis
+    bridges = {
+        n: bridge_of(topology.networks[n], host.underlay_mtu) for n in _local_networks(local)
+    }
+    encrypted = tunnels.plan_tunnel_links(topology, host.underlay_mtu, required=sealed)
+    return BasePlan(
+        basis=basis,
+        links=plan_links(topology, host, bridges.values(), encrypted),
+        ip=NftTable(
+            family="ip",
+            name=TABLE,
+            sets=sets.ip_sets(topology, bridges.values(), local),
+            chains=filtering.ip_chains(
+                topology.data_port,
+                control_port,
+                vtep=node_address(topology.me),
+                underlay=host.underlay,
+                encrypted_vtep=(
+                    node_address(topology.me, NodeAddressKind.ENCRYPTED)
+                    if topology.encrypted
+                    else ""
+                ),
+                bridge_nf=host.bridge_nf,
+            )
+            | {"published": filtering.published_ports_chain(host.ports.values())},
+        ),
+        bridge=NftTable(
+            family="bridge",
+            name=TABLE,
+            sets=sets.bridge_sets(topology, host, local),
+            chains=filtering.bridge_chains(),
+        ),
+        bridges=bridges,
+    )
+
+
+def _local_networks(local: sets.LocalAddresses) -> list[str]:
+    """The networks that tasks of this node are in."""
+    return sorted({network for addresses in local.values() for network in addresses})
+
+
+def empty_plan() -> ForwardingPlan:
+    """The plan of a host that is no node: it names the tables, so that they can be taken away."""
+    return ForwardingPlan(
+        rules={family: NftTable(family=family, name=TABLE) for family in ("ip", "bridge")}
+    )
+
+
+def newly_dead_addresses(old: ForwardingPlan, new: ForwardingPlan) -> AbstractSet[str]:
+    """Addresses of tasks that were not known to be dead before."""
+    return frozenset() if old.live is new.live else old.live.keys() - new.live.keys()
+
+
+def removed_backends(old: ForwardingPlan, new: ForwardingPlan) -> set[str]:
+    """Addresses that UDP flows may have to leave: dead, or no more a backend of what they were.
+
+    The kernel chooses a backend when a flow begins, and a busy UDP client's flow never ends.
+    """
+    removed = set(newly_dead_addresses(old, new))
+    for frontend, backends in old.balanced.items():
+        current = new.balanced.get(frontend, ())
+        if current != backends:
+            removed |= {b.address for b in backends} - {b.address for b in current}
+    return removed
+
+
+def udp_mappings(plan: ForwardingPlan) -> set[tuple[str, int]]:
+    """UDP ports that lead to a container of this host: each with its address, or "" for all."""
+    ports = plan.frame.basis.host.ports.values() if plan.frame.basis else ()
+    return {
+        (mapping.host_address, mapping.host_port)
+        for port in ports
+        if port.owner
+        for mapping in port.owner.mappings
+        if mapping.protocol == "udp"
+    }
+
+
+def opens_udp_ports(old: ForwardingPlan, new: ForwardingPlan) -> bool:
+    """Whether there may be UDP flows to this host that now belong to a service.
+
+    A port was published, leads to another port of the backends, or has its first backend.
+    """
+    if old.frame is not new.frame and udp_mappings(new):
+        return True
+    previous, current = (version.parts.whole.frontends.udp_targets for version in (old, new))
+    if previous is current and old.balanced is new.balanced:
+        return False
+    return any(
+        target != previous.get(port) or (new.balanced[port] and not old.balanced.get(port))
+        for port, target in current.items()
+    )

@@ -1,0 +1,162 @@
+"""Who is in the sets and maps that :mod:`swarmlet.net.plan.filtering` names."""
+
+import functools
+from collections.abc import Iterable, Iterator, Mapping
+
+from swarmlet.net.plan.constants import (
+    DEVICE,
+    ENCRYPTED_DEVICE,
+    ENTRY_SHIFT,
+    LANE_DEVICES,
+    bridge_name,
+    vtep_mac,
+)
+from swarmlet.net.plan.facts import HostNetworkFacts
+from swarmlet.net.plan.filtering import FROM_PEER, FROM_PLAIN, FROM_TASK, FROM_TUNNEL
+from swarmlet.net.plan.ruleset import NftSet
+from swarmlet.net.plan.services import Frontends
+from swarmlet.net.plan.topology import Bridge, Topology
+
+#: Addresses of this node's tasks, by task and network.
+LocalAddresses = Mapping[str, Mapping[str, str]]
+
+
+def _set(kind: str, items: Iterable[str]) -> NftSet:
+    return NftSet(f"type {kind}", dict.fromkeys(items, ""))
+
+
+def _ranges(kind: str, items: Iterable[str]) -> NftSet:
+    return NftSet(f"type {kind}; flags interval", dict.fromkeys(items, ""))
+
+
+def allowed_sources(local: LocalAddresses) -> dict[str, frozenset[str]]:
+    """For each address of a task of this node, all addresses of that task.
+
+    A task in several networks answers by its default route, with the address it was asked by.
+    """
+    return {
+        address: addresses
+        for by_network in local.values()
+        for addresses in (frozenset(by_network.values()),)
+        for address in addresses
+    }
+
+
+def ip_sets(
+    topology: Topology, bridges: Iterable[Bridge], local: LocalAddresses
+) -> dict[str, NftSet]:
+    """Those of table ``ip swarmlet`` that are the same whatever runs on other nodes."""
+    names = [f'"{bridge.name}"' for bridge in bridges]
+    input_verdicts = _overlay_inputs(topology) | dict.fromkeys(names, f"goto {FROM_TASK}")
+    hairpins = (f"{a} . {b}" for a, all_ in allowed_sources(local).items() for b in all_)
+    sets = _topology_sets(topology) | {
+        "bridges": _set("ifname", names),
+        "doors": NftSet("type ifname : verdict", input_verdicts),
+        "selves": _set("ipv4_addr . ipv4_addr", hairpins),
+        # Filled by the rules: where UDP flows go. Most backends have none.
+        "datagrams": NftSet("type ipv4_addr; size 65535; flags dynamic", {}),
+        "sources": _set("ifname . ipv4_addr", _sources(local)),
+        "egress": _set("ipv4_addr", _egress(topology, local)),
+    }
+    if topology.encrypted:
+        # By which links may leave what is encrypted.
+        sets["inside"] = _set("ifname", ('"lo"', f'"{ENCRYPTED_DEVICE}"', *names))
+    return sets
+
+
+@functools.lru_cache(maxsize=8)
+def _topology_sets(topology: Topology) -> dict[str, NftSet]:
+    """Networks and nodes."""
+    networks = topology.networks.values()
+    subnets = [network.subnet for network in networks]
+    macs = [n for n in topology.peers if n != topology.me]
+    sets = {
+        "overlay": _ranges("ipv4_addr", subnets),
+        "pairs": _ranges("ipv4_addr . ipv4_addr", (f"{s} . {s}" for s in subnets)),
+        "internal": _ranges("ipv4_addr", (n.subnet for n in networks if n.internal)),
+        "peers": _set("ipv4_addr", (peer.addr for peer in topology.peers.values())),
+        "zones": NftSet(
+            "typeof ether saddr : ct original zone", {vtep_mac(n): str(n) for n in macs}
+        ),
+        "entries": NftSet(
+            "type ether_addr : mark", {vtep_mac(n): f"{n << ENTRY_SHIFT:#x}" for n in macs}
+        ),
+    }
+    if topology.encrypted:
+        sets["encrypted"] = _ranges("ipv4_addr", (n.subnet for n in networks if n.encrypted))
+    return sets
+
+
+def live_set(addresses: Mapping[str, str]) -> dict[str, NftSet]:
+    """Who is not dead."""
+    return {"live": NftSet("type ipv4_addr", addresses)}
+
+
+def frontend_maps(frontends: Frontends) -> dict[str, NftSet]:
+    """Which chain each virtual address and port goes to."""
+    return {
+        "vips": NftSet("type ipv4_addr : verdict", frontends.vips),
+        "pub": NftSet("type inet_proto . inet_service : verdict", frontends.ports),
+        "pub_at": NftSet(
+            "type ipv4_addr . inet_proto . inet_service : verdict", frontends.ports_at
+        ),
+    }
+
+
+def _overlay_inputs(topology: Topology) -> dict[str, str]:
+    """Where packets of other nodes come in."""
+    if not topology.encrypted:
+        return {f'"{DEVICE}"': f"goto {FROM_PEER}"}
+    tunnels = {f'"{name}"': f"goto {FROM_TUNNEL}" for name in LANE_DEVICES}
+    return tunnels | {
+        f'"{DEVICE}"': f"goto {FROM_PLAIN}",
+        f'"{ENCRYPTED_DEVICE}"': f"goto {FROM_PEER}",
+    }
+
+
+def _egress(topology: Topology, local: LocalAddresses) -> Iterator[str]:
+    """Addresses in internal networks whose tasks have a way out, by another network.
+
+    The engine may lead the default route of such a task through the internal one.
+    """
+    for addresses in local.values():
+        internal = [
+            addresses[network] for network in addresses if topology.networks[network].internal
+        ]
+        if len(internal) < len(addresses):
+            yield from internal
+
+
+def _sources(local: LocalAddresses) -> Iterator[str]:
+    """Which source addresses a bridge may bring: all of every task that is plugged into it."""
+    for addresses in local.values():
+        for network in addresses:
+            for address in addresses.values():
+                yield f'"{bridge_name(network)}" . {address}'
+
+
+def bridge_sets(
+    topology: Topology, host: HostNetworkFacts, local: LocalAddresses
+) -> dict[str, NftSet]:
+    """Whose a port is, and what it may bring; and what the others may not, or may."""
+    task_sources = allowed_sources(local)
+    owners = {name: port.owner for name, port in sorted(host.ports.items()) if port.owner}
+    owned = {owner.address for owner in owners.values()}
+    return {
+        "overlay": _ranges("ipv4_addr", (n.subnet for n in topology.networks.values())),
+        "owned": _set("ifname", (f'"{name}"' for name in owners)),
+        "pins": _set(
+            "ifname . ipv4_addr",
+            (
+                f'"{name}" . {address}'
+                for name, owner in owners.items()
+                for address in sorted(task_sources.get(owner.address, {owner.address}))
+            ),
+        ),
+        "macs": _set("ifname . ether_addr", (f'"{n}" . {o.mac}' for n, o in owners.items())),
+        "taken": _set("ether_addr", (owner.mac for owner in owners.values())),
+        "gateways": _set("ether_addr", sorted(host.gateways)),
+        "unclaimed": _set(
+            "ipv4_addr", (address for address in task_sources if address not in owned)
+        ),
+    }

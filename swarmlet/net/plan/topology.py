@@ -1,0 +1,192 @@
+"""Nodes and networks of the cluster, checked and sorted for planning."""
+
+import functools
+import ipaddress
+from collections.abc import Iterable, Iterator
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmlet.model.forwarding import NetworkRecord, PeerRecord, Reachability, TaskRecord
+from swarmlet.model.networks import is_address
+from swarmlet.model.tunnels import is_key
+from swarmlet.net.plan.constants import ENCRYPTION_OVERHEAD, VXLAN_OVERHEAD, bridge_name
+from swarmlet.net.plan.facts import DEFAULT_MTU, LocalTunnel
+
+
+class Bridge(msgspec.Struct, frozen=True):
+    """A bridge that this node needs, since a task of it is in that network."""
+
+    network_id: str
+    name: str
+    subnet: str
+    gateway: str
+    mtu: int
+
+
+@functools.lru_cache(maxsize=4096)
+def _subnet(text: str) -> ipaddress.IPv4Network | None:
+    try:
+        return ipaddress.IPv4Network(text)
+    except ValueError:
+        return None
+
+
+def in_subnets(address: str, subnets: Iterable[str]) -> bool:
+    """Whether an address is in one of these."""
+    return is_address(address) and any(
+        ipaddress.IPv4Address(address) in network
+        for subnet in subnets
+        if (network := _subnet(subnet))
+    )
+
+
+def path_mtu(network: NetworkRecord, underlay_mtu: int) -> int:
+    """The largest packet of a network that goes to another node.
+
+    Wrapped, it is no larger than the network's MTU, by which Docker means just that: who sets it
+    knows of a path that carries less than the nodes' own links.
+    """
+    overhead = VXLAN_OVERHEAD + (ENCRYPTION_OVERHEAD if network.encrypted else 0)
+    return min(network.mtu or underlay_mtu, underlay_mtu) - overhead
+
+
+def reply_mtu(topology: "Topology", *, encrypted: bool) -> str:
+    """As a route has it: the largest packet to a client that came in by another node, if limited.
+
+    One route serves all networks, so the smallest MTU that somebody has set counts.
+    """
+    networks = [n for n in topology.networks.values() if n.mtu and n.encrypted is encrypted]
+    limits = [path_mtu(network, topology.underlay_mtu) for network in networks]
+    return f" mtu {min(limits)}" if limits else ""
+
+
+def bridge_of(network: NetworkRecord, underlay_mtu: int) -> Bridge:
+    """A network's bridge, on every node alike but for what fits through its underlay."""
+    fits = path_mtu(replace(network, mtu=0), underlay_mtu)
+    return Bridge(
+        network_id=network.id,
+        name=bridge_name(network.id),
+        subnet=network.subnet,
+        gateway=network.gateway,
+        mtu=min(network.mtu or fits, fits),
+    )
+
+
+def new_bridge(bridge: Bridge) -> list[str]:
+    """Make a bridge as an engine does, in lines for ``ip``.
+
+    Its hardware address is given, as rules name it: else it follows those of the ports.
+    """
+    gateway = ipaddress.IPv4Address(bridge.gateway)
+    mac = gateway.packed.hex(":")
+    length = ipaddress.IPv4Network(bridge.subnet).prefixlen
+    return [
+        f"link add {bridge.name} address 02:42:{mac} mtu {bridge.mtu} type bridge",
+        f"address add {gateway}/{length} dev {bridge.name}",
+        f"link set {bridge.name} up",
+    ]
+
+
+class Topology:
+    """Nodes and networks, as node ``me`` sees them: what there is before any task runs.
+
+    What does not make sense is left out, and named in ``problems``. A topology is equal to itself
+    only, and never changes: what was made of it is still right as long as it is the same one.
+    """
+
+    def __init__(
+        self,
+        own_number: int,
+        data_port: int,
+        peers: Iterable[PeerRecord],
+        networks: Iterable[NetworkRecord],
+        own_tunnel: LocalTunnel | None,
+        underlay_mtu: int = DEFAULT_MTU,
+    ) -> None:
+        self.me = own_number
+        self.data_port = data_port
+        self.own = own_tunnel
+        self.underlay_mtu = underlay_mtu
+        self.problems: list[str] = []
+        self.peers = {
+            peer.number: peer
+            for peer in sorted(peers, key=_identifier)
+            if 0 < peer.number < 4096 and is_address(peer.addr)
+        }
+        #: Nodes that get new connections.
+        self.ready = frozenset(
+            n for n in (own_number, *self.peers) if self.reachability(n) is Reachability.READY
+        )
+        self.networks = dict(self._usable(networks))
+        #: Networks whose packets between nodes are encrypted, and nodes they can be exchanged with.
+        self.encrypted = frozenset(n for n, network in self.networks.items() if network.encrypted)
+        self.keyed = (
+            dict(self._peers_with_keys(own_tunnel)) if self.encrypted and own_tunnel else {}
+        )
+
+    def _usable(self, networks: Iterable[NetworkRecord]) -> Iterator[tuple[str, NetworkRecord]]:
+        accepted: list[tuple[ipaddress.IPv4Network, NetworkRecord]] = []
+        for network in sorted(networks, key=_identifier):
+            subnet = _subnet(network.subnet)
+            if subnet is None or not is_address(network.gateway) or not network.id.isalnum():
+                self.problems.append(f"network {network.name}: no usable subnet")
+                continue
+            clash = next(
+                (other for other_network, other in accepted if other_network.overlaps(subnet)), None
+            )
+            if clash is not None:
+                self.problems.append(f"network {network.name}: overlaps network {clash.name}")
+                continue
+            if network.mtu > self.underlay_mtu:
+                self.problems.append(
+                    f"network {network.name}: its MTU is {network.mtu}, but this node's link to "
+                    f"other nodes carries only {self.underlay_mtu}: containers on this node "
+                    "send smaller packets"
+                )
+            accepted.append((subnet, network))
+            yield network.id, network
+
+    def _peers_with_keys(self, own_tunnel: LocalTunnel) -> Iterator[tuple[int, PeerRecord]]:
+        key_owners = {key: "this node" for key in own_tunnel.keys.lanes if key}
+        for number, peer in sorted(self.peers.items()):
+            tunnel = peer.tunnel
+            if number == self.me or tunnel is None or not tunnel.usable:
+                continue
+            name = peer.hostname or peer.id
+            for key in filter(is_key, tunnel.lanes):
+                if key in key_owners:
+                    self.problems.append(
+                        f"node {name}: it has the same tunnel key as {key_owners[key]}"
+                    )
+                    break
+                key_owners[key] = f"node {name}"
+            else:
+                yield number, peer
+
+    def reachability(self, number: int) -> Reachability:
+        """What is thought of a node; this one knows better of itself."""
+        if number == self.me:
+            return Reachability.READY
+        peer = self.peers.get(number)
+        return Reachability.LOST if peer is None else peer.reach
+
+    def can_reach(self, node: int, network: str) -> bool:
+        """Whether packets of a network can be exchanged with a node."""
+        return network not in self.encrypted or node == self.me or node in self.keyed
+
+    def task_addresses(self, task: TaskRecord) -> dict[str, str]:
+        """The addresses of a task, by network."""
+        return {
+            attachment.network_id: attachment.address
+            for attachment in task.attachments
+            if attachment.network_id in self.networks and is_address(attachment.address)
+        }
+
+
+#: The same records give the same topology.
+checked = functools.lru_cache(maxsize=8)(Topology)
+
+
+def _identifier(record: PeerRecord | NetworkRecord) -> str:
+    return record.id
