@@ -12,8 +12,8 @@ from collections.abc import Callable
 
 import msgspec
 from msgspec.structs import replace
-from swarmlet.api.board_tables import BoardDelta, BoardTables
-from swarmlet.api.json_stream import join_fragments, json_array, json_object
+from swarmlet.api.core.board import BoardDelta, BoardTables
+from swarmlet.api.core.json_stream import join_fragments, json_array, json_object
 from swarmlet.clock import SECOND, Instant
 from swarmlet.model.board import Board, ResourceUsage, UsageSample
 from swarmlet.model.objects import Node, Service, TaskState, TaskStatus

@@ -25,14 +25,14 @@ import trio
 from swarmlet import __version__, clock
 from swarmlet.agent import api_socket
 from swarmlet.agent.backoff import Backoff
-from swarmlet.api.http1 import HttpLimits, HttpServer
-from swarmlet.api.remote import RemoteApi
+from swarmlet.api.http.http1 import HttpLimits, HttpServer
+from swarmlet.api.http.transports import listening
 from swarmlet.api.server import Api
-from swarmlet.api.sockets import listening
+from swarmlet.api.tcp_server import RemoteApi
 from swarmlet.config import DEFAULT_FILE, LOG_FORMATS, LOG_LEVELS, DaemonConfig, LoadedConfig, load
 from swarmlet.engine.client import Engine
 from swarmlet.errors import SwarmletError, Unavailable, first_error, first_of
-from swarmlet.node import addresses, port
+from swarmlet.node import addresses, transport
 from swarmlet.node.node import LocalNode
 from swarmlet.obs import log as logs
 
@@ -243,13 +243,13 @@ async def listen_for_clients(config: DaemonConfig) -> list[trio.SocketListener]:
     addresses.api_hosts(config.api_names)  # now, not when the first client comes
     addr = config.api_addr.removeprefix("tcp://")
     host, number = addresses.split_host_port(addr, default=addresses.API_PORT)
-    return await port.bind(host, number, option="--api-addr")
+    return await transport.bind(host, number, option="--api-addr")
 
 
 async def listen_for_metrics(config: DaemonConfig) -> list[trio.SocketListener]:
     """Bind where metrics are read. Raises InvalidInput."""
     host, number = addresses.split_host_port(config.metrics_addr, default=addresses.METRICS_PORT)
-    return await port.bind(host, number, option="--metrics-addr")
+    return await transport.bind(host, number, option="--metrics-addr")
 
 
 def log_settings(configured: LoadedConfig) -> None:

@@ -9,9 +9,9 @@ from typing import Any
 
 import msgspec
 import trio
-from swarmlet.agent.files import PayloadStore
-from swarmlet.agent.storage import TaskStorage
-from swarmlet.agent.worker import Worker
+from swarmlet.agent.tasks.secrets import PayloadStore
+from swarmlet.agent.tasks.store import TaskStorage
+from swarmlet.agent.tasks.worker import Worker
 from swarmlet.clock import Seconds, wall_clock
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.dialect import EngineRequest

@@ -11,7 +11,7 @@ from swarmlet.engine.core.networks import Endpoint
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.own_events import OwnEventFilter
 from swarmlet.host.core.facts import HostFacts
-from swarmlet.manager.chronicle import EventLog
+from swarmlet.manager.replica import EventLog
 from swarmlet.model.board import RaftStatus, UsageSample
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord, ServiceRecord

@@ -12,30 +12,31 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet import __version__
-from swarmlet.api import containers, shapes, wording
 from swarmlet.api.backend import Backend
-from swarmlet.api.calls import (
-    BODY_BYTES,
-    BODY_SECONDS,
-    ApiCall,
-    ApiResponse,
-    error_response,
-    parse_query,
-)
-from swarmlet.api.elsewhere import ContainerRouter, ProxyTarget, is_inspection
-from swarmlet.api.exchange import ClientGone, Exchange, ResponseTruncated
-from swarmlet.api.freshness import stale_reason
-from swarmlet.api.http1 import HttpLimits, HttpServer
-from swarmlet.api.metrics import MetricsExporter
-from swarmlet.api.proxy import EngineProxy
-from swarmlet.api.routes import Route, find_route, is_swarm_path
-from swarmlet.api.versions import (
+from swarmlet.api.core import messages, shapes
+from swarmlet.api.core.versions import (
     NEWEST,
     OF_RELEASE,
     check_version,
     require_supported,
     split_version,
 )
+from swarmlet.api.handler import (
+    BODY_BYTES,
+    BODY_SECONDS,
+    ApiCall,
+    ApiResponse,
+    error_response,
+    parse_query,
+    stale_reason,
+)
+from swarmlet.api.http.exchange import ClientGone, Exchange, ResponseTruncated
+from swarmlet.api.http.http1 import HttpLimits, HttpServer
+from swarmlet.api.http.proxy import EngineProxy
+from swarmlet.api.routes import containers
+from swarmlet.api.routes.remote_containers import ContainerRouter, ProxyTarget, is_inspection
+from swarmlet.api.routes.system import MetricsExporter
+from swarmlet.api.routes.table import Route, find_route, is_swarm_path
 from swarmlet.engine.connection import RawHeaders
 from swarmlet.engine.core import versions
 from swarmlet.engine.core.versions import ApiVersion, clamp, format_version
@@ -51,7 +52,7 @@ _NOT_PRINTABLE: Final = re.compile(r"[^\x20-\x7e]+")
 
 
 class Api:
-    """Answers exchanges: the handler of :class:`swarmlet.api.http1.HttpServer`."""
+    """Answers exchanges: the handler of :class:`swarmlet.api.http.http1.HttpServer`."""
 
     def __init__(
         self, backend: Backend, engine: EngineHttpClient, *, limits: HttpLimits | None = None
@@ -109,7 +110,7 @@ class Api:
                 await self._forward(exchange, version, location.path.encode(), query)
             return
         if matched is None:
-            raise NotFound(wording.PAGE_NOT_FOUND)
+            raise NotFound(messages.PAGE_NOT_FOUND)
         route, params = matched
         call = self._call(exchange, version, params, query)
         started_at = trio.current_time()

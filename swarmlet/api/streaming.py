@@ -1,10 +1,10 @@
-"""Sends the documents of :mod:`swarmlet.api.json_stream` as responses, in time slices."""
+"""Sends the documents of :mod:`swarmlet.api.core.json_stream` as responses, in time slices."""
 
 from itertools import chain
 from typing import Final
 
-from swarmlet.api.calls import ApiCall, ApiResponse
-from swarmlet.api.json_stream import Fragments
+from swarmlet.api.core.json_stream import Fragments
+from swarmlet.api.handler import ApiCall, ApiResponse
 
 #: An answer of up to this many bytes is sent whole, with its length; a longer one in such chunks.
 CHUNK_BYTES: Final = 128 * 1024

@@ -116,7 +116,7 @@ def fetch_progress(
 
 def _legacy_health(client: Client, service: Json) -> Json:
     """What a manager of release 0.1 would report if it could."""
-    from swarmlet.api.legacy_health import health_of  # slow to import, and rarely needed
+    from swarmlet.api.core.legacy_health import health_of  # slow to import, and rarely needed
 
     owned = {"service": [service["ID"]]}
     # Outdated tasks count only during an update, and after one that failed.

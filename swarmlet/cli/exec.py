@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import click
 
-from swarmlet.api.log_lines import MultiplexedLogDecoder
+from swarmlet.api.core.log_lines import MultiplexedLogDecoder
 from swarmlet.cli import places, service_values
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.options import ObjectNameType

@@ -3,7 +3,7 @@
 from typing import NamedTuple
 from urllib.parse import parse_qsl
 
-from swarmlet.api import log_lines
+from swarmlet.api.core import log_lines
 
 
 class TaskLogLine(NamedTuple):

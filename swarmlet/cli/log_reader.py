@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from swarmlet.api.log_lines import MultiplexedLogDecoder, TtyLogDecoder
+from swarmlet.api.core.log_lines import MultiplexedLogDecoder, TtyLogDecoder
 from swarmlet.cli import log_lines
 from swarmlet.cli.app import App
 from swarmlet.cli.log_lines import TaskLogLine

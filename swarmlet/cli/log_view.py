@@ -5,7 +5,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
-from swarmlet.api.log_lines import SYSTEM_ERROR
+from swarmlet.api.core.log_lines import SYSTEM_ERROR
 from swarmlet.cli.app import App
 from swarmlet.cli.log_lines import TaskLogLine
 from swarmlet.cli.problems import PartialFailure, sanitize_line, strip_control_chars

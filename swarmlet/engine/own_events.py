@@ -1,8 +1,9 @@
 """What swarmlet does at the engine for itself, and what of it users see among the engine's events.
 
 A copy of an overlay network is no network of a user's: nobody sees it come or go, and a container
-joins the overlay, not the copy. Health checks that the agent makes (:mod:`swarmlet.agent.prober`)
-are not shown at all. An event may come before the answer to the call that made it.
+joins the overlay, not the copy. Health checks that the agent makes
+(:mod:`swarmlet.agent.tasks.prober`) are not shown at all. An event may come before the answer to
+the call that made it.
 """
 
 from collections import OrderedDict

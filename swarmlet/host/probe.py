@@ -18,7 +18,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet import packages, systemd
-from swarmlet.agent.subnets import addresses_in_vtep_range, own_subnets
+from swarmlet.agent.host_subnets import addresses_in_vtep_range, own_subnets
 from swarmlet.config import DaemonConfig
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import dialect

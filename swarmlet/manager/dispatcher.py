@@ -18,9 +18,9 @@ from msgspec.structs import replace
 from swarmlet.clock import SECOND, Seconds, WallClock
 from swarmlet.control import lost_nodes, roles
 from swarmlet.errors import IdentityInUse, Unavailable
-from swarmlet.manager import briefing, hearing
-from swarmlet.manager.committer import Committer
+from swarmlet.manager.core import agent_input, assignments
 from swarmlet.manager.fanout import Fanout
+from swarmlet.manager.proposer import Committer
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.session import DispatcherSession
 from swarmlet.model.objects import Credentials, NodeDescription, NodeState, NodeStatus
@@ -117,7 +117,7 @@ class Dispatcher:
         self.hosts: dict[str, str] = {}
         self._started = trio.Event()
         self._stopped = False
-        self._settings = briefing.session_settings(replica.view)
+        self._settings = assignments.session_settings(replica.view)
         #: The commit of each node's newest report.
         self._last_report: dict[str, trio.Event] = {}
         self.sessions: dict[str, DispatcherSession] = {}
@@ -147,7 +147,7 @@ class Dispatcher:
         view = self._replica.view
         if reset or change.nodes or change.cluster:
             before = self._settings
-            settings = self._settings = briefing.session_settings(view)
+            settings = self._settings = assignments.session_settings(view)
             affected = self.sessions if reset or settings != before else change.nodes
             for session in filter(None, map(self.sessions.get, affected)):
                 node = view.node(session.node_id)
@@ -164,7 +164,7 @@ class Dispatcher:
         ``host`` is where others reach the node, ``caller`` where this connection comes from.
         """
         channel: Channel[AgentMessage] = Channel(
-            stream, AgentMessage, peer=node_id, salvage=hearing.decode_known_statuses
+            stream, AgentMessage, peer=node_id, salvage=agent_input.decode_known_statuses
         )
         try:
             await self._serve(channel, node_id, host, caller or host)
@@ -267,7 +267,7 @@ class Dispatcher:
         if node is None:
             await session.channel.send(_REMOVED)
             return
-        settings = briefing.session_settings(view)[roles.effective_role(node)]
+        settings = assignments.session_settings(view)[roles.effective_role(node)]
         session.set_settings(settings)
         await session.channel.send(
             Welcome(
@@ -331,14 +331,14 @@ class Dispatcher:
         self, session: DispatcherSession, description: NodeDescription, nursery: trio.Nursery
     ) -> None:
         """Take what a node says of itself. Raises RemoteProtocolError."""
-        hearing.validate_description(description, session.node_id)
+        agent_input.validate_description(description, session.node_id)
         session.described = description
         if not session.describing:
             nursery.start_soon(self._describe, session)
 
     def _validate_description(self, node_id: str, description: NodeDescription) -> NodeDescription:
         """What a node may say of itself."""
-        validated = hearing.with_own_keys(self._replica.view, node_id, description)
+        validated = agent_input.with_own_keys(self._replica.view, node_id, description)
         if validated != description:
             log.warning(
                 "key-of-another-node",
@@ -407,9 +407,9 @@ class Dispatcher:
         view, node_id = self._replica.view, session.node_id
         previous = self._last_report.get(node_id)
         if previous is None or previous.is_set():  # otherwise the state is about to change
-            report = hearing.without_recorded(view, report)
+            report = agent_input.without_recorded(view, report)
         commits = [
-            self._committer.submit(c) for c in hearing.report_commands(view, node_id, report)
+            self._committer.submit(c) for c in agent_input.report_commands(view, node_id, report)
         ]
         if commits:
             self._last_report[node_id] = commits[-1]
@@ -473,7 +473,7 @@ class Dispatcher:
 async def _hello(channel: Channel[AgentMessage]) -> Hello:
     """The first message of a session. Raises ConnectionLost or RemoteProtocolError."""
     with trio.move_on_after(HELLO_TIMEOUT):
-        return hearing.validate_hello(await channel.receive(), channel.peer)
+        return agent_input.validate_hello(await channel.receive(), channel.peer)
     raise ConnectionLost(f"{channel.peer} did not say hello in time")
 
 

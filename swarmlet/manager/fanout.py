@@ -14,10 +14,10 @@ import structlog
 import trio
 
 from swarmlet.control import forwarding
-from swarmlet.manager.feed import FIRST_SEQ, ForwardingSync, RecordTable
+from swarmlet.manager.core.drain import DrainTracker
+from swarmlet.manager.core.forwarding_sync import FIRST_SEQ, ForwardingSync, RecordTable
 from swarmlet.manager.replica import Replica, Watch
 from swarmlet.manager.session import DispatcherSession
-from swarmlet.manager.withdrawals import DrainTracker
 from swarmlet.model.objects import NodeState, Task
 from swarmlet.pacing import Pacer
 from swarmlet.rpc.core.messages import SessionMessage, SessionSettings

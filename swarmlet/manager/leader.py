@@ -25,7 +25,6 @@ from swarmlet.control.liveness import (
 )
 from swarmlet.control.task_queue import TaskQueue
 from swarmlet.errors import JOIN_ANEW, IdentityInUse, NotAllowed, SwarmletError
-from swarmlet.manager.committer import Committer
 from swarmlet.manager.dispatcher import ANSWER, Dispatcher
 from swarmlet.manager.loops import (
     NODES_PER_STEP,
@@ -34,9 +33,9 @@ from swarmlet.manager.loops import (
     LoopSpec,
     ReconcileLoop,
 )
-from swarmlet.manager.members import MembershipServer, NodeProbe
-from swarmlet.manager.proposer import Proposer
-from swarmlet.manager.reach import ReachabilityMonitor
+from swarmlet.manager.membership import MembershipServer, NodeProbe
+from swarmlet.manager.proposer import Committer, Proposer
+from swarmlet.manager.reachability import ReachabilityMonitor
 from swarmlet.manager.replica import Replica
 from swarmlet.model import defaults, ids
 from swarmlet.model.objects import NodeState, NodeStatus

@@ -11,17 +11,16 @@ from swarmlet.clock import Instant, Rng, WallClock
 from swarmlet.consensus.interface import Consensus, NotLeader
 from swarmlet.control import roles
 from swarmlet.errors import FailedPrecondition, NotAllowed, SwarmletError, Unavailable
-from swarmlet.manager.agreement import ConsistencyChecker
-from swarmlet.manager.attaching import AttachmentHandler
-from swarmlet.manager.briefing import manager_peers
+from swarmlet.manager.attachments import AttachmentHandler
+from swarmlet.manager.consistency import ConsistencyChecker
+from swarmlet.manager.core.assignments import manager_peers
 from swarmlet.manager.dispatcher import DEFAULT_PORT
 from swarmlet.manager.leader import Leader
-from swarmlet.manager.links import ManagerConnectionPool, ManagerDialer
-from swarmlet.manager.members import MembershipServer, NodeProbe
-from swarmlet.manager.proposer import Proposer
-from swarmlet.manager.reach import ReachabilityMonitor, ReadinessProbe
+from swarmlet.manager.membership import MembershipServer, NodeProbe
+from swarmlet.manager.proposer import ManagerConnectionPool, ManagerDialer, Proposer
+from swarmlet.manager.reachability import ReachabilityMonitor, ReadinessProbe
 from swarmlet.manager.replica import Replica
-from swarmlet.manager.rivals import SplitClusterDetector, SplitClusterSource
+from swarmlet.manager.split_cluster import SplitClusterDetector, SplitClusterSource
 from swarmlet.model import defaults
 from swarmlet.model.objects import Node, NodeState
 from swarmlet.model.specs import Role

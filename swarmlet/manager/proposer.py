@@ -1,14 +1,16 @@
-"""Proposals from any manager: committed here when it leads, forwarded to the leader when not.
+"""Proposals from any manager: committed here if it leads, else forwarded; small ones in batches.
 
 A proposal keeps one identity through every retry, so that it is applied once whatever happens to
 leaders and connections in between (docs/design/consensus.md).
 """
 
 import itertools
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, NoReturn, TypeVar
 
+import msgspec
 import structlog
 import trio
 
@@ -30,8 +32,8 @@ from swarmlet.errors import (
     OutOfSequence,
     ReplicaBehind,
     SwarmletError,
+    Unavailable,
 )
-from swarmlet.manager.links import ManagerConnectionPool
 from swarmlet.manager.replica import Replica
 from swarmlet.rpc.calls import (
     AskReadIndex,
@@ -39,13 +41,62 @@ from swarmlet.rpc.calls import (
     Committed,
     Forward,
     ReadIndexIs,
+    RpcClient,
     RpcRequest,
     RpcResponse,
 )
 from swarmlet.rpc.channel import ConnectionLost
+from swarmlet.rpc.core.frames import RemoteProtocolError
 from swarmlet.state.commands import AnyCommand, Outcome, Refusal, decode_outcomes, encode
 
 log = structlog.get_logger()
+T = TypeVar("T")
+
+
+# --- connections to other managers --------------------------------------------------------------
+# Connections from this manager to the others, made when first needed and kept.
+
+#: Dials a member by its identifier on the MANAGER protocol. Raises ConnectionLost.
+ManagerDialer = Callable[[str], Awaitable[trio.abc.Stream]]
+
+
+class ManagerConnectionPool:
+    """One connection to each manager that was called."""
+
+    def __init__(self, dial: ManagerDialer) -> None:
+        self._dial = dial
+        self._callers: dict[str, RpcClient] = {}
+        self._locks: dict[str, trio.Lock] = {}
+        self._nursery: trio.Nursery | None = None
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Own the connections until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            task_status.started()
+            await trio.sleep_forever()
+
+    async def call(self, member: str, body: RpcRequest) -> RpcResponse:
+        """Call a manager. Raises ConnectionLost or CallRefused."""
+        return await (await self._caller(member)).call(body)
+
+    async def _caller(self, member: str) -> RpcClient:
+        async with self._locks.setdefault(member, trio.Lock()):
+            caller = self._callers.get(member)
+            if caller is None or caller.lost:
+                assert self._nursery is not None
+                caller = RpcClient(await self._dial(member), peer=member)
+                self._callers[member] = caller
+                self._nursery.start_soon(self._read, caller)
+            return caller
+
+    async def _read(self, caller: RpcClient) -> None:
+        # When it ends, its open calls have failed; the next call dials again.
+        with suppress(ConnectionLost, RemoteProtocolError):
+            await caller.run()
+
+
+# --- proposer -----------------------------------------------------------------------------------
 
 #: Seconds after which a write or a barrier without a quorum fails.
 NO_QUORUM_AFTER: Final = 1.7
@@ -61,8 +112,6 @@ RETRY: Final = 0.05
 
 #: Tries of a write that others on the same object may overtake. Each time one of them is done.
 WRITE_TRIES: Final = 10
-
-T = TypeVar("T")
 
 
 class Proposer:
@@ -257,3 +306,73 @@ async def retry_on_conflict(write: Callable[[], Awaitable[T]], *, tries: int = W
         with suppress(OutOfSequence):
             return await write()
     return await write()
+
+
+# --- group commit -------------------------------------------------------------------------------
+# Group commit for the leader's own small writes.
+#
+# What gathers while one proposal is under way goes into the next. So ten thousand status reports
+# cost a few Raft entries, and a single one waits for nobody.
+
+#: Bytes of commands in one proposal (or one command, if it alone is larger): far below the 1 MiB
+#: that a Raft entry may have, and some hundred statuses, which are applied in one step.
+MAX_BATCH: Final = 64 << 10
+
+
+class Committer:
+    """Proposes queued commands in order; each waiter is told when its command is committed."""
+
+    def __init__(self, proposer: Proposer) -> None:
+        self._proposer = proposer
+        self._queue: deque[tuple[AnyCommand, int, trio.Event]] = deque()
+        self._wake = trio.Event()
+
+    def submit(self, command: AnyCommand) -> trio.Event:
+        """Queue a command; the event is set when it is committed (refusals are not reported)."""
+        done = trio.Event()
+        self._queue.append((command, len(msgspec.msgpack.encode(command)), done))
+        self._wake.set()
+        return done
+
+    async def run(self) -> None:
+        """Commit until cancelled; while there is no quorum, try again (commands are idempotent)."""
+        while True:
+            await self._wake.wait()
+            commands, waiting = self._next_batch()
+            if not self._queue:
+                self._wake = trio.Event()
+            await self._commit(commands)
+            for done in waiting:
+                done.set()
+
+    def _next_batch(self) -> tuple[list[AnyCommand], list[trio.Event]]:
+        """The next batch."""
+        commands: list[AnyCommand] = []
+        waiting: list[trio.Event] = []
+        capacity = MAX_BATCH
+        while self._queue and (not commands or self._queue[0][1] <= capacity):
+            command, size, done = self._queue.popleft()
+            commands.append(command)
+            waiting.append(done)
+            capacity -= size
+        return commands, waiting
+
+    async def _commit(self, commands: list[AnyCommand]) -> None:
+        while True:
+            try:
+                await self._proposer.propose_with_outcomes(*commands)
+            except Unavailable as exc:
+                log.warning("commit-delayed", reason=exc.message, commands=len(commands))
+            except SwarmletError as exc:
+                await self._commit_individually(commands, exc)
+                return
+            else:
+                return
+
+    async def _commit_individually(self, commands: list[AnyCommand], error: SwarmletError) -> None:
+        """One command that Raft will not take must not take the others, or the leader, with it."""
+        if len(commands) == 1:
+            log.error("command-dropped", reason=error.message, command=type(commands[0]).__name__)
+            return
+        for command in commands:
+            await self._commit([command])

@@ -1,7 +1,7 @@
 """One agent that is connected to the leader: what it was told, and what it is told next.
 
 What its node forwards by goes out before the tasks that need it, and so do secrets and configs; a
-task is told to stop only when no node sends it new connections (:mod:`.withdrawals`).
+task is told to stop only when no node sends it new connections (:mod:`.core.drain`).
 """
 
 import math
@@ -12,9 +12,9 @@ from typing import Final
 
 import trio
 
-from swarmlet.manager import briefing
-from swarmlet.manager.feed import ForwardingSync
-from swarmlet.manager.payloads import PayloadSync
+from swarmlet.manager.core import assignments
+from swarmlet.manager.core.assignments import PayloadSync
+from swarmlet.manager.core.forwarding_sync import ForwardingSync
 from swarmlet.model.objects import NodeDescription, Task, TaskState
 from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.core.messages import (
@@ -109,7 +109,7 @@ class DispatcherSession:
         replaces = len(view.tasks_in_slot(task.slot_key)) > 1
         if replaces or task.id in self._sent or task.desired is not TaskState.RUNNING:
             self.mark_task_dirty(task.id)
-        elif briefing.is_dispatchable(task):
+        elif assignments.is_dispatchable(task):
             self._dirty[task.id] = None
             size = self._settings.cluster_size if self._settings else 0
             self._wake(self._assigned_at + min(START_SPACING * size, MAX_START_SPACING))
@@ -148,14 +148,14 @@ class DispatcherSession:
 
         ``holds`` says whether the node must not learn yet that a task is to stop.
         """
-        sendable = [t for t in view.tasks_on_node(self.node_id) if briefing.is_dispatchable(t)]
+        sendable = [t for t in view.tasks_on_node(self.node_id) if assignments.is_dispatchable(t)]
         deferred_ids = [task.id for task in sendable if holds(task.id)]
         tasks = [task for task in sendable if not holds(task.id)]
         self._sent = dict.fromkeys(deferred_ids, TaskState.RUNNING) | {
             t.id: t.desired for t in tasks
         }
-        first, *rest = briefing.chunk_assignments(
-            [briefing.build_assignment(view, task) for task in tasks]
+        first, *rest = assignments.chunk_assignments(
+            [assignments.build_assignment(view, task) for task in tasks]
         )
         others = (*deferred_ids, *(task.task_id for piece in rest for task in piece))
         payloads = self._payloads.next_messages(view, [task.id for task in sendable])
@@ -178,7 +178,8 @@ class DispatcherSession:
         if update.tasks:
             self._assigned_at = trio.current_time()
             messages += [
-                Assignments(full=False, tasks=p) for p in briefing.chunk_assignments(update.tasks)
+                Assignments(full=False, tasks=p)
+                for p in assignments.chunk_assignments(update.tasks)
             ]
         needs_records = any(task.attachments for task in update.tasks)
         if not needs_records and self._records_due > trio.current_time():
@@ -204,7 +205,7 @@ class DispatcherSession:
             if task is None:
                 if self._sent.pop(task_id, None) is not None:
                     removed.append(task_id)
-            elif briefing.is_dispatchable(task) and self._sent.get(task_id) is not task.desired:
+            elif assignments.is_dispatchable(task) and self._sent.get(task_id) is not task.desired:
                 self._sent[task_id] = task.desired
-                tasks.append(briefing.build_assignment(view, task))
+                tasks.append(assignments.build_assignment(view, task))
         return Assignments(full=False, tasks=tuple(tasks), gone=tuple(removed))

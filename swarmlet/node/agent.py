@@ -8,16 +8,16 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.agent.attachments import AttachmentManager
-from swarmlet.agent.describe import describe_node
-from swarmlet.agent.files import PayloadStore
-from swarmlet.agent.keys import TunnelKeyManager
-from swarmlet.agent.lookout import PeerMonitor
-from swarmlet.agent.meter import UsageCollector
-from swarmlet.agent.networking import NetworkManager
+from swarmlet.agent.description import describe_node
+from swarmlet.agent.networks.attachments import AttachmentManager
+from swarmlet.agent.networks.controller import NetworkManager
+from swarmlet.agent.networks.peer_health import PeerMonitor
+from swarmlet.agent.networks.tunnel_keys import TunnelKeyManager
 from swarmlet.agent.session import AgentSession
-from swarmlet.agent.storage import TaskStorage
-from swarmlet.agent.worker import Worker
+from swarmlet.agent.tasks.secrets import PayloadStore
+from swarmlet.agent.tasks.store import TaskStorage
+from swarmlet.agent.tasks.worker import Worker
+from swarmlet.agent.usage import UsageCollector
 from swarmlet.clock import Rng, WallClock
 from swarmlet.engine.client import Engine
 from swarmlet.errors import REFUSALS, EngineError, EngineUnavailable, Unavailable
@@ -25,10 +25,10 @@ from swarmlet.model.objects import NodeDescription, TaskStatus
 from swarmlet.model.specs import Role
 from swarmlet.net.dns.supervisor import ResolverSupervisor
 from swarmlet.net.forwarder import Forwarder
-from swarmlet.node import addresses, interfaces
-from swarmlet.node.files import NodeFileStore, StateDir
-from swarmlet.node.port import NodeTransport
-from swarmlet.node.renewal import CertificateRenewer
+from swarmlet.node import addresses
+from swarmlet.node.certificate import CertificateRenewer
+from swarmlet.node.state_dir import NodeFileStore, StateDir
+from swarmlet.node.transport import NodeTransport
 from swarmlet.rpc.calls import AttachmentRpcRequest, CallRefused, RpcResponse
 from swarmlet.rpc.core.messages import Assignments, ForwardingUpdate, Payloads, SessionSettings
 
@@ -191,14 +191,14 @@ class Agent:
         if not file.data_addr:  # else others know this node's networks by that
             tables = self.networking.tables
             recorded = next((p.addr for p in tables.peers.values() if p.number == tables.me), "")
-            if not recorded or interfaces.has_address(recorded):
+            if not recorded or addresses.has_address(recorded):
                 return recorded
         advertised = addresses.split_host_port(file.advertise_addr)[
             0
         ]  # of a manager it was tried by others
         return (
             advertised
-            if self._identities.identity.role is Role.MANAGER and interfaces.has_address(advertised)
+            if self._identities.identity.role is Role.MANAGER and addresses.has_address(advertised)
             else ""
         )
 
@@ -284,4 +284,4 @@ def _data_path(host: str) -> str:
 
     That of an address translation is a matter for the leader, who finds out whether it leads here.
     """
-    return host if ":" not in host and interfaces.has_address(host) else ""
+    return host if ":" not in host and addresses.has_address(host) else ""

@@ -9,22 +9,22 @@ from typing import Final
 import structlog
 import trio
 
-from swarmlet.agent.files import PayloadStore
+from swarmlet.agent.host_subnets import own_addresses
 from swarmlet.agent.session import NodeRemoved
-from swarmlet.agent.subnets import own_addresses
+from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.clock import Rng, WallClock
 from swarmlet.config import DaemonConfig
 from swarmlet.engine.client import Engine
 from swarmlet.errors import DiskFailed, IdentityInUse
-from swarmlet.node import addresses, joining
-from swarmlet.node.advertising import AddressAdvertiser
+from swarmlet.node import addresses, join
+from swarmlet.node.advertise import AddressAdvertiser
 from swarmlet.node.agent import Agent
-from swarmlet.node.asking import NodeCalls
-from swarmlet.node.checking import NetworkChecker
-from swarmlet.node.files import NodeFile, NodeFileStore, StateDir
-from swarmlet.node.managing import RoleManager
-from swarmlet.node.port import NodeTransport
-from swarmlet.node.renewal import CertificateRenewer
+from swarmlet.node.certificate import CertificateRenewer
+from swarmlet.node.manager_role import RoleManager
+from swarmlet.node.network_probe import NetworkChecker
+from swarmlet.node.peer_calls import NodeCalls
+from swarmlet.node.state_dir import NodeFile, NodeFileStore, StateDir
+from swarmlet.node.transport import NodeTransport
 from swarmlet.rpc.channel import PeerUntrusted
 from swarmlet.rpc.core.messages import GoodbyeReason, Peer, SessionSettings
 from swarmlet.security.identity import Identity
@@ -196,7 +196,7 @@ class Membership:
             if disconnected_for < REMOVAL_CHECK:
                 continue
             try:
-                removed = await joining.is_removed(self.identity, self._notes.other_managers())
+                removed = await join.is_removed(self.identity, self._notes.other_managers())
             except PeerUntrusted as exc:
                 self._report_cannot_rejoin(exc)
                 continue

@@ -1,14 +1,16 @@
-"""The daemon as its API sees it: what this machine is to a cluster, and what it knows of one."""
+"""The daemon as its API sees it: this machine's part in a cluster, its health and its metrics."""
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
 from pathlib import Path
 
 import trio
+from msgspec.structs import replace
 
-from swarmlet.agent.files import PayloadStore
-from swarmlet.agent.subnets import own_addresses
-from swarmlet.api import wording
+from swarmlet import __version__
+from swarmlet.agent.host_subnets import own_addresses
+from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.api.backend import (
     ClusterUsage,
     InitRequest,
@@ -19,35 +21,46 @@ from swarmlet.api.backend import (
     RestoreRequest,
     RestoreResult,
 )
-from swarmlet.clock import Instant, Rng, WallClock
+from swarmlet.api.core import messages
+from swarmlet.clock import SECOND, Instant, Rng, WallClock
 from swarmlet.config import DaemonConfig
 from swarmlet.consensus.interface import OutcomeUnknown
+from swarmlet.control import health
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.networks import Endpoint
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.own_events import OwnEventFilter
 from swarmlet.errors import NoQuorum, NotASwarmManager, Unavailable
-from swarmlet.host.core.facts import HostFacts
-from swarmlet.manager.chronicle import EventLog
+from swarmlet.host import probe
+from swarmlet.host.core.facts import HostFacts, MembershipFacts
+from swarmlet.manager.leader import Leader
 from swarmlet.manager.manager import Manager
+from swarmlet.manager.replica import EventLog
 from swarmlet.model import ids
 from swarmlet.model.board import RaftStatus
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord, ServiceRecord
 from swarmlet.model.listeners import Listener
+from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.model.objects import AttachedContainer
 from swarmlet.model.specs import NodeSpec, Role
 from swarmlet.net.plan import report
-from swarmlet.node import addresses, condition, measuring
+from swarmlet.node import addresses
 from swarmlet.node.agent import Agent
-from swarmlet.node.enrolment import MembershipOperations
-from swarmlet.node.files import StateDir
-from swarmlet.node.managing import manager_health, raft_status
-from swarmlet.node.standing import MembershipState
+from swarmlet.node.lifecycle import MembershipOperations
+from swarmlet.node.manager_role import manager_health, raft_status
+from swarmlet.node.membership import Membership
+from swarmlet.node.membership_state import MembershipState
+from swarmlet.node.state_dir import StateDir
+from swarmlet.obs import metrics
 from swarmlet.obs.metrics import MetricSample
+from swarmlet.pacing import Pacer
 from swarmlet.rpc.core.messages import GoodbyeReason
+from swarmlet.security import ca
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.store import ChangeSet, StoreView
+
+# --- node ---------------------------------------------------------------------------------------
 
 
 class LocalNode:
@@ -89,7 +102,7 @@ class LocalNode:
         """This node's part in a cluster."""
         if self._membership_state.locked is not None:
             node_id = self._membership_state.locked.node_id
-            return LocalState(state="locked", node_id=node_id, error=wording.LOCKED)
+            return LocalState(state="locked", node_id=node_id, error=messages.LOCKED)
         membership = self._membership_state.membership
         if membership is None:
             return LocalState(state="inactive")
@@ -123,7 +136,7 @@ class LocalNode:
         except (OutcomeUnknown, NoQuorum) as exc:
             membership = self._membership_state.membership
             if membership is not None and membership.identity.role is Role.WORKER:
-                raise NotASwarmManager(wording.WORKER_ONLY) from exc
+                raise NotASwarmManager(messages.WORKER_ONLY) from exc
             raise
 
     def view(self) -> StoreView:
@@ -164,7 +177,7 @@ class LocalNode:
                 await watch.wait()
                 change, reset = watch.take()
                 if self._membership_state.manager() is not manager:
-                    raise NotASwarmManager(wording.WORKER_ONLY)
+                    raise NotASwarmManager(messages.WORKER_ONLY)
                 return change, reset
 
             yield changed
@@ -188,11 +201,11 @@ class LocalNode:
 
     async def metric_samples(self) -> Sequence[MetricSample]:
         """What this node counts."""
-        return await measuring.node_metrics(self._membership_state.membership)
+        return await node_metrics(self._membership_state.membership)
 
     async def host_facts(self) -> HostFacts:
         """How this machine is, and its part in its cluster."""
-        return await condition.gather_node_facts(
+        return await gather_node_facts(
             self._config, self._membership_state, self.local_state(), self._engine
         )
 
@@ -314,3 +327,145 @@ class LocalNode:
     async def unlock(self, unlock_key: str) -> None:
         """Go on as the manager that this node was before it was locked."""
         await self._enrolment.unlock(unlock_key)
+
+
+# --- host facts ---------------------------------------------------------------------------------
+# What ``swarmlet doctor`` learns about this machine and its part in its cluster.
+
+
+async def gather_node_facts(
+    config: DaemonConfig, membership_state: MembershipState, local: LocalState, engine: Engine
+) -> HostFacts:
+    """Everything that a doctor asks a machine."""
+    membership = membership_state.membership
+    data_port = membership.agent.networking.tables.data_port if membership else DEFAULT_DATA_PORT
+    listen_addr = membership.file.listen_addr if membership else config.listen_addr
+    _, control_port = addresses.parse_listen_addr(listen_addr)
+    facts = await probe.gather_facts(
+        engine, Path(config.state_dir), control_port=control_port, data_port=data_port
+    )
+    manager = membership.role_manager.manager if membership else None
+    cluster = manager.replica.view.cluster if manager else None
+    return replace(
+        facts,
+        pools=cluster.address_pools if cluster else (),
+        daemon=__version__,
+        member=_membership(membership_state, local),
+    )
+
+
+def _membership(membership_state: MembershipState, local: LocalState) -> MembershipFacts:
+    membership = membership_state.membership
+    identity = membership.identity if membership else membership_state.locked
+    if identity is None:
+        return MembershipFacts(state=local.state)
+    issued, expires = ca.validity(identity.cert)
+    facts = MembershipFacts(
+        state=local.state,
+        error=local.error,
+        issued=issued,
+        expires=expires,
+        authority_expires=ca.validity(identity.ca)[1],
+    )
+    if membership is not None:
+        problem = membership.advertiser.problem or membership.role_manager.address_problem
+        facts = replace(facts, address=membership.file.advertise_addr, address_trouble=problem)
+    manager = membership.role_manager.manager if membership else None
+    return facts if manager is None else _with_manager_facts(facts, manager)
+
+
+def _with_manager_facts(facts: MembershipFacts, manager: Manager) -> MembershipFacts:
+    """What only managers know."""
+    managers, view = manager_health(manager).values(), manager.replica.view
+    return replace(
+        facts,
+        managers=len(managers),
+        reachable=sum(peer.answers for peer in managers),
+        missed_at=manager.reachability.unreachable_address(),
+        missed=tuple(manager.reachability.unreachable_managers()),
+        nodes=sum(1 for _ in view.nodes()),
+        has_leader=manager.member.leadership.leader is not None,
+        autolock=bool(view.cluster and view.cluster.unlock_key),
+    )
+
+
+# --- metrics ------------------------------------------------------------------------------------
+# Each part of the node is read when somebody collects the metrics.
+
+
+async def node_metrics(membership: Membership | None) -> list[MetricSample]:
+    """All of a node; None: it is in no cluster."""
+    samples = [
+        MetricSample(metrics.BUILD, 1, (__version__,)),
+        MetricSample(metrics.MEMBER, membership is not None),
+    ]
+    if membership is None:
+        return samples
+    samples += await _agent_metrics(membership.agent)
+    if manager := membership.role_manager.manager:
+        samples += _raft_metrics(manager)
+        if manager.leader is not None:
+            samples += _leader_metrics(manager.leader)
+            samples += await Pacer().collect(cluster_metrics(manager.replica.view))
+    return samples
+
+
+async def _agent_metrics(agent: Agent) -> list[MetricSample]:
+    network = agent.forwarder.statistics()
+    samples = [
+        MetricSample(metrics.NETWORK_REPAIRS, network.repairs),
+        MetricSample(metrics.NETWORK_FAILURES, network.failures),
+        MetricSample(metrics.NETWORK_FAILING, bool(network.failure)),
+    ]
+    for name, usage in (await agent.usage_collector.totals()).items():
+        labels = (name.rpartition(".")[0], name)
+        samples += [
+            MetricSample(metrics.TASK_CPU, usage.cpu / SECOND, labels),
+            MetricSample(metrics.TASK_MEMORY, usage.memory, labels),
+            MetricSample(metrics.TASK_RECEIVED, usage.received, labels),
+            MetricSample(metrics.TASK_SENT, usage.sent, labels),
+            MetricSample(metrics.TASK_READ, usage.read, labels),
+            MetricSample(metrics.TASK_WRITTEN, usage.written, labels),
+        ]
+    return samples
+
+
+def _raft_metrics(manager: Manager) -> Iterator[MetricSample]:
+    member, view = manager.member, manager.replica.view
+    stats, leadership = member.statistics(), member.leadership
+    yield MetricSample(metrics.RAFT_HAS_LEADER, leadership.leader is not None)
+    yield MetricSample(metrics.RAFT_LEADS, leadership.is_leader)
+    yield MetricSample(metrics.RAFT_TERM, stats.term)
+    yield MetricSample(metrics.RAFT_COMMIT, stats.commit)
+    yield MetricSample(metrics.RAFT_APPLIED, stats.applied)
+    yield MetricSample(metrics.RAFT_LOG, stats.log_bytes)
+    yield MetricSample(metrics.RAFT_SYNCS, stats.syncs)
+    yield MetricSample(metrics.RAFT_SYNC_SECONDS, stats.sync_seconds)
+    for peer in member.members() if leadership.is_leader else ():
+        node = view.node(peer.id)
+        yield MetricSample(metrics.RAFT_LAG, peer.lag, (node.hostname if node else peer.id,))
+
+
+def _leader_metrics(leader: Leader) -> Iterator[MetricSample]:
+    for loop in leader.loops:
+        yield MetricSample(metrics.LOOP_DECISIONS, loop.decisions, (loop.name,))
+        yield MetricSample(metrics.LOOP_REFUSALS, loop.refusals, (loop.name,))
+        yield MetricSample(metrics.LOOP_SECONDS, loop.seconds, (loop.name,))
+    yield MetricSample(metrics.SESSIONS, len(leader.dispatcher.sessions))
+
+
+def cluster_metrics(view: StoreView) -> Iterator[MetricSample | None]:
+    """Only the leader tells, so that sums over all managers are right. None is a step of work."""
+    nodes = Counter(node.status.state.value for node in view.nodes())
+    tasks = Counter(task.status.state for task in view.tasks())
+    yield from (MetricSample(metrics.NODES, count, (state,)) for state, count in nodes.items())
+    yield from (
+        MetricSample(metrics.TASKS, count, (state.api_name,)) for state, count in tasks.items()
+    )
+    for service in list(view.services()):
+        if service.spec.is_job:  # it wants to be done, not to run
+            continue
+        counts = yield from health.count_tasks(view, service)
+        name = (service.spec.name,)
+        yield MetricSample(metrics.SERVICE_WANTED, counts.wanted, name)
+        yield MetricSample(metrics.SERVICE_RUNNING, counts.running, name)

@@ -18,8 +18,8 @@ from swarmlet.security import ca
 CLIENT_UNIT: Final = "swarm-client"
 API_UNIT: Final = "swarm-api"
 
-#: Life of what a manager shows: it makes a new one long before (api/remote.py), so this only has to
-#: cover clocks that differ.
+#: Life of what a manager shows: it makes a new one long before (api/tcp_server.py), so this only
+#: has to cover clocks that differ.
 _SERVER_LIFETIME: Final = Nanos(7 * 24 * 3600 * SECOND)
 
 

@@ -8,7 +8,7 @@ from typing import Final
 import trio
 import trio.abc
 
-from swarmlet.api.log_lines import SYSTEM_ERROR
+from swarmlet.api.core.log_lines import SYSTEM_ERROR
 from swarmlet.cli import log_lines, log_reader
 from swarmlet.cli.problems import rewrite_docker_message
 from swarmlet.client import Client, quote_segment

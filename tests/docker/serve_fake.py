@@ -4,8 +4,8 @@ import sys
 from pathlib import Path
 
 import trio
+from swarmlet.api.http.transports import listening
 from swarmlet.api.server import Api
-from swarmlet.api.sockets import listening
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.http import EngineHttpClient
 

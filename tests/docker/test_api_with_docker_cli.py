@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from swarmlet.api import wording
+from swarmlet.api.core import messages
 
 pytestmark = [
     pytest.mark.docker,
@@ -248,11 +248,11 @@ def test_swarm_commands(docker: Docker) -> None:
     limit = "{{.Swarm.Cluster.Spec.Orchestration.TaskHistoryRetentionLimit}}"
     assert docker("info", "--format", limit) == "2"
     assert docker.refused("swarm", "leave") == (
-        wording.LEAVING_MANAGER
+        messages.LEAVING_MANAGER
         + "Removing the last manager erases all current state of the swarm. "
         "Use `--force` to ignore this message."
     )
-    assert docker.refused("swarm", "init") == wording.ALREADY_IN_SWARM
+    assert docker.refused("swarm", "init") == messages.ALREADY_IN_SWARM
 
 
 def test_polled_lists_are_there(docker: Docker) -> None:

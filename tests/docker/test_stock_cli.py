@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterator
 
 import pytest
-from swarmlet.api import wording
+from swarmlet.api.core import messages
 
 from tests.docker.test_api_with_docker_cli import IMAGE, REPOSITORY, Docker, stop
 
@@ -147,5 +147,5 @@ def test_the_client_speaks_any_version_that_is_offered(docker: Docker) -> None:
         docker.environment["DOCKER_API_VERSION"] = f"1.{minor}"
         assert re.search(r"web +replicated +2/2", docker("service", "ls"))
     docker.environment["DOCKER_API_VERSION"] = "1.56"
-    assert docker.refused("service", "ls") == wording.TOO_NEW.format(asked="1.56", newest="1.55")
+    assert docker.refused("service", "ls") == messages.TOO_NEW.format(asked="1.56", newest="1.55")
     del docker.environment["DOCKER_API_VERSION"]

@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 from cryptography import x509
-from swarmlet.api import wording
+from swarmlet.api.core import messages
 from swarmlet.client import Json
 
 from tests.e2e.cluster import Cluster, eventually
@@ -88,7 +88,7 @@ def test_a_locked_manager_takes_no_part_until_it_is_unlocked(cluster: Cluster) -
         cluster.docker("m3", "node", "ls", check=False).stderr,
         cluster.docker("m3", "swarm", "unlock-key", check=False).stderr,
     ):
-        assert wording.LOCKED in said
+        assert messages.LOCKED in said
     assert "sudo swarmlet unlock" in cluster.swarmlet("m3", "node", "ls", check=False).stderr
     assert "Swarm: locked" in cluster.docker("m3", "info").stdout
     assert started(cluster, "m3") == began != {}
@@ -145,7 +145,7 @@ def test_a_locked_manager_can_leave(cluster: Cluster) -> None:
     cluster.wait_running("web", 3)
     restart(cluster, "m3")
     refused = cluster.docker("m3", "swarm", "leave", check=False)
-    assert wording.LEAVING_LOCKED in refused.stderr
+    assert messages.LEAVING_LOCKED in refused.stderr
     cluster.docker("m3", "swarm", "leave", "--force")
     assert swarm(cluster, "m3")["LocalNodeState"] == "inactive"
     assert not cluster.containers_on("m3", running=False)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 from swarmlet.clock import Nanos, wall_clock
-from swarmlet.node.restoring import read_backup
+from swarmlet.node.bootstrap import read_backup
 from swarmlet.security import ca
 from swarmlet.security.backups import open_state
 from swarmlet.security.identity import IdentityFiles

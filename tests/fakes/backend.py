@@ -16,7 +16,6 @@ from typing import Any
 
 import trio
 from msgspec.structs import replace
-from swarmlet.api import wording
 from swarmlet.api.backend import (
     FormerNode,
     InitRequest,
@@ -27,6 +26,7 @@ from swarmlet.api.backend import (
     RestoreRequest,
     RestoreResult,
 )
+from swarmlet.api.core import messages
 from swarmlet.clock import SECOND, Instant
 from swarmlet.control import forwarding, orchestrator, roles, updater
 from swarmlet.engine.connection import unix_connector
@@ -43,9 +43,8 @@ from swarmlet.errors import (
     Unavailable,
 )
 from swarmlet.host.core.facts import HostFacts
-from swarmlet.manager.chronicle import EventLog
 from swarmlet.manager.proposer import raise_refusal
-from swarmlet.manager.replica import Watch
+from swarmlet.manager.replica import EventLog, Watch
 from swarmlet.model.board import RaftStatus, UsageSample
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord, ServiceRecord
@@ -69,7 +68,7 @@ from swarmlet.model.objects import (
     TaskStatus,
 )
 from swarmlet.model.specs import Availability, NodeSpec, Platform, Resources, Role
-from swarmlet.node.leaving import refuse_manager
+from swarmlet.node.lifecycle import refuse_manager
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.security.keyring import WrongUnlockKey, unlock_key_for
 from swarmlet.state import events, fsm, snapshot
@@ -252,8 +251,8 @@ class FakeBackend:
         if self._local.role is Role.MANAGER:
             return self.store
         if self._local.state == "locked":
-            raise SwarmLocked(wording.LOCKED)
-        word = wording.NOT_A_MANAGER if self._local.role is None else wording.WORKER_ONLY
+            raise SwarmLocked(messages.LOCKED)
+        word = messages.NOT_A_MANAGER if self._local.role is None else messages.WORKER_ONLY
         raise NotASwarmManager(word)
 
     def state(self) -> Callable[[], bytes]:
@@ -336,24 +335,24 @@ class FakeBackend:
 
     async def init(self, request: InitRequest) -> str:
         if self._local.state != "inactive":
-            raise Unavailable(wording.ALREADY_IN_SWARM)
+            raise Unavailable(messages.ALREADY_IN_SWARM)
         return self._form(request, request.advertise_addr or "127.0.0.1")
 
     async def restore(self, request: RestoreRequest) -> RestoreResult:
         if self._local.state != "inactive":
-            raise Unavailable(wording.ALREADY_IN_SWARM)
+            raise Unavailable(messages.ALREADY_IN_SWARM)
         self.restored = request
         node_id = self._form(InitRequest(), request.advertise_addr or "127.0.0.1")
         return RestoreResult(node_id, (FormerNode("n9", Role.WORKER, {"disk": "ssd"}),))
 
     async def join(self, request: JoinRequest) -> None:
         if self._local.state != "inactive":
-            raise Unavailable(wording.ALREADY_IN_SWARM)
+            raise Unavailable(messages.ALREADY_IN_SWARM)
         self.joined = request
 
     async def leave(self, *, force: bool) -> None:
         if self._local.state == "inactive":
-            raise Unavailable(wording.NOT_IN_SWARM)
+            raise Unavailable(messages.NOT_IN_SWARM)
         if self._local.role is Role.MANAGER and not force:
             refuse_manager(list(self.manager_health().values()))
         self._local = LocalState(state="inactive")
@@ -431,7 +430,7 @@ class FakeBackend:
 
     def network_plan(self) -> NetworkPlan:
         if self._local.state == "inactive":
-            raise Unavailable(wording.NOT_IN_SWARM)
+            raise Unavailable(messages.NOT_IN_SWARM)
         return NetworkPlan(node_id=self._local.node_id, text="node 1\n", plan={"links": {}})
 
     async def host_facts(self) -> HostFacts:

@@ -1,8 +1,8 @@
-"""A host's files as :mod:`swarmlet.agent.kernel_counters` reads them, below a temporary folder."""
+"""A host's files as :mod:`swarmlet.agent.usage` reads them, below a temporary folder."""
 
 from pathlib import Path
 
-from swarmlet.agent.kernel_counters import KernelCounters
+from swarmlet.agent.usage import KernelCounters
 from swarmlet.clock import SECOND
 
 #: Ticks a second, in which processors count.

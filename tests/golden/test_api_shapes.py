@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from swarmlet.api import bodies, network_shapes, shapes
 from swarmlet.api.backend import LocalState, ManagerHealth
+from swarmlet.api.core import bodies, network_shapes, shapes
 from swarmlet.clock import Instant
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.networks import Ipam, IpamConfig, NetworkSpec

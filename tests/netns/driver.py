@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 import trio
-from swarmlet.agent import keys as keys_module
-from swarmlet.agent.key_rotation import RotationSchedule
-from swarmlet.agent.keys import TunnelKeyManager
+from swarmlet.agent.core.key_rotation import RotationSchedule
+from swarmlet.agent.networks import tunnel_keys
+from swarmlet.agent.networks.tunnel_keys import TunnelKeyManager
 from swarmlet.clock import SECOND, Nanos, Seconds, wall_clock
 from swarmlet.model.forwarding import ForwardingTables, NetworkRecord
 from swarmlet.net.forwarder import Forwarder
@@ -95,7 +95,7 @@ async def main() -> None:
     if "--without-library" in sys.argv:
         nft.LIBRARY = "libnftables-is-not-here.so"
     # On a busy machine a test takes longer than the minute after which the keeper looks by itself.
-    keys_module.LOOK_LATER = Seconds(math.inf)
+    tunnel_keys.LOOK_LATER = Seconds(math.inf)
     forwarder = Forwarder(Path(sys.argv[1]))
     keys = TunnelKeyManager(
         Path(sys.argv[1]), forwarder, lambda: None, clock=wall_clock, pace=HASTY

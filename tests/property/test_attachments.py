@@ -10,7 +10,7 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from swarmlet.agent.counterparts import diff_attachments, resolve_container_id
+from swarmlet.agent.core.attachment_diff import diff_attachments, resolve_container_id
 from swarmlet.control import forwarding
 from swarmlet.engine.core.attachments import PlainContainer
 from swarmlet.model.forwarding import Attachment, TaskRecord

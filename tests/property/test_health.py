@@ -4,9 +4,9 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from swarmlet.api import board_rows, service_status, shapes
-from swarmlet.api.json_stream import join_fragments
-from swarmlet.api.legacy_health import health_of
+from swarmlet.api.core import board, service_status, shapes
+from swarmlet.api.core.json_stream import join_fragments
+from swarmlet.api.core.legacy_health import health_of
 from swarmlet.cli import services
 from swarmlet.cli.convergence import parse_progress
 from swarmlet.cli.why import explanation_lines
@@ -111,7 +111,7 @@ def compare(world: World) -> None:
     document = service_status.health_to_json(service, world.store, detailed=False)
     shown["Health"] = msgspec.json.decode(join_fragments(document))
     now = parse_progress(shown)
-    row = board_rows.service_row(service, result_of(health.evaluate_health(world.store, service)))
+    row = board.service_row(service, result_of(health.evaluate_health(world.store, service)))
     no_tasks = ClusterModel()  # the dashboard needs none for its answer
     assert (now.running, now.desired) == (dashboard.ready_count(no_tasks, row), row.wanted)
     if not row.update:

@@ -3,7 +3,7 @@
 import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.agent.lifecycle import (
+from swarmlet.agent.core.lifecycle import (
     ActionFailure,
     LifecycleStep,
     ObservedTask,

@@ -25,8 +25,8 @@ from swarmlet.agent.session import AgentSession, StatusReporter
 from swarmlet.model.objects import ContainerStatus, NodeDescription, TaskState, TaskStatus
 from swarmlet.model.specs import Availability, Platform, Resources
 from swarmlet.model.tunnels import TunnelKeys
-from swarmlet.node import joining
-from swarmlet.node.port import NodeTransport
+from swarmlet.node import join as node_join
+from swarmlet.node.transport import NodeTransport
 from swarmlet.rpc.core.messages import (
     Assignments,
     ForwardingUpdate,
@@ -78,7 +78,7 @@ class HollowNode:
     listen_port = 2377
 
     def __init__(
-        self, addr: str, admission: joining.JoinResult, folder: Path, counters: Counter[str]
+        self, addr: str, admission: node_join.JoinResult, folder: Path, counters: Counter[str]
     ) -> None:
         self.instance = self._addr = addr
         self._counters = counters
@@ -233,13 +233,13 @@ class HollowNodes:
         with node.scope:
             await node.run()
 
-    async def _join(self, managers: Sequence[str], token: str) -> joining.JoinResult:
+    async def _join(self, managers: Sequence[str], token: str) -> node_join.JoinResult:
         while True:
             try:
-                return await joining.join_cluster(
+                return await node_join.join_cluster(
                     managers, token, addr="", availability=Availability.ACTIVE, now=clock.wall_clock
                 )
-            except joining.JoinUnreachable:
+            except node_join.JoinUnreachable:
                 self._counters["failed joins"] += 1
                 await trio.sleep(1)
 

@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 from msgspec.structs import replace
-from swarmlet.agent.attachments import AttachmentManager
+from swarmlet.agent.networks.attachments import AttachmentManager
 from swarmlet.control import forwarding
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.attachments import ATTACHED_LABEL, DNS_LABEL

@@ -1,8 +1,8 @@
 """What the kernel's files, and an engine's answer, say of usage."""
 
 import pytest
-from swarmlet.agent import counters
-from swarmlet.agent.counters import UsageCounters
+from swarmlet.agent.core import counters
+from swarmlet.agent.core.counters import UsageCounters
 from swarmlet.clock import Seconds
 from swarmlet.model.board import ResourceUsage
 

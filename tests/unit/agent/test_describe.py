@@ -1,6 +1,6 @@
 """What a node says of itself."""
 
-from swarmlet.agent.describe import parse_node_description
+from swarmlet.agent.description import parse_node_description
 from swarmlet.model.objects import Plugin
 
 from tests.fakes.world import counted, named

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 import trio
-from swarmlet.agent import memory
-from swarmlet.agent.files import FileMount, PayloadStore
+from swarmlet.agent.tasks import secrets
+from swarmlet.agent.tasks.secrets import FileMount, PayloadStore
 from swarmlet.errors import PreparationFailed
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import ConfigReference, FileTarget, Platform, SecretReference
@@ -170,19 +170,19 @@ async def test_a_full_file_system_is_said(
 
 async def test_a_directory_on_a_disk_gets_a_memory_of_its_own(tmp_path: Path) -> None:
     place = tmp_path / "files"
-    await memory.ensure_tmpfs(place)
+    await secrets.ensure_tmpfs(place)
     (place / "a").write_bytes(b"x")
-    await memory.ensure_tmpfs(place)
-    seen = [memory.is_in_memory(place), place.is_mount(), sorted(p.name for p in place.iterdir())]
-    await memory.remove_tmpfs(place)
-    assert seen == [True, not memory.is_in_memory(tmp_path), ["a"]]
+    await secrets.ensure_tmpfs(place)
+    seen = [secrets.is_in_memory(place), place.is_mount(), sorted(p.name for p in place.iterdir())]
+    await secrets.remove_tmpfs(place)
+    assert seen == [True, not secrets.is_in_memory(tmp_path), ["a"]]
     assert not is_there(place)
 
 
 async def test_what_cannot_be_in_memory_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
     with pytest.raises(PreparationFailed, match="cannot be made: "):
-        await memory.ensure_tmpfs(tmp_path / "file" / "files")
+        await secrets.ensure_tmpfs(tmp_path / "file" / "files")
 
 
 # --- templates ----------------------------------------------------------------------------------

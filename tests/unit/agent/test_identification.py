@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 import trio
-from swarmlet.agent import identification
-from swarmlet.agent.identification import PortOwnerResolver
+from swarmlet.agent.networks import port_owners
+from swarmlet.agent.networks.port_owners import PortOwnerResolver
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.net.kernel.port_owners import Sandbox
@@ -92,7 +92,7 @@ async def test_a_port_that_nobody_named_has_the_engine_asked_until_it_is_known(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """For those of whom it is not known; in the beginning a process may not be there yet."""
-    monkeypatch.setattr(identification, "SEARCH_INTERVAL", 0)
+    monkeypatch.setattr(port_owners, "SEARCH_INTERVAL", 0)
     rig.container("known")
     made = rig.container("late", IPAddress="10.9.1.6")
     state = made["State"] | {}
@@ -149,7 +149,7 @@ async def test_an_engine_that_fails_is_asked_again(rig: Rig) -> None:
 async def test_a_start_does_not_repeat_the_search(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(identification, "SEARCH_INTERVAL", 1000)
+    monkeypatch.setattr(port_owners, "SEARCH_INTERVAL", 1000)
     rig.container("first")
     rig.kernel.plug(BridgePort("sl-net1", 8, 2))
     await eventually(lambda: len(rig.kernel.met) == 1)

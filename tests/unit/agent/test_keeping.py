@@ -4,9 +4,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import trio
-from swarmlet.agent.keeping import TaskPersister
-from swarmlet.agent.naming import DnsPublisher
-from swarmlet.agent.storage import StoredTask, TaskStorage
+from swarmlet.agent.networks.controller import DnsPublisher
+from swarmlet.agent.tasks.store import StoredTask, TaskPersister, TaskStorage
 from swarmlet.errors import DiskFailed
 from swarmlet.model.forwarding import ForwardingTables
 

@@ -4,8 +4,8 @@ import os
 from pathlib import Path
 
 import pytest
-from swarmlet.agent.counters import UsageCounters
-from swarmlet.agent.kernel_counters import ContainerProcess, KernelCounters
+from swarmlet.agent.core.counters import UsageCounters
+from swarmlet.agent.usage import ContainerProcess, KernelCounters
 from swarmlet.clock import SECOND, Seconds
 
 from tests.fakes.kernel import FakeKernel

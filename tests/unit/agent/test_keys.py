@@ -9,7 +9,7 @@ import trio.testing
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from swarmlet.agent.key_rotation import (
+from swarmlet.agent.core.key_rotation import (
     RotationSchedule,
     RotationStep,
     TunnelKeyring,
@@ -18,11 +18,11 @@ from swarmlet.agent.key_rotation import (
     with_new_key,
     without_old_key,
 )
-from swarmlet.agent.keys import FILE, LOOK_LATER, TunnelKeyManager
+from swarmlet.agent.networks import tunnel_keys
+from swarmlet.agent.networks.tunnel_keys import FILE, LOOK_LATER, TunnelKeyManager
 from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.model.tunnels import TunnelKeys, is_key
 from swarmlet.net.plan.facts import LocalTunnel
-from swarmlet.security import tunnel_keys
 
 PACE = RotationSchedule()
 HOUR = Nanos(3600 * SECOND)

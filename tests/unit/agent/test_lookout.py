@@ -6,8 +6,12 @@ import random
 import pytest
 import trio
 import trio.testing
-from swarmlet.agent.lookout import ALONE_AFTER, PeerMonitor, PeerProbeHistory
-from swarmlet.agent.peers import probe_peers
+from swarmlet.agent.networks.peer_health import (
+    ALONE_AFTER,
+    PeerMonitor,
+    PeerProbeHistory,
+    probe_peers,
+)
 from swarmlet.clock import Seconds
 from swarmlet.model.forwarding import ForwardingTables, PeerRecord
 

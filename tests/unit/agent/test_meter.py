@@ -7,9 +7,13 @@ from typing import Any
 import pytest
 import trio
 import trio.testing
-from swarmlet.agent.counters import UsageCounters
-from swarmlet.agent.kernel_counters import ContainerProcess
-from swarmlet.agent.meter import RunningTask, UsageCollector, delay_until_next_step
+from swarmlet.agent.core.counters import UsageCounters
+from swarmlet.agent.usage import (
+    ContainerProcess,
+    RunningTask,
+    UsageCollector,
+    delay_until_next_step,
+)
 from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.engine.core.convert import Container
 from swarmlet.errors import EngineUnavailable

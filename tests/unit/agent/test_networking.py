@@ -13,9 +13,9 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 from structlog.testing import capture_logs
-from swarmlet.agent import networking
-from swarmlet.agent.networking import NetworkManager
-from swarmlet.agent.records import ForwardingReceiver
+from swarmlet.agent.networks import controller
+from swarmlet.agent.networks.controller import NetworkManager
+from swarmlet.agent.networks.records import ForwardingReceiver
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.errors import EngineError, EngineUnavailable, ForwardingFailed
@@ -507,7 +507,7 @@ async def test_a_network_that_is_gone_leaves_the_engine_once_its_last_container_
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without another word of managers: they have nothing more to say."""
-    monkeypatch.setattr(networking, "SWEEP_EVERY", 0.01)
+    monkeypatch.setattr(controller, "SWEEP_EVERY", 0.01)
     node.tell(FRONT, BACK)
     await node.networking.prepare(attached((FRONT, "10.9.1.5"), (BACK, "10.9.2.7")))
     tries = itertools.count(1)

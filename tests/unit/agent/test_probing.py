@@ -7,8 +7,12 @@ from typing import Any
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.agent.prober import HealthChecker
-from swarmlet.agent.probing import ContainerHealth, health_after_check, unchecked_containers
+from swarmlet.agent.core.healthcheck import (
+    ContainerHealth,
+    health_after_check,
+    unchecked_containers,
+)
+from swarmlet.agent.tasks.prober import HealthChecker
 from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import Container, HealthCheck

@@ -2,7 +2,7 @@
 
 import pytest
 import trio
-from swarmlet.agent.pulse import PROBE_EVERY, PROBE_TIMEOUT, EngineMonitor
+from swarmlet.agent.tasks.monitor import PROBE_EVERY, PROBE_TIMEOUT, EngineMonitor
 from swarmlet.errors import EngineError, EngineUnavailable
 from trio.testing import MockClock
 

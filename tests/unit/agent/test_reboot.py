@@ -1,6 +1,6 @@
 """Which containers went down with their host."""
 
-from swarmlet.agent.reboot import ContainerExit, ended_by_host
+from swarmlet.agent.core.lifecycle import ContainerExit, ended_by_host
 from swarmlet.clock import SECOND, Instant
 from swarmlet.engine.incarnation import Incarnation
 

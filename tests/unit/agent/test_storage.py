@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.agent.storage import StoredTask, TaskStorage
+from swarmlet.agent.tasks.store import StoredTask, TaskStorage
 from swarmlet.clock import Instant
 from swarmlet.errors import DiskFailed
 from swarmlet.model.objects import ContainerStatus, TaskState, TaskStatus

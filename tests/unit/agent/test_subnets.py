@@ -4,7 +4,7 @@ import ipaddress
 import sys
 
 import pytest
-from swarmlet.agent.subnets import parse_subnets, parse_vtep_addresses
+from swarmlet.agent.host_subnets import parse_subnets, parse_vtep_addresses
 from swarmlet.model.networks import NODE_ADDRESSES, NodeAddressKind, node_address
 
 ROUTES = """\

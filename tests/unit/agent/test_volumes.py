@@ -1,7 +1,7 @@
 """What counts as a changed option of a volume that exists."""
 
 import pytest
-from swarmlet.agent.volumes import mismatched_options
+from swarmlet.agent.tasks.executor import mismatched_options
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.specs import Driver, Mount, VolumeOptions
 

@@ -10,8 +10,8 @@ import msgspec
 import pytest
 import trio
 from structlog.testing import capture_logs
-from swarmlet.agent import keeping, pulse
-from swarmlet.agent.storage import StoredTask, TaskStorage
+from swarmlet.agent.tasks import monitor, store
+from swarmlet.agent.tasks.store import StoredTask, TaskStorage
 from swarmlet.engine.client import Engine
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import Driver, HealthConfig, Mount, VolumeOptions
@@ -227,9 +227,9 @@ async def test_an_answer_from_before_the_end_revives_nothing(rig: Rig, fake: Fak
 
 @pytest.fixture
 def quick_probes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pulse, "PROBE_EVERY", 0.02)
-    monkeypatch.setattr(pulse, "PROBE_AGAIN", 0.02)
-    monkeypatch.setattr(pulse, "PROBE_TIMEOUT", 2.0)
+    monkeypatch.setattr(monitor, "PROBE_EVERY", 0.02)
+    monkeypatch.setattr(monitor, "PROBE_AGAIN", 0.02)
+    monkeypatch.setattr(monitor, "PROBE_TIMEOUT", 2.0)
 
 
 async def test_an_engine_that_hangs_is_away_until_it_answers(
@@ -492,7 +492,7 @@ async def test_a_task_is_on_disk_before_its_container_starts(
 async def test_a_disk_that_hangs_keeps_no_task_from_running(
     rig: Rig, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(keeping, "KEPT_WITHIN", 0.02)
+    monkeypatch.setattr(store, "KEPT_WITHIN", 0.02)
     one = task()
     with disk.closed():
         rig.assign(one)

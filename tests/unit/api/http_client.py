@@ -7,7 +7,7 @@ import h11
 import msgspec
 import trio
 import trio.testing
-from swarmlet.api.http1 import HttpServer
+from swarmlet.api.http.http1 import HttpServer
 from swarmlet.api.server import Api
 
 

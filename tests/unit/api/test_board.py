@@ -9,8 +9,9 @@ import msgspec
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.api import board, happenings
-from swarmlet.api.http1 import HttpLimits
+from swarmlet.api.core import board as api_board
+from swarmlet.api.http.http1 import HttpLimits
+from swarmlet.api.routes import board
 from swarmlet.api.server import Api
 from swarmlet.clock import SECOND, Instant
 from swarmlet.model.board import Board, BoardEvent, BoardRows, ResourceUsage, UsageSample
@@ -312,7 +313,7 @@ def test_events_are_told_in_words(
     known = {"name": "x", **attributes}
     event = ClusterEvent(kind=kind, action="update", id="1", attributes=known, at=Instant(5))
     told = BoardEvent(at=Instant(5), kind=kind, name="x", text=text, bad=bad)
-    assert happenings.describe_event(event, Store()) == told
+    assert api_board.describe_event(event, Store()) == told
 
 
 def test_a_node_that_had_no_name_when_it_joined_is_told_by_the_one_that_it_has(
@@ -322,5 +323,5 @@ def test_a_node_that_had_no_name_when_it_joined_is_told_by_the_one_that_it_has(
     joined = ClusterEvent(
         kind="node", action="create", id=node.id, attributes={"name": ""}, at=Instant(5)
     )
-    assert happenings.describe_event(joined, backend.store).name == "w1"
-    assert happenings.describe_event(joined, Store()).name == node.id[:12]
+    assert api_board.describe_event(joined, backend.store).name == "w1"
+    assert api_board.describe_event(joined, Store()).name == node.id[:12]

@@ -5,8 +5,8 @@ from urllib.parse import parse_qs, quote, urlsplit
 
 import msgspec
 import pytest
-from swarmlet.api import wording
 from swarmlet.api.backend import LocalState
+from swarmlet.api.core import messages
 from swarmlet.api.server import Api
 from swarmlet.engine.core.attachments import ATTACHED_LABEL
 from swarmlet.engine.core.convert import SERVICE_LABEL, TASK_LABEL
@@ -270,7 +270,7 @@ async def test_what_is_not_attachable_is_refused_in_dockers_words(
 ) -> None:
     backend.add_network("closed")
     has_box(engine)
-    text = wording.NOT_ATTACHABLE.format(name=name)
+    text = messages.NOT_ATTACHABLE.format(name=name)
     refused = await create(api, name)
     assert (refused.status, refused.message) == (403, text)
     refused = await ask(api, "POST", f"/networks/{name}/connect", {"Container": "box"})
@@ -315,7 +315,7 @@ async def test_a_worker_attaches_as_well(
         assert (await create(api, spelled)).status == 201
     assert {one.node_id for one in attached(backend)} == {node.id}
     refused = await create(api, "ingress")
-    assert refused.message == wording.NOT_ATTACHABLE.format(name="ingress")
+    assert refused.message == messages.NOT_ATTACHABLE.format(name="ingress")
     await create(api, "mine")
     assert sent(engine, "/containers/create")["HostConfig"]["NetworkMode"] == "mine"
 

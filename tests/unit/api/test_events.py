@@ -12,7 +12,7 @@ import trio
 from msgspec.structs import replace
 from swarmlet.api.server import Api
 from swarmlet.clock import SECOND
-from swarmlet.manager.chronicle import KEPT
+from swarmlet.manager.replica import EVENTS_KEPT
 from swarmlet.model.specs import Role
 
 from tests.fakes.backend import START, FakeBackend
@@ -220,7 +220,7 @@ async def test_a_client_that_loses_its_place_is_cut_off(
     client: Client, backend: FakeBackend
 ) -> None:
     """Others and memory do not pay for it: it asks again, and looks what there is."""
-    for _ in range(KEPT + 1):
+    for _ in range(EVENTS_KEPT + 1):
         backend.told.publish(backend.told.page().events[-1])
     assert await is_cut(client)
 

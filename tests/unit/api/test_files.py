@@ -4,8 +4,8 @@ import base64
 from typing import Any
 
 import pytest
-from swarmlet.api import wording
 from swarmlet.api.backend import LocalState
+from swarmlet.api.core import messages
 from swarmlet.api.server import Api
 from swarmlet.model.specs import Role
 from swarmlet.state.commands import PutConfig, PutSecret, PutService
@@ -188,7 +188,7 @@ async def test_only_managers_know(
 ) -> None:
     backend.become(LocalState(state="active", node_id="w", role=Role.WORKER))
     reply = await ask(api, method, f"/{kind}{path}", body() if method == "POST" else None)
-    assert (reply.status, reply.message) == (503, wording.WORKER_ONLY)
+    assert (reply.status, reply.message) == (503, messages.WORKER_ONLY)
 
 
 # --- update, remove -----------------------------------------------------------------------------

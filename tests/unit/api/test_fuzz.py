@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.api import bodies, filters, network_shapes, shapes
+from swarmlet.api.core import bodies, filters, network_shapes, shapes
 from swarmlet.api.server import Api
 from swarmlet.clock import Instant
 from swarmlet.engine.connection import unix_connector

@@ -13,8 +13,8 @@ import trio
 import trio.testing
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from swarmlet.api.exchange import final_response_head, response_head
-from swarmlet.api.http1 import HttpLimits
+from swarmlet.api.http.exchange import final_response_head, response_head
+from swarmlet.api.http.http1 import HttpLimits
 from swarmlet.api.server import Api
 from swarmlet.engine.http import EngineHttpClient
 

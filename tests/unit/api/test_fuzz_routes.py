@@ -14,7 +14,7 @@ import trio.testing
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from swarmlet.api.routes import ROUTES, Route
+from swarmlet.api.routes.table import ROUTES, Route
 from swarmlet.clock import wall_clock
 from swarmlet.model.objects import Config, Secret
 from swarmlet.model.specs import ConfigSpec, SecretSpec

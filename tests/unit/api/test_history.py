@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 import trio
 from swarmlet import __version__
-from swarmlet.api import callers
+from swarmlet.api.http.transports import listening
+from swarmlet.api.routes import service_history
 from swarmlet.api.server import Api
-from swarmlet.api.sockets import listening
 from swarmlet.client import Client
 from swarmlet.model.objects import UpdateState
 
@@ -102,7 +102,9 @@ async def test_a_client_may_call_itself_only_so_much(api: Api) -> None:
 
 
 async def test_who_became_root_by_sudo_is_named(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(callers, "_process", lambda _: callers._Process(0, 4_000_000))
+    monkeypatch.setattr(
+        service_history, "_process", lambda _: service_history._Process(0, 4_000_000)
+    )
     await create(api)
     [change] = await history(api)
     assert (change["Author"]["User"], change["Author"]["Login"]) == ("root", "uid 4000000")

@@ -8,8 +8,8 @@ import pytest
 import structlog
 import trio
 import trio.testing
-from swarmlet.api.exchange import Exchange, RequestTooLarge, RequestTooSlow
-from swarmlet.api.http1 import HttpLimits, HttpServer
+from swarmlet.api.http.exchange import Exchange, RequestTooLarge, RequestTooSlow
+from swarmlet.api.http.http1 import HttpLimits, HttpServer
 
 from tests.unit.api.http_client import Client, connected
 

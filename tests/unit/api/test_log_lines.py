@@ -6,8 +6,8 @@ import struct
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.api import log_lines
-from swarmlet.api.log_lines import LogLine, MultiplexedLogDecoder, TtyLogDecoder
+from swarmlet.api.core import log_lines
+from swarmlet.api.core.log_lines import LogLine, MultiplexedLogDecoder, TtyLogDecoder
 from swarmlet.engine.core.lines import LINE_LIMIT
 from swarmlet.errors import EngineUnavailable
 

@@ -4,8 +4,8 @@ import itertools
 
 import h11
 import pytest
-from swarmlet.api import log_lines
-from swarmlet.api.log_lines import LogLine, MultiplexedLogDecoder
+from swarmlet.api.core import log_lines
+from swarmlet.api.core.log_lines import LogLine, MultiplexedLogDecoder
 from swarmlet.api.server import Api
 from swarmlet.model.objects import Service, Task, TaskState
 

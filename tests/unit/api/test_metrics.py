@@ -9,8 +9,8 @@ import pytest
 import trio
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
-from swarmlet.api.http1 import HttpServer
-from swarmlet.api.metrics import MADE_EVERY
+from swarmlet.api.http.http1 import HttpServer
+from swarmlet.api.routes.system import MADE_EVERY
 from swarmlet.api.server import Api
 from swarmlet.model.specs import Role
 from swarmlet.obs import metrics

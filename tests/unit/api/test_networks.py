@@ -8,9 +8,9 @@ import msgspec
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.api import wording
 from swarmlet.api.backend import LocalState
-from swarmlet.api.network_shapes import COPY_LABEL
+from swarmlet.api.core import messages
+from swarmlet.api.core.network_shapes import COPY_LABEL
 from swarmlet.api.server import Api
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.http import EngineHttpClient
@@ -308,8 +308,8 @@ async def test_a_worker_creates_the_engines_networks_only(
 
     engine.scripts["/v1.41/networks/create"] = created
     for state, answer in (
-        (WORKER, (403, wording.OVERLAY_ON_WORKER)),
-        (LocalState(state="inactive"), (503, wording.NOT_A_MANAGER)),
+        (WORKER, (403, messages.OVERLAY_ON_WORKER)),
+        (LocalState(state="inactive"), (503, messages.NOT_A_MANAGER)),
     ):
         backend.become(state)
         reply = await ask(api, "POST", "/networks/create", {"Name": "n", "Driver": "overlay"})
@@ -344,7 +344,7 @@ async def test_a_worker_shows_a_copy_as_the_network_that_it_stands_for(
     assert "lb-ov" in (await get(api, "/networks/ov"))["Containers"]
     assert (await get(api, "/networks/bridge"))["Driver"] == "bridge"
     refused = await ask(api, "DELETE", "/networks/ov")
-    assert (refused.status, refused.message) == (503, wording.WORKER_ONLY)
+    assert (refused.status, refused.message) == (503, messages.WORKER_ONLY)
 
 
 async def test_networks_are_filtered(api: Api, backend: FakeBackend, engine: FakeEngine) -> None:

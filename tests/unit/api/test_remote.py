@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.api.http1 import HttpLimits
-from swarmlet.api.remote import RemoteApi
+from swarmlet.api.http.http1 import HttpLimits
 from swarmlet.api.server import Api
+from swarmlet.api.tcp_server import RemoteApi
 from swarmlet.cli.terminal import relay
 from swarmlet.client import Client, DaemonUnreachable, RemoteError, TlsAddress
 from swarmlet.clock import SECOND, Instant, Nanos, wall_clock

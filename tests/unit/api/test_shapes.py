@@ -1,6 +1,6 @@
 """Objects as JSON, where no recorded one shows how."""
 
-from swarmlet.api import shapes
+from swarmlet.api.core import shapes
 
 from tests.fakes.world import World, a_node, a_service, counted, named
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 import trio
+from swarmlet.api.http.transports import listening, open_unix_listener
 from swarmlet.api.server import Api
-from swarmlet.api.sockets import listening, open_unix_listener
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import FailedPrecondition

@@ -6,8 +6,9 @@ import h11
 import msgspec
 import pytest
 import trio
-from swarmlet.api import json_stream, shapes, streaming
-from swarmlet.api.http1 import HttpLimits
+from swarmlet.api import streaming
+from swarmlet.api.core import json_stream, shapes
+from swarmlet.api.http.http1 import HttpLimits
 from swarmlet.api.server import Api
 from swarmlet.state.commands import PutNetwork, PutService
 from trio.testing import MockClock, lockstep_stream_pair

@@ -10,9 +10,9 @@ from urllib.parse import quote
 import msgspec
 import pytest
 from msgspec.structs import replace
-from swarmlet.api import bodies, wording
 from swarmlet.api.backend import InitRequest, LocalState
-from swarmlet.api.freshness import READ_PATIENCE
+from swarmlet.api.core import bodies, messages
+from swarmlet.api.handler import READ_PATIENCE
 from swarmlet.api.server import Api
 from swarmlet.errors import LeaderTimeout, OutOfSequence, ReplicaBehind, SwarmletError
 from swarmlet.model.objects import (
@@ -87,7 +87,7 @@ def service(backend: FakeBackend, name: str = "web") -> Service:
 
 
 async def test_init_join_and_leave_reach_the_daemon(api: Api, backend: FakeBackend) -> None:
-    assert (await ask(api, "POST", "/swarm/init", {})).message == wording.ALREADY_IN_SWARM
+    assert (await ask(api, "POST", "/swarm/init", {})).message == messages.ALREADY_IN_SWARM
     refused = await ask(api, "POST", "/swarm/leave", {})
     assert refused.status == 503
     assert refused.message == (
@@ -97,7 +97,7 @@ async def test_init_join_and_leave_reach_the_daemon(api: Api, backend: FakeBacke
     )
     assert (await ask(api, "POST", "/swarm/leave?force=1")).status == 200
     gone = await ask(api, "GET", "/nodes")
-    assert (gone.status, gone.message) == (503, wording.NOT_A_MANAGER)
+    assert (gone.status, gone.message) == (503, messages.NOT_A_MANAGER)
     body = {
         "RemoteAddrs": ["10.0.0.1:2377"],
         "JoinToken": " SWMTKN-1-x ",
@@ -333,10 +333,10 @@ async def test_a_swarm_can_begin_locked(api: Api, backend: FakeBackend, body: Js
 
 async def test_a_locked_manager_says_how_to_go_on(api: Api, backend: FakeBackend) -> None:
     """In Docker's words, whatever is asked of the swarm; the engine's own things still work."""
-    backend.become(LocalState(state="locked", error=wording.LOCKED))
+    backend.become(LocalState(state="locked", error=messages.LOCKED))
     for path in ("/swarm", "/swarm/unlockkey", "/nodes", "/services", "/tasks", "/secrets"):
         reply = await ask(api, "GET", path)
-        assert (reply.status, reply.message) == (503, wording.LOCKED)
+        assert (reply.status, reply.message) == (503, messages.LOCKED)
         assert b"swarmlet unlock" in reply.body
     info = (await get(api, "/info"))["Swarm"]
     assert (info["LocalNodeState"], info["ControlAvailable"]) == ("locked", False)
@@ -536,7 +536,7 @@ async def test_a_service_without_a_name_gets_one(
     api: Api, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The stock client leaves that to the daemon; a name that is taken is not given again."""
-    monkeypatch.setattr("swarmlet.api.services.generate_name", lambda _: "calm_otter")
+    monkeypatch.setattr("swarmlet.api.routes.services.generate_name", lambda _: "calm_otter")
     ids = [await create(api, spec(Name="")) for _ in range(2)]
     names = {s.id: s.spec.name for s in backend.store.services()}
     assert [names[ident] for ident in ids] == ["calm_otter", f"calm_otter_{ids[1][:5]}"]
@@ -1145,7 +1145,7 @@ async def test_a_worker_refuses_in_dockers_words(api: Api, backend: FakeBackend)
     backend.become(LocalState(state="active", role=Role.WORKER))
     for method, path in (("GET", "/nodes"), ("GET", "/services/x"), ("GET", "/secrets")):
         reply = await ask(api, method, path)
-        assert (reply.status, reply.message) == (503, wording.WORKER_ONLY)
+        assert (reply.status, reply.message) == (503, messages.WORKER_ONLY)
 
 
 async def test_a_node_that_is_down_is_shown_so(api: Api, backend: FakeBackend) -> None:

@@ -6,7 +6,7 @@ import pytest
 import trio
 import trio.testing
 from swarmlet.api.backend import LocalState
-from swarmlet.api.exchange import ResponseTruncated
+from swarmlet.api.http.exchange import ResponseTruncated
 from swarmlet.api.server import Api, unwrap_errors
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.http import EngineHttpClient

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.api.legacy_health import health_of
+from swarmlet.api.core.legacy_health import health_of
 from swarmlet.cli import convergence, patience
 from swarmlet.cli.app import App
 from swarmlet.cli.convergence import ServiceProgress

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from swarmlet.api.shapes import service_spec_to_json, strip_client_defaults
+from swarmlet.api.core.shapes import service_spec_to_json, strip_client_defaults
 from swarmlet.cli.stack_change import preserve_unmanaged_fields
 from swarmlet.cli.stack_ports import describe_published_ports
 from swarmlet.model.spec_diff import comparable

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.api import filters, service_status
+from swarmlet.api.core import filters, service_status
 from swarmlet.clock import SECOND
 from swarmlet.control import lost_nodes
 from swarmlet.model.objects import Credentials, NodeState, Task, TaskState, TaskStatus

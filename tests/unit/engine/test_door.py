@@ -13,7 +13,7 @@ from swarmlet.engine.core.convert import TASK_LABEL
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.remote_proxy import HEAD_BYTES, RemoteEngineProxy
 from swarmlet.errors import EngineError, NotFound
-from swarmlet.rpc.halves import FramedDuplexStream
+from swarmlet.node.transport import FramedDuplexStream
 from trio.testing import memory_stream_pair
 
 from tests.fakes.engine import FakeEngine, Visit, fake_engine

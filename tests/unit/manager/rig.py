@@ -6,11 +6,9 @@ from random import Random
 
 import trio
 from swarmlet.clock import SECOND, Instant
-from swarmlet.manager.committer import Committer
 from swarmlet.manager.dispatcher import Dispatcher
-from swarmlet.manager.links import ManagerConnectionPool
-from swarmlet.manager.members import MembershipServer
-from swarmlet.manager.proposer import Proposer
+from swarmlet.manager.membership import MembershipServer
+from swarmlet.manager.proposer import Committer, ManagerConnectionPool, Proposer
 from swarmlet.manager.replica import Replica
 from swarmlet.model.objects import (
     Cluster,

@@ -5,8 +5,8 @@ from collections.abc import Callable
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.manager.agreement import EVERY, ConsistencyChecker, find_divergence
-from swarmlet.manager.links import ManagerConnectionPool
+from swarmlet.manager.consistency import EVERY, ConsistencyChecker, find_divergence
+from swarmlet.manager.proposer import ManagerConnectionPool
 from swarmlet.model.objects import STATE_DIFFERS, NodeState
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import AskDigest, BeginAnew, DigestIs, Done, RpcRequest, RpcResponse

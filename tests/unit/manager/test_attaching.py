@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed
-from swarmlet.manager.attaching import AttachmentHandler
+from swarmlet.manager.attachments import AttachmentHandler
 from swarmlet.model.forwarding import Attachment, TaskRecord
 from swarmlet.model.networks import Ipam, IpamConfig, NetworkSpec
 from swarmlet.model.objects import AttachedContainer, Network

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.clock import SECOND
-from swarmlet.manager import briefing
+from swarmlet.manager.core import assignments
 from swarmlet.model.objects import Cluster, JoinTokens, RootCa, Service, TaskState
 from swarmlet.model.specs import ClusterSpec, Driver, TaskDefaults
 from swarmlet.state.commands import PutCluster, PutService
@@ -17,10 +17,10 @@ def test_only_who_may_still_pull_is_told_the_login() -> None:
     world.ok(PutService(service=replace(a_service(replicas=1), registry_auth="login"), expect=0))
     world.settle()
     (task,) = world.wanted()
-    assert briefing.build_assignment(world.store, task).registry_auth == "login"
+    assert assignments.build_assignment(world.store, task).registry_auth == "login"
     world.service(a_service(replicas=0))
     world.settle()
-    assert briefing.build_assignment(world.store, world.task(task.id)).registry_auth == ""
+    assert assignments.build_assignment(world.store, world.task(task.id)).registry_auth == ""
 
 
 def test_tasks_log_as_the_cluster_says_unless_their_service_does() -> None:
@@ -30,7 +30,7 @@ def test_tasks_log_as_the_cluster_says_unless_their_service_does() -> None:
     world.settle()
     (task,) = world.wanted()
     assert task.status.state is TaskState.ASSIGNED
-    assert briefing.build_assignment(world.store, task).spec.log_driver is None
+    assert assignments.build_assignment(world.store, task).spec.log_driver is None
     journald, own = Driver(name="journald"), Driver(name="local")
     cluster = Cluster(
         id="c",
@@ -39,9 +39,9 @@ def test_tasks_log_as_the_cluster_says_unless_their_service_does() -> None:
         tokens=JoinTokens(worker="", manager=""),
     )
     world.ok(PutCluster(cluster=cluster, expect=0))
-    assert briefing.build_assignment(world.store, task).spec.log_driver == journald
+    assert assignments.build_assignment(world.store, task).spec.log_driver == journald
     task = replace(task, spec=replace(task.spec, log_driver=own))
-    assert briefing.build_assignment(world.store, task).spec.log_driver == own
+    assert assignments.build_assignment(world.store, task).spec.log_driver == own
 
 
 @pytest.mark.parametrize(("before", "after", "given"), [(2, 60, 60), (60, 2, 60), (None, 5, None)])
@@ -71,5 +71,5 @@ def stopping_within(seconds: int | None) -> Service:
 
 
 def period(world: World, task_id: str) -> int | None:
-    told = briefing.build_assignment(world.store, world.task(task_id))
+    told = assignments.build_assignment(world.store, world.task(task_id))
     return told.spec.container.stop_grace_period

@@ -2,8 +2,7 @@
 
 import trio
 from swarmlet.clock import SECOND, Instant
-from swarmlet.manager.chronicle import KEPT, EventLog
-from swarmlet.manager.replica import Replica
+from swarmlet.manager.replica import EVENTS_KEPT, EventLog, Replica
 from swarmlet.model.specs import Role
 from swarmlet.state.commands import AnyCommand, DeleteService, PutNode, PutService, encode
 from swarmlet.state.events import ClusterEvent
@@ -20,12 +19,15 @@ def an_event(number: int) -> ClusterEvent:
 
 def test_it_forgets_the_oldest_and_a_follower_sees_the_gap() -> None:
     chronicle = EventLog()
-    for number in range(KEPT + 3):
+    for number in range(EVENTS_KEPT + 3):
         chronicle.publish(an_event(number))
     assert chronicle.page(2).first == 3
-    assert [event.id for event in chronicle.page(KEPT + 1).events] == [str(KEPT + 1), str(KEPT + 2)]
-    last = chronicle.page(KEPT + 3)
-    assert (last.first, last.end, last.events) == (KEPT + 3, KEPT + 3, [])
+    assert [event.id for event in chronicle.page(EVENTS_KEPT + 1).events] == [
+        str(EVENTS_KEPT + 1),
+        str(EVENTS_KEPT + 2),
+    ]
+    last = chronicle.page(EVENTS_KEPT + 3)
+    assert (last.first, last.end, last.events) == (EVENTS_KEPT + 3, EVENTS_KEPT + 3, [])
 
 
 async def test_a_new_event_wakes_all_who_wait(autojump_clock: object) -> None:

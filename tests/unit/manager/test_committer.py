@@ -3,7 +3,7 @@
 import pytest
 import trio
 from swarmlet.consensus.interface import ApplyResult, ProposalId
-from swarmlet.manager.committer import MAX_BATCH, Committer
+from swarmlet.manager.proposer import MAX_BATCH, Committer
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.state.commands import DeleteTasks, ReportTasks, TaskReport
 

@@ -6,8 +6,8 @@ import trio
 from msgspec.structs import replace
 from swarmlet.control.forwarding import peer_record
 from swarmlet.manager import fanout
+from swarmlet.manager.core.agent_input import MAX_TEXT
 from swarmlet.manager.fanout import Fanout
-from swarmlet.manager.hearing import MAX_TEXT
 from swarmlet.model.objects import (
     ContainerStatus,
     Credentials,
@@ -467,7 +467,7 @@ async def test_large_assignment_set_comes_in_pieces_that_fit(
     rig: Rig, monkeypatch: pytest.MonkeyPatch, autojump_clock
 ) -> None:
     """However much is assigned to a node, each message fits in a frame, and the first names all."""
-    monkeypatch.setattr("swarmlet.manager.briefing.MAX_ASSIGNMENTS", 300)
+    monkeypatch.setattr("swarmlet.manager.core.assignments.MAX_ASSIGNMENTS", 300)
     for number in range(1, 6):
         await rig.task(f"t{number}", "w1", slot=number)
     async with rig.running() as nursery:

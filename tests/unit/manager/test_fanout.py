@@ -4,10 +4,11 @@ from random import Random
 
 import pytest
 import trio
-from swarmlet.agent.records import ForwardingReceiver
+from swarmlet.agent.networks.records import ForwardingReceiver
 from swarmlet.control import forwarding
-from swarmlet.manager import fanout, feed
-from swarmlet.manager.withdrawals import PATIENCE
+from swarmlet.manager import fanout
+from swarmlet.manager.core import forwarding_sync
+from swarmlet.manager.core.drain import PATIENCE
 from swarmlet.model.forwarding import ForwardingRecord
 from swarmlet.model.objects import Service, Task, TaskState, TaskStatus
 from swarmlet.model.specs import PortConfig
@@ -143,7 +144,7 @@ async def test_nodes_converge_on_their_records(
         return make(view, ident)
 
     monkeypatch.setattr(forwarding, "find_record", slow_record)
-    monkeypatch.setattr(feed, "MAX_RECORDS", 2)
+    monkeypatch.setattr(forwarding_sync, "MAX_RECORDS", 2)
     for name in ("RECORD_RATE", "RECORD_BURST", "_STEP"):
         monkeypatch.setattr(fanout, name, 1)
     for number, network in enumerate(NETWORKS):
@@ -201,7 +202,7 @@ async def test_a_stop_asks_again_a_node_that_was_not_asked_to_confirm(
 async def test_a_late_subscriber_gets_what_changed_since_the_shared_snapshot(
     rig: Rig, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(feed, "MAX_RECORDS", 3)
+    monkeypatch.setattr(forwarding_sync, "MAX_RECORDS", 3)
     agents = Subscribers(rig)
     await deploy(rig, 0, "a")
     for slot in range(1, 9):

@@ -2,7 +2,7 @@
 
 import pytest
 import trio
-from swarmlet.manager.feed import ForwardingSync, RecordTable
+from swarmlet.manager.core.forwarding_sync import ForwardingSync, RecordTable
 from swarmlet.model.forwarding import TaskRecord
 from swarmlet.model.networks import Ipam, IpamConfig, NetworkSpec
 from swarmlet.model.objects import (

@@ -8,9 +8,9 @@ import trio
 from msgspec.structs import replace
 from swarmlet.clock import SECOND, Instant
 from swarmlet.errors import NotAllowed, Unavailable
-from swarmlet.manager.links import ManagerConnectionPool
 from swarmlet.manager.manager import Manager
-from swarmlet.manager.reach import ReadinessProbe
+from swarmlet.manager.proposer import ManagerConnectionPool
+from swarmlet.manager.reachability import ReadinessProbe
 from swarmlet.manager.replica import Replica
 from swarmlet.model.defaults import DOWN_AFTER
 from swarmlet.model.objects import NodeState

@@ -11,8 +11,8 @@ from swarmlet.errors import (
     NotFound,
     OutOfSequence,
 )
-from swarmlet.manager import members
-from swarmlet.manager.members import complete_addr
+from swarmlet.manager import membership
+from swarmlet.manager.membership import complete_addr
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Availability, Role
 from swarmlet.rpc.calls import (
@@ -314,14 +314,14 @@ async def test_a_node_that_never_connects_expires(rig: Rig, autojump_clock: obje
     _, slow = await join(rig), await join(rig)
     async with rig.running() as nursery:
         nursery.start_soon(rig.members.expire_joins)
-        await trio.sleep(members.JOIN_EXPIRY - 1)
+        await trio.sleep(membership.JOIN_EXPIRY - 1)
         await (await rig.agent(nursery, slow.node_id)).welcomed()
         recent = await join(rig)
         await trio.sleep(2)
         assert node_ids(rig) == {"m1", slow.node_id, recent.node_id}
 
 
-@pytest.mark.parametrize("noticed_by", [members, allocator], ids=["before", "at the commit"])
+@pytest.mark.parametrize("noticed_by", [membership, allocator], ids=["before", "at the commit"])
 async def test_a_full_cluster_refuses_a_join(
     noticed_by: object, rig: Rig, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
 ) -> None:

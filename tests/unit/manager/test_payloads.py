@@ -2,8 +2,8 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.manager import payloads
-from swarmlet.manager.payloads import PayloadSync
+from swarmlet.manager.core import assignments
+from swarmlet.manager.core.assignments import PayloadSync
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.specs import Driver
 from swarmlet.rpc.core.messages import Assignments, Payloads, StatusReport
@@ -97,7 +97,7 @@ def test_a_task_that_waits_for_a_place_needs_nothing(world: World) -> None:
 
 
 def test_much_data_goes_in_several_messages(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(payloads, "MAX_DATA", 10)
+    monkeypatch.setattr(assignments, "MAX_DATA", 10)
     names = ("a", "b", "c", "d")
     world.secrets(*(a_secret(name, data=bytes(6 if name != "c" else 20)) for name in names))
     world.service(a_service("many", secrets=names))

@@ -18,9 +18,8 @@ from swarmlet.errors import (
     OutOfSequence,
     ReplicaBehind,
 )
-from swarmlet.manager.links import ManagerConnectionPool
 from swarmlet.manager.loops import MAX_ITEMS, LoopSpec, ReconcileLoop, split_batches
-from swarmlet.manager.proposer import NO_QUORUM_AFTER, Proposer
+from swarmlet.manager.proposer import NO_QUORUM_AFTER, ManagerConnectionPool, Proposer
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.rpc.calls import (

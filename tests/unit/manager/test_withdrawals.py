@@ -1,7 +1,7 @@
 """A task is stopped when nobody sends it connections any more, or when that took too long."""
 
 import pytest
-from swarmlet.manager.withdrawals import LINGER, PATIENCE, DrainTracker
+from swarmlet.manager.core.drain import LINGER, PATIENCE, DrainTracker
 
 
 @pytest.fixture

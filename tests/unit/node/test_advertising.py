@@ -13,12 +13,12 @@ from msgspec.structs import replace
 from swarmlet.clock import wall_clock
 from swarmlet.model.diagnostics import Connectivity, NodeCheck, PeerCheck
 from swarmlet.model.specs import Role
-from swarmlet.node import interfaces
-from swarmlet.node.advertising import ALIKE, LOOK_EVERY, AddressAdvertiser
+from swarmlet.node import addresses
+from swarmlet.node.addresses import Interface, parse_interfaces, usable_addresses
+from swarmlet.node.advertise import ALIKE, LOOK_EVERY, AddressAdvertiser
 from swarmlet.node.agent import Agent
-from swarmlet.node.files import NodeFile, NodeFileStore, StateDir
-from swarmlet.node.interfaces import Interface, parse_interfaces, usable_addresses
-from swarmlet.node.managing import RoleManager
+from swarmlet.node.manager_role import RoleManager
+from swarmlet.node.state_dir import NodeFile, NodeFileStore, StateDir
 from swarmlet.rpc.core.messages import Peer
 
 from tests.unit.manager.rig import Rig
@@ -40,9 +40,9 @@ class Host:
         self.addresses = [OLD]
         self.changes = 0
         self._state = StateDir(directory)
-        monkeypatch.setattr(interfaces, "has_address", lambda host: host in self.addresses)
-        monkeypatch.setattr(interfaces, "source_addresses", lambda _: set(self.addresses[:1]))
-        monkeypatch.setattr(interfaces, "list_interfaces", self._interfaces)
+        monkeypatch.setattr(addresses, "has_address", lambda host: host in self.addresses)
+        monkeypatch.setattr(addresses, "source_addresses", lambda _: set(self.addresses[:1]))
+        monkeypatch.setattr(addresses, "list_interfaces", self._interfaces)
 
     async def _interfaces(self, *_: object, **__: object) -> list[Interface]:
         await trio.lowlevel.checkpoint()
@@ -179,7 +179,7 @@ async def test_the_others_are_told_an_address_at_which_one_of_them_reaches_the_m
 def test_the_address_of_a_node_does_not_depend_on_who_leads(
     monkeypatch: pytest.MonkeyPatch, file: NodeFile, known: str, said: str
 ) -> None:
-    monkeypatch.setattr(interfaces, "has_address", lambda host: host in {OLD, "10.9.0.3"})
+    monkeypatch.setattr(addresses, "has_address", lambda host: host in {OLD, "10.9.0.3"})
     peers = {"w1": SimpleNamespace(number=1, addr=known)}
     agent = SimpleNamespace(
         _notes=SimpleNamespace(file=file),

@@ -21,10 +21,10 @@ from swarmlet.model.forwarding import (
 from swarmlet.model.specs import Role
 from swarmlet.model.tunnels import TunnelKeys
 from swarmlet.net.kernel.ping import PingResults
-from swarmlet.node import checking
-from swarmlet.node.checking import NetworkChecker, known_peers
-from swarmlet.node.files import StateDir
-from swarmlet.node.port import NodeTransport
+from swarmlet.node import network_probe
+from swarmlet.node.network_probe import NetworkChecker, known_peers
+from swarmlet.node.state_dir import StateDir
+from swarmlet.node.transport import NodeTransport
 from swarmlet.rpc.calls import (
     AskCheck,
     AskConnections,
@@ -121,7 +121,7 @@ def pinged(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         odd = {a: Connectivity.WELL if int(a[-1]) % 2 else Connectivity.NONE for a in addresses}
         return PingResults(odd, dict.fromkeys(addresses, Connectivity.SMALL))
 
-    monkeypatch.setattr(checking, "ping_peers", passages)
+    monkeypatch.setattr(network_probe, "ping_peers", passages)
     return pinged
 
 

@@ -9,7 +9,7 @@ import pytest
 from swarmlet import durable
 from swarmlet.errors import Damaged, DiskFailed, InvalidInput
 from swarmlet.node import addresses
-from swarmlet.node.files import NodeFile, StateDir
+from swarmlet.node.state_dir import NodeFile, StateDir
 from swarmlet.rpc.core.messages import Peer
 
 FILE = NodeFile(

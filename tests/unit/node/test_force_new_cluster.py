@@ -6,8 +6,8 @@ from unittest import mock
 import pytest
 from swarmlet.api.backend import InitRequest
 from swarmlet.errors import FailedPrecondition, InvalidInput, LeaderTimeout, NoQuorum, SwarmletError
-from swarmlet.node import force_new_cluster
-from swarmlet.node.files import NodeFile
+from swarmlet.node import lifecycle
+from swarmlet.node.state_dir import NodeFile
 
 FORCE = InitRequest(force_new_cluster=True)
 
@@ -38,7 +38,7 @@ async def test_it_goes_on_where_it_was_or_where_it_is_now(
     membership: mock.Mock, asked: InitRequest, addr: str
 ) -> None:
     """A machine may have got another address since."""
-    await force_new_cluster.force_new_cluster(membership, membership.role_manager.manager, asked)
+    await lifecycle.force_new_cluster(membership, membership.role_manager.manager, asked)
     membership.role_manager.force_new_cluster.assert_awaited_once_with(addr)
 
 
@@ -46,7 +46,7 @@ async def test_the_only_manager_may_be_asked_too(membership: mock.Mock) -> None:
     """As with Docker: it has a quorum, and nobody to lose."""
     membership.role_manager.manager.is_sole_voter.return_value = True
     membership.role_manager.manager.proposer.barrier.side_effect = None
-    await force_new_cluster.force_new_cluster(membership, membership.role_manager.manager, FORCE)
+    await lifecycle.force_new_cluster(membership, membership.role_manager.manager, FORCE)
     membership.role_manager.force_new_cluster.assert_awaited_once()
 
 
@@ -72,7 +72,7 @@ async def test_behind_address_translation_its_address_is_taken_on_trust(
     """As at init: a machine does not find itself there. The operator says that others do."""
     _astray(membership)
     asked = InitRequest(advertise_addr="10.0.0.1")
-    await force_new_cluster.force_new_cluster(membership, membership.role_manager.manager, asked)
+    await lifecycle.force_new_cluster(membership, membership.role_manager.manager, asked)
     membership.role_manager.force_new_cluster.assert_awaited_once_with("10.0.0.1:2377")
 
 
@@ -103,7 +103,5 @@ async def test_nothing_changes_where_it_is_refused(
     """Two swarms of one are worse than one that waits."""
     trouble(membership)
     with pytest.raises(kind, match=words):
-        await force_new_cluster.force_new_cluster(
-            membership, membership.role_manager.manager, asked
-        )
+        await lifecycle.force_new_cluster(membership, membership.role_manager.manager, asked)
     membership.role_manager.force_new_cluster.assert_not_called()

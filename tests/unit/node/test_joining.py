@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from swarmlet.clock import SECOND, Instant, Nanos, wall_clock
 from swarmlet.model.objects import RootCa
 from swarmlet.model.specs import Role
-from swarmlet.node import joining
+from swarmlet.node import join
 from swarmlet.rpc.calls import serve_calls
 from swarmlet.rpc.channel import PeerUntrusted
 from swarmlet.rpc.core.messages import Peer
@@ -62,7 +62,7 @@ async def test_who_was_away_while_the_ca_was_replaced_learns_whether_it_was_remo
     late = identity(node_id, OLD, OLD)
     async with manager(tmp_path, NEXT) as peer:
         gone = Peer("m2", "127.0.0.1:1")
-        assert await joining.is_removed(late, [gone, peer]) is removed
+        assert await join.is_removed(late, [gone, peer]) is removed
 
 
 async def test_only_who_proves_to_be_of_its_cluster_can_tell_a_node_to_go(tmp_path: Path) -> None:
@@ -70,26 +70,26 @@ async def test_only_who_proves_to_be_of_its_cluster_can_tell_a_node_to_go(tmp_pa
     gone = Peer("m2", "127.0.0.1:1")
     async with manager(tmp_path / "1", PLAIN) as stranger, manager(tmp_path / "2", NEXT) as ours:
         with pytest.raises(PeerUntrusted):
-            await joining.is_removed(identity("w9", OLD, OLD), [gone, stranger])
-        assert not await joining.is_removed(identity("m1", OLD, OLD), [ours, stranger, gone])
-        assert not await joining.is_removed(identity("m1", OLD, OLD), [stranger, ours])
-        assert await joining.is_removed(identity("w9", OLD, OLD), [stranger, ours])
+            await join.is_removed(identity("w9", OLD, OLD), [gone, stranger])
+        assert not await join.is_removed(identity("m1", OLD, OLD), [ours, stranger, gone])
+        assert not await join.is_removed(identity("m1", OLD, OLD), [stranger, ours])
+        assert await join.is_removed(identity("w9", OLD, OLD), [stranger, ours])
 
 
 async def test_a_wrong_clock_says_nothing_about_a_ca(tmp_path: Path) -> None:
     """The certificate that is over, or not valid yet, may still be of this node's cluster."""
     async with manager(tmp_path, OLD, life=Nanos(0)) as late:
-        assert not await joining.is_removed(identity("w9", OLD, OLD), [late])
+        assert not await join.is_removed(identity("w9", OLD, OLD), [late])
 
 
 def test_a_certificate_that_does_not_count_now_is_no_admission() -> None:
     """The leader's clock is wrong: others would hang up on this node without a word."""
     cert = identity("w1", NEXT, NEXT).cert
-    joining.check_clock_skew(cert, Instant(NOW - 3500 * SECOND))
-    with pytest.raises(joining.JoinRefused, match="ahead of the clock of this machine"):
-        joining.check_clock_skew(cert, Instant(NOW - 3700 * SECOND))
-    with pytest.raises(joining.JoinRefused, match="far behind the clock of this machine"):
-        joining.check_clock_skew(cert, Instant(NOW + DAY))
+    join.check_clock_skew(cert, Instant(NOW - 3500 * SECOND))
+    with pytest.raises(join.JoinRefused, match="ahead of the clock of this machine"):
+        join.check_clock_skew(cert, Instant(NOW - 3700 * SECOND))
+    with pytest.raises(join.JoinRefused, match="far behind the clock of this machine"):
+        join.check_clock_skew(cert, Instant(NOW + DAY))
 
 
 async def test_a_cluster_made_of_a_backup_cannot_tell_a_node_to_go(tmp_path: Path) -> None:
@@ -97,13 +97,13 @@ async def test_a_cluster_made_of_a_backup_cannot_tell_a_node_to_go(tmp_path: Pat
     stranger = replace(identity("w9", NEXT, NEXT), cluster_id="c0")
     async with manager(tmp_path, NEXT) as peer:
         with pytest.raises(PeerUntrusted, match="another cluster"):
-            await joining.is_removed(stranger, [peer])
+            await join.is_removed(stranger, [peer])
 
 
 async def test_a_cluster_that_is_alive_is_found_by_its_ca(tmp_path: Path) -> None:
     """One that was replaced since counts too; another cluster at that address does not."""
     async with manager(tmp_path, NEXT) as peer:
         managers = ["127.0.0.1:1", peer.addr]
-        assert await joining.find_alive(managers, NEXT.cert) == peer.addr
-        assert await joining.find_alive(managers, OLD.cert) == peer.addr
-        assert not await joining.find_alive(managers, ca.create_root(NOW).cert)
+        assert await join.find_alive(managers, NEXT.cert) == peer.addr
+        assert await join.find_alive(managers, OLD.cert) == peer.addr
+        assert not await join.find_alive(managers, ca.create_root(NOW).cert)

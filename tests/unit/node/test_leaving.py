@@ -7,7 +7,7 @@ import trio
 import trio.testing
 from swarmlet.api.backend import ManagerHealth
 from swarmlet.errors import Unavailable
-from swarmlet.node import leaving
+from swarmlet.node import lifecycle
 
 
 @pytest.mark.parametrize(
@@ -21,7 +21,7 @@ def test_advice_can_be_followed(managers: int, words: str, advice: str) -> None:
     """Nobody can demote the last manager."""
     health = [ManagerHealth(leader=n == 0, reachable=True) for n in range(managers)]
     with pytest.raises(Unavailable, match=words) as caught:
-        leaving.refuse_manager(health)
+        lifecycle.refuse_manager(health)
     assert advice in caught.value.advice
 
 
@@ -33,7 +33,7 @@ async def test_a_demotion_that_is_under_way_is_waited_for() -> None:
     done = trio.Event()
 
     async def settle() -> None:
-        await leaving.wait_for_demotion(managing)
+        await lifecycle.wait_for_demotion(managing)
         done.set()
 
     async with trio.open_nursery() as nursery:
@@ -47,7 +47,7 @@ async def test_a_demotion_that_does_not_end_is_not_waited_for_for_ever(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     managing = mock.Mock(manager_gone=trio.Event())
-    await leaving.wait_for_demotion(managing)
+    await lifecycle.wait_for_demotion(managing)
     assert trio.current_time() < 10
 
 
@@ -57,5 +57,5 @@ async def test_a_manager_that_stays_one_is_not_waited_for(
     managing = mock.Mock(manager_gone=trio.Event())
     managing.is_demoted.return_value = False
     began = trio.current_time()
-    await leaving.wait_for_demotion(managing)
+    await lifecycle.wait_for_demotion(managing)
     assert trio.current_time() == began

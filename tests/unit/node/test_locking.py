@@ -19,9 +19,9 @@ from swarmlet.consensus.disk import FileDisk
 from swarmlet.errors import Damaged, NoQuorum
 from swarmlet.manager.manager import Manager
 from swarmlet.model.specs import ClusterSpec, EncryptionConfig, Role
-from swarmlet.node.files import NodeFile, NodeFileStore, StateDir
-from swarmlet.node.locking import AutolockManager
-from swarmlet.node.managing import RoleManager
+from swarmlet.node.autolock import AutolockManager
+from swarmlet.node.manager_role import RoleManager
+from swarmlet.node.state_dir import NodeFile, NodeFileStore, StateDir
 from swarmlet.security import ca
 from swarmlet.security.identity import Identity
 from swarmlet.security.keyring import WrongUnlockKey, unlock_key_for

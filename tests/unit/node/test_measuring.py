@@ -7,7 +7,7 @@ from swarmlet.model.specs import (
     ServiceMode,
     ServiceSpec,
 )
-from swarmlet.node import measuring
+from swarmlet.node import node
 from swarmlet.obs import metrics
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.state.commands import PutService
@@ -16,7 +16,7 @@ from tests.fakes.backend import FakeBackend
 
 
 async def test_a_node_in_no_cluster_says_so() -> None:
-    found = await measuring.node_metrics(None)
+    found = await node.node_metrics(None)
     assert MetricSample(metrics.MEMBER, 0) in found
 
 
@@ -36,7 +36,7 @@ def test_the_leader_tells_what_is_missing() -> None:
     backend.end(backend.start(web, 2), TaskState.FAILED)
     found = {
         (metric, *labels): value
-        for metric, value, labels in filter(None, measuring.cluster_metrics(backend.store))
+        for metric, value, labels in filter(None, node.cluster_metrics(backend.store))
     }
     assert found == {
         (metrics.NODES, "ready"): 1,

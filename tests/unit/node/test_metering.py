@@ -7,7 +7,7 @@ import trio
 from swarmlet.clock import SECOND, Instant
 from swarmlet.errors import EngineUnavailable
 from swarmlet.model.board import PAST_SAMPLES, NodeUsage, ResourceUsage, UsageSample
-from swarmlet.node.metering import ASK_AGAIN, FIRST_WORD, SILENCE, UsageAggregator, UsageMonitor
+from swarmlet.node.usage import ASK_AGAIN, FIRST_WORD, SILENCE, UsageAggregator, UsageMonitor
 from swarmlet.rpc.core.messages import Peer
 
 NOW = Instant(1_800_000_000 * SECOND)

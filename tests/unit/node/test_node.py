@@ -30,10 +30,10 @@ from swarmlet.host.core.facts import EngineFacts, HostFacts
 from swarmlet.manager.proposer import NO_QUORUM_AFTER
 from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.model.specs import Availability, NodeSpec, Role
-from swarmlet.node import enrolment, founding, joining, port
-from swarmlet.node.files import NodeFile
+from swarmlet.node import bootstrap, join, lifecycle, transport
 from swarmlet.node.membership import REMOVAL_CHECK
 from swarmlet.node.node import LocalNode
+from swarmlet.node.state_dir import NodeFile
 from swarmlet.rpc.channel import PeerUntrusted
 from swarmlet.rpc.core.messages import GoodbyeReason, Peer
 from swarmlet.security.identity import Identity
@@ -73,7 +73,7 @@ def lay(directory: Path, name: str, inner: str | None) -> Path:
 def saved() -> RestoreRequest:
     """A backup of a new cluster."""
     store = Store()
-    founded = founding.bootstrap_cluster(INIT, "127.0.0.1:7946", now=wall_clock, rng=Random(1))
+    founded = bootstrap.bootstrap_cluster(INIT, "127.0.0.1:7946", now=wall_clock, rng=Random(1))
     fsm.apply(store, Batch(FORMAT, wall_clock(), founded.commands), 1)
     state, addr = snapshot.snapshot_store(store)(), INIT.advertise_addr
     return RestoreRequest(state=state, advertise_addr=addr, listen_addr=addr, force=True)
@@ -130,14 +130,14 @@ async def test_an_init_or_join_that_fails_leaves_nothing(
     async def nothing(*_: object, **__: object) -> None:
         await trio.lowlevel.checkpoint()
 
-    async def admitted(*_: object, **__: object) -> joining.JoinResult:
+    async def admitted(*_: object, **__: object) -> join.JoinResult:
         await trio.lowlevel.checkpoint()
-        return joining.JoinResult(
+        return join.JoinResult(
             Identity("n1", Role.WORKER, "c1", "key", "cert", "ca"), (Peer("m", "h:1"),)
         )
 
-    monkeypatch.setattr(joining, "join_cluster", admitted)
-    monkeypatch.setattr(port, "check_port_free", nothing)
+    monkeypatch.setattr(join, "join_cluster", admitted)
+    monkeypatch.setattr(transport, "check_port_free", nothing)
     async with trio.open_nursery() as nursery:
         node = node_in(tmp_path)
         await nursery.start(node.run)
@@ -280,7 +280,7 @@ async def test_a_locked_manager_starts_and_lets_nobody_guess_fast(
         async with trio.open_nursery() as guesses:
             for _ in range(5):
                 guesses.start_soon(guess)
-        assert trio.current_time() - began >= 5 * enrolment.WRONG_KEY_PAUSE
+        assert trio.current_time() - began >= 5 * lifecycle.WRONG_KEY_PAUSE
         with pytest.raises(SwarmLocked):
             await node.barrier()
         with pytest.raises(SwarmLocked):
@@ -304,7 +304,7 @@ async def test_a_node_whose_certificate_is_worth_nothing_says_so_once_and_goes_o
         identity
     )
     asked = mock.AsyncMock(side_effect=PeerUntrusted("h:1 is of another CA"))
-    monkeypatch.setattr(joining, "is_removed", asked)
+    monkeypatch.setattr(join, "is_removed", asked)
     with capture_logs() as logs, trio.move_on_after(5 * REMOVAL_CHECK):
         await membership._check_removed()
     assert asked.await_count > 1

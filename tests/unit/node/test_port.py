@@ -10,8 +10,8 @@ from swarmlet.errors import NotAllowed
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.objects import RootCa
 from swarmlet.model.specs import Role
-from swarmlet.node import port as port_module
-from swarmlet.node.port import NodeTransport
+from swarmlet.node import transport
+from swarmlet.node.transport import NodeTransport
 from swarmlet.rpc.calls import AskCheck, Checked, RpcRequest, RpcResponse, call_once
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.listener import RemoteNode
@@ -65,7 +65,7 @@ async def test_a_node_reaches_itself_whatever_address_it_advertises(
         await trio.lowlevel.checkpoint()
         raise ConnectionLost("nobody")
 
-    monkeypatch.setattr(port_module, "dial", dial)
+    monkeypatch.setattr(transport, "dial", dial)
     port = NodeTransport(IdentityFiles(tmp_path), "c1")
     monkeypatch.setattr(port, "_client_context", lambda _: None)
     port.own["203.0.113.7:2377"] = "127.0.0.1:2377"

@@ -11,8 +11,8 @@ from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.errors import IdentityInUse, Unavailable
 from swarmlet.model.objects import Cluster, JoinTokens
 from swarmlet.model.specs import ClusterSpec, Role
-from swarmlet.node import renewal
-from swarmlet.node.renewal import CertificateRenewer, renew_when_due, renewal_time
+from swarmlet.node import certificate
+from swarmlet.node.certificate import CertificateRenewer, renew_when_due, renewal_time
 from swarmlet.rpc.calls import CallRefused, Failed, Renewed
 from swarmlet.security import ca
 from swarmlet.security.identity import Identity, IdentityFiles
@@ -40,7 +40,7 @@ async def test_certificate_is_renewed_whenever_it_is_due(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In a year a certificate of 90 days is renewed six times, and never runs out."""
-    monkeypatch.setattr(renewal, "CHECK", 3600.0)
+    monkeypatch.setattr(certificate, "CHECK", 3600.0)
 
     def now() -> Instant:
         return Instant(START + int((trio.current_time() - began) * SECOND))

@@ -10,7 +10,7 @@ from swarmlet.clock import SECOND, Instant
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model.objects import Cluster, Node, TaskState
 from swarmlet.model.specs import ClusterSpec, Role
-from swarmlet.node import joining, restoring
+from swarmlet.node import bootstrap, join
 from swarmlet.security import ca, tokens
 from swarmlet.state import snapshot
 from swarmlet.state.commands import FORMAT, PutCluster
@@ -44,12 +44,12 @@ def world() -> World:
 
 
 def saved(world: World) -> Store:
-    return restoring.read_backup(snapshot.snapshot_store(world.store)())
+    return bootstrap.read_backup(snapshot.snapshot_store(world.store)())
 
 
 def restored(world: World, hostname: str = "new") -> tuple[World, Node]:
     """The cluster that is made of what a manager would save, and its node."""
-    founded = restoring.restore_cluster(
+    founded = bootstrap.restore_cluster(
         saved(world), "10.0.0.9:2377", hostname=hostname, now=lambda: LATER, rng=Random(2)
     )
     again = World()
@@ -85,7 +85,7 @@ def test_it_is_another_cluster_with_the_same_secrets(world: World) -> None:
 
 def test_a_machine_that_was_in_it_keeps_its_labels(world: World) -> None:
     """Services that want them find them again; of the others an operator is told."""
-    manager, worker = restoring.former_nodes(world.store)
+    manager, worker = bootstrap.former_nodes(world.store)
     assert (manager.hostname, manager.role) == ("host-m1", Role.MANAGER)
     assert (worker.hostname, worker.labels) == ("host-w1", {"disk": "ssd"})
     assert restored(world, "host-w1")[1].spec.labels == {"disk": "ssd"}
@@ -96,18 +96,18 @@ def test_a_backup_of_a_newer_version_is_refused(world: World) -> None:
     newer = msgspec.msgpack.decode(snapshot.snapshot_store(world.store)())
     newer[0] = FORMAT + 1
     with pytest.raises(InvalidInput, match="reads up to"):
-        restoring.read_backup(msgspec.msgpack.encode(newer))
+        bootstrap.read_backup(msgspec.msgpack.encode(newer))
     for rubbish in (b"", b"rubbish", snapshot.snapshot_store(Store())()):
         with pytest.raises(InvalidInput, match="cannot be restored"):
-            restoring.read_backup(rubbish)
+            bootstrap.read_backup(rubbish)
 
 
 async def test_it_is_refused_while_the_cluster_of_before_answers(world: World) -> None:
     """Both would run every service."""
     alive = mock.AsyncMock(return_value="10.0.0.1:2377")
     with (
-        mock.patch.object(joining, "find_alive", alive),
+        mock.patch.object(join, "find_alive", alive),
         pytest.raises(FailedPrecondition, match=r"answers at 10\.0\.0\.1:2377"),
     ):
-        await restoring.require_cluster_lost(saved(world))
+        await bootstrap.require_cluster_lost(saved(world))
     alive.assert_awaited_once_with(["10.0.0.1:2377"], ROOT.cert)

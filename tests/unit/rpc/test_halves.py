@@ -4,8 +4,8 @@ import pytest
 import trio
 from hypothesis import given
 from hypothesis import strategies as st
+from swarmlet.node.transport import CHUNK, FramedDuplexStream
 from swarmlet.rpc.core.frames import encode_frame
-from swarmlet.rpc.halves import CHUNK, FramedDuplexStream
 from trio.testing import memory_stream_pair
 
 

@@ -1,0 +1,55 @@
+"""Health checks that an engine forgot, and what a check says: pure.
+
+With live-restore containers outlive their engine. Engines before 23.0 (API 1.42) then never check
+the health of those again (moby/moby#41871): what was healthy stays so whatever happens to it, and
+what was starting never serves. So the agent checks them (:mod:`swarmlet.agent.tasks.prober`).
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from swarmlet.clock import Nanos
+from swarmlet.engine.core.convert import Container, HealthCheck
+from swarmlet.engine.incarnation import Incarnation
+
+#: The first API version of which the engines go on to check.
+MENDED: Final = (1, 42)
+
+
+class ContainerHealth(msgspec.Struct, frozen=True):
+    """What is known of a container's health, as engines have it; failures in a row."""
+
+    status: str
+    streak: int = 0
+
+
+def unchecked_containers(
+    containers: Iterable[Container], engine: Incarnation, api: tuple[int, int]
+) -> list[Container]:
+    """The containers whose health this engine does not check though it should.
+
+    They run since before it began, and it has not checked them yet.
+    """
+    if api >= MENDED or not engine.started_at:
+        return []
+    return [
+        container
+        for container in containers
+        if container.running
+        and container.check is not None
+        and max(container.started_at, container.checked_at) < engine.started_at
+    ]
+
+
+def health_after_check(
+    health: ContainerHealth, check: HealthCheck, *, passed: bool, age: Nanos
+) -> ContainerHealth:
+    """The health after a check; ``age`` is how long the container runs (moby, daemon/health.go)."""
+    if passed:
+        return ContainerHealth("healthy")
+    if health.status == "starting" and age < check.start_period:
+        return health
+    streak = health.streak + 1
+    return ContainerHealth("unhealthy" if streak >= check.retries else health.status, streak)

@@ -1,0 +1,284 @@
+"""The life of a task on a node: what to do next, also after a restart of its host or engine.
+
+``next_step`` is handed what is known and answers with the status to report, if that is news, and
+the next action. It remembers nothing: a daemon that restarts at any point goes on from what the
+engine shows. Observed states only grow; a restart by policy is a new task, made by a manager. The
+one exception starts a container again *within* its task: when the host or the engine went down and
+took it along (:mod:`swarmlet.agent.core.lifecycle`).
+"""
+
+import enum
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from swarmlet.clock import SECOND, Instant
+from swarmlet.engine.core.convert import Container
+from swarmlet.engine.incarnation import Incarnation
+from swarmlet.model.objects import TaskState, TaskStatus
+from swarmlet.rpc.core.messages import Assignment
+
+# --- the next step ------------------------------------------------------------------------------
+
+UNHEALTHY: Final = "unhealthy container"
+
+
+class TaskAction(enum.Enum):
+    """What the worker does next. Each is safe to repeat."""
+
+    WAIT = enum.auto()  # nothing, until something changes
+    PULL = enum.auto()
+    CREATE = enum.auto()
+    START = enum.auto()
+    STOP = enum.auto()  # stop signal, grace period, SIGKILL
+    REMOVE = enum.auto()
+
+
+class ActionFailure(msgspec.Struct, frozen=True):
+    """An action that the engine refused for good, in its words."""
+
+    action: TaskAction
+    message: str
+
+
+class ObservedTask(msgspec.Struct, frozen=True, kw_only=True):
+    """What is known of one task.
+
+    ``hold``: nothing new may begin before a manager spoke. ``slot_busy``: another task of the slot
+    must stop first. ``host_ended``: the container went down with its host or engine. ``remark``:
+    what a user should know of the task although it runs.
+    """
+
+    status: TaskStatus | None = None
+    container: Container | None = None
+    image_missing: bool = False
+    failure: ActionFailure | None = None
+    host_ended: bool = False
+    hold: bool = False
+    slot_busy: bool = False
+    remark: str = ""
+
+    def state(self, task: Assignment) -> TaskState:
+        """The furthest state that anybody saw."""
+        return max(self.status.state, task.state) if self.status else task.state
+
+
+class LifecycleStep(msgspec.Struct, frozen=True):
+    """A decision: report ``status`` unless None, then act, then ask again."""
+
+    action: TaskAction
+    status: TaskStatus | None = None
+
+
+def next_step(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleStep:
+    """Decide the next step of one task."""
+    if observed.state(task).ended:
+        return _step_ended(task, observed)
+    if task.desired > TaskState.RUNNING:
+        return _step_stopping(observed, now)
+    container = observed.container
+    if container is None:
+        return _step_absent(task, observed, now)
+    if container.running:
+        return _step_running(task, observed, now)
+    if container.created or (
+        observed.failure is not None and observed.failure.action is TaskAction.START
+    ):
+        return _step_created(task, observed, now)
+    return _step_exited(task, observed, container, now)
+
+
+def is_cleaned_up(task: Assignment, observed: ObservedTask) -> bool:
+    """Whether a task that is gone leaves nothing behind."""
+    return observed.container is None and observed.state(task).ended
+
+
+def _step_ended(task: Assignment, observed: ObservedTask) -> LifecycleStep:
+    container = observed.container
+    if container is None:
+        return LifecycleStep(TaskAction.WAIT)
+    if container.running:
+        return LifecycleStep(TaskAction.STOP)
+    # Ended containers stay while their task is kept: its logs can still be read.
+    return LifecycleStep(TaskAction.REMOVE if task.desired >= TaskState.REMOVE else TaskAction.WAIT)
+
+
+def _step_stopping(observed: ObservedTask, now: Instant) -> LifecycleStep:
+    if observed.container is not None and observed.container.running:
+        return LifecycleStep(TaskAction.STOP)
+    return _report(observed, now, TaskState.SHUTDOWN, "shutdown", TaskAction.WAIT)
+
+
+def _step_absent(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleStep:
+    """No container yet, or no more."""
+    state = observed.state(task)
+    if state >= TaskState.STARTING:
+        return _fail(observed, now, "the container was removed, but not by swarmlet")
+    if state < TaskState.ACCEPTED:
+        return _report(observed, now, TaskState.ACCEPTED, "accepted", TaskAction.WAIT)
+    if state < TaskState.PREPARING:
+        return _report(observed, now, TaskState.PREPARING, "preparing", TaskAction.WAIT)
+    if observed.failure is not None:
+        return _report(
+            observed,
+            now,
+            TaskState.REJECTED,
+            "preparing",
+            TaskAction.WAIT,
+            err=observed.failure.message,
+        )
+    if observed.hold:
+        return LifecycleStep(TaskAction.WAIT)
+    return LifecycleStep(TaskAction.PULL if observed.image_missing else TaskAction.CREATE)
+
+
+def _step_created(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleStep:
+    """A container that was not started, or could not be."""
+    state = observed.state(task)
+    if observed.failure is not None:
+        err = f"starting container failed: {observed.failure.message}"
+        return _report(observed, now, TaskState.FAILED, "starting", TaskAction.WAIT, err=err)
+    if state < TaskState.READY:
+        return _report(observed, now, TaskState.READY, "prepared", TaskAction.WAIT)
+    if task.desired <= TaskState.READY or observed.hold or observed.slot_busy:
+        return LifecycleStep(TaskAction.WAIT)
+    if state < TaskState.STARTING:
+        return _report(observed, now, TaskState.STARTING, "starting", TaskAction.START)
+    return LifecycleStep(TaskAction.START)
+
+
+def _step_running(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleStep:
+    """A container with a process: running, unless its health check has yet to say so."""
+    container = observed.container
+    match container and container.health:
+        case "unhealthy":
+            return LifecycleStep(TaskAction.STOP)
+        case "starting" if observed.state(task) > TaskState.STARTING:
+            return LifecycleStep(TaskAction.WAIT)  # it was started again in place
+        case "starting":
+            return _report(observed, now, TaskState.STARTING, "starting", TaskAction.WAIT)
+        case _:
+            return _report(
+                observed, now, TaskState.RUNNING, "started", TaskAction.WAIT, err=observed.remark
+            )
+
+
+def _step_exited(
+    task: Assignment, observed: ObservedTask, container: Container, now: Instant
+) -> LifecycleStep:
+    succeeded = container.exit_code == 0 and not container.error and not container.oom_killed
+    # What completed a job is never started again, not even if its engine stopped at that time.
+    if observed.host_ended and container.health != "unhealthy" and not (task.job and succeeded):
+        should_run = task.desired is TaskState.RUNNING and not (observed.hold or observed.slot_busy)
+        return LifecycleStep(TaskAction.START if should_run else TaskAction.WAIT)
+    if container.health == "unhealthy":
+        return _fail(observed, now, UNHEALTHY)
+    if succeeded:
+        return _report(observed, now, TaskState.COMPLETE, "finished", TaskAction.WAIT)
+    return _fail(observed, now, _cause(container))
+
+
+def _cause(container: Container) -> str:
+    """Why a container failed, as Docker words it and a little more."""
+    message = f"task: non-zero exit ({container.exit_code})"
+    if container.error:
+        message += f": {container.error}"
+    if container.oom_killed:
+        limit = f" of {container.memory_limit} bytes" if container.memory_limit else ""
+        message += f": out of memory, its limit{limit} was reached"
+    return message
+
+
+def _fail(observed: ObservedTask, now: Instant, err: str) -> LifecycleStep:
+    return _report(observed, now, TaskState.FAILED, "started", TaskAction.WAIT, err=err)
+
+
+def _report(
+    observed: ObservedTask,
+    now: Instant,
+    state: TaskState,
+    message: str,
+    action: TaskAction,
+    *,
+    err: str = "",
+) -> LifecycleStep:
+    """Act, and report unless the managers were told: forward only, or the container changed."""
+    last_status = observed.status
+    container_status = observed.container.status if observed.container is not None else None
+    if last_status is not None and (
+        last_status.state > state
+        or (
+            last_status.state is state
+            and last_status.container == container_status
+            and not last_status.halted
+        )
+    ):
+        return LifecycleStep(action)
+    status = TaskStatus(state=state, at=now, message=message, err=err, container=container_status)
+    return LifecycleStep(action, status)
+
+
+# --- after a restart of host or engine ----------------------------------------------------------
+# Which containers went down with their host or engine, and which ended by themselves? Pure.
+#
+# What Docker 20.10 shows, found by trial (the last by its consequence only):
+#
+# * host or engine tree killed: exit code 255, and ``FinishedAt`` is the moment at which the *next*
+#   engine found them dead, after its own start;
+# * engine stopped in order (no live-restore): it stops every container first, so exit codes are the
+#   containers' own (0, 143, 137 after its time-out) and all ends lie in its last seconds;
+# * only dockerd killed: its successor kills what still runs, like a stop in order, but after its
+#   own start.
+#
+# So a death counts as the host's when the engine was replaced since the container was last seen
+# running, and either the next engine found it dead, or (when it found none such, that is, it
+# stopped in order) it ended in the last seconds of the old engine's life: close to the last end of
+# all.
+#
+# Podman never learns when a container ended that went down with the host, in order or not.
+
+#: An engine gives containers 10 s (or their own grace) and itself 15 s before it kills the rest.
+SHUTDOWN_SPAN: Final = 30 * SECOND
+
+#: The engine's start is known to 10 ms, but clocks are set while a machine boots.
+CLOCK_SLACK: Final = 2 * SECOND
+
+#: What an engine writes for a container that it finds dead.
+FOUND_DEAD: Final = 255
+
+
+class ContainerExit(msgspec.Struct, frozen=True):
+    """A container found ended. ``seen_in`` names the engine under which it was last seen alive.
+
+    ``finished_at`` is 0 if nobody knows when.
+    """
+
+    task_id: str
+    exit_code: int
+    finished_at: Instant
+    seen_in: str
+
+
+def ended_by_host(deaths: Sequence[ContainerExit], engine: Incarnation) -> frozenset[str]:
+    """The tasks whose containers their host or engine took down. ``engine`` is the one now."""
+    unknown = frozenset(death.task_id for death in deaths if not death.finished_at)
+    return unknown | _killed_by_restart([death for death in deaths if death.finished_at], engine)
+
+
+def _killed_by_restart(deaths: Sequence[ContainerExit], engine: Incarnation) -> frozenset[str]:
+    earlier_deaths = [death for death in deaths if death.seen_in and death.seen_in != engine.name]
+    discovered_ids = {
+        death.task_id for death in earlier_deaths if _was_discovered_dead(death, engine)
+    }
+    if discovered_ids or not earlier_deaths:
+        return frozenset(discovered_ids)
+    last = max(death.finished_at for death in earlier_deaths)
+    return frozenset(d.task_id for d in earlier_deaths if last - d.finished_at <= SHUTDOWN_SPAN)
+
+
+def _was_discovered_dead(death: ContainerExit, engine: Incarnation) -> bool:
+    """Whether it ended under the present engine, which did not run it."""
+    if death.exit_code == FOUND_DEAD:
+        return death.finished_at >= engine.started_at - CLOCK_SLACK
+    return bool(engine.started_at) and death.finished_at >= engine.started_at

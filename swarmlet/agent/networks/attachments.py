@@ -1,0 +1,435 @@
+"""Plain containers of this node in the cluster's attachable networks.
+
+A container gets its place from the managers before the engine gets to know of it: nothing of it is
+unknown to the cluster at any moment. What the engine then does with it (start, stop, rename,
+remove), and what was cut off by a crash, is found by comparing
+(:mod:`swarmlet.agent.core.attachment_diff`) what the engine shows with what the managers say: when
+the engine tells of a change, after each break of its stream of events, and when the managers' news
+differ.
+"""
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from typing import Final, NoReturn, Protocol, TypeVar
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from swarmlet.agent.backoff import Backoff
+from swarmlet.agent.core.attachment_diff import (
+    AttachmentDiff,
+    UnknownAttachment,
+    diff_attachments,
+    resolve_container_id,
+)
+from swarmlet.clock import Rng, Seconds
+from swarmlet.control.forwarding import container_record_on
+from swarmlet.engine.client import ContainerEvent, Engine
+from swarmlet.engine.core import attachments
+from swarmlet.engine.core.attachments import ATTACHED_LABEL, PlainContainer
+from swarmlet.engine.core.convert import TASK_LABEL
+from swarmlet.engine.core.networks import NETWORK_LABEL, Endpoint
+from swarmlet.errors import (
+    EngineError,
+    EngineUnavailable,
+    FailedPrecondition,
+    NotFound,
+    SwarmletError,
+    Unavailable,
+)
+from swarmlet.model.forwarding import Attachment, ForwardingTables, NetworkRecord, TaskRecord
+from swarmlet.model.objects import AttachedContainer
+from swarmlet.rpc.calls import (
+    AskAttach,
+    AskContainers,
+    AskDetach,
+    AskNetwork,
+    AttachmentRpcRequest,
+    ContainersAre,
+    NetworkIs,
+    RpcResponse,
+    TellContainers,
+)
+
+log = structlog.get_logger(__name__)
+
+#: What the engine's events are about that managers must hear of.
+ACTIONS: Final = ("start", "die", "destroy", "rename", "pause", "unpause")
+
+#: Seconds for what managers have committed to come back as this node's news.
+NEWS_WITHIN: Final = Seconds(10.0)
+
+#: Events that follow each other within this time are looked at together.
+GATHER: Final = Seconds(0.02)
+
+#: Seconds that a refused place is waited for: its owner may be gone, and nobody heard of it yet.
+SETTLE_WITHIN: Final = 2.0
+
+#: Containers in one call: a worker's calls are small.
+MAX_TOLD: Final = 100
+
+#: Seconds for a place to be given back when the engine has refused its container.
+GIVE_BACK_WITHIN: Final = 10.0
+
+#: Seconds for the containers of a node that leaves to be disconnected, and for managers to hear it.
+LEFT_WITHIN: Final = 10.0
+
+#: Makes a call to whichever manager answers. Raises what that refused with, or Unavailable.
+AttachmentCall = Callable[[AttachmentRpcRequest], Awaitable[RpcResponse]]
+
+
+_Response = TypeVar("_Response", ContainersAre, NetworkIs)
+
+
+class AttachableNetworks(Protocol):
+    """This node's networks (:class:`swarmlet.agent.networks.controller.NetworkManager`)."""
+
+    @property
+    def tables(self) -> ForwardingTables:
+        """What this node forwards by."""
+        ...
+
+    async def prepare_endpoints(
+        self, ident: str, attachments: Sequence[Attachment], nameservers: tuple[str, ...]
+    ) -> list[Endpoint]:
+        """Bring up networks on this node for a container."""
+        ...
+
+    def set_nameservers(self, nameservers: Mapping[str, tuple[str, ...]]) -> None:
+        """Ask these for what is not the cluster's, for each of these containers."""
+        ...
+
+
+class AttachmentManager:
+    """This node's attached containers. ``ask`` reaches the managers."""
+
+    def __init__(
+        self, engine: Engine, networks: AttachableNetworks, ask: AttachmentCall, *, rng: Rng
+    ) -> None:
+        self._engine = engine
+        self._networks = networks
+        self._call_manager = ask
+        self._rng = rng
+        self._has_records = False  # managers have said what this node forwards by, since the start
+        self._leaving = False
+        self._busy: dict[str, int] = {}
+        self._locks: dict[str, trio.Lock] = {}  # one at a time for each container that is busy
+        self._recently_busy: set[str] = set()  # were busy since the last look began
+        self._last_records: dict[str, TaskRecord] = {}
+        self._stale: set[str] = set()  # containers that the engine told of since the last look
+        self._wake = trio.Event()
+        self._reconciling = False
+        self._reconciled = trio.Event()
+        self._records_changed = trio.Event()
+
+    # --- who tells ------------------------------------------------------------------------------
+
+    def on_tables(self) -> None:
+        """Managers have said what to forward by; the tables are whole."""
+        records = self._attached_records()
+        if not self._has_records or records != self._last_records:
+            self._has_records, self._last_records = True, records
+            self._schedule_reconcile()
+        self._records_changed.set()
+        self._records_changed = trio.Event()
+
+    def _attached_records(self) -> dict[str, TaskRecord]:
+        tables = self._networks.tables
+        return {
+            ident: record
+            for ident, record in tables.tasks.items()
+            if record.is_plain and record.node == tables.me
+        }
+
+    def _schedule_reconcile(self) -> None:
+        self._wake.set()
+
+    async def run(self) -> None:
+        """Keep cluster and engine in line, until cancelled, which touches no container."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._follow_engine)
+            nursery.start_soon(self._follow_changes)
+
+    async def _follow_engine(self) -> NoReturn:
+        """Have a look whenever the engine tells of a container that may be attached."""
+        retry = Backoff(self._rng)
+        while True:
+            try:
+                async with self._engine.events(actions=ACTIONS) as events:
+                    self._schedule_reconcile()  # at what happened meanwhile
+                    retry.reset()
+                    async for event in events:
+                        if self._is_relevant(event):
+                            self._stale.add(event.container_id)
+                            self._schedule_reconcile()
+            except (EngineUnavailable, EngineError, NotFound) as exc:
+                log.debug("engine-events-broken", reason=exc.message)
+            await retry.wait()
+
+    def _is_relevant(self, event: ContainerEvent) -> bool:
+        """Whether an event is about a container that is attached, or says of itself that it is."""
+        if TASK_LABEL in event.attributes:
+            return False
+        ident = self.resolve_container_id(event.attributes, event.container_id)
+        return ATTACHED_LABEL in event.attributes or ident in self._last_records
+
+    async def _follow_changes(self) -> NoReturn:
+        retry = Backoff(self._rng)
+        while True:
+            await self._wake.wait()
+            await trio.sleep(GATHER)
+            self._wake = trio.Event()
+            self._reconciling = True
+            try:
+                if self._has_records and not self._leaving:
+                    await self._compare()
+            except SwarmletError as exc:
+                log.info("containers-not-compared", reason=exc.message)
+                self._schedule_reconcile()
+            else:
+                retry.reset()
+            finally:
+                self._reconciling = False
+                self._reconciled.set()
+                self._reconciled = trio.Event()
+            if self._wake.is_set():
+                await retry.wait()
+
+    def resolve_container_id(self, labels: Mapping[str, str], container_id: str) -> str:
+        """The identifier in the cluster of a container of this engine."""
+        return resolve_container_id(
+            self._attached_records(), labels.get(ATTACHED_LABEL, ""), container_id
+        )
+
+    async def find_network(self, reference: str) -> NetworkRecord | None:
+        """The network of the cluster that has this name or identifier, by what managers know now.
+
+        This node's own news may be of before it was made, or of one that had the name before.
+        Raises Unavailable.
+        """
+        return (await self._answer(AskNetwork(wanted=reference), NetworkIs)).network
+
+    async def _answer(self, request: AttachmentRpcRequest, kind: type[_Response]) -> _Response:
+        """Ask for an answer of this kind. Raises Unavailable when it is another."""
+        answer = await self._call_manager(request)
+        if not isinstance(answer, kind):
+            request_type, response_type = type(request).__name__, type(answer).__name__
+            raise Unavailable(
+                f"a manager answered {request_type} with {response_type}: its version of swarmlet "
+                "may not match this one"
+            )
+        return answer
+
+    # --- attaching ------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def attaching(
+        self, container: AttachedContainer, nameservers: tuple[str, ...] = ()
+    ) -> AsyncIterator[list[Endpoint]]:
+        """Get a container places in networks, then let the caller have the engine put it there.
+
+        When the caller fails because the engine refused, the places are given back; after another
+        error the engine is asked what became of it. Raises what the managers refused with,
+        Unavailable, EngineError or EngineUnavailable.
+        """
+        ident = container.id
+        self._busy[ident] = self._busy.get(ident, 0) + 1
+        lock = self._locks.setdefault(ident, trio.Lock())
+        try:
+            async with lock:
+                before = self._networks_of(ident)
+                allocated = await self._attach(container)
+                try:
+                    yield await self._await_endpoints(allocated, container, nameservers)
+                except (EngineError, NotFound):
+                    with trio.CancelScope(
+                        shield=True, deadline=trio.current_time() + GIVE_BACK_WITHIN
+                    ):
+                        await self._release(container, retained=before)
+                    raise
+        finally:
+            self._recently_busy.add(ident)
+            self._busy[ident] -= 1
+            if not self._busy[ident]:
+                del self._busy[ident], self._locks[ident]
+            self._schedule_reconcile()
+
+    def _networks_of(self, ident: str) -> frozenset[str]:
+        """The networks that a container has places in, as far as this node was told."""
+        record = self._attached_records().get(ident)
+        return frozenset(a.network_id for a in record.attachments) if record else frozenset()
+
+    async def _attach(self, container: AttachedContainer) -> AttachedContainer:
+        """Have managers give it its places. One that was just removed here may still have them."""
+        request = AskAttach(container=container)
+        try:
+            answer = await self._answer(request, ContainersAre)
+        except FailedPrecondition:
+            await self._settle()
+            answer = await self._answer(request, ContainersAre)
+        if not answer.containers:
+            raise Unavailable("a manager gave the container no address")
+        return answer.containers[0]
+
+    async def _settle(self) -> None:
+        """Look at the engine, and wait until managers know of what was found."""
+        self._schedule_reconcile()
+        with trio.move_on_after(SETTLE_WITHIN):
+            while self._wake.is_set() or self._reconciling:
+                await self._reconciled.wait()
+
+    async def _await_endpoints(
+        self,
+        allocated: AttachedContainer,
+        requested: AttachedContainer,
+        nameservers: tuple[str, ...],
+    ) -> list[Endpoint]:
+        """The places that were asked for, once this node knows of them and is ready."""
+        addresses = {a.network_id: a for a in allocated.attachments}
+        attachments = [addresses[a.network_id] for a in requested.attachments]
+        with trio.move_on_after(NEWS_WITHIN):
+            while not self._has_attachments(allocated.id, attachments):
+                await self._records_changed.wait()
+            return await self._networks.prepare_endpoints(allocated.id, attachments, nameservers)
+        raise Unavailable(
+            "the managers gave the container an address, but this node did not receive it in time",
+            advice="try again; swarmlet node ls shows whether this node is Ready",
+        )
+
+    def _has_attachments(self, ident: str, attachments: Sequence[Attachment]) -> bool:
+        record = self._attached_records().get(ident)
+        return record is not None and set(attachments) <= set(record.attachments)
+
+    async def _release(self, container: AttachedContainer, *, retained: frozenset[str]) -> None:
+        """Give places back, but for those that it had before."""
+        try:
+            for attachment in container.attachments:
+                if attachment.network_id not in retained:
+                    await self._detach(container.id, attachment.network_id)
+        except SwarmletError as exc:
+            log.info("place-not-given-back", container=container.name, reason=exc.message)
+
+    async def on_disconnect(self, ident: str, network_id: str) -> None:
+        """A container has left a network. Who cannot say so now finds it again by comparing."""
+        try:
+            await self._detach(ident, network_id)
+        except SwarmletError as exc:
+            log.info("not-detached-yet", reason=exc.message)
+            self._schedule_reconcile()
+
+    async def _detach(self, ident: str, network_id: str) -> None:
+        await self._call_manager(AskDetach(ids=(ident,), network_id=network_id))
+
+    # --- comparing ------------------------------------------------------------------------------
+
+    async def _compare(self) -> None:
+        """Look at the engine, and act on what differs."""
+        self._recently_busy = set(self._busy)
+        networks = await self._engine.list_local_networks()
+        copies = {str(n["Name"]): str(n["Labels"][NETWORK_LABEL]) for n in networks}
+        containers = await self._list_containers()
+        local_records = self._attached_records()
+        self._networks.set_nameservers(
+            {
+                resolve_container_id(
+                    local_records, container.label, container.container_id
+                ): container.nameservers
+                for container in containers
+            }
+        )
+        local_diff = diff_attachments(
+            local_records, containers, copies, busy=self._recently_busy | self._busy.keys()
+        )
+        await self._report(local_diff)
+        if local_diff.intruders:
+            quorum_records = await self._fetch_records()
+            quorum_diff = diff_attachments(
+                quorum_records, containers, copies, busy=self._recently_busy | self._busy.keys()
+            )
+            await self._disconnect(quorum_diff.intruders)
+
+    async def _list_containers(self) -> list[PlainContainer]:
+        """The engine's plain containers.
+
+        It tells of an end before its list shows it; who inspects a container waits for that.
+        """
+        stale, self._stale = self._stale, set()
+        entries = await self._engine.containers()
+        containers = [
+            container
+            for entry in entries
+            if (container := attachments.parse_listed_container(entry)) is not None
+        ]
+        return [
+            await self._inspect(container) if container.container_id in stale else container
+            for container in containers
+        ]
+
+    async def _inspect(self, container: PlainContainer) -> PlainContainer:
+        try:
+            return attachments.with_inspection(
+                container, await self._engine.inspect(container.container_id)
+            )
+        except NotFound:
+            return replace(container, running=False)  # the engine will tell that it is gone
+
+    async def _fetch_records(self) -> dict[str, TaskRecord]:
+        """This node's attached containers: what was said last may be an old leader's word."""
+        answer = await self._answer(AskContainers(), ContainersAre)
+        own_number = self._networks.tables.me
+        return {
+            container.id: container_record_on(container, own_number)
+            for container in answer.containers
+        }
+
+    async def _disconnect(self, unauthorized: Sequence[UnknownAttachment]) -> None:
+        """Disconnect containers; one that the engine keeps does not keep the others."""
+        failures: list[EngineError] = []
+        for attachment in unauthorized:
+            log.warning(
+                "container-disconnected",
+                container=attachment.name,
+                network=attachment.network,
+                address=attachment.address,
+                reason="the cluster did not assign this address to the container",
+            )
+            try:
+                await self._engine.disconnect(attachment.network, attachment.container_id)
+            except EngineError as exc:
+                failures.append(exc)
+        if failures:
+            raise failures[0]
+        self._schedule_reconcile()
+
+    async def _report(self, diff: AttachmentDiff) -> None:
+        for start in range(0, len(diff.gone), MAX_TOLD):
+            await self._call_manager(AskDetach(ids=diff.gone[start : start + MAX_TOLD]))
+        for ident, network_id in diff.left:
+            await self._detach(ident, network_id)
+        for start in range(0, len(diff.news), MAX_TOLD):
+            await self._call_manager(TellContainers(reports=diff.news[start : start + MAX_TOLD]))
+
+    # --- leaving --------------------------------------------------------------------------------
+
+    async def detach_all(self, *, notify_managers: bool) -> None:
+        """Take all containers out of the cluster's networks: the node leaves.
+
+        ``notify_managers``: managers know this node still, and are told. What cannot be done is
+        said.
+        """
+        self._leaving = True
+        try:
+            with trio.fail_after(LEFT_WITHIN):
+                await self._disconnect_all()
+                if notify_managers:
+                    await self._report(AttachmentDiff(gone=tuple(sorted(self._attached_records()))))
+        except (SwarmletError, trio.TooSlowError) as exc:
+            log.warning("containers-not-detached", reason=str(exc) or "the engine hangs")
+
+    async def _disconnect_all(self) -> None:
+        networks = await self._engine.list_local_networks()
+        for container in await self._list_containers():
+            for network in networks:
+                if network["Name"] in container.places:
+                    await self._engine.disconnect(network["Id"], container.container_id)

@@ -1,0 +1,432 @@
+"""This node's part in the cluster's networks: applies the records to kernel, engine and DNS.
+
+Managers say what to forward by (:mod:`.records`); :mod:`swarmlet.net` makes the kernel forward and
+answers names; here the engine gets a bridge for each network that a task of this node joins.
+What was said last is kept on disk: a node that boots without managers forwards by it.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from pathlib import Path
+from typing import Final, Protocol
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from swarmlet.agent.backoff import Backoff
+from swarmlet.agent.networks import bridges, diagnostics, drain, peer_health, port_owners
+from swarmlet.agent.networks.bridges import BridgeManager
+from swarmlet.agent.networks.port_owners import PortOwnerResolver
+from swarmlet.agent.networks.records import ForwardingFile, ForwardingReceiver
+from swarmlet.clock import Rng, Seconds
+from swarmlet.durable import TRY_AGAIN
+from swarmlet.engine.client import Engine
+from swarmlet.engine.core.networks import Endpoint
+from swarmlet.errors import (
+    DiskFailed,
+    EngineError,
+    EngineUnavailable,
+    ForwardingFailed,
+    SwarmletError,
+)
+from swarmlet.model.diagnostics import NodeCheck
+from swarmlet.model.forwarding import Attachment, ForwardingTables, NetworkRecord
+from swarmlet.net.kernel.conntrack import ConnectionCounts
+from swarmlet.net.plan.planner import ForwardingPlan
+from swarmlet.rpc.core.messages import Assignment, ForwardingUpdate
+
+log = structlog.get_logger(__name__)
+
+
+# --- DNS records --------------------------------------------------------------------------------
+# The names that this node resolves for its tasks, published again whenever they change.
+
+
+class DnsService(Protocol):
+    """What answers the names of services and tasks (:mod:`swarmlet.net.dns.supervisor`)."""
+
+    async def run(self) -> None:
+        """See to it that names are answered, until cancelled; then they still are."""
+        ...
+
+    async def publish(
+        self,
+        tables: ForwardingTables,
+        listen: Sequence[str],
+        nameservers: Mapping[str, Sequence[str]],
+    ) -> None:
+        """Answer by these from now on. Raises DiskFailed."""
+        ...
+
+    async def problem(self) -> str:
+        """Why names are not answered now, or nothing."""
+        ...
+
+    async def restart(self) -> None:
+        """Put another in place of what is no good."""
+        ...
+
+    async def stop(self) -> None:
+        """Answer no more."""
+        ...
+
+
+class DnsPublisher:
+    """Has names answered by what ``tables`` are at any moment."""
+
+    def __init__(self, names: DnsService, tables: Callable[[], ForwardingTables]) -> None:
+        self._names = names
+        self._tables = tables
+        #: Of each task and container, those that it wants asked for what is not the cluster's.
+        self._nameservers: dict[str, tuple[str, ...]] = {}
+        self._version = 1  # of what names must show
+        self._published = 0  # the version that names are answered by
+        self._progress = trio.Event()
+
+    def mark_dirty(self) -> None:
+        """The tables are others now."""
+        self._version += 1
+        self._wake()
+
+    def set_nameservers(self, nameservers: Mapping[str, tuple[str, ...]]) -> None:
+        """Ask these for what is not the cluster's, for those of the tasks and containers there."""
+        tasks = self._tables().tasks
+        changed = {
+            k: v
+            for k, v in nameservers.items()
+            if v and k in tasks and self._nameservers.get(k) != v
+        }
+        if changed:
+            self._nameservers |= changed
+            self.mark_dirty()
+
+    async def wait_published(self) -> None:
+        """Return once names are answered by all that was said so far."""
+        target_version = self._version
+        while self._published < target_version:
+            await self._progress.wait()
+
+    async def run(self) -> None:
+        """Publish what changed, until cancelled."""
+        failed = False
+        while True:
+            with trio.move_on_after(TRY_AGAIN if failed else math.inf):
+                while self._published == self._version:
+                    await self._progress.wait()
+            version = self._version
+            try:
+                await self._publish()
+                failed = False
+            except DiskFailed as exc:
+                log.warning("names-not-published", reason=exc.message)
+                failed = True
+            self._published = version  # failed or not: a container that starts matters more
+            self._wake()
+
+    def _wake(self) -> None:
+        self._progress.set()
+        self._progress = trio.Event()
+
+    async def _publish(self) -> None:
+        tables = self._tables()
+        local = [task for task in tables.tasks.values() if task.node == tables.me]
+        network_ids = {attachment.network_id for task in local for attachment in task.attachments}
+        listen = sorted(n.gateway for n in tables.networks.values() if n.id in network_ids)
+        task_ids = {task.id for task in local}
+        self._nameservers = {k: v for k, v in self._nameservers.items() if k in task_ids}
+        await self._names.publish(tables, listen, self._nameservers)
+
+
+# --- controller ---------------------------------------------------------------------------------
+
+#: A burst of changes becomes a few writes of the file.
+SAVE_EVERY: Final = Seconds(0.5)
+
+#: Seconds after which a network that is gone, and still in use here, is looked at again.
+SWEEP_EVERY: Final = Seconds(5.0)
+
+#: Seconds that a container waits for the kernel to forward for it: it takes milliseconds.
+READY_WITHIN: Final = Seconds(10.0)
+
+#: Seconds for the engine to remove its networks when the node leaves; one that hangs is not waited
+#: for.
+SWEPT_WITHIN: Final = Seconds(10.0)
+
+
+class DataPlane(
+    diagnostics.ForwardingInspector, bridges.BridgeDriver, port_owners.PortOwnerSink, Protocol
+):
+    """What makes the kernel forward (:class:`swarmlet.net.forwarder.Forwarder`)."""
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = ...) -> None:
+        """Keep the kernel as the tables say, until cancelled."""
+        ...
+
+    def set_tables(self, tables: ForwardingTables) -> None:
+        """Forward by these from now on."""
+        ...
+
+    async def connections(self, addresses: Collection[str]) -> dict[str, ConnectionCounts]:
+        """The TCP connections to tasks of this node, by address. Raises ForwardingFailed."""
+        ...
+
+    def tunnel_unsupported_reason(self) -> str:
+        """Why this node will never exchange packets of encrypted networks as it is, or nothing."""
+        ...
+
+    def tunnel_problem(self) -> str:
+        """Why no packets of encrypted networks are exchanged with other nodes now, or nothing."""
+        ...
+
+    async def clear(self) -> None:
+        """Leave the kernel as it was found."""
+        ...
+
+
+class NetworkManager:
+    """:class:`.agent.tasks.executor.TaskNetworks`, and the receiver of what managers say."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        forwarder: DataPlane,
+        names: DnsService,
+        *,
+        control_port: int,
+        directory: Path,
+        rng: Rng,
+    ) -> None:
+        self._control_port = control_port
+        self._forwarder = forwarder
+        self._names = names
+        self._dns = DnsPublisher(names, self._reachable_tables)
+        self._bridges = BridgeManager(engine, forwarder)
+        self._identification = PortOwnerResolver(engine, forwarder, rng=rng)
+        self._file = ForwardingFile(directory)
+        self._rng = rng
+        self._records = ForwardingReceiver(self._file.load())
+        self._halted: frozenset[str] = frozenset()
+        self._silent: frozenset[int] = frozenset()
+        self._version = 1  # of what the disk must show
+        self._updated = trio.Event()
+        self._follow_scope = trio.CancelScope()
+
+    @property
+    def tables(self) -> ForwardingTables:
+        """What this node forwards by."""
+        return self._records.tables
+
+    def apply_forwarding(self, message: ForwardingUpdate) -> None:
+        """A manager said what to forward by."""
+        if self._records.apply(message):
+            self._forward()
+            self._notify_changed()
+
+    def _forward(self) -> None:
+        self._forwarder.set_tables(self._own_tables())
+
+    def _reachable_tables(self) -> ForwardingTables:
+        return peer_health.mark_suspects(self.tables, self._silent)
+
+    def _own_tables(self) -> ForwardingTables:
+        return replace(
+            self._reachable_tables(),
+            control_port=self._control_port,
+            halted=self._halted,
+        )
+
+    def _notify_changed(self) -> None:
+        self._dns.mark_dirty()
+        self._version += 1
+        self._updated.set()
+        self._updated = trio.Event()
+
+    async def wait_applied(self) -> None:
+        """Return once the kernel forwards by all that was said so far."""
+        await self._forwarder.wait_applied()
+
+    async def wait_ready(self) -> None:
+        """See :class:`swarmlet.agent.tasks.executor.TaskNetworks`."""
+        await _ready(self._forwarder.wait_applied())
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Keep kernel, names and engine in line until cancelled, which touches none of them."""
+        self._forward()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._names.run)
+            await nursery.start(self._follow)
+            task_status.started()
+
+    async def _follow(self, *, task_status: trio.TaskStatus[None]) -> None:
+        with self._follow_scope:
+            async with trio.open_nursery() as nursery:
+                await nursery.start(self._forwarder.run)
+                nursery.start_soon(self._identification.run)
+                nursery.start_soon(self._dns.run)
+                nursery.start_soon(self._follow_disk)
+                task_status.started()
+
+    async def leave(self) -> None:
+        """Take everything away again; what cannot be is said, and does not keep the rest.
+
+        Nothing that managers say is followed any more, or it would all come back.
+        """
+        self._follow_scope.cancel()
+        await self._names.stop()
+        try:
+            with trio.fail_after(SWEPT_WITHIN):
+                await self._bridges.prune(dict)
+        except (SwarmletError, trio.TooSlowError) as exc:
+            log.warning("engine-networks-left-behind", reason=str(exc) or "the engine hangs")
+        try:
+            await self._forwarder.clear()
+        except ForwardingFailed as exc:
+            log.warning("forwarding-left-behind", reason=exc.message)
+        await self._file.remove()
+
+    # --- what operators ask ---------------------------------------------------------------------
+
+    def desired_plan(self) -> tuple[ForwardingPlan, str]:
+        """What the kernel shall hold, and why it does not (or nothing)."""
+        return self._forwarder.desired_plan(), self._forwarder.failure
+
+    async def check(self, *, fix: bool = False) -> NodeCheck:
+        """Compare kernel and names with what they should be; ``fix`` has it repaired first."""
+        dns_error = await self._names.problem()
+        if fix and dns_error:
+            await self._names.restart()
+            dns_error = await self._names.problem()
+        report = await diagnostics.check_networking(
+            self._forwarder, self._own_tables(), resolver=dns_error, fix=fix
+        )
+        return replace(
+            report,
+            engine=self._bridges.firewall_problem(),
+            unmade=self._bridges.failed_networks(self.tables.networks),
+        )
+
+    async def connections(self, tasks: Collection[str]) -> dict[str, int]:
+        """How many TCP connections tasks of this node have. Raises ForwardingFailed."""
+        task_by_address = {
+            attachment.address: task.id
+            for task in map(self.tables.tasks.get, tasks)
+            if task is not None and task.node == self.tables.me
+            for attachment in task.attachments
+            if attachment.address
+        }
+        counts: Counter[str] = Counter()
+        for address, connections in (await self._forwarder.connections(task_by_address)).items():
+            counts[task_by_address[address]] += connections.open
+        return dict(counts)
+
+    # --- places for tasks -----------------------------------------------------------------------
+
+    async def prepare(self, task: Assignment) -> list[Endpoint]:
+        """See :class:`swarmlet.agent.tasks.executor.TaskNetworks`."""
+        if not task.attachments:
+            return []
+        dns = task.spec.container.dns_config
+        nameservers = dns.nameservers if dns is not None else ()
+        return await self.prepare_endpoints(task.task_id, task.attachments, nameservers)
+
+    async def prepare_endpoints(
+        self, ident: str, attachments: Sequence[Attachment], nameservers: tuple[str, ...]
+    ) -> list[Endpoint]:
+        """Bring up networks on this node for a task or container. Raises as :meth:`prepare`.
+
+        ``nameservers`` are asked for names that are not the cluster's; () leaves that to the host.
+        """
+        await self.wait_ready()  # the bridge's MTU is known then, too
+        endpoints = [await self._endpoint(attachment) for attachment in attachments]
+        self.set_nameservers({ident: nameservers})
+        await _ready(self._dns.wait_published())
+        return endpoints
+
+    def set_halted(self, task_ids: frozenset[str]) -> None:
+        """See :class:`swarmlet.agent.tasks.executor.TaskNetworks`."""
+        if task_ids != self._halted:
+            self._halted = task_ids
+            self._forward()
+
+    def set_nameservers(self, nameservers: Mapping[str, tuple[str, ...]]) -> None:
+        """Ask these for what is not the cluster's, for those of the tasks and containers there."""
+        self._dns.set_nameservers(nameservers)
+
+    async def drain_connections(self, task: Assignment) -> None:
+        """See :class:`swarmlet.agent.tasks.executor.TaskNetworks`."""
+        await drain.drain_connections(
+            task, tables=lambda: self.tables, count=self._forwarder.connections
+        )
+
+    # --- other nodes ----------------------------------------------------------------------------
+
+    async def probe_peers(self) -> dict[int, bool]:
+        """Whether each node that managers call ready answers, by its number."""
+        return await peer_health.probe_peers(self.tables, self._rng)
+
+    def set_unreachable(self, numbers: frozenset[int]) -> None:
+        """These nodes do not answer: no new connection goes to them, whatever managers said."""
+        if numbers != self._silent:
+            if numbers:
+                log.warning(
+                    "nodes-silent",
+                    numbers=sorted(numbers),
+                    consequence="this node opens no new connections to them",
+                )
+            self._silent = numbers
+            self._forward()
+            self._notify_changed()
+
+    # --- the engine's networks ------------------------------------------------------------------
+
+    async def _endpoint(self, attachment: Attachment) -> Endpoint:
+        record = self.tables.networks.get(attachment.network_id)
+        if record is None or not attachment.address:
+            raise EngineUnavailable(
+                f"network {attachment.network_id} is not known on this node yet"
+            )
+        if record.encrypted:
+            self._require_tunnel(record)
+        network = await self._bridges.ensure_local_network(record, lambda: self.tables.networks)
+        return Endpoint(network, attachment.address, record.gateway, record.name)
+
+    def _require_tunnel(self, record: NetworkRecord) -> None:
+        """Raises EngineError if this node cannot encrypt, EngineUnavailable if it cannot now."""
+        summary = f"this node cannot encrypt packets of network {record.name}"
+        if reason := self._forwarder.tunnel_unsupported_reason():
+            raise EngineError(f"{summary}: {reason}", status=503)  # another node may be able to
+        if reason := self._forwarder.tunnel_problem():
+            raise EngineUnavailable(f"{summary} at the moment: {reason}")
+
+    # --- what follows a change ------------------------------------------------------------------
+
+    async def _follow_disk(self) -> None:
+        retry, saved_version, in_use, last_error = Backoff(self._rng), 0, False, ""
+        while True:
+            with trio.move_on_after(SWEEP_EVERY if in_use else math.inf):
+                while saved_version == self._version:
+                    await self._updated.wait()
+            version = self._version
+            try:
+                if saved_version != version:
+                    await self._file.save(self.tables)
+                in_use = await self._bridges.prune(lambda: self.tables.networks)
+            except SwarmletError as exc:
+                if exc.message != last_error:  # an engine may be away for a night
+                    log.warning("networks-not-kept", reason=exc.message)
+                last_error = exc.message
+                await retry.wait()
+            else:
+                saved_version, last_error = version, ""
+                retry.reset()
+                await trio.sleep(SAVE_EVERY)
+
+
+async def _ready(awaitable: Coroutine[object, object, None]) -> None:
+    """Wait for it, but not for ever. Raises EngineUnavailable."""
+    with trio.move_on_after(READY_WITHIN):
+        await awaitable
+        return
+    raise EngineUnavailable("this node's network is not ready; the log says why")

@@ -1,0 +1,186 @@
+"""This node's keys for encrypted networks: it generates, stores and rotates them.
+
+The private ones are in one file that only its owner may read; only public ones are told to others.
+"""
+
+import base64
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Final, Protocol
+
+import msgspec
+import structlog
+import trio
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+from swarmlet import durable
+from swarmlet.agent.core import key_rotation
+from swarmlet.agent.core.key_rotation import RotationSchedule, RotationStep, TunnelKeyring
+from swarmlet.clock import Seconds, WallClock
+from swarmlet.errors import DiskFailed, SwarmletError
+from swarmlet.model.tunnels import TunnelKeys
+from swarmlet.net.plan.facts import LocalTunnel
+
+log = structlog.get_logger(__name__)
+
+
+# --- tunnel keys --------------------------------------------------------------------------------
+
+FILE: Final = "tunnel-keys.json"
+
+#: Between two looks: at the tunnels while a key is replaced, else at the clock, or whether what was
+#: missing to encrypt was installed.
+LOOK_SOON: Final = Seconds(5.0)
+LOOK_LATER: Final = Seconds(60.0)
+
+
+class TunnelDriver(Protocol):
+    """What encrypts by the keys (:class:`swarmlet.net.forwarder.Forwarder`)."""
+
+    async def encryption_unsupported_reason(self) -> str:
+        """Why this host can have no tunnels, or nothing."""
+        ...
+
+    def set_tunnel(
+        self, tunnel: LocalTunnel | None, private: Mapping[str, str], reason: str = ""
+    ) -> None:
+        """Encrypt with these keys from now on."""
+        ...
+
+    async def handshakes(self) -> tuple[dict[int, int], dict[int, int]]:
+        """When tunnels of each lane last agreed on session keys, by node."""
+        ...
+
+
+class TunnelKeyManager:
+    """Holds the keys; ``changed`` is called when what others must know of them has."""
+
+    def __init__(
+        self,
+        directory: Path,
+        tunnels: TunnelDriver,
+        changed: Callable[[], None],
+        *,
+        clock: WallClock,
+        pace: RotationSchedule | None = None,
+    ) -> None:
+        self._file = directory / FILE
+        self._tunnels = tunnels
+        self._changed = changed
+        self._clock = clock
+        self._pace = pace or RotationSchedule()
+        self._ring: TunnelKeyring | None = None
+        self._last_error = ""
+        self._stopped = False
+
+    @property
+    def public(self) -> TunnelKeys | None:
+        """What others must know; None while this node cannot encrypt."""
+        ring = self._ring
+        if ring is None:
+            return None
+        first, second = (public_key(key) if key else "" for key in ring.lanes)
+        return TunnelKeys(lanes=(first, second), lane=ring.lane)
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Hand out keys and replace them, until cancelled or the node leaves."""
+        await self._try_to_begin()
+        task_status.started()
+        while True:
+            busy = self._ring is not None and self._ring.lanes[self._ring.idle_lane]
+            await trio.sleep(LOOK_SOON if busy else LOOK_LATER)
+            if self._stopped:
+                return
+            if self._ring is None:
+                await self._try_to_begin()
+                continue
+            try:
+                await self.rotate_if_due()
+            except SwarmletError as exc:
+                log.warning("keys-not-replaced", reason=exc.message)
+
+    async def rotate_if_due(self) -> None:
+        """Take the next step if it is time. Raises DiskFailed, or TunnelFailed."""
+        ring, now = self._ring, self._clock()
+        assert ring is not None
+        handshakes = await self._tunnels.handshakes()
+        match key_rotation.next_rotation_step(ring, handshakes, now, self._pace):
+            case RotationStep.WAIT:
+                return
+            case RotationStep.MAKE:
+                ring = key_rotation.with_new_key(ring, new_key(), now)
+                log.info("tunnel-key-made", lane=ring.idle_lane)
+            case RotationStep.SWITCH:
+                ring = key_rotation.with_lane_switched(ring, now)
+                log.info("tunnel-key-used", lane=ring.lane)
+            case RotationStep.FORGET:
+                ring = key_rotation.without_old_key(ring)
+                log.info("tunnel-key-forgotten", lane=ring.idle_lane)
+        await self._use(ring)
+
+    def discard_keys(self) -> None:
+        """Throw the keys away: the node leaves."""
+        self._stopped, self._ring = True, None
+        self._file.unlink(missing_ok=True)
+
+    async def _try_to_begin(self) -> None:
+        error = await self._tunnels.encryption_unsupported_reason()
+        if not error:
+            try:
+                await self._use(self._load() or self._new_ring())
+            except DiskFailed as exc:
+                error = exc.message
+        if error and error != self._last_error:
+            log.info("no-encrypted-networks", reason=error)
+            self._tunnels.set_tunnel(None, {}, error)
+        self._last_error = error
+
+    def _new_ring(self) -> TunnelKeyring:
+        return TunnelKeyring(lanes=(new_key(), ""), since=self._clock())
+
+    def _load(self) -> TunnelKeyring | None:
+        """What was kept; a file that cannot be read is as good as none: keys are soon replaced."""
+        try:
+            ring = msgspec.json.decode(self._file.read_bytes(), type=TunnelKeyring)
+            if ring.lane in {0, 1} and ring.lanes[ring.lane]:
+                for key in filter(None, ring.lanes):
+                    public_key(key)
+                return ring
+        except FileNotFoundError:
+            return None
+        except (OSError, msgspec.MsgspecError, ValueError) as exc:
+            log.warning("tunnel-keys-damaged", reason=str(exc))
+        return None
+
+    async def _use(self, ring: TunnelKeyring) -> None:
+        """Keep the keys, then use them, then tell of them; not once they are forgotten.
+
+        Raises DiskFailed.
+        """
+        await trio.to_thread.run_sync(
+            durable.save_private_file, self._file, msgspec.json.encode(ring)
+        )
+        if self._stopped:  # forgotten meanwhile
+            self._file.unlink(missing_ok=True)
+            return
+        self._ring = ring
+        public = self.public
+        assert public is not None
+        private = dict(zip(public.lanes, ring.lanes, strict=True))
+        self._tunnels.set_tunnel(LocalTunnel(public, warming=ring.coming), private)
+        self._changed()
+
+
+# --- key pairs ----------------------------------------------------------------------------------
+# Keys of tunnels (Curve25519), as WireGuard spells them: base64 of the raw bytes.
+
+
+def new_key() -> str:
+    """A fresh private key."""
+    return base64.b64encode(X25519PrivateKey.generate().private_bytes_raw()).decode()
+
+
+def public_key(private: str) -> str:
+    """The public key of a private one. Raises ValueError where that is none."""
+    key = X25519PrivateKey.from_private_bytes(base64.b64decode(private, validate=True))
+    return base64.b64encode(key.public_key().public_bytes_raw()).decode()

@@ -1,0 +1,369 @@
+"""The executor: calls to the engine that carry out the next step of a task."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, Protocol, assert_never
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from swarmlet.agent.core.lifecycle import ActionFailure, TaskAction
+from swarmlet.agent.description import describe_node
+from swarmlet.agent.tasks.monitor import EngineWatcher
+from swarmlet.agent.tasks.secrets import PayloadStore
+from swarmlet.agent.tasks.store import TaskHandle, TaskPersister
+from swarmlet.engine.client import Engine
+from swarmlet.engine.core import convert
+from swarmlet.engine.core.convert import Container
+from swarmlet.engine.core.networks import Endpoint
+from swarmlet.engine.core.versions import parse_version
+from swarmlet.errors import EngineError, NotFound, PreparationFailed, SwarmletError
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.objects import NodeDescription, TaskState
+from swarmlet.model.specs import Driver, Mount, VolumeOptions
+from swarmlet.model.template_expansion import TemplateContext, expand_spec, has_templates
+from swarmlet.model.templates import BadTemplate
+from swarmlet.rpc.core.messages import Assignment
+
+log = structlog.get_logger(__name__)
+Json = Any
+
+
+# --- network endpoints --------------------------------------------------------------------------
+
+
+class TaskNetworks(Protocol):
+    """The node's networks, as its worker needs them."""
+
+    async def prepare(self, task: Assignment) -> list[Endpoint]:
+        """Bring up the networks of a task on this node; its places in them, the first one first.
+
+        Raises EngineError for what repeating will not change, EngineUnavailable for the rest.
+        """
+        ...
+
+    def set_halted(self, task_ids: frozenset[str]) -> None:
+        """These tasks have no process: refuse what is sent to them."""
+        ...
+
+    async def wait_ready(self) -> None:
+        """Return once the kernel forwards by all that was said so far. Raises EngineUnavailable."""
+        ...
+
+    async def drain_connections(self, task: Assignment) -> None:
+        """Return when the clients of a task that is to stop went elsewhere, or cannot."""
+        ...
+
+
+# --- executor -----------------------------------------------------------------------------------
+
+
+class TaskExecutor:
+    """Acts on a unit's container, and lets the unit learn what came of it."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        watch: EngineWatcher,
+        endpoints: TaskNetworks,
+        files: PayloadStore,
+        persister: TaskPersister,
+        *,
+        calls: trio.CapacityLimiter,
+    ) -> None:
+        self._engine = engine
+        self._watch = watch
+        self._endpoints = endpoints
+        self._files = files
+        self._facts = TemplateContextProvider(engine)
+        self._persister = persister
+        self._pulls = ImagePuller(engine)
+        self._calls = calls
+        # Fewer creates at once than starts, so that the first tasks start while others are created.
+        self._creates = trio.CapacityLimiter(max(1, int(calls.total_tokens) // 3))
+
+    def awaits_payloads(self, unit: TaskHandle) -> bool:
+        """Whether a task needs something that only managers have, and none has spoken yet."""
+        return self._files.awaits_payloads(unit.task)
+
+    async def execute(self, unit: TaskHandle, action: TaskAction) -> None:
+        """Do one thing. Raises EngineUnavailable, or an EngineError that a later try may not get.
+
+        A refusal that repeating will not change is noted on the unit instead.
+        """
+        unit.acting = True
+        try:
+            await self._call(unit, action)
+        except (EngineError, PreparationFailed, NotFound) as exc:
+            await self._handle_refusal(unit, action, exc)
+        finally:
+            unit.acting = False
+
+    async def _call(self, unit: TaskHandle, action: TaskAction) -> None:
+        match action:
+            case TaskAction.WAIT:
+                pass
+            case TaskAction.PULL:
+                await self._pull(unit)
+            case TaskAction.CREATE:
+                await self._create(unit)
+            case TaskAction.START:
+                self._will_run(unit)
+                await self._persister.wait_persisted(unit)
+                if self._watch.mark_starting(unit):
+                    await (
+                        self._endpoints.wait_ready()
+                    )  # else its own first connections would be refused
+                async with self._calls:
+                    await self._start(unit)
+                await self._watch.inspect(unit)
+            case TaskAction.STOP:
+                await self._stop(unit)
+            case TaskAction.REMOVE:
+                async with self._calls:
+                    await self._engine.remove(unit.container_ref)
+                self._watch.observe(unit, None)
+            case _:
+                assert_never(action)
+
+    async def _pull(self, unit: TaskHandle) -> None:
+        with trio.CancelScope() as scope:
+            unit.pulling = scope
+            try:
+                await self._pulls.fetch(unit.task)
+                unit.pulled = True
+                unit.observe(image_missing=False)
+            finally:
+                unit.pulling = None
+
+    async def _create(self, unit: TaskHandle) -> None:
+        async with self._creates:
+            if unsupported := convert.too_new(unit.task, parse_version(self._engine.api_version)):
+                raise PreparationFailed(unsupported)
+            self._will_run(unit)  # so that it is on disk when the container is made
+            task = await self._expand_templates(unit.task)
+            endpoints = await self._endpoints.prepare(task)
+            mounted = await self._files.prepare(unit.task, self._facts.for_task)
+            files = [(mount.source, mount.target) for mount in mounted]
+            body = convert.create_body(task, endpoints, files, api=str(self._engine.api or ""))
+            container_id = await self._engine.create(unit.task.name, body)
+        task_id = unit.task.task_id
+        self._watch.observe(unit, Container(id=container_id, task_id=task_id, state="created"))
+        unit.observe(remark=await volume_mismatch_warning(self._engine, task.spec.container.mounts))
+
+    async def _expand_templates(self, task: Assignment) -> Assignment:
+        """A task with the templates of its spec filled in. Raises PreparationFailed."""
+        container = task.spec.container
+        if not has_templates(container):
+            return task
+        try:
+            container = expand_spec(container, await self._facts.for_task(task))
+        except BadTemplate as exc:
+            raise PreparationFailed(str(exc)) from exc
+        return replace(task, spec=replace(task.spec, container_spec=container))
+
+    def _will_run(self, unit: TaskHandle) -> None:
+        """Note under which engine a container is about to run: one that dies with it says no more.
+
+        (:mod:`swarmlet.agent.core.lifecycle`.)
+        """
+        if unit.seen_in != self._watch.incarnation:
+            unit.seen_in = self._watch.incarnation
+            self._persister.mark_dirty()
+
+    async def _start(self, unit: TaskHandle) -> None:
+        """Start a container in all of its networks: a daemon may have died after the create.
+
+        And with its files: a host that went down has lost them, and bridges that we made.
+        """
+        await self._files.prepare(unit.task, self._facts.for_task)
+        if len(unit.task.attachments) > 1 or not (await self._engine.dialect()).makes_bridges:
+            connected = convert.networks_of(await self._engine.inspect(unit.container_ref))
+            for endpoint in await self._endpoints.prepare(unit.task):
+                if endpoint.network not in connected:
+                    await self._engine.connect(
+                        endpoint.network, unit.container_ref, endpoint.address
+                    )
+        await self._engine.start(unit.container_ref)
+
+    async def _stop(self, unit: TaskHandle) -> None:
+        # Not under the limit: a stop waits for the grace period, not for the engine.
+        has_spec = unit.task.spec.container_spec is not None  # else a stranger: the engine knows
+        grace = convert.stop_seconds(unit.task.spec) if has_spec else None
+        if has_spec and _needs_draining(unit):
+            with trio.CancelScope() as scope:
+                unit.draining = scope
+                await self._endpoints.drain_connections(unit.task)
+            unit.draining = None
+        await self._engine.stop(unit.container_ref, grace=grace)
+        await self._watch.inspect(unit)
+
+    # --- refusals -------------------------------------------------------------------------------
+
+    async def _handle_refusal(
+        self, unit: TaskHandle, action: TaskAction, exc: EngineError | PreparationFailed | NotFound
+    ) -> None:
+        """Judge an answer that repeating will not change."""
+        no_image = isinstance(exc, NotFound) and "no such image" in exc.message.lower()
+        if action is TaskAction.CREATE and no_image and not unit.pulled:
+            unit.observe(image_missing=True)
+        elif action is TaskAction.CREATE and isinstance(exc, EngineError) and exc.status == 409:
+            await self._adopt_by_name(unit, exc)
+        elif action in (TaskAction.CREATE, TaskAction.PULL, TaskAction.START):
+            unit.observe(failure=ActionFailure(action=action, message=exc.message))
+            if action is TaskAction.START:
+                await self._watch.inspect(unit)
+        elif isinstance(exc, NotFound):
+            self._watch.observe(unit, None)
+        else:
+            raise exc  # a stop or a removal that the engine cannot do now: again, later
+
+    async def _adopt_by_name(self, unit: TaskHandle, conflict: EngineError) -> None:
+        """The name is taken: by this task, when a create was cut off before its answer came."""
+        try:
+            container = convert.parse_container(await self._engine.inspect(unit.task.name))
+        except NotFound:
+            return  # it went away meanwhile: create again
+        if container.task_id == unit.task.task_id:
+            self._watch.observe(unit, container)
+        else:
+            unit.observe(failure=ActionFailure(action=TaskAction.CREATE, message=conflict.message))
+
+
+def _needs_draining(unit: TaskHandle) -> bool:
+    """Whether a manager took a task out of service; one that failed has nothing to answer with."""
+    stop_requested = unit.task.desired > TaskState.RUNNING and not unit.gone
+    return stop_requested and not unit.known.state(unit.task).ended
+
+
+# --- template context ---------------------------------------------------------------------------
+
+
+class TemplateContextProvider:
+    """Asks the engine about the machine, once, when a first template needs it."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._node: NodeDescription | None = None
+
+    async def for_task(self, task: Assignment) -> TemplateContext:
+        """The facts of a task. Raises EngineUnavailable or EngineError."""
+        if self._node is None:
+            self._node = await describe_node(self._engine)
+        return TemplateContext(
+            service_id=task.service_id,
+            service_name=task.service_name,
+            labels=task.service_labels,
+            node_id=task.node_id,
+            hostname=self._node.hostname,
+            platform=self._node.platform,
+            task_id=task.task_id,
+            task_name=task.name,
+            slot=task.slot,
+            job=task.job,
+        )
+
+
+# --- image pulls --------------------------------------------------------------------------------
+# Pulls of images: few at once, and each image once, however many tasks wait for it.
+
+#: Pulls wait for the network: two at once fill it.
+PARALLEL_PULLS: Final = 2
+
+
+class ImagePuller:
+    """The pulls of one engine."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._limit = trio.CapacityLimiter(PARALLEL_PULLS)
+        self._locks: dict[str, trio.Lock] = {}
+
+    async def fetch(self, task: Assignment) -> None:
+        """Return when a task's image is here. Raises EngineError with what the registry said."""
+        image = task.spec.container.image
+        async with self._locks.setdefault(image, trio.Lock()), self._limit:
+            if not await self._is_present(image):
+                await self._pull(image, task)
+
+    async def _pull(self, image: str, task: Assignment) -> None:
+        try:
+            digest = await self._engine.pull(image, auth=task.registry_auth)
+            log.info("pulled", image=image, digest=digest)
+        except (EngineError, NotFound) as exc:
+            log.info("pull-failed", image=image, task=task.task_id, reason=exc.message)
+            if not await self._is_present(image):
+                # What a user asked for is not there; why the registry could not help comes second.
+                raise EngineError(f"No such image: {image}: {exc.message}", status=404) from exc
+
+    async def _is_present(self, image: str) -> bool:
+        try:
+            await self._engine.image(image)
+        except NotFound:
+            return False
+        return True
+
+
+# --- volumes ------------------------------------------------------------------------------------
+# Whether volumes that exist on this node are what a task's spec says.
+#
+# An engine uses a volume that exists as it is, whatever the options of the mount. So after a stack
+# file has named another server, nodes that have the volume go on with the old one.
+
+#: Seconds for an engine, or the plugin that it asks, to say what volumes are. No task waits longer.
+VOLUME_INSPECT_TIMEOUT: Final = 2.0
+
+
+async def volume_mismatch_warning(engine: Engine, mounts: Iterable[Mount]) -> str:
+    """What differs, in a user's words; "" if nothing does, or if the engine does not say."""
+    warnings = []
+    with trio.move_on_after(VOLUME_INSPECT_TIMEOUT):
+        for mount in filter(_has_volume_options, mounts):
+            try:
+                volume = await engine.volume(mount.source)
+            except SwarmletError:  # there is none yet, or the start itself will tell
+                continue
+            if different := mismatched_options(mount, volume):
+                names = ", ".join(different)
+                warnings.append(
+                    f"volume {mount.source} already exists with other options ({names})"
+                )
+    return "; ".join(warnings)
+
+
+def _has_volume_options(mount: Mount) -> bool:
+    """Whether a mount says how its volume is made."""
+    options = mount.volume_options
+    is_named = mount.type == "volume" and mount.source
+    return bool(is_named and options and (options.driver_config or STACK_LABEL in options.labels))
+
+
+def mismatched_options(mount: Mount, volume: Json) -> list[str]:
+    """The names of options that a volume has not as the mount wants it. Values may be secret.
+
+    A mount that asks for none takes any volume, unless that is of its own stack: there the file
+    says all.
+    """
+    options = mount.volume_options or VolumeOptions()
+    stack = options.labels.get(STACK_LABEL)
+    is_of_stack = stack and (volume.get("Labels") or {}).get(STACK_LABEL) == stack
+    if options.driver_config is None and not is_of_stack:
+        return []
+    driver = options.driver_config or Driver()
+    actual_options = volume.get("Options") or {}
+    different = [] if _driver(driver.name) == _driver(volume.get("Driver", "")) else ["driver"]
+    names = sorted(driver.options.keys() | actual_options.keys())
+    return different + [
+        name for name in names if _value(driver.options, name) != _value(actual_options, name)
+    ]
+
+
+def _driver(name: str) -> str:
+    """A driver's name in full: the engine adds what is left out."""
+    return name.removesuffix(":latest") or "local"
+
+
+def _value(options: Mapping[str, str], name: str) -> object:
+    """An option's value; those of mount(8) have no order."""
+    value = options.get(name, "")
+    return frozenset(value.split(",")) if name == "o" else value

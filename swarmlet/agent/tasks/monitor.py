@@ -1,0 +1,429 @@
+"""Monitors the engine and its containers: events, a full list after each gap, and its health.
+
+Nothing else tells what a container does. What was learnt before a break is void after it: the
+engine may be another process by then, and that the old one ended a container is no fault of its
+task (:mod:`swarmlet.agent.core.lifecycle`).
+"""
+
+import math
+import os
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Final, NoReturn, Protocol
+
+import structlog
+import trio
+
+from swarmlet.agent.backoff import Backoff
+from swarmlet.agent.core import healthcheck
+from swarmlet.agent.core.lifecycle import ContainerExit, ended_by_host
+from swarmlet.agent.tasks.prober import HealthChecker, check_when_due
+from swarmlet.agent.tasks.store import TaskHandle, TaskHandles
+from swarmlet.clock import Rng, Seconds, WallClock
+from swarmlet.engine.client import ContainerEvent, Engine
+from swarmlet.engine.core import convert
+from swarmlet.engine.core.convert import Container
+from swarmlet.engine.core.versions import parse_version
+from swarmlet.engine.incarnation import Incarnation
+from swarmlet.errors import EngineError, EngineUnavailable, NotFound
+
+log = structlog.get_logger(__name__)
+
+
+# --- containers ---------------------------------------------------------------------------------
+
+#: What supervisors need to know; other events (exec, attach, rename...) never leave the engine.
+ACTIONS: Final = ("die", "oom", "health_status", "start", "destroy")
+
+#: Seconds for an engine to begin its stream of events; it has begun before anything happened.
+OPEN_TIMEOUT: Final = 30.0
+
+
+class EngineWatcher:
+    """Tells the units what their containers do.
+
+    ``calls`` bounds the calls of a look at all; ``changed`` is called when something is to be kept
+    on disk, ``halted`` when a unit lost its process or has one again, ``resynced`` at the end of
+    each look at all.
+    """
+
+    def __init__(  # noqa: PLR0913 - what it stands on, and whom it tells by name
+        self,
+        engine: Engine,
+        units: TaskHandles,
+        *,
+        calls: trio.CapacityLimiter,
+        clock: WallClock,
+        rng: Rng,
+        changed: Callable[[], None],
+        halted: Callable[[TaskHandle], None],
+        resynced: Callable[[], None],
+    ) -> None:
+        self._engine = engine
+        self._units = units
+        self._calls = calls
+        self._rng = rng
+        self._changed = changed
+        self._halted = halted
+        self._on_resync = resynced
+        self._incarnation = Incarnation(name="", started_at=convert.parse_instant(""))
+        self._ready = trio.Event()  # the event stream is up and the units know their containers
+        self._health_monitor = EngineMonitor(engine, missed=self._on_missed_ping)
+        self._prober = HealthChecker(engine, self._health_changed, clock=clock)
+        self._check_scope = trio.CancelScope()
+        self._engine_runs_checks = True
+        self._stream = trio.CancelScope()  # of the present try to hold a stream of events
+        self._nursery: trio.Nursery | None = None
+        self._generation = 0  # counts resynchronisations: what was learnt across one is void
+
+    async def wait_ready(self) -> None:
+        """Wait until the units know their containers."""
+        await self._ready.wait()
+
+    @property
+    def incarnation(self) -> str:
+        """The name of the engine's present life."""
+        return self._incarnation.name
+
+    def downtime(self) -> Seconds:
+        """For how long the engine is of no use; 0 while it is."""
+        return self._health_monitor.downtime()
+
+    # --- one container --------------------------------------------------------------------------
+
+    async def inspect(self, unit: TaskHandle) -> None:
+        """Inspect a unit's container."""
+        generation = self._generation
+        unit.stale = False
+        container: Container | None
+        try:
+            container = convert.parse_container(await self._engine.inspect(unit.container_ref))
+        except NotFound:
+            container = None
+        if generation != self._generation or not self._ready.is_set():
+            unit.stale = True  # the engine was replaced meanwhile: whose doing is it?
+            return
+        if container is None or container.task_id == unit.task.task_id:
+            self.observe(unit, container)
+
+    def observe(self, unit: TaskHandle, container: Container | None) -> None:
+        """Take over what the engine showed of a unit's container; None: there is none."""
+        container = self._prober.with_health(container) if container else None
+        unit.observe(container=container)
+        self._track_process(unit, container)
+        if container is not None and container.running:
+            unit.observe(host_ended=False)
+            if unit.seen_in != self._incarnation.name:
+                unit.seen_in = self._incarnation.name
+                self._changed()
+        else:
+            self._units.wake_slot(unit)
+
+    # --- its process ----------------------------------------------------------------------------
+
+    def mark_starting(self, unit: TaskHandle) -> bool:
+        """Its container is about to get a process; returns whether it had lost one."""
+        return self._set_halted(unit, halted=False)
+
+    def _track_process(self, unit: TaskHandle, container: Container | None) -> None:
+        if container is None or container.created:
+            return
+        if not container.running:
+            self._set_halted(unit, halted=True)
+        elif not unit.stale and container.pid != unit.ended_pid:
+            # Else it may have ended since the engine was asked, or the engine does not know yet.
+            self._set_halted(unit, halted=False)
+            self._watch_process(unit, container)
+
+    def _set_halted(self, unit: TaskHandle, *, halted: bool) -> bool:
+        if unit.halted is halted:
+            return False
+        unit.halted = halted
+        self._halted(unit)
+        return True
+
+    def _watch_process(self, unit: TaskHandle, container: Container) -> None:
+        if self._nursery is not None and unit.watched_pid != container.pid:
+            unit.watched_pid = container.pid
+            self._nursery.start_soon(self._await_end, unit, container)
+            if container.check is not None and not self._engine_runs_checks:
+                self._nursery.start_soon(self._check_when_due, unit, container)
+
+    async def _await_end(self, unit: TaskHandle, container: Container) -> None:
+        """Nothing follows for the task: why it ended only the engine can tell."""
+        if await wait_process_exit(container.pid, container.id):
+            unit.ended_pid = container.pid
+            if unit.known.container is not None and unit.known.container.pid == container.pid:
+                self._set_halted(unit, halted=True)
+
+    async def _check_when_due(self, unit: TaskHandle, container: Container) -> None:
+        """Have the engine check a container's health as long as it has this process."""
+
+        def runs() -> bool:
+            current = unit.known.container
+            return current is not None and current.running and current.pid == container.pid
+
+        await check_when_due(self._engine, container, runs=runs)
+
+    # --- all containers -------------------------------------------------------------------------
+
+    async def follow_events(self) -> None:
+        """Read the stream of events, for good; after each break look at everything anew."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            nursery.start_soon(self._health_monitor.watch)
+            await self._follow_events()
+
+    async def _follow_events(self) -> NoReturn:
+        retry = Backoff(self._rng)
+        while True:
+            started_at = trio.current_time()
+            self._stream = trio.CancelScope(deadline=started_at + OPEN_TIMEOUT)
+            reason = "silent"
+            try:
+                with self._stream:
+                    await self._read_event_stream(retry)
+            except (EngineUnavailable, EngineError, NotFound) as exc:
+                reason = exc.message
+            log.info("engine-stream-broken", reason=reason)
+            if self._ready.is_set():  # never replace one that supervisors wait for
+                self._ready = trio.Event()
+                self._health_monitor.mark_suspect()
+            else:
+                self._health_monitor.record_failure(started_at)
+            await retry.wait()
+
+    async def _read_event_stream(self, retry: Backoff) -> None:
+        async with self._engine.events(labels=[convert.TASK_LABEL], actions=ACTIONS) as events:
+            self._stream.deadline = math.inf
+            await self._resync()
+            self._health_monitor.record_success()
+            retry.reset()
+            async for event in events:
+                self._on_event(event)
+
+    def _on_missed_ping(self) -> None:
+        """The engine gave no sign of life: what its stream says no more must be looked up.
+
+        A look at everything that is under way goes on: its calls have time-outs of their own.
+        """
+        if self._ready.is_set():
+            self._stream.cancel()
+
+    def _on_event(self, event: ContainerEvent) -> None:
+        unit = self._units.get(event.attributes.get(convert.TASK_LABEL, ""))
+        if unit is None:
+            return  # a stranger
+        container = unit.known.container
+        if container is not None and container.id != event.container_id:
+            return
+        runs = container is not None and container.running
+        if event.action == "start" and (unit.acting or runs):
+            return  # the echo of our own call
+        unit.stale = True
+        if event.action == "die":
+            # Now: an engine that stops takes no more questions.
+            self._set_halted(unit, halted=True)
+        unit.wake()
+
+    async def _resync(self) -> None:
+        """Learn which containers there are, and who ended those that ended."""
+        incarnation = await self._engine.incarnation()
+        self._engine_runs_checks = await self._engine.checks_health()
+        entries = await self._engine.containers(labels=[convert.TASK_LABEL])
+        containers = await self._inspect([entry["Id"] for entry in entries])
+        for entry in entries:
+            self._units.register_container(convert.task_id_of(entry), convert.orphan_slot(entry))
+        self._incarnation = incarnation
+        self._attribute_deaths(containers)
+        for unit in [*self._units, *self._units.orphans.values()]:
+            unit.stale = False
+            self.observe(unit, containers.get(unit.task.task_id))
+            unit.wake()
+        self._generation += 1
+        self._on_resync()
+        self._ready.set()
+        self._check_forgotten(containers.values())
+
+    def _check_forgotten(self, containers: Iterable[Container]) -> None:
+        """Have the agent check what the engine does not: see :mod:`.agent.core.healthcheck`."""
+        self._check_scope.cancel()
+        self._check_scope = trio.CancelScope()
+        api = parse_version(self._engine.api_version)
+        forgotten = healthcheck.unchecked_containers(containers, self._incarnation, api)
+        if self._nursery is not None:
+            self._nursery.start_soon(self._check_health, forgotten, self._check_scope)
+
+    async def _check_health(self, containers: list[Container], scope: trio.CancelScope) -> None:
+        with scope:
+            await self._prober.run(containers)
+
+    def _health_changed(self, container: Container) -> None:
+        if unit := self._units.get(container.task_id):
+            unit.stale = True
+            unit.wake()
+
+    async def _inspect(self, container_ids: list[str]) -> dict[str, Container]:
+        """The containers that are still there, by task."""
+        containers: dict[str, Container] = {}
+        failures: list[EngineUnavailable] = []
+
+        async def inspect(container_id: str) -> None:
+            async with self._calls:
+                try:
+                    container = convert.parse_container(await self._engine.inspect(container_id))
+                except NotFound:
+                    return
+                except EngineUnavailable as exc:
+                    failures.append(exc)
+                    return
+            containers[container.task_id] = container
+
+        async with trio.open_nursery() as nursery:
+            for container_id in container_ids:
+                nursery.start_soon(inspect, container_id)
+        if failures:
+            raise failures[0]
+        return containers
+
+    def _attribute_deaths(self, containers: dict[str, Container]) -> None:
+        """Note which tasks went down with the host or the engine, and for no fault of their own."""
+        deaths = [
+            ContainerExit(
+                task_id=unit.task.task_id,
+                exit_code=container.exit_code,
+                finished_at=container.finished_at,
+                seen_in=unit.seen_in,
+            )
+            for task_id, container in containers.items()
+            if not (container.running or container.created)
+            and (unit := self._units.get(task_id)) is not None
+            and not unit.known.state(unit.task).ended
+        ]
+        for task_id in ended_by_host(deaths, self._incarnation):
+            log.warning("task-ended-by-host", task=task_id)
+            if unit := self._units.get(task_id):
+                unit.observe(host_ended=True)
+
+
+# --- engine health ------------------------------------------------------------------------------
+# The engine is probed every few seconds.
+#
+# Its stream of events says nothing of that: a process that hangs keeps its connections open, and
+# takes new ones. So each question comes over a new connection, and only an answer counts.
+
+#: Seconds between two questions. One costs 0.4 ms here and as much in the engine; by so much later,
+#: at most, is a node down whose engine hangs.
+PROBE_EVERY: Final = 5.0
+
+#: Seconds for an answer. ``/_ping`` waits for no disk and no container, only for its turn on a
+#: processor: an engine that was given a twentieth of one, and four containers to start with it,
+#: took up to 0.5 s. One that needs ten seconds for this starts nothing in time either.
+PROBE_TIMEOUT: Final = 10.0
+
+#: Seconds between two questions to an engine that is away: most are only restarted.
+PROBE_AGAIN: Final = 1.0
+
+
+class Pingable(Protocol):
+    """The one thing that is asked of an engine here."""
+
+    async def ping(self) -> None:
+        """Return when the engine answers a new connection."""
+        ...
+
+
+class EngineMonitor:
+    """For how long an engine is away.
+
+    ``missed`` is called at each question without an answer.
+    """
+
+    def __init__(self, engine: Pingable, *, missed: Callable[[], None]) -> None:
+        self._engine = engine
+        self._on_missed = missed
+        self._silent_since: float | None = None  # no sign of life since then
+        # it lives, but shows no containers since then
+        self._listing_failed_since: float | None = None
+        self._check_requested = trio.Event()
+
+    def downtime(self) -> Seconds:
+        """For how long the engine is of no use; 0 while it is."""
+        now = trio.current_time()
+        since = [s for s in (self._silent_since, self._listing_failed_since) if s is not None]
+        return Seconds(now - min(since, default=now))
+
+    def mark_suspect(self) -> None:
+        """A connection to the engine broke: it counts as silent until it answers, asked at once."""
+        self._mark_unresponsive(trio.current_time())
+        self._check_requested.set()
+
+    def record_failure(self, started_at: float) -> None:
+        """A look at all containers, begun at that time, failed."""
+        if self._silent_since is None and self._listing_failed_since is None:
+            self._listing_failed_since = started_at
+
+    def record_success(self) -> None:
+        """A look at all containers succeeded."""
+        self._silent_since = self._listing_failed_since = None
+
+    async def watch(self) -> NoReturn:
+        """Ask, for good."""
+        self._mark_unresponsive(trio.current_time())  # until it has answered once
+        while True:
+            if await self._answers():
+                self._silent_since = None
+                with trio.move_on_after(PROBE_EVERY):
+                    await self._check_requested.wait()
+                self._check_requested = trio.Event()
+            else:
+                self._on_missed()
+                await trio.sleep(PROBE_AGAIN)
+
+    async def _answers(self) -> bool:
+        with trio.move_on_after(PROBE_TIMEOUT):
+            try:
+                await self._engine.ping()
+            except EngineUnavailable:
+                self._mark_unresponsive(trio.current_time())
+                return False
+            except (EngineError, NotFound):
+                pass  # whatever it says: it lives
+            return True
+        # Not since the question was asked: this process may have stood still meanwhile.
+        self._mark_unresponsive(trio.current_time() - PROBE_TIMEOUT)
+        return False
+
+    def _mark_unresponsive(self, since: float) -> None:
+        if self._silent_since is None:
+            self._silent_since = since
+
+
+# --- process exits ------------------------------------------------------------------------------
+# The kernel reports the exit of a container's process, also while no engine runs.
+
+
+async def wait_process_exit(pid: int, container_id: str) -> bool:
+    """Wait for the end of a container's process; False at once where it cannot be waited for.
+
+    The number that an engine gives means nothing in another namespace, and may be in use again.
+    """
+    try:
+        process = os.pidfd_open(pid)
+    except OSError:
+        return False
+    try:
+        if not _is_of(pid, container_id):
+            return False
+        await trio.lowlevel.wait_readable(process)
+        return True
+    finally:
+        os.close(process)
+
+
+def _is_of(pid: int, container_id: str) -> bool:
+    """Whether a process is in the container's control group, which is named after it."""
+    try:
+        return container_id in Path(f"/proc/{pid}/cgroup").read_text()
+    except OSError:
+        return False

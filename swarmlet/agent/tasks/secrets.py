@@ -1,0 +1,264 @@
+"""Secrets and configs on this node: their data from managers, as files in memory for containers.
+
+Nothing of it reaches a disk. Data is kept in memory while managers say so; files are on a tmpfs,
+where a daemon that restarts finds them. A file is written once for all tasks that want it with the
+same owner and mode, and each task has a link of its own to it::
+
+    shared/IDENTIFIER.UID.GID.MODE     removed with the last link to it
+    TASK/IDENTIFIER.UID.GID.MODE       mounted into the task's container
+
+What is made from a template is the task's alone, and not shared.
+
+A container keeps what is mounted into it, whatever becomes of the links: they go as soon as no
+container of the task will be started any more.
+"""
+
+import os
+import shutil
+import subprocess
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import structlog
+import trio
+
+from swarmlet.errors import PreparationFailed
+from swarmlet.model.secret_files import ContainerFile, files_of
+from swarmlet.model.specs import ContainerSpec
+from swarmlet.model.template_expansion import TemplateContext
+from swarmlet.model.templates import LOOKUPS, BadTemplate, Template, TemplateLookup, TemplateScope
+from swarmlet.rpc.core.messages import Assignment, Payloads
+
+log = structlog.get_logger(__name__)
+
+
+# --- secrets and configs ------------------------------------------------------------------------
+
+_SHARED: Final = "shared"
+
+
+class FileMount(msgspec.Struct, frozen=True):
+    """A file of this host, and where a container sees it."""
+
+    source: str
+    target: str
+
+
+class PayloadStore:
+    """The data, and the files below ``directory``, which is made when a task first needs one."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._shared_dir = directory / _SHARED
+        self._data: dict[str, bytes] = {}
+        self._templates: set[str] = set()
+        self._has_payloads = False  # managers said what this node may have
+
+    # --- data -----------------------------------------------------------------------------------
+
+    def update(self, payloads: Payloads) -> None:
+        """Managers gave data, or say that some is needed no more."""
+        self._data |= payloads.data
+        self._templates |= {*payloads.templates}
+        for ident in payloads.gone:
+            self._data.pop(ident, None)
+
+    def retain(self, idents: Collection[str]) -> None:
+        """These are all that this node may have."""
+        self._data = {ident: data for ident, data in self._data.items() if ident in idents}
+        self._has_payloads = True
+
+    def awaits_payloads(self, task: Assignment) -> bool:
+        """Whether managers have yet to say what a task needs: after a boot there is nothing here.
+
+        Once they have, what is missing then is gone for good.
+        """
+        return not self._has_payloads and bool(self._missing_files(task))
+
+    # --- files ----------------------------------------------------------------------------------
+
+    async def prepare(
+        self, task: Assignment, facts_of: Callable[[Assignment], Awaitable[TemplateContext]]
+    ) -> list[FileMount]:
+        """Make the files of a task that are not there yet.
+
+        Raises PreparationFailed, and what ``facts_of`` raises, which templates need.
+        """
+        files = files_of(task.spec.container)
+        if not files:
+            return []
+        facts = None
+        if any(file.ident in self._templates for file in files):
+            facts = await facts_of(task)
+        await ensure_tmpfs(self._directory)
+        if lost := self._missing_files(task):
+            names = ", ".join(sorted({f"{file.kind} {file.name}" for file in lost}))
+            raise PreparationFailed(f"not found: {names}")
+        try:
+            self._shared_dir.mkdir(mode=0o700, exist_ok=True)
+            (self._directory / task.task_id).mkdir(mode=0o700, exist_ok=True)
+            for file in files:
+                self._place(task, file, facts)
+        except OSError as exc:
+            self.release(task.task_id)
+            raise PreparationFailed(
+                f"secrets and configs cannot be written to {self._directory}: {exc.strerror}"
+            ) from exc
+        return [FileMount(str(self._link(task, file)), file.path) for file in files]
+
+    def release(self, task_id: str) -> None:
+        """Remove the files of a task, if it has any."""
+        task_dir = self._directory / task_id
+        with suppress(FileNotFoundError):
+            for link in list(task_dir.iterdir()):
+                link.unlink()
+                self._unshare(self._shared_dir / link.name)
+            task_dir.rmdir()
+
+    def prune(self, task_ids: Iterable[str]) -> None:
+        """Remove what belongs to none of these tasks: a daemon was cut off between two steps."""
+        retained = {*task_ids, _SHARED}
+        with suppress(FileNotFoundError):
+            for entry in list(self._directory.iterdir()):
+                if entry.name not in retained:
+                    self.release(entry.name)
+            for file in list(self._shared_dir.iterdir()):
+                self._unshare(file)
+
+    async def clear(self) -> None:
+        """Forget everything: this node is in no cluster any more."""
+        self._data, self._templates, self._has_payloads = {}, set(), False
+        await remove_tmpfs(self._directory)
+
+    def _missing_files(self, task: Assignment) -> list[ContainerFile]:
+        """The files of a task that are not there and cannot be made."""
+        return [
+            file
+            for file in files_of(task.spec.container)
+            if file.ident not in self._data and not self._link(task, file).exists()
+        ]
+
+    def _link(self, task: Assignment, file: ContainerFile) -> Path:
+        return self._directory / task.task_id / file.key
+
+    def _place(self, task: Assignment, file: ContainerFile, facts: TemplateContext | None) -> None:
+        link = self._link(task, file)
+        if link.exists():
+            return
+        if facts is not None and file.ident in self._templates:
+            self._write(link, file, self._render(task, file, facts))
+            return
+        shared = self._shared_dir / file.key
+        if not shared.exists():
+            self._write(shared, file, self._data[file.ident])
+        link.hardlink_to(shared)
+
+    def _render(self, task: Assignment, file: ContainerFile, facts: TemplateContext) -> bytes:
+        """A template, filled in. Raises PreparationFailed."""
+        try:
+            template = Template(_text(self._data[file.ident]), LOOKUPS)
+            rendered = template.render(
+                TemplateScope(facts.fields, self._lookups(task.spec.container))
+            )
+        except BadTemplate as exc:
+            self.release(task.task_id)
+            raise PreparationFailed(f"{file.kind} {file.name}: {exc}") from exc
+        return rendered.encode(errors="surrogateescape")
+
+    def _lookups(self, container: ContainerSpec) -> dict[str, TemplateLookup]:
+        """What a template can ask for: variables, and the task's other files, as they are."""
+        split = (entry.partition("=") for entry in reversed(container.env))
+        variables = {name: value for name, _, value in split}
+        secrets = {
+            secret.file.name: secret.secret_id for secret in container.secrets if secret.file
+        }
+        configs = {
+            config.file.name: config.config_id for config in container.configs if config.file
+        }
+        return {
+            "env": lambda name: variables.get(name, ""),
+            "secret": lambda target: self._payload_text(secrets.get(target)),
+            "config": lambda target: self._payload_text(configs.get(target)),
+        }
+
+    def _payload_text(self, ident: str | None) -> str | None:
+        return _text(self._data[ident]) if ident in self._data else None
+
+    def _write(self, path: Path, file: ContainerFile, data: bytes) -> None:
+        """Whole or not at all, and nobody else's for a moment."""
+        half = self._shared_dir / "half"
+        half.unlink(missing_ok=True)
+        descriptor = os.open(half, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        with os.fdopen(descriptor, "wb") as output:
+            output.write(data)
+            os.fchown(output.fileno(), file.uid, file.gid)
+            os.fchmod(output.fileno(), file.mode)
+        half.rename(path)
+
+    def _unshare(self, shared: Path) -> None:
+        with suppress(FileNotFoundError):
+            if shared.stat().st_nlink == 1:
+                shared.unlink()
+
+
+def _text(data: bytes) -> str:
+    """Data as a template sees it; bytes that are no text pass through it."""
+    return data.decode(errors="surrogateescape")
+
+
+# --- tmpfs --------------------------------------------------------------------------------------
+# A directory whose files are in memory only: on a tmpfs that is there, or one that is mounted.
+
+#: File systems that have no disk.
+_IN_MEMORY: Final = frozenset({"tmpfs", "ramfs"})
+
+_MOUNT: Final = ("mount", "-t", "tmpfs", "-o", "nodev,nosuid,noexec,mode=0700", "tmpfs")
+
+
+def is_in_memory(path: Path) -> bool:
+    """Whether what is written at a path, which is there, reaches no disk."""
+    device = path.stat().st_dev
+    device_number = f"{os.major(device)}:{os.minor(device)}"
+    for line in Path("/proc/self/mountinfo").read_text().splitlines():
+        fields, _, rest = line.partition(" - ")
+        if fields.split()[2] == device_number:
+            return rest.split()[0] in _IN_MEMORY
+    return False
+
+
+async def ensure_tmpfs(directory: Path) -> None:
+    """Make the directory, for root only, if it is not there. Raises PreparationFailed."""
+    try:
+        if not _ensure_memory_dir(directory):
+            await trio.run_process([*_MOUNT, str(directory)], capture_stderr=True)
+    except subprocess.CalledProcessError as exc:
+        raise PreparationFailed(
+            f"{directory} cannot be kept in memory: {exc.stderr.decode(errors='replace').strip()}"
+        ) from exc
+    except OSError as exc:
+        raise PreparationFailed(f"{directory} cannot be made: {exc.strerror}") from exc
+
+
+def _ensure_memory_dir(directory: Path) -> bool:
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    return is_in_memory(directory)
+
+
+async def remove_tmpfs(directory: Path) -> None:
+    """Remove the directory and what is in it; what a container sees of it stays with that."""
+    if _clear(directory):
+        await trio.run_process(
+            ["umount", "-l", str(directory)], check=False, capture_stderr=True, capture_stdout=True
+        )
+        _clear(directory)
+
+
+def _clear(directory: Path) -> bool:
+    """Remove what can be; whether a mount is left, which :func:`ensure_tmpfs` made."""
+    shutil.rmtree(directory, ignore_errors=True)
+    with suppress(FileNotFoundError):
+        return directory.is_mount()
+    return False

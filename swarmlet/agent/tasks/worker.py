@@ -1,0 +1,388 @@
+"""The worker takes over tasks from managers and from disk, and runs a supervisor for each.
+
+The rooms beside it: :mod:`.store` (what is known of each task),
+:mod:`swarmlet.agent.core.lifecycle` (what to do next), :mod:`.worker` (who does it),
+:mod:`.executor` and :mod:`.executor` (calls to the engine), :mod:`.monitor` (what the engine
+shows), :mod:`.secrets` (secrets and configs), :mod:`.store` and :mod:`.store` (the disk).
+"""
+
+import os
+from collections.abc import Callable, Collection
+from typing import Final
+
+import msgspec
+import structlog
+import trio
+
+from swarmlet.agent.backoff import Backoff
+from swarmlet.agent.core import lifecycle
+from swarmlet.agent.core.lifecycle import ObservedTask, TaskAction
+from swarmlet.agent.tasks.executor import TaskExecutor, TaskNetworks
+from swarmlet.agent.tasks.monitor import EngineWatcher
+from swarmlet.agent.tasks.secrets import PayloadStore
+from swarmlet.agent.tasks.store import (
+    StoredTask,
+    TaskHandle,
+    TaskHandles,
+    TaskPersister,
+    TaskStorage,
+)
+from swarmlet.clock import Rng, Seconds, WallClock
+from swarmlet.engine.client import Engine
+from swarmlet.engine.core.convert import Container
+from swarmlet.errors import EngineError, EngineRulesGone, EngineUnavailable
+from swarmlet.model.objects import TaskState, TaskStatus
+from swarmlet.rpc.core.messages import Assignment, Assignments, Payloads
+
+log = structlog.get_logger(__name__)
+
+
+# --- worker -------------------------------------------------------------------------------------
+
+#: How long a node that starts waits for a manager before it runs its tasks from disk; and how much
+#: longer for a leader that is there: it may say that this machine is a copy of a node.
+ALONE_AFTER: Final = Seconds(5.0)
+JUDGED_WITHIN: Final = Seconds(25.0)
+JUDGED_CHECK: Final = 0.1
+
+#: Seconds between two looks whether the last container is gone when a node leaves.
+IDLE_CHECK: Final = 0.05
+
+#: Creating and starting are bound by the processors of runc and by the disk; a few more calls than
+#: processors keep both busy, many more only make each slower (and delay a stop).
+PARALLEL: Final = (os.cpu_count() or 1) * 2 + 2
+
+#: Said of a task whose process ended, before it is known why.
+HALTED: Final = "its container ended"
+
+StatusCallback = Callable[[str, TaskStatus], None]
+
+
+class Worker:
+    """The tasks of this node on its engine.
+
+    ``report`` is called at each change of a task's status, on the event loop; it must not block.
+    ``engine_back`` is called when the engine has shown its containers, also after each break.
+    """
+
+    def __init__(  # noqa: PLR0913 - what it stands on, and two settings by name
+        self,
+        engine: Engine,
+        storage: TaskStorage,
+        report: StatusCallback,
+        endpoints: TaskNetworks,
+        files: PayloadStore,
+        *,
+        clock: WallClock,
+        rng: Rng,
+        awaits_leader: Callable[[], bool] = lambda: False,
+        engine_back: Callable[[], None] = lambda: None,
+        alone_after: Seconds = ALONE_AFTER,
+        parallel: int = PARALLEL,
+    ) -> None:
+        self.parallel = parallel
+        self._report = report
+        self._endpoints = endpoints
+        self._files = files
+        self._awaits_leader = awaits_leader
+        self._on_engine_recovered = engine_back
+        self._assignment_timeout = alone_after
+        self._assignments_received = trio.Event()  # a manager named all tasks since the start
+        self._containers_listed = trio.Event()  # the engine showed its containers since the start
+        self._nursery: trio.Nursery | None = None
+        self._units = TaskHandles()
+        self._persister = TaskPersister(storage, self._units.to_stored)
+        calls = trio.CapacityLimiter(parallel)
+        self._watch = EngineWatcher(
+            engine,
+            self._units,
+            calls=calls,
+            clock=clock,
+            rng=rng,
+            changed=self._persister.mark_dirty,
+            halted=self._on_halted,
+            resynced=self._on_resync,
+        )
+        self._supervisor = TaskSupervisor(
+            self._units,
+            self._watch,
+            TaskExecutor(engine, self._watch, endpoints, files, self._persister, calls=calls),
+            publish=self._publish,
+            clock=clock,
+            rng=rng,
+        )
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Run tasks until cancelled, which touches no container.
+
+        Started once the tasks on disk are known.
+        """
+        for record in await self._persister.load():
+            self._remember(record)
+        self._files.prune(unit.task.task_id for unit in self._units if _may_start(unit))
+        try:
+            async with trio.open_nursery() as nursery:
+                self._nursery = nursery
+                nursery.start_soon(self._persister.run)
+                nursery.start_soon(self._watch.follow_events)
+                nursery.start_soon(self._wait_for_managers)
+                for unit in self._units:
+                    self._supervise_soon(unit)
+                task_status.started()
+        finally:
+            self._nursery = None
+            with trio.CancelScope(shield=True, deadline=trio.current_time() + 2):
+                await self._persister.save()
+
+    # --- what is known --------------------------------------------------------------------------
+
+    def engine_downtime(self) -> Seconds:
+        """For how long the engine is of no use; 0 while it is."""
+        return self._watch.downtime()
+
+    async def wait_idle(self) -> None:
+        """Wait until no task is left, dismissed ones included: their containers are removed.
+
+        A worker that does not run has nothing to wait for: nobody would remove anything.
+        """
+        # A node does this once in its life, when it leaves: no event is kept for it.
+        while self._units and self._nursery is not None:  # noqa: ASYNC110
+            await trio.sleep(IDLE_CHECK)
+
+    def statuses(self) -> dict[str, TaskStatus]:
+        """The last status of each assigned task, to report again on a new session."""
+        return {
+            unit.task.task_id: unit.known.status
+            for unit in self._units
+            if unit.known.status is not None and not unit.gone
+        }
+
+    def tasks(self) -> dict[str, Assignment]:
+        """The tasks that this node has, ended ones too."""
+        return {unit.task.task_id: unit.task for unit in self._units if not unit.gone}
+
+    async def alive(self) -> tuple[str, ...]:
+        """The tasks that have a process, as soon as the engine has shown its containers once."""
+        await self._containers_listed.wait()
+        halted = self._units.halted()
+        return tuple(task.task_id for task, _ in self.running() if task.task_id not in halted)
+
+    def running(self) -> list[tuple[Assignment, Container]]:
+        """The tasks that have a process, with their containers."""
+        pairs = ((unit.task, unit.known.container) for unit in self._units)
+        return [
+            (task, container)
+            for task, container in pairs
+            if container is not None and container.running
+        ]
+
+    @property
+    def busy(self) -> bool:
+        """Whether tasks that are gone still have something to remove."""
+        return any(unit.gone for unit in self._units) or bool(self._units.orphans)
+
+    # --- who names the tasks --------------------------------------------------------------------
+
+    def update_payloads(self, payloads: Payloads) -> None:
+        """Take over data that tasks need which are assigned next."""
+        self._files.update(payloads)
+
+    def assign(self, assignments: Assignments) -> None:
+        """Take over what a manager wants of this node."""
+        for task in assignments.tasks:
+            self._apply_assignment(task)
+        removed = set(assignments.gone)
+        if assignments.full:
+            assigned_ids = {task.task_id for task in assignments.tasks} | set(assignments.others)
+            removed |= self._units.ids() - assigned_ids
+            self._files.retain(assignments.payloads)
+            self._assignments_received.set()
+            self._adopt_orphans(assigned_ids)
+        for task_id in removed:
+            if unit := self._units.get(task_id):
+                self._unassign(unit)
+        if self._assignments_received.is_set():
+            self._supervisor.release()
+        self._persister.mark_dirty()
+
+    def _remember(self, record: StoredTask) -> None:
+        """Take over what was on disk; a manager may have spoken before."""
+        unit = self._units.get(record.task.task_id)
+        if unit is not None:
+            unit.observe(status=record.status)
+            unit.seen_in = record.seen_in
+            return
+        unit = TaskHandle(record.task, ObservedTask(status=record.status), seen_in=record.seen_in)
+        self._units.add(unit)
+        if self._assignments_received.is_set():
+            self._unassign(unit)
+
+    def _apply_assignment(self, task: Assignment) -> None:
+        unit = self._units.get(task.task_id)
+        if unit is None:
+            unit = self._units.orphans.pop(task.task_id, None) or TaskHandle(task, ObservedTask())
+            unit.task = task  # a stranger's slot was read from its labels: now it is known
+            self._units.add(unit)
+        unit.task = task
+        unit.gone = False
+        if task.desired > TaskState.RUNNING and unit.pulling is not None:
+            unit.pulling.cancel()  # nobody wants the image any more
+        if not _may_start(unit):
+            self._files.release(task.task_id)
+        self._supervise_soon(unit)
+        unit.wake()
+
+    def _unassign(self, unit: TaskHandle) -> None:
+        self._apply_assignment(msgspec.structs.replace(unit.task, desired=TaskState.REMOVE))
+        unit.gone = True
+        if unit.draining is not None:
+            unit.draining.cancel()  # its record is gone: nobody knows others to go to any more
+
+    def _on_resync(self) -> None:
+        self._containers_listed.set()
+        self._on_engine_recovered()
+        if self._assignments_received.is_set():
+            self._adopt_orphans()
+
+    def _adopt_orphans(self, assigned_ids: Collection[str] = ()) -> None:
+        """Containers of tasks that a full assignment does not name: stop and remove them."""
+        for task_id, unit in list(self._units.orphans.items()):
+            if task_id in assigned_ids:
+                continue
+            del self._units.orphans[task_id]
+            self._units.add(unit)
+            self._unassign(unit)
+
+    async def _wait_for_managers(self) -> None:
+        with trio.move_on_after(self._assignment_timeout):
+            await self._assignments_received.wait()
+        with trio.move_on_after(JUDGED_WITHIN):
+            while self._awaits_leader() and not self._assignments_received.is_set():  # noqa: ASYNC110 - rare, short
+                await trio.sleep(JUDGED_CHECK)
+        if not self._assignments_received.is_set():
+            log.warning("no-manager", consequence="this node runs the tasks that it has on disk")
+            self._supervisor.release()
+
+    # --- supervisors ----------------------------------------------------------------------------
+
+    def _supervise_soon(self, unit: TaskHandle) -> None:
+        if self._nursery is not None and not unit.supervised:
+            unit.supervised = True
+            self._nursery.start_soon(self._supervise, unit)
+
+    async def _supervise(self, unit: TaskHandle) -> None:
+        try:
+            await self._supervisor.supervise(unit)
+            self._units.wake_slot(unit)
+            self._units.remove(unit)
+            self._endpoints.set_halted(self._units.halted())
+            self._persister.mark_dirty()
+        finally:
+            unit.supervised = False
+
+    def _on_halted(self, unit: TaskHandle) -> None:
+        """A task lost its process, or has one again. When it serves again, its supervisor says."""
+        self._endpoints.set_halted(self._units.halted())
+        status = unit.known.status
+        if status is None or status.state is not TaskState.RUNNING or status.halted:
+            return
+        if unit.halted and unit.task.desired <= TaskState.RUNNING:
+            self._publish(unit, msgspec.structs.replace(status, halted=True, message=HALTED))
+
+    def _publish(self, unit: TaskHandle, status: TaskStatus) -> None:
+        unit.observe(status=status)
+        self._persister.mark_dirty()
+        if status.state.ended:
+            self._files.release(unit.task.task_id)
+            self._units.wake_slot(unit)
+        if not unit.gone:
+            self._report(unit.task.task_id, status)
+
+
+def _may_start(unit: TaskHandle) -> bool:
+    """Whether a container of a task may be started, for the first time or again."""
+    return unit.task.desired <= TaskState.RUNNING and not unit.known.state(unit.task).ended
+
+
+# --- supervisor ---------------------------------------------------------------------------------
+# The loop of each task: decide (:mod:`swarmlet.agent.core.lifecycle`), act, report, wait.
+
+
+class TaskSupervisor:
+    """Runs one loop a task. ``publish`` takes each status that is news."""
+
+    def __init__(
+        self,
+        units: TaskHandles,
+        watch: EngineWatcher,
+        actions: TaskExecutor,
+        *,
+        publish: Callable[[TaskHandle, TaskStatus], None],
+        clock: WallClock,
+        rng: Rng,
+    ) -> None:
+        self._units = units
+        self._watch = watch
+        self._actions = actions
+        self._publish = publish
+        self._clock = clock
+        self._rng = rng
+        self._warned_incarnation = ""
+        self._free = False  # a manager spoke, or none did for long enough
+
+    def release(self) -> None:
+        """Let new containers begin."""
+        self._free = True
+        for unit in self._units:
+            unit.observe(hold=False)
+            unit.wake()
+
+    async def supervise(self, unit: TaskHandle) -> None:
+        """Keep one task going, whatever happens to it: the one place that catches everything.
+
+        Returns when a task that is gone has left nothing behind.
+        """
+        retry, last_error = Backoff(self._rng), ""
+        while not (unit.gone and lifecycle.is_cleaned_up(unit.task, unit.known)):
+            unit.wakeup = trio.Event()
+            try:
+                await self._watch.wait_ready()
+                if not await self._advance(unit):
+                    retry.reset()  # not after each call: one may work and the next fail
+                    await unit.wakeup.wait()
+            except EngineUnavailable as exc:
+                self._warn_once(exc)
+                log.info("engine-unavailable", task=unit.task.task_id, reason=exc.message)
+                unit.stale = True
+                await retry.wait()
+            except EngineError as exc:
+                # A stop or a removal that it cannot do now: a process may hang in the kernel.
+                if exc.message != last_error:
+                    log.warning("engine-refused", task=unit.task.task_id, reason=exc.message)
+                last_error, unit.stale = exc.message, True
+                await retry.wait()
+            except Exception:
+                log.exception("task-supervisor-failed", task=unit.task.task_id)
+                unit.stale = True
+                await retry.wait()
+
+    def _warn_once(self, exc: EngineUnavailable) -> None:
+        """Say once in an engine's life what only somebody else can put right."""
+        incarnation = self._watch.incarnation
+        if isinstance(exc, EngineRulesGone) and self._warned_incarnation != incarnation:
+            self._warned_incarnation = incarnation
+            log.error("engine-rules-gone", reason=exc.message, advice=exc.advice)
+
+    async def _advance(self, unit: TaskHandle) -> bool:
+        """Make one step. Returns whether anything was done (else: wait for news)."""
+        if unit.stale:
+            await self._watch.inspect(unit)
+            return True
+        on_hold = not self._free or self._actions.awaits_payloads(unit)
+        unit.observe(hold=on_hold, slot_busy=self._units.slot_busy(unit))
+        step = lifecycle.next_step(unit.task, unit.known, self._clock())
+        if step.status is not None:
+            self._publish(unit, step.status)
+        if step.action is not TaskAction.WAIT:
+            await self._actions.execute(unit, step.action)
+        return step.status is not None or step.action is not TaskAction.WAIT

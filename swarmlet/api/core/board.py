@@ -1,0 +1,340 @@
+"""The rows and events of a dashboard, and which of them it has not received yet.
+
+Cost grows with the change: rows are made of objects that changed, or of which others say something.
+Rows are produced in steps (see :mod:`swarmlet.api.streaming`), and only a hash of each is kept.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cache, partial
+from typing import Final
+
+import msgspec
+
+from swarmlet.api.backend import ManagerHealth
+from swarmlet.api.core.filters import template_of
+from swarmlet.clock import Instant
+from swarmlet.control import lost_nodes
+from swarmlet.control.health import ServiceHealth, evaluate_health, total_completions
+from swarmlet.control.task_template import TaskTemplate
+from swarmlet.model.board import (
+    BoardEvent,
+    BoardRow,
+    BoardRows,
+    HealthSummary,
+    NetworkRow,
+    NodeRow,
+    ServiceRow,
+    TaskRow,
+)
+from swarmlet.model.ids import SHORT_ID
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.objects import Network, Node, Service, Task, TaskState, UpdateState
+from swarmlet.model.specs import PortConfig, Resources, Role, ServiceSpec
+from swarmlet.state.events import ClusterEvent
+from swarmlet.state.store import ChangeSet, StoreView
+
+# --- changes ------------------------------------------------------------------------------------
+
+#: Encoded rows that are new or differ; None is a step without one.
+RowStream = Iterator[msgspec.Raw | None]
+
+
+class BoardDelta(msgspec.Struct, frozen=True):
+    """What changed, by table. ``gone`` and ``troubled`` fill up while ``rows`` are consumed.
+
+    ``troubled`` are tasks that failed, or have begun to wait for a reason.
+    """
+
+    rows: dict[str, RowStream] = {}
+    gone: dict[str, list[str]] = {}
+    troubled: list[Task] = []
+
+
+class BoardTables:
+    """All that one dashboard was told."""
+
+    def __init__(self) -> None:
+        self._hashes: dict[str, dict[str, int]] = {
+            table: {} for table in BoardRows.__struct_fields__
+        }
+        #: The state of each task that was shown with an error.
+        self._errors: dict[str, str] = {}
+        #: The template of each service by which its tasks were judged, by version.
+        self._evaluated: dict[str, int] = {}
+
+    def apply_change(
+        self, view: StoreView, change: ChangeSet, health: Mapping[str, ManagerHealth]
+    ) -> BoardDelta:
+        """Take over a change. ``health`` is that of all managers: no change tells of it."""
+        delta = BoardDelta()
+        tables = {
+            "nodes": _nodes(view, change, health),
+            "services": _services(view, change),
+            "tasks": self._tasks(view, change, delta.troubled),
+            "networks": _networks(view, change),
+        }
+        for table, rows in tables.items():
+            delta.rows[table] = self._changed_rows(table, rows, delta.gone)
+        return delta
+
+    def _changed_rows(
+        self, table: str, rows: Iterable[BoardRow | str | None], removed: dict[str, list[str]]
+    ) -> RowStream:
+        """Compare rows with those that were sent. A bare identifier is of a deleted object."""
+        hashes = self._hashes[table]
+        for row in rows:
+            if isinstance(row, BoardRow):
+                encoded = msgspec.json.encode(row)
+                if hashes.get(row.id) != hash(encoded):
+                    hashes[row.id] = hash(encoded)
+                    yield msgspec.Raw(encoded)
+                    continue
+            elif row is not None and hashes.pop(row, None) is not None:
+                removed.setdefault(table, []).append(row)
+            yield None
+
+    def _tasks(
+        self, view: StoreView, change: ChangeSet, problem_tasks: list[Task]
+    ) -> Iterator[BoardRow | str | None]:
+        dirty, template = set(change.tasks), cache(partial(template_of, view))
+        for tasks in self._affected_tasks(view, change):
+            dirty.update(task.id for task in tasks)
+            yield None
+        for ident in dirty:
+            task, before = view.task(ident), self._errors.pop(ident, None)
+            if task is None:
+                yield ident
+                continue
+            row = task_row(lost_nodes.displayed_task(view, task), template(task.service_id))
+            if row.error:
+                self._errors[ident] = row.state
+                # Other words in the same state are no news: nodes come and go while a task waits.
+                if row.state != before:
+                    problem_tasks.append(task)
+            yield row
+
+    def _affected_tasks(self, view: StoreView, change: ChangeSet) -> Iterator[Iterable[Task]]:
+        """Tasks of nodes that are down or back, and of services with another template."""
+        yield from map(view.tasks_on_node, change.nodes)
+        for ident in change.services:
+            service = view.service(ident)
+            if service is None:
+                self._evaluated.pop(ident, None)
+            elif self._evaluated.get(ident) == service.spec_version:
+                continue
+            else:
+                self._evaluated[ident] = service.spec_version
+            yield view.tasks_of_service(ident)
+
+
+def _nodes(
+    view: StoreView, change: ChangeSet, health: Mapping[str, ManagerHealth]
+) -> Iterator[BoardRow | str]:
+    for ident in change.nodes | health.keys():
+        node = view.node(ident)
+        yield node_row(node, health.get(ident)) if node else ident
+
+
+def _services(view: StoreView, change: ChangeSet) -> Iterator[BoardRow | str | None]:
+    """Those that changed, and those whose tasks did: a row says how many of them run."""
+    dirty = change.services | {task.service_id for task in change.tasks.values()}
+    for node_id in change.nodes:
+        dirty.update(task.service_id for task in view.tasks_on_node(node_id))
+        yield None
+    for ident in dirty:
+        if service := view.service(ident):
+            health = yield from evaluate_health(view, service)
+            yield service_row(service, health)
+        else:
+            yield ident
+
+
+def _networks(view: StoreView, change: ChangeSet) -> Iterator[BoardRow | str]:
+    """Networks that changed, or in which addresses may have been taken or given back."""
+    if change.services or change.containers:
+        dirty = {network.id for network in view.networks()}
+    else:
+        dirty = {
+            attachment.network_id
+            for task in change.tasks.values()
+            for attachment in task.attachments
+        }
+    for ident in change.networks | dirty:
+        network = view.network(ident)
+        yield network_row(network, view) if network else ident
+
+
+# --- rows ---------------------------------------------------------------------------------------
+# Objects of the cluster as rows of a dashboard (:mod:`swarmlet.model.board`).
+
+
+def node_row(node: Node, health: ManagerHealth | None) -> NodeRow:
+    """A node; ``health`` is that of a manager, if Raft has it."""
+    description = node.description
+    resources = description.resources if description else Resources()
+    return NodeRow(
+        id=node.id,
+        name=node.hostname or node.id,
+        role=node.spec.role,
+        state=node.status.state,
+        availability=node.spec.availability,
+        manager=node.role is Role.MANAGER,
+        leader=health is not None and health.leader,
+        reachable=health is not None and health.reachable,
+        message=node.status.message,
+        addr=node.status.addr,
+        engine=description.engine_version if description else "",
+        nano_cpus=resources.nano_cpus,
+        memory=resources.memory_bytes,
+        labels=node.spec.labels,
+    )
+
+
+def service_row(service: Service, health: ServiceHealth) -> ServiceRow:
+    """A service."""
+    spec, before, update = service.spec, service.previous_spec, service.update_status
+    counts, reason = health.counts, health.main_reason
+    return ServiceRow(
+        id=service.id,
+        name=spec.name,
+        mode=_mode(spec),
+        wanted=total_completions(service, counts) if spec.is_job else counts.wanted,
+        health=HealthSummary(
+            running=counts.running,
+            completed=counts.completed,
+            ended=health.ended,
+            updated=health.updated,
+            cause=reason.cause if reason else "",
+            reason=reason.message if reason else "",
+        ),
+        image=short_image(spec.task_template.container.image),
+        version=service.written or service.version,
+        created=service.created_at,
+        stack=spec.labels.get(STACK_LABEL, ""),
+        before=short_image(before.task_template.container.image) if before else "",
+        update=update.state if update else "",
+        message=update.message if update else "",
+        ports=tuple(_port(port) for port in service.ports or spec.ports),
+        networks=tuple(attachment.network_id for attachment in service.attachments),
+    )
+
+
+def _mode(spec: ServiceSpec) -> str:
+    kind = "global" if spec.is_global else "replicated"
+    return f"{kind}-job" if spec.is_job else kind
+
+
+def short_image(name: str) -> str:
+    """An image as people call it: without its digest."""
+    return name.partition("@sha256:")[0]
+
+
+def _port(port: PortConfig) -> str:
+    """``*:8080->80/tcp``, and ``host`` behind it where only nodes with a task have it."""
+    text = f"*:{port.published_port or ''}->{port.target_port}/{port.protocol or 'tcp'}"
+    return f"{text} host" if port.publish_mode == "host" else text
+
+
+def task_row(task: Task, template: TaskTemplate | None) -> TaskRow:
+    """A task; ``template`` is that of its service, None if that was removed."""
+    limits = task.spec.limits
+    return TaskRow(
+        id=task.id,
+        service=task.service_id,
+        state=task.status.state.api_name,
+        desired=task.api_desired_state.api_name,
+        since=_since(task),
+        created=task.created_at,
+        node=task.node_id,
+        slot=task.number,
+        image=short_image(task.spec.container.image),
+        error=task.status.err,
+        current=template is not None and template.is_up_to_date(task),
+        nano_cpus=limits.nano_cpus,
+        memory=limits.memory_bytes,
+    )
+
+
+def _since(task: Task) -> Instant:
+    """When it reached its state: of the two that last, when managers heard of it."""
+    state = task.status.state
+    timestamp = task.running_at if state is TaskState.RUNNING else task.ended_at
+    return timestamp or task.status.at
+
+
+def network_row(network: Network, view: StoreView) -> NetworkRow:
+    """A network."""
+    return NetworkRow(
+        id=network.id,
+        name=network.spec.name,
+        subnet=network.subnet,
+        taken=view.allocated_addresses(network.id),
+        ingress=network.spec.ingress,
+        internal=network.spec.internal,
+        attachable=network.spec.attachable,
+        encrypted=network.spec.encrypted,
+    )
+
+
+# --- events -------------------------------------------------------------------------------------
+
+#: States that want somebody's attention.
+_PROBLEM_STATES: Final = frozenset(
+    {"down", "disconnected", UpdateState.PAUSED, UpdateState.ROLLBACK_STARTED}
+    | {UpdateState.ROLLBACK_PAUSED}
+)
+
+_DONE: Final = {"create": "created", "remove": "removed"}
+
+
+def describe_event(event: ClusterEvent, view: StoreView) -> BoardEvent:
+    """What happened to a node, a service, a network, a secret or a config.
+
+    A node that had just joined had no name yet; by now it has.
+    """
+    attributes = event.attributes
+    node = view.node(event.id)
+    name = attributes["name"] or (node.hostname if node else "") or event.id[:SHORT_ID]
+    text = _DONE.get(event.action) or ", ".join(_changes(attributes)) or "changed"
+    is_problem = any(
+        attributes.get(f"{name}.new") in _PROBLEM_STATES for name in ("state", "updatestate")
+    )
+    return BoardEvent(at=event.at, kind=event.kind, name=name, text=text, bad=is_problem)
+
+
+def _changes(attributes: Mapping[str, str]) -> Iterator[str]:
+    """Those that :mod:`swarmlet.state.events` tells, each in its words."""
+    if state := attributes.get("state.new"):
+        yield state
+    if availability := attributes.get("availability.new"):
+        yield f"availability {availability}"
+    if role := attributes.get("role.new"):
+        yield f"is a {role}"
+    if leads := attributes.get("leader.new"):
+        yield "leads" if leads == "true" else "no longer leads"
+    if replicas := attributes.get("replicas.new"):
+        yield f"scaled from {attributes.get('replicas.old', '0')} to {replicas}"
+    if image := attributes.get("image.new"):
+        yield f"image {short_image(attributes.get('image.old', ''))} → {short_image(image)}"
+    if update := attributes.get("updatestate.new"):
+        yield _updates(update)
+
+
+def _updates(state: str) -> str:
+    """``update paused``, ``rollback completed``; what is under way has only begun."""
+    if state == UpdateState.UPDATING:
+        return "update started"
+    return state.replace("_", " ") if state.startswith("rollback") else f"update {state}"
+
+
+def describe_task(task: Task, view: StoreView) -> BoardEvent:
+    """Why a task ended, or waits."""
+    node = view.node(task.node_id)
+    slot = task.number or (node.hostname if node else task.node_id)
+    return BoardEvent(
+        at=task.ended_at or task.status.at,
+        kind="task",
+        name=f"{task.service_name}.{slot}",
+        text=f"{task.status.state.api_name}: {task.status.err.removeprefix('task: ')}",
+        bad=True,
+    )

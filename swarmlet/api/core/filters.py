@@ -1,0 +1,308 @@
+"""Docker's ``filters`` query parameter, in both encodings, and how each filter matches."""
+
+import datetime as dt
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import cache, partial
+from itertools import chain
+from typing import Any, Final
+
+import msgspec
+
+from swarmlet.api.core.json_stream import sort_incrementally
+from swarmlet.clock import SECOND, Instant
+from swarmlet.control import lost_nodes
+from swarmlet.control.task_template import TaskTemplate
+from swarmlet.errors import InvalidInput
+from swarmlet.model.objects import Config, Node, Secret, Service, Task, TaskState
+from swarmlet.model.specs import Role
+from swarmlet.stack.quantities import parse_duration
+from swarmlet.state.events import ClusterEvent
+from swarmlet.state.store import StoreView
+
+Filters = Mapping[str, tuple[str, ...]]
+
+NODE_FILTERS: Final = frozenset({"id", "label", "membership", "name", "node.label", "role"})
+SERVICE_FILTERS: Final = frozenset({"id", "label", "mode", "name", "runtime"})
+TASK_FILTERS: Final = frozenset(
+    {"_up-to-date", "desired-state", "id", "label", "name", "node", "runtime", "service"}
+)
+NETWORK_FILTERS: Final = frozenset({"dangling", "driver", "id", "label", "name", "scope", "type"})
+PRUNE_FILTERS: Final = frozenset({"label", "label!", "until"})
+OBJECT_FILTERS: Final = frozenset({"id", "label", "name", "names"})
+
+_MODES: Final = frozenset({"replicated", "global", "replicated-job", "global-job"})
+
+#: Words of ``desired-state``, as the engine accepts them.
+_DESIRED: Final = {state.api_name: state for state in TaskState}
+
+
+def parse_filters(text: str, allowed: frozenset[str] | None = None) -> Filters:
+    """Read ``{"name": {"a": true}}`` (Go clients) or ``{"name": ["a"]}`` (all others).
+
+    ``allowed`` None: any name will do.
+    """
+    if not text:
+        return {}
+    try:
+        raw: Any = msgspec.json.decode(text)
+    except (msgspec.DecodeError, RecursionError) as exc:
+        raise InvalidInput(f"invalid filter: {exc}") from exc
+    if not isinstance(raw, dict):
+        raise InvalidInput("invalid filter: an object is needed")
+    unknown = sorted(set(raw) - allowed) if allowed is not None else ()
+    if unknown:
+        raise InvalidInput(f"Invalid filter '{unknown[0]}'")
+    return {name: _values(name, raw_values) for name, raw_values in raw.items()}
+
+
+def _values(name: str, raw_values: object) -> tuple[str, ...]:
+    if not isinstance(raw_values, dict | list) or not all(isinstance(v, str) for v in raw_values):
+        raise InvalidInput(f"Invalid filter '{name}': names or a list of names is needed")
+    return tuple(raw_values)
+
+
+def _matches_prefix(criteria: Filters, key: str, *actual: str) -> bool:
+    """Whether the filter is absent, or one of its values begins one of the actual ones."""
+    values = criteria.get(key)
+    return not values or any(a.startswith(value) for a in actual for value in values)
+
+
+def _matches_labels(criteria: Filters, key: str, labels: Mapping[str, str]) -> bool:
+    """Whether all of ``k`` (present) and ``k=v`` (equal) hold."""
+    return all(_has_label(labels, term) for term in criteria.get(key, ()))
+
+
+def _has_label(labels: Mapping[str, str], term: str) -> bool:
+    name, equals, value = term.partition("=")
+    return labels.get(name) == value if equals else name in labels
+
+
+def _enum_values(criteria: Filters, key: str, allowed: Iterable[str]) -> tuple[str, ...]:
+    """The values of a filter that knows some words only, in any case."""
+    values = tuple(value.lower() for value in criteria.get(key, ()) if value)
+    for value in values:
+        if value not in allowed:
+            raise InvalidInput(f"Invalid {key} filter: '{value}'")
+    return values
+
+
+def filter_nodes(view: StoreView, criteria: Filters) -> list[Node]:
+    """The nodes that match."""
+    roles = _enum_values(criteria, "role", [role.value for role in Role])
+    memberships = _enum_values(criteria, "membership", ["accepted", "pending"])
+    if memberships and "accepted" not in memberships:
+        return []  # a node that may not join is never stored
+    return [
+        node
+        for node in view.nodes()
+        if _matches_prefix(criteria, "id", node.id)
+        and _matches_prefix(criteria, "name", node.hostname, node.spec.name)
+        and _matches_labels(
+            criteria, "label", node.description.engine_labels if node.description else {}
+        )
+        and _matches_labels(criteria, "node.label", node.spec.labels)
+        and (not roles or node.spec.role.value in roles)
+    ]
+
+
+def mode_of(service: Service) -> str:
+    """The word for a service's mode."""
+    kind = "global" if service.spec.is_global else "replicated"
+    return f"{kind}-job" if service.spec.is_job else kind
+
+
+def filter_services(view: StoreView, criteria: Filters) -> list[Service]:
+    """The services that match."""
+    if not criteria:  # as in most lists
+        return list(view.services())
+    modes = _enum_values(criteria, "mode", _MODES)
+    runtimes = criteria.get("runtime", ())
+    if runtimes and "container" not in runtimes:
+        return []
+    return [
+        service
+        for service in view.services()
+        if _matches_prefix(criteria, "id", service.id)
+        and _matches_prefix(criteria, "name", service.spec.name)
+        and _matches_labels(criteria, "label", service.spec.labels)
+        and (not modes or mode_of(service) in modes)
+    ]
+
+
+def filter_tasks(view: StoreView, criteria: Filters) -> Iterator[Task | None]:
+    """The tasks that match, by identifier and in steps (see :mod:`swarmlet.api.streaming`).
+
+    ``service`` and ``node`` hold identifiers here (see lookup).
+    """
+    desired = {_DESIRED[word] for word in _enum_values(criteria, "desired-state", _DESIRED)}
+    runtimes = criteria.get("runtime", ())
+    if runtimes and "container" not in runtimes:
+        return iter(())
+    if not criteria:
+        return sort_incrementally(view.tasks())
+    node_ids, template = set(criteria.get("node", ())), cache(partial(template_of, view))
+
+    def matches(task: Task) -> bool:
+        return (
+            _matches_prefix(criteria, "id", task.id)
+            and _matches_prefix(criteria, "name", task.name, task.service_name)
+            and (not node_ids or task.node_id in node_ids)
+            and (not desired or lost_nodes.displayed_task(view, task).api_desired_state in desired)
+            and _fits_service(view, criteria, task, template)
+        )
+
+    return (
+        t if t and matches(t) else None for t in sort_incrementally(_candidates(view, criteria))
+    )
+
+
+def _candidates(view: StoreView, criteria: Filters) -> Iterable[Task]:
+    """Tasks to look at: clients ask for those of one service five times a second."""
+    for name, index in (("service", view.tasks_of_service), ("node", view.tasks_on_node)):
+        if criteria.get(name):
+            return chain.from_iterable(map(index, set(criteria[name])))
+    return view.tasks()
+
+
+def template_of(view: StoreView, service_id: str) -> TaskTemplate | None:
+    """What the tasks of a service are compared with; None if the service was removed."""
+    service = view.service(service_id)
+    return TaskTemplate(view, service) if service else None
+
+
+def _fits_service(
+    view: StoreView, criteria: Filters, task: Task, templates: Callable[[str], TaskTemplate | None]
+) -> bool:
+    """Filters that look at the task's service: its labels, and whether the task is current.
+
+    Clients wait for the tasks of a removed stack by its label.
+    """
+    labels, current = criteria.get("label"), criteria.get("_up-to-date")
+    if not labels and not current:
+        return True
+    service = view.service(task.service_id)
+    if not _matches_labels(
+        criteria, "label", service.spec.labels if service else _last_labels(view, task)
+    ):
+        return False
+    template = templates(task.service_id)
+    is_current = "true" if template and template.is_up_to_date(task) else "false"
+    return not current or is_current in {_normalize_bool(value) for value in current}
+
+
+def _last_labels(view: StoreView, task: Task) -> Mapping[str, str]:
+    """Those of its removed service; where nobody kept them, its own, which name the stack too."""
+    saved_labels = view.removed_labels(task.service_id)
+    return task.spec.container.labels if saved_labels is None else saved_labels
+
+
+def _normalize_bool(flag: str) -> str:
+    return "true" if flag.lower() in {"1", "true"} else "false"
+
+
+# --- secrets and configs ------------------------------------------------------------------------
+
+
+def matches_file(obj: Secret | Config, criteria: Filters) -> bool:
+    """Whether a secret or a config matches: any of what names it, and all of the labels."""
+    matchers = (
+        ("id", obj.id.startswith),
+        ("name", obj.spec.name.startswith),
+        ("names", obj.spec.name.__eq__),
+    )
+    active = [(fits, criteria[key]) for key, fits in matchers if criteria.get(key)]
+    name_matches = not active or any(fits(value) for fits, values in active for value in values)
+    return name_matches and _matches_labels(criteria, "label", obj.spec.labels)
+
+
+# --- events -------------------------------------------------------------------------------------
+
+#: Each is a filter too, for what is called so or begins so (moby, daemon/events/filter.go).
+_SUBJECTS: Final = (
+    "config", "container", "daemon", "network", "node", "plugin", "secret", "service", "volume",
+)  # fmt: skip
+
+
+def matches_event(event: ClusterEvent, criteria: Filters) -> bool:
+    """Whether an event of the cluster matches; filters that nobody knows do not count."""
+    exact = {"type": event.kind, "event": event.action, "scope": "swarm", "image": event.id}
+    return (
+        all(not criteria.get(key) or value in criteria[key] for key, value in exact.items())
+        and all(
+            _matches_prefix(criteria, key, event.id, event.attributes["name"]) for key in _SUBJECTS
+        )
+        and _matches_labels(criteria, "label", event.attributes)
+    )
+
+
+# --- networks -----------------------------------------------------------------------------------
+
+_YES: Final = frozenset({"1", "true", "t"})
+_NO: Final = frozenset({"0", "false", "f"})
+
+
+def matches_network(shape: Mapping[str, Any], criteria: Filters, *, in_use: bool) -> bool:
+    """Whether an overlay network, in the Engine API's form, matches."""
+    types = _enum_values(criteria, "type", ["custom", "builtin"])
+    return (
+        _matches_substring(criteria, "id", str(shape["Id"]))
+        and _matches_substring(criteria, "name", str(shape["Name"]))
+        and _matches_labels(criteria, "label", shape["Labels"] or {})
+        and shape["Driver"] in (criteria.get("driver") or {shape["Driver"]})
+        and shape["Scope"] in (criteria.get("scope") or {shape["Scope"]})
+        and (not types or "custom" in types)
+        and parse_flag(criteria, "dangling") in {None, not in_use}
+    )
+
+
+def _matches_substring(criteria: Filters, key: str, actual: str) -> bool:
+    """Whether one of the values is a part of the actual one; ``^`` and ``$`` hold it to an end.
+
+    The engine takes any regular expression; clients send names, some with these anchors.
+    """
+    values = criteria.get(key)
+    return not values or any(_is_part(value, actual) for value in values)
+
+
+def _is_part(value: str, actual: str) -> bool:
+    text = value.removeprefix("^").removesuffix("$")
+    return (
+        text in actual
+        and (not value.startswith("^") or actual.startswith(text))
+        and (not value.endswith("$") or actual.endswith(text))
+        and (value != f"^{text}$" or actual == text)
+    )
+
+
+def parse_flag(criteria: Filters, name: str) -> bool | None:
+    """A filter that is a yes or no; None without it."""
+    values = criteria.get(name, ())
+    word = values[0].lower() if len(values) == 1 else ""
+    if values and word not in _YES | _NO:
+        raise InvalidInput(f"Invalid filter '{name}={list(values)}'")
+    return word in _YES if values else None
+
+
+def excluded_by_labels(labels: Mapping[str, str], criteria: Filters) -> bool:
+    """Whether the label filters of a prune leave this object alone."""
+    return not _matches_labels(criteria, "label", labels) or any(
+        _has_label(labels, term) for term in criteria.get("label!", ())
+    )
+
+
+def parse_until(criteria: Filters, now: Instant) -> Instant:
+    """The time before which a prune removes: a duration ago, or a date, or seconds since 1970."""
+    values = criteria.get("until", ())
+    if len(values) > 1:
+        raise InvalidInput("more than one until filter specified")
+    if not values:
+        return now
+    text = values[0]
+    try:
+        if text.replace(".", "", 1).isdigit():
+            return Instant(int(float(text) * SECOND))
+        if text[:1].isdigit() and "-" in text:
+            return Instant(int(dt.datetime.fromisoformat(text).timestamp()) * SECOND)
+        return Instant(now - parse_duration(text))
+    except (ValueError, OverflowError) as exc:
+        raise InvalidInput(f'failed to parse value as time or duration: "{text}"') from exc

@@ -1,0 +1,177 @@
+"""Overlay networks in the Engine API's form: the cluster's, and the copies that an engine has."""
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+from swarmlet.api.core.json_stream import Fragments, json_array, json_object, sort_incrementally
+from swarmlet.api.core.shapes import ipam_config_to_json, rfc3339
+from swarmlet.clock import Instant
+from swarmlet.control.forwarding import networks_on
+from swarmlet.engine.core.networks import NETWORK_LABEL
+from swarmlet.model.objects import AttachedContainer, Network, NodeState, Service, Task
+from swarmlet.state.store import StoreView
+
+Json = dict[str, Any]
+
+#: An agent makes an overlay known to its engine as a bridge with this label.
+COPY_LABEL: Final = NETWORK_LABEL
+
+_OVERLAY: Final = {"Scope": "swarm", "Driver": "overlay"}
+
+
+def network_to_json(network: Network) -> Json:
+    """A network of the cluster."""
+    spec = network.spec
+    return {
+        "Name": spec.name,
+        "Id": network.id,
+        "Created": rfc3339(network.created_at),
+        **_OVERLAY,
+        "EnableIPv6": False,
+        "IPAM": {"Driver": "default", "Options": None, "Config": [ipam_config_to_json(network)]},
+        "Internal": spec.internal,
+        "Attachable": spec.attachable,
+        "Ingress": spec.ingress,
+        "ConfigFrom": {"Network": ""},
+        "ConfigOnly": False,
+        "Containers": None,
+        "Options": spec.options,
+        "Labels": spec.labels,
+    }
+
+
+def node_local_to_json(name: str) -> Json:
+    """A network of every engine as clients look it up before they name it in a service's spec.
+
+    No list shows it so; a real Swarm has an object of its own for it.
+    """
+    return {
+        "Name": name,
+        "Id": name,
+        "Created": rfc3339(Instant(0)),
+        "Scope": "swarm",
+        "Driver": "null" if name == "none" else name,
+        "EnableIPv6": False,
+        "IPAM": {"Driver": "default", "Options": None, "Config": None},
+        "Internal": False,
+        "Attachable": False,
+        "Ingress": False,
+        "ConfigFrom": {"Network": ""},
+        "ConfigOnly": False,
+        "Containers": None,
+        "Options": None,
+        "Labels": {"com.docker.swarm.predefined": "true"},
+    }
+
+
+def is_local_overlay(shape: Json) -> bool:
+    """Whether a network of an engine stands for one of the cluster."""
+    return bool(cluster_network_id(shape))
+
+
+def cluster_network_id(shape: Json) -> str:
+    """The identifier of the network that a copy stands for."""
+    return str((shape.get("Labels") or {}).get(COPY_LABEL, ""))
+
+
+def local_overlay_to_json(shape: Json) -> Json:
+    """A copy as the network that it stands for: all that a worker knows of it."""
+    labels = {k: v for k, v in (shape.get("Labels") or {}).items() if k != COPY_LABEL}
+    return {**shape, "Id": cluster_network_id(shape), **_OVERLAY, "Options": {}, "Labels": labels}
+
+
+def node_endpoint_to_json(network: str) -> str:
+    """What stands for the node itself among the containers of a network."""
+    return f"{network}-endpoint"
+
+
+def containers_to_json(copy: Json) -> Json:
+    """What an engine has in its copy of a network, and the node's own place in it.
+
+    From there the node balances what goes to services. Docker shows that too, while a container is
+    there: clients expect both.
+    """
+    if not copy["Containers"]:
+        return {}
+    [pool] = copy["IPAM"]["Config"]
+    length = pool["Subnet"].partition("/")[2]
+    endpoint = {
+        "Name": node_endpoint_to_json(copy["Name"]),
+        "EndpointID": "",
+        "MacAddress": "",
+        "IPv4Address": f"{pool['Gateway']}/{length}",
+        "IPv6Address": "",
+    }
+    return {**copy["Containers"], f"lb-{copy['Name']}": endpoint}
+
+
+def ipam_status_to_json(network: Network, view: StoreView, now: Instant) -> Json:
+    """How many addresses of a network are in use, and how many can still be given.
+
+    A subnet's first and last address are nobody's, and count as in use.
+    """
+    reserved = {network.gateway, *network.spec.addresses.auxiliary_addresses.values()}
+    counts = {
+        "IPsInUse": view.allocated_addresses(network.id) + len(reserved) + 2,
+        "DynamicIPsAvailable": view.free_addresses(network.id, now),
+    }
+    return {"IPAM": {"Subnets": {network.subnet: counts}}}
+
+
+def is_used(network: Network, view: StoreView) -> bool:
+    """Whether a service, a task or a container is in a network."""
+    return any(view.services_in(network.id)) or view.allocated_addresses(network.id) > 0
+
+
+def peers_to_json(network: Network, view: StoreView) -> Iterator[Json | None]:
+    """The nodes that take part in a network, in steps: those with a task or a container in it.
+
+    Published ports are on every node.
+    """
+    for node in sorted(view.nodes(), key=lambda n: n.id):
+        up = node.status.state is not NodeState.DOWN
+        is_peer = up if network.spec.ingress else network.id in networks_on(view, node.id)
+        name = f"{node.hostname}-{node.id[:12]}"
+        yield {"Name": name, "IP": node.status.addr} if is_peer else None
+
+
+def network_services_to_json(network: Network, view: StoreView) -> Fragments:
+    """What ``verbose`` adds: the services of a network, with their addresses and tasks.
+
+    Plain containers are those of a service without a name, as in Docker.
+    """
+    members = sorted(view.services_in(network.id), key=lambda s: s.spec.name)
+    entries: Json = {s.spec.name: _service(network, s, view) for s in members}
+    attached = (c for node in view.nodes() for c in view.containers_on_node(node.id))
+    standalone = sorted(attached, key=lambda c: (c.name, c.id))
+    if tasks := [shape for c in standalone for shape in _endpoints(network, c, view)]:
+        entries[""] = {"VIP": "", "Ports": [], "LocalLBIndex": 0, "Tasks": tasks}
+    yield from json_object(entries)
+
+
+def _service(network: Network, service: Service, view: StoreView) -> Fragments:
+    ports = (p for p in service.ports if p.publish_mode != "host")
+    document = {
+        "VIP": next((a.address for a in service.attachments if a.network_id == network.id), ""),
+        "Ports": [f"Target: {p.target_port}, Publish: {p.published_port}" for p in ports],
+        "LocalLBIndex": 0,
+        "Tasks": json_array(_tasks(network, service, view)),
+    }
+    yield from json_object(document)
+
+
+def _tasks(network: Network, service: Service, view: StoreView) -> Iterator[Json | None]:
+    for task in sort_incrementally(view.tasks_of_service(service.id), key=lambda t: (t.slot, t.id)):
+        yield None
+        if task is not None and not task.status.state.ended:
+            yield from _endpoints(network, task, view)
+
+
+def _endpoints(network: Network, owner: Task | AttachedContainer, view: StoreView) -> list[Json]:
+    node = view.node(owner.node_id)
+    info = {"Host IP": node.status.addr} if node else {}
+    return [
+        {"Name": owner.name, "EndpointID": "", "EndpointIP": a.address, "Info": info}
+        for a in owner.attachments
+        if a.network_id == network.id and a.address
+    ]

@@ -1,0 +1,80 @@
+"""Whether services run as asked, as the API shows it: in lists, and for who asks why."""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from swarmlet.api.core.json_stream import Fragments, json_array, json_object
+from swarmlet.api.core.shapes import rfc3339
+from swarmlet.control import health
+from swarmlet.control.health import SlotProblem, SlotProblemCause, unmet_requirements
+from swarmlet.model.objects import Service, Task
+from swarmlet.state.store import StoreView
+
+Json = dict[str, Any]
+
+
+def task_counts_to_json(service: Service, view: StoreView) -> health.Steps[Json]:
+    """How many tasks a service has and wants (``status=true``)."""
+    task_counts = yield from health.count_tasks(view, service)
+    return {
+        "RunningTasks": task_counts.running,
+        "DesiredTasks": task_counts.wanted,
+        "CompletedTasks": task_counts.completed,
+    }
+
+
+def health_to_json(service: Service, view: StoreView, *, detailed: bool) -> Fragments:
+    """Where a service stands, and why (``health=true``, which is not Docker's).
+
+    ``detailed`` (``health=why``) looks at all nodes for those tasks that have no place.
+    """
+    status = yield from health.evaluate_health(view, service)
+    fields = {
+        "State": status.state,
+        "RunningTasks": status.counts.running,
+        "DesiredTasks": status.counts.wanted,
+        "CompletedTasks": status.counts.completed,
+        "UpdatedTasks": status.updated,
+        "EndedTasks": status.ended,
+        "OtherTasks": status.others,
+        "Reasons": json_array(_reasons(status.reasons, view, detailed=detailed)),
+        "RolledBackByItself": status.automatic,
+        "Since": rfc3339(status.since) if status.since else "",
+        "Remarks": json_array(
+            {"Node": _host(task, view), "Message": task.status.err} for task in status.remarks
+        ),
+        "UnheardNodes": Counter(_host(task, view) for task in status.unheard),
+    }
+    yield from json_object(fields)
+
+
+def _reasons(
+    reasons: Iterable[SlotProblem], view: StoreView, *, detailed: bool
+) -> Iterator[Json | None]:
+    """Tasks of one version lack the same, unless each is bound to its own node."""
+    shortages: dict[tuple[int, str], tuple[str, ...]] = {}
+    for reason in reasons:
+        key = reason.task.spec_version, reason.task.node_id
+        placeless = detailed and reason.cause is SlotProblemCause.NO_PLACE
+        if placeless and key not in shortages:
+            shortages[key] = yield from unmet_requirements(view, reason.task)
+        yield _reason(reason, view) | {"Lacking": shortages[key] if placeless else ()}
+
+
+def _reason(reason: SlotProblem, view: StoreView) -> Json:
+    task = reason.task
+    return {
+        "Cause": reason.cause,
+        "Task": f"{task.service_name}.{task.number if task.slot else task.node_id}",
+        "TaskID": task.id,
+        "TaskState": task.status.state.api_name,
+        "Node": _host(task, view),
+        "Message": reason.message,
+        "Times": reason.times,
+    }
+
+
+def _host(task: Task, view: StoreView) -> str:
+    node = view.node(task.node_id)
+    return node.hostname if node else ""

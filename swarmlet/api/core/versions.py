@@ -1,0 +1,149 @@
+"""API versions: which are offered and used, and what clients of older ones cannot express."""
+
+import re
+from collections.abc import Iterable
+from typing import Any, Final, TypeVar
+
+from msgspec import structs
+from msgspec.structs import replace
+
+from swarmlet.api.core import messages
+from swarmlet.engine.core import versions
+from swarmlet.engine.core.versions import ApiVersion, format_version, parse_version
+from swarmlet.engine.http import EngineHttpClient
+from swarmlet.errors import InvalidInput
+from swarmlet.model.specs import (
+    BindOptions,
+    ContainerSpec,
+    HealthConfig,
+    Mount,
+    Placement,
+    Privileges,
+    Resources,
+    Spec,
+    TmpfsOptions,
+    VolumeOptions,
+)
+
+Json = Any
+
+
+# --- versions -----------------------------------------------------------------------------------
+
+#: The range of API versions that is implemented, whatever the engine speaks (``engine.older``):
+#: clients of today refuse servers below 1.40 or 1.44, Debian's engine speaks up to 1.41. Tools that
+#: were built years ago ask in one version for ever: Traefik up to 3.5 in 1.24, which Docker 28
+#: still speaks too. The cluster's part is answered to them as in 1.41, of which they read what they
+#: know.
+OLDEST: Final[ApiVersion] = (1, 24)
+NEWEST: Final[ApiVersion] = (1, 55)
+
+#: What the API of every node speaks, whatever release of swarmlet it has.
+OF_RELEASE: Final[ApiVersion] = (1, 47)
+
+_PREFIX: Final = re.compile(rb"/v([0-9]{1,3}\.[0-9]{1,5})(?=/)")
+
+
+def split_version(path: bytes) -> tuple[ApiVersion | None, bytes]:
+    """Take ``/v1.41`` off a path."""
+    match = _PREFIX.match(path)
+    if match is None:
+        return None, path
+    return parse_version(match[1].decode()), path[match.end() :]
+
+
+def check_version(requested: ApiVersion | None) -> ApiVersion:
+    """The version to answer in: the newest unless the client names one. Raises InvalidInput."""
+    if requested is None:
+        return NEWEST
+    if requested > NEWEST:
+        raise InvalidInput(
+            messages.TOO_NEW.format(asked=format_version(requested), newest=format_version(NEWEST))
+        )
+    if requested < OLDEST:
+        raise InvalidInput(
+            messages.TOO_OLD.format(asked=format_version(requested), oldest=format_version(OLDEST))
+        )
+    return requested
+
+
+async def require_supported(
+    engine: EngineHttpClient, client: ApiVersion, features: Iterable[versions.ApiFeature]
+) -> None:
+    """Raise InvalidInput for what a client's version has, and the engine would ignore."""
+    if unsupported := versions.unsupported_features(
+        features, client, (await engine.versions()).newest
+    ):
+        raise InvalidInput("; ".join(unsupported))
+
+
+# --- older clients ------------------------------------------------------------------------------
+# When a client changes a service, fields that its API version lacks keep their values.
+#
+# Clients send back what they read, but for the fields that they do not know: Debian's would take
+# ``no-new-privileges`` from a service by scaling it, or show it a whole volume in place of a part.
+
+_S = TypeVar("_S", bound=Spec)
+
+#: Fields of services by the version that they came with (Docker's API version history).
+_SINCE: Final[dict[type[Spec], dict[str, ApiVersion]]] = {
+    Placement: {"max_replicas": (1, 40)},
+    Resources: {"pids": (1, 41)},
+    ContainerSpec: {
+        "sysctls": (1, 40),
+        "capability_add": (1, 41),
+        "capability_drop": (1, 41),
+        "ulimits": (1, 41),
+        "oom_score_adj": (1, 46),
+    },
+    HealthConfig: {"start_interval": (1, 44)},
+    Privileges: {"seccomp": (1, 44), "app_armor": (1, 44), "no_new_privileges": (1, 44)},
+    BindOptions: {
+        "non_recursive": (1, 41),
+        "create_mountpoint": (1, 42),
+        "read_only_non_recursive": (1, 44),
+        "read_only_force_recursive": (1, 44),
+    },
+    VolumeOptions: {"subpath": (1, 45)},
+    TmpfsOptions: {"options": (1, 46)},
+}
+
+
+def with_newer_fields(requested: _S, stored: _S, body: Json, version: ApiVersion) -> _S:
+    """A part of a spec with what a client of that version could not say; ``body`` is what it said.
+
+    A part that either side lacks is the client's to give or to take.
+    """
+    if not isinstance(body, dict):
+        return requested
+    since, changed = _SINCE.get(type(requested), {}), dict[str, Any]()
+    for field in structs.fields(requested):
+        raw_value, new, old = (
+            body.get(field.encode_name),
+            *_field_values(field.name, requested, stored),
+        )
+        if since.get(field.name, version) > version:
+            changed[field.name] = old if raw_value is None else new
+        elif field.name == "mounts" and isinstance(raw_value, list):
+            pairs = zip(new, raw_value, strict=True)
+            changed[field.name] = tuple(
+                _mount(element, old, text, version) for element, text in pairs
+            )
+        elif isinstance(new, Spec) and isinstance(old, Spec):
+            changed[field.name] = with_newer_fields(new, old, raw_value, version)
+    return replace(requested, **changed)
+
+
+def _field_values(field: str, *specs: Spec) -> list[Any]:
+    return [getattr(spec, field) for spec in specs]
+
+
+def _mount(requested: Mount, stored: tuple[Mount, ...], body: Json, version: ApiVersion) -> Mount:
+    for old in stored:
+        if (old.type, old.source, old.target) == (
+            requested.type,
+            requested.source,
+            requested.target,
+        ):
+            return with_newer_fields(requested, old, body, version)
+    return requested

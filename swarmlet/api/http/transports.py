@@ -1,0 +1,191 @@
+"""What the API is served on: the daemon's unix socket, and TLS streams."""
+
+import contextlib
+import grp
+import os
+import shutil
+import socket
+import ssl
+import stat
+from collections.abc import Generator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from swarmlet.engine.connection import CHUNK
+from swarmlet.errors import FailedPrecondition
+
+# --- unix socket --------------------------------------------------------------------------------
+
+#: Clients that wait to be accepted (Linux's own bound). Past it, one that does not block is refused
+#: with "try again" by connect(2).
+_BACKLOG: Final = 4096
+
+#: Owner and group only: whoever reaches the socket can start containers, that is, is root.
+_MODE: Final = 0o660
+
+#: Members of Docker's group may use the engine, so they may use this.
+_GROUP: Final = "docker"
+
+
+def open_unix_listener(path: Path) -> trio.SocketListener:
+    """Listen on ``path``, in place of a socket that nobody serves any more.
+
+    Raises FailedPrecondition when somebody does, or when the path is another kind of file. The
+    socket gets its mode before its name, so that nobody can connect too early.
+    """
+    _check_free(path)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    fresh = path.with_name(f".{path.name}.{os.getpid()}")
+    fresh.unlink(missing_ok=True)
+    sock = trio.socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    try:
+        _bind(sock, fresh)
+        fresh.rename(path)
+    except BaseException:
+        sock.close()
+        fresh.unlink(missing_ok=True)
+        raise
+    return trio.SocketListener(sock)
+
+
+@contextlib.contextmanager
+def listening(path: Path) -> Generator[trio.SocketListener]:
+    """Listen on ``path`` while the context lasts; raises as :func:`open_unix_listener` does.
+
+    Who connects waits until somebody serves it.
+    """
+    listener = open_unix_listener(path)
+    try:
+        yield listener
+    finally:
+        listener.socket.close()
+        _remove_socket(path)
+
+
+def _bind(sock: trio.socket.SocketType, path: Path) -> None:
+    bound = socket.socket(fileno=os.dup(sock.fileno()))
+    with bound:
+        bound.bind(str(path))
+        path.chmod(_MODE)
+        with contextlib.suppress(LookupError, PermissionError):
+            grp.getgrnam(_GROUP)
+            shutil.chown(path, group=_GROUP)
+        bound.listen(_BACKLOG)
+
+
+def _check_free(path: Path) -> None:
+    try:
+        kind = path.stat().st_mode
+    except FileNotFoundError:
+        return
+    if stat.S_ISDIR(kind):
+        # An engine makes it at boot, for a container that mounts (-v) what is not there yet.
+        with contextlib.suppress(OSError):
+            path.rmdir()
+            return
+    if not stat.S_ISSOCK(kind):
+        raise FailedPrecondition(f"{path} exists and is not a socket", advice="move it away")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
+        probe.settimeout(1.0)
+        try:
+            probe.connect(str(path))
+        except ConnectionRefusedError:
+            return  # its server is gone
+        except OSError as exc:
+            raise FailedPrecondition(
+                f"cannot find out whether another daemon serves {path}: {exc}"
+            ) from exc
+    raise FailedPrecondition(
+        f"another daemon serves {path}",
+        advice="stop that daemon, or give this one another socket with --socket",
+    )
+
+
+def _remove_socket(path: Path) -> None:
+    """Remove the socket's name after serving, unless a successor serves it already."""
+    with contextlib.suppress(FileNotFoundError), contextlib.suppress(FailedPrecondition):
+        _check_free(path)
+        path.unlink()
+
+
+# --- TLS ----------------------------------------------------------------------------------------
+# TLS for clients of the API: a stream of which each side can end its own direction.
+#
+# A raw stream after an HTTP head (attach, exec) ends as its output does, and what a client still
+# sends then must not cost it the end of that output: TCP answers unread bytes with a reset.
+
+
+class _Transport(trio.abc.Stream):
+    """What TLS runs on: closed, it ends our direction only."""
+
+    def __init__(self, raw: trio.SocketStream) -> None:
+        self.raw = raw
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
+        return await self.raw.receive_some(max_bytes)
+
+    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
+        await self.raw.send_all(data)
+
+    async def wait_send_all_might_not_block(self) -> None:
+        await self.raw.wait_send_all_might_not_block()
+
+    async def aclose(self) -> None:
+        await self.raw.send_eof()
+
+
+ServerTlsStream = trio.SSLStream[_Transport]
+
+
+def wrap_server_tls(raw: trio.SocketStream, context: ssl.SSLContext) -> ServerTlsStream:
+    """The server's side of TLS on a connection."""
+    return trio.SSLStream(_Transport(raw), context, server_side=True)
+
+
+class HalfCloseableTlsStream(trio.abc.HalfCloseableStream):
+    """TLS, after its handshake, of which each side can end its own direction.
+
+    ``client`` is the name that its certificate is listed by.
+    """
+
+    def __init__(self, tls: ServerTlsStream, client: str) -> None:
+        self.client = client
+        self._tls = tls
+        self._raw = tls.transport_stream.raw
+
+    @property
+    def address(self) -> str:
+        """Where the client calls from; "" when it has gone."""
+        try:
+            return str(self._raw.socket.getpeername()[0])
+        except OSError:
+            return ""
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
+        """See trio.abc.ReceiveStream; b"" when the client says that it has ended its side."""
+        return await self._tls.receive_some(max_bytes)
+
+    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
+        """See trio.abc.SendStream."""
+        await self._tls.send_all(data)
+
+    async def wait_send_all_might_not_block(self) -> None:
+        """See trio.abc.SendStream."""
+        await self._tls.wait_send_all_might_not_block()
+
+    async def send_eof(self) -> None:
+        """Say that nothing more comes. What the client still sends is not for anybody any more."""
+        await self._tls.aclose()
+
+    async def aclose(self) -> None:
+        """Close when the client has, so that it can read all; cancelled, at once."""
+        try:
+            with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+                await self._tls.aclose()
+                while await self._raw.receive_some(CHUNK):
+                    pass
+        finally:
+            await trio.aclose_forcefully(self._raw)

@@ -1,0 +1,58 @@
+"""``/swarmlet/services/ID/connections``: how many clients each task of a service has."""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Final
+
+import structlog
+import trio
+
+from swarmlet.api.backend import Backend
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.clock import Seconds
+from swarmlet.errors import SwarmletError
+from swarmlet.state.lookup import find_service
+
+log = structlog.get_logger(__name__)
+
+#: Seconds for each node to answer: counting takes milliseconds.
+ANSWERED_WITHIN: Final = Seconds(3.0)
+
+#: Nodes that are asked at the same time.
+AT_ONCE: Final = 32
+
+
+async def service_connections(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/services/{id}/connections``: ask its nodes, and name the silent ones."""
+    view = await fresh_view(call)
+    service = find_service(view, call.params["id"])
+    tasks: defaultdict[str, list[str]] = defaultdict(list)
+    counts: dict[str, int] = {}
+    silent: list[str] = []
+
+    def group() -> Iterator[None]:
+        for task in list(view.tasks_of_service(service.id)):
+            if task.node_id and not task.status.state.ended:
+                tasks[task.node_id].append(task.id)
+            yield
+
+    async def ask_nodes() -> None:
+        while tasks:
+            await _fetch_counts(call.backend, *tasks.popitem(), counts, silent)
+
+    await call.pacer.collect(group())
+    async with trio.open_nursery() as nursery:
+        for _ in range(min(len(tasks), AT_ONCE)):
+            nursery.start_soon(ask_nodes)
+    return ApiResponse({"Connections": counts, "Silent": sorted(silent)})
+
+
+async def _fetch_counts(
+    backend: Backend, node_id: str, tasks: list[str], counts: dict[str, int], silent: list[str]
+) -> None:
+    try:
+        with trio.fail_after(ANSWERED_WITHIN):
+            counts |= await backend.connections(node_id, tasks)
+    except (SwarmletError, trio.TooSlowError) as exc:
+        log.info("connections-not-known", node=node_id, reason=str(exc))
+        silent.append(node_id)

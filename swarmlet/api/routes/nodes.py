@@ -1,0 +1,93 @@
+"""``/nodes``."""
+
+import msgspec
+
+from swarmlet.api import streaming
+from swarmlet.api.core import filters, json_stream, shapes
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_unedited
+from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.manager.proposer import retry_on_conflict
+from swarmlet.model.objects import Node
+from swarmlet.model.specs import Availability, Labels, NodeSpec, Role
+from swarmlet.model.validate.specs import node_problems, raise_problems
+from swarmlet.state.lookup import find_node
+
+
+class NodeUpdate(msgspec.Struct, frozen=True, rename="pascal"):
+    """A NodeSpec as clients send it: role and availability are words, perhaps wrong ones."""
+
+    name: str = ""
+    labels: Labels = {}
+    role: str = ""
+    availability: str = ""
+
+
+def _shape(call: ApiCall, node: Node) -> dict[str, object]:
+    return shapes.node_to_json(node, call.backend.view().cluster, call.backend.manager_health())
+
+
+async def list_nodes(call: ApiCall) -> ApiResponse:
+    """``GET /nodes``."""
+    criteria = filters.parse_filters(call.query.get("filters", ""), filters.NODE_FILTERS)
+    view, health = await fresh_view(call), call.backend.manager_health()
+    nodes = json_stream.sort_incrementally(
+        await call.pacer.call(lambda: filters.filter_nodes(view, criteria))
+    )
+    entries = (node and shapes.node_to_json(node, view.cluster, health) for node in nodes)
+    return await streaming.respond_json(call, json_stream.json_array(entries))
+
+
+async def inspect_node(call: ApiCall) -> ApiResponse:
+    """``GET /nodes/{id}``."""
+    return ApiResponse(_shape(call, find_node(await fresh_view(call), call.params["id"])))
+
+
+async def update_node(call: ApiCall) -> ApiResponse:
+    """``POST /nodes/{id}/update``."""
+    call.backend.view()  # a node that is no manager says so before anything else
+    version = call.object_version()
+    spec = _spec_of(await call.body(NodeUpdate))
+    raise_problems(node_problems(spec))
+    return await retry_on_conflict(lambda: _write(call, version, spec))
+
+
+async def _write(call: ApiCall, version: int, spec: NodeSpec) -> ApiResponse:
+    """Raises OutOfSequence, also when only what managers noted is news."""
+    view = await fresh_view(call)
+    node = find_node(view, call.params["id"])
+    require_unedited(view, node, version)
+    if spec != node.spec:
+        await call.backend.update_node(node.id, node.version, spec)
+    return ApiResponse()
+
+
+def _spec_of(requested: NodeUpdate) -> NodeSpec:
+    try:
+        role = Role(requested.role.lower())
+    except ValueError:
+        raise InvalidInput(f'invalid Role: "{requested.role}"') from None
+    try:
+        availability = Availability(requested.availability.lower())
+    except ValueError:
+        raise InvalidInput(f'invalid Availability: "{requested.availability}"') from None
+    return NodeSpec(
+        name=requested.name, labels=requested.labels, role=role, availability=availability
+    )
+
+
+async def transfer_leadership(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/nodes/{id}/lead``: have this manager lead the others."""
+    node = find_node(await fresh_view(call), call.params["id"])
+    if node.role is not Role.MANAGER:
+        raise FailedPrecondition(
+            f"node {node.id} is not a manager", advice=f"swarmlet node promote {node.id}"
+        )
+    await call.backend.transfer_leadership(node.id)
+    return ApiResponse()
+
+
+async def remove_node(call: ApiCall) -> ApiResponse:
+    """``DELETE /nodes/{id}``."""
+    node = find_node(await fresh_view(call), call.params["id"])
+    await retry_on_conflict(lambda: call.backend.remove_node(node.id, force=call.flag("force")))
+    return ApiResponse()

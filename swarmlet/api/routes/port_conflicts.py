@@ -1,0 +1,138 @@
+"""Published ports that programs of the nodes' hosts have: refused, warned of, or not chosen."""
+
+from collections.abc import Collection, Iterator
+
+from msgspec.structs import replace
+
+from swarmlet.api import streaming
+from swarmlet.api.backend import Backend
+from swarmlet.api.core import json_stream
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.forwarding import PUBLISH_ADDRESS_LABEL
+from swarmlet.model.listeners import OVERRIDE_LABEL, HostListeners, PortConflict, find_conflicts
+from swarmlet.model.objects import Service
+from swarmlet.model.specs import PortConfig, ServiceSpec
+from swarmlet.state.allocator import FIRST_PORT, LAST_PORT
+from swarmlet.state.store import PortKey, StoreView, ingress_ports
+
+
+async def resolve_port_conflicts(
+    backend: Backend, spec: ServiceSpec, old: Service | None = None
+) -> tuple[ServiceSpec, list[str]]:
+    """The spec, no port of which the cluster will choose although a program has it; and warnings.
+
+    Raises FailedPrecondition for a port by which operators reach the nodes. What the ``old``
+    service has already is taken: its changes must go on working.
+    """
+    new = set(ingress_ports(spec.ports)) - set(ingress_ports(old.ports) if old else ())
+    old_ports = _allocated_ports(old) if old else {}
+    open_ = any(_is_open(port) and _target(port) not in old_ports for port in spec.ports)
+    hosts = await _hosts(backend) if new or open_ else []
+    occupied = {(listener.protocol, listener.port) for host in hosts for listener in host.listeners}
+    spec = with_free_ports(backend.view(), spec, old_ports, occupied)
+    port_conflicts = [] if OVERRIDE_LABEL in spec.labels else _conflicts(spec, new, hosts)
+    for conflict in port_conflicts:
+        if conflict.is_ssh:
+            raise _refusal(conflict)
+    return spec, list(map(str, port_conflicts))
+
+
+def _refusal(conflict: PortConflict) -> FailedPrecondition:
+    port = f"{conflict.port}/{conflict.protocol}"
+    return FailedPrecondition(
+        f"port {port} is the ssh port of {conflict.node_list} ({conflict.program} listens "
+        "there): if a "
+        "service publishes it, no node can be reached by ssh on this port",
+        advice="publish another port; to publish this one all the same, add the service label "
+        f"{OVERRIDE_LABEL}=true",
+    )
+
+
+async def list_port_conflicts(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/port-conflicts``: of all services, as it is now."""
+    view = await fresh_view(call)
+    services = [s for s in view.services() if s.ports and OVERRIDE_LABEL not in s.spec.labels]
+    hosts = await _hosts(call.backend) if any(ingress_ports(s.ports) for s in services) else []
+    return await streaming.respond_json(
+        call, json_stream.json_array(_list_entries(services, hosts))
+    )
+
+
+def _list_entries(
+    services: list[Service], hosts: list[HostListeners]
+) -> Iterator[dict[str, str] | None]:
+    for service in sorted(services, key=lambda service: service.spec.name):
+        yield None
+        for conflict in _conflicts(service.spec, set(ingress_ports(service.ports)), hosts):
+            yield {"ServiceID": service.id, "Service": service.spec.name, "Conflict": str(conflict)}
+
+
+def _conflicts(
+    spec: ServiceSpec, ports: Collection[PortKey], hosts: Collection[HostListeners]
+) -> list[PortConflict]:
+    return find_conflicts(ports, hosts, address=spec.labels.get(PUBLISH_ADDRESS_LABEL, ""))
+
+
+async def _hosts(backend: Backend) -> list[HostListeners]:
+    by_node = await backend.listeners()
+    nodes = (
+        (backend.view().node(ident), node_listeners) for ident, node_listeners in by_node.items()
+    )
+    return [
+        HostListeners(node.hostname or node.id, node.status.addr, node_listeners)
+        for node, node_listeners in nodes
+        if node
+    ]
+
+
+# --- ports that the cluster chooses -------------------------------------------------------------
+
+#: Ports that a service got for its own, by protocol and target; whether its spec names them.
+AllocatedPorts = dict[PortKey, tuple[int, bool]]
+
+
+def with_free_ports(
+    view: StoreView, spec: ServiceSpec, old_ports: AllocatedPorts, occupied: Collection[PortKey]
+) -> ServiceSpec:
+    """Name other ports than the ``occupied`` ones that the state machine would choose.
+
+    It knows nothing of hosts' programs. Where it chooses well, the spec stays as it was asked for.
+    """
+    own_ports = set(ingress_ports(spec.ports))
+    ports: list[PortConfig] = []
+    for port in spec.ports:
+        number, protocol = 0, port.protocol or "tcp"
+        if _is_open(port):
+            before, was_explicit = old_ports.get(_target(port), (0, False))
+            free = (
+                n
+                for n in range(FIRST_PORT, LAST_PORT + 1)
+                if (protocol, n) not in own_ports and view.publisher((protocol, n)) is None
+            )
+            preferred = before or next(free, 0)
+            if not before and (protocol, preferred) in occupied:
+                number = next((n for n in free if (protocol, n) not in occupied), 0)
+            elif was_explicit:
+                number = before
+            own_ports.add((protocol, number or preferred))
+        ports.append(replace(port, published_port=number) if number else port)
+    if spec.endpoint_spec is None or tuple(ports) == spec.ports:
+        return spec
+    return replace(spec, endpoint_spec=replace(spec.endpoint_spec, ports=tuple(ports)))
+
+
+def _allocated_ports(old: Service) -> AllocatedPorts:
+    return {
+        _target(allocated): (allocated.published_port, bool(requested.published_port))
+        for requested, allocated in zip(old.spec.ports, old.ports, strict=False)
+        if requested.publish_mode != "host" and FIRST_PORT <= allocated.published_port <= LAST_PORT
+    }
+
+
+def _is_open(port: PortConfig) -> bool:
+    return not port.published_port and port.publish_mode != "host"
+
+
+def _target(port: PortConfig) -> PortKey:
+    return (port.protocol or "tcp", port.target_port)

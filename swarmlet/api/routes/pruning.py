@@ -1,0 +1,179 @@
+"""Prunes of what is the engine's, object by object, so that nothing goes that the cluster uses.
+
+The engine's own prune cannot be told that: by label it spares only what has all the labels that are
+named, ours and the user's together (moby, ``MatchKVList``).
+"""
+
+from collections.abc import Mapping
+from typing import Any, Final
+from urllib.parse import quote, urlencode
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmlet.api.core import bodies, filters, network_shapes
+from swarmlet.api.handler import ApiCall, ApiResponse
+from swarmlet.clock import SECOND
+from swarmlet.engine.core import convert
+from swarmlet.errors import EngineError
+
+Json = dict[str, Any]
+
+_STOPPED: Final = ["created", "exited", "dead"]
+
+
+async def list_engine_objects(call: ApiCall, path: str, **query: str) -> list[Json]:
+    """What the engine has of a kind of objects."""
+    answer = await call.request_engine("GET", f"{path}?{urlencode(query)}")
+    return msgspec.json.decode(answer.body, type=list[Json])
+
+
+class Pruner:
+    """One prune: what a client means by it, and the engine that it is about."""
+
+    def __init__(
+        self, call: ApiCall, allowed_filters: frozenset[str] = filters.PRUNE_FILTERS
+    ) -> None:
+        self.filters = filters.parse_filters(call.query.get("filters", ""), allowed_filters)
+        self._call = call
+        self._cutoff = filters.parse_until(self.filters, call.backend.now())
+
+    async def try_remove(
+        self, path: str, labels: Mapping[str, str] | None, created: int = 0
+    ) -> bool:
+        """Remove an object, if it is meant and nothing uses it; whether it went.
+
+        ``created`` is in nanoseconds since the epoch.
+        """
+        if created > self._cutoff or filters.excluded_by_labels(labels or {}, self.filters):
+            return False
+        try:
+            await self._call.request_engine("DELETE", path)
+        except EngineError as exc:
+            if exc.status >= 500:
+                raise
+            return False
+        return True
+
+
+async def prune_containers(call: ApiCall) -> ApiResponse | None:
+    """``POST /containers/prune``: stopped ones, but for those that tasks will be started in."""
+    if call.backend.local_state().state == "inactive":
+        return None
+    pruning = Pruner(call)
+    stopped = msgspec.json.encode({"status": _STOPPED}).decode()
+    candidates = await list_engine_objects(
+        call, "/containers/json", all="1", size="1", filters=stopped
+    )
+    live_tasks = call.backend.live_tasks()
+    removed = [
+        container
+        for container in candidates
+        if convert.task_id_of(container) not in live_tasks
+        and await pruning.try_remove(
+            f"/containers/{container['Id']}", container["Labels"], container["Created"] * SECOND
+        )
+    ]
+    reclaimed = sum(container.get("SizeRw", 0) for container in removed)
+    names = [container["Id"] for container in removed]
+    return ApiResponse({"ContainersDeleted": names or None, "SpaceReclaimed": reclaimed})
+
+
+async def prune_engine_networks(call: ApiCall) -> list[str]:
+    """The names of the engine's unused networks, which are removed: no copies of overlays."""
+    pruning = Pruner(call)
+    custom = msgspec.json.encode({"type": ["custom"]}).decode()
+    return [
+        network["Name"]
+        for network in await list_engine_objects(call, "/networks", filters=custom)
+        if not network_shapes.is_local_overlay(network)
+        and await pruning.try_remove(
+            f"/networks/{network['Id']}",
+            network["Labels"],
+            convert.parse_instant(network["Created"]),
+        )
+    ]
+
+
+class _PruneExclusions(msgspec.Struct, rename="pascal"):
+    """What our own command line adds to a prune: names of images that stay."""
+
+    keep: frozenset[str] = frozenset()
+
+
+async def prune_images(call: ApiCall) -> ApiResponse | None:
+    """``POST /images/prune``: the engine's, but for names by which containers know their images.
+
+    The engine leaves an image that a container has, and of its names only one. A task that is
+    started again asks for it by name, and not every image is in a registry.
+    """
+    if (raw := await call.raw_body()) and (keep := bodies.decode_body(raw, _PruneExclusions).keep):
+        return await _images_but(call, keep)
+    if call.backend.local_state().state == "inactive":
+        return None
+    protected = await _other_names(call)
+    if not protected:
+        return None
+    answer = await call.request_engine("POST", f"/images/prune?{urlencode(call.query)}")
+    report = msgspec.json.decode(answer.body, type=Json)
+    deleted = report["ImagesDeleted"] or []
+    for name in [entry["Untagged"] for entry in deleted if entry.get("Untagged") in protected]:
+        repository, _, tag = name.rpartition(":")
+        query = urlencode({"repo": repository, "tag": tag})
+        await call.request_engine("POST", f"/images/{protected[name]}/tag?{query}")
+    reported = [entry for entry in deleted if entry.get("Untagged") not in protected]
+    return ApiResponse({**report, "ImagesDeleted": reported or None})
+
+
+class _Image(msgspec.Struct, rename="pascal"):
+    id: str
+    created: int = 0
+    labels: dict[str, str] | None = None
+    repo_tags: list[str] | None = None
+    repo_digests: list[str] | None = None
+    containers: int = 0
+    size: int = 0
+    shared_size: int = 0
+
+
+class _Disk(msgspec.Struct, rename="pascal"):
+    images: list[_Image] | None = None
+
+
+async def _images_but(call: ApiCall, keep: frozenset[str]) -> ApiResponse:
+    """Remove every unused image that has none of these names: tasks may come that need them."""
+    pruning = Pruner(call, filters.PRUNE_FILTERS | {"dangling"})
+    # Newer versions may leave the list of images out.
+    listing = replace(call, version=min(call.version, (1, 51)))
+    answer = await listing.request_engine("GET", "/system/df")
+    removed: list[_Image] = []
+    for image in msgspec.json.decode(answer.body, type=_Disk).images or ():
+        tags = [name for name in image.repo_tags or () if name != "<none>:<none>"]
+        if image.containers > 0 or not keep.isdisjoint([*tags, *(image.repo_digests or ())]):
+            continue
+        outcomes = [
+            await pruning.try_remove(
+                f"/images/{quote(name, safe='/:')}", image.labels, image.created * SECOND
+            )
+            for name in tags or [image.id]
+        ]
+        if all(outcomes):
+            removed.append(image)
+    reclaimed = sum(image.size - max(image.shared_size, 0) for image in removed)
+    deleted = [{"Deleted": image.id} for image in removed]
+    return ApiResponse({"ImagesDeleted": deleted or None, "SpaceReclaimed": reclaimed})
+
+
+async def _other_names(call: ApiCall) -> dict[str, str]:
+    """The names by which containers know images that have several, and these images."""
+    in_use = {
+        container["Image"]
+        for container in await list_engine_objects(call, "/containers/json", all="1")
+    }
+    return {
+        name: image["Id"]
+        for image in await list_engine_objects(call, "/images/json")
+        if len(image["RepoTags"] or ()) > 1
+        for name in image["RepoTags"]
+        if name in in_use or name.removesuffix(":latest") in in_use
+    }

@@ -1,0 +1,164 @@
+"""``/secrets`` and ``/configs``: the same routes, but for what is shown and how much fits.
+
+Data comes in as base64 and is held as bytes. That of a secret never goes out again; no refusal
+quotes what it could not read.
+"""
+
+import base64
+import binascii
+import re
+import secrets
+from collections.abc import Callable
+from typing import Final, Generic, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmlet.api import streaming
+from swarmlet.api.core import bodies, filters, json_stream, messages, shapes
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.errors import InvalidInput, OutOfSequence
+from swarmlet.model.objects import Config, Secret
+from swarmlet.model.problems import FieldProblem
+from swarmlet.model.specs import ConfigSpec, SecretSpec
+from swarmlet.model.validate.secrets import config_problems, secret_problems
+from swarmlet.state.commands import AnyCommand, DeleteConfig, DeleteSecret, PutConfig, PutSecret
+from swarmlet.state.lookup import find_config, find_secret
+from swarmlet.state.store import StoreView
+from swarmlet.state.tables import TableView
+
+_F = TypeVar("_F", Secret, Config)
+
+#: The url-safe alphabet of base64 in terms of the usual one.
+_URL_SAFE: Final = bytes.maketrans(b"-_", b"+/")
+
+
+#: What neither alphabet has, and padding before the end.
+_NOT_BASE64: Final = re.compile(rb"[^A-Za-z0-9+/_=\r\n-]|=(?=[^=\r\n])")
+
+
+class _Data(msgspec.Struct, frozen=True, rename="pascal"):
+    """The part of a request that is not of the spec."""
+
+    data: str = ""
+
+
+class FileObjectRoutes(Generic[_F]):
+    """The routes of one kind."""
+
+    def __init__(
+        self,
+        *,
+        find: Callable[[StoreView, str], _F],
+        table: Callable[[StoreView], TableView[_F]],
+        decode: Callable[[bytes, str], _F],
+        problems: Callable[[_F], list[FieldProblem]],
+        put: Callable[[_F, int], AnyCommand],
+        delete: Callable[[str], AnyCommand],
+    ) -> None:
+        self._find: Callable[[StoreView, str], _F] = find
+        self._table: Callable[[StoreView], TableView[_F]] = table
+        self._read: Callable[[bytes, str], _F] = decode
+        self._problems: Callable[[_F], list[FieldProblem]] = problems
+        self._put: Callable[[_F, int], AnyCommand] = put
+        self._delete = delete
+
+    async def list_all(self, call: ApiCall) -> ApiResponse:
+        """List them."""
+        criteria = filters.parse_filters(call.query.get("filters", ""), filters.OBJECT_FILTERS)
+        objects = self._table(await fresh_view(call)).all()
+        entries = (
+            shapes.file_to_json(file) if file and filters.matches_file(file, criteria) else None
+            for file in json_stream.sort_incrementally(objects)
+        )
+        return await streaming.respond_json(call, json_stream.json_array(entries))
+
+    async def create(self, call: ApiCall) -> ApiResponse:
+        """Create one."""
+        call.backend.view()  # a node that is no manager says so before anything else
+        new = self._read(await call.raw_body(), call.backend.new_id())
+        _refuse(self._problems(new))
+        await call.backend.propose(self._put(new, 0))
+        return ApiResponse({"ID": new.id}, 201)
+
+    async def inspect(self, call: ApiCall) -> ApiResponse:
+        """Show one."""
+        return ApiResponse(
+            shapes.file_to_json(self._find(await fresh_view(call), call.params["id"]))
+        )
+
+    async def update(self, call: ApiCall) -> ApiResponse:
+        """Change the labels of one: nothing else of it ever changes."""
+        call.backend.view()  # a node that is no manager says so before anything else
+        version = call.object_version()
+        raw = await call.raw_body()
+        old = self._find(await fresh_view(call), call.params["id"])
+        new = self._read(raw, old.id)
+        same_data = not new.data or secrets.compare_digest(new.data, old.data)
+        if new.spec.name != old.spec.name or not same_data:
+            raise InvalidInput(
+                messages.ONLY_LABELS,
+                advice="create one with another name, and update the services that use it",
+            )
+        if old.version != version:
+            raise OutOfSequence(old.spec.name)
+        changed = replace(old, spec=replace(old.spec, labels=new.spec.labels))
+        _refuse(self._problems(changed))
+        if new.spec.labels != old.spec.labels:
+            await call.backend.propose(self._put(changed, version))
+        return ApiResponse()
+
+    async def remove(self, call: ApiCall) -> ApiResponse:
+        """Remove one."""
+        stored = self._find(await fresh_view(call), call.params["id"])
+        await call.backend.propose(self._delete(stored.id))
+        return ApiResponse(status=204)
+
+
+def _refuse(problems: list[FieldProblem]) -> None:
+    if problems:
+        raise InvalidInput(
+            messages.INVALID_ARGUMENT + "; ".join(str(problem) for problem in problems)
+        )
+
+
+def _data(raw: bytes) -> bytes:
+    """The data of a request, in either alphabet of base64, with its padding or without."""
+    encoded = bodies.decode_body(raw, _Data).data.encode()
+    text = encoded.translate(_URL_SAFE, b"\r\n").rstrip(b"=")
+    try:
+        return base64.b64decode(text + b"=" * (-len(text) % 4), validate=True)
+    except binascii.Error as exc:
+        bad_character = _NOT_BASE64.search(encoded)
+        offset = bad_character.start() if bad_character else len(encoded)
+        raise InvalidInput(
+            f"Data: illegal base64 data at input byte {offset}: base64 is needed (standard or "
+            "url-safe)"
+        ) from exc
+
+
+def _secret(raw: bytes, ident: str) -> Secret:
+    return Secret(id=ident, spec=bodies.decode_body(raw, SecretSpec), data=_data(raw))
+
+
+def _config(raw: bytes, ident: str) -> Config:
+    return Config(id=ident, spec=bodies.decode_body(raw, ConfigSpec), data=_data(raw))
+
+
+SECRETS: Final = FileObjectRoutes(
+    find=find_secret,
+    table=lambda view: view.secrets,
+    decode=_secret,
+    problems=lambda secret: secret_problems(secret.spec, secret.data),
+    put=lambda secret, expect: PutSecret(secret=secret, expect=expect),
+    delete=lambda ident: DeleteSecret(id=ident),
+)
+
+CONFIGS: Final = FileObjectRoutes(
+    find=find_config,
+    table=lambda view: view.configs,
+    decode=_config,
+    problems=lambda config: config_problems(config.spec, config.data),
+    put=lambda config, expect: PutConfig(config=config, expect=expect),
+    delete=lambda ident: DeleteConfig(id=ident),
+)

@@ -1,0 +1,159 @@
+"""``/swarmlet/services/{id}/history``: who changed a service, when, and what."""
+
+import pwd
+import socket
+import struct
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import trio
+
+from swarmlet.api.core import shapes
+from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.api.http.transports import HalfCloseableTlsStream
+from swarmlet.errors import NotFound
+from swarmlet.model.objects import THE_CLUSTER, Author, Service
+from swarmlet.model.spec_diff import FieldDiff, comparable, diff_specs
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.state.history import SpecChange, spec_changes
+from swarmlet.state.lookup import find_service
+from swarmlet.state.store import StoreView
+
+# --- service history ----------------------------------------------------------------------------
+
+
+async def service_history(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/services/{id}/history``: the latest change first."""
+    view = await fresh_view(call)
+    service = find_service(view, call.params["id"])
+    return ApiResponse([_shape(step, view) for step in spec_changes(view, service)])
+
+
+def _shape(step: SpecChange, view: StoreView) -> Json:
+    """``Differences`` is null where a spec on either side is not kept any more."""
+    revision = step.revision
+    changes = _differences(step)
+    return {
+        "Version": {"Index": revision.version},
+        "At": shapes.rfc3339(revision.at),
+        "Action": "create" if step.created else "rollback" if revision.reason else "update",
+        "Reason": revision.reason,
+        "Author": None if revision.author == THE_CLUSTER else _author(revision.author, view),
+        "Differences": None
+        if changes is None
+        else [_difference(difference) for difference in changes],
+    }
+
+
+def _author(author: Author, view: StoreView) -> Json:
+    node = view.node(author.node_id)
+    return {
+        "User": author.user,
+        "Login": author.login,
+        "Client": author.client,
+        "Address": author.address,
+        "Program": author.program,
+        "NodeID": author.node_id,
+        "Node": node.hostname if node else "",
+    }
+
+
+def _differences(step: SpecChange) -> Iterator[FieldDiff] | None:
+    if step.after is None or (step.before is None and not step.created):
+        return None
+    before = comparable(shapes.service_spec_to_json(step.before)) if step.before else None
+    return diff_specs(before, comparable(shapes.service_spec_to_json(step.after)))
+
+
+def _difference(difference: FieldDiff) -> Json:
+    return {"Path": difference.path, "Before": difference.before, "After": difference.after}
+
+
+def spec_at_version(view: StoreView, service: Service, version: int) -> ServiceSpec:
+    """The spec that a service had from a version on. Raises NotFound."""
+    for step in spec_changes(view, service):
+        if step.revision.version == version and step.after is not None:
+            return step.after
+    raise NotFound(
+        f"version {version} of service {service.spec.name} is not known",
+        advice=f"swarmlet service history {service.spec.name} lists the known versions",
+    )
+
+
+# --- callers ------------------------------------------------------------------------------------
+# Who is at the other end of a connection: the author of a change.
+#
+# No proof: whoever may open the socket is root on this machine, and can be anybody.
+
+#: Process, user and group of a unix socket's peer (struct ucred, unix(7)).
+_CREDENTIALS: Final = struct.Struct("=iII")
+
+#: What a process has as its login that nobody logged in for.
+_NO_LOGIN: Final = 2**32 - 1
+
+#: Characters of a client's name for itself. Browsers send some 120, Docker's clients 40.
+_PROGRAM_CHARS: Final = 120
+
+#: Seconds for a user's name: one from a directory (LDAP) must not hold up a write.
+_NAME_WITHIN: Final = 0.3
+
+#: One at a time, for the same reason: threads that wait for a directory are not ours to end.
+_LOOKUP_LIMITER: Final = trio.CapacityLimiter(1)
+
+#: Names of users, as they were when they were first told.
+_names: Final[dict[int, str]] = {0: "root"}
+
+
+class _Process(NamedTuple):
+    """Whose process is at the other end, and who logged in to start it (sudo keeps that)."""
+
+    uid: int
+    login: int
+
+
+async def identify_author(call: ApiCall) -> Author:
+    """Who asks for a change of a service, and with which program."""
+    program = call.exchange.request.header(b"user-agent")[:_PROGRAM_CHARS]
+    return Author(
+        **await _identify_caller(call.exchange.connection),
+        program=program,
+        node_id=call.backend.local_state().node_id,
+    )
+
+
+async def _identify_caller(stream: trio.abc.Stream) -> Mapping[str, str]:
+    if isinstance(stream, HalfCloseableTlsStream):
+        return {"client": stream.client, "address": stream.address}
+    process = _process(stream)
+    if process is None:
+        return {}
+    user = await _name(process.uid)
+    if process.login in {process.uid, _NO_LOGIN}:
+        return {"user": user}
+    return {"user": user, "login": await _name(process.login)}
+
+
+def _process(stream: trio.abc.Stream) -> _Process | None:
+    """The process that opened a unix socket; None for any other stream."""
+    if not isinstance(stream, trio.SocketStream) or stream.socket.family != socket.AF_UNIX:
+        return None
+    credentials = stream.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    pid, uid, _ = _CREDENTIALS.unpack(credentials)
+    try:
+        login = int(Path(f"/proc/{pid}/loginuid").read_bytes())
+    except (OSError, ValueError):  # it has ended, or this kernel keeps no such record
+        login = _NO_LOGIN
+    return _Process(uid, login)
+
+
+async def _name(uid: int) -> str:
+    """A user's name; ``uid 1005`` where nobody says it in time."""
+    if uid not in _names:
+        with trio.move_on_after(_NAME_WITHIN), suppress(KeyError):
+            user = await trio.to_thread.run_sync(
+                pwd.getpwuid, uid, abandon_on_cancel=True, limiter=_LOOKUP_LIMITER
+            )
+            _names[uid] = user.pw_name
+    return _names.get(uid, f"uid {uid}")

@@ -1,0 +1,289 @@
+"""``/services``."""
+
+from collections.abc import Iterator
+from operator import attrgetter
+from typing import Final
+from weakref import WeakKeyDictionary
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmlet.api import streaming
+from swarmlet.api.core import bodies, filters, json_stream, service_status, shapes
+from swarmlet.api.core.versions import with_newer_fields
+from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view, require_cluster
+from swarmlet.api.routes import port_conflicts, service_history
+from swarmlet.api.routes.network_lookup import (
+    RequestedNetworks,
+    with_changed_networks,
+    with_network_ids,
+)
+from swarmlet.control import constraints
+from swarmlet.control.updater import (
+    MANUAL_ROLLBACK,
+    previous_spec,
+    with_new_spec,
+    with_previous_spec,
+)
+from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, OutOfSequence
+from swarmlet.manager.proposer import retry_on_conflict
+from swarmlet.model import host_access
+from swarmlet.model.ids import generate_name
+from swarmlet.model.objects import Author, Service
+from swarmlet.model.specs import ResourceRequirements, ServiceSpec
+from swarmlet.model.validate.specs import (
+    FieldProblem,
+    raise_problems,
+    service_change_problems,
+    service_problems,
+    service_warnings,
+)
+from swarmlet.state import formats
+from swarmlet.state.commands import DeleteService, PutService
+from swarmlet.state.lookup import find_service
+from swarmlet.state.store import StoreView
+
+#: Tries of an update: another one may make progress at that moment.
+_TRIES: Final = 3
+
+#: The word of the Engine API for the spec before the present one.
+_PREVIOUS: Final = "previous"
+
+
+#: The API version that services' swap came with.
+_HAS_SWAP: Final = (1, 52)
+
+#: Services as lists show them, encoded: many lists are read between two changes of a service.
+_LIST_CACHE: Final = WeakKeyDictionary[Service, bytes]()
+
+
+async def list_services(call: ApiCall) -> ApiResponse:
+    """``GET /services``."""
+    criteria = filters.parse_filters(call.query.get("filters", ""), filters.SERVICE_FILTERS)
+    view = await fresh_view(call)
+    entries = _list_entries(view, criteria, with_status=call.checked_flag("status"))
+    return await streaming.respond_json(call, json_stream.json_array(entries))
+
+
+def _list_entries(
+    view: StoreView, criteria: filters.Filters, *, with_status: bool
+) -> Iterator[Json | None]:
+    for service in sorted(filters.filter_services(view, criteria), key=attrgetter("id")):
+        encoded = _list_entry(service, view)
+        if with_status:
+            status = msgspec.json.encode(
+                (yield from service_status.task_counts_to_json(service, view))
+            )
+            encoded = b'%s,"ServiceStatus":%s}' % (encoded.removesuffix(b"}"), status)
+        yield msgspec.Raw(encoded)
+
+
+def _list_entry(service: Service, view: StoreView) -> bytes:
+    """Only the service itself counts: networks keep their subnets."""
+    encoded = _LIST_CACHE.get(service)
+    if encoded is None:
+        encoded = _LIST_CACHE[service] = msgspec.json.encode(shapes.service_to_json(service, view))
+    return encoded
+
+
+async def inspect_service(call: ApiCall) -> ApiResponse:
+    """``GET /services/{id}``; with ``health=true``, which Docker has not, how it stands."""
+    view = await fresh_view(call)
+    service = find_service(view, call.params["id"])
+    response = shapes.service_to_json(
+        service, view, with_defaults=call.checked_flag("insertDefaults")
+    )
+    if call.flag("health"):
+        detailed = call.query["health"] == "why"
+        response["Health"] = service_status.health_to_json(service, view, detailed=detailed)
+        return await streaming.respond_json(call, json_stream.json_object(response))
+    return ApiResponse(response)
+
+
+async def create_service(call: ApiCall) -> ApiResponse:
+    """``POST /services/create``."""
+    backend = call.backend
+    backend.view()  # a node that is no manager says so before anything else
+    ident = backend.new_id()
+    spec = _with_default_name(await call.body(ServiceSpec), ident, backend.view())
+    raise_problems(spec_problems(spec))
+    _require_storable(backend.view(), spec)
+    await _require_privileges_allowed(call, spec)
+    network_fields = await call.body(RequestedNetworks)
+    spec = with_changed_networks(spec, network_fields, ServiceSpec(), backend.view())
+    spec = await with_network_ids(call, spec)
+    spec, port_warnings = await port_conflicts.resolve_port_conflicts(backend, spec)
+    service = Service(
+        id=ident, spec=shapes.strip_client_defaults(spec), registry_auth=_registry_auth(call)
+    )
+    await backend.propose(
+        PutService(service=service, expect=0, author=await service_history.identify_author(call))
+    )
+    warnings = [*_warnings(spec, await call.raw_body()), *port_warnings]
+    extra = {"Warnings": warnings} if warnings else {}
+    return ApiResponse({"ID": service.id, **extra}, 201)
+
+
+def _with_default_name(spec: ServiceSpec, ident: str, view: StoreView) -> ServiceSpec:
+    """The spec with a name, if only one that says nothing."""
+    if spec.name:
+        return spec
+    name = generate_name(ident)
+    name_taken = view.service_by_name(name) is not None
+    return replace(spec, name=f"{name}_{ident[:5]}" if name_taken else name)
+
+
+async def update_service(call: ApiCall) -> ApiResponse:
+    """``POST /services/{id}/update``: replaces the whole spec, or goes back to the previous one."""
+    call.backend.view()  # a node that is no manager says so before anything else
+    version = call.object_version()
+    rollback = _rollback(call)
+    requested = await call.body(ServiceSpec)
+    author = await service_history.identify_author(call)
+    return await retry_on_conflict(
+        lambda: _write(call, version, requested, author, rollback), tries=_TRIES
+    )
+
+
+async def _write(
+    call: ApiCall, version: int, requested: ServiceSpec, author: Author, rollback: str
+) -> ApiResponse:
+    """Raises OutOfSequence, also when only the progress of an update is news."""
+    view = await fresh_view(call)
+    service = find_service(view, call.params["id"])
+    if (service.written or service.version) != version:
+        raise OutOfSequence(f"service {service.spec.name}")
+    reason, port_warnings = "", list[str]()
+    if rollback:
+        reason = (
+            MANUAL_ROLLBACK if rollback == _PREVIOUS else f"{MANUAL_ROLLBACK} to version {rollback}"
+        )
+        revision_spec = (
+            None
+            if rollback == _PREVIOUS
+            else service_history.spec_at_version(view, service, int(rollback))
+        )
+        spec, changed = (
+            service.spec,
+            with_previous_spec(service, call.backend.now(), revision_spec, reason),
+        )
+        await _require_privileges_allowed(call, changed.spec)
+    else:
+        body = msgspec.json.decode(await call.raw_body())
+        requested = with_newer_fields(requested, service.spec, body, call.version)
+        if call.version < _HAS_SWAP:
+            requested = _with_swap(requested, service.spec)
+        raise_problems(spec_problems(requested) + service_change_problems(service.spec, requested))
+        _require_storable(view, requested)
+        await _require_privileges_allowed(call, requested)
+        network_fields = await call.body(RequestedNetworks)
+        requested = with_changed_networks(
+            requested, network_fields, service.spec, call.backend.view()
+        )
+        requested = await with_network_ids(call, requested)
+        requested, port_warnings = await port_conflicts.resolve_port_conflicts(
+            call.backend, requested, service
+        )
+        view = call.backend.view()
+        spec, changed = (
+            requested,
+            with_new_spec(
+                service, shapes.strip_client_defaults(requested), view, call.backend.now()
+            ),
+        )
+        changed = replace(changed, registry_auth=_auth_of_update(call, service))
+    await call.backend.propose(
+        PutService(service=changed, expect=service.version, author=author, reason=reason)
+    )
+    return ApiResponse(
+        {"Warnings": [*_warnings(spec, await call.raw_body()), *port_warnings] or None}
+    )
+
+
+def _with_swap(requested: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
+    """The spec of a client that has no words for swap: what it cannot say stays as it was."""
+    old_resources = old.task_template.resources or ResourceRequirements()
+    needs = requested.task_template.resources or ResourceRequirements()
+    swap, swappiness = needs.swap_bytes, needs.memory_swappiness
+    if swap is None and requested.task_template.limits.memory_bytes:
+        swap = old_resources.swap_bytes
+    if swappiness is None:
+        swappiness = old_resources.memory_swappiness
+    merged = replace(needs, swap_bytes=swap, memory_swappiness=swappiness)
+    if merged == needs:
+        return requested
+    return replace(requested, task_template=replace(requested.task_template, resources=merged))
+
+
+def _require_storable(view: StoreView, spec: ServiceSpec) -> None:
+    """Raise FailedPrecondition for what managers of an older release would leave out."""
+    if names := formats.dropped_fields(spec, view.format):
+        raise FailedPrecondition(
+            f"{', '.join(names)}: a manager with an older release of swarmlet cannot store this",
+            advice="upgrade swarmlet on all managers, then try again",
+        )
+
+
+def spec_problems(spec: ServiceSpec) -> list[FieldProblem]:
+    """Everything that is wrong with a spec, constraints included (the scheduler reads those)."""
+    return service_problems(spec) + [
+        FieldProblem("TaskTemplate.Placement.Constraints", text)
+        for text in constraints.constraint_problems(
+            spec.task_template.effective_placement.constraints
+        )
+    ]
+
+
+def _warnings(spec: ServiceSpec, body: bytes) -> list[str]:
+    placement = spec.task_template.effective_placement
+    ignored = bodies.ignored_values(body, ServiceSpec)
+    return service_warnings(spec) + constraints.preference_warnings(placement) + ignored
+
+
+async def _require_privileges_allowed(call: ApiCall, spec: ServiceSpec) -> None:
+    """Raise NotAllowed for a service that wants power over hosts where no service may have it."""
+    powers = host_access.parse_host_access(spec.template.container.labels).privileged_labels
+    if not powers:
+        return
+    await fresh_view(call)
+    if not host_access.is_allowed(require_cluster(call.backend).spec.labels):
+        raise NotAllowed(
+            f"service {spec.name} asks for {', '.join(powers)}, which this swarm does not "
+            "allow; swarmlet update --allow-privileged allows it to everybody who can create "
+            "services"
+        )
+
+
+async def remove_service(call: ApiCall) -> ApiResponse:
+    """``DELETE /services/{id}``."""
+    service = find_service(await fresh_view(call), call.params["id"])
+    await call.backend.propose(DeleteService(id=service.id))
+    return ApiResponse()
+
+
+def _rollback(call: ApiCall) -> str:
+    """To which spec to go back: the previous one, that of a version (not Docker's), or "": none."""
+    word = call.query.get("rollback", "")
+    if word in {"", "none"}:
+        return ""
+    if word != _PREVIOUS and not (word.isascii() and word.isdigit() and len(word) <= 20):
+        raise InvalidInput(f"unrecognized rollback option {word}")
+    return word
+
+
+def _registry_auth(call: ApiCall) -> str:
+    return call.exchange.request.header(b"x-registry-auth")
+
+
+def _auth_of_update(call: ApiCall, service: Service) -> str:
+    """The credentials for pulls: the client's, or those of the spec that it names."""
+    source = call.query.get("registryAuthFrom", "")
+    if source not in {"", "spec", "previous-spec"}:
+        raise InvalidInput(f"unsupported registryAuthFrom value: {source}")
+    auth = _registry_auth(call)
+    if auth:
+        return auth
+    if source != "previous-spec":
+        return service.registry_auth
+    previous_spec(service)  # refuses a service that has none
+    return service.previous_registry_auth

@@ -1,0 +1,283 @@
+"""``/_ping``, ``/version``, ``/info``, ``/system/df`` and metrics: the engine's part and ours.
+
+They answer without an engine too: that is when a user asks.
+"""
+
+import math
+import platform
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple
+from urllib.parse import parse_qs
+
+import msgspec
+import trio
+
+from swarmlet import __version__
+from swarmlet.api.backend import Backend
+from swarmlet.api.core import messages, shapes
+from swarmlet.api.core.versions import NEWEST, OLDEST
+from swarmlet.api.handler import ApiCall, ApiResponse, error_response
+from swarmlet.api.http.exchange import Exchange
+from swarmlet.api.http.http1 import HttpStatistics
+from swarmlet.engine.core.versions import ApiVersion, EngineVersions, format_version
+from swarmlet.errors import EngineError, EngineUnavailable, InvalidInput, NotFound, Unavailable
+from swarmlet.model.specs import Role
+from swarmlet.obs import metrics
+from swarmlet.obs.metrics import CONTENT_TYPE, MetricSample, MetricsRegistry
+from swarmlet.pacing import Pacer
+from swarmlet.state.store import StoreView
+
+Json = dict[str, Any]
+
+
+# --- system -------------------------------------------------------------------------------------
+
+_NEWEST: Final = format_version(NEWEST)
+_OLDEST: Final = format_version(OLDEST)
+
+
+async def ping(call: ApiCall) -> ApiResponse:
+    """Say that the daemon lives, and what it speaks. An engine that hangs costs little time."""
+    headers = [
+        (b"Content-Type", b"text/plain; charset=utf-8"),
+        (b"Cache-Control", b"no-cache, no-store, must-revalidate"),
+        (b"Pragma", b"no-cache"),
+        (b"Swarm", swarm_header(call).encode()),
+    ]
+    engine = await _engine(call)
+    if engine is not None and engine.experimental:
+        headers.append((b"Docker-Experimental", b"true"))
+    if engine is not None and engine.builder:
+        headers.append((b"Builder-Version", engine.builder.encode()))
+    body = b"" if call.exchange.request.method == "HEAD" else b"OK"
+    return ApiResponse(body, headers=headers)
+
+
+def swarm_header(call: ApiCall) -> str:
+    """The ``Swarm`` header: ``active/manager``, ``inactive`` and so on."""
+    local = call.backend.local_state()
+    if local.state != "active":
+        return local.state
+    return "active/manager" if local.role is Role.MANAGER else "active/worker"
+
+
+async def _engine(call: ApiCall) -> EngineVersions | None:
+    try:
+        return await call.engine.versions()
+    except (EngineUnavailable, EngineError):
+        return None
+
+
+async def get_version(call: ApiCall) -> ApiResponse:
+    """The engine's version with ours in it: clients print both."""
+    try:
+        body = await _engine_json(call, "/version")
+    except EngineUnavailable:
+        body = _fallback_version()
+    body["ApiVersion"], body["MinAPIVersion"] = _NEWEST, _OLDEST
+    own_component = {
+        "Name": "swarmlet",
+        "Version": __version__,
+        "Details": {"ApiVersion": _NEWEST, "MinAPIVersion": _OLDEST},
+    }
+    body["Components"] = [*(body.get("Components") or []), own_component]
+    for component in body["Components"]:
+        if component.get("Name") == "Engine" and isinstance(component.get("Details"), dict):
+            component["Details"] |= {"ApiVersion": _NEWEST, "MinAPIVersion": _OLDEST}
+    return ApiResponse(body)
+
+
+def _fallback_version() -> Json:
+    return {
+        "Platform": {"Name": "swarmlet (the Docker Engine does not answer)"},
+        "Components": [],
+        "Version": __version__,
+        "GitCommit": "",
+        "GoVersion": "",
+        "Os": platform.system().lower(),
+        "Arch": platform.machine(),
+        "KernelVersion": platform.release(),
+        "BuildTime": "",
+    }
+
+
+async def get_info(call: ApiCall) -> ApiResponse:
+    """The engine's information with our ``Swarm`` section."""
+    try:
+        body = await _engine_json(call, "/info", call.version)
+    except EngineUnavailable as exc:
+        body = _fallback_info(exc.message)
+    view = manager_view(call)
+    body["Swarm"] = shapes.swarm_info_to_json(call.backend.local_state(), view)
+    if view is not None and view.cluster and (warnings := shapes.raft_warnings(view.cluster.spec)):
+        body["Warnings"] = [*(body.get("Warnings") or ()), *warnings]
+    return ApiResponse(body)
+
+
+def manager_view(call: ApiCall) -> StoreView | None:
+    """The replica, None on a node that is no manager."""
+    try:
+        return call.backend.view()
+    except Unavailable:
+        return None
+
+
+def _fallback_info(problem: str) -> Json:
+    return {
+        "ID": "",
+        "Name": platform.node(),
+        "OSType": platform.system().lower(),
+        "Architecture": platform.machine(),
+        "KernelVersion": platform.release(),
+        "ServerVersion": "",
+        "Warnings": [f"WARNING: {problem}"],
+    }
+
+
+async def _engine_json(call: ApiCall, target: str, version: ApiVersion | None = None) -> Json:
+    answer = await call.engine.get(target, version)
+    return msgspec.json.decode(answer.body, type=Json)
+
+
+async def get_metrics(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/metrics``, on every node."""
+    return ApiResponse(await call.metrics(), headers=[(b"Content-Type", CONTENT_TYPE.encode())])
+
+
+# --- disk usage ---------------------------------------------------------------------------------
+# ``GET /system/df``: the engine's, in the form that clients know since API 1.52.
+#
+# They read sums there, and would show nothing of what an older engine says.
+
+#: The API version that the sums came with.
+_SUMS: Final = (1, 52)
+
+_RUN: Final = frozenset({"running", "paused", "restarting"})
+
+
+class _UsageTotals(NamedTuple):
+    """How many of them are in use, the bytes of all, and those that a prune would free."""
+
+    active: int
+    size: int
+    free: int
+
+
+async def get_disk_usage(call: ApiCall) -> ApiResponse | None:
+    """Add the sums to the answer of an engine that has none."""
+    if call.version < _SUMS or (await call.engine.versions()).newest >= _SUMS:
+        return None
+    query = call.exchange.request.target.partition(b"?")[2].decode("latin-1")
+    answer = await call.request_engine("GET", f"/system/df?{query}")
+    disk = msgspec.json.decode(answer.body, type=Json)
+    kinds = parse_qs(query).get("type", list(_KINDS))
+    if unknown := [kind for kind in kinds if kind not in _KINDS]:
+        raise InvalidInput(f"unknown object type: {unknown[0]}")
+    verbose = call.flag("verbose")
+    response: Json = {} if verbose else disk
+    for kind in kinds:
+        field, name, sums = _KINDS[kind]
+        items = disk.get(field) or []
+        total = sums(disk, items)
+        response[name] = {
+            "ActiveCount": total.active,
+            "TotalCount": len(items),
+            "TotalSize": total.size,
+            "Reclaimable": total.free,
+            **({"Items": items} if verbose else {}),
+        }
+    return ApiResponse(response)
+
+
+def _images(disk: Json, images: list[Json]) -> _UsageTotals:
+    unused = [image for image in images if image["Containers"] == 0 and image["SharedSize"] >= 0]
+    return _UsageTotals(
+        active=sum(image["Containers"] > 0 for image in images),
+        size=disk.get("LayersSize") or 0,
+        free=sum(image["Size"] - image["SharedSize"] for image in unused),
+    )
+
+
+def _containers(_: Json, containers: list[Json]) -> _UsageTotals:
+    sizes = [container.get("SizeRw", 0) for container in containers]
+    active_sizes = [
+        container.get("SizeRw", 0) for container in containers if container.get("State") in _RUN
+    ]
+    return _UsageTotals(len(active_sizes), sum(sizes), sum(sizes) - sum(active_sizes))
+
+
+def _volumes(_: Json, volumes: list[Json]) -> _UsageTotals:
+    usages = [volume.get("UsageData") or {"RefCount": 0, "Size": 0} for volume in volumes]
+    active_sizes = [max(usage["Size"], 0) for usage in usages if usage["RefCount"] > 0]
+    size = sum(max(usage["Size"], 0) for usage in usages)
+    return _UsageTotals(len(active_sizes), size, size - sum(active_sizes))
+
+
+def _cache(_: Json, records: list[Json]) -> _UsageTotals:
+    """What others share is counted with them."""
+    active_sizes = [
+        0 if record["Shared"] else record["Size"] for record in records if record["InUse"]
+    ]
+    size = sum(record["Size"] for record in records if not record["Shared"])
+    return _UsageTotals(len(active_sizes), size, size - sum(active_sizes))
+
+
+#: The words of a query for each kind: its field before, its field since, and its sums.
+_KINDS: Final[dict[str, tuple[str, str, Callable[[Json, list[Json]], _UsageTotals]]]] = {
+    "image": ("Images", "ImageUsage", _images),
+    "container": ("Containers", "ContainerUsage", _containers),
+    "volume": ("Volumes", "VolumeUsage", _volumes),
+    "build-cache": ("BuildCache", "BuildCacheUsage", _cache),
+}
+
+
+# --- metrics ------------------------------------------------------------------------------------
+# Metrics for Prometheus: ``/swarmlet/metrics`` on the API's socket, ``/metrics`` on a port.
+
+#: Seconds that the same text is shown. On a port that anybody may reach, asking must cost little.
+MADE_EVERY: Final = 1.0
+
+
+class MetricsExporter:
+    """What a daemon shows; ``server_stats`` is what its API counts."""
+
+    def __init__(self, backend: Backend, server_stats: Callable[[], HttpStatistics]) -> None:
+        self._backend = backend
+        self._server_stats = server_stats
+        self._metrics = MetricsRegistry()
+        self.observe_request = self._metrics.observe_request
+        self._render_lock = trio.Lock()
+        self._cache = (-math.inf, b"")
+
+    async def render(self) -> bytes:
+        """Everything, as Prometheus reads it; made once a second at most, whoever asks."""
+        async with self._render_lock:
+            rendered_at, text = self._cache
+            if trio.current_time() - rendered_at >= MADE_EVERY:
+                readings = [
+                    *await self._backend.metric_samples(),
+                    *_server_metrics(self._server_stats()),
+                ]
+                text = b"".join(await Pacer().collect(self._metrics.render(readings)))
+                self._cache = (trio.current_time(), text)
+            return text
+
+    async def __call__(self, exchange: Exchange) -> None:
+        """Answer one exchange on a port that has nothing else."""
+        path = exchange.request.target.partition(b"?")[0]
+        if exchange.request.method not in {"GET", "HEAD"} or path != b"/metrics":
+            answer = error_response(
+                NotFound(messages.PAGE_NOT_FOUND, advice="metrics: GET /metrics")
+            )
+            kind = (b"Content-Type", b"application/json")
+            await exchange.respond(answer.status, [kind], answer.encode_body())
+            return
+        kind = (b"Content-Type", metrics.CONTENT_TYPE.encode())
+        await exchange.respond(200, [kind], await self.render())
+
+
+def _server_metrics(stats: HttpStatistics) -> Iterator[MetricSample]:
+    yield MetricSample(metrics.API_CONNECTIONS, stats.connections)
+    yield MetricSample(metrics.API_REQUESTS, stats.requests)
+    yield MetricSample(metrics.API_REFUSED, stats.refused)
+    yield MetricSample(metrics.API_FAILURES, stats.broken_handlers + stats.broken_connections)

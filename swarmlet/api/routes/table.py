@@ -1,0 +1,171 @@
+"""The routes that swarmlet answers itself. What is not here is the engine's."""
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import msgspec
+
+from swarmlet.api.handler import ApiCall, ApiResponse
+from swarmlet.api.routes import (
+    board,
+    clients,
+    connections,
+    containers,
+    doctor,
+    events,
+    logs,
+    networks,
+    nodes,
+    port_conflicts,
+    pruning,
+    secrets,
+    service_history,
+    services,
+    swarm,
+    system,
+    tasks,
+    volumes,
+)
+
+RouteHandler = Callable[[ApiCall], Awaitable[ApiResponse | None]]
+
+
+class Route(msgspec.Struct, frozen=True):
+    """One route. ``from_replica``: its answer is as old as this manager's replica."""
+
+    method: str
+    pattern: tuple[str, ...]
+    handler: RouteHandler
+    from_replica: bool = False
+
+    @property
+    def resource(self) -> str:
+        """What it is about, in a word."""
+        return _resource(self.pattern)
+
+
+def _resource(pattern: tuple[str, ...]) -> str:
+    first, *others = pattern
+    return others[0] if first == "swarmlet" else first
+
+
+#: What managers tell from their replicas.
+_REPLICATED: Final = frozenset(
+    {"swarm", "nodes", "services", "tasks", "networks", "secrets", "configs", "info", "backup"}
+)
+
+
+def _route(method: str, pattern: str, handler: RouteHandler) -> Route:
+    segments = tuple(pattern.split("/")[1:])
+    return Route(method, segments, handler, method == "GET" and _resource(segments) in _REPLICATED)
+
+
+#: Method, pattern and handler; ``{x}`` stands for one segment of any text.
+ROUTES: Final = tuple(
+    _route(*row)
+    for row in (
+        ("GET", "/_ping", system.ping),
+        ("HEAD", "/_ping", system.ping),
+        ("GET", "/version", system.get_version),
+        ("GET", "/info", system.get_info),
+        ("GET", "/system/df", system.get_disk_usage),
+        ("GET", "/events", events.stream_events),
+        ("GET", "/swarm", swarm.inspect_swarm),
+        ("POST", "/swarm/init", swarm.init_swarm),
+        ("POST", "/swarm/join", swarm.join_swarm),
+        ("POST", "/swarm/leave", swarm.leave_swarm),
+        ("POST", "/swarm/update", swarm.update_swarm),
+        ("GET", "/swarm/unlockkey", swarm.get_unlock_key),
+        ("POST", "/swarm/unlock", swarm.unlock_swarm),
+        ("GET", "/nodes", nodes.list_nodes),
+        ("GET", "/nodes/{id}", nodes.inspect_node),
+        ("POST", "/nodes/{id}/update", nodes.update_node),
+        ("DELETE", "/nodes/{id}", nodes.remove_node),
+        ("GET", "/services", services.list_services),
+        ("POST", "/services/create", services.create_service),
+        ("GET", "/services/{id}", services.inspect_service),
+        ("POST", "/services/{id}/update", services.update_service),
+        ("DELETE", "/services/{id}", services.remove_service),
+        ("GET", "/services/{id}/logs", logs.service_logs),
+        ("GET", "/tasks", tasks.list_tasks),
+        ("GET", "/tasks/{id}", tasks.inspect_task),
+        ("GET", "/tasks/{id}/logs", logs.task_logs),
+        ("GET", "/secrets", secrets.SECRETS.list_all),
+        ("POST", "/secrets/create", secrets.SECRETS.create),
+        ("GET", "/secrets/{id}", secrets.SECRETS.inspect),
+        ("POST", "/secrets/{id}/update", secrets.SECRETS.update),
+        ("DELETE", "/secrets/{id}", secrets.SECRETS.remove),
+        ("GET", "/configs", secrets.CONFIGS.list_all),
+        ("POST", "/configs/create", secrets.CONFIGS.create),
+        ("GET", "/configs/{id}", secrets.CONFIGS.inspect),
+        ("POST", "/configs/{id}/update", secrets.CONFIGS.update),
+        ("DELETE", "/configs/{id}", secrets.CONFIGS.remove),
+        ("GET", "/containers/json", containers.list_containers),
+        ("POST", "/containers/create", containers.create_container),
+        ("POST", "/containers/prune", pruning.prune_containers),
+        ("POST", "/containers/{id}/update", containers.update_container),
+        ("POST", "/containers/{id}/start", containers.start_container),
+        ("POST", "/containers/{id}/restart", containers.start_container),
+        ("POST", "/images/prune", pruning.prune_images),
+        ("GET", "/networks", networks.list_networks),
+        ("POST", "/networks/create", networks.create_network),
+        ("POST", "/networks/prune", networks.prune_networks),
+        ("GET", "/networks/{id}", networks.inspect_network),
+        ("DELETE", "/networks/{id}", networks.remove_network),
+        ("POST", "/networks/{id}/connect", containers.connect_container),
+        ("POST", "/networks/{id}/disconnect", containers.disconnect_container),
+        ("POST", "/volumes/create", volumes.create_volume),
+        ("POST", "/volumes/prune", volumes.prune_volumes),
+        ("PUT", "/volumes/{name}", volumes.update_volume),
+        # Not the Engine API's: what it has no words for.
+        ("GET", "/swarmlet/backup", swarm.create_backup),
+        ("POST", "/swarmlet/restore", swarm.restore_backup),
+        ("GET", "/swarmlet/board", board.stream_board),
+        ("GET", "/swarmlet/metrics", system.get_metrics),
+        ("GET", "/swarmlet/host", doctor.get_host_facts),
+        ("GET", "/swarmlet/network/plan", doctor.get_network_plan),
+        ("GET", "/swarmlet/network/check", doctor.check_network),
+        ("POST", "/swarmlet/network/check", doctor.repair_network),
+        ("GET", "/swarmlet/port-conflicts", port_conflicts.list_port_conflicts),
+        ("POST", "/swarmlet/nodes/{id}/lead", nodes.transfer_leadership),
+        ("POST", "/swarmlet/tasks/{id}/restart", tasks.restart_task),
+        ("GET", "/swarmlet/services/{id}/connections", connections.service_connections),
+        ("GET", "/swarmlet/services/{id}/history", service_history.service_history),
+        ("DELETE", "/swarmlet/stacks/{name}/volumes", volumes.remove_stack_volumes),
+        ("GET", "/swarmlet/clients", clients.list_clients),
+        ("POST", "/swarmlet/clients/create", clients.create_client),
+        ("DELETE", "/swarmlet/clients/{id}", clients.remove_client),
+    )
+)
+
+#: First segments that are never passed on: the local engine is in no swarm, its answers mislead.
+_CLUSTER_SEGMENTS: Final = frozenset(
+    {"_ping", "swarm", "swarmlet", "nodes", "services", "tasks", "secrets", "configs"}
+)
+
+
+def find_route(method: str, segments: tuple[str, ...]) -> tuple[Route, dict[str, str]] | None:
+    """The route of a call, and what its ``{x}`` stand for. HEAD is answered where GET is."""
+    for route in ROUTES:
+        if route.method == method or (method == "HEAD" and route.method == "GET"):
+            params = _match(route.pattern, segments)
+            if params is not None:
+                return route, params
+    return None
+
+
+def _match(pattern: tuple[str, ...], segments: tuple[str, ...]) -> dict[str, str] | None:
+    if len(pattern) != len(segments):
+        return None
+    params: dict[str, str] = {}
+    for expected, segment in zip(pattern, segments, strict=True):
+        if expected.startswith("{"):
+            params[expected[1:-1]] = segment
+        elif expected != segment:
+            return None
+    return params
+
+
+def is_swarm_path(segments: tuple[str, ...]) -> bool:
+    """Whether a path is never the engine's."""
+    return segments[:1] != () and segments[0] in _CLUSTER_SEGMENTS

@@ -1,0 +1,52 @@
+"""``/tasks``."""
+
+from swarmlet.api import streaming
+from swarmlet.api.core import filters, json_stream, shapes
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.control.decision import shut_down
+from swarmlet.errors import FailedPrecondition, NotFound
+from swarmlet.state.commands import ChangeTasks
+from swarmlet.state.lookup import find_node, find_service, find_task
+from swarmlet.state.store import StoreView
+
+
+async def list_tasks(call: ApiCall) -> ApiResponse:
+    """``GET /tasks``."""
+    criteria = dict(filters.parse_filters(call.query.get("filters", ""), filters.TASK_FILTERS))
+    view = await fresh_view(call)
+    if "service" in criteria:
+        criteria["service"] = tuple(_service_id(view, name) for name in criteria["service"])
+    if "node" in criteria:
+        criteria["node"] = tuple(find_node(view, name).id for name in criteria["node"])
+    shape = shapes.TaskSerializer(view).to_json
+    tasks = (task and shape(task) for task in filters.filter_tasks(view, criteria))
+    return await streaming.respond_json(call, json_stream.json_array(tasks))
+
+
+def _service_id(view: StoreView, name: str) -> str:
+    """The service's identifier; one that was removed is still known by its tasks."""
+    try:
+        return find_service(view, name).id
+    except NotFound:
+        if any(True for _ in view.tasks_of_service(name)):
+            return name
+        raise
+
+
+async def restart_task(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/tasks/{id}/restart``: stop it; its service gets another one in its place."""
+    task = find_task(await fresh_view(call), call.params["id"])
+    if not task.is_active:
+        raise FailedPrecondition(
+            f"task {task.id} has already stopped or been replaced",
+            advice="swarmlet task ls lists the current tasks",
+        )
+    await call.backend.propose(ChangeTasks(changes=(shut_down(task.id),)))
+    return ApiResponse()
+
+
+async def inspect_task(call: ApiCall) -> ApiResponse:
+    """``GET /tasks/{id}``."""
+    view = await fresh_view(call)
+    task = await call.pacer.call(lambda: find_task(view, call.params["id"]))
+    return ApiResponse(shapes.task_to_json(task, view))

@@ -1,0 +1,174 @@
+"""The API on TCP, for clients with a certificate of the cluster (docs/design/security.md).
+
+Never without TLS, and on managers only: what shows a client that it speaks to one is signed with
+the cluster's key. A client counts while the cluster lists it (:class:`.ApiClient`).
+"""
+
+import ssl
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Final
+
+import msgspec
+import structlog
+import trio
+
+from swarmlet.api.backend import Backend
+from swarmlet.api.handler import error_response, require_cluster
+from swarmlet.api.http.exchange import Exchange
+from swarmlet.api.http.http1 import HttpHandler, HttpLimits, HttpServer
+from swarmlet.api.http.transports import HalfCloseableTlsStream, ServerTlsStream, wrap_server_tls
+from swarmlet.errors import NotAllowed, SwarmletError, Unavailable
+from swarmlet.rpc.admission import HandshakeLimiter
+from swarmlet.rpc.listener import enable_keepalive, handshake
+from swarmlet.security import api_certificates, tls
+
+log: Final = structlog.get_logger("swarmlet.api")
+
+#: Seconds that a manager shows the same certificate: its host's addresses change, and a new one
+#: costs a millisecond.
+_CERTIFICATE_REUSE: Final = 600.0
+
+#: Seconds until the connections of a client end whose certificate was revoked, is over, or void.
+_REVOCATION_INTERVAL: Final = 1.0
+
+
+class _ServerCertificate(msgspec.Struct, frozen=True):
+    """What clients are shown at present, and until when (trio's clock)."""
+
+    context: ssl.SSLContext
+    authority: str
+    until: float
+
+
+class RemoteApi:
+    """Serves an API to clients that are on the cluster's list.
+
+    ``hosts`` are the names and addresses by which they may reach this machine.
+    """
+
+    def __init__(
+        self,
+        handler: HttpHandler,
+        backend: Backend,
+        *,
+        hosts: Callable[[], Iterable[str]],
+        limits: HttpLimits | None = None,
+    ) -> None:
+        self._limits = limits or HttpLimits()
+        #: Its own limits: clients from elsewhere must not lock out those of this machine.
+        self.http = HttpServer(handler, limits=self._limits)
+        self._refusal_server = HttpServer(_refuse, limits=self._limits)
+        self._backend = backend
+        self._hosts = hosts
+        self._handshakes = HandshakeLimiter()
+        self._pending_handshakes = 0
+        self._certificate: _ServerCertificate | None = None
+        #: The connections of clients, by serial number of their certificate.
+        self._connections: dict[trio.CancelScope, str] = {}
+
+    async def serve(
+        self,
+        listeners: Iterable[trio.SocketListener],
+        *,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
+        """Serve until cancelled, then drain."""
+        async with trio.open_nursery() as nursery:
+            for listener in listeners:
+                await nursery.start(partial(self.http.serve, listener, self._connection))
+            task_status.started()
+            while True:
+                await trio.sleep(_REVOCATION_INTERVAL)
+                self._end_revoked()
+
+    def _end_revoked(self) -> None:
+        if not self._connections:
+            return
+        valid_clients = self._valid_clients()
+        for scope, serial in self._connections.items():
+            if serial not in valid_clients:
+                scope.cancel()
+
+    def _valid_clients(self) -> dict[str, str]:
+        """The certificates that count, and whose they are, as far as this manager knows."""
+        try:
+            cluster = require_cluster(self._backend)
+        except SwarmletError:
+            return {}  # it is none
+        now = self._backend.now()
+        valid = (
+            client
+            for client in cluster.api_clients
+            if api_certificates.is_authorized(client, cluster, now)
+        )
+        return {client.serial: client.name for client in valid}
+
+    async def _connection(self, raw: trio.SocketStream) -> None:
+        """Serve one connection; whatever becomes of it concerns no other."""
+        try:
+            stream = await self._handshake(raw)
+            await self._serve(stream)
+        except SwarmletError as exc:
+            log.debug("caller-refused", reason=exc.message)
+        except Exception:  # raised, it would cancel all connections
+            log.exception("connection-failed")
+        finally:
+            await trio.aclose_forcefully(raw)
+
+    async def _handshake(self, raw: trio.SocketStream) -> ServerTlsStream:
+        """Shake hands. Raises SwarmletError, also when too many others are at it."""
+        if self._pending_handshakes >= self._limits.connections:
+            raise Unavailable("too many connections have not finished their TLS handshake")
+        self._pending_handshakes += 1
+        try:
+            stream, _ = await handshake(raw, self._wrap_tls, self._handshakes)
+        finally:
+            self._pending_handshakes -= 1
+        return stream
+
+    def _wrap_tls(self, raw: trio.SocketStream) -> ServerTlsStream:
+        enable_keepalive(raw)
+        return wrap_server_tls(raw, self._context())
+
+    def _context(self) -> ssl.SSLContext:
+        cluster, now, cached = (
+            require_cluster(self._backend),
+            trio.current_time(),
+            self._certificate,
+        )
+        if cached is None or cached.authority != cluster.root_ca.cert or cached.until < now:
+            pair = api_certificates.server_pair(cluster, self._hosts(), now=self._backend.now())
+            context = tls.api_context(pair.key, pair.cert, cluster.root_ca.cert)
+            cached = self._certificate = _ServerCertificate(
+                context, cluster.root_ca.cert, now + _CERTIFICATE_REUSE
+            )
+        return cached.context
+
+    async def _serve(self, stream: ServerTlsStream) -> None:
+        serial = api_certificates.serial_of_client(stream.getpeercert(binary_form=True))
+        client = self._valid_clients().get(serial)
+        if client is None:
+            await self._refusal_server.serve_stream(HalfCloseableTlsStream(stream, ""))
+            return
+        with trio.CancelScope() as scope:
+            self._connections[scope] = serial
+            try:
+                await self.http.serve_stream(HalfCloseableTlsStream(stream, client))
+            finally:
+                del self._connections[scope]
+
+
+async def _refuse(exchange: Exchange) -> None:
+    """Tell a caller with a certificate of the cluster why it is of no use here."""
+    answer = error_response(
+        NotAllowed(
+            "this certificate gives no access to the API: it was revoked, has expired, or "
+            "belongs to a node",
+            advice="on a manager, swarmlet client ls lists the valid certificates, and swarmlet "
+            "client create NAME makes a new one",
+        )
+    )
+    exchange.closing = True
+    headers = [(b"Content-Type", b"application/json")]
+    await exchange.respond(answer.status, headers, answer.encode_body())

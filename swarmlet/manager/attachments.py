@@ -1,0 +1,86 @@
+"""What a node may ask for its plain containers: places in attachable networks, for itself only."""
+
+import structlog
+
+from swarmlet.control import forwarding
+from swarmlet.errors import NotAllowed, SwarmletError, Unavailable
+from swarmlet.manager.core import agent_input
+from swarmlet.manager.proposer import Proposer
+from swarmlet.manager.replica import Replica
+from swarmlet.model.forwarding import NetworkRecord
+from swarmlet.rpc.calls import (
+    AskAttach,
+    AskContainers,
+    AskDetach,
+    AskNetwork,
+    AttachmentRpcRequest,
+    ContainersAre,
+    Done,
+    NetworkIs,
+    RpcResponse,
+    TellContainers,
+)
+from swarmlet.rpc.listener import RemoteNode
+from swarmlet.state import lookup
+from swarmlet.state.commands import DetachContainers
+
+log = structlog.get_logger()
+
+
+class AttachmentHandler:
+    """Answers what :data:`swarmlet.rpc.calls.AttachmentRpcRequest` asks, on any manager."""
+
+    def __init__(self, replica: Replica, proposer: Proposer) -> None:
+        self._replica = replica
+        self._proposer = proposer
+
+    async def handle(self, request: AttachmentRpcRequest, caller: RemoteNode) -> RpcResponse:
+        """Do it, and answer once it is committed. A certificate outlives its node's removal."""
+        if self._replica.view.node(caller.node_id) is None:
+            await self._proposer.barrier()
+        if self._replica.view.node(caller.node_id) is None:
+            raise NotAllowed("this node was removed from the cluster")
+        match request:
+            case AskAttach():
+                return await self._attach(request, caller.node_id)
+            case AskDetach():
+                await self._proposer.propose(
+                    DetachContainers(
+                        node_id=caller.node_id, ids=request.ids, network_id=request.network_id
+                    )
+                )
+                return Done()
+            case TellContainers():
+                await self._proposer.propose(
+                    *agent_input.container_report_commands(caller.node_id, request.reports)
+                )
+                return Done()
+            case AskContainers():
+                await self._proposer.barrier()
+                containers = self._replica.view.containers_on_node(caller.node_id)
+                return ContainersAre(
+                    containers=tuple(sorted(containers, key=lambda container: container.id))
+                )
+            case AskNetwork():
+                await self._proposer.barrier()
+                return NetworkIs(network=self._network(request.wanted))
+
+    def _network(self, reference: str) -> NetworkRecord | None:
+        network = lookup.find_network(self._replica.view, reference)
+        return forwarding.network_record(network) if network else None
+
+    async def _attach(self, request: AskAttach, node_id: str) -> ContainersAre:
+        command = agent_input.attach_command(node_id, request.container)
+        container = command.container
+        try:
+            await self._proposer.propose(command)
+        except SwarmletError as exc:
+            log.info("not-attached", node=node_id, container=container.name, reason=exc.message)
+            raise
+        stored = self._replica.view.container(container.id)
+        if stored is None:
+            raise Unavailable(
+                "this manager is behind the others", advice="repeat the command on another manager"
+            )
+        log.info("attached", node=node_id, container=container.name)
+        return ContainersAre(containers=(stored,))

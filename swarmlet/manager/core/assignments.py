@@ -1,0 +1,180 @@
+"""What agents are sent, made from the state: assignments, and the secrets and configs for them."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmlet.model import defaults
+from swarmlet.model.objects import Config, Secret, Service, Task, TaskState
+from swarmlet.model.secret_files import payloads_of
+from swarmlet.model.specs import ClusterSpec, Role, TaskSpec
+from swarmlet.rpc.core.messages import Assignment, Payloads, Peer, SessionSettings
+from swarmlet.security import ca_rotation
+from swarmlet.state.store import StoreView
+
+# --- assignments --------------------------------------------------------------------------------
+
+#: Bytes of tasks in one message: far below a frame's limit, and a heartbeat fits in between.
+MAX_ASSIGNMENTS: Final = 4 << 20
+
+
+def manager_peers(view: StoreView) -> tuple[Peer, ...]:
+    """The managers that agents may turn to."""
+    peers = [Peer(node.id, node.manager_addr) for node in view.nodes() if node.manager_addr]
+    return tuple(sorted(peers, key=lambda peer: peer.id))
+
+
+def session_settings(view: StoreView) -> dict[Role, SessionSettings]:
+    """What agents are told, by the role that their node shall act in."""
+    spec = view.cluster.spec if view.cluster else ClusterSpec()
+    size = defaults.cluster_size(len(view.nodes()))
+    heartbeat = defaults.heartbeat_period(spec, size)
+    peers = manager_peers(view)
+    due = ca_rotation.desired_credentials(view.cluster) if view.cluster else None
+    return {
+        role: SessionSettings(
+            heartbeat=heartbeat, managers=peers, role=role, credentials=due, cluster_size=size
+        )
+        for role in Role
+    }
+
+
+def is_dispatchable(task: Task) -> bool:
+    """A task that the scheduler has placed. One that is only preassigned still waits for it."""
+    return task.status.state >= TaskState.ASSIGNED
+
+
+def build_assignment(view: StoreView, task: Task) -> Assignment:
+    """What an agent needs to know of a task."""
+    service = view.service(task.service_id)
+    spec = (
+        task.spec if task.is_active or service is None else _with_time_to_stop(task.spec, service)
+    )
+    return Assignment(
+        task_id=task.id,
+        service_id=task.service_id,
+        service_name=task.service_name,
+        slot=task.slot,
+        node_id=task.node_id,
+        spec=_with_defaults(view, spec),
+        desired=task.desired,
+        state=task.status.state,
+        ports=task.ports,
+        attachments=task.attachments,
+        generic_resources=task.generic_resources,
+        registry_auth=service.registry_auth if service and task.is_active else "",
+        service_labels=service.spec.labels if service else {},
+        job=task.job_iteration is not None,
+    )
+
+
+def _with_time_to_stop(spec: TaskSpec, service: Service) -> TaskSpec:
+    """The spec of a task that is to stop, with the longer grace period: its own or its service's.
+
+    Who gives a service more time to stop means the tasks that this very change replaces as well.
+    """
+    task_container, current = spec.container, service.spec.template.container
+    if defaults.stop_grace(current) <= defaults.stop_grace(task_container):
+        return spec
+    return replace(
+        spec, container_spec=replace(task_container, stop_grace_period=defaults.stop_grace(current))
+    )
+
+
+def _with_defaults(view: StoreView, spec: TaskSpec) -> TaskSpec:
+    """A task's spec with what the cluster says of all tasks."""
+    defaults = view.cluster.spec.task_defaults if view.cluster else None
+    if spec.log_driver is not None or defaults is None or defaults.log_driver is None:
+        return spec
+    return replace(spec, log_driver=defaults.log_driver)
+
+
+def chunk_assignments(tasks: Sequence[Assignment]) -> Iterator[tuple[Assignment, ...]]:
+    """Tasks cut into messages that fit in a frame; one empty piece when there are none."""
+    piece: list[Assignment] = []
+    capacity = MAX_ASSIGNMENTS
+    for task in tasks:
+        size = len(msgspec.msgpack.encode(task))
+        if piece and size > capacity:
+            yield tuple(piece)
+            piece, capacity = [], MAX_ASSIGNMENTS
+        piece.append(task)
+        capacity -= size
+    yield tuple(piece)
+
+
+# --- secrets and configs ------------------------------------------------------------------------
+# Which secrets and configs one node was given, and which it has to get or give back next.
+#
+# A node has the data of those that its tasks name, from before a task is assigned until the last
+# task that names it has ended. However many tasks share one, it is sent once.
+
+#: Bytes of data in one message; one that is larger goes alone.
+MAX_DATA: Final = 1 << 20
+
+
+class PayloadSync:
+    """The payloads of one session."""
+
+    def __init__(self) -> None:
+        self._users: dict[str, set[str]] = {}
+        self._ids_by_task: dict[str, frozenset[str]] = {}
+
+    @property
+    def sent_ids(self) -> tuple[str, ...]:
+        """Identifiers of what the node has by now, if it was told all."""
+        return tuple(sorted(self._users))
+
+    def next_messages(self, view: StoreView, task_ids: Iterable[str]) -> list[Payloads]:
+        """What to say before these tasks of the node, which changed or went, are assigned."""
+        before = set(self._users)
+        for task_id in task_ids:
+            self._track_references(task_id, _payload_ids(view.task(task_id)))
+        in_use = set(self._users)
+        return list(_messages(view, sorted(in_use - before), sorted(before - in_use)))
+
+    def _track_references(self, task_id: str, payload_ids: frozenset[str]) -> None:
+        old_ids = self._ids_by_task.pop(task_id, frozenset())
+        if payload_ids:
+            self._ids_by_task[task_id] = payload_ids
+        for ident in payload_ids - old_ids:
+            self._users.setdefault(ident, set()).add(task_id)
+        for ident in old_ids - payload_ids:
+            users = self._users[ident]
+            users.discard(task_id)
+            if not users:
+                del self._users[ident]
+
+
+def _payload_ids(task: Task | None) -> frozenset[str]:
+    """A task that was placed needs its payloads until it has ended: its host may go down and up."""
+    if task is None or not is_dispatchable(task) or task.status.state.ended:
+        return frozenset()
+    return payloads_of(task.spec.container)
+
+
+def _messages(view: StoreView, new: Sequence[str], removed: Sequence[str]) -> Iterator[Payloads]:
+    """Nothing, or one message or several. What was removed meanwhile is missing: tasks say so."""
+    piece: list[Secret | Config] = []
+    bytes_left = MAX_DATA
+    for ident in new:
+        payload: Secret | Config | None = view.secrets.get(ident)
+        payload = payload or view.configs.get(ident)
+        if payload is None:
+            continue
+        if piece and len(payload.data) > bytes_left:
+            yield _message(piece)
+            piece, bytes_left = [], MAX_DATA
+        piece.append(payload)
+        bytes_left -= len(payload.data)
+    if piece or removed:
+        yield replace(_message(piece), gone=tuple(removed))
+
+
+def _message(piece: Sequence[Secret | Config]) -> Payloads:
+    return Payloads(
+        data={payload.id: payload.data for payload in piece},
+        templates=tuple(payload.id for payload in piece if payload.spec.templating is not None),
+    )

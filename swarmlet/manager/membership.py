@@ -1,0 +1,496 @@
+"""Who belongs to the cluster: joining, certificates, roles, and the Raft members they make.
+
+A node joins with a token and gets an identity and a certificate. A node whose role is manager
+brings up its own Raft member and then asks the leader to make it a voter; a demoted one is taken
+out of Raft first and only then becomes a worker. The store's nodes are the only truth.
+"""
+
+import ipaddress
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import Final
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from swarmlet.clock import Rng, WallClock
+from swarmlet.consensus.interface import Consensus, NotLeader, ProposalId, ReadRequester
+from swarmlet.control import roles
+from swarmlet.errors import (
+    Damaged,
+    FailedPrecondition,
+    InvalidInput,
+    NotAllowed,
+    NotFound,
+    SwarmletError,
+    Unavailable,
+)
+from swarmlet.manager.core.assignments import manager_peers
+from swarmlet.manager.proposer import Proposer, retry_on_conflict
+from swarmlet.manager.replica import Replica
+from swarmlet.model import defaults, ids
+from swarmlet.model.objects import Cluster, JoinTokens, Node, NodeState, NodeStatus
+from swarmlet.model.specs import NodeSpec, Role
+from swarmlet.rpc.calls import (
+    AskCa,
+    AskJoin,
+    AskKnown,
+    AskReadIndex,
+    AskRenew,
+    BecomeMember,
+    CaIs,
+    Committed,
+    Done,
+    Forward,
+    HandOver,
+    Joined,
+    KnownIs,
+    LeaveRaft,
+    ReadIndexIs,
+    RemoveMember,
+    Renewed,
+    RpcRequest,
+    RpcResponse,
+)
+from swarmlet.rpc.listener import RemoteNode
+from swarmlet.security import ca, tokens
+from swarmlet.state.allocator import LAST_NUMBER
+from swarmlet.state.commands import (
+    ChangeNodes,
+    DeleteNode,
+    NodeChange,
+    PutCluster,
+    PutNode,
+    decode,
+    encode,
+)
+
+log = structlog.get_logger()
+
+#: Seconds for a new member to catch up and become a voter.
+MEMBERSHIP_TIMEOUT: Final = 30.0
+
+#: Seconds that a stranger waits for the answer who has a wrong token, or a wrong name.
+WRONG_TOKEN_PAUSE: Final = 0.5
+
+#: Seconds that a node has at least from its join to its first session, and half of what it has at
+#: most. The machine of a node that takes longer has not received its certificate, or refused it.
+JOIN_EXPIRY: Final = 600.0
+
+#: Seconds between two tries to bring Raft's members in line with the nodes' roles.
+RECONCILE_RETRY: Final = 1.0
+
+
+#: Whether the daemon of a node (identifier) answers at an address.
+NodeProbe = Callable[[str, str], Awaitable[bool]]
+
+
+class MembershipServer:
+    """Answers the JOIN and MANAGER protocols, and keeps Raft's members in line with roles."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        consensus: Consensus,
+        proposer: Proposer,
+        *,
+        probe: NodeProbe,
+        now: WallClock,
+        rng: Rng,
+    ) -> None:
+        self._replica = replica
+        self._consensus = consensus
+        self._proposer = proposer
+        self.probe = probe
+        self._now = now
+        self._rng = rng
+        #: Nodes whose machines got no answer, and until when their creation may still commit.
+        self._failed_joins: dict[str, float] = {}
+        self._join_failed = trio.Event()
+
+    # What strangers may ask (JOIN).
+
+    async def handle_join_call(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
+        """Answer a machine that has no certificate yet."""
+        match request:
+            case AskCa():
+                return CaIs(cert=self._cluster().root_ca.cert)
+            case AskKnown():
+                return KnownIs(known=await self._node_exists(request.node_id))
+            case AskJoin():
+                return await self._join(request, caller)
+            case _:
+                raise NotAllowed("a machine without a certificate can only ask to join")
+
+    async def _join(self, request: AskJoin, caller: RemoteNode) -> Joined:
+        role = await self._role_of(request.token)
+        if role is Role.MANAGER:
+            self._require_log_format(request.reads)
+        ca.load_request(request.csr)  # whoever sends rubbish leaves no node behind
+        if len(self._replica.view.nodes()) >= LAST_NUMBER:
+            raise _cluster_full()
+        node_id = ids.new_id(self._rng)
+        try:
+            return await self._admit(node_id, role, request, caller)
+        except BaseException:  # a caller that hangs up cancels this
+            self._failed_joins[node_id] = trio.current_time() + JOIN_EXPIRY
+            self._join_failed.set()
+            raise
+
+    async def _admit(
+        self, node_id: str, role: Role, request: AskJoin, caller: RemoteNode
+    ) -> Joined:
+        node = Node(
+            id=node_id,
+            spec=NodeSpec(role=role, availability=request.availability),
+            role=role,
+            status=NodeStatus(
+                addr=_advertised_ip(request.addr) or caller.host,
+                since=self._now(),
+                message="joining",
+            ),
+        )
+        await self._proposer.propose(PutNode(node=node, expect=0))
+        # Only now, by what a quorum knows: a rotation of the CA waits for the nodes there are.
+        await self._proposer.barrier()
+        if not self._node(node_id).number:  # another join has taken the last one
+            raise _cluster_full()
+        cluster = self._cluster()
+        cert = self._issue(cluster, request.csr, node_id, role)
+        log.info("node-joined", node=node_id, role=role, host=caller.host)
+        return Joined(
+            node_id=node_id,
+            cluster_id=cluster.id,
+            role=role,
+            cert=cert,
+            ca=cluster.root_ca.cert,
+            managers=manager_peers(self._replica.view),
+        )
+
+    async def undo_failed_joins(self) -> None:
+        """Remove the nodes of joins that this manager did not complete, until cancelled."""
+        while True:
+            await self._join_failed.wait()
+            for node_id, deadline in list(self._failed_joins.items()):
+                if await self._remove_unused(node_id) or trio.current_time() > deadline:
+                    del self._failed_joins[node_id]
+            if not self._failed_joins:
+                self._join_failed = trio.Event()
+            await trio.sleep(RECONCILE_RETRY)
+
+    async def expire_joins(self) -> None:
+        """Remove nodes that never get to a session, until cancelled. The leader runs it."""
+        while True:
+            unused = [node.id for node in self._replica.view.nodes() if _is_unused(node)]
+            await trio.sleep(JOIN_EXPIRY)
+            for node_id in unused:
+                await self._remove_unused(node_id)
+
+    async def _remove_unused(self, node_id: str) -> bool:
+        node = self._replica.view.node(node_id)
+        if node is None or not _is_unused(node):
+            return False
+        try:
+            await self._proposer.propose(DeleteNode(id=node_id, expect=node.version))
+        except SwarmletError:
+            return False
+        log.info("unfinished-join-removed", node=node_id, host=node.status.addr)
+        return True
+
+    async def _node_exists(self, node_id: str) -> bool:
+        """Whether a quorum knows this node. Strangers may ask as often as they like: see below."""
+        if self._replica.view.node(node_id) is None:
+            await trio.sleep(WRONG_TOKEN_PAUSE)
+            await self._proposer.barrier()
+        return self._replica.view.node(node_id) is not None
+
+    async def _role_of(self, token: str) -> Role:
+        """The role that a token grants by what a quorum knows. Raises as tokens.role_of does.
+
+        A token that this replica refuses costs no quorum: strangers may send any number of them.
+        One that was made a moment ago, elsewhere, is looked at again.
+        """
+        try:
+            tokens.role_of(token, self._cluster().tokens)
+        except tokens.TokenWrong:
+            await trio.sleep(WRONG_TOKEN_PAUSE)
+        await self._proposer.barrier()
+        return tokens.role_of(token, self._cluster().tokens)
+
+    # What nodes may ask (MANAGER).
+
+    async def handle_node_call(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
+        """Answer a node; what only managers may ask is refused to others."""
+        if isinstance(request, AskRenew):
+            return await self._renew(request, caller)
+        self.require_manager(caller)
+        match request:
+            case Forward():
+                check_readable(request.command)
+                ident = ProposalId(request.client, request.seq, request.floor)
+                applied = await self._consensus.propose(request.command, ident=ident)
+                return Committed(index=applied.index, value=applied.value)
+            case AskReadIndex():
+                witness = ReadRequester(caller.node_id, request.term)
+                return ReadIndexIs(index=await self._consensus.read_index(witness))
+            case BecomeMember():
+                await self._become_member(request, caller)
+            case RemoveMember():
+                await self._remove_member(request.member)
+                await retry_on_conflict(lambda: self._retire(request.member))
+            case LeaveRaft():
+                await self._ensure_removed(caller.node_id)
+            case HandOver():
+                await self._consensus.transfer_leadership(request.member)
+            case _:
+                raise NotAllowed("this request belongs to another protocol")
+        return Done()
+
+    def require_manager(self, caller: RemoteNode) -> None:
+        """Refuse whoever is not a manager, by its certificate and by the store's word."""
+        node = self._replica.view.node(caller.node_id)
+        trusted = node is not None and roles.effective_role(node) is Role.MANAGER
+        if caller.role is not Role.MANAGER or not trusted:
+            raise NotAllowed(f"node {caller.node_id} is not a manager")
+
+    async def _renew(self, request: AskRenew, caller: RemoteNode) -> Renewed:
+        await self._proposer.barrier()
+        node = self._replica.view.node(caller.node_id)
+        if node is None:
+            raise NotAllowed("this node was removed from the cluster")
+        role = roles.effective_role(node)
+        cluster = self._cluster()
+        cert = self._issue(cluster, request.csr, node.id, role)
+        if node.role is not role:
+            change = NodeChange(id=node.id, role=role)
+            await self._proposer.propose(ChangeNodes(changes=(change,)))
+        return Renewed(cert=cert, role=role, ca=cluster.root_ca.cert)
+
+    def _issue(self, cluster: Cluster, csr: bytes, node_id: str, role: Role) -> str:
+        subject = ca.CertificateSubject(node_id, role, cluster.id)
+        lifetime = defaults.cert_expiry(cluster.spec)
+        return ca.issue(cluster.issuer, csr, subject, now=self._now(), lifetime=lifetime)
+
+    async def _become_member(self, request: BecomeMember, caller: RemoteNode) -> None:
+        leadership = self._consensus.leadership
+        if not leadership.is_leader:
+            raise NotLeader(leadership.leader)
+        addr = complete_addr(request.addr, caller.host)
+        if not await self.probe(caller.node_id, addr):
+            # Checked first: a member that nobody reaches would hold up every later change.
+            raise InvalidInput(
+                f"the leader cannot connect to {addr}, the address that the new manager advertises",
+                advice="run swarmlet leave on the new manager, and join again with "
+                "--advertise-addr",
+            )
+        self._require_log_format(request.reads)
+        change = NodeChange(id=caller.node_id, manager_addr=addr, role=Role.MANAGER)
+        await self._proposer.propose(ChangeNodes(changes=(change,)))
+        with trio.move_on_after(MEMBERSHIP_TIMEOUT):
+            await self._consensus.add_member(caller.node_id)
+            log.info("member-added", node=caller.node_id, addr=addr)
+            return
+        raise Unavailable(
+            "the new manager did not catch up in time", advice="look at the log of that manager"
+        )
+
+    def _require_log_format(self, reads: int) -> None:
+        """Refuse a manager that cannot read the log: it would stop at once. Raises InvalidInput."""
+        written = self._replica.view.format
+        if reads < written:
+            raise InvalidInput(
+                f"the managers write format {written}, but this node reads only up to format "
+                f"{reads}",
+                advice="install the version of swarmlet that the managers run on this node",
+            )
+
+    async def _remove_member(self, member: str) -> None:
+        voters = [m.id for m in self._consensus.members() if m.voter]
+        if voters == [member]:
+            raise FailedPrecondition("attempting to remove the last manager of the swarm")
+        if any(m.id == member for m in self._consensus.members()):
+            await self._consensus.remove_member(member)
+
+    async def _ensure_removed(self, member: str) -> None:
+        """Take a member out that throws its log away: it must not vote without it."""
+        leadership = self._consensus.leadership
+        if not leadership.is_leader:
+            raise NotLeader(leadership.leader)
+        await self._remove_member(member)
+        # An earlier try may have taken it out already. What is committed now commits that, too.
+        await self._consensus.propose(encode((), self._now(), self._replica.view.format))
+
+    async def _retire(self, node_id: str) -> None:
+        """Record that a manager that left is none: nobody counts, calls or waits for it now."""
+        node = self._replica.view.node(node_id)
+        if node is None:
+            return
+        spec = replace(node.spec, role=Role.WORKER)
+        await self._proposer.propose(
+            PutNode(node=replace(node, spec=spec), expect=node.version),
+            ChangeNodes(changes=(_demotion_change(node_id),)),
+        )
+
+    async def demote_other_managers(self, own_id: str, addr: str) -> None:
+        """Record that this is the only manager, and where it is; the others are workers now.
+
+        One that comes back is told so by its agent's session, and begins anew as a worker.
+        """
+        await self._proposer.barrier()
+        for node in list(self._replica.view.nodes()):
+            if node.id != own_id and roles.effective_role(node) is Role.MANAGER:
+                await retry_on_conflict(partial(self._retire, node.id))
+        await retry_on_conflict(partial(self._become_sole_manager, own_id, addr))
+
+    async def _become_sole_manager(self, own_id: str, addr: str) -> None:
+        node = self._node(own_id)
+        spec = replace(node.spec, role=Role.MANAGER)
+        sole_manager = replace(node, spec=spec, role=Role.MANAGER, manager_addr=addr)
+        await self._proposer.propose(PutNode(node=sole_manager, expect=node.version))
+
+    # What operators ask (API).
+
+    async def update_node(self, node_id: str, expect: int, spec: NodeSpec) -> None:
+        """Replace a node's whole spec. Raises NotFound, FailedPrecondition or OutOfSequence."""
+        await self._proposer.barrier()
+        node = self._node(node_id)
+        if spec.role is Role.WORKER and node.spec.role is Role.MANAGER:
+            self._refuse_loss(node_id)
+        await self._proposer.propose(PutNode(node=replace(node, spec=spec), expect=expect))
+
+    def _refuse_loss(self, node_id: str) -> None:
+        roles.check_demotion(self._replica.view, node_id, self.reachable())
+
+    async def rotate_tokens(self, *, worker: bool, manager: bool) -> None:
+        """Replace join tokens; the old ones are refused from now on."""
+        await self._proposer.barrier()
+        cluster = self._cluster()
+        new, old = tokens.new_pair(ca.digest(cluster.root_ca.cert), self._rng), cluster.tokens
+        new = JoinTokens(
+            worker=new.worker if worker else old.worker,
+            manager=new.manager if manager else old.manager,
+        )
+        changed = replace(cluster, tokens=new)
+        await self._proposer.propose(PutCluster(cluster=changed, expect=cluster.version))
+
+    def voters(self) -> list[str]:
+        """Managers that take part in Raft's decisions."""
+        return [member.id for member in self._consensus.members() if member.voter]
+
+    async def step_down(self) -> None:
+        """Hand over. Raises SwarmletError if no other manager can lead."""
+        await self._consensus.transfer_leadership()
+
+    def reachable(self) -> set[str]:
+        """Managers that count: the leader hears their agents, and their logs are sound."""
+        nodes = self._replica.view.nodes()
+        ready = {node.id for node in nodes if node.status.state is NodeState.READY}
+        return ready.difference(self._consensus.regressed_members())
+
+    def regressed(self) -> list[str]:
+        """Managers that lost their log, as far as the leader has noticed."""
+        return self._consensus.regressed_members()
+
+    async def remove_node(self, node_id: str, *, force: bool) -> None:
+        """Forget a node. Raises NotFound or FailedPrecondition (Docker's words)."""
+        await self._proposer.barrier()
+        node = self._node(node_id)
+        roles.check_removal(node, force=force)
+        await self._proposer.propose(DeleteNode(id=node_id, expect=node.version))
+
+    # The leader's loop.
+
+    async def reconcile(self) -> None:
+        """Take demoted managers out of Raft, until cancelled."""
+        demoted: list[str] = []
+        with self._replica.watch() as watch:
+            while True:
+                await watch.wait()
+                change, reset = watch.take()
+                changed = {n.id for n in self._replica.view.nodes()} if reset else change.nodes
+                demoted = self._demoted_ids(changed.union(demoted))
+                for node_id in demoted:
+                    await self._complete_demotion(node_id, watch.wake)
+
+    def _demoted_ids(self, node_ids: Iterable[str]) -> list[str]:
+        return [
+            node.id
+            for node in map(self._replica.view.node, sorted(node_ids))
+            if node and node.spec.role is Role.WORKER and node.role is Role.MANAGER
+        ]
+
+    async def _complete_demotion(self, node_id: str, retry: Callable[[], None]) -> None:
+        try:
+            await self._remove_member(node_id)
+            await self._proposer.propose(ChangeNodes(changes=(_demotion_change(node_id),)))
+            log.info("member-removed", node=node_id)
+        except SwarmletError as exc:
+            log.warning("member-not-removed", node=node_id, reason=exc.message)
+            await trio.sleep(RECONCILE_RETRY)
+            retry()
+
+    def _cluster(self) -> Cluster:
+        cluster = self._replica.view.cluster
+        if cluster is None:
+            raise Unavailable("this manager does not have the cluster's state yet")
+        return cluster
+
+    def _node(self, node_id: str) -> Node:
+        node = self._replica.view.node(node_id)
+        if node is None:
+            raise NotFound(f"node {node_id} not found")
+        return node
+
+
+def _is_unused(node: Node) -> bool:
+    """Whether no machine has ever acted as this node."""
+    return node.description is None and not node.manager_addr
+
+
+def _cluster_full() -> FailedPrecondition:
+    return FailedPrecondition(
+        f"the cluster is full: its networks can tell {LAST_NUMBER} nodes apart, and no more",
+        advice="remove nodes that are down (swarmlet node rm NODE), or form a second cluster",
+    )
+
+
+def _demotion_change(node_id: str) -> NodeChange:
+    """What remains of a manager once Raft has let it go: a worker without an address for others."""
+    return NodeChange(id=node_id, role=Role.WORKER, manager_addr="")
+
+
+def check_readable(command: bytes) -> None:
+    """Refuse a forwarded proposal of a newer version: committed, it would stop this member.
+
+    Raises InvalidInput.
+    """
+    try:
+        decode(command)
+    except Damaged as exc:
+        raise InvalidInput(exc.message, advice="upgrade the leader first") from exc
+
+
+def _advertised_ip(addr: str) -> str:
+    """The IP address of ``host:port``, if that names one; until the node says more of itself."""
+    try:
+        address = ipaddress.ip_address(addr.rpartition(":")[0].strip("[]"))
+    except ValueError:
+        return ""
+    return "" if address.is_unspecified else str(address)
+
+
+def complete_addr(addr: str, host: str) -> str:
+    """``host:port`` with the caller's own address in place of "" or an unspecified one.
+
+    Raises InvalidInput.
+    """
+    addr_host, _, port = addr.rpartition(":")
+    if not port.isdigit() or not 0 < int(port) < 65_536:
+        raise InvalidInput(f"{addr!r} is not an address of the form host:port")
+    bare_host = addr_host.strip("[]")
+    try:
+        unspecified = not bare_host or ipaddress.ip_address(bare_host).is_unspecified
+    except ValueError:
+        unspecified = False
+    return f"{host if unspecified else addr_host}:{port}"

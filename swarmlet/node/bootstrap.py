@@ -1,0 +1,186 @@
+"""The first state of a cluster: of a new one, or of one that is restored from a backup."""
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmlet.api.backend import FormerNode, InitRequest
+from swarmlet.clock import Rng, WallClock
+from swarmlet.errors import Damaged, FailedPrecondition, InvalidInput
+from swarmlet.model import defaults, ids
+from swarmlet.model.networks import DEFAULT_POOLS, INGRESS, NODE_POOL, NetworkSpec
+from swarmlet.model.objects import Cluster, Network, Node, NodeStatus
+from swarmlet.model.specs import Availability, ClusterSpec, NodeSpec, Role
+from swarmlet.node import addresses, join
+from swarmlet.security import ca, ca_rotation, keyring, tokens
+from swarmlet.security.identity import Identity
+from swarmlet.state import fsm, snapshot
+from swarmlet.state.commands import AnyCommand, Batch, DeleteNode, PutCluster, PutNetwork, PutNode
+from swarmlet.state.ipam import first_free_subnet, subnets_to_avoid
+from swarmlet.state.store import Store
+
+# --- a new cluster ------------------------------------------------------------------------------
+
+
+class ClusterBootstrap(msgspec.Struct, frozen=True):
+    """A cluster that exists on paper: the first manager's identity, and what it begins with.
+
+    That is the first commands, or the whole state at an index, if there was one before.
+    """
+
+    identity: Identity
+    commands: tuple[AnyCommand, ...] = ()
+    state: bytes = b""
+    index: int = 0
+
+
+def bootstrap_cluster(
+    request: InitRequest,
+    advertise_addr: str,
+    *,
+    subnets: tuple[str, ...] = (),
+    now: WallClock,
+    rng: Rng,
+) -> ClusterBootstrap:
+    """Make a cluster's CA and tokens, and its first manager's identity.
+
+    ``subnets`` are those of this machine: the ingress network keeps clear of them if it can.
+    """
+    cluster_id, node_id = ids.new_id(rng), ids.new_id(rng)
+    root = ca_rotation.initial_root(request.spec, now())
+    key = ca.new_key()
+    cert = ca.issue(
+        root,
+        ca.signing_request(key),
+        ca.CertificateSubject(node_id, Role.MANAGER, cluster_id),
+        now=now(),
+        lifetime=defaults.cert_expiry(request.spec),
+    )
+    cluster = Cluster(
+        id=cluster_id,
+        spec=_with_default_name(ca_rotation.without_key(request.spec)),
+        root_ca=root,
+        tokens=tokens.new_pair(ca.digest(root.cert), rng),
+        address_pools=request.address_pools,
+        subnet_size=request.subnet_size,
+        data_port=request.data_port,
+        unlock_key=keyring.unlock_key_for(request.spec),
+    )
+    node = Node(
+        id=node_id,
+        spec=NodeSpec(role=Role.MANAGER, availability=request.availability),
+        role=Role.MANAGER,
+        status=NodeStatus(addr=addresses.split_host_port(advertise_addr)[0], since=now()),
+        manager_addr=advertise_addr,
+    )
+    return ClusterBootstrap(
+        Identity(node_id, Role.MANAGER, cluster_id, key.decode(), cert, root.cert),
+        (
+            PutCluster(cluster=cluster, expect=0),
+            PutNode(node=node, expect=0),
+            _ingress(cluster, subnets, rng),
+        ),
+    )
+
+
+def _ingress(cluster: Cluster, subnets: tuple[str, ...], rng: Rng) -> PutNetwork:
+    """The network of published ports.
+
+    A host whose own subnets fill the pool does not stop a cluster from being made: its users chose
+    the pool, or will (as Docker does, the overlay then hides what it covers).
+    """
+    pools = cluster.address_pools or DEFAULT_POOLS
+    avoid = subnets_to_avoid(pools, cluster.subnet_size, subnets)
+    free_subnet = first_free_subnet(pools, cluster.subnet_size, [*avoid, NODE_POOL])
+    network = Network(
+        id=ids.new_id(rng), spec=NetworkSpec(name=INGRESS, driver="overlay", ingress=True)
+    )
+    return PutNetwork(network=network, avoid=avoid if free_subnet else ())
+
+
+def _with_default_name(spec: ClusterSpec) -> ClusterSpec:
+    """A cluster is called ``default`` unless its spec says otherwise (Engine API)."""
+    return msgspec.structs.replace(spec, name=spec.name or "default")
+
+
+# --- from a backup ------------------------------------------------------------------------------
+# A restored cluster begins with the saved state and one new manager.
+#
+# It is another cluster than the one that was backed up, under the same CA and with the same tokens:
+# its identifier is new, so no node of the old one takes orders from it, or it from them
+# (:mod:`swarmlet.node.transport`). All of them may be alive still. They join anew; until then they
+# are not in it, and what they ran runs elsewhere. See docs/design/security.md.
+
+
+def read_backup(state: bytes) -> Store:
+    """The state in a backup. Raises InvalidInput for one that this version cannot use."""
+    try:
+        store = snapshot.restore_store(state)
+    except Damaged as exc:
+        raise InvalidInput(
+            f"this backup cannot be restored: {exc.message}",
+            advice="use the version of swarmlet that wrote it, or a later one",
+        ) from exc
+    if store.cluster is None:
+        raise InvalidInput("this backup cannot be restored: it contains no cluster")
+    return store
+
+
+async def require_cluster_lost(store: Store) -> None:
+    """Refuse while a manager of the cluster that was backed up answers. Raises FailedPrecondition.
+
+    Both would run every service, and clients would find the one or the other.
+    """
+    assert store.cluster is not None
+    managers = [node.manager_addr for node in store.nodes() if node.manager_addr]
+    alive = await join.find_alive(managers, store.cluster.root_ca.cert)
+    if alive:
+        raise FailedPrecondition(
+            f"the cluster of this backup still runs: one of its managers answers at {alive}",
+            advice="join that cluster (swarmlet join-token manager, on that manager, shows how); "
+            "if it has no quorum, run swarmlet init --force-new-cluster on that manager, which "
+            "keeps more than a backup has; to create a second cluster all the same, use --force",
+        )
+
+
+def former_nodes(store: Store) -> tuple[FormerNode, ...]:
+    """Who was in the cluster: operators let them join anew, and give them their labels."""
+    nodes = sorted(store.nodes(), key=lambda node: (node.role is not Role.MANAGER, node.hostname))
+    return tuple(FormerNode(node.hostname, node.role, node.spec.labels) for node in nodes)
+
+
+def restore_cluster(
+    store: Store, advertise_addr: str, *, hostname: str, now: WallClock, rng: Rng
+) -> ClusterBootstrap:
+    """Make a cluster of one manager out of the state of another; changes ``store``.
+
+    A machine that had a part in the old one keeps its labels.
+    """
+    assert store.cluster is not None
+    timestamp, node_id = now(), ids.new_id(rng)
+    cluster = replace(store.cluster, id=ids.new_id(rng))
+    labels = next((n.spec.labels for n in store.nodes() if n.hostname == hostname), {})
+    spec = NodeSpec(role=Role.MANAGER, availability=Availability.ACTIVE, labels=labels)
+    node = Node(
+        id=node_id,
+        spec=spec,
+        role=Role.MANAGER,
+        status=NodeStatus(addr=addresses.split_host_port(advertise_addr)[0], since=timestamp),
+        manager_addr=advertise_addr,
+    )
+    commands: tuple[AnyCommand, ...] = (
+        *(DeleteNode(id=old.id, expect=old.version) for old in store.nodes()),
+        PutCluster(cluster=cluster, expect=cluster.version),
+        PutNode(node=node, expect=0),
+    )
+    outcomes = fsm.apply(store, Batch(store.format, timestamp, commands), store.index + 1)
+    assert not any(outcomes), outcomes
+    identity = _identity(cluster, node_id, now=now)
+    return ClusterBootstrap(identity, state=snapshot.snapshot_store(store)(), index=store.index)
+
+
+def _identity(cluster: Cluster, node_id: str, *, now: WallClock) -> Identity:
+    key = ca.new_key()
+    subject = ca.CertificateSubject(node_id, Role.MANAGER, cluster.id)
+    lifetime = defaults.cert_expiry(cluster.spec)
+    cert = ca.issue(cluster.issuer, ca.signing_request(key), subject, now=now(), lifetime=lifetime)
+    return Identity(node_id, Role.MANAGER, cluster.id, key.decode(), cert, cluster.root_ca.cert)

@@ -1,0 +1,426 @@
+"""How an operator changes this machine's part in a cluster: init, join, leave, unlock."""
+
+import socket
+from collections.abc import Sequence
+from typing import Final, NoReturn
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from swarmlet.agent.host_subnets import own_subnets
+from swarmlet.api.backend import (
+    InitRequest,
+    JoinRequest,
+    ManagerHealth,
+    RestoreRequest,
+    RestoreResult,
+)
+from swarmlet.api.core import messages
+from swarmlet.clock import Rng, WallClock
+from swarmlet.config import DaemonConfig
+from swarmlet.consensus.core.storage import bootstrap_from_state
+from swarmlet.engine.client import Engine
+from swarmlet.errors import (
+    AlreadyInSwarm,
+    EngineUnavailable,
+    FailedPrecondition,
+    InvalidInput,
+    NoQuorum,
+    NotLocked,
+    SwarmletError,
+    SwarmLocked,
+    Unavailable,
+)
+from swarmlet.host import probe
+from swarmlet.host.core import checks
+from swarmlet.manager.manager import Manager
+from swarmlet.model.networks import DEFAULT_DATA_PORT
+from swarmlet.node import addresses, bootstrap, join, transport
+from swarmlet.node.bootstrap import ClusterBootstrap
+from swarmlet.node.manager_role import RoleManager, manager_health
+from swarmlet.node.membership import Membership
+from swarmlet.node.membership_state import MembershipState
+from swarmlet.node.state_dir import NodeFile, StateDir
+from swarmlet.rpc.core.messages import GoodbyeReason, Peer
+from swarmlet.security.identity import Identity
+from swarmlet.security.keyring import WrongUnlockKey
+
+log = structlog.get_logger()
+
+
+# --- lifecycle ----------------------------------------------------------------------------------
+
+#: Seconds until a node that joined is welcomed, and a manager that joined votes.
+JOIN_TIMEOUT: Final = 20.0
+
+#: Seconds that an operator with a wrong unlock key waits for the answer.
+WRONG_KEY_PAUSE: Final = 1.0
+
+#: Seconds until a first manager leads itself.
+INIT_TIMEOUT: Final = 10.0
+
+
+class MembershipOperations:
+    """Carries these out, one at a time."""
+
+    def __init__(
+        self,
+        config: DaemonConfig,
+        state: StateDir,
+        membership_state: MembershipState,
+        *,
+        engine: Engine,
+        now: WallClock,
+        rng: Rng,
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._membership_state = membership_state
+        self._engine = engine
+        self._clock = now
+        self._rng = rng
+        self._lock = trio.Lock()
+
+    async def init(self, request: InitRequest) -> str:
+        """Form a new cluster of this node; returns its identifier.
+
+        By force, a manager makes one of the cluster that it is left of.
+        """
+        async with self._lock:
+            if request.force_new_cluster:
+                self._membership_state.require_unlocked()
+            if request.force_new_cluster and self._membership_state.membership is not None:
+                await force_new_cluster(
+                    self._membership_state.membership, self._membership_state.manager(), request
+                )
+                return self._membership_state.membership.identity.node_id
+            self._require_no_cluster()
+            await self._require_host_ready(data_port=request.data_port)
+            file = self._addresses(request)
+            founded = bootstrap.bootstrap_cluster(
+                request,
+                file.advertise_addr,
+                subnets=own_subnets(),
+                now=self._clock,
+                rng=self._rng,
+            )
+            return await self._form(founded, file)
+
+    async def restore(self, request: RestoreRequest) -> RestoreResult:
+        """Form a cluster of this node from a backup.
+
+        Raises InvalidInput, or FailedPrecondition while the cluster of before is there.
+        """
+        async with self._lock:
+            self._require_no_cluster()
+            store = bootstrap.read_backup(request.state)
+            assert store.cluster is not None, "read refuses a state without one"
+            await self._require_host_ready(data_port=store.cluster.data_port)
+            if not request.force:
+                await bootstrap.require_cluster_lost(store)
+            file = self._addresses(request)
+            former_nodes = bootstrap.former_nodes(store)
+            founded = bootstrap.restore_cluster(
+                store,
+                file.advertise_addr,
+                hostname=socket.gethostname(),
+                now=self._clock,
+                rng=self._rng,
+            )
+            return RestoreResult(await self._form(founded, file), former_nodes)
+
+    async def _form(self, founded: ClusterBootstrap, file: NodeFile) -> str:
+        """Be the first manager of a cluster; what fails leaves nothing."""
+        await transport.check_port_free(*addresses.split_host_port(file.listen_addr))
+        identity = founded.identity
+        file = replace(file, managers=(Peer(identity.node_id, file.advertise_addr),))
+        self._state.mark_incomplete()
+        try:
+            self._save(identity, file)
+            if founded.state:
+                bootstrap_from_state(
+                    founded.state,
+                    founded.index,
+                    member=identity.node_id,
+                    directory=self._state.raft,
+                    key=self._state.keyring.keys.raft,
+                )
+            membership = await self._membership_state.start(identity, founded.commands)
+            if not founded.state:
+                await self._settle(membership)
+        except BaseException:
+            with trio.CancelScope(shield=True, deadline=trio.current_time() + INIT_TIMEOUT):
+                await self._membership_state.end()
+            raise
+        self._state.mark_complete()
+        log.info(
+            "cluster-created",
+            cluster=identity.cluster_id,
+            node=identity.node_id,
+            restored=bool(founded.state),
+        )
+        if founded.state:  # it runs services by now: better late than taken back
+            with trio.move_on_after(INIT_TIMEOUT):
+                await membership.wait_ready()
+        return identity.node_id
+
+    async def _settle(self, membership: Membership) -> None:
+        """Wait until this node's agent has found its manager. Raises Unavailable."""
+        host, _ = addresses.split_host_port(membership.file.advertise_addr)
+        if not addresses.has_address(host):
+            addresses.warn_if_not_local(host)
+        with trio.move_on_after(INIT_TIMEOUT):
+            await membership.wait_ready()
+            return
+        raise unreachable_reason(membership.file.advertise_addr, membership.file.listen_addr)
+
+    async def join(self, request: JoinRequest) -> None:
+        """Join a cluster. Returns when the leader has welcomed this node."""
+        async with self._lock:
+            self._require_no_cluster()
+            await self._require_host_ready()
+            file = self._addresses(request)
+            await transport.check_port_free(*addresses.split_host_port(file.listen_addr))
+            self._state.mark_incomplete()
+            try:
+                admission = await join.join_cluster(
+                    request.remote_addrs,
+                    request.token,
+                    addr=file.advertise_addr if file.asked_addr else file.listen_addr,
+                    availability=request.availability,
+                    now=self._clock,
+                )
+                self._save(admission.identity, replace(file, managers=admission.managers))
+                self._state.mark_complete()  # from here on others may count on this node
+                membership = await self._membership_state.start(admission.identity)
+            except SwarmletError:
+                self._state.wipe()  # else the next start of the daemon would try it again
+                raise
+            with trio.move_on_after(JOIN_TIMEOUT) as scope:
+                await membership.wait_ready()
+            if scope.cancelled_caught:
+                raise Unavailable(
+                    "Timeout was reached before node joined. The attempt to join the swarm will "
+                    'continue in the background. Use the "docker info" command to see the '
+                    "current swarm status of your node."
+                )
+
+    async def leave(self, *, force: bool) -> None:
+        """Leave the cluster: tasks stop, and this node forgets all of it."""
+        async with self._lock:
+            if self._membership_state.locked is not None:
+                await self._leave_locked(self._membership_state.locked, force=force)
+                return
+            membership = self._membership_state.membership
+            if membership is None:
+                raise Unavailable(messages.NOT_IN_SWARM)
+            if not force:
+                await wait_for_demotion(membership.role_manager)
+                if (manager := membership.role_manager.manager) is not None:
+                    refuse_manager(list(manager_health(manager).values()))
+            await leave_cluster(membership, notify_managers=not self._membership_state.error)
+            await self._membership_state.end()
+            log.info("left-cluster")
+
+    async def _leave_locked(self, identity: Identity, *, force: bool) -> None:
+        if not force:
+            raise SwarmLocked(messages.LEAVING_LOCKED)
+        await self._membership_state.build_membership(identity).agent.abandon()
+        await self._membership_state.end()
+        log.info("left-cluster", locked=True)
+
+    async def unlock(self, unlock_key: str) -> None:
+        """Go on as the manager that this node was before it was locked.
+
+        Raises NotLocked, NotASwarmManager, InvalidInput, or WrongUnlockKey, for which it takes its
+        time.
+        """
+        async with self._lock:
+            if self._membership_state.locked is None:
+                self._membership_state.manager()
+                raise NotLocked
+            try:
+                self._state.keyring.unlock(unlock_key)
+            except WrongUnlockKey:
+                await trio.sleep(WRONG_KEY_PAUSE)
+                raise
+            identity = self._state.load_identity()
+            assert identity is not None
+            await self._membership_state.resume(identity)
+            log.info("unlocked")
+
+    async def _require_host_ready(self, *, data_port: int = 0) -> None:
+        """A node is of no use without its engine, and needs more of its machine.
+
+        Raises EngineUnavailable, or FailedPrecondition with all that is missing: what ``swarmlet
+        doctor`` says of it.
+        """
+        facts = await probe.gather_essential_facts(
+            self._engine, self._state.root, data_port=data_port
+        )
+        blockers = checks.blocking_problems(facts)
+        if not blockers:
+            return
+        only_engine = len(blockers) == 1 and facts.engine.error
+        raise (EngineUnavailable if only_engine else FailedPrecondition)(
+            "; ".join(blocker.detail for blocker in blockers),
+            advice="; ".join(blocker.fix for blocker in blockers),
+        )
+
+    def _require_no_cluster(self) -> None:
+        """Whoever enters a cluster is in none. Raises AlreadyInSwarm or Damaged (remains)."""
+        if (
+            self._membership_state.membership is not None
+            or self._membership_state.locked is not None
+        ):
+            raise AlreadyInSwarm(messages.ALREADY_IN_SWARM)
+        self._state.prepare()
+        self._state.require_no_leftovers()
+
+    def _addresses(self, request: InitRequest | JoinRequest | RestoreRequest) -> NodeFile:
+        host, port = addresses.parse_listen_addr(request.listen_addr or self._config.listen_addr)
+        advertised = request.advertise_addr or self._config.advertise_addr
+        return NodeFile(
+            listen_addr=addresses.join_host_port(host, port),
+            advertise_addr=addresses.resolve_advertise_addr(advertised, port),
+            asked_addr=addresses.normalize_advertise_setting(advertised, port)
+            if advertised
+            else "",
+            setting_addr=self._config.advertise_addr,
+            data_addr=addresses.resolve_data_path_addr(request.data_addr),
+        )
+
+    def _save(self, identity: Identity, file: NodeFile) -> None:
+        self._state.save_node(file)
+        self._state.identity.save(identity)
+
+
+# --- leave --------------------------------------------------------------------------------------
+# When a node may not leave, and the order in which it stops its parts.
+
+#: Seconds for the other managers to go on without this one.
+MEMBER_TIMEOUT: Final = 5.0
+
+
+async def wait_for_demotion(manager_role: RoleManager) -> None:
+    """Wait for a demotion that is under way: as a worker the node may go."""
+    if manager_role.is_demoted():
+        with trio.move_on_after(MEMBER_TIMEOUT):
+            await manager_role.manager_gone.wait()
+
+
+def refuse_manager(managers: Sequence[ManagerHealth]) -> NoReturn:
+    """Refuse to leave without force on a manager, one of these. Raises Unavailable.
+
+    The words are the Engine API's.
+    """
+    text = messages.LEAVING_MANAGER
+    if len(managers) <= 1:
+        text += (
+            "Removing the last manager erases all current state of the swarm. "
+            "Use `--force` to ignore this message."
+        )
+        advice = (
+            "to keep the state, first make another node a manager (swarmlet node promote NODE, "
+            "or join with the token of swarmlet join-token manager), and demote this node there"
+        )
+    else:
+        reachable = sum(1 for manager in managers if manager.reachable)
+        text += (
+            f"Removing this node leaves {reachable - 1} managers out of {len(managers)}. "
+            "The only way to restore a swarm that has lost consensus is to reinitialize it with "
+            "`--force-new-cluster`. Use `--force` to suppress this message."
+        )
+        advice = "demote this node first: swarmlet node demote NODE"
+    raise Unavailable(text, advice=advice)
+
+
+async def leave_cluster(membership: Membership, *, notify_managers: bool = True) -> None:
+    """Let the cluster go on without this node, then stop its tasks. Never fails, never hangs.
+
+    One that it does not have, as another machine is that node, has ``notify_managers`` off: it says
+    nothing.
+    """
+    with trio.move_on_after(MEMBER_TIMEOUT):
+        try:
+            await membership.role_manager.leave_raft()
+        except SwarmletError as exc:
+            log.warning("left-as-raft-member", reason=exc.message)
+    await membership.send_goodbye(GoodbyeReason.LEAVE)
+    await membership.agent.tear_down(notify_managers=notify_managers)
+
+
+# --- force a new cluster ------------------------------------------------------------------------
+# ``init --force-new-cluster``: one manager goes on alone when the quorum is lost for good.
+#
+# What refuses it, and the order of its steps. Its intention is on disk before anything changes, so
+# that a daemon which was killed meanwhile finishes it when it starts. See the consequences in
+# docs/design/consensus.md for what Raft makes of it.
+
+#: What the stock client sends unless it was told where to listen.
+ANYWHERE: Final = "0.0.0.0:2377"
+
+
+async def force_new_cluster(membership: Membership, manager: Manager, request: InitRequest) -> None:
+    """Make this manager the only one of its cluster. Containers are not touched.
+
+    Raises FailedPrecondition or InvalidInput before anything has changed.
+    """
+    await _require_quorum_lost(manager)
+    file, node_id = membership.file, membership.identity.node_id
+    if request.address_pools or request.data_port != DEFAULT_DATA_PORT:
+        raise InvalidInput(
+            "the cluster keeps its address pools and its data path port",
+            advice="leave out --default-addr-pool and --data-path-port",
+        )
+    if request.listen_addr not in ("", ANYWHERE, file.listen_addr):
+        raise InvalidInput(
+            f"this node keeps its listen address, {file.listen_addr}",
+            advice="leave out --listen-addr",
+        )
+    if addresses.resolve_data_path_addr(request.data_addr) not in ("", file.data_addr):
+        raise InvalidInput(
+            "this node keeps its address for packets of networks",
+            advice="leave out --data-path-addr",
+        )
+    addr = file.advertise_addr
+    if request.advertise_addr:
+        addr = addresses.resolve_advertise_addr(
+            request.advertise_addr, membership.agent.listen_port
+        )
+    # Behind address translation it does not: who names that address anew means it.
+    confirmed = bool(request.advertise_addr) and addr == file.advertise_addr
+    if not confirmed and not await membership.agent.probe(node_id, addr):
+        raise unreachable_reason(addr, file.listen_addr)
+    log.warning("going-on-alone", node=node_id, addr=addr)
+    await membership.role_manager.force_new_cluster(addr)
+
+
+def unreachable_reason(advertised: str, listens: str) -> InvalidInput:
+    """What is wrong with an address at which this node does not find itself."""
+    return InvalidInput(
+        f"this node cannot connect to itself at {advertised}",
+        advice="set --advertise-addr to an address of this machine, with the port on which it "
+        f"listens ({listens})",
+    )
+
+
+async def _require_quorum_lost(manager: Manager) -> None:
+    """Refuse while a quorum answers, or where this manager does not know the cluster."""
+    if not manager.is_ready():
+        raise FailedPrecondition(
+            "this manager does not have the cluster's state: it had not finished joining",
+            advice="run this command on another manager that survived",
+        )
+    if manager.is_sole_voter():
+        return
+    try:
+        await manager.proposer.barrier()
+    except NoQuorum:
+        return
+    raise FailedPrecondition(
+        "the managers of this swarm have a quorum: if this manager continued alone, there would "
+        "be two clusters",
+        advice="to remove managers that you do not want, run swarmlet node demote NODE",
+    )

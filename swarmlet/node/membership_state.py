@@ -1,0 +1,162 @@
+"""What this machine is to a cluster: nothing, a member, or a manager that is locked."""
+
+from collections.abc import Sequence
+from typing import Final
+
+import structlog
+import trio
+
+from swarmlet.agent.session import NodeRemoved
+from swarmlet.agent.tasks.secrets import PayloadStore
+from swarmlet.api.core import messages
+from swarmlet.clock import Rng, WallClock
+from swarmlet.config import DaemonConfig
+from swarmlet.engine.client import Engine
+from swarmlet.errors import NotASwarmManager, SwarmLocked, Unavailable, first_error
+from swarmlet.manager.manager import Manager
+from swarmlet.node.membership import Membership
+from swarmlet.node.state_dir import StateDir
+from swarmlet.security.identity import Identity
+from swarmlet.state.commands import AnyCommand
+
+log = structlog.get_logger()
+
+#: Seconds that a manager which boots takes to learn from the others what is committed, before it
+#: answers clients without.
+LEARN_TIMEOUT: Final = 2.0
+
+
+class MembershipState:
+    """Holds at most one membership, and runs it from its start to its end."""
+
+    def __init__(
+        self,
+        config: DaemonConfig,
+        state: StateDir,
+        files: PayloadStore,
+        *,
+        engine: Engine,
+        now: WallClock,
+        rng: Rng,
+    ) -> None:
+        self.membership: Membership | None = None
+        #: Who this node is while it is a manager that waits for its unlock key.
+        self.locked: Identity | None = None
+        #: Why the membership has ended, though nobody has left the cluster here; or "".
+        self.error = ""
+        self._config = config
+        self._state = state
+        self._files = files
+        self._engine = engine
+        self._clock = now
+        self._rng = rng
+        self._scope = trio.CancelScope()
+        self._ended = trio.Event()
+        self._ended.set()  # until a membership begins there is none to wait for
+        self._nursery: trio.Nursery | None = None
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Go on with the membership that the state directory holds, until cancelled.
+
+        Raises Damaged or DiskFailed: the daemon must not go on with a broken disk.
+        """
+        self._state.prepare()
+        self.locked = self._state.locked_identity()
+        identity = self._state.load_identity() if self.locked is None else None
+        if self.locked is not None:
+            locked = SwarmLocked(messages.LOCKED)
+            log.warning("locked", reason=locked.message, advice=locked.advice)
+        elif identity is None:
+            self._state.require_no_leftovers()
+            await self._files.clear()  # a leave may have been cut off
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            if identity is not None:
+                await self.resume(identity)
+            task_status.started()
+            await trio.sleep_forever()
+
+    async def resume(self, identity: Identity) -> None:
+        """Be again the member that the state directory holds."""
+        membership = await self.start(identity)
+        self.locked = None
+        with trio.move_on_after(LEARN_TIMEOUT):
+            await membership.role_manager.wait_cluster_known()
+
+    async def start(self, identity: Identity, founding: Sequence[AnyCommand] = ()) -> Membership:
+        """Begin a membership; ``founding`` as for its ``run``. Raises its first error."""
+        assert self._nursery is not None
+        membership = self.build_membership(identity)
+        self._scope, self._ended, self.error = trio.CancelScope(), trio.Event(), ""
+        try:
+            await self._nursery.start(self._live, membership, founding)
+        except BaseExceptionGroup as group:
+            raise first_error(group) or group from None
+        self.membership = membership
+        return membership
+
+    def build_membership(self, identity: Identity) -> Membership:
+        """Make a membership of what the state directory holds, which does not run yet."""
+        return Membership(
+            self._config,
+            self._state,
+            identity,
+            files=self._files,
+            engine=self._engine,
+            now=self._clock,
+            rng=self._rng,
+        )
+
+    async def _live(
+        self,
+        membership: Membership,
+        founding: Sequence[AnyCommand],
+        *,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
+        """Run a membership until it is left or the cluster has removed this node."""
+        ended = self._ended
+        try:
+            with self._scope:
+                await membership.run(founding=founding, task_status=task_status)
+        except* NodeRemoved as group:
+            self.error = str(group.exceptions[0])
+            log.warning("node-removed", reason=self.error)
+        finally:
+            ended.set()
+
+    async def end(self) -> None:
+        """Stop being a member and forget the cluster."""
+        self._scope.cancel()
+        await self._ended.wait()
+        self.membership = self.locked = None
+        self.error = ""
+        self._state.wipe()
+
+    def member(self) -> Membership:
+        """The present membership. Raises SwarmLocked or Unavailable."""
+        self.require_unlocked()
+        if self.membership is None:
+            raise Unavailable(
+                messages.NOT_IN_SWARM,
+                advice="run swarmlet init to create a cluster, or swarmlet join to join one",
+            )
+        return self.membership
+
+    def manager(self) -> Manager:
+        """The present manager part. Raises SwarmLocked or NotASwarmManager."""
+        self.require_unlocked()
+        if self.membership is None:
+            raise NotASwarmManager(messages.NOT_A_MANAGER)
+        if self.membership.role_manager.manager is None:
+            raise NotASwarmManager(
+                messages.WORKER_ONLY,
+                advice=self.error
+                or "run the command on a manager, or run swarmlet node promote NODE there first",
+            )
+        return self.membership.role_manager.manager
+
+    def require_unlocked(self) -> None:
+        """Raises SwarmLocked."""
+        if self.locked is not None:
+            raise SwarmLocked(messages.LOCKED)

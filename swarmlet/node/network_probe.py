@@ -1,0 +1,192 @@
+"""How this node's networks are, and its way to others: for operators here, and for managers."""
+
+from collections.abc import Collection, Container, Mapping, Sequence
+from functools import partial
+from typing import Final, Protocol
+
+import trio
+from msgspec.structs import replace
+
+from swarmlet.clock import Rng, WallClock
+from swarmlet.errors import NotAllowed
+from swarmlet.model.diagnostics import Connectivity, NodeCheck, PeerCheck, clock_offset
+from swarmlet.model.forwarding import ForwardingTables, Reachability
+from swarmlet.model.networks import NodeAddressKind, node_address
+from swarmlet.net.kernel.ping import PingResults, ping_peers
+from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
+from swarmlet.rpc.calls import (
+    AskCheck,
+    AskConnections,
+    Checked,
+    ConnectionsAre,
+    RpcRequest,
+    RpcResponse,
+)
+from swarmlet.rpc.core.messages import Peer
+from swarmlet.rpc.listener import RemoteNode
+
+#: Control ports that are tried at the same time.
+AT_ONCE: Final = 32
+
+
+class CheckableNetworks(Protocol):
+    """This node's networks (:class:`swarmlet.agent.networks.controller.NetworkManager`)."""
+
+    @property
+    def tables(self) -> ForwardingTables:
+        """What this node forwards by."""
+        ...
+
+    async def check(self, *, fix: bool = False) -> NodeCheck:
+        """Compare kernel and names with what they should be."""
+        ...
+
+    async def connections(self, tasks: Collection[str]) -> dict[str, int]:
+        """How many connections tasks of this node have."""
+        ...
+
+
+class CheckTransport(Protocol):
+    """The way to other nodes' daemons (:class:`swarmlet.node.transport.NodeTransport`)."""
+
+    async def probe(self, node_id: str, addr: str) -> bool:
+        """Whether the daemon of a node answers at an address."""
+        ...
+
+    async def request_check(self, node_id: str, addr: str, request: AskCheck) -> NodeCheck:
+        """Have another node look at its networks."""
+        ...
+
+    async def request_connections(
+        self, node_id: str, addr: str, request: AskConnections
+    ) -> dict[str, int]:
+        """Ask another node how many connections its tasks have."""
+        ...
+
+
+class NetworkChecker:
+    """Looks at this node, and has others look at themselves."""
+
+    def __init__(
+        self, networking: CheckableNetworks, port: CheckTransport, *, now: WallClock, rng: Rng
+    ) -> None:
+        self._networking = networking
+        self._port = port
+        self._now = now
+        self._rng = rng
+
+    async def handle(
+        self, request: RpcRequest, caller: RemoteNode, *, managers: Container[str]
+    ) -> RpcResponse:
+        """Answer another node: only managers may ask. A certificate outlives a demotion."""
+        if caller.node_id not in managers:
+            raise NotAllowed(f"node {caller.node_id} is not a manager")
+        match request:
+            case AskCheck():
+                return Checked(check=await self.check_local(request.peers, fix=request.fix))
+            case AskConnections():
+                return ConnectionsAre(tasks=await self._networking.connections(request.tasks))
+            case _:
+                raise NotAllowed("this request belongs to another protocol")
+
+    async def connections(self, node: Peer | None, tasks: Sequence[str]) -> dict[str, int]:
+        """How many connections tasks of a node have; None is this one."""
+        if node is None:
+            return await self._networking.connections(tasks)
+        return await self._port.request_connections(
+            node.id, node.addr, AskConnections(tasks=tuple(tasks))
+        )
+
+    async def check_local(self, peers: Sequence[Peer], *, fix: bool) -> NodeCheck:
+        """Look at this node, then at its way to others; an address "" is not tried."""
+        started_at = self._now()
+        check = await self._networking.check(fix=fix)
+        tables = self._networking.tables
+        overlay = PingResults({}, {})
+        encrypted = PingResults({}, {})
+        control: dict[str, Connectivity] = {}
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._ping, _overlay(tables, peers), check.mtu, overlay)
+            if check.encrypted_mtu:
+                ping = partial(self._ping, device=ENCRYPTED_DEVICE)
+                addresses = _encrypted_addresses(tables, peers)
+                nursery.start_soon(ping, addresses, check.encrypted_mtu, encrypted)
+            limit = trio.CapacityLimiter(AT_ONCE)
+            for peer in filter(lambda peer: peer.addr, peers):
+                nursery.start_soon(self._probe, peer, limit, control)
+        return replace(
+            check,
+            began=started_at,
+            ended=self._now(),
+            peers=tuple(
+                PeerCheck(
+                    id=peer.id,
+                    hostname=tables.peers[peer.id].hostname if peer.id in tables.peers else "",
+                    addr=peer.addr,
+                    control=control.get(peer.id, Connectivity.UNTRIED),
+                    overlay=overlay.round_trip.get(peer.id, Connectivity.UNKNOWN),
+                    heard=overlay.inbound.get(peer.id, Connectivity.UNKNOWN),
+                    encrypted=encrypted.round_trip.get(peer.id, Connectivity.UNTRIED),
+                )
+                for peer in peers
+            ),
+        )
+
+    async def check_remote(self, node: Peer, peers: Sequence[Peer], *, fix: bool) -> NodeCheck:
+        """Have another node look, and compare its clock with ours."""
+        sent = self._now()
+        check = await self._port.request_check(
+            node.id, node.addr, AskCheck(peers=tuple(peers), fix=fix)
+        )
+        offset = clock_offset(sent, check.began, check.ended, self._now())
+        return replace(check, offset=offset)
+
+    async def _ping(
+        self, addresses: Mapping[str, str], mtu: int, results: PingResults, device: str = DEVICE
+    ) -> None:
+        replies = await ping_peers(list(addresses.values()), mtu=mtu, rng=self._rng, device=device)
+        for ident, address in addresses.items():
+            results.round_trip[ident] = replies.round_trip[address]
+            results.inbound[ident] = replies.inbound[address]
+
+    async def _probe(
+        self, peer: Peer, limit: trio.CapacityLimiter, results: dict[str, Connectivity]
+    ) -> None:
+        async with limit:
+            reachable = await self._port.probe(peer.id, peer.addr)
+            results[peer.id] = Connectivity.WELL if reachable else Connectivity.NONE
+
+
+def _overlay(tables: ForwardingTables, peers: Sequence[Peer]) -> dict[str, str]:
+    """The addresses inside the overlay of the nodes that this one was told of."""
+    return {
+        peer.id: node_address(tables.peers[peer.id].number)
+        for peer in peers
+        if peer.id in tables.peers
+    }
+
+
+def _encrypted_addresses(tables: ForwardingTables, peers: Sequence[Peer]) -> dict[str, str]:
+    """The same in the overlay of encrypted networks: of nodes that must have tunnels as well."""
+    hosting_nodes = {
+        task.node
+        for task in tables.tasks.values()
+        for attachment in task.attachments
+        if (network := tables.networks.get(attachment.network_id)) and network.encrypted
+    }
+    records = (tables.peers[peer.id] for peer in peers if peer.id in tables.peers)
+    return {
+        peer.id: node_address(peer.number, NodeAddressKind.ENCRYPTED)
+        for peer in records
+        if peer.number in hosting_nodes and peer.tunnel is not None
+    }
+
+
+def known_peers(tables: ForwardingTables, managers: Sequence[Peer]) -> list[Peer]:
+    """The nodes that a worker knows and that managers do not call lost; ports of managers only."""
+    addrs = {peer.id: peer.addr for peer in managers}
+    return [
+        Peer(peer.id, addrs.get(peer.id, ""))
+        for peer in sorted(tables.peers.values(), key=lambda p: p.number)
+        if peer.number != tables.me and peer.reach is not Reachability.LOST
+    ]

@@ -1,0 +1,215 @@
+"""What a node keeps in its state directory, besides Raft's own files.
+
+::
+
+    identity/     key, certificate, CA                (security.identity)
+    raft.key      keys of raft/ and of identity/      (security.keyring)
+    raft/         log and snapshots, sealed           (consensus)
+    tasks/        assignments of this node            (agent.storage, agent.networking)
+    forwarding/   what the kernel had before, names   (net)
+    node.json     addresses, and the managers that were last known
+    unfinished    there while a cluster is being entered or forgotten
+"""
+
+import shutil
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmlet import durable
+from swarmlet.errors import JOIN_ANEW, Damaged
+from swarmlet.model.specs import Role
+from swarmlet.rpc.core.messages import Peer
+from swarmlet.security.identity import Identity, IdentityFiles, identity_errors
+from swarmlet.security.keyring import RESTORE_KEY, Keyring
+
+FORMAT = 1
+
+
+class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
+    """Contents of ``node.json``. Addresses are ``host:port``."""
+
+    format: int = FORMAT
+    listen_addr: str
+    advertise_addr: str
+    #: Where packets of overlay networks reach this node, an address without a port; "" as above.
+    data_addr: str = ""
+    managers: tuple[Peer, ...] = ()
+    #: What ``--advertise-addr`` of the daemon, ``init`` or ``join`` said last: an address, or an
+    #: interface; "" for nothing, None where an older version did not write it down.
+    asked_addr: str | None = None
+    #: The daemon's own ``--advertise-addr`` when that was written: only another one is news.
+    setting_addr: str = ""
+    #: Whether this machine has had the advertised address. Behind address translation it never has.
+    had_addr: bool = False
+    #: Whether this node's Raft member may have voted: then its log must be there.
+    voted: bool = False
+    #: Whether this node is becoming its cluster's only manager (:mod:`.lifecycle`).
+    alone: bool = False
+
+
+class StateDir:
+    """Paths and small files of the state directory."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.keyring = Keyring(root / "raft.key")
+        self.identity = IdentityFiles(root / "identity", self.keyring.passwords)
+        self.raft = root / "raft"
+        self._former_raft = root / f"raft{durable.TEMPORARY}"
+        self.tasks = root / "tasks"
+        self.forwarding = root / "forwarding"
+        self._node = root / "node.json"
+        self._unfinished_marker = root / "unfinished"
+
+    def prepare(self) -> None:
+        """Make the directory; sweep away a cluster whose making was interrupted."""
+        durable.make_directory(self.root)
+        if self._unfinished_marker.exists():
+            self.wipe()
+        shutil.rmtree(self._former_raft, ignore_errors=True)
+
+    def locked_identity(self) -> Identity | None:
+        """Who this node is, but for its private key, if it is a manager that is locked; else None.
+
+        A keyring that a worker has was a manager's once, and is of no use. Raises Damaged.
+        """
+        identity = self.identity.load(locked=True)
+        is_manager = identity is not None and identity.role is Role.MANAGER
+        return identity if is_manager and self.keyring.is_locked() else None
+
+    def load_identity(self) -> Identity | None:
+        """Read the identity of a node that is not locked; None when there is none. Raises Damaged.
+
+        A keyring of interrupted changes opens it with its former password, for the last time.
+        """
+        if self.keyring.path.exists() and not self.keyring.is_locked():
+            self.keyring.open()
+        identity = self.identity.load()
+        if identity is not None and self.keyring.previous_keys is not None:
+            self.identity.save(identity)
+        return identity
+
+    def require_no_leftovers(self) -> None:
+        """Refuse to begin anew on what a member left: another would run on its log.
+
+        And a beginning that fails is swept away, which may be the only copy. Raises Damaged.
+        """
+        leftovers = self._leftovers()
+        if not leftovers:
+            return
+        first = (
+            "on another manager, run swarmlet node demote NODE, and swarmlet node rm NODE once "
+            "it is Down; then, on this machine, "
+        )
+        raise Damaged(
+            f"{self.root} has files of a cluster member ({', '.join(leftovers)}), but not its "
+            f"identity: {self.identity.node} is missing",
+            advice="restore the missing files from a copy of this directory; or, if there are "
+            f"other managers, {first if self.raft.name in leftovers else ''}stop swarmletd, move "
+            f"{self.root} away, start swarmletd and join again",
+        )
+
+    def _leftovers(self) -> list[str]:
+        """What is here of a member, whole or not."""
+        paths = (self.identity.directory, self._node, self.raft, self.keyring.path, self.tasks)
+        return [
+            path.name for path in paths if path.is_file() or (path.is_dir() and any(path.iterdir()))
+        ]
+
+    def mark_incomplete(self) -> None:
+        """What is here does not count (a cluster that is being made or forgotten)."""
+        durable.save_file(self._unfinished_marker, b"")
+
+    def mark_complete(self) -> None:
+        """The cluster stands, after a power cut too."""
+        self._unfinished_marker.unlink()
+        durable.sync_directory(self.root)
+
+    def load_node(self) -> NodeFile:
+        """Read ``node.json``. Raises Damaged, or DiskFailed."""
+        with identity_errors(self._node):
+            node = msgspec.json.decode(self._node.read_bytes(), type=NodeFile)
+        if node.format > FORMAT:
+            raise Damaged(
+                f"{self._node} has format {node.format}, this version reads up to {FORMAT}",
+                advice="upgrade swarmlet on this node",
+            )
+        return node
+
+    def save_node(self, node: NodeFile) -> None:
+        """Write ``node.json`` atomically. Raises DiskFailed."""
+        durable.save_file(self._node, msgspec.json.encode(node))
+
+    def check_raft(self, node: NodeFile) -> None:
+        """Refuse to go on without a log that was there: an empty member could vote twice.
+
+        Raises Damaged.
+        """
+        if not node.voted:
+            return
+        if not self.raft.is_dir() or not any(self.raft.iterdir()):
+            raise Damaged(
+                f"the Raft log of this manager is missing from {self.raft}",
+                advice=JOIN_ANEW,
+            )
+        if not self.keyring.path.exists():
+            raise Damaged(
+                f"the key of this manager's Raft log is missing: {self.keyring.path}",
+                advice=RESTORE_KEY,
+            )
+
+    def wipe_raft(self) -> None:
+        """Forget the replicated state at one stroke: no member may start on a part of it."""
+        with suppress(OSError):  # there is none, or a disk of its own is mounted there
+            self.raft.rename(self._former_raft)
+        durable.sync_directory(self.root)
+        shutil.rmtree(self._former_raft, ignore_errors=True)
+        shutil.rmtree(self.raft, ignore_errors=True)
+
+    def wipe(self) -> None:
+        """Forget the cluster. Interrupted, it is finished at the next start (:meth:`prepare`)."""
+        if not self._unfinished_marker.exists():
+            self.mark_incomplete()
+        self.wipe_raft()
+        self.keyring.remove()
+        shutil.rmtree(self.identity.directory, ignore_errors=True)
+        shutil.rmtree(self.tasks, ignore_errors=True)
+        shutil.rmtree(self.forwarding, ignore_errors=True)
+        self._node.unlink(missing_ok=True)
+        if not self._leftovers():
+            self._unfinished_marker.unlink(missing_ok=True)
+
+
+class NodeFileStore:
+    """``node.json`` of a member as it stands, for all of its parts. Raises Damaged.
+
+    ``given`` are addresses of managers that the settings name, as ``host:port``.
+    """
+
+    def __init__(self, state: StateDir, node_id: str, configured_addrs: Sequence[str] = ()) -> None:
+        self.file = state.load_node()
+        self.node_id = node_id
+        self.given = tuple(configured_addrs)
+        self._state = state
+
+    def update(self, **changes: object) -> None:
+        """Change fields of :class:`NodeFile`, here first. Raises DiskFailed."""
+        self.file = replace(self.file, **changes)
+        self._state.save_node(self.file)
+
+    def other_managers(self) -> list[Peer]:
+        """The managers that were last known, without this node."""
+        return [peer for peer in self.file.managers if peer.id != self.node_id]
+
+    def manager_addrs(self) -> list[str]:
+        """Where a manager may answer: those last known, then those of the settings."""
+        saved_addrs = [peer.addr for peer in self.file.managers]
+        return saved_addrs + [addr for addr in self.given if addr not in saved_addrs]
+
+    def is_manager(self, node_id: str) -> bool:
+        """Whether a node is a manager: a certificate outlives a demotion, this does not."""
+        return any(peer.id == node_id for peer in self.file.managers)

@@ -1,0 +1,402 @@
+"""The node's port, both ways: it routes incoming connections and dials outgoing ones."""
+
+import ssl
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import trio
+
+from swarmlet.errors import EngineUnavailable, InvalidInput, NotAllowed, SwarmletError, Unavailable
+from swarmlet.host.core.checks import listen_failure
+from swarmlet.manager.manager import Manager
+from swarmlet.model.diagnostics import NodeCheck
+from swarmlet.model.specs import Role
+from swarmlet.rpc.calls import (
+    AskCheck,
+    AskConnections,
+    CallRefused,
+    Checked,
+    ConnectionsAre,
+    ManagersAt,
+    RpcRequest,
+    RpcResponse,
+    TellAddress,
+    call_once,
+    serve_calls,
+)
+from swarmlet.rpc.channel import ConnectionLost, stream_errors
+from swarmlet.rpc.core.frames import FrameDecoder, RemoteProtocolError, encode_frame
+from swarmlet.rpc.core.messages import Peer
+from swarmlet.rpc.listener import ConnectionHandler, RemoteNode, dial, serve
+from swarmlet.rpc.tls_stream import TlsStream
+from swarmlet.security.ca import MANAGER_NAME
+from swarmlet.security.identity import IdentityFiles
+from swarmlet.security.tls import AlpnProtocol, client_context, server_context
+
+# --- transport ----------------------------------------------------------------------------------
+
+#: What a daemon says to a probe: that it could run tasks, or that its engine does not answer.
+FIT: Final = b"!"
+UNFIT: Final = b"?"
+
+#: Seconds that another node may take to answer a probe.
+PROBE_TIMEOUT: Final = 1.0
+
+#: Seconds for a node to look at its networks and at its way to all others: milliseconds when all is
+#: well, and a second for each 32 nodes that do not answer.
+CHECK_TIMEOUT: Final = 90.0
+
+#: Seconds for one call to one manager, consensus included.
+CALL_TIMEOUT: Final = 35.0
+
+
+async def check_port_free(host: str, port: int) -> None:
+    """Find out whether the port is free, before a cluster counts on it. Raises InvalidInput."""
+    for listener in await bind(host, port):
+        await listener.aclose()
+
+
+async def bind(host: str, port: int, *, option: str = "--listen-addr") -> list[trio.SocketListener]:
+    """Bind a port. Raises InvalidInput when it is taken or not ours."""
+    try:
+        return await trio.open_tcp_listeners(port, host=host or None)
+    except OSError as exc:
+        message, advice = listen_failure(f"{host}:{port}", exc.strerror or str(exc), option)
+        raise InvalidInput(message, advice=advice) from exc
+
+
+class NodeTransport:
+    """TLS contexts, inbound handlers and outbound dials of one node."""
+
+    def __init__(self, files: IdentityFiles, cluster_id: str) -> None:
+        self._files = files
+        self._cluster_id = cluster_id
+        self._server: ssl.SSLContext | None = None
+        self._clients: dict[AlpnProtocol, ssl.SSLContext] = {}
+        self._manager: Manager | None = None
+        self._manager_scopes: set[trio.CancelScope] = set()
+        #: Nodes whose probes arrived here.
+        self._probed_by: set[str] = set()
+        #: Where this daemon listens, by the address that others are told. Behind address
+        #: translation, or before the address is set up, a machine does not reach itself by that.
+        self.own: dict[str, str] = {}
+        #: Who answers managers that ask how this node is.
+        self.network_checker: Callable[[RpcRequest, RemoteNode], Awaitable[RpcResponse]] | None = (
+            None
+        )
+        #: Whether this node could run tasks.
+        self.is_ready: Callable[[], bool] = lambda: True
+        #: Who lets managers ask this node's engine.
+        self.engine_proxy: (
+            Callable[[trio.abc.HalfCloseableStream, RemoteNode], Awaitable[None]] | None
+        ) = None
+
+    @property
+    def manager(self) -> Manager | None:
+        """The manager part while the node is a manager."""
+        return self._manager
+
+    @manager.setter
+    def manager(self, manager: Manager | None) -> None:
+        """Hand over: what the former part serves ends, or its callers would ask a dead one."""
+        self._manager = manager
+        for scope in self._manager_scopes:
+            scope.cancel()
+
+    def reload(self) -> None:
+        """The certificate changed: new connections use the new one."""
+        self._server = None
+        self._clients.clear()
+
+    # Inbound.
+
+    async def listen(self, host: str, port: int) -> list[trio.SocketListener]:
+        """Bind the port. Raises InvalidInput when it is taken or not ours."""
+        return await bind(host, port)
+
+    async def serve(self, listener: trio.SocketListener) -> None:
+        """Serve connections until cancelled."""
+        handlers: dict[AlpnProtocol, ConnectionHandler] = {
+            AlpnProtocol.JOIN: self._on_join,
+            AlpnProtocol.AGENT: self._on_agent,
+            AlpnProtocol.MANAGER: self._on_manager,
+            AlpnProtocol.RAFT: self._on_raft,
+            AlpnProtocol.PROBE: self._on_probe,
+            AlpnProtocol.ENGINE: self._on_engine,
+        }
+        guarded_handlers = {
+            protocol: partial(self._admit, handler) for protocol, handler in handlers.items()
+        }
+        await serve(listener, self._server_context, guarded_handlers)
+
+    async def _admit(
+        self, handler: ConnectionHandler, stream: trio.abc.Stream, caller: RemoteNode
+    ) -> None:
+        """Refuse nodes of another cluster with this CA: either may be made of the other's backup.
+
+        Each would give the other's nodes orders, and tell them that they were removed.
+        """
+        if caller.node_id and caller.cluster_id != self._cluster_id:
+            raise NotAllowed(
+                f"node {caller.node_id} belongs to another cluster, which has the same CA"
+            )
+        if caller.expired is not None and handler != self._on_manager:  # which renews it
+            raise NotAllowed(f"the certificate of node {caller.node_id} has expired")
+        await handler(stream, caller)
+
+    def _server_context(self) -> ssl.SSLContext:
+        if self._server is None:
+            self._server = server_context(self._files)
+        return self._server
+
+    def _require_manager(self) -> Manager:
+        if self.manager is None:
+            raise NotAllowed("this node is not a manager")
+        return self.manager
+
+    async def _on_join(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
+        await self._serve_while_manager(self._require_manager().serve_join, stream, caller)
+
+    async def _on_agent(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
+        await self._serve_while_manager(self._require_manager().serve_agent, stream, caller)
+
+    async def _on_manager(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
+        await self._serve_while_manager(self._require_manager().serve_manager, stream, caller)
+
+    async def _on_raft(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
+        await self._serve_while_manager(self._require_manager().serve_raft, stream, caller)
+
+    async def _serve_while_manager(
+        self, serve: ConnectionHandler, stream: trio.abc.Stream, caller: RemoteNode
+    ) -> None:
+        with trio.CancelScope() as scope:
+            self._manager_scopes.add(scope)
+            try:
+                await serve(stream, caller)
+            finally:
+                self._manager_scopes.discard(scope)
+
+    async def _on_probe(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
+        """Say one byte: the daemon lives, and how. Any node of the cluster may ask.
+
+        A manager may go on and ask how this node's networks are.
+        """
+        if not caller.node_id:
+            raise NotAllowed("a probe needs a certificate")
+        self._probed_by.add(caller.node_id)
+        with stream_errors(caller.host):
+            await stream.send_all(FIT if self.is_ready() else UNFIT)
+        if caller.role is not Role.MANAGER or self.network_checker is None:
+            return
+        checker = self.network_checker
+        with trio.move_on_after(CHECK_TIMEOUT):
+            await serve_calls(
+                stream, lambda request: checker(request, caller), peer=caller.node_id, calls=1
+            )
+
+    async def _on_engine(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
+        if caller.role is not Role.MANAGER or self.engine_proxy is None:
+            raise NotAllowed("only managers may ask a node's engine")
+        with stream_errors(caller.host):
+            await self.engine_proxy(FramedDuplexStream(stream), caller)
+
+    # Outbound.
+
+    def _client_context(self, protocol: AlpnProtocol) -> ssl.SSLContext:
+        if protocol not in self._clients:
+            self._clients[protocol] = client_context(self._files, protocol)
+        return self._clients[protocol]
+
+    async def _dial(self, addr: str, protocol: AlpnProtocol, name: str) -> TlsStream:
+        """Connect to a node of this cluster. Raises ConnectionLost."""
+        context = self._client_context(protocol)
+        return await dial(addr, context, name=name, cluster_id=self._cluster_id)
+
+    async def dial_agent(self, addr: str) -> trio.abc.Stream:
+        """Connect to the dispatcher of whichever manager is at ``addr``. Raises ConnectionLost."""
+        dial_addr = self.own.get(addr, addr)
+        return await self._dial(dial_addr, AlpnProtocol.AGENT, MANAGER_NAME)
+
+    async def dial_manager(self, node_id: str, addr: str) -> trio.abc.Stream:
+        """Connect to one manager's calls. Raises ConnectionLost."""
+        if not addr:
+            raise ConnectionLost(f"the address of manager {node_id} is not known")
+        return await self._dial(addr, AlpnProtocol.MANAGER, node_id)
+
+    async def dial_raft(self, node_id: str, addr: str) -> trio.abc.Stream:
+        """Connect to one manager's Raft member. Raises OSError (the port's contract)."""
+        if not addr:
+            raise OSError(f"the address of manager {node_id} is not known")
+        try:
+            return await self._dial(addr, AlpnProtocol.RAFT, node_id)
+        except ConnectionLost as exc:
+            raise OSError(exc.message) from exc
+
+    async def dial_engine(self, node_id: str, addr: str) -> trio.abc.HalfCloseableStream:
+        """Connect to another node's engine. Raises EngineUnavailable."""
+        try:
+            return FramedDuplexStream(await self._dial(addr, AlpnProtocol.ENGINE, node_id))
+        except ConnectionLost as exc:
+            raise EngineUnavailable(
+                f"node {node_id} does not answer: {exc.message}", advice=exc.advice
+            ) from exc
+
+    async def probe(self, node_id: str, addr: str) -> bool:
+        """Whether the daemon of a node answers at an address."""
+        return bool(await self._send_probe(node_id, addr))
+
+    async def probe_readiness(self, node_id: str, addr: str) -> bool | None:
+        """Whether the node could run tasks; None if its daemon does not answer."""
+        sign = await self._send_probe(node_id, addr)
+        return sign == FIT if sign else None
+
+    async def _send_probe(self, node_id: str, addr: str) -> bytes:
+        with trio.move_on_after(PROBE_TIMEOUT), suppress(ConnectionLost):
+            stream = await self._dial(addr, AlpnProtocol.PROBE, node_id)
+            try:
+                with stream_errors(addr):
+                    return bytes(await stream.receive_some(1))
+            finally:
+                await trio.aclose_forcefully(stream)
+        return b""
+
+    async def has_address_conflict(self, node_id: str, addr: str) -> bool:
+        """Whether another machine answers at this node's own address, with its identity.
+
+        Behind address translation this one may, which then hears its own question.
+        """
+        self._probed_by.discard(node_id)
+        return await self.probe(node_id, addr) and node_id not in self._probed_by
+
+    async def request_check(self, node_id: str, addr: str, request: AskCheck) -> NodeCheck:
+        """Have another node look at its networks. Raises Unavailable, or what it refused with."""
+        answer = await self._call_node(node_id, addr, request)
+        assert isinstance(answer, Checked)
+        return answer.check
+
+    async def request_connections(
+        self, node_id: str, addr: str, request: AskConnections
+    ) -> dict[str, int]:
+        """Ask another node how many connections its tasks have.
+
+        Raises as ``request_check`` does.
+        """
+        answer = await self._call_node(node_id, addr, request)
+        assert isinstance(answer, ConnectionsAre)
+        return answer.tasks
+
+    async def announce_address(self, node: Peer, addr: str) -> tuple[Peer, ...]:
+        """Tell a node where this manager is; it says where others are. Raises SwarmletError."""
+        answer = await self._call_node(node.id, node.addr, TellAddress(addr=addr))
+        assert isinstance(answer, ManagersAt)
+        return answer.managers
+
+    async def _call_node(self, node_id: str, addr: str, request: RpcRequest) -> RpcResponse:
+        with trio.move_on_after(CHECK_TIMEOUT):
+            stream = await self._dial(addr, AlpnProtocol.PROBE, node_id)
+            try:
+                with stream_errors(addr):
+                    alive = bool(await stream.receive_some(1))
+                answer = await call_once(stream, request, peer=addr)
+            except (ConnectionLost, RemoteProtocolError) as exc:
+                raise Unavailable(
+                    f"{addr} does not answer checks: {exc.message}",
+                    advice="run the same version of swarmlet on all nodes",
+                ) from exc
+            finally:
+                await trio.aclose_forcefully(stream)
+            assert alive
+            return answer
+        raise ConnectionLost(f"{addr} did not answer")
+
+    async def call_any(
+        self,
+        addrs: Sequence[str],
+        request: RpcRequest,
+        *,
+        seconds: float = CALL_TIMEOUT,
+        final: Collection[str] = (),
+    ) -> RpcResponse:
+        """Make a call to the first manager that carries it out, each within ``seconds``.
+
+        Raises the last refusal, or the first whose code is ``final``.
+        """
+        refusal: SwarmletError = Unavailable("no manager is known")
+        for addr in addrs:
+            try:
+                with trio.fail_after(seconds):
+                    dial_addr = self.own.get(addr, addr)
+                    stream = await self._dial(dial_addr, AlpnProtocol.MANAGER, MANAGER_NAME)
+                    return await call_once(stream, request, peer=addr)
+            except (ConnectionLost, CallRefused, RemoteProtocolError) as exc:
+                refusal = exc
+                if isinstance(exc, CallRefused) and exc.remote_code in final:
+                    break
+            except trio.TooSlowError:
+                refusal = ConnectionLost(f"{addr} did not answer")
+        raise refusal
+
+
+# --- half-close ---------------------------------------------------------------------------------
+# A connection of which each side can end its own direction, on one that cannot (TLS).
+#
+# Bytes travel in frames (:mod:`swarmlet.rpc.core.frames`); an empty one is the end of a direction.
+
+#: Bytes in one frame at most, and taken from the stream below at once.
+CHUNK: Final = 65_536
+
+
+class FramedDuplexStream(trio.abc.HalfCloseableStream):
+    """A stream in frames on another one, whose directions end one by one.
+
+    What the other side may not say is a ``trio.BrokenResourceError``.
+    """
+
+    def __init__(self, stream: trio.abc.Stream) -> None:
+        self._stream = stream
+        self._decoder = FrameDecoder(limit=CHUNK)
+        self._received = bytearray()
+        self._eof = False
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes:
+        """See trio.abc.ReceiveStream; b"" when the other side has ended its direction."""
+        while not (self._received or self._eof):
+            data = await self._stream.receive_some(CHUNK)
+            if not data:
+                raise trio.BrokenResourceError("the connection ended before the stream on it")
+            self._feed(data)
+        await trio.lowlevel.checkpoint()
+        size = len(self._received) if max_bytes is None else max_bytes
+        chunk = bytes(self._received[:size])
+        del self._received[:size]
+        return chunk
+
+    def _feed(self, data: bytes | bytearray) -> None:
+        try:
+            payloads = self._decoder.feed(bytes(data))
+        except RemoteProtocolError as exc:
+            raise trio.BrokenResourceError(exc.message) from exc
+        for payload in payloads:
+            self._eof = self._eof or not payload
+            if not self._eof:
+                self._received += payload
+
+    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
+        """See trio.abc.SendStream."""
+        buffer = memoryview(data)
+        for start in range(0, len(buffer), CHUNK):
+            await self._stream.send_all(encode_frame(bytes(buffer[start : start + CHUNK])))
+
+    async def wait_send_all_might_not_block(self) -> None:
+        """See trio.abc.SendStream."""
+        await self._stream.wait_send_all_might_not_block()
+
+    async def send_eof(self) -> None:
+        """See trio.abc.HalfCloseableStream."""
+        await self._stream.send_all(encode_frame(b""))
+
+    async def aclose(self) -> None:
+        """See trio.abc.AsyncResource."""
+        await self._stream.aclose()
