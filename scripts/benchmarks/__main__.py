@@ -23,7 +23,7 @@ from scripts.benchmarks import api, beginnings, dashboard, losses, net, steady
 from scripts.benchmarks.figures import Figure, table
 from scripts.benchmarks.lab import Lab, say
 from swarmlet.errors import SwarmletError
-from swarmlet.playground import preflight
+from swarmlet.playground import machine as playground_machine
 
 EXAMPLE = """examples:
   sudo scripts/bench net                         (net, net-services and net-plan)
@@ -125,8 +125,8 @@ def refuse_without_root(benches: Sequence[Bench]) -> None:
     if not any(bench.needs_root for bench in benches):
         return
     try:
-        preflight.check()
-    except preflight.CannotRunHere as exc:
+        playground_machine.check_requirements()
+    except playground_machine.CannotRunHere as exc:
         say(f"error: {exc.message}\n  fix:  {exc.advice}")
         sys.exit(exc.exit_status)
 

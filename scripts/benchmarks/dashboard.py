@@ -9,9 +9,10 @@ from pathlib import Path
 import msgspec
 from scripts.benchmarks.figures import Figure, at_most
 from scripts.benchmarks.steady import cpu_seconds
-from swarmlet.tui import model, views
-from swarmlet.tui.cluster import ClusterModel, apply_board
-from swarmlet.tui.state import BoardReceived, DashboardState, KeyPressed, Rendered, Resized
+from swarmlet.tui.core import update
+from swarmlet.tui.core.cluster import ClusterModel, apply_board
+from swarmlet.tui.core.screen import render
+from swarmlet.tui.core.state import BoardReceived, DashboardState, KeyPressed, Rendered, Resized
 from swarmlet.tui.terminal import ScreenRenderer
 from swarmlet.tui.theme import Theme
 from tests.fakes import boards
@@ -37,14 +38,14 @@ def measure(trials: int) -> list[Figure]:
         def press(
             state: DashboardState, _: int, painter: ScreenRenderer = painter
         ) -> DashboardState:
-            return _drawn(model.update(state, KeyPressed("down"))[0], painter)
+            return _drawn(update.update(state, KeyPressed("down"))[0], painter)
 
         frames = _milliseconds(trials, state, press)
         figures.append(Figure(f"top, {name}: a key and its frame", "ms", frames, at_most(5)))
     lines = [boards.later(boards.crowd(TASKS), tick) for tick in range(LINES)]
 
     def hear(state: DashboardState, number: int) -> DashboardState:
-        return model.update(state, BoardReceived(lines[number % LINES], 0.0))[0]
+        return update.update(state, BoardReceived(lines[number % LINES], 0.0))[0]
 
     heard = _milliseconds(trials, _opened("4"), hear)
     figures.append(Figure("top, tasks: a line of the board", "ms", heard, at_most(10)))
@@ -55,16 +56,16 @@ def measure(trials: int) -> list[Figure]:
 
 def _opened(key: str) -> DashboardState:
     cluster = apply_board(ClusterModel(), boards.crowd(TASKS))
-    state = model.init(cluster, "overview", readonly=False)
+    state = update.init(cluster, "overview", readonly=False)
     for message in (Resized(*SIZE), KeyPressed(key)):
-        state, _ = model.update(state, message)
+        state, _ = update.update(state, message)
     return _drawn(state, ScreenRenderer(Theme()))
 
 
 def _drawn(state: DashboardState, painter: ScreenRenderer) -> DashboardState:
-    screen = views.render_screen(state)
+    screen = render.render_screen(state)
     painter.render(screen.lines)
-    return model.update(state, Rendered(screen.windows))[0]
+    return update.update(state, Rendered(screen.windows))[0]
 
 
 def _milliseconds(

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 
 from swarmlet.client import Client, DaemonUnreachable, RemoteError, encode_filters
 from swarmlet.errors import SwarmletError
-from swarmlet.playground import cluster
+from swarmlet.playground import api_calls
 from swarmlet.playground.playground import Playground, PlaygroundOptions
 from swarmlet.playground.progress import ConsoleStepReporter
 
@@ -109,7 +109,7 @@ class Lab:
     def settle(self) -> str:
         """Wait until every host is a ready node, then a little longer; return the leader."""
         leader = self.leader()
-        cluster.wait_ready(self.client(leader), set(HOSTS))
+        api_calls.wait_ready(self.client(leader), set(HOSTS))
         time.sleep(1.0)
         return self.leader()
 

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from swarmlet.cli import contexts
-from swarmlet.cli.problems import NotConfirmed, strip_control_chars
+from swarmlet.cli.errors import NotConfirmed, strip_control_chars
 from swarmlet.client import TIMEOUT, Client, DaemonAddress
 
 Json = Any
@@ -206,7 +206,7 @@ def example(*lines: str) -> str:
 
 def for_each_name(app: App, names: Sequence[str], action: Callable[[str], None]) -> None:
     """Do something to each name; report failures as they come, then fail if there were any."""
-    from swarmlet.cli.problems import PartialFailure, render_error
+    from swarmlet.cli.errors import PartialFailure, render_error
     from swarmlet.errors import SwarmletError
 
     failed: list[SwarmletError] = []

@@ -6,12 +6,12 @@ from typing import Any, Final
 
 import click
 
-from swarmlet.cli import contexts, hosts
+from swarmlet.cli import contexts
 from swarmlet.cli.app import App, example, for_each_name, pass_app
-from swarmlet.cli.options import CONTEXT, FOLDER, INSPECT_FORMAT, list_options
-from swarmlet.cli.printing import print_objects
-from swarmlet.cli.problems import BadValue
-from swarmlet.cli.table import Column, print_table
+from swarmlet.cli.common.options import CONTEXT, FOLDER, INSPECT_FORMAT, list_options
+from swarmlet.cli.common.output import print_objects
+from swarmlet.cli.common.table import Column, print_table
+from swarmlet.cli.errors import BadValue
 from swarmlet.dial import DEFAULT_SOCKET, TlsAddress
 
 Json = Any
@@ -48,13 +48,13 @@ def create(app: App, name: str, host: tuple[str, ...], certs: str, description: 
     use the first one that answers.
     """
     folder = contexts.find_certs_dir(certs or app.connection_flags.certs, os.environ)
-    addresses = [hosts.parse_host(url, folder) for url in host]
+    addresses = [contexts.parse_host(url, folder) for url in host]
     files = (
         _certificates(folder)
         if any(isinstance(address, TlsAddress) for address in addresses)
         else {}
     )
-    texts = [hosts.format_host(address) for address in addresses]
+    texts = [contexts.format_host(address) for address in addresses]
     contexts.open_context_store(os.environ).create(name, texts, description, files)
     app.out(name)
     app.note(f"For one command: swarmlet --context {name} …; for all: swarmlet context use {name}")
@@ -97,7 +97,7 @@ def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
     store = contexts.open_context_store(os.environ)
     choice = contexts.select_context(app.connection_flags, os.environ, store.current())
     default_host = (
-        choice.host or os.environ.get("SWARMLET_HOST") or hosts.format_host(DEFAULT_SOCKET)
+        choice.host or os.environ.get("SWARMLET_HOST") or contexts.format_host(DEFAULT_SOCKET)
     )
     rows = [_row(contexts.DEFAULT, default_host, "", choice)]
     for name in store.names():

@@ -1,4 +1,4 @@
-"""Contexts: clusters by name, and which of them a command is for.
+"""Contexts: the addresses of clusters by name, and which of them a command is for.
 
 Each is a folder in ``contexts`` of the user's configuration folder, with ``context.json`` and, for
 ``tcp://``, the certificates. It appears whole, by one rename; only its owner may read it. Beside
@@ -13,11 +13,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from swarmlet.cli import hosts
-from swarmlet.cli.problems import BadValue, CliError, NoSuchObject
-from swarmlet.dial import DEFAULT_SOCKET, DaemonAddress
+from swarmlet.cli.errors import BadValue, CliError, NoSuchObject
+from swarmlet.dial import DEFAULT_SOCKET, DaemonAddress, SshAddress, TlsAddress
 
 Json = Any
+
+
+# --- contexts -----------------------------------------------------------------------------------
 
 #: What is in use where no context is: the socket of this machine, or what SWARMLET_HOST says.
 DEFAULT: Final = "default"
@@ -42,7 +44,7 @@ class Context(NamedTuple):
     @property
     def addresses(self) -> tuple[DaemonAddress, ...]:
         """Where its managers are."""
-        return tuple(hosts.parse_host(host, self.folder) for host in self.hosts)
+        return tuple(parse_host(host, self.folder) for host in self.hosts)
 
 
 class ConnectionFlags(NamedTuple):
@@ -217,5 +219,78 @@ def resolve_addresses(flags: ConnectionFlags, env: Mapping[str, str]) -> tuple[D
     if choice.context != DEFAULT:
         return context_store.get(choice.context).addresses
     if choice.host:
-        return (hosts.parse_host(choice.host, find_certs_dir(flags.certs, env)),)
+        return (parse_host(choice.host, find_certs_dir(flags.certs, env)),)
     return (DEFAULT_SOCKET,)
+
+
+# --- addresses of daemons -----------------------------------------------------------------------
+# Where daemons are, as users write it: ``unix://PATH``, ``tcp://HOST``, ``ssh://USER@HOST``. Pure.
+#
+# Each text stands for a :data:`swarmlet.dial.DaemonAddress`, and back.
+
+#: Where Docker's clients look for an API behind TLS.
+TCP_PORT: Final = 2376
+
+_UNIX, _TCP, _SSH = "unix://", "tcp://", "ssh://"
+
+_HOST: Final = r"(?P<host>\[[0-9A-Fa-f:.%]+\]|[\w.-]+)(?::(?P<port>\d{1,5}))?"
+# Not compiled yet: most command lines have no host, and start sooner.
+_TCP_FORM: Final = rf"{_HOST}/*"
+#: The name is ssh's: an alias of its configuration, too.
+_SSH_FORM: Final = rf"(?P<user>[\w.+-]+@)?{_HOST}(?P<path>/.*)?"
+
+
+def parse_host(host: str, certs: Path) -> DaemonAddress:
+    """What a host stands for; ``certs`` are for ``tcp://``. Raises BadValue."""
+    if host.startswith(_TCP):
+        return _remote(host, certs)
+    if host.startswith(_SSH):
+        return _ssh(host)
+    return _socket(host)
+
+
+def format_host(address: DaemonAddress) -> str:
+    """How a user writes it."""
+    return f"{_UNIX}{address}" if isinstance(address, Path) else str(address)
+
+
+def _socket(host: str) -> Path:
+    """The path in ``unix:///path``; a bare path is accepted as well."""
+    path = host.removeprefix(_UNIX)
+    if "://" in path:
+        raise BadValue(
+            f"cannot use the host {host}",
+            why="swarmlet listens on a unix socket; managers with --api-addr also listen on TCP",
+            advice=f"use {_UNIX}{DEFAULT_SOCKET}, {_TCP}HOST:{TCP_PORT} or {_SSH}USER@HOST",
+        )
+    if not path.startswith("/"):
+        raise BadValue(
+            f"cannot use the host {host or '(empty)'}",
+            why="the path of the socket must be absolute",
+            advice=f"use {_UNIX}{DEFAULT_SOCKET}",
+        )
+    return Path(path)
+
+
+def _remote(host: str, certs: Path) -> TlsAddress:
+    match = re.fullmatch(_TCP_FORM, host.removeprefix(_TCP))
+    port = int((match and match["port"]) or TCP_PORT)
+    if match is None or not 0 < port < 65536:
+        raise BadValue(f"cannot use the host {host}", advice=f"use {_TCP}HOST:{TCP_PORT}")
+    return TlsAddress(match["host"].strip("[]"), port, certs)
+
+
+def _ssh(host: str) -> SshAddress:
+    match = re.fullmatch(_SSH_FORM, host.removeprefix(_SSH))
+    port = int((match and match["port"]) or 0)
+    if match is None or match["host"].startswith("-") or port > 65535:
+        raise BadValue(
+            f"cannot use the host {host}",
+            why="everybody could read a password that is part of the host"
+            if host.count(":") > 2
+            else "",
+            advice=f"use {_SSH}USER@HOST, or {_SSH}NAME with a name from ~/.ssh/config",
+        )
+    path = (match["path"] or "").rstrip("/")
+    destination = (match["user"] or "") + match["host"].strip("[]")
+    return SshAddress(destination, port, Path(path) if path else DEFAULT_SOCKET)

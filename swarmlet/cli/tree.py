@@ -36,21 +36,23 @@ def _entry(module: str, help_: str) -> CommandEntry:
 
 
 CLUSTER: Final[CommandTree] = {
-    "init": _entry("cluster:init", "Create a cluster with this node as its first manager"),
-    "join": _entry("cluster:join", "Join a cluster as a worker or a manager"),
-    "leave": _entry("cluster:leave", "Leave the cluster"),
-    "join-token": _entry(
-        "cluster:join_token", "Show the command for joining, or replace the join token"
+    "init": _entry(
+        "cluster.membership:init", "Create a cluster with this node as its first manager"
     ),
-    "ca": _entry("authority:ca", "Show the cluster's certificate authority, or replace it"),
-    "update": _entry("settings:update", "Change settings of the cluster"),
-    "unlock": _entry("unlocking:unlock", "Unlock a locked manager"),
+    "join": _entry("cluster.membership:join", "Join a cluster as a worker or a manager"),
+    "leave": _entry("cluster.membership:leave", "Leave the cluster"),
+    "join-token": _entry(
+        "cluster.membership:join_token", "Show the command for joining, or replace the join token"
+    ),
+    "ca": _entry("cluster.ca:ca", "Show the cluster's certificate authority, or replace it"),
+    "update": _entry("cluster.settings:update", "Change settings of the cluster"),
+    "unlock": _entry("cluster.autolock:unlock", "Unlock a locked manager"),
     "unlock-key": _entry(
-        "unlocking:unlock_key", "Show the key that unlocks managers, or replace it"
+        "cluster.autolock:unlock_key", "Show the key that unlocks managers, or replace it"
     ),
 }
 
-_EXEC: Final = _entry("exec:execute", "Run a command in a task, on any node")
+_EXEC: Final = _entry("task.exec:execute", "Run a command in a task, on any node")
 
 
 def _files(noun: str, help_: str) -> GroupEntry:
@@ -61,23 +63,23 @@ def _files(noun: str, help_: str) -> GroupEntry:
         "rm": f"Remove {noun}s",
     }
     return GroupEntry(
-        help_, {verb: _entry(f"files:{noun}_{verb}", text) for verb, text in verbs.items()}
+        help_, {verb: _entry(f"secret:{noun}_{verb}", text) for verb, text in verbs.items()}
     )
 
 
 SYSTEM: Final[CommandTree] = {
-    "info": _entry("info:info", "Show the state of this node and its cluster"),
-    "df": _entry("system:df", "Show the disk usage of all nodes"),
-    "prune": _entry("system:prune", "Remove unused data on all nodes"),
-    "backup": _entry("backups:backup", "Save the state of the cluster in a file"),
+    "info": _entry("system.info:info", "Show the state of this node and its cluster"),
+    "df": _entry("system.disk:df", "Show the disk usage of all nodes"),
+    "prune": _entry("system.disk:prune", "Remove unused data on all nodes"),
+    "backup": _entry("system.backup:backup", "Save the state of the cluster in a file"),
     "restore": _entry(
-        "backups:restore", "Create a cluster from a backup, with this node as its manager"
+        "system.backup:restore", "Create a cluster from a backup, with this node as its manager"
     ),
     "support-bundle": _entry(
-        "support_bundle:bundle", "Collect information for support, without secrets"
+        "system.support_bundle:bundle", "Collect information for support, without secrets"
     ),
-    "version": _entry("info:version", "Show the versions of command line and daemon"),
-    "events": _entry("events:events", "Show events as they happen"),
+    "version": _entry("system.info:version", "Show the versions of command line and daemon"),
+    "events": _entry("system.events:events", "Show events as they happen"),
 }
 
 ROOT: Final[CommandTree] = {
@@ -85,82 +87,82 @@ ROOT: Final[CommandTree] = {
     "node": GroupEntry(
         "Manage the nodes of the cluster",
         {
-            "ls": _entry("node:ls", "List nodes"),
-            "ps": _entry("node:ps", "List the tasks of nodes"),
-            "inspect": _entry("node:inspect", "Show details of nodes"),
-            "update": _entry("node_change:update", "Change a node's availability, role or labels"),
-            "promote": _entry("node_change:promote", "Make nodes managers"),
-            "demote": _entry("node_change:demote", "Make managers workers"),
-            "lead": _entry("node_change:lead", "Make a manager the leader"),
-            "drain": _entry("node_change:drain", "Move all tasks to other nodes"),
+            "ls": _entry("node.show:ls", "List nodes"),
+            "ps": _entry("node.show:ps", "List the tasks of nodes"),
+            "inspect": _entry("node.show:inspect", "Show details of nodes"),
+            "update": _entry("node.change:update", "Change a node's availability, role or labels"),
+            "promote": _entry("node.change:promote", "Make nodes managers"),
+            "demote": _entry("node.change:demote", "Make managers workers"),
+            "lead": _entry("node.change:lead", "Make a manager the leader"),
+            "drain": _entry("node.change:drain", "Move all tasks to other nodes"),
             "activate": _entry(
-                "node_change:activate", "Let drained or paused nodes run new tasks again"
+                "node.change:activate", "Let drained or paused nodes run new tasks again"
             ),
-            "rm": _entry("node_change:rm", "Remove nodes that have left or are down"),
+            "rm": _entry("node.change:rm", "Remove nodes that have left or are down"),
         },
     ),
     "service": GroupEntry(
         "Manage services",
         {
-            "ls": _entry("service:ls", "List services"),
-            "ps": _entry("service:ps", "List the tasks of services"),
-            "create": _entry("service_change:create", "Create a service"),
-            "update": _entry("service_change:update", "Change a service"),
-            "scale": _entry("service_change:scale", "Set the number of replicas"),
+            "ls": _entry("service.show:ls", "List services"),
+            "ps": _entry("service.show:ps", "List the tasks of services"),
+            "create": _entry("service.change:create", "Create a service"),
+            "update": _entry("service.change:update", "Change a service"),
+            "scale": _entry("service.change:scale", "Set the number of replicas"),
             "rollback": _entry(
-                "service_change:rollback", "Return to an earlier version of a service"
+                "service.change:rollback", "Return to an earlier version of a service"
             ),
-            "rm": _entry("service_change:rm", "Remove services and their tasks"),
-            "inspect": _entry("service:inspect", "Show details of services"),
+            "rm": _entry("service.change:rm", "Remove services and their tasks"),
+            "inspect": _entry("service.show:inspect", "Show details of services"),
             "logs": _entry("logs:service", "Show the logs of services"),
             "endpoints": _entry(
-                "endpoints:endpoints", "Show the addresses of a service and of its tasks"
+                "service.endpoints:endpoints", "Show the addresses of a service and of its tasks"
             ),
-            "why": _entry("why:service", "Explain why a service does not run as asked"),
+            "why": _entry("service.why:service", "Explain why a service does not run as asked"),
             "history": _entry(
-                "service_history:history", "Show the changes of a service, and who made them"
+                "service.history:history", "Show the changes of a service, and who made them"
             ),
         },
     ),
     "task": GroupEntry(
         "Manage tasks",
         {
-            "ls": _entry("task:ls", "List tasks"),
-            "inspect": _entry("task:inspect", "Show details of tasks"),
+            "ls": _entry("task.show:ls", "List tasks"),
+            "inspect": _entry("task.show:inspect", "Show details of tasks"),
             "logs": _entry("logs:task", "Show the logs of tasks"),
-            "restart": _entry("task:restart", "Stop tasks and start new ones in their place"),
+            "restart": _entry("task.show:restart", "Stop tasks and start new ones in their place"),
             "exec": _EXEC,
-            "why": _entry("why:task", "Explain the state of a task"),
+            "why": _entry("service.why:task", "Explain the state of a task"),
         },
     ),
     "stack": GroupEntry(
         "Deploy and manage stack files",
         {
             "deploy": _entry(
-                "stack_deploy:deploy", "Create or update a stack, and wait until it runs"
+                "stack.deploy:deploy", "Create or update a stack, and wait until it runs"
             ),
-            "ls": _entry("stack:ls", "List stacks"),
-            "ps": _entry("stack:ps", "List the tasks of a stack"),
+            "ls": _entry("stack.commands:ls", "List stacks"),
+            "ps": _entry("stack.commands:ps", "List the tasks of a stack"),
             "logs": _entry("logs:stack", "Show the logs of all tasks of a stack"),
-            "services": _entry("stack:services", "List the services of a stack"),
-            "rm": _entry("stack:rm", "Remove stacks"),
-            "validate": _entry("stack_file:validate", "Check stack files without a cluster"),
+            "services": _entry("stack.commands:services", "List the services of a stack"),
+            "rm": _entry("stack.commands:rm", "Remove stacks"),
+            "validate": _entry("stack.config:validate", "Check stack files without a cluster"),
             "config": _entry(
-                "stack_file:config", "Show the merged stack file, with variables filled in"
+                "stack.config:config", "Show the merged stack file, with variables filled in"
             ),
         },
     ),
     "network": GroupEntry(
         "Manage networks",
         {
-            "create": _entry("network:create", "Create a network"),
-            "ls": _entry("network:ls", "List networks"),
-            "inspect": _entry("network:inspect", "Show details of networks"),
-            "rm": _entry("network:rm", "Remove networks"),
-            "prune": _entry("network:prune", "Remove all unused networks"),
-            "plan": _entry("network_doctor:plan", "Show the forwarding plan of this node"),
+            "create": _entry("network.commands:create", "Create a network"),
+            "ls": _entry("network.commands:ls", "List networks"),
+            "inspect": _entry("network.commands:inspect", "Show details of networks"),
+            "rm": _entry("network.commands:rm", "Remove networks"),
+            "prune": _entry("network.commands:prune", "Remove all unused networks"),
+            "plan": _entry("network.doctor:plan", "Show the forwarding plan of this node"),
             "doctor": _entry(
-                "network_doctor:doctor", "Check the networks and connections of all nodes"
+                "network.doctor:doctor", "Check the networks and connections of all nodes"
             ),
         },
     ),
@@ -170,9 +172,9 @@ ROOT: Final[CommandTree] = {
     "client": GroupEntry(
         "Manage access to the API from other machines",
         {
-            "create": _entry("clients:create", "Create the certificate of a client"),
-            "ls": _entry("clients:ls", "List clients"),
-            "rm": _entry("clients:rm", "Revoke the certificates of clients"),
+            "create": _entry("cluster.clients:create", "Create the certificate of a client"),
+            "ls": _entry("cluster.clients:ls", "List clients"),
+            "rm": _entry("cluster.clients:rm", "Revoke the certificates of clients"),
         },
     ),
     "system": GroupEntry("Manage disk space and backups", SYSTEM),
@@ -187,26 +189,26 @@ ROOT: Final[CommandTree] = {
         },
     ),
     "top": CommandEntry("swarmlet.tui.command:top", "Show the live dashboard"),
-    "doctor": _entry("doctor:doctor", "Check this machine or all nodes, and fix problems"),
-    "events": _entry("events:events", "Show events as they happen"),
-    "stats": _entry("stats:stats", "Show the resource usage of all tasks"),
-    "info": _entry("info:info", "Show the state of this node and its cluster"),
-    "version": _entry("info:version", "Show the versions of command line and daemon"),
-    "completion": _entry("info:completion", "Print the completion script of a shell"),
-    "man": _entry("man:man", "Write man pages into a folder"),
+    "doctor": _entry("system.doctor:doctor", "Check this machine or all nodes, and fix problems"),
+    "events": _entry("system.events:events", "Show events as they happen"),
+    "stats": _entry("task.stats:stats", "Show the resource usage of all tasks"),
+    "info": _entry("system.info:info", "Show the state of this node and its cluster"),
+    "version": _entry("system.info:version", "Show the versions of command line and daemon"),
+    "completion": _entry("system.info:completion", "Print the completion script of a shell"),
+    "man": _entry("system.man:man", "Write man pages into a folder"),
     "playground": CommandEntry(
         "swarmlet.playground.cli:playground", "Run a test cluster on this machine"
     ),
     "dial-stdio": CommandEntry(
-        _CLI + "dial_stdio:dial_stdio",
+        _CLI + "system.dial_stdio:dial_stdio",
         "Connect stdin and stdout to the daemon, for ssh",
         hidden=True,
     ),
     "daemon": CommandEntry("swarmlet.daemon:command", "Run the daemon in the foreground"),
     "install": _entry(
-        "installing:install", "Set up the service, man pages and completion on this machine"
+        "system.install:install", "Set up the service, man pages and completion on this machine"
     ),
-    "uninstall": _entry("uninstalling:uninstall", "Remove swarmlet from this machine"),
+    "uninstall": _entry("system.install:uninstall", "Remove swarmlet from this machine"),
     "swarm": GroupEntry("Docker's names for the commands above", CLUSTER, hidden=True),
 }
 

@@ -9,11 +9,11 @@ from typing import Final
 import click
 import msgspec
 
-from swarmlet.playground import cleanup, preflight
+from swarmlet.playground import machine, provision
 from swarmlet.playground.layout import DEFAULT_NAME, PlaygroundLayout, check_name
 from swarmlet.playground.playground import Playground, PlaygroundOptions, default_roots
 from swarmlet.playground.progress import ConsoleStepReporter
-from swarmlet.playground.status import HostStatus
+from swarmlet.playground.state import HostStatus
 
 NAME: Final = click.option(
     "--name",
@@ -255,18 +255,18 @@ def load_image(*, tar: Path, hosts: tuple[str, ...], tag: str | None, name: str)
 @NAME
 def down(name: str) -> None:
     """Remove a playground with all its data."""
-    preflight.check_root()
+    machine.check_root()
     site = PlaygroundLayout(check_name(name), default_roots())
-    if not cleanup.exists(site):
+    if not provision.exists(site):
         click.echo(f"there is no playground {name}; nothing was done", err=True)
         return
     with ConsoleStepReporter().step(f"removed playground {name}"):
-        cleanup.destroy(site)
+        provision.destroy(site)
 
 
 def _open(name: str) -> Playground:
     """Find a playground that is to be changed, which only root may."""
-    preflight.check_root()
+    machine.check_root()
     return Playground.open(name)
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmlet.playground.layout import HostLayout, PlaygroundLayout
-from swarmlet.playground.records import PlaygroundRecord
+from swarmlet.playground.state import PlaygroundRecord
 
 #: Runs first, in the machine's namespaces: it joins the host's cgroup, so that whatever it starts
 #: dies with the host. Arguments: cgroup.procs, then the command.

@@ -1,4 +1,4 @@
-"""Where everything of a playground is, and what it is called: pure functions of its name.
+"""Where everything of a playground is and what it is called, and the choice of its subnet.
 
 Nothing here is stored. A name alone is enough to find every namespace, link, cgroup and folder
 of a playground again, which is why one whose state file is lost can still be taken down.
@@ -6,12 +6,16 @@ of a playground again, which is why one whose state file is lost can still be ta
 
 import hashlib
 import re
+from collections.abc import Collection, Iterable, Iterator
+from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Final, Literal
 
 import msgspec
 
-from swarmlet.errors import InvalidInput
+from swarmlet.errors import FailedPrecondition, InvalidInput
+
+# --- layout -------------------------------------------------------------------------------------
 
 HostRole = Literal["manager", "worker"]
 
@@ -180,14 +184,58 @@ def host_names(managers: int, workers: int) -> list[tuple[str, HostRole]]:
     return [*hosts, *[(f"w{i}", "worker") for i in range(1, workers + 1)]]
 
 
-__all__ = [
-    "CGROUP_ROOT",
-    "DEFAULT_NAME",
-    "MAX_HOSTS",
-    "HostLayout",
-    "HostRole",
-    "PlaygroundLayout",
-    "PlaygroundRoots",
-    "check_name",
-    "host_names",
-]
+# --- subnet -------------------------------------------------------------------------------------
+# Choose a /24 that nothing on the machine uses yet.
+
+#: Outside the pools that Docker (172.17/12, 192.168/16) and Swarm (10.0/8 from below) hand out
+#: first, so that a host's own networks do not collide with the network between hosts.
+POOLS: Final = (IPv4Network("10.99.0.0/16"), IPv4Network("10.199.0.0/16"))
+
+#: Last octet of the bridge's own address: how the machine itself reaches the hosts.
+GATEWAY_OCTET: Final = 254
+
+
+def candidate_subnets() -> Iterator[IPv4Network]:
+    """Yield the networks a playground may take, best first."""
+    for pool in POOLS:
+        yield from pool.subnets(new_prefix=24)
+
+
+def choose_subnet(used_subnets: Iterable[IPv4Network]) -> IPv4Network:
+    """Return the first candidate that overlaps nothing taken.
+
+    A default route, or one as wide as a whole private range (a VPN's), takes nothing: ours is
+    more specific and wins.
+    """
+    narrow = [net for net in used_subnets if net.prefixlen > 8]
+    for net in candidate_subnets():
+        if not any(net.overlaps(other) for other in narrow):
+            return net
+    raise FailedPrecondition(
+        f"no free network is left in {' or '.join(map(str, POOLS))}",
+        advice="remove a playground that you do not need: swarmlet playground down --name NAME",
+    )
+
+
+def gateway(network: IPv4Network) -> IPv4Address:
+    """Return the bridge's address."""
+    return network[GATEWAY_OCTET]
+
+
+def host_address(network: IPv4Network, index: int) -> IPv4Address:
+    """Return the address of the host with this index, counted from 0."""
+    return network[index + 1]
+
+
+def replacement_address(
+    network: IPv4Network, used_addresses: Collection[str], requested: str = ""
+) -> str:
+    """Return an address for a host that changes its own: the one wished for, or the first free."""
+    free = [str(address) for address in network.hosts() if address != gateway(network)]
+    free = [address for address in free if address not in used_addresses]
+    if requested and requested not in free:
+        raise InvalidInput(
+            f"no host can have the address {requested}",
+            advice=f"choose an unused address of {network}, for example {free[0]}",
+        )
+    return requested or free[0]

@@ -1,17 +1,21 @@
-"""Running commands on this machine, and reading what of a playground exists on it."""
+"""This machine: runs commands on it, reads what exists there, and names what a playground lacks."""
 
 import fcntl
 import json
 import os
+import shutil
 import subprocess
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final
 
-from swarmlet.errors import SwarmletError
+from swarmlet import packages
+from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.playground.layout import PlaygroundLayout, PlaygroundRoots
+
+# --- machine ------------------------------------------------------------------------------------
 
 #: No command that a playground runs for itself takes longer on a machine that works.
 COMMAND_TIMEOUT: Final = 30.0
@@ -167,18 +171,67 @@ def _lock_folder(folder: Path) -> int:
             os.close(descriptor)
 
 
-__all__ = [
-    "CommandFailed",
-    "is_written",
-    "launch",
-    "link_is_up",
-    "links",
-    "locked",
-    "mounts_below",
-    "namespaces",
-    "networks_in_use",
-    "pid_in",
-    "run",
-    "run_quietly",
-    "tail",
-]
+# --- preflight ----------------------------------------------------------------------------------
+# What a playground needs of the machine, and one error that names all that is missing.
+
+#: What a playground runs.
+PROGRAMS: Final = (
+    "dockerd",
+    "containerd",
+    "iptables",
+    "ip",
+    "nft",
+    "nsenter",
+    "unshare",
+    "setsid",
+)
+
+
+class CannotRunHere(FailedPrecondition):
+    """This machine or this user cannot run a playground."""
+
+    code = "playground-unsupported"
+
+
+def missing_programs(which: Callable[[str], str | None] = shutil.which) -> list[str]:
+    """Return the programs that are not installed."""
+    return [name for name in PROGRAMS if which(name) is None]
+
+
+def preflight_error(uid: int, programs: Iterable[str], *, namespaces: bool) -> CannotRunHere | None:
+    """Return the one error for all that is missing, or None."""
+    programs = list(programs)
+    unmet: list[str] = []
+    fixes: list[str] = []
+    if uid != 0:
+        unmet.append(f"root (you are uid {uid})")
+        fixes.append("run it with sudo")
+    if programs:
+        unmet.append(f"the programs {', '.join(programs)}")
+        fixes.append(packages.install_command(programs, packages.detect_package_manager()))
+    if uid == 0 and not namespaces:
+        unmet.append("the right to make network and mount namespaces")
+        fixes.append("run it on a machine or VM, or in a privileged container")
+    if not unmet:
+        return None
+    return CannotRunHere(
+        f"a playground cannot run here, it needs {' and '.join(unmet)}",
+        advice="; ".join(fixes),
+    )
+
+
+def check_requirements() -> None:
+    """Raise CannotRunHere unless a playground can run on this machine."""
+    uid, programs = os.geteuid(), missing_programs()
+    namespaces = uid != 0 or run_quietly(["unshare", "--net", "--mount", "--uts", "true"])
+    error = preflight_error(uid, programs, namespaces=namespaces)
+    if error is not None:
+        raise error
+
+
+def check_root() -> None:
+    """Raise CannotRunHere for anyone but root: nothing here can be changed without."""
+    if os.geteuid() != 0:
+        raise CannotRunHere(
+            f"a playground needs root (you are uid {os.geteuid()})", advice="run it with sudo"
+        )

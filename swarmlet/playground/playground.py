@@ -22,17 +22,14 @@ from swarmlet import systemd
 from swarmlet.client import Client
 from swarmlet.errors import AlreadyExists, FailedPrecondition, InvalidInput, NotFound
 from swarmlet.playground import (
-    addresses,
-    boot,
+    api_calls,
     cgroups,
-    cleanup,
-    cluster,
     commands,
-    engines,
     images,
+    layout,
     machine,
-    preflight,
-    records,
+    provision,
+    state,
 )
 from swarmlet.playground.layout import (
     DEFAULT_NAME,
@@ -44,8 +41,7 @@ from swarmlet.playground.layout import (
     host_names,
 )
 from swarmlet.playground.progress import NullStepReporter, StepReporter, pluralize
-from swarmlet.playground.records import HostRecord, PlaygroundRecord
-from swarmlet.playground.status import HostStatus, read_host_status
+from swarmlet.playground.state import HostRecord, HostStatus, PlaygroundRecord, read_host_status
 
 #: Where data goes when not to /var/lib: a larger or faster disk.
 DATA_VARIABLE: Final = "SWARMLET_PLAYGROUND_DIR"
@@ -73,7 +69,7 @@ class PlaygroundOptions(msgspec.Struct, frozen=True):
     #: Form a cluster out of the hosts.
     init: bool = True
     #: The program that is the daemon, None for engines only. Tests put a fake here.
-    daemon: tuple[str, ...] | None = boot.DAEMON
+    daemon: tuple[str, ...] | None = provision.DAEMON
     engine: str = "dockerd"
     #: Hosts with another one: ``{"w1": "/opt/docker-28/dockerd"}``.
     engines: dict[str, str] = msgspec.field(default_factory=dict[str, str])
@@ -104,7 +100,7 @@ class Playground:
     ) -> "Playground":
         """Return a playground that was made before; NotFound if there is none."""
         site = PlaygroundLayout(check_name(name), default_roots())
-        record = records.load_record(site)
+        record = state.load_record(site)
         roots = msgspec.structs.replace(site.roots, data=Path(record.data_root))
         return cls(PlaygroundLayout(site.name, roots), record, progress)
 
@@ -119,7 +115,7 @@ class Playground:
         progress: StepReporter | None = None,
     ) -> "Playground":
         """Make a playground and start its hosts. What fails half-way is taken down again."""
-        preflight.check()
+        machine.check_requirements()
         options = options or PlaygroundOptions()
         site = PlaygroundLayout(check_name(name), default_roots())
         hosts = host_names(managers, workers)
@@ -135,7 +131,7 @@ class Playground:
         except BaseException:
             if not options.retain:
                 with playground.progress.step(f"removed playground {name}"):
-                    cleanup.destroy(site)
+                    provision.destroy(site)
             raise
         return playground
 
@@ -165,7 +161,7 @@ class Playground:
             self.layout.run_dir.mkdir(parents=True)
             self.layout.resolv_conf.write_text("nameserver 127.0.0.1\n")
             for host in self.record.hosts:
-                boot.connect_host(self.layout, self.record, host)
+                provision.connect_host(self.layout, self.record, host)
         with self.progress.step(f"started {pluralize(len(names), 'Docker Engine')}"):
             self._run_on_hosts(names, self._start_engine)
         self._load_busybox(names)
@@ -174,9 +170,9 @@ class Playground:
                 self._run_on_hosts(names, self._start_daemon)
         if self.record.daemon is not None and init:
             with self.progress.step(f"formed a cluster of {pluralize(len(names), 'node')}"):
-                cluster.form_cluster(self.layout, self.record.hosts)
+                api_calls.form_cluster(self.layout, self.record.hosts)
         self.record = msgspec.structs.replace(self.record, phase="ready")
-        records.save_record(self.layout, self.record)
+        state.save_record(self.layout, self.record)
 
     def _load_busybox(self, names: Sequence[str]) -> None:
         image = self.layout.run_dir / "busybox.tar"
@@ -203,10 +199,10 @@ class Playground:
         return Client(self._find(host)[1].socket)
 
     def _start_engine(self, name: str) -> None:
-        boot.start_engine(self.layout, self.record, self._find(name)[1])
+        provision.start_engine(self.layout, self.record, self._find(name)[1])
 
     def _start_daemon(self, name: str) -> None:
-        boot.start_daemon(self.layout, self.record, self._find(name)[0])
+        provision.start_daemon(self.layout, self.record, self._find(name)[0])
 
     def _find(self, name: str) -> tuple[HostRecord, HostLayout]:
         for host in self.record.hosts:
@@ -248,8 +244,8 @@ class Playground:
         running = self.host(name)
         if running.state == "off":
             cgroups.kill(paths.cgroup)  # a shell that `exec` started may be left
-            boot.wipe_volatile(paths)
-            boot.connect_host(self.layout, self.record, host)
+            provision.wipe_volatile(paths)
+            provision.connect_host(self.layout, self.record, host)
         if running.engine_pid is None:
             self._start_engine(name)
         if running.daemon_pid is None and self.record.daemon is not None:
@@ -271,7 +267,7 @@ class Playground:
         return pid
 
     def _wait_for_end(self, name: str) -> None:
-        if not boot.wait_until(STOP_WITHIN, lambda: self.host(name).daemon_pid is None):
+        if not provision.wait_until(STOP_WITHIN, lambda: self.host(name).daemon_pid is None):
             raise FailedPrecondition(
                 f"the daemon of {name} did not end within {STOP_WITHIN:g} s of SIGTERM",
                 advice=f"swarmlet playground stop-daemon --kill {name}",
@@ -354,10 +350,10 @@ class Playground:
         A host that is off has it from its next start on.
         """
         with machine.locked(self.layout.roots):
-            self.record = records.load_record(self.layout)
+            self.record = state.load_record(self.layout)
             host, paths = self._find(name)
             used_addresses = [other.address for other in self.record.hosts]
-            new_address = addresses.replacement_address(
+            new_address = layout.replacement_address(
                 IPv4Network(self.record.network), used_addresses, address
             )
             if self.host(name).state != "off":
@@ -370,7 +366,7 @@ class Playground:
                 for other in self.record.hosts
             )
             self.record = msgspec.structs.replace(self.record, hosts=hosts)
-            records.save_record(self.layout, self.record)
+            state.save_record(self.layout, self.record)
         return new_address
 
     # -- use -------------------------------------------------------------------------------------
@@ -397,7 +393,7 @@ class Playground:
         self, tar: Path, names: Iterable[str] = (), *, tag: str | None = None
     ) -> list[str]:
         """Give an image to hosts (all that run, if none is named); returns the image's names."""
-        saved = engines.is_saved_image(tar)
+        saved = api_calls.is_saved_image(tar)
         if not saved and not tag:
             raise InvalidInput(
                 f"{tar} is a root file system, which needs a name for its image",
@@ -407,9 +403,9 @@ class Playground:
         def load_on(name: str) -> list[str]:
             engine = self._find(name)[1].engine_socket
             return (
-                engines.load_archive(engine, tar)
+                api_calls.load_archive(engine, tar)
                 if saved
-                else engines.import_root(engine, tar, tag or "")
+                else api_calls.import_root(engine, tar, tag or "")
             )
 
         hosts = list(names) or [h.name for h in self.status() if h.engine_pid is not None]
@@ -418,7 +414,7 @@ class Playground:
 
     def down(self) -> None:
         """Take the playground down, with all its data."""
-        cleanup.destroy(self.layout)
+        provision.destroy(self.layout)
 
     def _run_on_hosts(self, names: Sequence[str], action: Callable[[str], T]) -> list[T]:
         """Do the same on several hosts at once; the first failure is raised when all ended."""
@@ -431,19 +427,19 @@ def _reserve(
 ) -> PlaygroundRecord:
     """Take a name and a network: state file first, then the bridge that others will see."""
     with machine.locked(site.roots):
-        if cleanup.exists(site):
+        if provision.exists(site):
             raise AlreadyExists(
                 f"playground {site.name} already exists",
                 advice=f"remove it (swarmlet playground down --name {site.name}) "
                 "or choose another --name",
             )
-        network = addresses.choose_subnet(machine.networks_in_use())
+        network = layout.choose_subnet(machine.networks_in_use())
         record = PlaygroundRecord(
             name=site.name,
             network=str(network),
-            gateway=str(addresses.gateway(network)),
+            gateway=str(layout.gateway(network)),
             hosts=tuple(
-                HostRecord(host, role, str(addresses.host_address(network, index)))
+                HostRecord(host, role, str(layout.host_address(network, index)))
                 for index, (host, role) in enumerate(hosts)
             ),
             data_root=str(site.roots.data),
@@ -452,12 +448,12 @@ def _reserve(
             engines=options.engines,
             engine_args=options.engine_args,
         )
-        records.save_record(site, record)
+        state.save_record(site, record)
         try:
             for command in commands.bridge_commands(site, record.gateway):
                 machine.run(command)
         except BaseException:
-            cleanup.remove(site)
+            provision.remove(site)
             raise
     return record
 

@@ -1,9 +1,10 @@
-"""The dashboard on a terminal: what comes in, what is drawn, what is done (docs/dashboard.md).
+"""The dashboard on a terminal: its input, its drawing, and the commands that it runs.
 
-Everything that happens is a message; :func:`swarmlet.tui.model.update` says what it means.
+Everything that happens is a message; :func:`swarmlet.tui.core.update.update` says what it means.
 """
 
 import datetime as dt
+import io
 import os
 import re
 import select
@@ -13,19 +14,27 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final, assert_never
+from typing import Final, NamedTuple, assert_never
 
+import click
 import trio
 from msgspec.structs import replace
+from rich.console import Console
+from rich.text import Text
 
-from swarmlet.client import Client, DaemonAddress
+from swarmlet.cli import contexts
+from swarmlet.cli.app import App
+from swarmlet.cli.errors import from_click, rewrite_docker_message
+from swarmlet.cli.main import cli
+from swarmlet.client import Client, DaemonAddress, TlsAddress
+from swarmlet.errors import SwarmletError
 from swarmlet.model.board import Board
-from swarmlet.tui import logs, picture, running, tasks, views
-from swarmlet.tui.cluster import ClusterModel, apply_board
-from swarmlet.tui.feed import BoardSubscription
-from swarmlet.tui.keys import InputDecoder, MouseEvent
-from swarmlet.tui.model import init, update
-from swarmlet.tui.state import (
+from swarmlet.tui import feed
+from swarmlet.tui.core.cluster import ClusterModel, apply_board
+from swarmlet.tui.core.keys import InputDecoder, MouseEvent
+from swarmlet.tui.core.resources import tasks
+from swarmlet.tui.core.screen import render
+from swarmlet.tui.core.state import (
     ActionFinished,
     CaptureCommand,
     DashboardMessage,
@@ -47,8 +56,76 @@ from swarmlet.tui.state import (
     StopLog,
     Ticked,
 )
+from swarmlet.tui.core.text import Line
+from swarmlet.tui.core.update import init, update
+from swarmlet.tui.feed import BoardSubscription
 from swarmlet.tui.terminal import ScreenRenderer, Terminal
 from swarmlet.tui.theme import Theme
+
+# --- commands -----------------------------------------------------------------------------------
+# Command lines of swarmlet that the dashboard runs, and what becomes of their output.
+
+
+class CommandResult(NamedTuple):
+    """What a command printed; or, if it failed, why."""
+
+    text: str
+    ok: bool = True
+
+
+class _CapturingApp(App):
+    """Keeps what commands print. They do as on a pipe: no colours, no questions."""
+
+    def __init__(self, path: DaemonAddress) -> None:
+        super().__init__(path)
+        self.output: list[str] = []
+
+    def out(self, text: str) -> None:
+        self.output.append(text)
+
+    def write_raw(self, data: bytes, *, err: bool = False) -> None:
+        del err
+        self.output.append(data.decode(errors="replace"))
+
+    def note(self, text: str) -> None:
+        """Progress is seen on the screen."""
+
+    def warn(self, text: str) -> None:
+        self.output.append(f"warning: {text}")
+
+    def is_terminal(self, *, err: bool = False) -> bool:
+        del err
+        return False
+
+
+def run_command(path: DaemonAddress, command: Sequence[str]) -> CommandResult:
+    """Run a command in this thread."""
+    listener = _CapturingApp(path)
+    try:
+        cli.main(list(command), prog_name="swarmlet", standalone_mode=False, obj=listener)
+    except SwarmletError as error:
+        return _error_output(error)
+    except click.ClickException as error:
+        return _error_output(from_click(error))
+    except Exception as error:  # noqa: BLE001 - a defect of one command must not end the dashboard
+        return CommandResult(f"swarmlet itself failed: {type(error).__name__}: {error}", ok=False)
+    return CommandResult("\n".join(listener.output))
+
+
+def _error_output(error: SwarmletError) -> CommandResult:
+    return CommandResult(
+        " · ".join(filter(None, (rewrite_docker_message(error.message), error.advice))), ok=False
+    )
+
+
+def command_argv(path: DaemonAddress, command: Sequence[str]) -> list[str]:
+    """The same as a process of its own, for what needs the terminal."""
+    host_args = ["-H", contexts.format_host(path)]
+    certs = ["--certs", str(path.certs)] if isinstance(path, TlsAddress) else []
+    return [sys.executable, "-m", "swarmlet", *host_args, *certs, *command]
+
+
+# --- app ----------------------------------------------------------------------------------------
 
 #: Messages that may wait: whoever sends more waits too.
 WAITING: Final = 64
@@ -69,7 +146,7 @@ def initial_state(board: Board, view: str, *, readonly: bool) -> DashboardState:
 
 def snapshot(state: DashboardState, theme: Theme, width: int | None) -> str:
     """All that a view shows now, as text."""
-    return picture.to_text(views.render_full_page(state, width or PIPE), theme).rstrip()
+    return to_text(render.render_full_page(state, width or PIPE), theme).rstrip()
 
 
 def run_dashboard(
@@ -102,7 +179,7 @@ class Dashboard:
         self._refresh = refresh
         self._send, self._receive = trio.open_memory_channel[DashboardMessage | MouseEvent](WAITING)
         self._feed = BoardSubscription(addresses, self._send)
-        self._screen = views.Screen([])
+        self._screen = render.Screen([])
         self._stale = trio.Event()
         self._log = trio.CancelScope()
         self._keyboard = trio.CancelScope()
@@ -141,7 +218,7 @@ class Dashboard:
     def _handle(self, message: DashboardMessage | MouseEvent) -> bool:
         """Have a message, and all that it causes, happen; returns whether the user waits for it."""
         if isinstance(message, MouseEvent):
-            for translated in views.hit_test(self._screen, message):
+            for translated in render.hit_test(self._screen, message):
                 self._dispatch(translated)
             return True
         self._dispatch(message)
@@ -158,7 +235,7 @@ class Dashboard:
         """Draw, unless the terminal takes nothing: then later."""
         if self._suspended or not select.select((), (self._terminal.target,), (), 0)[1]:
             return
-        self._screen = views.render_screen(self._state)
+        self._screen = render.render_screen(self._state)
         self._dispatch(Rendered(self._screen.windows))
         self._terminal.write(self._painter.render(self._screen.lines).encode())
 
@@ -255,7 +332,7 @@ class Dashboard:
 
         with cancel_scope:
             name_of = name if effect.kind == "service" else lambda *_: ""
-            await logs.follow_log(Client(self._feed.address), effect, name_of, self._send)
+            await feed.follow_log(Client(self._feed.address), effect, name_of, self._send)
 
     async def _show_output(self, effect: CaptureCommand) -> None:
         output = await self._run_command(effect.command)
@@ -270,8 +347,8 @@ class Dashboard:
                 words = ["done:", *command]
             await self._send.send(ActionFinished(" ".join(words), output.ok))
 
-    async def _run_command(self, command: Sequence[str]) -> running.CommandResult:
-        call = partial(running.run_command, self._feed.address, command)
+    async def _run_command(self, command: Sequence[str]) -> CommandResult:
+        call = partial(run_command, self._feed.address, command)
         return await trio.to_thread.run_sync(call, abandon_on_cancel=True)
 
     async def _run_in_terminal(self, effect: RunInTerminal) -> None:
@@ -284,7 +361,7 @@ class Dashboard:
         self._terminal.write(f"$ swarmlet {shlex.join(effect.command)}\n".encode())
         try:
             done = await trio.run_process(
-                running.command_argv(self._feed.address, effect.command), stdin=None, check=False
+                command_argv(self._feed.address, effect.command), stdin=None, check=False
             )
             if effect.pause or done.returncode:
                 self._terminal.write(b"\n[Enter] back to the dashboard ")
@@ -300,12 +377,33 @@ class Dashboard:
         now = dt.datetime.now().astimezone().strftime("%H%M%S")
         stem = f"swarmlet-{_UNNAMED.sub('-', effect.name)}-{now}"
         path = Path(f"{stem}.{'txt' if effect.text else 'svg'}")
-        text = effect.text or picture.to_svg(
-            self._screen.lines, self._painter.theme, title="swarmlet top"
-        )
+        text = effect.text or to_svg(self._screen.lines, self._painter.theme, title="swarmlet top")
         try:
             with path.open("x", encoding="utf-8") as file:
                 file.write(text)
         except OSError as error:
             return ActionFinished(f"{path} cannot be written: {error.strerror}", ok=False)
         return ActionFinished(f"saved as {path.absolute()}", ok=True)
+
+
+# --- screenshots --------------------------------------------------------------------------------
+# The screen as text and as a picture.
+
+
+def to_text(lines: Sequence[Line], theme: Theme) -> str:
+    """Lines without styles."""
+    rows = ("".join(part for part, _ in theme.printable_spans(line)).rstrip() for line in lines)
+    return "".join(f"{row}\n" for row in rows)
+
+
+def to_svg(lines: Sequence[Line], theme: Theme, *, title: str) -> str:
+    """A picture of the lines."""
+    width = max(sum(len(part) for part, _ in theme.printable_spans(line)) for line in lines)
+    console = Console(
+        record=True, width=width, file=io.StringIO(), force_terminal=True, color_system="standard",
+        legacy_windows=False, markup=False, highlight=False,
+    )  # fmt: skip
+    for line in lines:
+        parts = [(part, theme.style(style)) for part, style in theme.printable_spans(line)]
+        console.print(Text.assemble(*parts, no_wrap=True, overflow="crop"))
+    return console.export_svg(title=title, unique_id="swarmlet")

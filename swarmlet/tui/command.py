@@ -5,7 +5,7 @@ import sys
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.problems import BadValue
+from swarmlet.cli.errors import BadValue
 
 #: The views, and their order on the screen.
 VIEWS = ("overview", "nodes", "services", "tasks", "stacks", "networks", "events", "raft")

@@ -1,21 +1,34 @@
-"""Answers of the API that go on, read in threads: the board, from any manager, and logs."""
+"""Streams of the API, read in threads: the board, from any manager, and logs."""
 
+import re
 import socket
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import msgspec
 import trio
 import trio.abc
 
-from swarmlet.cli.problems import rewrite_docker_message
-from swarmlet.client import Client, DaemonAddress, DaemonUnreachable, TlsAddress
+from swarmlet.api.core.log_lines import SYSTEM_ERROR
+from swarmlet.cli.common import log_lines
+from swarmlet.cli.errors import rewrite_docker_message
+from swarmlet.client import Client, DaemonAddress, DaemonUnreachable, TlsAddress, quote_segment
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.model.board import Board
-from swarmlet.tui.state import BoardReceived, DashboardMessage, Disconnected
+from swarmlet.tui.core.state import (
+    BoardReceived,
+    DashboardMessage,
+    Disconnected,
+    FollowLog,
+    LinesReceived,
+    PagerLine,
+)
 
-PATH: Final = "/swarmlet/board"
+# --- board --------------------------------------------------------------------------------------
+
+BOARD_PATH: Final = "/swarmlet/board"
 #: Seconds without a line after which another manager is asked. One comes every two.
 SILENCE: Final = 8.0
 #: Seconds until the next try; the last number goes for all further ones.
@@ -52,7 +65,7 @@ def decode_boards(pieces: Iterable[bytes]) -> Iterator[Board]:
 
 def fetch_board(client: Client) -> Board:
     """The board as it is now. Raises SwarmletError."""
-    first_line = next(decode_boards(client.stream(PATH)), None)
+    first_line = next(decode_boards(client.stream(BOARD_PATH)), None)
     if first_line is None:
         raise DaemonUnreachable(client.path, "it closed the connection without an answer")
     return first_line
@@ -117,7 +130,7 @@ class BoardSubscription:
         try:
             with trio.move_on_after(SILENCE) as self._timeout_scope:
                 await consume_stream(
-                    lambda on_open: client.stream(PATH, on_open=on_open), self._forward_lines
+                    lambda on_open: client.stream(BOARD_PATH, on_open=on_open), self._forward_lines
                 )
                 reason = f"{self.address} closed the connection"
         except SwarmletError as error:
@@ -138,3 +151,64 @@ class BoardSubscription:
             if node.manager and node.addr:
                 self._addresses[node.id] = node.addr
         await self._send.send(BoardReceived(board, now))
+
+
+# --- logs ---------------------------------------------------------------------------------------
+# Logs of services and tasks, for the dashboard.
+
+#: Lines of each task with which a log begins.
+LOG_TAIL: Final = 200
+_STDERR: Final = 2
+#: What steers a terminal: colours, the cursor, its title.
+_CONTROL_SEQUENCE: Final = re.compile(
+    r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\-_])"
+)
+
+#: The name of a task, by its identifier and that of its node.
+TaskNamer = Callable[[str, str], str]
+
+
+async def follow_log(
+    client: Client, effect: FollowLog, name: TaskNamer, send: trio.abc.SendChannel[DashboardMessage]
+) -> None:
+    """Hand on a log until it ends, and say why it did."""
+
+    def use(source: log_lines.LogSource, pieces: Iterator[bytes]) -> None:
+        for lines in log_lines.read_log_lines(source, pieces):
+            batch = LinesReceived(effect.number, tuple(_pager_line(line, name) for line in lines))
+            trio.from_thread.run(send.send, batch)
+
+    try:
+        source = await trio.to_thread.run_sync(_source, client, effect, abandon_on_cancel=True)
+        query = {**log_lines.EVERYTHING, "follow": "1", "tail": str(LOG_TAIL)}
+        await consume_stream(partial(_open, client, source, query), partial(use, source))
+        end_message = "end of the log"
+    except SwarmletError as error:
+        end_message = rewrite_docker_message(error.message)
+    await send.send(LinesReceived(effect.number, (), end_message))
+
+
+def _open(
+    client: Client,
+    source: log_lines.LogSource,
+    query: dict[str, str],
+    on_open: SocketCallback,
+) -> Iterator[bytes]:
+    return client.stream(source.path, query, on_open=on_open)
+
+
+def _source(client: Client, effect: FollowLog) -> log_lines.LogSource:
+    """Where the log is, and whether its containers have terminals."""
+    details = client.get(f"/{effect.kind}s/{quote_segment(effect.id)}")
+    return (
+        log_lines.service_log_source(details)
+        if effect.kind == "service"
+        else log_lines.task_log_source(details)
+    )
+
+
+def _pager_line(line: log_lines.TaskLogLine, name: TaskNamer) -> PagerLine:
+    text = _CONTROL_SEQUENCE.sub("", line.text.decode(errors="replace").rstrip("\r\n")).expandtabs()
+    err = line.stream in (_STDERR, SYSTEM_ERROR)
+    source = name(line.task, line.node) if line.task else ""
+    return PagerLine(text, source, line.time.decode(errors="replace"), err)

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from swarmlet.tui.text import Line
+from swarmlet.tui.core.text import Line
 from swarmlet.tui.theme import Theme
 
 #: Other screen, no cursor, no wrapping, marked pastes, clicks and the wheel; and the way back.

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from rich.color import ColorSystem
 from rich.style import Style
 
-from swarmlet.tui.text import LEVELS, Line, display_width
+from swarmlet.tui.core.text import LEVELS, Line, display_width
 
 COLOURS: Final = {
     "": "",

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from typing import Protocol
 
 import pytest
-from swarmlet.playground import preflight
+from swarmlet.playground import machine
 from swarmlet.playground.playground import Playground, PlaygroundOptions
 
 from tests.e2e.cluster import Cluster, diagnosed
@@ -43,8 +43,8 @@ def unique_name() -> str:
 def capable() -> None:
     """Skip where no playground can run, and say why."""
     try:
-        preflight.check()
-    except preflight.CannotRunHere as exc:
+        machine.check_requirements()
+    except machine.CannotRunHere as exc:
         pytest.skip(f"{exc.message}; {exc.advice}")
 
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from swarmlet.cli.registry import auth_header
+from swarmlet.cli.service.registry import auth_header
 
 from tests.e2e import registry
 from tests.e2e.cluster import FOREVER, Cluster, diagnosed, eventually, has_on_disk

@@ -18,7 +18,7 @@ import pytest
 from click.testing import CliRunner
 from swarmlet.client import Client
 from swarmlet.errors import AlreadyExists, FailedPrecondition, InvalidInput, NotFound
-from swarmlet.playground import cgroups, cleanup, images, machine
+from swarmlet.playground import cgroups, images, machine, provision
 from swarmlet.playground import playground as playground_module
 from swarmlet.playground.cli import playground as cli
 from swarmlet.playground.layout import PlaygroundLayout
@@ -409,7 +409,7 @@ def test_a_daemon_that_does_not_start_is_told_with_its_last_words(
     program.write_text("#!/bin/sh\necho no such option >&2\nexit 2\n")
     program.chmod(0o755)
     site = PlaygroundLayout(unique_name(), default_roots())
-    defer(cleanup.destroy, site)
+    defer(provision.destroy, site)
     wish = PlaygroundOptions(daemon=(str(program),))
     with pytest.raises(FailedPrecondition, match="no such option"):
         Playground.create(site.name, managers=1, workers=0, options=wish)
@@ -422,7 +422,7 @@ def test_playgrounds_made_at_once_are_strangers_and_leave_nothing(
     names = [unique_name(), unique_name()]
     sites = [PlaygroundLayout(name, default_roots()) for name in names]
     for site in sites:
-        defer(cleanup.destroy, site)
+        defer(provision.destroy, site)
     with ThreadPoolExecutor() as pool:
         made = list(
             pool.map(partial(Playground.create, managers=1, workers=0, options=ENGINES_ONLY), names)
@@ -446,9 +446,9 @@ def test_down_needs_no_state_file_and_may_be_repeated(
     playground = make_playground(managers=1, workers=0, wish=ENGINES_ONLY)
     site = playground.layout
     site.state_file.write_text("not json")
-    cleanup.destroy(site)
+    provision.destroy(site)
     assert traces(site) == {}
-    cleanup.destroy(site)
+    provision.destroy(site)
 
 
 @pytest.mark.parametrize("after", ["ip netns add", "docker.sock", "busybox.tar"])
@@ -457,7 +457,7 @@ def test_what_a_crash_leaves_half_made_is_taken_down(
 ) -> None:
     """SIGKILL of `up` as soon as a namespace, an engine or an image exists."""
     site = PlaygroundLayout(unique_name(), default_roots())
-    defer(cleanup.destroy, site)
+    defer(provision.destroy, site)
     signs: dict[str, Callable[[], bool]] = {
         "ip netns add": lambda: bool(machine.namespaces(site)),
         "docker.sock": site.host("m1").engine_socket.exists,

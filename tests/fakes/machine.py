@@ -4,8 +4,8 @@ import shutil
 from contextlib import ExitStack
 from pathlib import Path
 
-from swarmlet.cli.installing import InstallPaths
-from swarmlet.cli.problems import CliError
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.system.install import InstallPaths
 
 from tests.fakes.api_server import FakeApi, serve
 

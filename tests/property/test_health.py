@@ -7,17 +7,17 @@ from msgspec.structs import replace
 from swarmlet.api.core import board, service_status, shapes
 from swarmlet.api.core.json_stream import join_fragments
 from swarmlet.api.core.legacy_health import health_of
-from swarmlet.cli import services
-from swarmlet.cli.convergence import parse_progress
-from swarmlet.cli.why import explanation_lines
+from swarmlet.cli.common import services
+from swarmlet.cli.service.convergence import parse_progress
+from swarmlet.cli.service.why import explanation_lines
 from swarmlet.clock import SECOND
 from swarmlet.control import health
 from swarmlet.control.health import ServiceState
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.model.objects import NodeState, Service, TaskState
 from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
-from swarmlet.tui import services as dashboard
-from swarmlet.tui.cluster import ClusterModel
+from swarmlet.tui.core.cluster import ClusterModel
+from swarmlet.tui.core.resources import services as dashboard
 
 from tests.fakes.world import World, a_job, a_node, a_service, result_of
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from swarmlet.api.http.http1 import HttpLimits
 from swarmlet.api.server import Api
 from swarmlet.api.tcp_server import RemoteApi
-from swarmlet.cli.terminal import relay
+from swarmlet.cli.common.terminal import relay
 from swarmlet.client import Client, DaemonUnreachable, RemoteError, TlsAddress
 from swarmlet.clock import SECOND, Instant, Nanos, wall_clock
 from swarmlet.model.specs import Role

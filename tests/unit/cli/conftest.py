@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 
 import pytest
 from click.testing import CliRunner
-from swarmlet.cli import installing, uninstalling
 from swarmlet.cli.app import App
 from swarmlet.cli.main import run as run_cli
+from swarmlet.cli.system import install
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi, Request, serve
@@ -89,7 +89,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine
     """What install and uninstall change, as root."""
     (tmp_path / "root").mkdir()
     machine = Machine(tmp_path / "root")
-    for command in (installing, uninstalling):
+    for command in (install, install):
         monkeypatch.setattr(command, "local_install_paths", lambda: machine.places)
         monkeypatch.setattr(command, "systemctl", machine.systemctl)
     monkeypatch.setattr(os, "geteuid", lambda: 0)

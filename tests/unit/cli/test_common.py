@@ -10,9 +10,9 @@ from typing import Any
 
 import click
 import pytest
-from swarmlet.cli.groups import LazyGroup
+from swarmlet.cli.common.options import ObjectNameType
+from swarmlet.cli.main import LazyGroup
 from swarmlet.cli.main import cli as root
-from swarmlet.cli.options import ObjectNameType
 from swarmlet.cli.tree import NO_OPTIONS
 
 from tests.fakes import swarm

@@ -11,9 +11,9 @@ from pathlib import Path
 import click
 import pytest
 from swarmlet.cli import shells
-from swarmlet.cli.groups import LazyGroup
+from swarmlet.cli.common.options import ObjectNameType
+from swarmlet.cli.main import LazyGroup
 from swarmlet.cli.main import cli as root
-from swarmlet.cli.options import ObjectNameType
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
@@ -90,7 +90,7 @@ def test_a_daemon_that_does_not_answer_costs_no_patience(
 ) -> None:
     over = threading.Event()
     api.on("GET /services", lambda _: over.wait(60))
-    monkeypatch.setattr("swarmlet.cli.completion.PATIENCE", 0.05)
+    monkeypatch.setattr("swarmlet.cli.common.completion.PATIENCE", 0.05)
     assert offered("service ps ", monkeypatch, capsys) == ""
     over.set()
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 import trustme
-from swarmlet.cli import hosts
+from swarmlet.cli import contexts
 from swarmlet.cli.contexts import ConnectionFlags, ContextSelection, select_context
-from swarmlet.cli.problems import BadValue
+from swarmlet.cli.errors import BadValue
 from swarmlet.client import Client, DaemonAddress, SshAddress, TlsAddress
 from swarmlet.dial import DEFAULT_SOCKET
 
@@ -130,8 +130,8 @@ def test_a_host_and_a_context_exclude_each_other(anywhere: Cli) -> None:
     ],
 )
 def test_hosts_are_read_and_written(text: str, place: DaemonAddress) -> None:
-    assert hosts.parse_host(text, CERTS) == place
-    assert hosts.parse_host(hosts.format_host(place), CERTS) == place
+    assert contexts.parse_host(text, CERTS) == place
+    assert contexts.parse_host(contexts.format_host(place), CERTS) == place
 
 
 @pytest.mark.parametrize(
@@ -141,7 +141,7 @@ def test_hosts_are_read_and_written(text: str, place: DaemonAddress) -> None:
 )  # fmt: skip
 def test_no_host_is_guessed(host: str) -> None:
     with pytest.raises(BadValue, match="cannot use the host"):
-        hosts.parse_host(host, CERTS)
+        contexts.parse_host(host, CERTS)
 
 
 # -- keeping them ----------------------------------------------------------------------------------

@@ -7,11 +7,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.api.core.legacy_health import health_of
-from swarmlet.cli import convergence, patience
 from swarmlet.cli.app import App
-from swarmlet.cli.convergence import ServiceProgress
-from swarmlet.cli.live import render_progress
-from swarmlet.cli.waiting import PlainProgress
+from swarmlet.cli.common import polling
+from swarmlet.cli.service import convergence
+from swarmlet.cli.service.convergence import ServiceProgress
+from swarmlet.cli.service.progress import render_progress
+from swarmlet.cli.service.wait import PlainProgress
 from swarmlet.model.objects import TaskState
 
 from tests.fakes import swarm
@@ -200,7 +201,7 @@ RUNNING = swarm.health(WEB, "running")
 @pytest.fixture
 def create(api: FakeApi, cli: Cli, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Result]:
     """Creates a service that runs after half an hour, and has this reason until then."""
-    monkeypatch.setattr(patience, "POLL", 50.0)
+    monkeypatch.setattr(polling, "POLL", 50.0)
 
     def run(reason: Callable[[], Json], state: str, *options: str) -> Result:
         def answer(request: Json) -> Json:

@@ -81,7 +81,7 @@ def test_a_daemon_that_hangs_is_not_waited_for(
 ) -> None:
     monkeypatch.setenv("SWARMLET_ENGINE_SOCKET", str(tmp_path / "none.sock"))
     monkeypatch.setenv("SWARMLET_STATE_DIR", str(tmp_path))
-    monkeypatch.setattr("swarmlet.cli.doctor.ALIVE_WITHIN", 0.01)
+    monkeypatch.setattr("swarmlet.cli.system.doctor.ALIVE_WITHIN", 0.01)
     with socket.socket(socket.AF_UNIX) as hung:
         hung.bind(str(tmp_path / "hung.sock"))
         hung.listen()

@@ -7,8 +7,7 @@ from collections.abc import Iterator
 import click
 import pytest
 from click.testing import CliRunner
-from swarmlet.cli.groups import LazyGroup
-from swarmlet.cli.main import cli
+from swarmlet.cli.main import LazyGroup, cli
 from swarmlet.cli.tree import NOT_SUPPORTED, ROOT, CommandEntry, CommandTree, GroupEntry
 
 #: Written by others; their tests cover their help.

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 from swarmlet import config, systemd
-from swarmlet.cli import installing
-from swarmlet.cli.problems import CliError
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.system import install
 
 from tests.fakes.machine import Machine
 from tests.unit.cli.conftest import Cli
@@ -15,7 +15,7 @@ from tests.unit.cli.conftest import Cli
 @pytest.fixture(autouse=True)
 def booted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Whether systemd runs; its program is there."""
-    monkeypatch.setattr(installing, "_BOOTED", tmp_path)
+    monkeypatch.setattr(install, "_BOOTED", tmp_path)
     for program in ("systemctl", "bash"):
         (tmp_path / program).touch(mode=0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{tmp_path / 'root'}")
@@ -142,7 +142,7 @@ def test_a_machine_that_is_being_prepared_starts_it_later(
     cli: Cli, machine: Machine, monkeypatch: pytest.MonkeyPatch, booted: Path
 ) -> None:
     """In the image of a machine no systemd runs."""
-    monkeypatch.setattr(installing, "_BOOTED", booted / "no")
+    monkeypatch.setattr(install, "_BOOTED", booted / "no")
     result = cli("install")
     assert (result.status, machine.managed[-1]) == (0, "enable swarmletd.service")
     assert "when this machine boots" in result.err
@@ -167,12 +167,12 @@ def test_the_service_manager_is_told_only_what_it_can_do(
     """Before the boot it can enable and disable, and no more."""
     told = booted / "told"
     (booted / "systemctl").write_text(f'#!/bin/sh\necho "$*" >>{told}\n[ "$1" != stop ]\n')
-    installing.systemctl("start", "one")
+    install.systemctl("start", "one")
     with pytest.raises(CliError, match="systemctl stop one failed"):
-        installing.systemctl("stop", "one")
-    monkeypatch.setattr(installing, "_BOOTED", booted / "no")
-    installing.systemctl("start", "two")
-    installing.systemctl("disable", "--now", "two")
+        install.systemctl("stop", "one")
+    monkeypatch.setattr(install, "_BOOTED", booted / "no")
+    install.systemctl("start", "two")
+    install.systemctl("disable", "--now", "two")
     assert told.read_text().splitlines() == ["start one", "stop one", "disable two"]
     monkeypatch.setenv("PATH", "/nowhere")
-    installing.systemctl("disable", "three")  # a unit without a service manager does nothing
+    install.systemctl("disable", "three")  # a unit without a service manager does nothing

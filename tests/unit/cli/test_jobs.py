@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from swarmlet.cli.convergence import ServiceProgress
+from swarmlet.cli.service.convergence import ServiceProgress
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi

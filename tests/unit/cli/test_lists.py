@@ -3,10 +3,10 @@
 import json
 
 import pytest
-from swarmlet.cli import ago
-from swarmlet.cli.problems import BadValue
-from swarmlet.cli.table import Column, render_table
-from swarmlet.cli.template import parse_template
+from swarmlet.cli.common import ago
+from swarmlet.cli.common.table import Column, render_table
+from swarmlet.cli.common.template import parse_template
+from swarmlet.cli.errors import BadValue
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from swarmlet.cli.problems import BadValue, sanitize_line
-from swarmlet.cli.times import to_unix_time
+from swarmlet.cli.common.times import to_unix_time
+from swarmlet.cli.errors import BadValue, sanitize_line
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi, Pieces, Request

@@ -7,10 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from swarmlet.cli import pinning
-from swarmlet.cli.pinning import same_name
-from swarmlet.cli.problems import BadValue
-from swarmlet.cli.registry import auth_header
+from swarmlet.cli.errors import BadValue
+from swarmlet.cli.service import registry
+from swarmlet.cli.service.registry import auth_header, same_name
 from swarmlet.model.naming import familiar_image_name
 
 from tests.fakes import swarm
@@ -170,7 +169,7 @@ def test_a_silent_registry_is_given_up_and_named_once(
     api: FakeApi, cli: Cli, stack: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Though two services have the image."""
-    monkeypatch.setattr(pinning, "PATIENCE", 1.0)
+    monkeypatch.setattr(registry, "PATIENCE", 1.0)
     over = threading.Event()
     _known(api, POSTGRES)
     api.on("GET /distribution/nginx:latest/json", lambda _: over.wait(timeout=30))

@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 import pytest
 from swarmlet.api.core.shapes import service_spec_to_json, strip_client_defaults
-from swarmlet.cli.stack_change import preserve_unmanaged_fields
-from swarmlet.cli.stack_ports import describe_published_ports
+from swarmlet.cli.stack.deploy import describe_published_ports
+from swarmlet.cli.stack.rollout import preserve_unmanaged_fields
 from swarmlet.model.spec_diff import comparable
 from swarmlet.model.specs import ServiceSpec
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from swarmlet.cli.redaction import HIDDEN, Redactor, private_values, redact
+from swarmlet.cli.system.support_bundle import HIDDEN, Redactor, private_values, redact
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi, Pieces

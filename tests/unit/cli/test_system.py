@@ -3,8 +3,8 @@
 from typing import Any
 
 import pytest
-from swarmlet.cli import disks
-from swarmlet.cli.disks import DiskAmount, DiskUsage, PruneOptions
+from swarmlet.cli.system import disk as system_disk
+from swarmlet.cli.system.disk import DiskAmount, DiskUsage, PruneOptions
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
@@ -53,10 +53,10 @@ DISK: Json = {
 
 
 def test_all_that_is_there_counts_once() -> None:
-    assert disks.used_space(DISK) == DiskUsage(
+    assert system_disk.used_space(DISK) == DiskUsage(
         DiskAmount(4, 40), DiskAmount(3, 900), DiskAmount(3, 150), DiskAmount(3, 15)
     )
-    assert disks.used_space({"Images": None, "Volumes": None}) == DiskUsage()
+    assert system_disk.used_space({"Images": None, "Volumes": None}) == DiskUsage()
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def test_what_a_prune_takes_is_used_by_nobody(
     wish: PruneOptions, images: DiskAmount, volumes: DiskAmount
 ) -> None:
     """The container of a task that lives is started again."""
-    found = disks.reclaimable_space(DISK, {"t1"}, wish)
+    found = system_disk.reclaimable_space(DISK, {"t1"}, wish)
     assert found == DiskUsage(DiskAmount(2, 20), images, volumes, DiskAmount(1, 8))
 
 
@@ -87,11 +87,11 @@ def test_what_only_ended_containers_have_goes_with_them() -> None:
         "Volumes": [{"Name": "a" * 64, "UsageData": {"RefCount": 1, "Size": 5}}],
     }
     wish = PruneOptions(all_images=True, volumes=True)
-    assert disks.reclaimable_space(disk, (), wish) == DiskUsage(
+    assert system_disk.reclaimable_space(disk, (), wish) == DiskUsage(
         DiskAmount(1, 10), DiskAmount(1, 100), DiskAmount(1, 5)
     )
     disk["Images"][0]["Containers"] = disk["Volumes"][0]["UsageData"]["RefCount"] = 2
-    assert disks.reclaimable_space(disk, (), wish) == DiskUsage(DiskAmount(1, 10))
+    assert system_disk.reclaimable_space(disk, (), wish) == DiskUsage(DiskAmount(1, 10))
 
 
 @pytest.fixture

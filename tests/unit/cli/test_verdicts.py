@@ -3,8 +3,13 @@
 from typing import Any
 
 import pytest
-from swarmlet.cli import verdicts
-from swarmlet.cli.verdicts import CheckResult, CheckTarget, QueryFailure, evaluate_network_checks
+from swarmlet.host.core import network_checks
+from swarmlet.host.core.network_checks import (
+    CheckResult,
+    CheckTarget,
+    QueryFailure,
+    evaluate_network_checks,
+)
 
 Json = Any
 
@@ -47,7 +52,7 @@ def report(*peers: Json, **more: Json) -> Json:
 
 
 def bad(found: list[CheckResult]) -> list[CheckResult]:
-    return [one for one in found if one.result == verdicts.PROBLEM]
+    return [one for one in found if one.result == network_checks.PROBLEM]
 
 
 def test_all_well() -> None:
@@ -62,7 +67,7 @@ def test_all_well() -> None:
         CheckResult("a <-> b", "control port"),
         CheckResult("a <-> b", "vxlan", "ok", "1450 bytes pass"),
     ]
-    assert verdicts.format_problem_count(found) == "0 problems"
+    assert network_checks.format_problem_count(found) == "0 problems"
 
 
 @pytest.mark.parametrize(
@@ -119,7 +124,7 @@ def test_each_difference_is_named_with_its_way_out() -> None:
         CheckResult("a", "forwarding", "repaired", "x"),
         CheckResult("a", "forwarding", "problem", "y", log),
     ]
-    assert verdicts.format_problem_count(after) == "1 problem"
+    assert network_checks.format_problem_count(after) == "1 problem"
     failed = evaluate_network_checks([A], {A.id: report(Failure="nft: no")}, {})
     assert failed[0] == CheckResult("a", "forwarding", "problem", "nft: no", log)
 

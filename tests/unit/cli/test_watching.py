@@ -6,7 +6,7 @@ from typing import Any
 
 import pyte
 import pytest
-from swarmlet.cli.watching import LiveRegion, diff_rows
+from swarmlet.cli.common.watch import LiveRegion, diff_rows
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi

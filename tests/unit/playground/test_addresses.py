@@ -4,44 +4,44 @@ from ipaddress import IPv4Address, IPv4Network
 
 import pytest
 from swarmlet.errors import FailedPrecondition, InvalidInput
-from swarmlet.playground import addresses
+from swarmlet.playground import layout
 
 
 def test_the_first_network_is_taken_on_an_empty_machine() -> None:
-    assert addresses.choose_subnet([]) == IPv4Network("10.99.0.0/24")
+    assert layout.choose_subnet([]) == IPv4Network("10.99.0.0/24")
 
 
 def test_a_network_in_use_is_passed_over_even_if_it_is_only_partly_in_use() -> None:
     taken = [IPv4Network("10.99.0.0/24"), IPv4Network("10.99.1.128/25"), IPv4Network("10.99.2.7")]
-    assert addresses.choose_subnet(taken) == IPv4Network("10.99.3.0/24")
+    assert layout.choose_subnet(taken) == IPv4Network("10.99.3.0/24")
 
 
 def test_a_taken_pool_leads_to_the_next_pool() -> None:
-    assert addresses.choose_subnet([IPv4Network("10.99.0.0/16")]) == IPv4Network("10.199.0.0/24")
+    assert layout.choose_subnet([IPv4Network("10.99.0.0/16")]) == IPv4Network("10.199.0.0/24")
 
 
 def test_a_route_to_all_private_addresses_takes_nothing() -> None:
-    assert addresses.choose_subnet([IPv4Network("10.0.0.0/8")]) == IPv4Network("10.99.0.0/24")
+    assert layout.choose_subnet([IPv4Network("10.0.0.0/8")]) == IPv4Network("10.99.0.0/24")
 
 
 def test_a_full_machine_is_told_what_to_do() -> None:
     with pytest.raises(FailedPrecondition, match="no free network") as caught:
-        addresses.choose_subnet(addresses.POOLS)
+        layout.choose_subnet(layout.POOLS)
     assert "down" in caught.value.advice
 
 
 def test_hosts_count_from_one_and_the_machine_itself_is_254() -> None:
     network = IPv4Network("10.99.3.0/24")
-    assert addresses.host_address(network, 0) == IPv4Address("10.99.3.1")
-    assert addresses.gateway(network) == IPv4Address("10.99.3.254")
+    assert layout.host_address(network, 0) == IPv4Address("10.99.3.1")
+    assert layout.gateway(network) == IPv4Address("10.99.3.254")
 
 
 def test_a_host_gets_an_address_that_nobody_has() -> None:
     network = IPv4Network("10.99.3.0/24")
     taken = ["10.99.3.1", "10.99.3.2"]
-    assert addresses.replacement_address(network, taken) == "10.99.3.3"
-    assert addresses.replacement_address(network, taken, "10.99.3.77") == "10.99.3.77"
+    assert layout.replacement_address(network, taken) == "10.99.3.3"
+    assert layout.replacement_address(network, taken, "10.99.3.77") == "10.99.3.77"
     for wish in ("10.99.3.2", "10.99.3.254", "10.99.3.255", "10.99.4.1", "m1"):
         with pytest.raises(InvalidInput, match=wish) as caught:
-            addresses.replacement_address(network, taken, wish)
+            layout.replacement_address(network, taken, wish)
         assert "10.99.3.3" in caught.value.advice

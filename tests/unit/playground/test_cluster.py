@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 from swarmlet.client import Client
-from swarmlet.playground import cluster
+from swarmlet.playground import api_calls
 from swarmlet.playground.layout import PlaygroundLayout, PlaygroundRoots
-from swarmlet.playground.records import HostRecord
+from swarmlet.playground.state import HostRecord
 
 from tests.fakes.swarmletd import Handler, Server
 
@@ -35,7 +35,7 @@ def site(tmp_path: Path) -> Iterator[PlaygroundLayout]:
 
 
 def test_every_host_becomes_a_node_of_its_role(site: PlaygroundLayout) -> None:
-    cluster.form_cluster(site, HOSTS)
+    api_calls.form_cluster(site, HOSTS)
     nodes = Client(site.host("m1").socket).get("/nodes")
     found = {(n["Description"]["Hostname"], n["Spec"]["Role"]) for n in nodes}
     assert found == {("m1", "manager"), ("m2", "manager"), ("w1", "worker")}

@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 from swarmlet.playground import commands
 from swarmlet.playground.layout import PlaygroundLayout
-from swarmlet.playground.records import PlaygroundRecord
+from swarmlet.playground.state import PlaygroundRecord
 
 SITE = PlaygroundLayout("lab")
 SPOT = SITE.host("m1")

@@ -5,9 +5,9 @@ from pathlib import Path
 import msgspec
 import pytest
 from swarmlet.errors import Damaged, NotFound
-from swarmlet.playground import records
+from swarmlet.playground import state
 from swarmlet.playground.layout import PlaygroundLayout, PlaygroundRoots
-from swarmlet.playground.records import HostRecord, PlaygroundRecord
+from swarmlet.playground.state import HostRecord, PlaygroundRecord
 
 
 @pytest.fixture
@@ -28,30 +28,30 @@ RECORD = PlaygroundRecord(
 
 
 def test_what_was_saved_is_loaded(site: PlaygroundLayout) -> None:
-    records.save_record(site, RECORD)
-    assert records.load_record(site) == RECORD
+    state.save_record(site, RECORD)
+    assert state.load_record(site) == RECORD
     assert list(site.state_file.parent.iterdir()) == [site.state_file]
 
 
 def test_no_state_file_means_there_is_no_such_playground(site: PlaygroundLayout) -> None:
     with pytest.raises(NotFound, match="no playground named lab") as caught:
-        records.load_record(site)
+        state.load_record(site)
     assert caught.value.advice == "create it: swarmlet playground up --name lab"
-    assert records.find_record(site) is None
+    assert state.find_record(site) is None
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"name": "lab"}'])
 def test_a_damaged_state_file_is_named_and_does_not_stop_cleaning_up(
     site: PlaygroundLayout, text: str
 ) -> None:
-    records.save_record(site, RECORD)
+    state.save_record(site, RECORD)
     site.state_file.write_text(text)
     with pytest.raises(Damaged, match=str(site.state_file)):
-        records.load_record(site)
-    assert records.find_record(site) is None
+        state.load_record(site)
+    assert state.find_record(site) is None
 
 
 def test_a_format_of_a_later_release_is_refused(site: PlaygroundLayout) -> None:
-    records.save_record(site, msgspec.structs.replace(RECORD, format=99))
+    state.save_record(site, msgspec.structs.replace(RECORD, format=99))
     with pytest.raises(Damaged, match="format 99"):
-        records.load_record(site)
+        state.load_record(site)

@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.tui import keymap, picture
-from swarmlet.tui.state import Disconnected, Ticked
+from swarmlet.tui import app
+from swarmlet.tui.core import keymap
+from swarmlet.tui.core.state import Disconnected, Ticked
 from swarmlet.tui.theme import Theme
 
 from tests.fakes import boards
@@ -70,7 +71,7 @@ def test_a_lost_connection_looks_so() -> None:
 
 def test_ascii_says_the_same_in_as_many_cells() -> None:
     user = User(boards.shop())
-    said = picture.to_text(user.screen.lines, Theme(ascii=True))
+    said = app.to_text(user.screen.lines, Theme(ascii=True))
     assert said.isascii()
     _as_ever("overview-ascii-120x40", said)
 
@@ -78,7 +79,7 @@ def test_ascii_says_the_same_in_as_many_cells() -> None:
 def test_the_picture_in_the_readme_is_of_this_dashboard() -> None:
     """``docs/top.svg`` is made here."""
     user = User(boards.shop(), size=(120, 36))
-    seen = picture.to_svg(user.screen.lines, Theme(), title="swarmlet top")
+    seen = app.to_svg(user.screen.lines, Theme(), title="swarmlet top")
     path = ROOT / "docs" / "top.svg"
     if os.environ.get("UPDATE_GOLDEN"):
         path.write_text(seen)

@@ -6,8 +6,8 @@ from operator import add
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.tui.keys import InputDecoder, InputEvent, MouseEvent
-from swarmlet.tui.state import KeyPressed, Pasted
+from swarmlet.tui.core.keys import InputDecoder, InputEvent, MouseEvent
+from swarmlet.tui.core.state import KeyPressed, Pasted
 
 SENT = {
     b"a": KeyPressed("a"),

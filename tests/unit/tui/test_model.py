@@ -4,9 +4,9 @@ import pytest
 from msgspec.structs import replace
 from rich.cells import cell_len
 from swarmlet.model.board import Board, BoardRows, RemovedRows
-from swarmlet.tui import views
-from swarmlet.tui.keys import MouseEvent
-from swarmlet.tui.state import (
+from swarmlet.tui.core.keys import MouseEvent
+from swarmlet.tui.core.screen import render
+from swarmlet.tui.core.state import (
     ActionFinished,
     CaptureCommand,
     Disconnected,
@@ -288,9 +288,9 @@ def test_lines_of_a_log_that_was_left_are_not_mixed_into_the_next(user: User) ->
 
 def test_a_click_chooses_and_a_click_on_the_chosen_opens(user: User) -> None:
     line = next(n for n, text in enumerate(user.lines) if "shop_db" in text)
-    user.happens(*views.hit_test(user.screen, MouseEvent("left", 10, line)))
+    user.happens(*render.hit_test(user.screen, MouseEvent("left", 10, line)))
     assert user.chosen == "shop_db"
-    user.happens(*views.hit_test(user.screen, MouseEvent("left", 10, line)))
+    user.happens(*render.hit_test(user.screen, MouseEvent("left", 10, line)))
     assert "Services › shop_db" in user.text
 
 
@@ -310,11 +310,11 @@ def test_one_task_is_started_anew(user: User) -> None:
 
 def test_views_and_hints_can_be_clicked_on(user: User) -> None:
     at = user.lines[1].index("Nodes")
-    assert views.hit_test(user.screen, MouseEvent("left", at, 1)) == (KeyPressed("2"),)
-    assert views.hit_test(user.screen, MouseEvent("left", user.lines[-1].index("quit"), 39)) == (
+    assert render.hit_test(user.screen, MouseEvent("left", at, 1)) == (KeyPressed("2"),)
+    assert render.hit_test(user.screen, MouseEvent("left", user.lines[-1].index("quit"), 39)) == (
         KeyPressed("q"),
     )
-    assert views.hit_test(user.screen, MouseEvent("down", 0, 0)) == (KeyPressed("down"),) * 3
+    assert render.hit_test(user.screen, MouseEvent("down", 0, 0)) == (KeyPressed("down"),) * 3
 
 
 def test_names_never_steer_the_terminal() -> None:

@@ -3,9 +3,11 @@
 from typing import Final
 
 from swarmlet.model.board import Board
-from swarmlet.tui import model, views
-from swarmlet.tui.cluster import ClusterModel, apply_board
-from swarmlet.tui.state import (
+from swarmlet.tui.core import update
+from swarmlet.tui.core.cluster import ClusterModel, apply_board
+from swarmlet.tui.core.screen import render
+from swarmlet.tui.core.screen.render import Screen
+from swarmlet.tui.core.state import (
     BoardReceived,
     DashboardMessage,
     Effect,
@@ -13,7 +15,6 @@ from swarmlet.tui.state import (
     Rendered,
     Resized,
 )
-from swarmlet.tui.views import Screen
 
 #: Names of keys that are more than one character; everything else is typed letter by letter.
 NAMED: Final = frozenset(
@@ -33,17 +34,17 @@ class User:
         *,
         readonly: bool = False,
     ) -> None:
-        self.state = model.init(apply_board(ClusterModel(), board), view, readonly=readonly)
+        self.state = update.init(apply_board(ClusterModel(), board), view, readonly=readonly)
         self.effects: list[Effect] = []
         self.screen = Screen([])
         self.happens(Resized(*size))
 
     def happens(self, *messages: DashboardMessage) -> None:
         for message in messages:
-            self.state, effects = model.update(self.state, message)
+            self.state, effects = update.update(self.state, message)
             self.effects += effects
-            self.screen = views.render_screen(self.state)
-            self.state, _ = model.update(self.state, Rendered(self.screen.windows))
+            self.screen = render.render_screen(self.state)
+            self.state, _ = update.update(self.state, Rendered(self.screen.windows))
 
     def hears(self, board: Board, clock: float = 0.0) -> None:
         self.happens(BoardReceived(board, clock))

@@ -1,0 +1,57 @@
+"""``unlock`` and ``unlock-key``: managers whose keys are sealed while they are off (autolock)."""
+
+import sys
+
+import click
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.errors import CliError
+
+
+def print_unlock_key(app: App) -> str:
+    """Say what the unlock key is for; returns it."""
+    app.note(
+        "After a restart, a manager is locked until you run  sudo swarmlet unlock  with this key."
+    )
+    app.note("Keep the key in a password manager: without it, no manager can start again.")
+    return str(app.client.get("/swarm/unlockkey")["UnlockKey"])
+
+
+@click.command("unlock-key", epilog=example("swarmlet unlock-key", "swarmlet unlock-key --rotate"))
+@click.option("--rotate", is_flag=True, help="Replace the key. Managers use the new one at once.")
+@click.option("-q", "--quiet", is_flag=True, help="Show the key only.")
+@pass_app
+def unlock_key(app: App, *, rotate: bool, quiet: bool) -> None:
+    """Show the key that unlocks managers after a restart, or replace it."""
+    swarm = app.client.get("/swarm")
+    if not (swarm["Spec"].get("EncryptionConfig") or {}).get("AutoLockManagers"):
+        raise CliError(
+            "autolock is off: there is no unlock key",
+            advice="swarmlet update --autolock=true turns it on",
+        )
+    if rotate:
+        query = {"version": str(swarm["Version"]["Index"]), "rotateManagerUnlockKey": "true"}
+        app.client.post("/swarm/update", swarm["Spec"], query)
+    if quiet or app.quiet:
+        app.out(str(app.client.get("/swarm/unlockkey")["UnlockKey"]))
+        return
+    if rotate:
+        app.note("The key was replaced. A manager that is off now still needs the old key.")
+        app.note("Keep the old key until swarmlet node ls shows all managers as Reachable.")
+    app.out(print_unlock_key(app))
+
+
+@click.command(epilog=example("sudo swarmlet unlock", "sudo swarmlet unlock < key.txt"))
+@pass_app
+def unlock(app: App) -> None:
+    """Unlock this manager after a restart. Asks for the key, or reads it from a pipe."""
+    locked = (app.client.get("/info").get("Swarm") or {}).get("LocalNodeState") == "locked"
+    key = _prompt_for_key() if locked else ""  # the daemon knows why there is nothing to unlock
+    app.client_with_timeout(timeout=60.0).post("/swarm/unlock", {"UnlockKey": key})
+    app.note("This manager is unlocked.")
+
+
+def _prompt_for_key() -> str:
+    if sys.stdin.isatty():
+        return str(click.prompt("Unlock key", hide_input=True, err=True)).strip()
+    return sys.stdin.readline().strip()

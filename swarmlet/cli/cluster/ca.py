@@ -1,0 +1,154 @@
+"""``ca``: the cluster's certificate authority, and its replacement while the cluster works."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.options import DETACH, HUSH, TIMEOUT
+from swarmlet.cli.common.polling import POLL, RetryingPoller
+from swarmlet.cli.common.times import parse_duration_option, parse_timeout
+from swarmlet.cli.errors import DidNotConverge, UsageError, strip_control_chars
+
+Json = Any
+
+_FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
+
+_REPLACED: Final = (
+    "The CA was replaced.\n"
+    "The join tokens are new: swarmlet join-token worker\n"
+    "Old certificates of clients are void: swarmlet client ls shows who needs a new one"
+)
+
+#: Nodes that are named while they are waited for.
+SHOWN: Final = 5
+
+
+@click.command(
+    epilog=example(
+        "swarmlet ca",
+        "swarmlet ca --rotate",
+        "swarmlet ca --wait",
+        "swarmlet ca --rotate --ca-cert ca.pem --ca-key ca.key",
+    )
+)
+@click.option(
+    "--rotate", is_flag=True, help="Replace the CA, all certificates and the join tokens."
+)
+@click.option("--wait", is_flag=True, help="Wait for a replacement that has already started.")
+@click.option("--ca-cert", type=_FILE, help="Your own root certificate (PEM) for --rotate.")
+@click.option("--ca-key", type=_FILE, help="Key of --ca-cert (PEM, not encrypted).")
+@click.option("--cert-expiry", default="", metavar="TIME", help="Validity of node certificates.")
+@DETACH
+@HUSH
+@TIMEOUT
+@pass_app
+def ca(app: App, /, **given: Json) -> None:
+    """Show the certificate of the cluster's CA, or replace the CA while everything runs.
+
+    A replacement waits for every node, also for those that are down: start them or remove them.
+    Until it is complete, both CAs are valid. Afterwards the old join tokens and the old
+    certificates of clients are not valid any more (see client ls).
+    """
+    change = {name: given[name] for name in ("ca_cert", "ca_key", "cert_expiry") if given[name]}
+    limit = parse_timeout(given["timeout"])
+    if not given["rotate"]:
+        if change:
+            raise UsageError("these options replace the CA", advice="add --rotate")
+        if given["wait"]:
+            app.note(_REPLACED if _wait(app, limit) else "The CA is not being replaced.")
+        else:
+            _show(app)
+        return
+    ca_config = _ca_config(**change)
+    swarm = app.client.get("/swarm")
+    config = swarm["Spec"].get("CAConfig") or {}
+    if "SigningCACert" not in ca_config:
+        ca_config["ForceRotate"] = config.get("ForceRotate", 0) + 1
+    spec = swarm["Spec"] | {"CAConfig": config | ca_config}
+    app.client.post("/swarm/update", spec, {"version": str(swarm["Version"]["Index"])})
+    if given["detach"]:
+        app.note("The CA is being replaced; swarmlet ca --wait shows the progress.")
+        return
+    try:
+        _wait(app, limit)
+    except KeyboardInterrupt:
+        app.note("the replacement continues; follow it with: swarmlet ca --wait")
+        raise
+    app.note(_REPLACED)
+
+
+def _show(app: App) -> None:
+    """The root alone on the standard output; beside it, whether it is being replaced."""
+    app.out(str(app.client.get("/swarm")["TLSInfo"]["TrustRoot"]).rstrip())
+    if line := _rotation_status(app):
+        app.note(
+            strip_control_chars(
+                f"The CA is being replaced; swarmlet ca --wait shows the progress.\n{line}"
+            )
+        )
+
+
+def _ca_config(
+    *, ca_cert: Path | None = None, ca_key: Path | None = None, cert_expiry: str = ""
+) -> Json:
+    """What the options change in ``CAConfig``."""
+    if (ca_cert is None) is not (ca_key is None):
+        raise UsageError(
+            "a CA needs a certificate and its key", advice="add both --ca-cert and --ca-key"
+        )
+    config: Json = {}
+    if cert_expiry:
+        config["NodeCertExpiry"] = parse_duration_option("--cert-expiry", cert_expiry)
+    if ca_cert and ca_key:
+        config |= {"SigningCACert": ca_cert.read_text(), "SigningCAKey": ca_key.read_text()}
+    return config
+
+
+def _wait(app: App, limit: float | None) -> bool:
+    """Return once every node has its certificate from the new CA, and trusts no other.
+
+    Tells whether any had to be waited for.
+    """
+    retry, started, before = RetryingPoller(app, app.note), app.monotonic(), ""
+    while True:
+        line = retry.poll(lambda: _rotation_status(app))
+        if line == "":
+            return bool(before)
+        if line is not None and line != before:
+            before = line
+            app.note(strip_control_chars(line))
+        if limit is not None and app.monotonic() - started > limit:
+            raise DidNotConverge(
+                f"the CA was not replaced within {limit:g} s",
+                why=before,
+                advice="start the missing nodes, or remove them with swarmlet node rm NODE; "
+                "the replacement continues, and swarmlet ca --wait shows the progress",
+            )
+        app.sleep(POLL)
+
+
+def _rotation_status(app: App) -> str:
+    """How far a replacement has come; "" while there is none."""
+    swarm, nodes = app.client.get("/swarm"), app.client.get("/nodes")
+    pending = [node for node in nodes if not _has_tls_info(node, swarm["TLSInfo"])]
+    in_progress = pending or swarm["RootRotationInProgress"]
+    return _progress(pending, len(nodes)) if in_progress else ""
+
+
+def _has_tls_info(node: Json, expected: Json) -> bool:
+    """Whether a node has what the cluster's ``TLSInfo`` says."""
+    return bool((node["Description"].get("TLSInfo") or {}) == expected)
+
+
+def _progress(pending: Sequence[Json], total: int) -> str:
+    names = [f"{_name(node)} ({node['Status']['State']})" for node in pending[:SHOWN]]
+    suffix = f" and {len(pending) - SHOWN} more" if len(pending) > SHOWN else ""
+    waits = f"; waiting for {', '.join(names)}{suffix}" if pending else ""
+    return f"certificates replaced: {total - len(pending)} of {total} nodes{waits}"
+
+
+def _name(node: Json) -> str:
+    return str(node["Description"].get("Hostname") or node["ID"])

@@ -1,0 +1,299 @@
+"""``init``, ``join``, ``leave``, ``join-token``: how a machine becomes part of a cluster."""
+
+import errno
+import json
+import socket
+from pathlib import Path
+from typing import Any, Final
+
+import click
+import msgspec
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.cluster.autolock import print_unlock_key
+from swarmlet.cli.cluster.settings import CERT_EXPIRY, HEARTBEAT, HISTORY, initial_cluster_spec
+from swarmlet.cli.common.options import AUTOLOCK, FORMAT, YES
+from swarmlet.cli.errors import BadValue
+from swarmlet.client import quote_segment
+from swarmlet.clock import Instant
+from swarmlet.errors import SwarmletError
+
+Json = Any
+
+#: Joining asks a manager for a certificate and waits until the cluster knows the node.
+FORMING: Final = 120.0
+
+LISTEN: Final = click.option(
+    "--listen-addr",
+    default="",
+    metavar="ADDRESS",
+    help="Address to listen on (default 0.0.0.0:2377).",
+)
+ADVERTISE: Final = click.option(
+    "--advertise-addr",
+    default="",
+    metavar="ADDRESS",
+    help="Address at which other nodes reach this one.",
+)
+DATA_PATH: Final = click.option(
+    "--data-path-addr",
+    default="",
+    metavar="ADDRESS",
+    help="Address for packets of networks (default: the advertised address).",
+)
+_AVAILABILITY: Final = click.option(
+    "--availability",
+    type=click.Choice(["active", "pause", "drain"]),
+    default="active",
+    show_default=True,
+    help="Whether this node runs tasks.",
+)
+
+
+@click.command(
+    epilog=example(
+        "sudo swarmlet init --advertise-addr 10.0.0.11",
+        "sudo swarmlet init --default-addr-pool 172.30.0.0/16 --data-path-port 7789",
+    )
+)
+@ADVERTISE
+@LISTEN
+@DATA_PATH
+@_AVAILABILITY
+@click.option(
+    "--force-new-cluster",
+    is_flag=True,
+    help="Continue as the only manager, if the other managers are permanently lost.",
+)
+@click.option(
+    "--default-addr-pool",
+    "pools",
+    multiple=True,
+    metavar="CIDR",
+    help="Range for the subnets of networks (default 10.0.0.0/8).",
+)
+@click.option(
+    "--default-addr-pool-mask-length",
+    "size",
+    type=click.IntRange(0, 32),
+    default=24,
+    show_default=True,
+    help="Prefix length of these subnets.",
+)
+@click.option(
+    "--data-path-port",
+    "data_port",
+    type=click.IntRange(0, 65535),
+    default=0,
+    metavar="PORT",
+    help="UDP port for packets of networks between nodes (default 4789).",
+)
+@HISTORY
+@HEARTBEAT
+@CERT_EXPIRY
+@AUTOLOCK
+@YES
+@FORMAT
+@pass_app
+def init(
+    app: App, /, advertise_addr: str, listen_addr: str, availability: str, **rest: Json
+) -> None:
+    """Create a cluster with this node as its first manager.
+
+    On a pipe, stdout contains only the command for joining a worker.
+    """
+    force = bool(rest["force_new_cluster"])
+    if force:
+        app.confirm(
+            "--force-new-cluster makes this node the only manager; the others become workers.",
+            assume_yes=bool(rest["yes"]),
+        )
+    body = {
+        "ListenAddr": listen_addr or "0.0.0.0:2377",
+        "AdvertiseAddr": advertise_addr,
+        "DataPathAddr": rest["data_path_addr"],
+        "ForceNewCluster": force,
+        "Availability": availability,
+        "DefaultAddrPool": list(rest["pools"]),
+        "SubnetSize": rest["size"],
+        "DataPathPort": rest["data_port"],
+        "AutoLockManagers": bool(rest["autolock"]),
+        "Spec": initial_cluster_spec(
+            rest["task_history_limit"],
+            dispatcher_heartbeat=rest["dispatcher_heartbeat"],
+            cert_expiry=rest["cert_expiry"],
+        ),
+    }
+    with app.note_if_slow("creating the cluster …"):
+        node_id = str(app.client_with_timeout(timeout=FORMING).post("/swarm/init", body))
+    print_new_cluster(app, node_id, style=str(rest["style"]) or app.style)
+    if force:
+        app.note("\nThe other managers are workers now, also when they return.")
+        app.note("Run swarmlet node promote or swarmlet node rm for each of them.")
+    if rest["autolock"]:
+        app.note("")
+        app.note(f"\n    {print_unlock_key(app)}")
+
+
+def print_new_cluster(app: App, node_id: str, *, style: str) -> None:
+    """Show a new cluster, and the command that joins it."""
+    node = app.client.get(f"/nodes/{quote_segment(node_id)}")
+    tokens = app.client.get("/swarm")["JoinTokens"]
+    address = str(node.get("ManagerStatus", {}).get("Addr", ""))
+    name = str(node.get("Description", {}).get("Hostname", ""))
+    worker = join_command(tokens["Worker"], address)
+    host = address.rpartition(":")[0].strip("[]")
+    if isinstance(app.path, Path) and not _is_local_address(host):
+        app.warn(
+            f"this machine has no interface with the address {host}, at which other nodes will try "
+            "to reach it. This is correct behind NAT. If it is a mistake, run swarmlet leave "
+            "--force and repeat the command"
+        )
+    if style == "json":
+        summary = {
+            "NodeID": node_id,
+            "Hostname": name,
+            "Address": address,
+            "JoinTokens": {"Worker": tokens["Worker"], "Manager": tokens["Manager"]},
+            "JoinCommand": worker,
+        }
+        app.out(json.dumps(summary))
+        return
+    app.note(f"Swarm initialized: node {name} ({node_id}) is a manager and the leader.")
+    app.note("\nTo add a worker, run on the other machine:\n")
+    app.out(f"    sudo {worker}" if app.is_terminal() else worker)
+    app.note("\nTo add a manager:  swarmlet join-token manager")
+    app.note("Next:              swarmlet stack deploy -c stack.yml demo")
+
+
+def _is_local_address(host: str) -> bool:
+    """Whether an interface of this machine has an address; also where nobody can tell."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.bind((host, 0))
+    except OSError as exc:
+        return exc.errno != errno.EADDRNOTAVAIL
+    return True
+
+
+def join_command(token: str, address: str) -> str:
+    """The line to paste on another machine."""
+    return f"swarmlet join --token {token} {address}"
+
+
+@click.command(epilog=example("sudo swarmlet join --token SWMTKN-1-… 10.0.0.11:2377"))
+@click.option("--token", required=True, help="Join token, as shown by swarmlet join-token.")
+@ADVERTISE
+@LISTEN
+@DATA_PATH
+@_AVAILABILITY
+@click.argument("remote", nargs=-1, required=True)
+@pass_app
+def join(app: App, /, token: str, remote: tuple[str, ...], **rest: str) -> None:
+    """Join a cluster. REMOTE is the address of one of its managers; you can name several."""
+    if not token.startswith("SWMTKN-"):
+        raise BadValue(
+            "this is not a join token",
+            why="a token begins with SWMTKN-1- and has four parts",
+            advice="run swarmlet join-token worker on a manager and paste the whole line",
+        )
+    body = {
+        "ListenAddr": rest["listen_addr"] or "0.0.0.0:2377",
+        "AdvertiseAddr": rest["advertise_addr"],
+        "DataPathAddr": rest["data_path_addr"],
+        "RemoteAddrs": [_with_port(address) for address in remote],
+        "JoinToken": token,
+        "Availability": rest["availability"],
+    }
+    with app.note_if_slow(f"joining through {', '.join(body['RemoteAddrs'])} …"):
+        app.client_with_timeout(timeout=FORMING).post("/swarm/join", body)
+    try:
+        swarm_info = app.client.get("/info").get("Swarm") or {}
+    except SwarmletError:  # it joined; that the daemon is busy now is no failure of that
+        swarm_info = {}
+    role = "a manager" if swarm_info.get("ControlAvailable") else "a worker"
+    app.note(
+        f"This node joined the cluster as {role}."
+        if swarm_info
+        else "This node joined the cluster."
+    )
+    app.out(str(swarm_info.get("NodeID", "")))
+    _warn_of_routes(app)
+
+
+def _warn_of_routes(app: App) -> None:
+    """Tell what the doctor says of this machine's subnets, if it is no good."""
+    from swarmlet.host.core import checks
+    from swarmlet.host.core.facts import HostFacts
+
+    try:
+        facts = msgspec.convert(app.client.get("/swarmlet/host"), HostFacts)
+    except (SwarmletError, msgspec.ValidationError):
+        return  # it joined, and the doctor can be asked later
+    case = checks.CheckContext(facts, Instant(0), "")
+    for verdict in checks.run_checks(case, selected=("addresses",)):
+        if verdict.result != checks.OK:
+            app.warn(f"{verdict.detail}; {verdict.fix}")
+
+
+def _with_port(address: str) -> str:
+    """A manager's address with the port that managers listen on unless told otherwise."""
+    if address.startswith("["):
+        return address if "]:" in address else f"{address}:2377"
+    if address.count(":") > 1:
+        return f"[{address}]:2377"
+    return address if ":" in address else f"{address}:2377"
+
+
+@click.command(epilog=example("sudo swarmlet leave", "sudo swarmlet leave --force --yes"))
+@click.option("-f", "--force", is_flag=True, help="Leave even if this node is a manager.")
+@YES
+@pass_app
+def leave(app: App, *, force: bool, yes: bool) -> None:
+    """Leave the cluster. The tasks of this node move to others."""
+    swarm_info = (app.client.get("/info").get("Swarm") or {}) if force else {}
+    if swarm_info.get("ControlAvailable"):
+        app.confirm(_effect(swarm_info), assume_yes=yes)
+    with app.note_if_slow("waiting until the tasks of this node have stopped …"):
+        app.client_with_timeout(timeout=FORMING).post(
+            "/swarm/leave", query={"force": str(int(force))}
+        )
+    app.note("This node left the cluster.")
+
+
+def _effect(swarm_info: Json) -> str:
+    managers = int(swarm_info.get("Managers") or 0)
+    if managers <= 1:
+        return "This is the last manager: the cluster is deleted, with all services and secrets."
+    return f"This is one of {managers} managers; changes need {managers // 2 + 1} of them."
+
+
+@click.command(
+    "join-token", epilog=example("swarmlet join-token worker", "swarmlet join-token -q manager")
+)
+@click.argument("role", type=click.Choice(["worker", "manager"]))
+@click.option("--rotate", is_flag=True, help="Replace the token. The old one stops working.")
+@click.option("-q", "--quiet", is_flag=True, help="Show the token only.")
+@pass_app
+def join_token(app: App, role: str, *, rotate: bool, quiet: bool) -> None:
+    """Show the command for joining as a worker or manager, or replace the join token."""
+    if rotate:
+        swarm = app.client.get("/swarm")
+        query = {
+            "version": str(swarm["Version"]["Index"]),
+            f"rotate{role.capitalize()}Token": "true",
+        }
+        app.client.post("/swarm/update", swarm["Spec"], query)
+        app.note(
+            f"The {role} token was replaced; nodes that joined with the old one are not affected."
+        )
+    token = str(app.client.get("/swarm")["JoinTokens"][role.capitalize()])
+    if quiet or app.quiet:
+        app.out(token)
+        return
+    node = app.client.get(f"/nodes/{quote_segment(app.client.node_id())}")
+    address = str((node.get("ManagerStatus") or {}).get("Addr") or f"{node['Status']['Addr']}:2377")
+    app.note(f"To add a {role}, run on the other machine:\n")
+    line = join_command(token, address)
+    app.out(f"    sudo {line}" if app.is_terminal() else line)

@@ -1,0 +1,131 @@
+"""``update``: the settings of the cluster."""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import click
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.cluster.autolock import print_unlock_key
+from swarmlet.cli.common.options import AUTOLOCK
+from swarmlet.cli.common.times import parse_duration_option
+from swarmlet.cli.errors import UsageError
+from swarmlet.model import host_access
+from swarmlet.stack import quantities
+
+Json = Any
+
+
+HISTORY: Final = click.option(
+    "--task-history-limit",
+    type=int,
+    help="Number of tasks to keep for each slot, the present one included.",
+)
+HEARTBEAT: Final = click.option(
+    "--dispatcher-heartbeat", metavar="TIME", help="Time between two heartbeats of a node."
+)
+CERT_EXPIRY: Final = click.option(
+    "--cert-expiry", metavar="TIME", help="Validity of node certificates."
+)
+
+
+@click.command(
+    epilog=example(
+        "swarmlet update --task-history-limit 3",
+        "swarmlet update --suspect-after 3s --down-after 10s",
+    )
+)
+@HISTORY
+@HEARTBEAT
+@CERT_EXPIRY
+@AUTOLOCK
+@click.option("--no-autolock", is_flag=True, help="Managers need no key after a restart.")
+@click.option(
+    "--suspect-after", metavar="TIME", help="Time without heartbeats after which a node is suspect."
+)
+@click.option(
+    "--down-after", metavar="TIME", help="Time without heartbeats after which a node is down."
+)
+@click.option(
+    "--allow-privileged/--no-allow-privileged",
+    default=None,
+    help="Allow services to use devices, GPUs and privileged containers.",
+)
+@pass_app
+def update(
+    app: App,
+    /,
+    task_history_limit: int | None,
+    *,
+    autolock: bool | None,
+    no_autolock: bool,
+    allow_privileged: bool | None,
+    **given: str | None,
+) -> None:
+    """Change settings of the cluster."""
+    autolock = False if no_autolock else autolock
+    changes = _times(given)
+    if not changes and {task_history_limit, autolock, allow_privileged} == {None}:
+        raise UsageError("nothing to change", advice="give at least one option; --help lists them")
+    swarm = app.client.get("/swarm")
+    spec = swarm["Spec"]
+    _set_history_limit(spec, task_history_limit)
+    if allow_privileged is not None:
+        word = "true" if allow_privileged else "false"
+        spec["Labels"] = (spec.get("Labels") or {}) | {host_access.ALLOWED: word}
+    if autolock is not None:
+        spec.setdefault("EncryptionConfig", {})["AutoLockManagers"] = autolock
+    for key, value in changes.items():
+        _set(spec, key, value)
+    if changes:
+        _warn_of_times(app, spec)
+    app.client.post("/swarm/update", spec, {"version": str(swarm["Version"]["Index"])})
+    app.note("The cluster's settings were changed.")
+    if autolock:
+        app.out(print_unlock_key(app))
+
+
+def _warn_of_times(app: App, spec: Json) -> None:
+    from swarmlet.model import defaults
+
+    labels = spec.get("Labels") or {}
+    suspect, down = (labels.get(label) for label in (defaults.SUSPECT_LABEL, defaults.DOWN_LABEL))
+    if suspect and down and float(down) < float(suspect):
+        app.warn(f"--down-after is shorter than --suspect-after: {suspect}s is used for both")
+
+
+def initial_cluster_spec(history: int | None, **options: str | None) -> Json:
+    """The settings of a new cluster."""
+    spec: Json = {}
+    _set_history_limit(spec, history)
+    for key, value in _times(options).items():
+        _set(spec, key, value)
+    return spec
+
+
+def _times(options: Mapping[str, str | None]) -> dict[str, int]:
+    return {
+        key: parse_duration_option("--" + key.replace("_", "-"), value)
+        for key, value in options.items()
+        if value is not None
+    }
+
+
+def _set_history_limit(spec: Json, limit: int | None) -> None:
+    if limit is not None:
+        spec.setdefault("Orchestration", {})["TaskHistoryRetentionLimit"] = limit
+
+
+def _set(spec: Json, key: str, value: int) -> None:
+    from swarmlet.model import defaults  # dear, and the other commands here do without
+
+    seconds = f"{value / quantities.NANOS:g}"
+    match key:
+        case "dispatcher_heartbeat":
+            spec.setdefault("Dispatcher", {})["HeartbeatPeriod"] = value
+        case "cert_expiry":
+            spec.setdefault("CAConfig", {})["NodeCertExpiry"] = value
+        case "suspect_after":
+            spec["Labels"] = (spec.get("Labels") or {}) | {defaults.SUSPECT_LABEL: seconds}
+        case _:
+            spec["Labels"] = (spec.get("Labels") or {}) | {defaults.DOWN_LABEL: seconds}

@@ -1,0 +1,206 @@
+"""What a word that is not finished may become: names from the API, with a few words on each.
+
+A shell waits for it, and the user for the shell: what does not answer at once is left out, and
+nothing that goes wrong is told.
+"""
+
+import os
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+import click
+from click.shell_completion import CompletionItem
+
+from swarmlet.cli import contexts
+from swarmlet.cli.app import App
+from swarmlet.cli.common import services, tasks
+from swarmlet.model.naming import STACK_LABEL
+
+Json = Any
+
+#: Seconds that the API has.
+PATIENCE: Final = 0.3
+
+#: The type of a word after which no blank comes: it goes on.
+OPEN: Final = "open"
+
+#: A text, and what is said of it.
+Completion = tuple[str, str]
+
+
+class _QuietApp(App):
+    """Nobody wants to read warnings in the middle of a command line."""
+
+    def warn(self, text: str) -> None:
+        """Say nothing."""
+
+
+def complete_names(
+    ctx: click.Context, kinds: Sequence[str], incomplete: str
+) -> list[CompletionItem]:
+    """Texts that begin so and stand for something of these kinds."""
+    if kinds[0] in ("file", "dir"):  # the shell knows those better
+        return [CompletionItem(incomplete, type=kinds[0])]
+    app = _app(ctx)
+    reads = [lambda reader=_KINDS[kind]: reader(app) for kind in kinds]
+    candidates = [offer for reader in reads for offer in _read_with_timeout(reader)]
+    return [
+        CompletionItem(text, type=OPEN if text.endswith("=") else "plain", help=description or None)
+        for text, description in candidates
+        if text.startswith(incomplete)
+    ]
+
+
+def complete_filters(
+    ctx: click.Context, keys: Sequence[str], incomplete: str
+) -> list[CompletionItem]:
+    """The keys of ``-f``; behind one of them, its values."""
+    key, equals, value = incomplete.partition("=")
+    if not equals:
+        fit = (filter_key for filter_key in keys if filter_key.startswith(key))
+        return [CompletionItem(f"{filter_key}=", type=OPEN) for filter_key in fit]
+    if key in _WORDS:
+        values = [CompletionItem(word) for word in _WORDS[key] if word.startswith(value)]
+    else:
+        path = ctx.command_path.split()
+        kind = path[-2] if key == "name" and len(path) > 1 else key
+        values = complete_names(ctx, (kind,), value) if kind in _KINDS else []
+    return [
+        CompletionItem(f"{key}={completion.value}", type=completion.type, help=completion.help)
+        for completion in values
+    ]
+
+
+#: Filters whose values are few words.
+_WORDS: Final = {
+    "role": ("manager", "worker"),
+    "membership": ("accepted", "pending"),
+    "desired-state": ("running", "shutdown", "accepted"),
+    "mode": ("replicated", "global", "replicated-job", "global-job"),
+    "scope": ("swarm", "local"),
+    "driver": ("overlay", "bridge", "host", "null"),
+    "dangling": ("true", "false"),
+    "type": ("service", "node", "secret", "config", "network", "container", "image", "volume"),
+}
+
+
+def _app(ctx: click.Context) -> App:
+    """A command line that goes where the one goes that is being typed."""
+    params = ctx.find_root().params
+    flags = (params.get(name) or "" for name in ("host", "certs", "context_name"))
+    app = _QuietApp()
+    app.configure(flags=contexts.ConnectionFlags(*flags), color="never", style="", quiet=True)
+    app.timeout = PATIENCE
+    return app
+
+
+def _read_with_timeout(read: Callable[[], Iterable[Completion]]) -> list[Completion]:
+    """What is read, if that is done soon. The thread ends with the process."""
+    candidates: list[Completion] = []
+
+    def run() -> None:
+        with suppress(Exception):
+            candidates.extend(read())
+
+    reader = threading.Thread(target=run, daemon=True)
+    reader.start()
+    reader.join(PATIENCE)
+    return [] if reader.is_alive() else candidates
+
+
+def _services(app: App) -> Iterable[Completion]:
+    for service in services.fetch_services(app):
+        yield (
+            service["Spec"]["Name"],
+            f"{services.format_replicas(service)} {services.format_image(service)}",
+        )
+
+
+def _scales(app: App) -> Iterable[Completion]:
+    for service in services.fetch_services(app):
+        yield f"{service['Spec']['Name']}=", services.format_replicas(service)
+
+
+def _nodes(app: App) -> Iterable[Completion]:
+    for node in app.client.get("/nodes"):
+        spec = node["Spec"]
+        details = (spec["Role"], node["Status"]["State"], spec["Availability"])
+        yield node["Description"]["Hostname"], ", ".join(details)
+
+
+def _tasks(app: App) -> Iterable[Completion]:
+    names = tasks.NameCache(app)
+    for task in tasks.sort_tasks(tasks.fetch_tasks(app, {}), names):
+        if task["DesiredState"] == "running":
+            slot = task.get("Slot") or names.node(task)
+            service = names.services.get(task["ServiceID"], task["ServiceID"])
+            yield (
+                f"{service}.{slot}",
+                f"{task['Status']['State']} on {names.node(task) or 'no node'}",
+            )
+
+
+def _stacks(app: App) -> Iterable[Completion]:
+    labels = [service["Spec"].get("Labels") or {} for service in services.fetch_services(app)]
+    counts = Counter(
+        service_labels[STACK_LABEL] for service_labels in labels if STACK_LABEL in service_labels
+    )
+    for name, count in sorted(counts.items()):
+        yield name, f"{count} service{'s' if count != 1 else ''}"
+
+
+def _networks(app: App) -> Iterable[Completion]:
+    for network in app.client.get("/networks"):
+        yield network["Name"], f"{network['Driver']}, {network['Scope']}"
+
+
+def _files(path: str) -> Callable[[App], Iterable[Completion]]:
+    def read(app: App) -> Iterable[Completion]:
+        from swarmlet.cli.common import ago
+
+        for obj in app.client.get(path):
+            yield obj["Spec"]["Name"], f"created {ago.format_age(obj['CreatedAt'])}"
+
+    return read
+
+
+def _clients(app: App) -> Iterable[Completion]:
+    for client in app.client.get("/swarmlet/clients"):
+        yield client["Name"], f"until {client['ExpiresAt'][:10]}"
+
+
+def _contexts(app: App) -> Iterable[Completion]:
+    del app
+    store = contexts.open_context_store(os.environ)
+    yield contexts.DEFAULT, "this machine's daemon"
+    for name in store.names():
+        context = store.get(name)
+        yield name, context.description or ", ".join(context.hosts)
+
+
+def _constraints(app: App) -> Iterable[Completion]:
+    yield from (("node.role==manager", ""), ("node.role==worker", ""))
+    nodes = app.client.get("/nodes")
+    for node in nodes:
+        yield f"node.hostname=={node['Description']['Hostname']}", ""
+    labels = (label for node in nodes for label in (node["Spec"].get("Labels") or {}).items())
+    for key, value in sorted(set(labels)):
+        yield f"node.labels.{key}=={value}", ""
+
+
+_KINDS: Final[dict[str, Callable[[App], Iterable[Completion]]]] = {
+    "service": _services,
+    "scale": _scales,
+    "node": _nodes,
+    "task": _tasks,
+    "stack": _stacks,
+    "network": _networks,
+    "secret": _files("/secrets"),
+    "config": _files("/configs"),
+    "client": _clients,
+    "context": _contexts,
+    "constraint": _constraints,
+}

@@ -1,0 +1,171 @@
+"""Options that many commands share, what their values stand for, and the filters of lists."""
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import click
+
+from swarmlet.cli.app import App
+from swarmlet.cli.errors import BadValue
+from swarmlet.client import encode_filters
+
+if TYPE_CHECKING:  # only completion needs it
+    from click.shell_completion import CompletionItem
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+#: What ``-f`` was given: keys, each with its values.
+FilterValues = Mapping[str, list[str]]
+
+
+class ObjectNameType(click.types.StringParamType):
+    """Texts that stand for something: shells complete them (:mod:`.cli.common.completion`)."""
+
+    def __init__(self, *names: str) -> None:
+        self.names = names
+        self.name = names[0]
+
+    def shell_complete(
+        self, ctx: click.Context, param: click.Parameter, incomplete: str
+    ) -> "list[CompletionItem]":
+        """What it may become."""
+        from swarmlet.cli.common import completion
+
+        del param
+        return completion.complete_names(ctx, self.names, incomplete)
+
+
+class OpenChoiceType(click.types.StringParamType):
+    """Texts of which some are known; others are the command's to judge."""
+
+    name = "word"
+
+    def __init__(self, *words: str) -> None:
+        self.words = words
+
+    def shell_complete(
+        self, ctx: click.Context, param: click.Parameter, incomplete: str
+    ) -> "list[CompletionItem]":
+        """Those that begin so."""
+        from click.shell_completion import CompletionItem
+
+        del ctx, param
+        return [CompletionItem(word) for word in self.words if word.startswith(incomplete)]
+
+
+SERVICE, NODE, TASK, STACK = map(ObjectNameType, ("service", "node", "task", "stack"))
+NETWORK, CONTEXT, CLIENT = map(ObjectNameType, ("network", "context", "client"))
+FILE, FOLDER = map(ObjectNameType, ("file", "dir"))
+
+FORMAT: Final = click.option(
+    "--format", "style", default="", metavar="FORMAT", type=OpenChoiceType("table", "json"),
+    help="Output format: table, json or a template.",
+)  # fmt: skip
+#: What Docker's ``inspect`` has.
+INSPECT_FORMAT: Final = click.option(
+    "-f", "--format", "style", default="", metavar="FORMAT", type=OpenChoiceType("json"),
+    help="Output format: json (one object on each line) or a template.",
+)  # fmt: skip
+QUIET: Final = click.option("-q", "--quiet", is_flag=True, help="Show identifiers only.")
+NO_TRUNC: Final = click.option("--no-trunc", is_flag=True, help="Do not shorten values.")
+WATCH: Final = click.option("-w", "--watch", is_flag=True, help="Keep running and show changes.")
+HUSH: Final = click.option(
+    "-q", "--quiet", is_flag=True, expose_value=False, help="Do not show progress.",
+    callback=lambda context, _, value: context.ensure_object(App).set_quiet(value),
+)  # fmt: skip
+DETACH: Final = click.option("-d", "--detach", is_flag=True, help="Do not wait for the result.")
+TIMEOUT: Final = click.option(
+    "--timeout", default="", metavar="TIME", help="Stop waiting after this time, such as 90s."
+)
+AUTOLOCK: Final = click.option(
+    "--autolock",
+    is_flag=False,
+    flag_value="true",
+    type=click.BOOL,
+    metavar="[true|false]",
+    help="Managers stay locked after a restart until you enter a key.",
+)
+YES: Final = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+NO_RESOLVE: Final = click.option(
+    "--no-resolve", is_flag=True, help="Show identifiers of services and nodes, not names."
+)
+
+ENV_FILE: Final = click.option(
+    "--env-file", "env_files", multiple=True, metavar="FILE", type=FILE,
+    help="File with variables for the stack files, instead of .env. "
+    "The environment takes precedence.",
+)  # fmt: skip
+PROFILE: Final = click.option(
+    "--profile", "profiles", multiple=True, metavar="NAME",
+    help="Include the services of this profile; * is every profile.",
+)  # fmt: skip
+
+
+def filter_option(*keys: str, flags: Sequence[str] = ("-f", "--filter")) -> Callable[[F], F]:
+    """Give a command ``-f KEY=VALUE``; what it is handed is :data:`FilterValues`."""
+    return click.option(
+        *flags, "wanted", multiple=True, metavar="KEY=VALUE",
+        callback=lambda _context, _param, values: _parse_filters(values, keys),
+        shell_complete=partial(_filter_offers, keys),
+        help=f"Filter by {', '.join(keys)}.",
+    )  # fmt: skip
+
+
+def list_options(*keys: str) -> Callable[[F], F]:
+    """Give a list command what all have: a form, ``-q``, ``--no-trunc``, ``-w``, and filters."""
+
+    def decorate(function: F) -> F:
+        @wraps(function)
+        def run(*args: Any, watch: bool, **kwargs: Any) -> object:  # noqa: ANN401 - click's
+            if not watch:
+                return function(*args, **kwargs)
+            from swarmlet.cli.common.watch import watch as watch_list
+
+            watch_list(partial(function, *args), kwargs)
+            return None
+
+        options = (FORMAT, QUIET, NO_TRUNC, WATCH, *((filter_option(*keys),) if keys else ()))
+        for option in options:
+            run = option(run)
+        return run  # type: ignore[return-value]  # the same, with -w
+
+    return decorate
+
+
+def parse_pairs(flag: str, texts: Sequence[str]) -> dict[str, str]:
+    """What an option of ``KEY=VALUE`` was given."""
+    from swarmlet.cli.common.values import parse_pair  # dear, and lists do without
+
+    try:
+        return dict(parse_pair(text) for text in texts)
+    except ValueError as exc:
+        raise BadValue(f"{flag}: {exc}") from exc
+
+
+def _parse_filters(terms: Sequence[str], allowed: Sequence[str]) -> FilterValues:
+    """What ``-f key=value`` was given. Raises BadValue: an unknown key lists the known ones."""
+    criteria: dict[str, list[str]] = {}
+    for term in terms:
+        key, equals, value = term.partition("=")
+        if not equals or key not in allowed:
+            raise BadValue(
+                f"cannot filter by {term!r}",
+                why="" if equals else "a filter is written KEY=VALUE",
+                advice=f"the keys are {', '.join(allowed)}",
+            )
+        criteria.setdefault(key, []).append(value)
+    return criteria
+
+
+def _filter_offers(
+    keys: Sequence[str], ctx: click.Context, _param: click.Parameter, incomplete: str
+) -> "list[CompletionItem]":
+    from swarmlet.cli.common import completion
+
+    return completion.complete_filters(ctx, keys, incomplete)
+
+
+def filters_query(criteria: FilterValues) -> dict[str, str]:
+    """The ``filters`` parameter of the API; none where nothing is wanted."""
+    return encode_filters(**criteria) if criteria else {}

@@ -1,0 +1,75 @@
+"""Polls the daemon: waits until tasks are gone, and tolerates a short outage."""
+
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+from swarmlet.cli.app import App
+from swarmlet.cli.errors import DidNotConverge
+from swarmlet.client import DaemonUnreachable, RemoteError
+
+T = TypeVar("T")
+
+
+# --- tasks that are to go -----------------------------------------------------------------------
+
+#: Docker's rhythm.
+POLL: Final = 0.2
+
+
+def wait_until_gone(
+    app: App,
+    count: Callable[[], int],
+    *,
+    describe: Callable[[int], str],
+    late: Callable[[int], DidNotConverge],
+    limit: float | None,
+) -> None:
+    """Ask ``count`` until it is 0.
+
+    ``describe`` words each change, ``late`` that ``limit`` is over.
+    """
+    start, before = app.monotonic(), -1
+    while (remaining := count()) > 0:
+        if remaining != before:
+            app.note(describe(remaining))
+            before = remaining
+        if limit is not None and app.monotonic() - start > limit:
+            raise late(remaining)
+        app.sleep(POLL)
+
+
+def format_task_count(count: int) -> str:
+    """``1 task`` or ``2 tasks``."""
+    return f"{count} task{'s' if count != 1 else ''}"
+
+
+# --- outages of the daemon ----------------------------------------------------------------------
+
+#: A lost leader or a restarted daemon is no failure of the service: this long it may be silent.
+SILENCE: Final = 30.0
+
+
+class RetryingPoller:
+    """Asks the daemon again and again: a lost leader or a restart is silence, for a while."""
+
+    def __init__(self, app: App, notify: Callable[[str], None]) -> None:
+        self._app = app
+        self._notify = notify
+        self._silent_since: float | None = None
+
+    def poll(self, read: Callable[[], T]) -> T | None:
+        """What is read; None while nobody answers. Raises what was wrong after too long."""
+        try:
+            response = read()
+        except (DaemonUnreachable, RemoteError) as error:
+            if isinstance(error, RemoteError) and error.status != 503:
+                raise
+            now = self._app.monotonic()
+            if self._silent_since is None:
+                self._silent_since = now
+                self._notify(f"no answer at the moment ({error.message}); still trying")
+            if now - self._silent_since > SILENCE:
+                raise
+            return None
+        self._silent_since = None
+        return response

@@ -1,0 +1,163 @@
+"""The table of services, and finding services: for ``service`` and for ``stack``."""
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.table import Column, TableRow, print_table
+from swarmlet.client import RemoteError, quote_segment
+
+Json = Any
+
+COLUMNS: Final = (
+    Column("ID", "ID", 4),
+    Column("NAME", "Name", 0),
+    Column("MODE", "Mode", 3),
+    Column("REPLICAS", "Replicas"),
+    Column("IMAGE", "Image", 2),
+    Column("PORTS", "Ports", 5),
+)
+SHORT_ID: Final = 12
+FILTERS: Final = ("id", "label", "mode", "name")
+
+_PUBLISH_ADDRESS: Final = "swarmlet.publish.address"
+
+
+def fetch_services(app: App, query: Mapping[str, str] | None = None) -> list[Json]:
+    """Services with their counts, sorted by name as people sort (web2 before web10)."""
+    services = app.client.get("/services", {"status": "true", **(query or {})})
+    return sorted(services or (), key=lambda s: _natural(str(s["Spec"]["Name"])))
+
+
+def get_service(app: App, name: str) -> Json:
+    """One service by name, identifier or unique beginning of one."""
+    return app.client.get(f"/services/{quote_segment(name)}")
+
+
+def _natural(name: str) -> list[tuple[int, str]]:
+    return [(int(p), "") if p.isdigit() else (-1, p) for p in re.split(r"(\d+)", name) if p]
+
+
+def print_services(
+    app: App, services: Sequence[Json], *, style: str, quiet: bool, no_trunc: bool
+) -> None:
+    """Print services as a list command prints them."""
+    cells = [_row(service, no_trunc=no_trunc) for service in services]
+    ids = [row["ID"] for row in cells] if quiet or app.quiet else None
+    print_table(app, COLUMNS, cells, style=style, ids=ids, no_trunc=no_trunc)
+
+
+def _row(service: Json, *, no_trunc: bool) -> TableRow:
+    spec = service["Spec"]
+    return {
+        "ID": service["ID"] if no_trunc else service["ID"][:SHORT_ID],
+        "Name": spec["Name"],
+        "Mode": format_mode(spec),
+        "Replicas": format_replicas(service),
+        "Image": format_image(service, with_digest=no_trunc),
+        "Ports": format_ports(service),
+    }
+
+
+def format_image(service: Json, *, with_digest: bool = False) -> str:
+    """What its containers are made of; the digest only if ``with_digest`` is set."""
+    template = service["Spec"].get("TaskTemplate") or {}
+    name = str((template.get("ContainerSpec") or {}).get("Image", ""))
+    return name if with_digest else name.partition("@sha256:")[0]
+
+
+def port_conflicts(app: App) -> Json:
+    """Published ports that programs of hosts have; an older daemon knows of none."""
+    try:
+        return app.client.get("/swarmlet/port-conflicts") or ()
+    except RemoteError:
+        return ()
+
+
+def format_mode(spec: Json) -> str:
+    """Docker's word for the mode of a service."""
+    mode_spec = spec.get("Mode") or {}
+    mode_names = {"Global": "global", "ReplicatedJob": "replicated job", "GlobalJob": "global job"}
+    return next(
+        (word for key, word in mode_names.items() if mode_spec.get(key) is not None), "replicated"
+    )
+
+
+def format_replicas(service: Json) -> str:
+    """``2/3``, and the limit a node if there is one; of a job, how much of it is completed."""
+    status = service.get("ServiceStatus") or {}
+    desired = status.get("DesiredTasks", 0)
+    text = f"{status.get('RunningTasks', 0)}/{desired}"
+    if format_mode(service["Spec"]).endswith("job"):
+        done = status.get("CompletedTasks", 0)
+        job = service["Spec"]["Mode"].get("ReplicatedJob") or {}
+        return f"{text} ({done}/{job.get('TotalCompletions', desired + done)} completed)"
+    placement = (service["Spec"].get("TaskTemplate") or {}).get("Placement") or {}
+    limit = placement.get("MaxReplicas")
+    return f"{text} (max {limit} per node)" if limit else text
+
+
+def format_ports(service: Json) -> str:
+    """``*:8080->80/tcp``; for a port that is bound on the tasks' nodes only, ``… host``.
+
+    Instead of the star there is the address that the service keeps its ports to. Those side by side
+    are joined, as Docker does it.
+    """
+    publish_address = (service["Spec"].get("Labels") or {}).get(_PUBLISH_ADDRESS) or "*"
+    endpoint = (service.get("Endpoint") or {}).get("Ports")
+    if endpoint is None:
+        endpoint = (service["Spec"].get("EndpointSpec") or {}).get("Ports")
+    formatted = []
+    for run in group_port_ranges(endpoint or ()):
+        first, last = run[0], run[-1]
+        # the engine binds it, and knows no such label
+        address = "*" if first.bound else publish_address
+        published = format_port_range(first.published, last.published) if first.published else ""
+        text = (
+            f"{address}:{published}->"
+            f"{format_port_range(first.target, last.target)}/{first.protocol}"
+        )
+        formatted.append(f"{text} host" if first.bound else text)
+    return ", ".join(formatted)
+
+
+class ServicePort(NamedTuple):
+    """A port of a service, in the order in which they are shown; ``bound`` on tasks' nodes only."""
+
+    bound: bool
+    protocol: str
+    published: int
+    target: int
+
+
+def _port(port: Json) -> ServicePort:
+    return ServicePort(
+        port.get("PublishMode") == "host",
+        port.get("Protocol") or "tcp",
+        port.get("PublishedPort") or 0,
+        port["TargetPort"],
+    )
+
+
+def group_port_ranges(ports: Sequence[Json]) -> list[list[ServicePort]]:
+    """Runs of ports that lead each to the next target, or all to one."""
+    runs: list[list[ServicePort]] = []
+    for port in sorted(map(_port, ports)):
+        run = runs[-1] if runs else []
+        steps = {run[-1].target - run[-2].target} if len(run) > 1 else {0, 1}
+        if (
+            run
+            and run[-1].published
+            and (*port[:2], port.published - 1) == run[-1][:3]
+            and port.target - run[-1].target in steps
+        ):
+            run.append(port)
+        else:
+            runs.append([port])
+    return runs
+
+
+def format_port_range(first: int, last: int) -> str:
+    """``8000``, or ``8000-8009``."""
+    return str(first) if first == last else f"{first}-{last}"

@@ -1,0 +1,80 @@
+"""What a user calls a task: ``web.1``, ``web``, its identifier, its full name, its container's."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common import tasks
+from swarmlet.cli.errors import NoSuchObject
+from swarmlet.client import RemoteError, encode_filters, quote_segment
+
+Json = Any
+
+#: States in which a task has a container that runs, the better one last.
+RUNNING: Final = ("starting", "running")
+
+
+def find_running_task(app: App, reference: str) -> Json | None:
+    """The task that is meant; None for what only an engine can know: a container.
+
+    A service stands for one of its tasks. Raises NoSuchObject when it has none that runs.
+    """
+    return _find(app, reference, runs=True)
+
+
+def find_latest_task(app: App, reference: str) -> Json:
+    """The task that is meant, also one that has ended. Raises NoSuchObject."""
+    task = _find(app, reference, runs=False)
+    if task is None:
+        raise NoSuchObject(
+            f"there is no task {reference}", advice="swarmlet task ls lists the tasks"
+        )
+    return task
+
+
+def _find(app: App, reference: str, *, runs: bool) -> Json | None:
+    service, _, slot = reference.partition(".")
+    if "." in slot:  # web.1.IDENTIFIER
+        return _get(app, f"/tasks/{quote_segment(slot.rpartition('.')[2])}")
+    owner = _get(app, f"/services/{quote_segment(service)}")
+    if owner is None or service not in (owner["ID"], owner["Spec"]["Name"]):
+        return _get(app, f"/tasks/{quote_segment(reference)}")
+    candidates = tasks.fetch_tasks(app, encode_filters(service=[owner["ID"]]))
+    by_name = slot and not slot.isdigit()
+    task = newest_task(candidates, slot, tasks.NameCache(app).nodes if by_name else {}, runs=runs)
+    if task is None:
+        problem = "does not run" if runs else "has no tasks"
+        raise NoSuchObject(
+            f"{reference} {problem}", advice=f"swarmlet service ps {service} shows its tasks"
+        )
+    return task
+
+
+def newest_task(
+    candidates: Sequence[Json], slot: str, hostnames: Mapping[str, str], *, runs: bool
+) -> Json | None:
+    """The newest task in a slot, or on a node by name or identifier; "" is anywhere. Pure.
+
+    One that runs comes first, and is the only one if ``runs``.
+    """
+
+    def rank(task: Json) -> tuple[int, str]:
+        state = (task.get("Status") or {}).get("State")
+        return (RUNNING.index(state) if state in RUNNING else -1, str(task.get("CreatedAt", "")))
+
+    def is_in_slot(task: Json) -> bool:
+        node = str(task.get("NodeID", ""))
+        return slot in ("", str(task.get("Slot") or ""), node, hostnames.get(node))
+
+    fit = [task for task in candidates if is_in_slot(task) and not (runs and rank(task)[0] < 0)]
+    return max(fit, key=rank, default=None)
+
+
+def _get(app: App, path: str) -> Json | None:
+    """An object of the cluster; None if there is none, or if this node does not know."""
+    try:
+        return app.client.find(path)
+    except RemoteError as error:
+        if error.remote_code != "not-a-manager":
+            raise
+        return None

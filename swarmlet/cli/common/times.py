@@ -1,0 +1,56 @@
+"""Options that are times: durations, and points such as ``10m`` ago, a date, seconds since 1970."""
+
+import datetime as dt
+import re
+from collections.abc import Callable
+from typing import Final
+
+from swarmlet.cli.errors import BadValue
+from swarmlet.stack import quantities
+
+# --- points in time -----------------------------------------------------------------------------
+
+_SECONDS: Final = re.compile(r"\d{1,11}(?:\.\d{1,9})?")
+
+
+def to_unix_time(flag: str, text: str, now: dt.datetime | None = None) -> str:
+    """A point in time in seconds, as the API takes it; "" for none.
+
+    A date without a zone is one of this machine. Raises BadValue.
+    """
+    if not text:
+        return ""
+    if _SECONDS.fullmatch(text):
+        return text
+    try:
+        ago = dt.timedelta(microseconds=quantities.parse_duration(text) / 1000)
+        return f"{((now or dt.datetime.now(dt.UTC)) - ago).timestamp():.6f}"
+    except ValueError:
+        pass  # it is no length of time
+    try:
+        return f"{dt.datetime.fromisoformat(text).timestamp():.6f}"
+    except (ValueError, OverflowError, OSError) as exc:
+        raise BadValue(
+            f"{flag}: {quantities.quote_input(text)} is not a time",
+            advice="use 10m (ago), 2026-01-31, 2026-01-31T12:30:00 or 2026-01-31T12:30:00Z",
+        ) from exc
+
+
+# --- durations ----------------------------------------------------------------------------------
+
+
+def parse_duration_option(flag: str, text: str) -> int:
+    """The value of an option that is a length of time."""
+    return _parse_flag(flag, text, quantities.parse_duration)
+
+
+def parse_timeout(timeout: str) -> float | None:
+    """The value of ``--timeout``; None for no limit."""
+    return parse_duration_option("--timeout", timeout) / 1e9 if timeout else None
+
+
+def _parse_flag(flag: str, text: str, parse: Callable[[str], int]) -> int:
+    try:
+        return parse(text)
+    except ValueError as exc:
+        raise BadValue(f"{flag}: {exc}") from exc

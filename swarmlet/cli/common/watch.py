@@ -1,0 +1,122 @@
+"""``-w`` of lists: drawn again in place on a terminal, one line for each change on a pipe."""
+
+import json
+import re
+import shutil
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+import click
+
+from swarmlet.cli.app import App, CapturedOutput
+from swarmlet.cli.common import template
+from swarmlet.cli.common.polling import RetryingPoller
+from swarmlet.cli.errors import strip_control_chars
+
+Json = Any
+
+#: Seconds between two looks.
+PERIOD: Final = 1.0
+
+#: What changes by itself: the same list a second later is no news.
+_AGE: Final = re.compile(r"(less than a second|about an? \w+|\d+ \w+) ago")
+
+
+def watch(read: Callable[..., object], options: Mapping[str, Json]) -> None:
+    """Run a list command again and again, for ever. ``options`` are its options."""
+    app = click.get_current_context().ensure_object(App)
+    style = options["style"] or app.style or "table"
+    if app.is_terminal() and style.startswith("table") and not (options["quiet"] or app.quiet):
+        _redraw(app, lambda: read(**options))
+    else:
+        _follow(app, lambda: read(**{**options, "style": "json", "quiet": False}), style, options)
+
+
+def _redraw(app: App, read: Callable[[], object]) -> None:
+    frame, table, warnings = LiveRegion(), list[str](), list[str]()
+    retry = RetryingPoller(app, warnings.append)
+    while True:
+        output = retry.poll(lambda: _capture(app, read))
+        if output is not None:
+            table, warnings[:] = output
+        lines = [*table, *warnings]
+        app.write_raw(frame.render(lines, *shutil.get_terminal_size()).encode())
+        app.sleep(PERIOD)
+
+
+class LiveRegion:
+    """Lines on a terminal that are replaced where they stand."""
+
+    def __init__(self) -> None:
+        self._lines: Sequence[str] = ()
+        self._size = (0, 0)
+        self._height = 0
+
+    def render(self, lines: Sequence[str], columns: int, rows: int) -> str:
+        """What makes these lines of the last ones. Nothing wraps; what finds no room is counted."""
+        if (lines, (columns, rows)) == (self._lines, self._size):
+            return ""
+        up = f"\x1b[{self._height}F" if self._height else ""
+        if self._size not in ((0, 0), (columns, rows)):
+            up = "\x1b[H"  # lines have moved, nobody knows how
+        self._lines, self._size = lines, (columns, rows)
+        max_lines = max(1, rows - 2)
+        visible = (
+            [*lines[:max_lines], f"… and {len(lines) - max_lines} more"]
+            if len(lines) > max_lines
+            else lines
+        )
+        self._height = len(visible)
+        text = "".join(f"{line}\x1b[K\n" for line in visible)
+        return f"{up}\x1b[?7l{text}\x1b[J\x1b[?7h"
+
+
+def _follow(app: App, read: Callable[[], object], style: str, options: Mapping[str, Json]) -> None:
+    compiled = (
+        None if style.startswith("table") or style == "json" else template.parse_template(style)
+    )
+    quiet = options["quiet"] or app.quiet
+    retry = RetryingPoller(app, app.note)
+    before: dict[str, Json] = {}
+    warnings: list[str] = []
+    while True:
+        output = retry.poll(lambda: _capture(app, read))
+        if output is not None:
+            if output.warnings != warnings:
+                warnings = output.warnings
+                click.echo("\n".join(warnings or ["the warning does not apply any more"]), err=True)
+            current = {_ident(row): row for row in map(json.loads, output.data)}
+            for row in diff_rows(before, current):
+                if quiet:
+                    app.out(strip_control_chars(_ident(row)))
+                else:
+                    app.out(compiled.render(row) if compiled else json.dumps(row))
+            before = current
+        app.sleep(PERIOD)
+
+
+def diff_rows(before: Mapping[str, Json], current: Mapping[str, Json]) -> list[Json]:
+    """Rows that are new, other than before, or gone, each with that as ``Change``. Pure."""
+    changed_rows = [
+        {**row, "Change": "removed"} for key, row in before.items() if key not in current
+    ]
+    for key, row in current.items():
+        if key not in before:
+            changed_rows.append({**row, "Change": "added"})
+        elif _without_ages(row) != _without_ages(before[key]):
+            changed_rows.append({**row, "Change": "changed"})
+    return changed_rows
+
+
+def _without_ages(row: Json) -> Json:
+    return {key: _AGE.sub("", text) for key, text in row.items()}
+
+
+def _ident(row: Json) -> str:
+    return str(row.get("ID") or row["Name"])
+
+
+def _capture(app: App, read: Callable[[], object]) -> CapturedOutput:
+    with app.capture_output() as output:
+        read()
+    return output

@@ -1,0 +1,166 @@
+"""``network create``, ``ls``, ``inspect``, ``rm`` and ``prune``."""
+
+from collections.abc import Callable
+from typing import Any, Final
+
+import click
+
+from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.common.options import (
+    INSPECT_FORMAT,
+    NETWORK,
+    F,
+    FilterValues,
+    filter_option,
+    filters_query,
+    list_options,
+    parse_pairs,
+)
+from swarmlet.cli.common.output import print_objects
+from swarmlet.cli.common.table import Column, print_table
+from swarmlet.client import RemoteError, quote_segment
+
+Json = Any
+
+COLUMNS: Final = (
+    Column("NETWORK ID", "ID", 1),
+    Column("NAME", "Name", 0),
+    Column("DRIVER", "Driver"),
+    Column("SCOPE", "Scope"),
+)
+SHORT_ID: Final = 12
+FILTERS: Final = ("dangling", "driver", "id", "label", "name", "scope", "type")
+
+#: Seconds that the removal of a network may wait for its last tasks to stop.
+REMOVING: Final = 120.0
+
+
+def _repeatable_option(flags: str, name: str, metavar: str, text: str) -> Callable[[F], F]:
+    return click.option(*flags.split(), name, multiple=True, metavar=metavar, help=text)
+
+
+@click.command(
+    epilog=example(
+        "swarmlet network create backend",
+        "swarmlet network create --subnet 10.80.0.0/24 --attachable --label team=shop backend",
+    )
+)
+@click.option("-d", "--driver", default="overlay", show_default=True, help="Driver of the network.")
+@_repeatable_option("--subnet", "subnets", "CIDR", "Subnet of the network (default: a free one).")
+@_repeatable_option(
+    "--ip-range", "ranges", "CIDR", "Part of the subnet from which tasks get addresses."
+)
+@_repeatable_option(
+    "--gateway", "gateways", "ADDRESS", "Address of the gateway (default: the first one)."
+)
+@_repeatable_option(
+    "--aux-address", "aux", "NAME=ADDRESS", "Address of the subnet that is already in use."
+)
+@click.option("--attachable", is_flag=True, help="Allow plain containers to join it.")
+@click.option("--internal", is_flag=True, help="Do not connect the network to the outside.")
+@click.option(
+    "--ingress", is_flag=True, help="Create the network for published ports; there is only one."
+)
+@_repeatable_option("-o --opt", "options", "KEY=VALUE", "Option of the driver.")
+@_repeatable_option("--label", "labels", "KEY=VALUE", "Label of the network.")
+@click.argument("name")
+@pass_app
+def create(app: App, /, name: str, **given: Json) -> None:
+    """Create a network that services on all nodes can join."""
+    body = {
+        "Name": name,
+        "Driver": given["driver"],
+        "IPAM": {"Driver": "default", "Config": _ranges(given)},
+        "Attachable": given["attachable"],
+        "Internal": given["internal"],
+        "Ingress": given["ingress"],
+        "Options": parse_pairs("--opt", given["options"]),
+        "Labels": parse_pairs("--label", given["labels"]),
+        "CheckDuplicate": True,
+    }
+    answer = app.client.post("/networks/create", body)
+    if answer.get("Warning"):
+        app.warn(str(answer["Warning"]))
+    app.out(str(answer["Id"]))
+
+
+def _ranges(options: Json) -> list[Json]:
+    """One range of addresses for each subnet; what belongs to it is found by its order."""
+    count = max(len(options[key]) for key in ("subnets", "ranges", "gateways"))
+    fields = (("Subnet", "subnets"), ("IPRange", "ranges"), ("Gateway", "gateways"))
+    configs: list[Json] = [
+        {name: options[key][i] for name, key in fields if i < len(options[key])}
+        for i in range(count)
+    ]
+    aux = parse_pairs("--aux-address", options["aux"])
+    if aux:
+        configs = configs or [{}]
+        configs[0]["AuxiliaryAddresses"] = aux
+    return configs
+
+
+@click.command(epilog=example("swarmlet network ls", "swarmlet network ls -f scope=swarm"))
+@list_options(*FILTERS)
+@pass_app
+def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
+    """List networks: of the cluster, and of this node's engine."""
+    networks = app.client.get("/networks", filters_query(wanted) or None) or ()
+    rows = [
+        {
+            "ID": network["Id"] if no_trunc else network["Id"][:SHORT_ID],
+            "Name": network["Name"],
+            "Driver": network["Driver"],
+            "Scope": network["Scope"],
+            "Internal": "true" if network.get("Internal") else "false",
+        }
+        for network in sorted(networks, key=lambda n: str(n["Name"]))
+    ]
+    ids = [row["ID"] for row in rows] if quiet or app.quiet else None
+    print_table(app, COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+
+
+@click.command(
+    epilog=example("swarmlet network inspect backend", "swarmlet network inspect -v backend")
+)
+@click.option("-v", "--verbose", is_flag=True, help="Also show its services and their tasks.")
+@click.argument("network", nargs=-1, required=True, type=NETWORK)
+@INSPECT_FORMAT
+@pass_app
+def inspect(app: App, network: tuple[str, ...], style: str, *, verbose: bool) -> None:
+    """Show details of networks."""
+    params = {"verbose": "true"} if verbose else None
+    networks = [app.client.get(f"/networks/{quote_segment(name)}", params) for name in network]
+    print_objects(app, networks, style or app.style)
+
+
+@click.command(epilog=example("swarmlet network rm backend"))
+@click.argument("network", nargs=-1, required=True, type=NETWORK)
+@click.option("-f", "--force", is_flag=True, help="Do not fail if a network does not exist.")
+@pass_app
+def rm(app: App, network: tuple[str, ...], *, force: bool) -> None:
+    """Remove unused networks."""
+
+    def remove(name: str) -> None:
+        try:
+            with app.note_if_slow(f"waiting for the last tasks to leave {name} …"):
+                app.client_with_timeout(timeout=REMOVING).delete(f"/networks/{quote_segment(name)}")
+        except RemoteError as error:
+            if not (force and error.status == 404):
+                raise
+        app.out(name)
+
+    for_each_name(app, network, remove)
+
+
+@click.command(epilog=example("swarmlet network prune --force --filter until=24h"))
+@filter_option("until", "label", "label!", flags=("--filter",))
+@click.option("-y", "-f", "--yes", "--force", is_flag=True, help="Do not ask for confirmation.")
+@pass_app
+def prune(app: App, wanted: FilterValues, *, yes: bool) -> None:
+    """Remove all unused networks: of the cluster, and of this node's engine."""
+    app.confirm("This removes every network that no service and no container uses.", assume_yes=yes)
+    answer = app.client_with_timeout(timeout=REMOVING).post(
+        "/networks/prune", query=filters_query(wanted) or None
+    )
+    for name in (answer or {}).get("NetworksDeleted") or ():
+        app.out(str(name))

@@ -1,0 +1,190 @@
+"""``network plan`` and ``network doctor``: what nodes forward by, and whether they do."""
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+import click
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.options import FORMAT
+from swarmlet.cli.common.output import print_object
+from swarmlet.cli.common.table import Column, print_table
+from swarmlet.cli.errors import CliError, strip_control_chars
+from swarmlet.errors import SwarmletError
+from swarmlet.host.core import network_checks
+from swarmlet.host.core.network_checks import CheckResult, CheckTarget, QueryFailure
+from swarmlet.model.objects import HEARD_BY_OTHERS, STATE_DIFFERS
+
+Json = Any
+T = TypeVar("T")
+
+COLUMNS: Final = (
+    Column("WHERE", "Where"),
+    Column("CHECK", "Check"),
+    Column("RESULT", "Result"),
+    Column("DETAIL", "Detail"),
+    Column("FIX", "Fix"),
+)
+
+#: Seconds for a node to look at itself and at its way to all others.
+LOOKING: Final = 120.0
+
+#: Nodes that are asked at the same time: each asks all others, and listens for their questions.
+AT_ONCE: Final = 32
+
+#: Above this many checks a table shows only those that need a reader.
+SHOWN: Final = 100
+
+_CHECK: Final = "/swarmlet/network/check"
+
+
+class ChecksFailed(CliError):
+    """Something was found that should not be; the table names it."""
+
+    code = "failed"
+
+
+@click.command(
+    epilog=example("swarmlet network plan", "swarmlet network plan --format json | jq .Plan.links")
+)
+@FORMAT
+@pass_app
+def plan(app: App, style: str) -> None:
+    """Show the forwarding plan of this node: devices, routes, rules and backends."""
+    response = app.client.get("/swarmlet/network/plan")
+    if response["Failure"]:
+        app.warn(f"the kernel does not match this plan yet: {response['Failure']}")
+    style = style or app.style
+    if style and style != "table":
+        print_object(app, response, style)
+        return
+    for line in str(response["Text"]).splitlines():
+        app.out(strip_control_chars(line))
+
+
+@click.command(epilog=example("swarmlet network doctor", "swarmlet network doctor --fix"))
+@click.option("--fix", is_flag=True, help="Repair all differences on the nodes.")
+@FORMAT
+@pass_app
+def doctor(app: App, style: str, *, fix: bool) -> None:
+    """Check that nodes forward packets as planned, and that they reach each other.
+
+    A manager checks all nodes and all connections between them. A worker checks itself and its own
+    connections.
+    """
+    _print_findings(app, check_all_networks(app, fix=fix), style=style or app.style)
+
+
+def check_all_networks(app: App, *, fix: bool = False) -> Sequence[CheckResult]:
+    """Ask all nodes that this one can ask."""
+    info = app.client.get("/info")
+    swarm_info = info.get("Swarm") or {}
+    if swarm_info.get("ControlAvailable"):
+        nodes = list_check_targets(app)
+        up = [node for node in nodes if node.up]
+        reports, silent = query_nodes(app, up, lambda node: check_network(app, node.id, fix=fix))
+    else:
+        own_node = CheckTarget(
+            str(swarm_info.get("NodeID", "")),
+            str(info.get("Name", "")),
+            swarm_info.get("NodeAddr", ""),
+        )
+        report = check_network(app, fix=fix)
+        nodes = [own_node, *(_peer(peer) for peer in report["Peers"])]
+        reports, silent = {own_node.id: report}, dict[str, QueryFailure]()
+    return network_checks.evaluate_network_checks(nodes, reports, silent, fixed=fix)
+
+
+def list_check_targets(app: App) -> list[CheckTarget]:
+    """All nodes of the cluster, as a manager lists them."""
+    return [_node(node) for node in app.client.get("/nodes") or ()]
+
+
+def _node(node: Json) -> CheckTarget:
+    status = node.get("Status") or {}
+    message = str(status.get("Message", "")) if status.get("State") == "ready" else ""
+    name = str((node.get("Description") or {}).get("Hostname", "")) or str(node["ID"])
+    return CheckTarget(
+        str(node["ID"]),
+        name,
+        str(status.get("Addr", "")),
+        up=status.get("State") != "down",
+        heard=status.get("State") == "ready" or status.get("Message") == HEARD_BY_OTHERS,
+        manager=node["Spec"]["Role"] == "manager",
+        copied=message if message != STATE_DIFFERS else "",
+        differs=message == STATE_DIFFERS,
+    )
+
+
+def _peer(peer: Json) -> CheckTarget:
+    """A node that only its peer spoke of."""
+    return CheckTarget(str(peer["NodeID"]), str(peer["Hostname"] or peer["NodeID"]), asked=False)
+
+
+def check_network(app: App, node: str = "", *, fix: bool = False) -> Json:
+    """Have a node look at its networks and at its way to others; "" is the one that is asked."""
+    client = app.client_with_timeout(timeout=LOOKING)
+    query = {"node": node} if node else None
+    return client.post(_CHECK, query=query) if fix else client.get(_CHECK, query)
+
+
+def query_nodes(
+    app: App,
+    nodes: Sequence[CheckTarget],
+    ask: Callable[[CheckTarget], T],
+    *,
+    done: str = "checked",
+) -> tuple[dict[str, T], dict[str, QueryFailure]]:
+    """What each node answers, and why others did not; says how far it is.
+
+    By threads that end with the process: ^C waits for no node that is silent.
+    """
+    from queue import Empty, SimpleQueue
+    from threading import Thread
+
+    todo, replies = SimpleQueue[CheckTarget](), SimpleQueue[tuple[CheckTarget, T | Exception]]()
+
+    def run() -> None:
+        with suppress(Empty):
+            while True:
+                node = todo.get_nowait()
+                try:
+                    replies.put((node, ask(node)))
+                except Exception as exc:  # noqa: BLE001 - it is raised where it can be told
+                    replies.put((node, exc))
+
+    for node in nodes:
+        todo.put(node)
+    for _ in nodes[:AT_ONCE]:
+        Thread(target=run, daemon=True).start()
+    reports: dict[str, T] = {}
+    silent: dict[str, QueryFailure] = {}
+    for number in range(1, len(nodes) + 1):
+        node, answer = replies.get()
+        if isinstance(answer, SwarmletError):
+            silent[node.id] = QueryFailure(answer.message, answer.advice)
+        elif isinstance(answer, Exception):
+            raise answer
+        else:
+            reports[node.id] = answer
+        app.note(strip_control_chars(f"{done} {node.name} ({number} of {len(nodes)})"))
+    return reports, silent
+
+
+def _print_findings(app: App, findings: Sequence[CheckResult], *, style: str) -> None:
+    rows = [
+        {c.field: cell for c, cell in zip(COLUMNS, finding, strict=True)} for finding in findings
+    ]
+    hidden = 0
+    if style in {"", "table"} and len(rows) > SHOWN:
+        rows = [row for row in rows if row["Result"] != network_checks.OK]
+        hidden = len(findings) - len(rows)
+    print_table(app, COLUMNS, rows, style=style, no_trunc=True)
+    if hidden:
+        app.note(f"{hidden} more checks are ok; --format json shows them")
+    if any(finding.result == network_checks.PROBLEM for finding in findings):
+        raise ChecksFailed(
+            network_checks.format_problem_count(findings), advice="the last column says what to do"
+        )
+    app.note(f"{len(findings)} checks, no problem.")

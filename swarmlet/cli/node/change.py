@@ -1,0 +1,194 @@
+"""``node update``, ``promote``, ``demote``, ``drain``, ``activate``, ``rm``."""
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+import click
+
+from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.common import polling, tasks
+from swarmlet.cli.common.options import NODE, TIMEOUT
+from swarmlet.cli.common.times import parse_timeout
+from swarmlet.cli.errors import BadValue, DidNotConverge, UsageError
+from swarmlet.cli.node.show import resolve_node
+from swarmlet.client import RemoteError, encode_filters, quote_segment
+from swarmlet.errors import OutOfSequence
+
+Json = Any
+
+#: Tries of a change: it is made anew on what somebody else changed at that moment.
+ATTEMPTS: Final = 5
+NODES: Final = click.argument("node", nargs=-1, required=True, type=NODE)
+
+
+def edit_node(app: App, name: str, edit: Callable[[Json], bool]) -> bool:
+    """Read a node, edit its spec, write it back. ``edit`` says whether there is a change."""
+    for attempt in range(ATTEMPTS):
+        node = resolve_node(app, name)
+        spec = node["Spec"]
+        if not edit(spec):
+            return False
+        query = {"version": str(node["Version"]["Index"])}
+        try:
+            app.client.post(f"/nodes/{quote_segment(node['ID'])}/update", spec, query)
+        except RemoteError as error:
+            if not is_out_of_sequence(error) or attempt == ATTEMPTS - 1:
+                raise
+        else:
+            return True
+    return False
+
+
+def is_out_of_sequence(error: RemoteError) -> bool:
+    """Whether an update was refused because the object changed meanwhile."""
+    return error.remote_code == OutOfSequence.code or "update out of sequence" in error.message
+
+
+@click.command(
+    epilog=example("swarmlet node update --label-add zone=a wrk-1", "swarmlet node update --help")
+)
+@click.option(
+    "--availability",
+    type=click.Choice(["active", "pause", "drain"]),
+    help="active runs tasks, pause gets no new ones, drain runs none.",
+)
+@click.option("--role", type=click.Choice(["worker", "manager"]), help="Role of the node.")
+@click.option("--label-add", multiple=True, metavar="KEY=VALUE", help="Add or change a label.")
+@click.option("--label-rm", multiple=True, metavar="KEY", help="Remove a label.")
+@click.argument("node", type=NODE)
+@pass_app
+def update(app: App, /, node: str, **given: Json) -> None:
+    """Change a node's availability, role or labels."""
+    if not any(given.values()):
+        raise UsageError("nothing to change", advice="give at least one option; --help lists them")
+    for label in given["label_add"]:
+        if not label.partition("=")[0]:
+            raise BadValue(f"--label-add {label!r}: a label is written KEY=VALUE")
+
+    def edit(spec: Json) -> bool:
+        _edit(spec, given)
+        return True
+
+    edit_node(app, node, edit)
+    app.out(node)
+
+
+def _edit(spec: Json, options: Mapping[str, Any]) -> None:
+    labels = dict(spec.get("Labels") or {})
+    for key in options["label_rm"]:
+        labels.pop(key, None)
+    labels |= {k: v for k, _, v in (label.partition("=") for label in options["label_add"])}
+    spec["Labels"] = labels
+    if options["availability"]:
+        spec["Availability"] = options["availability"]
+    if options["role"]:
+        spec["Role"] = options["role"]
+
+
+def _set(key: str, value: str) -> Callable[[Json], bool]:
+    def edit(spec: Json) -> bool:
+        before, spec[key] = spec.get(key), value
+        return bool(before != value)
+
+    return edit
+
+
+def _role(app: App, names: tuple[str, ...], role: str) -> None:
+    def set_role(name: str) -> None:
+        changed = edit_node(app, name, _set("Role", role))
+        app.out(f"Node {name} {'is now' if changed else 'was already'} a {role}.")
+
+    for_each_name(app, names, set_role)
+
+
+@click.command(epilog=example("swarmlet node promote wrk-1"))
+@NODES
+@pass_app
+def promote(app: App, node: tuple[str, ...]) -> None:
+    """Make nodes managers."""
+    _role(app, node, "manager")
+
+
+@click.command(epilog=example("swarmlet node demote mgr-3"))
+@NODES
+@pass_app
+def demote(app: App, node: tuple[str, ...]) -> None:
+    """Make managers workers. A manager that the quorum needs stays a manager."""
+    _role(app, node, "worker")
+
+
+@click.command(epilog=example("swarmlet node lead mgr-2"))
+@click.argument("node", type=NODE)
+@pass_app
+def lead(app: App, node: str) -> None:
+    """Make a manager the leader, for example before you stop the present leader."""
+    app.client.post(f"/swarmlet/nodes/{quote_segment(resolve_node(app, node)['ID'])}/lead")
+    app.out(f"Node {node} is the leader.")
+
+
+@click.command(epilog=example("swarmlet node drain wrk-2", "swarmlet node drain --wait wrk-2"))
+@NODES
+@click.option("--wait", is_flag=True, help="Wait until the nodes run no tasks.")
+@TIMEOUT
+@pass_app
+def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
+    """Move all tasks to other nodes, and run no new tasks on these nodes."""
+
+    def drain_node(name: str) -> None:
+        edit_node(app, name, _set("Availability", "drain"))
+        if wait:
+            _wait_empty(app, name, parse_timeout(timeout))
+        app.out(f"Node {name} is {'empty' if wait else 'draining'}.")
+
+    for_each_name(app, node, drain_node)
+
+
+def _wait_empty(app: App, name: str, limit: float | None) -> None:
+    node_id = resolve_node(app, name)["ID"]
+
+    def live() -> int:
+        node_tasks = tasks.fetch_tasks(app, encode_filters(node=[node_id]))
+        return sum(1 for t in node_tasks if (t.get("Status") or {}).get("State") in LIVE)
+
+    polling.wait_until_gone(
+        app,
+        live,
+        describe=lambda remaining: f"{name}: {polling.format_task_count(remaining)} still running",
+        late=lambda remaining: DidNotConverge(
+            f"{name} still runs {remaining} tasks", advice=f"swarmlet node ps {name}"
+        ),
+        limit=limit,
+    )
+
+
+#: States of a task that has a container, or soon will.
+LIVE: Final = frozenset({"accepted", "preparing", "ready", "starting", "running"})
+
+
+@click.command(epilog=example("swarmlet node activate wrk-2"))
+@NODES
+@pass_app
+def activate(app: App, node: tuple[str, ...]) -> None:
+    """Let drained or paused nodes run new tasks again."""
+
+    def activate_node(name: str) -> None:
+        edit_node(app, name, _set("Availability", "active"))
+        app.out(f"Node {name} is active.")
+
+    for_each_name(app, node, activate_node)
+
+
+@click.command(epilog=example("swarmlet node rm wrk-2", "swarmlet node rm --force wrk-2"))
+@NODES
+@click.option("-f", "--force", is_flag=True, help="Also remove a node that is not down.")
+@pass_app
+def rm(app: App, node: tuple[str, ...], *, force: bool) -> None:
+    """Remove nodes from the cluster that have left or are down."""
+
+    def remove(name: str) -> None:
+        app.client.delete(
+            f"/nodes/{quote_segment(resolve_node(app, name)['ID'])}", {"force": str(int(force))}
+        )
+        app.out(name)
+
+    for_each_name(app, node, remove)

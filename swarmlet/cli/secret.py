@@ -1,0 +1,216 @@
+"""``secret`` and ``config``: the same verbs, but for what may be shown."""
+
+import base64
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.common import ago
+from swarmlet.cli.common.options import (
+    FILE,
+    INSPECT_FORMAT,
+    FilterValues,
+    ObjectNameType,
+    filters_query,
+    list_options,
+    parse_pairs,
+)
+from swarmlet.cli.common.output import print_objects
+from swarmlet.cli.common.pretty import describe_file_object
+from swarmlet.cli.common.table import Column, print_table
+from swarmlet.cli.errors import BadValue, NoSuchObject, sanitize_line
+from swarmlet.client import quote_segment
+from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
+
+Json = Any
+
+COLUMNS: Final = (
+    Column("ID", "ID", 4),
+    Column("NAME", "Name", 0),
+    Column("CREATED", "CreatedAt", 2),
+    Column("UPDATED", "UpdatedAt", 3),
+)
+FILTERS: Final = ("id", "label", "name")
+
+#: Bytes that are too many for either (the API knows the exact limits); a device may have no end.
+TOO_MANY: Final = 2 * 1024 * 1024
+
+
+def create_body(name: str, data: bytes, labels: Mapping[str, str], driver: str) -> Json:
+    """What the API makes a secret or a config of."""
+    body = {"Name": name, "Labels": dict(labels), "Data": base64.b64encode(data).decode()}
+    return body | ({"Templating": {"Name": driver}} if driver else {})
+
+
+def read_data(file: str) -> bytes:
+    """What a file holds; stdin is "-". Raises BadValue."""
+    try:
+        if file == "-":
+            data = sys.stdin.buffer.read(TOO_MANY)
+        else:
+            with Path(file).open("rb") as stream:
+                data = stream.read(TOO_MANY)
+    except OSError as exc:
+        raise BadValue(
+            f"cannot read the file {file}",
+            why=exc.strerror or str(exc),
+            advice="data comes from a file or stdin (-), not from the command line",
+        ) from exc
+    if len(data) == TOO_MANY:
+        raise BadValue(f"{file} is too large", why="secrets have up to 500 KiB, configs 1000 KiB")
+    return data
+
+
+def resolve_references(app: App, spec: Json) -> None:
+    """Give a service's references the identifiers of what they name. Raises NoSuchObject."""
+    container = spec["TaskTemplate"].get("ContainerSpec") or {}
+    for kind in (SECRET, CONFIG):
+        for reference in container.get(kind.field) or ():
+            if not reference.get(kind.ident):
+                stored = get_file_object(app, kind, reference[kind.name])
+                reference |= {kind.ident: stored["ID"], kind.name: stored["Spec"]["Name"]}
+
+
+def get_file_object(app: App, kind: FileObjectKind, name: str) -> Json:
+    """One that must be there. Raises NoSuchObject."""
+    stored = app.client.find(f"{kind.path}/{quote_segment(name)}")
+    if stored is None:
+        raise NoSuchObject(
+            f"there is no {kind.noun} {name}",
+            advice=f"swarmlet {kind.noun} create {name} FILE creates it",
+        )
+    return stored
+
+
+def _create(kind: FileObjectKind) -> click.Command:
+    @click.command(
+        "create",
+        help=f"Create a {kind.noun} from FILE or stdin.",
+        epilog=example(
+            f"swarmlet {kind.noun} create site ./site.{'key' if kind is SECRET else 'conf'}",
+            f"generate | swarmlet {kind.noun} create --label team=shop token -",
+        ),
+    )
+    @click.option(
+        "-l", "--label", multiple=True, metavar="KEY=VALUE", help=f"Label of the {kind.noun}."
+    )
+    @click.option(
+        "--template-driver",
+        default="",
+        metavar="golang",
+        help="The data is a template, which is filled in for each task.",
+    )
+    @click.argument("name")
+    @click.argument("file", default="-", type=FILE)
+    @pass_app
+    def create(
+        app: App, name: str, file: str, label: tuple[str, ...], template_driver: str
+    ) -> None:
+        labels = parse_pairs("--label", label)
+        if kind is SECRET and file == "-" and sys.stdin.isatty():
+            typed = click.prompt(name, hide_input=True, confirmation_prompt=True, err=True)
+            data = str(typed).encode()
+        else:
+            if file == "-" and sys.stdin.isatty():
+                app.note("type the data, then press ctrl-d on an empty line")
+            data = read_data(file)
+        body = create_body(name, data, labels, template_driver)
+        app.out(str(app.client.post(f"{kind.path}/create", body)["ID"]))
+
+    return create
+
+
+def _ls(kind: FileObjectKind) -> click.Command:
+    @click.command(
+        "ls",
+        help=f"List {kind.noun}s.",
+        epilog=example(f"swarmlet {kind.noun} ls -f label=team=shop"),
+    )
+    @list_options(*FILTERS)
+    @pass_app
+    def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: bool) -> None:
+        objects = app.client.get(kind.path, filters_query(wanted) or None) or ()
+        rows = [
+            {
+                "ID": obj["ID"],
+                "Name": obj["Spec"]["Name"],
+                "CreatedAt": ago.format_age(obj["CreatedAt"]),
+                "UpdatedAt": ago.format_age(obj["UpdatedAt"]),
+            }
+            for obj in sorted(objects, key=lambda f: str(f["Spec"]["Name"]))
+        ]
+        ids = [row["ID"] for row in rows] if quiet or app.quiet else None
+        print_table(app, COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+
+    return ls
+
+
+def _inspect(kind: FileObjectKind) -> click.Command:
+    @click.command(
+        "inspect",
+        help=f"Show details of {kind.noun}s" + (", without their data." if kind is SECRET else "."),
+        epilog=example(f"swarmlet {kind.noun} inspect --pretty site"),
+    )
+    @click.argument(
+        "names",
+        nargs=-1,
+        required=True,
+        metavar=f"{kind.noun.upper()}...",
+        type=ObjectNameType(kind.noun),
+    )
+    @click.option("--pretty", is_flag=True, help="Show readable text instead of JSON.")
+    @INSPECT_FORMAT
+    @pass_app
+    def inspect(app: App, names: tuple[str, ...], style: str, *, pretty: bool) -> None:
+        objects = [get_file_object(app, kind, name) for name in names]
+        if not pretty:
+            print_objects(app, objects, style or app.style)
+            return
+        for obj in objects:
+            _print_pretty(app, obj)
+
+    return inspect
+
+
+def _print_pretty(app: App, obj: Json) -> None:
+    """What is known of one, and the data of a config."""
+    for line in describe_file_object(obj):
+        app.out(line)
+    if "Data" in obj["Spec"]:
+        data = base64.b64decode(obj["Spec"]["Data"])
+        app.out("Data:")
+        if app.is_terminal():
+            data = b"".join(map(sanitize_line, data.splitlines()))
+        app.write_raw(data)
+
+
+def _rm(kind: FileObjectKind) -> click.Command:
+    @click.command(
+        "rm", help=f"Remove {kind.noun}s.", epilog=example(f"swarmlet {kind.noun} rm site")
+    )
+    @click.argument(
+        "names",
+        nargs=-1,
+        required=True,
+        metavar=f"{kind.noun.upper()}...",
+        type=ObjectNameType(kind.noun),
+    )
+    @pass_app
+    def rm(app: App, names: tuple[str, ...]) -> None:
+        def remove(name: str) -> None:
+            app.client.delete(f"{kind.path}/{quote_segment(name)}")
+            app.out(name)
+
+        for_each_name(app, names, remove)
+
+    return rm
+
+
+secret_create, config_create = map(_create, (SECRET, CONFIG))
+secret_ls, config_ls = map(_ls, (SECRET, CONFIG))
+secret_inspect, config_inspect = map(_inspect, (SECRET, CONFIG))
+secret_rm, config_rm = map(_rm, (SECRET, CONFIG))

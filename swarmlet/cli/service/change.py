@@ -1,0 +1,267 @@
+"""``service create``, ``update``, ``scale``, ``rollback``, ``rm``."""
+
+from collections.abc import Callable, Container
+from typing import Any, Final
+
+import click
+
+from swarmlet.cli import secret
+from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.common import services
+from swarmlet.cli.common.options import DETACH, HUSH, SERVICE, TIMEOUT, ObjectNameType
+from swarmlet.cli.common.times import parse_timeout
+from swarmlet.cli.errors import BadValue, UsageError, strip_control_chars
+from swarmlet.cli.node.change import is_out_of_sequence
+from swarmlet.cli.service import edit, flags
+from swarmlet.client import RemoteError, quote_segment
+
+Json = Any
+#: The manager itself changes services too (the state of an update): then the change is repeated.
+ATTEMPTS: Final = 5
+
+
+def wait_unless_detached(
+    app: App,
+    ids: list[str],
+    *,
+    detach: bool,
+    timeout: float | None,
+    follow: str,
+    unchanged: Container[str] = (),
+) -> None:
+    """Wait for services, unless ``-d`` was given.
+
+    See :func:`swarmlet.cli.service.wait.wait_for_convergence`.
+    """
+    if detach or not ids:
+        return
+    from swarmlet.cli.service.wait import wait_for_convergence
+
+    for status in wait_for_convergence(
+        app, ids, timeout=timeout, follow=follow, unchanged=unchanged
+    ):
+        if status.desired == 0 and not status.updating:
+            app.note(
+                f"service {status.name}: "
+                f"{'set to 0 tasks' if status.idle else 'no node can run it'}"
+            )
+            continue
+        state = "job complete" if status.job else "converged"
+        suffix = f", {len(status.endings)} complete" if status.endings else ""
+        app.note(f"service {status.name}: {status.running}/{status.desired} {state}{suffix}")
+        for problem in status.problems if status.released else ():
+            app.warn(f"{problem}; it starts when a node has room")
+        for warning in status.remarks:
+            app.warn(strip_control_chars(str(warning)))
+
+
+def print_warnings(app: App, answer: Json) -> None:
+    """Tell what the daemon warns of when it takes a service."""
+    for warning in (answer or {}).get("Warnings") or ():
+        if str(warning).partition(": ")[2] not in app.explained:
+            app.warn(str(warning))
+
+
+@click.pass_context
+def _create(context: click.Context, /, image: str, args: tuple[str, ...], **given: Json) -> None:
+    """Create a service, and wait until it runs."""
+    app = context.ensure_object(App)
+    app.quiet = app.quiet or given["quiet"]
+    timeout = parse_timeout(given["timeout"])
+    spec = edit.build_spec(image, args, given)
+    secret.resolve_references(app, spec)
+    headers = edit.registry_headers(image, with_auth=given["with_registry_auth"])
+    _pin(app, {**given, "image": image})(spec)
+    answer = app.client.post("/services/create", spec, headers=headers)
+    print_warnings(app, answer)
+    app.out(str(answer["ID"]))
+    name = spec.get("Name") or answer["ID"]
+    wait_unless_detached(
+        app,
+        [str(answer["ID"])],
+        detach=given["detach"],
+        timeout=timeout,
+        follow=f"swarmlet service ps {name}",
+    )
+
+
+create: Final = click.Command(
+    "create",
+    callback=_create,
+    params=flags.create_params(),
+    help="Create a service from IMAGE, and wait until it runs.",
+    epilog=example(
+        "swarmlet service create --name web --replicas 3 nginx:1.29",
+        "swarmlet service create --name api --network backend -p 8080:80 nginx:1.29",
+        "swarmlet service create --name agent --mode global --limit-memory 64M busybox sleep 1d",
+    ),
+    context_settings={"allow_interspersed_args": False},
+)
+
+
+@click.pass_context
+def _update(context: click.Context, /, service: str, **given: Json) -> None:
+    """Change a service, and wait until the change is through."""
+    app = context.ensure_object(App)
+    app.quiet = app.quiet or given["quiet"]
+    timeout = parse_timeout(given["timeout"])
+    if given["rollback"]:
+        if edit.changes_spec(given):
+            app.warn("other changes have no effect with --rollback; give them in a second update")
+        _roll_back(app, service)
+    else:
+        if not edit.changes_spec(given):
+            raise UsageError(
+                "nothing to change", advice="give at least one option; --help lists them"
+            )
+        edit_service(app, service, _with_network_ids(app, given))
+    app.out(service)
+    _wait_for_service(app, service, detach=given["detach"], timeout=timeout)
+
+
+update: Final = click.Command(
+    "update",
+    callback=_update,
+    params=flags.update_params(),
+    help="Change SERVICE, and wait until the change is complete.",
+    epilog=example(
+        "swarmlet service update --image nginx:1.30 web",
+        "swarmlet service update --network-add backend --publish-add 8080:80 web",
+        "swarmlet service update --env-add DEBUG=1 --constraint-rm node.role==worker web",
+    ),
+)
+
+
+def _with_network_ids(app: App, options: Json) -> Json:
+    """Options with networks by identifier, as a service's spec has them."""
+    from swarmlet.cli.common import values
+
+    def ident(name: str) -> str:
+        network = app.client.find(f"/networks/{quote_segment(name)}", {"scope": "swarm"})
+        # the daemon knows whether a service can join another one, and says why not
+        return str(network["Id"]) if network else name
+
+    changed = dict(options)
+    try:
+        changed["f_network_add"] = [
+            values.network_renamed(text, ident) for text in options["f_network_add"]
+        ]
+    except ValueError as exc:
+        raise BadValue(f"--network-add: {exc}") from exc
+    changed["f_network_rm"] = [ident(name) for name in options["f_network_rm"]]
+    return changed
+
+
+def edit_service(app: App, name: str, options: Json) -> None:
+    """Read a service, apply options to its spec, write it back."""
+    pin = _pin(app, options)
+    for attempt in range(ATTEMPTS):
+        service = services.get_service(app, name)
+        spec = edit.update_spec(service["Spec"], options)
+        secret.resolve_references(app, spec)
+        image = edit.image_of(spec)
+        headers = edit.registry_headers(image, with_auth=options.get("with_registry_auth"))
+        pin(spec)
+        query = {"version": str(service["Version"]["Index"]), "registryAuthFrom": "spec"}
+        try:
+            answer = app.client.post(
+                f"/services/{quote_segment(service['ID'])}/update", spec, query, headers
+            )
+        except RemoteError as error:
+            if not is_out_of_sequence(error) or attempt == ATTEMPTS - 1:
+                raise
+        else:
+            for warning in edit.removal_warnings(service["Spec"], options):
+                app.warn(warning)
+            print_warnings(app, answer)
+            return
+
+
+def _pin(app: App, options: Json) -> Callable[[Json], None]:
+    """Ask once for the digest of a new image; returns what writes the answer into a spec."""
+    image = options.get("image")
+    if image is None:
+        return lambda _: None
+    from swarmlet.cli.service import registry
+
+    headers = edit.registry_headers(image, with_auth=options.get("with_registry_auth"))
+    images = {} if options.get("no_resolve_image") else {image: headers}
+    answer = registry.resolve_digests(app, images).get(image)
+    if isinstance(answer, registry.UnresolvedImage):
+        app.warn(registry.unresolved_warning(image, answer))
+    return lambda spec: registry.pin_image(spec, answer)
+
+
+def _wait_for_service(app: App, name: str, *, detach: bool, timeout: float | None) -> None:
+    if not detach:
+        service_id = str(services.get_service(app, name)["ID"])
+        follow = f"swarmlet service ps {name}"
+        wait_unless_detached(app, [service_id], detach=False, timeout=timeout, follow=follow)
+
+
+@click.command(epilog=example("swarmlet service scale web=5 worker=2"))
+@click.argument(
+    "scales", nargs=-1, required=True, metavar="SERVICE=REPLICAS...", type=ObjectNameType("scale")
+)
+@DETACH
+@TIMEOUT
+@pass_app
+def scale(app: App, scales: tuple[str, ...], timeout: str, *, detach: bool) -> None:
+    """Set the number of replicas of services, and wait until they run."""
+    limit = parse_timeout(timeout)
+    replicas: dict[str, str] = {}
+    for argument in scales:
+        name, equals, number = argument.rpartition("=")
+        if not equals or not number.isdigit():
+            raise UsageError(
+                f"expected SERVICE=REPLICAS, not {argument!r}", advice="for example web=3"
+            )
+        replicas[name] = number
+    done: list[str] = []
+
+    def scale_service(name: str) -> None:
+        edit_service(app, name, {"replicas": replicas[name]})
+        app.out(f"{name} scaled to {replicas[name]}")
+        done.append(str(services.get_service(app, name)["ID"]))
+
+    for_each_name(app, list(replicas), scale_service)
+    wait_unless_detached(app, done, detach=detach, timeout=limit, follow="swarmlet service ls")
+
+
+@click.command(
+    epilog=example("swarmlet service rollback web", "swarmlet service rollback --to 214 web")
+)
+@click.argument("service", type=SERVICE)
+@click.option(
+    "--to", type=int, metavar="VERSION", help="Version to return to, from service history."
+)
+@HUSH
+@DETACH
+@TIMEOUT
+@pass_app
+def rollback(app: App, service: str, to: int | None, timeout: str, *, detach: bool) -> None:
+    """Return to the previous version of a service, or to an earlier one."""
+    limit = parse_timeout(timeout)
+    _roll_back(app, service, to)
+    app.out(service)
+    _wait_for_service(app, service, detach=detach, timeout=limit)
+
+
+def _roll_back(app: App, name: str, revision: int | None = None) -> None:
+    service = services.get_service(app, name)
+    target = "previous" if revision is None else str(revision)
+    query = {"version": str(service["Version"]["Index"]), "rollback": target}
+    app.client.post(f"/services/{quote_segment(service['ID'])}/update", service["Spec"], query)
+
+
+@click.command(epilog=example("swarmlet service rm web"))
+@click.argument("service", nargs=-1, required=True, type=SERVICE)
+@pass_app
+def rm(app: App, service: tuple[str, ...]) -> None:
+    """Remove services and stop their tasks."""
+
+    def remove(name: str) -> None:
+        app.client.delete(f"/services/{quote_segment(name)}")
+        app.out(name)
+
+    for_each_name(app, service, remove)

@@ -1,0 +1,259 @@
+"""Options of ``service create`` and ``update`` applied to a spec (Docker's ``ServiceSpec``)."""
+
+import copy
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from swarmlet.cli.common.values import capability, parse_command, parse_env
+from swarmlet.cli.errors import BadValue
+from swarmlet.cli.service.flags import (
+    CONTAINER,
+    LABELS,
+    MANY,
+    SCALARS,
+    SWITCHES,
+    RepeatedFlag,
+    param_name,
+)
+from swarmlet.stack import quantities
+
+Json = Any
+FlagValues = Mapping[str, Any]
+
+#: Options that change nothing in a spec.
+_NOT_SPEC: Final = frozenset(
+    {"detach", "quiet", "timeout", "with_registry_auth", "no_resolve_image", "rollback"}
+)
+
+_MODES: Final = {
+    "replicated": {"Replicated": {"Replicas": 1}},
+    "global": {"Global": {}},
+    "replicated-job": {"ReplicatedJob": {"TotalCompletions": 1}},
+    "global-job": {"GlobalJob": {}},
+}
+
+
+def build_spec(image: str, args: Sequence[str], options: FlagValues) -> Json:
+    """The spec of a new service."""
+    container: dict[str, Json] = {"Image": image}
+    if args:
+        container["Args"] = list(args)
+    spec: Json = {
+        "Name": options["name"],
+        "Labels": {},
+        "TaskTemplate": {"ContainerSpec": container},
+    }
+    spec["Mode"] = copy.deepcopy(_MODES[options["mode"]])
+    if not spec["Name"]:
+        del spec["Name"]
+    _apply(spec, options)
+    job = spec["Mode"].get("ReplicatedJob")
+    if job is not None:
+        job.setdefault("MaxConcurrent", job["TotalCompletions"])
+    return spec
+
+
+def update_spec(before: Json, options: FlagValues) -> Json:
+    """A spec with the options of an update applied."""
+    spec = copy.deepcopy(before)
+    container = _ensure_path(spec, CONTAINER)
+    # other clients name them there: the template's count
+    if legacy_networks := spec.pop("Networks", None):
+        spec["TaskTemplate"].setdefault("Networks", legacy_networks)
+    if options.get("image") is not None:
+        container["Image"] = options["image"]
+    if options.get("args") is not None:
+        container["Args"] = _read("--args", parse_command, options["args"])
+    for list_flag in MANY:
+        _remove(spec, list_flag, options.get(param_name(list_flag.flag + "-rm")) or ())
+    _remove_superseded(spec, options)
+    _apply(spec, options)
+    if options.get("force"):
+        template = spec["TaskTemplate"]
+        template["ForceUpdate"] = int(template.get("ForceUpdate") or 0) + 1
+    return spec
+
+
+def _remove_superseded(spec: Json, options: FlagValues) -> None:
+    """Remove old values that would defeat the new ones."""
+    container = _ensure_path(spec, CONTAINER)
+    for flag, opposite in (("--cap-add", "CapabilityDrop"), ("--cap-drop", "CapabilityAdd")):
+        names = {_read(flag, capability, text) for text in options.get(param_name(flag)) or ()}
+        if names and container.get(opposite):
+            old = container[opposite]
+            container[opposite] = [n for n in old if _read(flag, capability, n) not in names]
+    logging = spec["TaskTemplate"].get("LogDriver") or {}
+    if logging.get("Name") and options.get(param_name("--log-driver")) not in (
+        None,
+        logging["Name"],
+    ):
+        logging.pop("Options", None)  # another driver would refuse them
+
+
+def removal_warnings(spec: Json, options: FlagValues) -> Iterator[str]:
+    """A warning for each ``-rm`` option that names something which the service does not have."""
+    for list_flag in MANY:
+        for text in options.get(param_name(f"{list_flag.flag}-rm")) or ():
+            items = _ensure_path(copy.deepcopy(spec), list_flag.path)
+            keys = items if list_flag.is_map else map(list_flag.rm_key or list_flag.key, items)
+            if _read(f"{list_flag.flag}-rm", list_flag.rm, text) not in keys:
+                noun = "target" if list_flag.flag in ("--publish", "--mount") else "entry"
+                yield f"{list_flag.flag}-rm {text} has no effect: the service has no such {noun}"
+
+
+def changes_spec(options: FlagValues) -> bool:
+    """Whether an update was given an option that changes the spec."""
+    return any(
+        value not in (None, (), False) or (value is False and key.startswith("f_"))
+        for key, value in options.items()
+        if key not in _NOT_SPEC
+    )
+
+
+def image_of(spec: Json) -> str:
+    """The image that a spec runs."""
+    return str(((spec.get("TaskTemplate") or {}).get("ContainerSpec") or {}).get("Image", ""))
+
+
+def _apply_scalars(spec: Json, options: FlagValues) -> None:
+    absent = [section for section in ("UpdateConfig", "RollbackConfig") if not spec.get(section)]
+    for scalar in SCALARS:
+        text = options.get(param_name(scalar.flag))
+        if text is not None:
+            _ensure_path(spec, scalar.path[:-1])[scalar.path[-1]] = _read(
+                scalar.flag, scalar.parse, text
+            )
+    for section in absent:
+        if spec.get(section):  # without this number it would be all at once
+            spec[section].setdefault("Parallelism", 1)
+
+
+def _apply(spec: Json, options: FlagValues) -> None:
+    _apply_scalars(spec, options)
+    for flag, path, _ in SWITCHES:
+        switch = options.get(param_name(flag))
+        if switch is not None:
+            _ensure_path(spec, path[:-1])[path[-1]] = switch
+    _apply_labels(spec, options)
+    for name in options.get("env_file") or ():
+        _add(spec, MANY[0], _env_file(name))
+    for list_flag in MANY:
+        for suffix in ("", "-add"):
+            _add(spec, list_flag, options.get(param_name(list_flag.flag + suffix)) or ())
+    if options.get("no_healthcheck"):
+        _disable_healthcheck(spec, options)
+    if options.get("replicas") is not None:
+        _replicas(spec, options["replicas"])
+    if options.get("max_concurrent") is not None:
+        _set_max_concurrent(spec, options["max_concurrent"])
+
+
+def _apply_labels(spec: Json, options: FlagValues) -> None:
+    """Options that are labels of the containers; several values are one, with commas."""
+    for flag, label, _, _ in LABELS:
+        value = options.get(param_name(flag))
+        if value in (None, ()):
+            continue
+        text = ",".join(value) if isinstance(value, tuple) else "true" if value else ""
+        for path in (("Labels",), (*CONTAINER, "Labels")):  # it may be given on either
+            _ensure_path(spec, path).pop(label, None)
+        if text:
+            _ensure_path(spec, (*CONTAINER, "Labels"))[label] = text
+
+
+def _disable_healthcheck(spec: Json, options: FlagValues) -> None:
+    if any(value for key, value in options.items() if key.startswith("f_health_")):
+        raise BadValue("--no-healthcheck and --health-… cannot be used together")
+    _ensure_path(spec, CONTAINER)["Healthcheck"] = {"Test": ["NONE"]}
+
+
+def _replicas(spec: Json, text: str) -> None:
+    number = _read("--replicas", quantities.parse_count, text)
+    mode = spec.setdefault("Mode", {})
+    if mode.get("ReplicatedJob") is not None:
+        mode["ReplicatedJob"]["TotalCompletions"] = number
+        return
+    if mode.get("Replicated") is None and any(v is not None for v in mode.values()):
+        raise BadValue(
+            "this service is global: it has one task on each node, not a number of replicas",
+            advice="choose its nodes with --constraint, or create it with --mode replicated",
+        )
+    spec["Mode"] = {"Replicated": {"Replicas": number}}
+
+
+def _set_max_concurrent(spec: Json, text: str) -> None:
+    job = spec["Mode"].get("ReplicatedJob")
+    if job is None:
+        raise BadValue(
+            "--max-concurrent is only for replicated jobs",
+            advice="create the service with --mode replicated-job",
+        )
+    job["MaxConcurrent"] = _read("--max-concurrent", quantities.parse_count, text)
+
+
+def _ensure_path(spec: Json, path: Sequence[str]) -> Json:
+    """The object at a path, made where it is missing."""
+    for key in path:
+        if spec.get(key) is None:
+            spec[key] = {}
+        spec = spec[key]
+    return spec
+
+
+def _read(flag: str, parse: Any, text: str) -> Json:  # noqa: ANN401 - readers differ in type
+    try:
+        return parse(text)
+    except ValueError as exc:
+        raise BadValue(f"{flag}: {exc}") from exc
+
+
+def _add(spec: Json, list_flag: RepeatedFlag, texts: Sequence[str]) -> None:
+    """Add items; one with the key of an old one takes its place."""
+    if not texts:
+        return
+    parsed = [_read(list_flag.flag, list_flag.parse, text) for text in texts]
+    # A text may stand for several items: a range of ports.
+    items = [item for entry in parsed for item in (entry if isinstance(entry, list) else [entry])]
+    parent = _ensure_path(spec, list_flag.path[:-1])
+    if list_flag.is_map:
+        parent[list_flag.path[-1]] = (parent.get(list_flag.path[-1]) or {}) | dict(items)
+        return
+    merged = {list_flag.key(item): item for item in parent.get(list_flag.path[-1]) or ()}
+    merged |= {list_flag.key(item): item for item in items}
+    parent[list_flag.path[-1]] = list(merged.values())
+
+
+def _remove(spec: Json, list_flag: RepeatedFlag, texts: Sequence[str]) -> None:
+    if not texts:
+        return
+    parent = _ensure_path(spec, list_flag.path[:-1])
+    removed = {_read(f"{list_flag.flag}-rm", list_flag.rm, text) for text in texts}
+    before: Json = parent.get(list_flag.path[-1]) or {}
+    if list_flag.is_map:
+        parent[list_flag.path[-1]] = {k: v for k, v in before.items() if k not in removed}
+    else:
+        key = list_flag.rm_key or list_flag.key
+        parent[list_flag.path[-1]] = [item for item in before if key(item) not in removed]
+
+
+def _env_file(name: str) -> list[str]:
+    try:
+        text = Path(name).read_text(encoding="utf-8-sig")
+    except (OSError, UnicodeDecodeError) as exc:
+        reason = exc.strerror if isinstance(exc, OSError) else "it is not UTF-8 text"
+        raise BadValue(f"cannot read {name}", why=str(reason)) from exc
+    lines = (line.strip() for line in text.splitlines())
+    entries = (line for line in lines if line and not line.startswith("#"))
+    # A name alone that is not set here is left out, as by Docker.
+    return [_read(name, parse_env, e) for e in entries if not e.isidentifier() or e in os.environ]
+
+
+def registry_headers(image: str, *, with_auth: bool | None) -> dict[str, str]:
+    """The header that carries the user's login at the image's registry, if it is wanted."""
+    if not with_auth:
+        return {}
+    from swarmlet.cli.service.registry import auth_header
+
+    return auth_header(image)

@@ -1,0 +1,117 @@
+"""``service endpoints``: by which addresses a service is reached, and who answers there."""
+
+from typing import Any, Final
+
+import click
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common import services
+from swarmlet.cli.common.options import FORMAT, SERVICE
+from swarmlet.cli.common.table import Column, TableRow, print_table
+from swarmlet.client import encode_filters
+
+Json = Any
+
+COLUMNS: Final = (
+    Column("NETWORK", "Network", 1),
+    Column("ADDRESS", "Address", 0),
+    Column("ENDPOINT", "Endpoint", 2),
+    Column("NODE", "Node"),
+    Column("STATE", "State"),
+    Column("WEIGHT", "Weight"),
+    Column("CONNECTIONS", "Connections"),
+)
+
+_WEIGHT: Final = "swarmlet.lb.weight"
+#: Networks of which the API has only the identifier are shown by its beginning.
+_SHORT_ID: Final = 12
+#: From here on a task's state does not change any more, and it has no address.
+_ENDED: Final = ("complete", "shutdown", "failed", "rejected", "remove", "orphaned")
+
+
+@click.command(epilog=example("swarmlet service endpoints web"))
+@click.argument("service", type=SERVICE)
+@FORMAT
+@pass_app
+def endpoints(app: App, service: str, style: str) -> None:
+    """Show the addresses of a service: virtual addresses, published ports, and its tasks.
+
+    CONNECTIONS is the present number of TCP connections of a task, or "?" if its node does not
+    answer.
+    """
+    details = services.get_service(app, service)
+    names = {str(n["Id"]): str(n["Name"]) for n in app.client.get("/networks") or ()}
+    nodes = {str(n["ID"]): n for n in app.client.get("/nodes") or ()}
+    tasks = app.client.get("/tasks", encode_filters(service=[str(details["ID"])])) or ()
+    counts = app.client.get(f"/swarmlet/services/{details['ID']}/connections")["Connections"]
+    rows = [*_vip_rows(details, names), *_published_rows(details)]
+    for task in sorted(tasks, key=lambda t: (t.get("Slot", 0), t["ID"])):
+        rows += _task_rows(task, str(details["Spec"]["Name"]), nodes, counts)
+    print_table(app, COLUMNS, rows, style=style)
+
+
+def _row(network: str, address: str, endpoint: str, *extra_cells: str) -> TableRow:
+    cells = (network, address, endpoint, *extra_cells)
+    padded = (*cells, *("" for _ in range(len(COLUMNS) - len(cells))))
+    return {column.field: cell for column, cell in zip(COLUMNS, padded, strict=True)}
+
+
+def _vip_rows(service: Json, names: dict[str, str]) -> list[TableRow]:
+    addresses = (service.get("Endpoint") or {}).get("VirtualIPs") or ()
+    return [
+        _row(
+            names.get(str(a["NetworkID"]), str(a["NetworkID"])[:_SHORT_ID]),
+            _without_prefix(a["Addr"]),
+            str(service["Spec"]["Name"]),
+            "",
+            "virtual",
+        )
+        for a in addresses
+    ]
+
+
+def _published_rows(service: Json) -> list[TableRow]:
+    name = str(service["Spec"]["Name"])
+    ports = services.format_ports(service)
+    return [
+        _row("(nodes)", text.removesuffix(" host"), name, "", "host" if " host" in text else "all")
+        for text in (ports.split(", ") if ports else ())
+    ]
+
+
+def _task_rows(
+    task: Json, service: str, nodes: dict[str, Json], counts: dict[str, int]
+) -> list[TableRow]:
+    state = str((task.get("Status") or {}).get("State", ""))
+    if state in _ENDED:
+        return []
+    node = nodes.get(str(task.get("NodeID", "")), {})
+    host = str((node.get("Description") or {}).get("Hostname", ""))
+    is_lost = (node.get("Status") or {}).get("State") == "down"
+    labels = ((task.get("Spec") or {}).get("ContainerSpec") or {}).get("Labels") or {}
+    slot = task.get("Slot") or host
+    return [
+        _row(
+            str(network.get("Spec", {}).get("Name") or network.get("ID", "")[:_SHORT_ID]),
+            _without_prefix(address),
+            f"{service}.{slot}",
+            host,
+            "node down" if is_lost else _serving_state(state, str(task.get("DesiredState", ""))),
+            str(labels.get(_WEIGHT, "1")),
+            str(counts.get(str(task["ID"]), "?")),
+        )
+        for attachment in task.get("NetworksAttachments") or ()
+        for network in (attachment.get("Network") or {},)
+        for address in attachment.get("Addresses") or ()
+    ]
+
+
+def _serving_state(state: str, desired: str) -> str:
+    """New connections go to a task that runs (so it is healthy) and shall go on."""
+    if desired != "running":
+        return "stopping" if desired in _ENDED else f"{state}, waits"
+    return "serving" if state == "running" else state
+
+
+def _without_prefix(address: str) -> str:
+    return address.partition("/")[0]

@@ -1,0 +1,88 @@
+"""The progress of a wait on a terminal. Imported only there: rich costs half of our start-up."""
+
+import sys
+from collections.abc import Sequence
+from types import TracebackType
+from typing import Final, Self
+
+from rich.console import Console
+from rich.live import Live as RichLive
+from rich.text import Text
+
+from swarmlet.cli.errors import strip_control_chars
+from swarmlet.cli.service.convergence import ServiceProgress
+
+BAR: Final = 20
+#: Above this many services only the unfinished ones are drawn, as far as they fit.
+SHOWN_TROUBLES: Final = 3
+
+
+class LiveProgress:
+    """Bars that are redrawn in place, one a service, and the reasons of what does not run."""
+
+    def __init__(self, *, color: bool) -> None:
+        self._console = Console(
+            file=sys.stderr, no_color=not color, highlight=False, markup=False, soft_wrap=False
+        )
+        self._live = RichLive(
+            console=self._console, auto_refresh=False, redirect_stdout=False, redirect_stderr=False
+        )
+
+    def __enter__(self) -> Self:
+        self._live.__enter__()
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        self._live.__exit__(kind, error, traceback)
+
+    def show(self, statuses: Sequence[ServiceProgress], *, stable_in: float | None) -> None:
+        """Draw the bars."""
+        unicode = self._console.encoding.lower().startswith("utf")
+        text = render_progress(
+            statuses, stable_in=stable_in, height=self._console.height, unicode=unicode
+        )
+        self._live.update(text, refresh=True)
+
+    def print_line(self, text: str) -> None:
+        """Print one line above the bars."""
+        self._console.print(Text(strip_control_chars(text)))
+
+
+def render_progress(
+    statuses: Sequence[ServiceProgress],
+    *,
+    stable_in: float | None,
+    height: int,
+    unicode: bool = True,
+) -> Text:
+    """The lines of one frame. Data goes in as text, never as markup."""
+    full, empty = ("█", "░") if unicode else ("#", ".")
+    name = max((len(status.name) for status in statuses), default=0)
+    max_lines = max(3, height - 3)
+    visible = list(statuses)
+    if len(visible) > max_lines:
+        visible = sorted(visible, key=lambda status: status.converged)[: max_lines - 1]
+    text = Text(no_wrap=True, overflow="ellipsis")
+    for status in visible:
+        share = 1.0 if status.desired == 0 else min(1.0, status.progress / status.desired)
+        done = int(BAR * share)
+        style = "red" if status.failed else ("green" if status.converged else "blue")
+        text.append(f"service {strip_control_chars(status.name):<{name}}  ")
+        text.append(full * done + empty * (BAR - done), style=style)
+        text.append(f" {status.line}\n")
+        for problem in status.problems[:SHOWN_TROUBLES]:
+            text.append(f"  {strip_control_chars(str(problem))}\n", style="yellow")
+    if len(visible) < len(statuses):
+        text.append(f"… and {len(statuses) - len(visible)} more\n")
+    if stable_in is not None:
+        text.append(
+            f"checking for {stable_in:.0f} s that the tasks keep running … ctrl-c ends only this "
+            "command\n"
+        )
+    text.right_crop(1)
+    return text

@@ -1,0 +1,198 @@
+"""Registries: the user's login, and the digest of a tag, so that every node runs the same image.
+
+The client asks, as Docker's does: the engine behind the daemon's socket passes the question on to
+the registry, with the login of the user who asks. What nobody answers is left as it was written.
+"""
+
+import base64
+import json
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+from urllib.parse import quote
+
+from swarmlet.cli.app import App
+from swarmlet.cli.errors import BadValue
+from swarmlet.client import Client, DaemonTimeout, RemoteError
+from swarmlet.model.naming import familiar_image_name
+
+Json = Any
+
+
+# --- digests ------------------------------------------------------------------------------------
+
+RegistryHeaders = Mapping[str, str]
+
+#: Seconds for all registries together: they are asked at the same time. An engine itself waits
+#: much longer for one that drops packets, and nobody wants to wait for a digest.
+PATIENCE: Final = 5.0
+#: Questions at a time; a stack has fewer images.
+AT_ONCE: Final = 32
+
+_DIGEST: Final = re.compile(r"[a-z0-9]+(?:[.+_-][a-z0-9]+)*:[0-9a-fA-F]{32,}")
+
+
+class PinnedImage(NamedTuple):
+    """An image with its digest, and the platforms that it is made for."""
+
+    image: str
+    platforms: list[Json]
+
+
+class UnresolvedImage(NamedTuple):
+    """No digest, and the reason why."""
+
+    reason: str
+
+
+DigestResult = PinnedImage | UnresolvedImage
+
+
+def is_pinned(image: str) -> bool:
+    """Whether an image is written with its digest."""
+    return "@" in image
+
+
+def same_name(image: str, other: str) -> bool:
+    """Whether two images have the same name and tag, whatever their digests."""
+    return familiar_image_name(image.partition("@")[0]) == familiar_image_name(
+        other.partition("@")[0]
+    )
+
+
+def resolve_digests(app: App, images: Mapping[str, RegistryHeaders]) -> dict[str, DigestResult]:
+    """Ask the registries for images; ``images`` has the login for each. Pinned ones are skipped."""
+    open_ = {image: headers for image, headers in images.items() if image and not is_pinned(image)}
+    client = app.client_with_timeout(timeout=PATIENCE)
+    if len(open_) < 2:
+        return {image: _resolve_digest(client, image, headers) for image, headers in open_.items()}
+    from concurrent.futures import ThreadPoolExecutor
+
+    with ThreadPoolExecutor(max_workers=min(len(open_), AT_ONCE)) as pool:
+        answers = pool.map(lambda item: _resolve_digest(client, *item), open_.items())
+        return dict(zip(open_, answers, strict=True))
+
+
+def _resolve_digest(client: Client, image: str, headers: RegistryHeaders) -> DigestResult:
+    name = familiar_image_name(image)
+    path = f"/distribution/{quote(name, safe='/:')}/json"
+    try:
+        distribution = client.call("GET", path, headers=headers)
+    except RemoteError as error:
+        return UnresolvedImage(error.message)
+    except DaemonTimeout as error:
+        return UnresolvedImage(error.why)
+    try:
+        digest = str(distribution["Descriptor"]["digest"])
+        platforms = [_platform(platform) for platform in distribution.get("Platforms") or ()]
+    except (AttributeError, KeyError, TypeError):
+        digest, platforms = "", []
+    if not _DIGEST.fullmatch(digest):
+        return UnresolvedImage("the engine's answer has no digest")
+    return PinnedImage(f"{name}@{digest}", platforms)
+
+
+def _platform(platform: Json) -> Json:
+    return {"Architecture": platform.get("architecture", ""), "OS": platform.get("os", "")}
+
+
+def pin_image(spec: Json, answer: DigestResult | None) -> None:
+    """Write an answer about a spec's image into the spec.
+
+    The platforms of another image go in any case: they would keep the new one from its nodes.
+    """
+    template = spec["TaskTemplate"]
+    (template.get("Placement") or {}).pop("Platforms", None)
+    if isinstance(answer, PinnedImage):
+        template["ContainerSpec"]["Image"] = answer.image
+        if answer.platforms:
+            template["Placement"] = (template.get("Placement") or {}) | {
+                "Platforms": answer.platforms
+            }
+
+
+def unresolved_warning(image: str, answer: UnresolvedImage, *, keeps_digest: bool = False) -> str:
+    """What to warn of when a digest is not known.
+
+    ``keeps_digest`` when an older one goes on to count.
+    """
+    effect = (
+        "the service keeps its old digest"
+        if keeps_digest
+        else "nodes may run different versions of it"
+    )
+    return (
+        f"image {familiar_image_name(image)} could not be accessed on a registry: {effect} "
+        f"({answer.reason})"
+    )
+
+
+# --- credentials --------------------------------------------------------------------------------
+# The user's login at a registry, from Docker's own configuration file.
+
+HUB: Final = "https://index.docker.io/v1/"
+
+
+def registry_of(image: str) -> str:
+    """The key under which Docker keeps the login for an image."""
+    first, slash, _ = image.partition("/")
+    has_registry = slash and ("." in first or ":" in first or first == "localhost")
+    return first if has_registry and first != "docker.io" else HUB
+
+
+def auth_header(image: str) -> dict[str, str]:
+    """``X-Registry-Auth`` for an image; empty when the user never logged in there."""
+    file = Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker") / "config.json"
+    try:
+        config = json.loads(file.read_text(encoding="utf-8"))
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValueError) as exc:
+        raise BadValue(f"cannot read {file}", why=str(exc)) from exc
+    if not isinstance(config, dict):
+        raise BadValue(f"cannot read {file}", why="it is not a JSON object")
+    server = registry_of(image)
+    if server in (config.get("credHelpers") or {}) or config.get("credsStore"):
+        raise BadValue(
+            f"the login for {server} is kept by a credential helper",
+            why="swarmlet reads logins from docker's config.json only",
+            advice="log in with a DOCKER_CONFIG directory that has no credsStore",
+        )
+    try:
+        return _header(_entry(config.get("auths") or {}, server), server)
+    except (AttributeError, TypeError, ValueError) as exc:
+        raise BadValue(
+            f"cannot read the login for {server} in {file}",
+            why=str(exc),
+            advice=f"docker login {server}",
+        ) from exc
+
+
+def _entry(auths: Json, server: str) -> Json:
+    """The entry of a registry; old ones are filed under a URL, of which the host counts."""
+    if server in auths:
+        return auths[server]
+    return next((auths[key] for key in auths if _host(key) == _host(server)), {})
+
+
+def _host(server: str) -> str:
+    return server.rpartition("://")[2].partition("/")[0]
+
+
+def _header(entry: Json, server: str) -> dict[str, str]:
+    login: dict[str, str] = {"serveraddress": server}
+    if entry.get("identitytoken"):
+        login["identitytoken"] = str(entry["identitytoken"])
+    elif entry.get("registrytoken"):
+        login["registrytoken"] = str(entry["registrytoken"])
+    elif entry.get("auth"):
+        user, _, password = base64.b64decode(entry["auth"], validate=True).decode().partition(":")
+        login |= {"username": user, "password": password.rstrip("\0")}
+    elif entry.get("username"):
+        login |= {"username": str(entry["username"]), "password": str(entry.get("password", ""))}
+    else:
+        return {}
+    text = base64.urlsafe_b64encode(json.dumps(login).encode()).decode()
+    return {"X-Registry-Auth": text}

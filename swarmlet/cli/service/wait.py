@@ -1,0 +1,381 @@
+"""Waits until services run as asked, and shows it: live on a terminal, line by line on a pipe."""
+
+import datetime as dt
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from dataclasses import replace
+from math import ceil
+from types import TracebackType
+from typing import Any, Final, Protocol, Self
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.polling import POLL, RetryingPoller
+from swarmlet.cli.errors import DidNotConverge, strip_control_chars
+from swarmlet.cli.service.convergence import ServiceProgress, TaskProblem, fetch_progress
+
+Json = Any
+
+_DIGITS: Final = re.compile(r"\d+")
+#: What runs must go on running for so long, unless the service's update says another time.
+MONITOR: Final = 5.0
+NANOS: Final = 1e9
+#: Lines of trouble that are shown of one service.
+SHOWN: Final = 3
+#: A global service for which no node fits never gets a task; after this it counts as converged.
+NO_NODE: Final = 5.0
+#: Without ``--timeout``, the wait ends when a service is stuck for so many seconds.
+PROGRESS_DEADLINE: Final = 120.0
+#: An update gets longer: it passes over tasks without a node while it replaces the others.
+UPDATE_DEADLINE: Final = 600.0
+#: So many ends of the tasks of one slot are a crash loop.
+CRASH_LOOP: Final = 3
+
+
+class ProgressView(Protocol):
+    """Shows how the wait goes."""
+
+    def __enter__(self) -> Self: ...
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None: ...
+
+    def show(self, statuses: Sequence[ServiceProgress], *, stable_in: float | None) -> None:
+        """Show where the services stand; ``stable_in`` counts down once all have converged."""
+        ...
+
+    def print_line(self, text: str) -> None:
+        """Show one line beside it."""
+        ...
+
+
+class PlainProgress:
+    """For pipes: one plain line for each change of state.
+
+    What flaps would fill them: a text is told at its first, second, fourth … time only.
+    """
+
+    def __init__(self, app: App) -> None:
+        self._app = app
+        self._last_lines: dict[str, str] = {}
+        self._times: Counter[str] = Counter()
+        self._printed: set[tuple[str, str, int]] = set()
+        self._monitoring = False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        pass
+
+    def show(self, statuses: Sequence[ServiceProgress], *, stable_in: float | None) -> None:
+        """Print what changed since last time."""
+        for status in statuses:
+            if self._last_lines.get(status.name) != status.line:
+                self._last_lines[status.name] = status.line
+                self._print_with_backoff(f"service {status.name}: {status.line}")
+            for problem in status.problems[:SHOWN]:
+                self._print_problem(problem)
+        if stable_in is not None and not self._monitoring:
+            self._print_with_backoff(f"checking for {stable_in:.0f} s that the tasks keep running")
+        self._monitoring = stable_in is not None
+
+    def _print_with_backoff(self, text: str) -> None:
+        self._times[text] += 1
+        times = self._times[text]
+        if times.bit_count() == 1:
+            self.print_line(f"{text} ({times} times)" if times > 1 else text)
+
+    def _print_problem(self, problem: TaskProblem) -> None:
+        """Tell a reason at its first, second, fourth … time, whatever numbers it holds."""
+        key = (problem.task, _DIGITS.sub("", problem.message), problem.times.bit_length())
+        if key not in self._printed:
+            self._printed.add(key)
+            self._app.note(strip_control_chars(f"  {problem}"))
+
+    def print_line(self, text: str) -> None:
+        """Print one line."""
+        self._app.note(strip_control_chars(text))
+
+
+def wait_for_convergence(
+    app: App,
+    ids: Sequence[str],
+    *,
+    timeout: float | None,
+    follow: str,
+    until: Callable[[ServiceProgress], bool] | None = None,
+    unchanged: Container[str] = (),
+) -> list[ServiceProgress]:
+    """Wait until all services have converged and stayed so. Raises DidNotConverge.
+
+    ``follow`` is the command that shows the progress to somebody who interrupts the wait. With
+    ``until`` the wait ends as soon as it is true of each. Services that are ``unchanged`` have
+    stayed up already if their tasks are old enough; what is undone there was another's.
+    """
+    if not ids:
+        return []
+    watch = _ConvergenceWatcher(app, ids, until, unchanged)
+    with _view(app) as view:
+        try:
+            return watch.run(view, timeout)
+        except KeyboardInterrupt:
+            view.print_line(f"the change continues; follow it with: {follow}")
+            raise
+        except DidNotConverge:
+            for line in failure_log_tail(app, watch.problems()):
+                view.print_line(line)
+            raise
+
+
+def failure_log_tail(app: App, problems: Iterable[TaskProblem]) -> list[str]:
+    """What the task said last that failed last, if it can be had."""
+    idents = [problem.ident for problem in problems if problem.ident]
+    if not idents:
+        return []
+    from swarmlet.cli.common.log_lines import last_lines  # it costs, and is rarely needed
+
+    lines = last_lines(app, idents[-1], SHOWN)
+    hint = f"  (end of its log; for all lines: swarmlet task logs {idents[-1]})"
+    return [*(f"  | {line}" for line in lines), hint] if lines else []
+
+
+def _view(app: App) -> ProgressView:
+    if app.is_terminal(err=True) and not app.quiet and not _is_dumb_terminal():
+        from swarmlet.cli.service.progress import LiveProgress
+
+        return LiveProgress(color=app.uses_color(err=True))
+    return PlainProgress(app)
+
+
+def _is_dumb_terminal() -> bool:
+    import os
+
+    return os.environ.get("TERM") == "dumb"
+
+
+class _ProgressDeadline:
+    """Notices a service that gets no further because its tasks find no node or keep ending.
+
+    A service that is only slow (a large image, a long job) never exceeds it.
+    """
+
+    def __init__(self) -> None:
+        #: Seconds without progress, once they are too many; else 0.
+        self.exceeded = 0.0
+        self._best = 0
+        self._failing_since: float | None = None
+        self._ended_tasks: defaultdict[str, set[str]] = defaultdict(set)
+
+    def observe(self, service: Json, status: ServiceProgress, now: float) -> None:
+        """Take one answer of the manager."""
+        if status.progress > self._best:
+            self._best, self._failing_since = status.progress, None
+            self._ended_tasks.clear()
+        self.exceeded = 0.0
+        if status.converged or not status.problems:
+            return
+        if self._failing_since is None:
+            self._failing_since = now
+        all_wait = status.others.keys() <= {"pending", "waiting", "complete"}
+        unplaced = all_wait and all(problem.unschedulable for problem in status.problems)
+        stuck = self._is_crash_looping(service) or unplaced
+        limit = _update_deadline(service["Spec"]) if status.updating else PROGRESS_DEADLINE
+        if stuck and now - self._failing_since > limit:
+            self.exceeded = now - self._failing_since
+
+    def _is_crash_looping(self, service: Json) -> bool:
+        """Whether a crash loop without a limit has made another round."""
+        policy = service["Spec"]["TaskTemplate"].get("RestartPolicy") or {}
+        if policy.get("MaxAttempts") and not policy.get("Window"):
+            return False
+        looping = False
+        for reason in service["Health"]["Reasons"]:
+            ended_ids = self._ended_tasks[reason["Task"]]
+            if reason["Cause"] in ("failing", "restarting") and reason["TaskID"] not in ended_ids:
+                ended_ids.add(reason["TaskID"])
+                looping |= len(ended_ids) >= CRASH_LOOP
+        return looping
+
+
+def _update_deadline(spec: Json) -> float:
+    """Pauses that the service asks for do not count."""
+    configs = (spec.get(key) or {} for key in ("UpdateConfig", "RollbackConfig"))
+    pause: int = max(config.get("Delay", 0) + config.get("Monitor", 0) for config in configs)
+    grace: int = spec["TaskTemplate"]["ContainerSpec"].get("StopGracePeriod", 0)
+    return UPDATE_DEADLINE + (pause + grace) / NANOS
+
+
+class _ConvergenceWatcher:
+    def __init__(
+        self,
+        app: App,
+        ids: Sequence[str],
+        until: Callable[[ServiceProgress], bool] | None,
+        unchanged: Container[str],
+    ) -> None:
+        self.app = app
+        self.ids = ids
+        self._until = until
+        self._unchanged_ids = unchanged
+        self.monitor = MONITOR
+        self._problems: dict[str, TaskProblem] = {}
+        self._started = app.monotonic()
+        self._all_since: float | None = None
+        self._rollbacks: dict[str, str] = {}
+        #: Unchanged ones that have run for as long as anybody would watch them.
+        self._stable: set[str] = set()
+        self._shortages: dict[tuple[str, str], Sequence[str]] = {}
+        self._deadlines: defaultdict[str, _ProgressDeadline] = defaultdict(_ProgressDeadline)
+
+    def run(self, view: ProgressView, timeout: float | None) -> list[ServiceProgress]:
+        statuses: list[ServiceProgress] = []
+        retry = RetryingPoller(self.app, view.print_line)
+        while True:
+            now = self.app.monotonic()
+            latest = retry.poll(self._fetch_statuses)
+            if latest is not None:
+                statuses = latest
+                self._problems |= {
+                    status.name: status.problems[0] for status in latest if status.problems
+                }
+                if self._is_stable(statuses, now, view):
+                    return statuses
+            if timeout is None:
+                self._require_progress(statuses)
+            elif now - self._started > timeout:
+                raise _timeout_error(statuses, timeout, self._problems)
+            self.app.sleep(POLL)
+
+    def _require_progress(self, statuses: Sequence[ServiceProgress]) -> None:
+        for status in statuses:
+            if seconds := self._deadlines[status.name].exceeded:
+                raise DidNotConverge(
+                    f"{status.name} made no progress for {seconds:.0f} s: {status.count}",
+                    why=str(status.problems[0]),
+                    advice=f"swarmlet service why {status.name}; the cluster keeps trying, "
+                    "and --timeout waits longer",
+                )
+
+    def _is_stable(self, statuses: list[ServiceProgress], now: float, view: ProgressView) -> bool:
+        for status in statuses:
+            if status.rolled_back:
+                self._rollbacks.setdefault(
+                    status.name, status.rolled_back
+                )  # the first one says why
+            failed = status.failed or (
+                "" if status.updating else self._rollbacks.get(status.name, "")
+            )
+            if failed:
+                view.show(statuses, stable_in=None)
+                raise _failure_error(status, failed)
+        if self._until is not None:
+            view.show(statuses, stable_in=None)
+            return all(map(self._until, statuses))
+        if not all(self._is_satisfied(status, now) for status in statuses):
+            self._all_since = None
+            view.show(statuses, stable_in=None)
+            return False
+        if all(status.job or status.idle or status.name in self._stable for status in statuses):
+            view.show(statuses, stable_in=None)
+            return True
+        if self._all_since is None:
+            self._all_since = now
+        remaining = self.monitor - (now - self._all_since)
+        view.show(statuses, stable_in=max(0.0, remaining))
+        return remaining <= 0
+
+    def problems(self) -> list[TaskProblem]:
+        """The worst of each service that was seen."""
+        return list(self._problems.values())
+
+    def _is_satisfied(self, status: ServiceProgress, now: float) -> bool:
+        if status.desired == 0 and status.others == {} and not status.updating and not status.idle:
+            return now - self._started >= min(NO_NODE, self.monitor)
+        return status.converged
+
+    def _with_shortages(self, service_id: str, status: ServiceProgress) -> ServiceProgress:
+        """Name what no node has. The manager checks all nodes for it, so it is asked only once."""
+        problems = list(status.problems)
+        for index, problem in enumerate(problems[:SHOWN]):
+            if not problem.unschedulable:
+                continue
+            key = (service_id, problem.message)
+            if key not in self._shortages:
+                detailed = fetch_progress(self.app.client, service_id, detailed=True)[1].problems
+                shortages = (other.lacking for other in detailed if other.task == problem.task)
+                self._shortages[key] = next(shortages, ())
+            problems[index] = replace(
+                problem, message="; ".join([problem.message, *self._shortages[key]])
+            )
+        return replace(status, problems=problems)
+
+    def _fetch_statuses(self) -> list[ServiceProgress]:
+        now = dt.datetime.now(dt.UTC)
+        statuses, monitors = [], []
+        for service_id in self.ids:
+            service, status = fetch_progress(self.app.client, service_id)
+            status = self._with_shortages(service_id, status)
+            if service_id in self._unchanged_ids:
+                # What was rolled back was another's; and more room is not asked for.
+                problems = () if status.rolled_back else status.problems
+                released = status.short
+                status = replace(status, rolled_back="", problems=problems, released=released)
+            statuses.append(status)
+            self._deadlines[status.name].observe(service, status, self.app.monotonic())
+            monitors.append((service["Spec"].get("UpdateConfig") or {}).get("Monitor") or 0)
+        self.monitor = max((m / NANOS for m in monitors if m), default=MONITOR)
+        self._stable = {
+            service_status.name
+            for service_status, ident in zip(statuses, self.ids, strict=True)
+            if ident in self._unchanged_ids
+            and service_status.since is not None
+            and (now - service_status.since).total_seconds() > self.monitor
+        }
+        return statuses
+
+
+def _failure_error(status: ServiceProgress, failed: str) -> DidNotConverge:
+    worst = str(status.problems[0]) if status.problems else ""
+    return DidNotConverge(
+        f"{status.name} did not converge: {failed}",
+        why=worst,
+        advice=f"swarmlet service why {status.name}",
+    )
+
+
+def _timeout_error(
+    statuses: Sequence[ServiceProgress], timeout: float, problems: Mapping[str, TaskProblem]
+) -> DidNotConverge:
+    """The error of a wait that took too long. ``problems`` are the latest that were seen."""
+    limit = ceil(timeout)
+    pending = [status for status in statuses if not status.converged]
+    if not pending:
+        failing = next((status.name for status in statuses if status.name in problems), "")
+        if failing:
+            return DidNotConverge(
+                f"{failing} did not keep running within {limit} s",
+                why=str(problems[failing]),
+                advice=f"swarmlet service why {failing}; the cluster keeps trying",
+            )
+        return DidNotConverge(
+            f"all tasks run, but {limit} s were too short to check that they keep running",
+            advice="use a longer --timeout",
+        )
+    first = next((status for status in pending if status.problems), pending[0])
+    rest = (
+        f" ({len(pending) - 1} more services did not converge either)" if len(pending) > 1 else ""
+    )
+    return DidNotConverge(
+        f"{first.name} did not converge within {limit} s: {first.count}{rest}",
+        why=str(problems.get(first.name, first.line)),
+        advice=f"swarmlet service why {first.name}; the cluster keeps trying",
+    )

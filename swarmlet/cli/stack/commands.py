@@ -1,0 +1,198 @@
+"""``stack ls``, ``ps``, ``services`` and ``rm``. A stack is the services that carry its label."""
+
+from collections import Counter
+from typing import Any, Final
+
+import click
+
+from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.common import polling, tasks
+from swarmlet.cli.common import services as listing
+from swarmlet.cli.common.options import (
+    NO_RESOLVE,
+    STACK,
+    TIMEOUT,
+    YES,
+    FilterValues,
+    filters_query,
+    list_options,
+)
+from swarmlet.cli.common.table import Column, print_table
+from swarmlet.cli.common.times import parse_timeout
+from swarmlet.cli.errors import DidNotConverge, NoSuchObject, PartialFailure
+from swarmlet.cli.stack import idempotent, networks, secrets
+from swarmlet.client import encode_filters, quote_segment
+from swarmlet.model.naming import STACK_LABEL
+
+Json = Any
+
+
+# --- commands -----------------------------------------------------------------------------------
+
+LABEL: Final = STACK_LABEL
+COLUMNS: Final = (Column("NAME", "Name"), Column("SERVICES", "Services"))
+
+
+def list_stack_services(app: App, name: str) -> list[Json]:
+    """The services of a stack."""
+    return listing.fetch_services(app, encode_filters(label=[f"{LABEL}={name}"]))
+
+
+def require_stack_services(app: App, name: str) -> list[Json]:
+    """The services of a stack that exists. Raises NoSuchObject."""
+    stack_services = list_stack_services(app, name)
+    if not stack_services:
+        raise NoSuchObject(f"there is no stack {name}", advice="swarmlet stack ls lists the stacks")
+    return stack_services
+
+
+@click.command(epilog=example("swarmlet stack ls"))
+@list_options()
+@pass_app
+def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
+    """List stacks."""
+    stack_services = listing.fetch_services(app, encode_filters(label=[LABEL]))
+    counts = Counter(str((s["Spec"].get("Labels") or {}).get(LABEL, "")) for s in stack_services)
+    rows = [{"Name": name, "Services": str(n)} for name, n in sorted(counts.items())]
+    ids = [row["Name"] for row in rows] if quiet or app.quiet else None
+    print_table(app, COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+
+
+@click.command(epilog=example("swarmlet stack services shop"))
+@click.argument("stack", type=STACK)
+@list_options(*listing.FILTERS)
+@pass_app
+def services(app: App, /, stack: str, wanted: FilterValues, style: str, **how: bool) -> None:
+    """List the services of a stack."""
+    stack_services = require_stack_services(app, stack)
+    if wanted:
+        fit = {s["ID"] for s in listing.fetch_services(app, filters_query(wanted))}
+        stack_services = [s for s in stack_services if s["ID"] in fit]
+    listing.print_services(
+        app, stack_services, style=style, quiet=how["quiet"], no_trunc=how["no_trunc"]
+    )
+
+
+@click.command(epilog=example("swarmlet stack ps shop"))
+@click.argument("stack", type=STACK)
+@list_options("id", "name", "node", "desired-state")
+@NO_RESOLVE
+@pass_app
+def ps(app: App, /, stack: str, wanted: FilterValues, style: str, **how: bool) -> None:
+    """List the tasks of a stack."""
+    ids = [str(s["ID"]) for s in require_stack_services(app, stack)]
+    stack_tasks = tasks.fetch_tasks(app, encode_filters(**wanted, service=ids))
+    tasks.print_tasks(app, stack_tasks, style=style, **how)
+
+
+@click.command(epilog=example("swarmlet stack rm shop", "swarmlet stack rm --yes --volumes shop"))
+@click.argument("stack", nargs=-1, required=True, type=STACK)
+@YES
+@click.option(
+    "--wait/--detach",
+    " /-d",
+    default=True,
+    help="Whether to wait until all containers have stopped.",
+)
+@click.option(
+    "--volumes",
+    is_flag=True,
+    help="Also remove the volumes with their data, on all nodes. Always waits.",
+)
+@TIMEOUT
+@pass_app
+def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
+    """Remove stacks with all their services, containers and networks."""
+    limit = parse_timeout(timeout)
+
+    def remove_stack(name: str) -> None:
+        nets, files = (
+            networks.list_stack_networks(app, name),
+            secrets.list_stack_files(app, name),
+        )
+        rest = nets or files or how["volumes"]
+        stack_services = (
+            list_stack_services(app, name) if rest else require_stack_services(app, name)
+        )
+        count = f"{len(stack_services)} service{'s' if len(stack_services) != 1 else ''}"
+        data = ", and all their data" if how["volumes"] else ""
+        question = f"This removes the stack {name} with {count} and all containers{data}."
+        app.confirm(question, assume_yes=how["yes"])
+        for service in stack_services:
+            if idempotent.remove_if_present(
+                app.client, f"/services/{quote_segment(service['ID'])}"
+            ):
+                app.note(f"Removing service {service['Spec']['Name']}")
+        if how["wait"] or how["volumes"]:
+            _wait_for_removal(app, [str(s["ID"]) for s in stack_services], name, limit)
+        secrets.remove_files(app, files)
+        networks.remove_networks(app, nets)
+        if how["volumes"]:
+            remove_volumes(app, name, limit)
+        app.out(name)
+
+    for_each_name(app, stack, remove_stack)
+
+
+def _wait_for_removal(app: App, ids: list[str], name: str, limit: float | None) -> None:
+    """Wait until every task of removed services has ended or is forgotten.
+
+    Nobody knows when those on a node that is down will.
+    """
+
+    def running() -> int:
+        # the services are gone already, so the API cannot be asked for their tasks by name
+        stack_tasks = [t for t in tasks.fetch_tasks(app, {}) if t.get("ServiceID") in ids]
+        active = [t for t in stack_tasks if (t.get("Status") or {}).get("State") not in tasks.ENDED]
+        down = {n["ID"] for n in app.client.get("/nodes") if n["Status"]["State"] == "down"}
+        return sum(1 for t in active if t.get("NodeID") not in down)
+
+    polling.wait_until_gone(
+        app,
+        running,
+        describe=lambda remaining: (
+            f"stack {name}: {polling.format_task_count(remaining)} still stopping"
+        ),
+        late=lambda remaining: DidNotConverge(
+            f"{name} still has {remaining} tasks", advice="swarmlet task ls"
+        ),
+        limit=limit,
+    )
+
+
+# --- volumes ------------------------------------------------------------------------------------
+# The volumes of a removed stack, on all nodes.
+
+#: Seconds until nodes have removed the last containers that have a volume, unless it is said.
+VOLUME_REMOVAL_TIMEOUT: Final = 60.0
+
+#: Seconds between two tries.
+_POLL: Final = 0.5
+
+
+def remove_volumes(app: App, stack: str, limit: float | None) -> None:
+    """Remove them. Raises PartialFailure with what is left, when the time is over."""
+    client = app.client_with_timeout(timeout=VOLUME_REMOVAL_TIMEOUT)
+    start = app.monotonic()
+    while True:
+        failed = []
+        for outcome in client.delete(f"/swarmlet/stacks/{quote_segment(stack)}/volumes"):
+            if outcome["Error"]:
+                failed.append(outcome)
+            else:
+                app.note(f"Removing volume {outcome['Name']} on {outcome['Node']}")
+        in_use = [outcome for outcome in failed if outcome["Name"]]
+        if not in_use or app.monotonic() - start > (
+            VOLUME_REMOVAL_TIMEOUT if limit is None else limit
+        ):
+            break
+        app.sleep(_POLL)
+    if failed:
+        first = failed[0]
+        subject = f"volume {first['Name']} on {first['Node']}" if first["Name"] else first["Node"]
+        raise PartialFailure(
+            f"volumes of {stack} may be left on {len({outcome['Node'] for outcome in failed})} "
+            "nodes",
+            why=f"{subject}: {first['Error']}",
+            advice=f"solve that, then repeat: swarmlet stack rm --yes --volumes {stack}",
+        )

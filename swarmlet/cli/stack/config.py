@@ -1,0 +1,255 @@
+"""``stack validate`` and ``stack config``; reads stack files and their data for ``stack deploy``.
+
+Here and nowhere else the command line imports PyYAML and jsonschema: they cost 0.2 s.
+"""
+
+import hashlib
+import json
+import os
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import chain
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import click
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.options import ENV_FILE, FILE, PROFILE
+from swarmlet.cli.errors import BadValue, InvalidSpec
+from swarmlet.cli.secret import create_body, read_data
+from swarmlet.cli.stack.secrets import VERSION_LABEL, DesiredFile
+from swarmlet.model.specs import ConfigSpec, Driver, SecretSpec
+from swarmlet.model.validate.secrets import config_problems, secret_problems
+from swarmlet.stack.dump import dump_stack
+from swarmlet.stack.load import YamlNode
+from swarmlet.stack.plan import Stack, validate_namespace, validate_stack
+from swarmlet.stack.problems import Diagnostic, StackError
+from swarmlet.stack.project import load_project
+from swarmlet.stack.references import SECRET
+from swarmlet.stack.resources import DataSource, StackFileObject
+
+Json = Any
+
+
+# --- commands -----------------------------------------------------------------------------------
+
+#: The name that a stack has while its file is only checked.
+UNNAMED: Final = "stack"
+
+
+class StackInputs(NamedTuple):
+    """What a stack is read from: files, and what decides how they are read."""
+
+    files: Sequence[str]
+    env_files: Sequence[str] = ()
+    profiles: Sequence[str] = ()
+
+
+class LoadedStack(NamedTuple):
+    """What stack files stand for, their tree, and the data of each of the stack's files."""
+
+    stack: Stack
+    root: YamlNode
+    data: list[bytes]
+
+
+def load_stack(
+    app: App,
+    sources: StackInputs,
+    name: str,
+    *,
+    after: str,
+    deploys: bool = False,
+    has_name: bool = True,
+) -> LoadedStack:
+    """Read stack files; prints every problem, then fails. Warns of the rest.
+
+    ``after`` says what did not happen because of them. Data of secrets and configs that cannot be
+    had is a problem for who ``deploys``; others may do without. Files can use the stack's name if
+    ``has_name`` is set: the name is no placeholder.
+    """
+    data: list[bytes] = []
+    try:
+        validate_namespace(name)
+    except ValueError as exc:
+        raise BadValue(f"the name of the stack: {exc}") from exc
+    with report_stack_errors(app, after=after):
+        project = load_project(
+            [*chain.from_iterable(map(_split_file_list, sources.files))],
+            os.environ,
+            name=name if has_name else "",
+            env_files=sources.env_files,
+            profiles=sources.profiles,
+        )
+
+        def data_problems(files: Sequence[StackFileObject]) -> Sequence[Diagnostic]:
+            payloads, problems = read_contents(files, project.variables)
+            data.extend(payloads)
+            if deploys:
+                return problems
+            project.findings.warnings.extend(problems)
+            return ()
+
+        stack = validate_stack(project, name, data_problems)
+    for warning in stack.warnings:
+        app.warn(warning.line)
+        app.explained.add(warning.message)
+    return LoadedStack(stack, project.root, data)
+
+
+def _split_file_list(files: str) -> list[str]:
+    """``a.yml,b.yml`` are two files for Docker's client, unless there is such a file."""
+    parts = [file for file in files.split(",") if file]
+    return [files] if not parts or Path(files).exists() else parts
+
+
+@contextmanager
+def report_stack_errors(app: App, *, after: str) -> Generator[None]:
+    """Print every problem of stack files, each at its place, then fail with Unfit."""
+    try:
+        yield
+    except StackError as error:
+        for problem in error.problems:
+            click.echo(_highlight(app, problem.render()), err=True, color=True)
+        raise InvalidSpec(
+            f"{error.message}, {after}", advice="correct the file; the lines above say where"
+        ) from error
+
+
+def _highlight(app: App, text: str) -> str:
+    head, newline, rest = text.partition("\n")
+    return app.colorize(head, "red", err=True) + newline + rest
+
+
+@click.command(epilog=example("swarmlet stack validate shop.yml"))
+@click.argument("file", nargs=-1, type=FILE)
+@click.option(
+    "-c", "--compose-file", "more", multiple=True, metavar="FILE", type=FILE,
+    help="Stack file, as in stack deploy.",
+)  # fmt: skip
+@ENV_FILE
+@PROFILE
+@pass_app
+def validate(
+    app: App, /, file: tuple[str, ...], more: tuple[str, ...], **how: tuple[str, ...]
+) -> None:
+    """Check stack files without a cluster. Several files are merged into one stack."""
+    if not (files := (*file, *more)):
+        raise click.UsageError("Missing argument 'FILE...'.")
+    loaded = load_stack(app, StackInputs(files, **how), UNNAMED, after="nothing would be deployed")
+    count = len(loaded.stack.services)
+    app.note(f"valid: {count} service{'s' if count != 1 else ''}")
+
+
+@click.command(
+    epilog=example(
+        "swarmlet stack config -c shop.yml",
+        "swarmlet --format json stack config -c shop.yml -c production.yml shop",
+    )
+)
+@click.option(
+    "-c", "--compose-file", "files", multiple=True, required=True, metavar="FILE", type=FILE,
+    help="Stack file, or - for stdin. Several files are merged.",
+)  # fmt: skip
+@ENV_FILE
+@PROFILE
+@click.argument("name", default="")
+@pass_app
+def config(app: App, /, name: str, **given: tuple[str, ...]) -> None:
+    """Show the merged stack file, with variables filled in and profiles applied.
+
+    With --format json: the services of the stack NAME, in the form of the API.
+    """
+    loaded = load_stack(
+        app, StackInputs(**given), name or UNNAMED, after="nothing to show", has_name=bool(name)
+    )
+    if app.style == "json":
+        app.out(json.dumps(loaded.stack.services, indent=4, ensure_ascii=False))
+    else:
+        app.out(dump_stack(loaded.root).rstrip())
+
+
+# --- data of secrets and configs ----------------------------------------------------------------
+# The data of a stack's secrets and configs: read where the command runs, before anything is made.
+#
+# Data never changes in the cluster. So each content of a file has a version of its own, whose name
+# ends with a digest, and services change from one to the next by an update like any other.
+
+#: Bytes of a digest: only the contents of one file are told apart by it.
+_DIGEST: Final = 5
+
+
+def read_contents(
+    files: Sequence[StackFileObject], variables: Mapping[str, str]
+) -> tuple[list[bytes], list[Diagnostic]]:
+    """What each file holds (nothing for those that must exist), some of which may be in variables.
+
+    And everything that cannot be read or would be refused.
+    """
+    payloads, problems = [], []
+    for file in files:
+        data = b""
+        if file.origin is not None:
+            try:
+                data = _data(file.origin, variables)
+            except BadValue as error:
+                messages = [": ".join(filter(None, (error.message, error.why)))]
+            else:
+                messages = _refusals(file, data)
+            problems += [Diagnostic(file.origin.mark, file.origin.path, text) for text in messages]
+        payloads.append(data)
+    return payloads, problems
+
+
+def desired_files(files: Sequence[StackFileObject], data: Sequence[bytes]) -> list[DesiredFile]:
+    """What a stack wants of the cluster."""
+    return [
+        _desired_object(file, payload)
+        if file.origin
+        else DesiredFile(file.kind, file.name, file.name)
+        for file, payload in zip(files, data, strict=True)
+    ]
+
+
+def _data(origin: DataSource, variables: Mapping[str, str]) -> bytes:
+    """Raises BadValue."""
+    if origin.source == "content":
+        return origin.text.encode()
+    if origin.source == "file":
+        return read_data(origin.text)
+    if origin.text not in variables:
+        raise BadValue(f"the variable {origin.text} is not set")
+    return os.fsencode(variables[origin.text])  # the environment's own bytes
+
+
+def _desired_object(file: StackFileObject, data: bytes) -> DesiredFile:
+    name, labels = file.name, dict(file.labels)
+    if not file.fixed:
+        name = f"{name}.{content_digest(file, data)}"
+        labels[VERSION_LABEL] = file.name
+    body = create_body(name, data, labels, file.driver)
+    return DesiredFile(file.kind, file.name, name, body, fixed=file.fixed)
+
+
+def content_digest(file: StackFileObject, data: bytes) -> str:
+    """What tells two contents of a file apart.
+
+    Names are shown to many. That of a password must cost who guesses it: 40 ms a guess.
+    """
+    metadata = json.dumps([sorted(file.labels.items()), file.driver]).encode() + data
+    if file.kind != SECRET:
+        return hashlib.sha256(metadata).hexdigest()[: 2 * _DIGEST]
+    salt = file.name.encode()
+    return hashlib.scrypt(metadata, salt=salt, n=2**14, r=8, p=1, dklen=_DIGEST).hex()
+
+
+def _refusals(file: StackFileObject, data: bytes) -> list[str]:
+    """What the cluster would say against it."""
+    name = file.name if file.fixed else f"{file.name}.{'0' * 2 * _DIGEST}"
+    driver = Driver(name=file.driver) if file.driver else None
+    if file.kind == SECRET:
+        problems = secret_problems(SecretSpec(name=name, templating=driver), data)
+    else:
+        problems = config_problems(ConfigSpec(name=name, templating=driver), data)
+    return [str(problem) for problem in problems]

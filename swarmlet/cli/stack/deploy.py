@@ -1,0 +1,318 @@
+"""``stack deploy``: check what a stack needs, create or update its services, and wait for them."""
+
+import copy
+from collections.abc import Iterator, Mapping, Sequence
+from graphlib import CycleError
+from itertools import chain
+from typing import Any
+
+import click
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common import services
+from swarmlet.cli.common.options import DETACH, ENV_FILE, FILE, HUSH, PROFILE, STACK
+from swarmlet.cli.common.times import parse_timeout
+from swarmlet.cli.errors import InvalidSpec, NoSuchObject
+from swarmlet.cli.service.change import wait_unless_detached
+from swarmlet.cli.stack import config, idempotent, secrets
+from swarmlet.cli.stack import networks as stack_networks
+from swarmlet.cli.stack import rollout as stack_rollout
+from swarmlet.cli.stack.commands import list_stack_services
+from swarmlet.cli.stack.config import LoadedStack, StackInputs, load_stack
+from swarmlet.client import quote_segment
+from swarmlet.model import host_access
+from swarmlet.stack.dependencies import Dependency, deployment_stages
+from swarmlet.stack.references import FileObjectKind
+
+Json = Any
+
+
+# --- deploy -------------------------------------------------------------------------------------
+
+
+@click.command(
+    epilog=example(
+        "swarmlet stack deploy -c shop.yml shop",
+        "swarmlet stack deploy -c shop.yml --diff shop",
+        "swarmlet stack deploy -c - --prune shop < shop.yml",
+    )
+)
+@click.option(
+    "-c", "--compose-file", "files", multiple=True, required=True, metavar="FILE", type=FILE,
+    help="Stack file, or - for stdin. Several files are merged.",
+)  # fmt: skip
+@click.option(
+    "--prune", is_flag=True, help="Remove services of the stack that are not in the file any more."
+)
+@click.option("--dry-run", is_flag=True, help="Show what would be done, and change nothing.")
+@click.option("--diff", is_flag=True, help="Like --dry-run, with each field that would change.")
+@click.option(
+    "--with-registry-auth", "auth", is_flag=True, help="Send your registry login to the nodes."
+)
+@click.option(
+    "--resolve-image", "when", type=click.Choice(["always", "changed", "never"]),
+    default="always", show_default=True, help="When to ask a registry for the digest of an image.",
+)  # fmt: skip
+@ENV_FILE
+@PROFILE
+@DETACH
+@HUSH
+@click.option(
+    "--timeout",
+    default="10m",
+    show_default=True,
+    metavar="TIME",
+    help="Stop waiting after this time.",
+)
+@click.argument("name", type=STACK)
+@pass_app
+def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: Json) -> None:
+    """Create or update the stack NAME from stack files, and wait until it runs.
+
+    Services that others depend on start first; the command waits for them even with --detach.
+    """
+    limit = parse_timeout(timeout)
+    start = app.monotonic()
+    dry = how["dry_run"] or how["diff"]
+    sources = StackInputs(files, how["env_files"], how["profiles"])
+    loaded = load_stack(app, sources, name, after="nothing was deployed.", deploys=True)
+    stack = loaded.stack
+    existing = {s["Spec"]["Name"]: s for s in list_stack_services(app, name)}
+    ports = port_holders(app, stack.services, existing, prune=how["prune"])
+    specs = drop_forbidden_privileges(app, _prepare_specs(app, loaded, name, dry=dry))
+    desired = stack_rollout.desired_services(
+        app, specs, existing, when=how["when"], auth=how["auth"]
+    )
+    obsolete = {
+        service_name: existing[service_name]
+        for service_name in sorted(existing.keys() - desired.keys())
+    }
+    if dry:
+        stack_rollout.print_plan(app, desired, fields=how["diff"])
+        for service_name in obsolete if how["prune"] else ():
+            app.out(f"service {service_name}  would be removed")
+        return
+    first = {
+        service_name: obsolete.pop(service_name)
+        for service_name in set(chain(*ports.values())) & obsolete.keys()
+    }
+    _leave(app, first, prune=True)
+    after = with_port_dependencies(stack.after, ports)
+    rollout = stack_rollout.Rollout(app, name, desired, after, limit)
+    ids = rollout.run()
+    _leave(app, obsolete, prune=how["prune"])
+    if how["detach"]:
+        app.note(f"follow it with: swarmlet stack ps {name}")
+        return
+    wait_unless_detached(
+        app,
+        ids,
+        detach=False,
+        timeout=rollout.remaining,
+        follow=f"swarmlet stack ps {name}",
+        unchanged=rollout.unchanged,
+    )
+    services = list_stack_services(app, name)
+    secrets.prune_files(app, name, services)
+    count = f"{len(ids)} service{'s' if len(ids) != 1 else ''}"
+    app.note(f"{name}: {count} converged in {app.monotonic() - start:.0f} s")
+    for line in describe_published_ports(services):
+        app.note(line)
+
+
+def _prepare_specs(app: App, loaded: LoadedStack, name: str, *, dry: bool) -> list[Json]:
+    """The specs of a stack's services, having made what they need, unless it is a ``dry`` run."""
+    stack = loaded.stack
+    desired = config.desired_files(stack.files, loaded.data)
+    networks, files = resolve_externals(app, stack.networks, desired)
+    files |= secrets.ensure_files(app, desired, dry=dry)
+    networks |= stack_networks.ensure_networks(app, name, stack.networks, dry=dry)
+    return stack_networks.with_network_ids(
+        secrets.with_file_references(stack.services, files), networks
+    )
+
+
+def _leave(app: App, obsolete: Mapping[str, Json], *, prune: bool) -> None:
+    """Remove services that are not in the files any more, or name them."""
+    for name, service in obsolete.items():
+        if prune:
+            if idempotent.remove_if_present(
+                app.client, f"/services/{quote_segment(service['ID'])}"
+            ):
+                app.note(f"service {name}  removed")
+        else:
+            app.note(f"service {name}  is not in the file; --prune would remove it")
+
+
+# --- external objects ---------------------------------------------------------------------------
+# What stack files call external: all of it must be there before anything is made.
+
+
+def resolve_externals(
+    app: App,
+    networks: Sequence[stack_networks.DesiredNetwork],
+    files: Sequence[secrets.DesiredFile],
+) -> tuple[dict[str, str], dict[tuple[FileObjectKind, str], Json]]:
+    """Identifiers of networks by name, and references to secrets and configs by the stack's name.
+
+    Raises NoSuchObject, which names everything that is missing.
+    """
+    missing: dict[str, str] = {}  # and the command that makes it
+    ids: dict[str, str] = {}
+    for network in networks:
+        if network.body is None:
+            path = f"/networks/{quote_segment(network.name)}"
+            if existing := app.client.find(path, {"scope": "swarm"}):
+                ids[network.name] = str(existing["Id"])
+            else:
+                missing[f"network {network.name}"] = f"swarmlet network create {network.name}"
+    references: dict[tuple[FileObjectKind, str], Json] = {}
+    for file in files:
+        if file.body is None:
+            if existing := app.client.find(f"{file.kind.path}/{quote_segment(file.name)}"):
+                references[file.kind, file.stack_key] = file.reference(existing["ID"])
+            else:
+                noun = file.kind.noun
+                missing[f"{noun} {file.name}"] = f"swarmlet {noun} create {file.name} FILE"
+    if missing:
+        verb = "does" if len(missing) == 1 else "do"
+        raise NoSuchObject(
+            f"{', '.join(missing)} {verb} not exist, nothing was deployed",
+            why="the stack file declares this as external, so swarmlet does not create it",
+            advice=", ".join(missing.values()),
+        )
+    return ids, references
+
+
+# --- privileges ---------------------------------------------------------------------------------
+# Stack files may ask for privileges that the cluster does not allow (docs/stack-files.md).
+
+
+def drop_forbidden_privileges(app: App, specs: Sequence[Json]) -> list[Json]:
+    """Specs without what the cluster would refuse them for.
+
+    Swarm ignores ``privileged``, ``devices`` and the like, so many stack files have them and do
+    well without. What a service's own labels ask for is meant for swarmlet, and refused there.
+    """
+    powers = {spec["Name"]: _powers(spec) for spec in specs}
+    if not any(powers.values()) or _allows_privileges(app):
+        return list(specs)
+    permitted_specs = copy.deepcopy(list(specs))
+    for spec in permitted_specs:
+        for label in powers[spec["Name"]]:
+            del spec["TaskTemplate"]["ContainerSpec"]["Labels"][label]
+        if powers[spec["Name"]]:
+            requested = ", ".join(label.removeprefix("swarmlet.") for label in powers[spec["Name"]])
+            app.warn(
+                f"service {spec['Name']} runs without {requested}, as in Docker Swarm; "
+                "swarmlet update --allow-privileged allows it"
+            )
+    return permitted_specs
+
+
+def _powers(spec: Json) -> list[str]:
+    return host_access.parse_host_access(
+        spec["TaskTemplate"]["ContainerSpec"]["Labels"]
+    ).privileged_labels
+
+
+def _allows_privileges(app: App) -> bool:
+    return host_access.is_allowed(app.client.get("/swarm")["Spec"].get("Labels") or {})
+
+
+# --- ports that change their service ------------------------------------------------------------
+# Published ports that go from one service to another: the cluster gives each to one at a time.
+
+ProtocolPort = tuple[str, int]
+
+
+def port_holders(
+    app: App, specs: Sequence[Json], existing: Mapping[str, Json], *, prune: bool
+) -> dict[str, list[str]]:
+    """For services of a stack, which others of it have a port now that they ask for.
+
+    ``existing`` are the services of the stack by name. Raises InvalidSpec for a port that stays
+    taken.
+    """
+    desired = {spec["Name"]: dict(_published_ports(spec.get("EndpointSpec"))) for spec in specs}
+    current = {
+        name: dict(_published_ports(service["Spec"].get("EndpointSpec")))
+        for name, service in existing.items()
+    }
+    if all(ports.items() <= current.get(name, {}).items() for name, ports in desired.items()):
+        return {}  # as every time but the first
+    owners: dict[ProtocolPort, list[tuple[str, str]]] = {}
+    for other in services.fetch_services(app):
+        for port, mode in _published_ports(
+            other.get("Endpoint") or other["Spec"].get("EndpointSpec")
+        ):
+            owners.setdefault(port, []).append((other["Spec"]["Name"], mode))
+    previous_owners: dict[str, list[str]] = {}
+    conflicts = []
+    for name, ports in desired.items():
+        for port, mode in ports.items():
+            for other, other_mode in owners.get(port, ()):
+                if other == name or mode == other_mode == "host":
+                    continue
+                if other in desired or (prune and other in existing):
+                    previous_owners.setdefault(name, []).append(other)
+                else:
+                    hint = ", which --prune would remove" if other in existing else ""
+                    conflicts.append(
+                        f"port {port[1]}/{port[0]} of {name} is taken by {other}{hint}"
+                    )
+    if conflicts:
+        raise InvalidSpec(
+            "; ".join(conflicts),
+            why="nothing was deployed",
+            advice="publish another port, or remove it from the other service first",
+        )
+    return previous_owners
+
+
+def describe_published_ports(deployed: Sequence[Json]) -> Iterator[str]:
+    """For people who deployed: where to find each service that published ports on every node."""
+    for service in deployed:
+        runs = services.group_port_ranges((service.get("Endpoint") or {}).get("Ports") or ())
+        ports = [
+            services.format_port_range(run[0].published, run[-1].published)
+            + ("" if run[0].protocol == "tcp" else f"/{run[0].protocol}")
+            for run in runs
+            if run[0].published and not run[0].bound
+        ]
+        if ports:
+            is_plural = len(ports) > 1 or "-" in ports[0]
+            port_list = f"port{'s' if is_plural else ''} {', '.join(ports)}"
+            yield f"{service['Spec']['Name']} answers on {port_list} of every node"
+
+
+def _published_ports(endpoint: Json) -> Iterator[tuple[ProtocolPort, str]]:
+    """Each published port, and its mode."""
+    for port in (endpoint or {}).get("Ports") or ():
+        if number := port.get("PublishedPort"):
+            yield (port.get("Protocol") or "tcp", number), port.get("PublishMode") or "ingress"
+
+
+def with_port_dependencies(
+    after: Mapping[str, Sequence[Dependency]], previous_owners: Mapping[str, Sequence[str]]
+) -> Mapping[str, Sequence[Dependency]]:
+    """What each service waits for: also for those that have its ports, unless they wait for it."""
+    names = after.keys() | previous_owners.keys()
+    combined = {
+        name: (
+            *after.get(name, ()),
+            *(Dependency(owner, required=False) for owner in previous_owners.get(name, ())),
+        )
+        for name in names
+    }
+    try:
+        deployment_stages(
+            [
+                *combined,
+                *{dependency.service for waits in combined.values() for dependency in waits},
+            ],
+            combined,
+        )
+    except CycleError:
+        return after
+    return combined

@@ -1,0 +1,125 @@
+"""The secrets and configs that belong to a stack: made before its services, removed after them."""
+
+import copy
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from swarmlet.cli.app import App
+from swarmlet.cli.errors import InvalidSpec
+from swarmlet.cli.stack import idempotent
+from swarmlet.cli.stack.networks import LABEL
+from swarmlet.client import RemoteError, encode_filters, quote_segment
+from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
+
+Json = Any
+
+#: Label of a version: the name that its contents have in common (:mod:`swarmlet.cli.stack.config`).
+VERSION_LABEL: Final = "swarmlet.version-of"
+
+
+class DesiredFile(NamedTuple):
+    """A secret or a config that services get.
+
+    ``stack_key`` is the stack's name for it, ``name`` that of the cluster; ``body`` makes it, None
+    is for one that must exist. A ``fixed`` name stays while the data changes.
+    """
+
+    kind: FileObjectKind
+    stack_key: str
+    name: str
+    body: Json | None = None
+    fixed: bool = True
+
+    def reference(self, ident: Json) -> Json:
+        """What services say of it, once it has an identifier."""
+        return {self.kind.ident: str(ident), self.kind.name: self.name}
+
+
+def ensure_files(
+    app: App, objects: Sequence[DesiredFile], *, dry: bool = False
+) -> dict[tuple[FileObjectKind, str], Json]:
+    """Make what is missing; references to each by the stack's name for it.
+
+    A ``dry`` run only says what it would make.
+    """
+    return {
+        (desired.kind, desired.stack_key): desired.reference(_ensure_file(app, desired, dry=dry))
+        for desired in objects
+        if desired.body is not None
+    }
+
+
+def _ensure_file(app: App, desired: DesiredFile, *, dry: bool) -> Json:
+    """Its identifier."""
+    path = desired.kind.path
+    existing = _find_file(app, desired)
+    if existing is None and dry:
+        app.out(f"{desired.kind.noun} {desired.name}  would be created")
+        return ""
+    if existing is None:
+        lookup = partial(_find_file, app, desired)
+        created, existing = idempotent.create_or_get(
+            app.client, f"{path}/create", desired.body, lookup
+        )
+        if created is not None:
+            app.note(f"{desired.kind.noun} {desired.name}  created")
+            return created["ID"]
+    if desired.fixed and not dry:
+        version = {"version": str(existing["Version"]["Index"])}
+        try:
+            app.client.post(f"{path}/{quote_segment(existing['ID'])}/update", desired.body, version)
+        except RemoteError as error:
+            raise InvalidSpec(
+                f"the {desired.kind.noun} {desired.name} cannot be changed as the file says: "
+                f"{error.message}",
+                advice="remove its name: from the file; each new content then gets a new version",
+            ) from error
+    return existing["ID"]
+
+
+def _find_file(app: App, desired: DesiredFile) -> Json:
+    """The one that has its name already, or None."""
+    candidates = app.client.get(desired.kind.path, encode_filters(name=[desired.name]))
+    return next(
+        (candidate for candidate in candidates if candidate["Spec"]["Name"] == desired.name), None
+    )
+
+
+def with_file_references(
+    specs: Sequence[Json], ids: Mapping[tuple[FileObjectKind, str], Json]
+) -> list[Json]:
+    """Specs with secrets and configs as the cluster knows them."""
+    resolved = copy.deepcopy(list(specs))
+    for spec in resolved:
+        for kind in (SECRET, CONFIG):
+            for reference in spec["TaskTemplate"]["ContainerSpec"].get(kind.field) or ():
+                reference.update(ids[kind, reference[kind.name]])
+    return resolved
+
+
+def list_stack_files(app: App, stack: str) -> list[tuple[FileObjectKind, Json]]:
+    """The secrets and configs of a stack."""
+    label = encode_filters(label=[f"{LABEL}={stack}"])
+    return [(k, obj) for k in (SECRET, CONFIG) for obj in app.client.get(k.path, label) or ()]
+
+
+def remove_files(app: App, files: Sequence[tuple[FileObjectKind, Json]]) -> None:
+    """Remove secrets and configs, but for those that somebody else removed meanwhile."""
+    for kind, obj in files:
+        if idempotent.remove_if_present(app.client, f"{kind.path}/{quote_segment(obj['ID'])}"):
+            app.note(f"Removing {kind.noun} {obj['Spec']['Name']}")
+
+
+def prune_files(app: App, stack: str, services: Sequence[Json]) -> None:
+    """Remove versions that no service of the stack has, nor would have after a rollback."""
+    specs = [service.get(key) or {} for service in services for key in ("Spec", "PreviousSpec")]
+    containers = [(spec.get("TaskTemplate") or {}).get("ContainerSpec") or {} for spec in specs]
+    for kind, obj in list_stack_files(app, stack):
+        used_ids = {
+            file[kind.ident] for container in containers for file in container.get(kind.field) or ()
+        }
+        if VERSION_LABEL in obj["Spec"]["Labels"] and obj["ID"] not in used_ids:
+            with suppress(RemoteError):  # a service of others has it
+                remove_files(app, [(kind, obj)])

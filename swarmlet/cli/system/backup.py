@@ -1,0 +1,138 @@
+"""``system backup`` and ``system restore``: the whole cluster in one file, and back.
+
+The file is sealed here: the passphrase never leaves this machine, and what the file holds never
+lies on a disk in plain.
+"""
+
+import base64
+import datetime as dt
+import sys
+from pathlib import Path
+from typing import Final
+
+import click
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.cluster.autolock import print_unlock_key
+from swarmlet.cli.cluster.membership import ADVERTISE, DATA_PATH, FORMING, LISTEN, print_new_cluster
+from swarmlet.cli.common.options import FILE, FORMAT, YES
+from swarmlet.cli.common.output import check_writable, write_private_file
+from swarmlet.cli.errors import BadValue, NotConfirmed, strip_control_chars
+
+_PASSPHRASE: Final = click.option(
+    "--passphrase-file",
+    "secret",
+    metavar="FILE",
+    type=FILE,
+    help="Read the passphrase from the first line of FILE instead of asking.",
+)
+
+
+@click.command(
+    epilog=example(
+        "swarmlet system backup prod.swarm",
+        "swarmlet system backup --passphrase-file /root/passphrase /backup/prod.swarm",
+    )
+)
+@_PASSPHRASE
+@click.argument("file", type=FILE)
+@pass_app
+def backup(app: App, file: str, secret: str | None) -> None:
+    """Save the state of the cluster in FILE: services, secrets, networks, tokens and the CA.
+
+    Anybody who has the file and its passphrase controls the cluster. Data in volumes is not
+    included. Without a quorum, the latest changes may be missing.
+    """
+    from swarmlet.security import backups
+
+    path = check_writable(file)
+    state = base64.b64decode(
+        app.client_with_timeout(timeout=FORMING).get("/swarmlet/backup")["State"]
+    )
+    taken_at = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
+    passphrase = _passphrase(secret, confirm=True)
+    with app.note_if_slow("computing the key from the passphrase; this is slow on purpose …"):
+        write_private_file(path, backups.seal(state, passphrase, taken_at=taken_at))
+    app.note(
+        f"The cluster was saved in {path}. Keep the passphrase elsewhere: nothing else opens the "
+        "file."
+    )
+
+
+@click.command(
+    epilog=example(
+        "sudo swarmlet system restore prod.swarm",
+        "sudo swarmlet system restore --advertise-addr 10.0.0.11 prod.swarm",
+    )
+)
+@ADVERTISE
+@LISTEN
+@DATA_PATH
+@_PASSPHRASE
+@click.option(
+    "-f", "--force", is_flag=True, help="Restore even if a manager of the old cluster answers."
+)
+@YES
+@FORMAT
+@click.argument("file", type=FILE)
+@pass_app
+def restore(app: App, /, file: str, secret: str | None, **rest: str | bool) -> None:
+    """Create a cluster from the backup in FILE, with this node as its only manager.
+
+    The new cluster has the services, secrets, tokens and CA of the old one. The services start on
+    this node first. Other machines must join again; machines of the old cluster must run
+    leave --force before that.
+    """
+    from swarmlet.security import backups
+
+    raw = _read(Path(file))
+    label = backups.read_header(raw)
+    if rest["force"]:
+        app.confirm(
+            "--force makes a second cluster: services that still run in the old one run twice.",
+            assume_yes=bool(rest["yes"]),
+        )
+    state = backups.open_state(raw, _passphrase(secret, confirm=False))
+    body = {
+        "State": base64.b64encode(state).decode(),
+        "ListenAddr": rest["listen_addr"] or "0.0.0.0:2377",
+        "AdvertiseAddr": rest["advertise_addr"],
+        "DataPathAddr": rest["data_path_addr"],
+        "Force": bool(rest["force"]),
+    }
+    with app.note_if_slow("looking for managers of the old cluster, then creating the new one …"):
+        done = app.client_with_timeout(timeout=FORMING).post("/swarmlet/restore", body)
+    app.note(f"The cluster is as it was at {strip_control_chars(label.taken)}. Its nodes were:\n")
+    for node in done["Former"]:
+        labels = " ".join(f"{name}={value}" for name, value in (node["Labels"] or {}).items())
+        app.note(strip_control_chars(f"    {node['Hostname']}  {node['Role']}  {labels}".rstrip()))
+    app.note("\nOn each of them that still runs: sudo swarmlet leave --force, then join again.\n")
+    print_new_cluster(app, str(done["NodeID"]), style=str(rest["style"]) or app.style)
+    if (app.client.get("/swarm")["Spec"].get("EncryptionConfig") or {}).get("AutoLockManagers"):
+        app.note(f"\n    {print_unlock_key(app)}")
+
+
+def _read(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError as exc:
+        raise BadValue(f"cannot read {path}", why=exc.strerror or str(exc)) from exc
+
+
+def _passphrase(file: str | None, *, confirm: bool) -> str:
+    """The passphrase of a backup; a new one is asked for twice."""
+    if file is not None:
+        passphrase = _read(Path(file)).decode(errors="replace").partition("\n")[0].rstrip("\r")
+    elif sys.stdin.isatty():
+        passphrase = str(
+            click.prompt("Passphrase", hide_input=True, confirmation_prompt=confirm, err=True)
+        )
+    else:
+        raise NotConfirmed(
+            "a backup needs a passphrase, because it contains all secrets and the key of the CA",
+            why="there is no terminal to ask for it",
+            advice="add --passphrase-file FILE",
+        )
+    if not passphrase:
+        raise BadValue("the passphrase is empty", advice="choose a passphrase of several words")
+    return passphrase

@@ -1,0 +1,28 @@
+"""``dial-stdio``: the daemon's socket as stdin and stdout, for ``ssh://`` on the other side."""
+
+import socket
+import sys
+from pathlib import Path
+
+import click
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common import terminal
+from swarmlet.cli.errors import BadValue
+from swarmlet.duplex import DuplexStream
+
+
+@click.command(epilog=example("ssh mgr-1 swarmlet dial-stdio"))
+@pass_app
+def dial_stdio(app: App) -> None:
+    """Connect stdin and stdout to the daemon. swarmlet -H ssh://HOST runs this on HOST."""
+    address = app.path
+    if not isinstance(address, Path):
+        raise BadValue(
+            f"{address} is not a socket of this machine", advice="run it on the daemon's machine"
+        )
+    with socket.socket(socket.AF_UNIX) as sock:
+        with app.client.connection_errors():
+            sock.connect(str(address))
+        connection = DuplexStream(sock)
+        terminal.relay(app.client, connection, app.write_raw, source=sys.stdin.fileno(), bells={})

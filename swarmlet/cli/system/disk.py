@@ -1,0 +1,393 @@
+"""``system df`` and ``system prune``: what fills the disks of all nodes, and what nobody uses.
+
+A worker knows only its own, and so does a machine that is no node.
+"""
+
+import json
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple, TypeVar
+
+import click
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.options import FORMAT
+from swarmlet.cli.common.table import Column, print_table, render_table
+from swarmlet.cli.errors import PartialFailure
+from swarmlet.cli.network.doctor import list_check_targets, query_nodes
+from swarmlet.client import Client, quote_segment
+from swarmlet.host.core.network_checks import CheckTarget, QueryFailure
+from swarmlet.model.naming import familiar_image_name
+from swarmlet.model.sizes import format_bytes
+
+Json = Any
+T = TypeVar("T")
+
+
+# --- disk usage ---------------------------------------------------------------------------------
+# What fills a node's disk and what of it nobody uses, from its ``/system/df``: pure.
+
+_TASK: Final = "com.docker.swarm.task.id"
+_ANONYMOUS: Final = "com.docker.volume.anonymous"
+_STOPPED: Final = frozenset({"created", "exited", "dead"})
+
+
+class DiskAmount(NamedTuple):
+    """So many things, and their bytes."""
+
+    number: int = 0
+    size: int = 0
+
+    def __add__(self, other: object) -> "DiskAmount":
+        """Both together."""
+        assert isinstance(other, DiskAmount)
+        return DiskAmount(self.number + other.number, self.size + other.size)
+
+
+class DiskUsage(NamedTuple):
+    """What there is of each kind."""
+
+    containers: DiskAmount = DiskAmount()
+    images: DiskAmount = DiskAmount()
+    volumes: DiskAmount = DiskAmount()
+    cache: DiskAmount = DiskAmount()
+
+    @property
+    def size(self) -> int:
+        """All of it, in bytes."""
+        return sum(amount.size for amount in self)
+
+
+class PruneOptions(NamedTuple):
+    """What a prune takes: every unused image and not only nameless ones, ``volumes`` too.
+
+    Images that have one of the names in ``keep`` stay.
+    """
+
+    all_images: bool = False
+    volumes: bool = False
+    keep: frozenset[str] = frozenset()
+
+
+def sum_usage(usages: Iterable[DiskUsage]) -> DiskUsage:
+    """All of these together."""
+    combined = DiskUsage()
+    for usage in usages:
+        combined = DiskUsage(*(a + b for a, b in zip(combined, usage, strict=True)))
+    return combined
+
+
+def used_space(disk: Json) -> DiskUsage:
+    """Everything that is there. Layers that images share count once."""
+    images = disk.get("Images") or ()
+    return DiskUsage(
+        containers=_sum(container.get("SizeRw") for container in disk.get("Containers") or ()),
+        images=DiskAmount(len(images), int(disk.get("LayersSize") or 0)),
+        volumes=_sum(_volume(volume)[1] for volume in disk.get("Volumes") or ()),
+        cache=_sum(0 if record.get("Shared") else record.get("Size") for record in _cache(disk)),
+    )
+
+
+def reclaimable_space(disk: Json, live: Collection[str], options: PruneOptions) -> DiskUsage:
+    """What a prune would remove. ``live`` are tasks that have not ended: theirs stays."""
+    prunable = [
+        container
+        for container in disk.get("Containers") or ()
+        if _is_prunable_container(container, live)
+    ]
+    # What only these have goes after them.
+    released = Counter(str(container.get("ImageID")) for container in prunable)
+    released.update(
+        str(m.get("Name")) for container in prunable for m in container.get("Mounts") or ()
+    )
+    images = (image for image in disk.get("Images") or () if _is_free(image, released, options))
+    volumes = (
+        volume
+        for volume in disk.get("Volumes") or ()
+        if options.volumes and _is_prunable_volume(volume, released)
+    )
+    return DiskUsage(
+        containers=_sum(container.get("SizeRw") for container in prunable),
+        images=_sum(image["Size"] - max(image.get("SharedSize") or 0, 0) for image in images),
+        volumes=_sum(_volume(volume)[1] for volume in volumes),
+        cache=_sum(
+            record.get("Size")
+            for record in _cache(disk)
+            if not (record.get("InUse") or record.get("Shared"))
+        ),
+    )
+
+
+def _sum(sizes: Iterable[int | None]) -> DiskAmount:
+    """-1 is Docker's word for a size that nobody has counted."""
+    valid_sizes = [max(size or 0, 0) for size in sizes]
+    return DiskAmount(len(valid_sizes), sum(valid_sizes))
+
+
+def _is_prunable_container(container: Json, live: Collection[str]) -> bool:
+    return container["State"] in _STOPPED and _labels(container).get(_TASK) not in live
+
+
+def _is_free(image: Json, released: Mapping[str, int], options: PruneOptions) -> bool:
+    if (image.get("Containers") or 0) > released.get(str(image.get("Id")), 0):
+        return False
+    names = [name for name in image.get("RepoTags") or () if name != "<none>:<none>"]
+    if not options.all_images:
+        return not names
+    return options.keep.isdisjoint([*names, *(image.get("RepoDigests") or ())])
+
+
+def _is_prunable_volume(volume: Json, released: Mapping[str, int]) -> bool:
+    """Whether it has no name that somebody gave it, and nobody uses it."""
+    users, _ = _volume(volume)
+    name = str(volume["Name"])
+    is_nameless = _ANONYMOUS in _labels(volume) or _is_digest(name)
+    return is_nameless and users == released.get(name, 0)
+
+
+def _is_digest(name: str) -> bool:
+    return len(name) == 64 and set(name) <= set("0123456789abcdef")
+
+
+def _volume(volume: Json) -> tuple[int, int]:
+    """How many containers have it, and its size."""
+    usage = volume.get("UsageData") or {}
+    return int(usage.get("RefCount", -1)), int(usage.get("Size", 0))
+
+
+def _cache(disk: Json) -> Iterable[Json]:
+    return disk.get("BuildCache") or ()
+
+
+def _labels(obj: Json) -> Mapping[str, str]:
+    return obj.get("Labels") or {}
+
+
+# --- commands -----------------------------------------------------------------------------------
+
+#: Seconds for an engine to measure its disk, or to clear it: it reads all of its volumes.
+WORKING: Final = 600.0
+
+#: States of tasks that have ended: nobody starts their containers again.
+_ENDED: Final = frozenset({"complete", "failed", "shutdown", "rejected", "remove", "orphaned"})
+
+_NODE: Final = Column("NODE", "Node")
+_KINDS: Final = (
+    Column("CONTAINERS", "Containers"),
+    Column("IMAGES", "Images"),
+    Column("VOLUMES", "Volumes"),
+    Column("BUILD CACHE", "BuildCache"),
+)
+_UNUSED: Final = (_NODE, *_KINDS, Column("IN ALL", "Size"))
+_USAGE_COLUMNS: Final = (*_UNUSED, Column("UNUSED", "Unused"))
+_RECLAIMED_COLUMNS: Final = (
+    _NODE,
+    Column("CONTAINERS", "Containers"),
+    Column("NETWORKS", "Networks"),
+    Column("VOLUMES", "Volumes"),
+    Column("IMAGES", "Images"),
+    Column("FREED", "Freed"),
+)
+
+
+class _PruneReport(NamedTuple):
+    """What was removed from a node, and the bytes that this freed."""
+
+    containers: Sequence[str]
+    networks: Sequence[str]
+    volumes: Sequence[str]
+    images: Sequence[str]
+    size: int
+
+
+@click.command(epilog=example("swarmlet system df", "swarmlet system df --format json"))
+@FORMAT
+@pass_app
+def df(app: App, style: str) -> None:
+    """Show the disk usage of all nodes, and how much of it is unused.
+
+    A worker shows only its own disk.
+    """
+    by_node, missing = _query_nodes(app, _disk, "measured")
+    live, options = _live(app), PruneOptions(all_images=True, volumes=True, keep=_images(app))
+    usage = {name: used_space(disk) for name, disk in by_node.items()}
+    free = {name: reclaimable_space(disk, live, options) for name, disk in by_node.items()}
+    rows = [
+        _row(name, usage) | {"Unused": format_bytes(free[name].size)}
+        for name, usage in usage.items()
+    ]
+    if len(rows) > 1 and (style or app.style or "table") == "table":
+        size = sum_usage(free.values()).size
+        rows.append(_row("all", sum_usage(usage.values())) | {"Unused": format_bytes(size)})
+    print_table(app, _USAGE_COLUMNS, rows, style=style)
+    _name_missing(app, missing)
+
+
+@click.command(epilog=example("swarmlet system prune", "swarmlet system prune --all --yes"))
+@click.option(
+    "-a", "--all", "every", is_flag=True, help="Also remove unused images that have names."
+)
+@click.option("--volumes", is_flag=True, help="Also remove unused volumes without a name.")
+@click.option(
+    "-y", "--yes", "-f", "--force", "yes", is_flag=True, help="Do not ask for confirmation."
+)
+@FORMAT
+@pass_app
+def prune(app: App, style: str, *, every: bool, volumes: bool, yes: bool) -> None:
+    """Remove unused data on all nodes: ended containers, networks, images and build cache.
+
+    Images of the cluster's services stay, also on nodes that do not run them at the moment. A
+    worker prunes only itself, and does not know which images other nodes run.
+    """
+    options = PruneOptions(
+        all_images=every, volumes=volumes, keep=_images(app) if every else frozenset()
+    )
+    if not yes:
+        _preview(app, options)
+    reclaimed, missing = _query_nodes(
+        app, lambda client, prefix: _prune(client, prefix, options), "pruned"
+    )
+    rows = [
+        {
+            "Node": name,
+            "Containers": str(len(usage.containers)),
+            "Networks": str(len(usage.networks)),
+            "Volumes": str(len(usage.volumes)),
+            "Images": str(len(usage.images)),
+            "Freed": format_bytes(usage.size),
+        }
+        for name, usage in reclaimed.items()
+    ]
+    print_table(app, _RECLAIMED_COLUMNS, rows, style=style)
+    _name_missing(app, missing)
+
+
+def _preview(app: App, options: PruneOptions) -> None:
+    """Show what would go, and ask. Raises Refused."""
+    by_node, missing = _query_nodes(app, _disk, "measured")
+    live = _live(app)
+    usages = {name: reclaimable_space(disk, live, options) for name, disk in by_node.items()}
+    rows = [_row(name, usage) for name, usage in usages.items()]
+    for line in render_table(_UNUSED, rows, width=app.width()):
+        app.note(line)
+    for name, reason in missing.items():
+        app.warn(f"{name} does not answer, so nothing is removed there: {reason.message}")
+    size = format_bytes(sum_usage(usages.values()).size)
+    app.confirm(f"This removes all of the above ({size}), and unused networks.", assume_yes=False)
+
+
+# --- asking --------------------------------------------------------------------------------------
+
+
+def _query_nodes(
+    app: App, ask: Callable[[Client, str], T], done: str
+) -> tuple[dict[str, T], dict[str, QueryFailure]]:
+    """What each node answers, by name, and why others do not; ``ask`` gets the way to the node."""
+    info = app.client.get("/info")
+    client = app.client_with_timeout(timeout=WORKING)
+    if not (info.get("Swarm") or {}).get("ControlAvailable"):
+        return {str(info.get("Name", "")): ask(client, "")}, {}
+    nodes = sorted(list_check_targets(app), key=lambda node: (node.name, node.id))
+    replies, silent = query_nodes(
+        app,
+        [node for node in nodes if node.up],
+        lambda node: ask(client, f"/swarmlet/nodes/{quote_segment(node.id)}"),
+        done=done,
+    )
+    silent |= {node.id: QueryFailure("it is down", "") for node in nodes if not node.up}
+    names = _names(nodes)
+    return (
+        {names[node.id]: replies[node.id] for node in nodes if node.id in replies},
+        {names[node.id]: silent[node.id] for node in nodes if node.id in silent},
+    )
+
+
+def _names(nodes: Sequence[CheckTarget]) -> Mapping[str, str]:
+    """Names of nodes by identifier; two of one name are told apart."""
+    names = [node.name for node in nodes]
+    return {
+        node.id: node.name if names.count(node.name) == 1 else f"{node.name} ({node.id})"
+        for node in nodes
+    }
+
+
+def _disk(client: Client, prefix: str) -> Json:
+    return client.get(f"{prefix}/system/df")
+
+
+def _is_manager(app: App) -> bool:
+    return bool((app.client.get("/info").get("Swarm") or {}).get("ControlAvailable"))
+
+
+def _images(app: App) -> frozenset[str]:
+    """The names of all images that services have, or go back to; engines know them by these."""
+    if not _is_manager(app):
+        return frozenset()
+    images = set[str]()
+    for service in app.client.get("/services") or ():
+        for spec in filter(None, (service["Spec"], service.get("PreviousSpec"))):
+            image = str((spec["TaskTemplate"].get("ContainerSpec") or {}).get("Image", ""))
+            name, _, digest = image.partition("@")
+            images.add(familiar_image_name(name))
+            if digest:
+                images.add(f"{familiar_image_name(name).rpartition(':')[0]}@{digest}")
+    return frozenset(images)
+
+
+def _live(app: App) -> frozenset[str]:
+    """Tasks whose containers may be started again; workers know none, and prune all the same."""
+    if not _is_manager(app):
+        return frozenset()
+    tasks = app.client.get("/tasks") or ()
+    return frozenset(str(task["ID"]) for task in tasks if task["Status"]["State"] not in _ENDED)
+
+
+def _prune(client: Client, prefix: str, options: PruneOptions) -> _PruneReport:
+    """In the order in which one thing frees the next."""
+
+    def remove(kind: str, body: Json = None, **filters: str) -> Json:
+        query = {"filters": json.dumps({key: [value] for key, value in filters.items()})}
+        return client.post(f"{prefix}/{kind}/prune", body, query) or {}
+
+    containers = remove("containers")
+    networks = remove("networks")
+    volumes = remove("volumes") if options.volumes else {}
+    keep = {"Keep": sorted(options.keep)} if options.keep else None
+    images = remove("images", keep, dangling="false" if options.all_images else "true")
+    cache = remove("build")
+    reports = (containers, networks, volumes, images, cache)
+    return _PruneReport(
+        containers.get("ContainersDeleted") or (),
+        networks.get("NetworksDeleted") or (),
+        volumes.get("VolumesDeleted") or (),
+        [entry["Deleted"] for entry in images.get("ImagesDeleted") or () if entry.get("Deleted")],
+        sum(int(report.get("SpaceReclaimed") or 0) for report in reports),
+    )
+
+
+# --- what is printed -----------------------------------------------------------------------------
+
+
+def _row(name: str, usage: DiskUsage) -> dict[str, str]:
+    return {
+        "Node": name,
+        "Containers": _amount(usage.containers),
+        "Images": _amount(usage.images),
+        "Volumes": _amount(usage.volumes),
+        "BuildCache": _amount(usage.cache),
+        "Size": format_bytes(usage.size),
+    }
+
+
+def _amount(total: DiskAmount) -> str:
+    return f"{total.number} ({format_bytes(total.size)})" if total.number else "0"
+
+
+def _name_missing(app: App, missing: Mapping[str, QueryFailure]) -> None:
+    """Say who did not answer. Raises PartialFailure."""
+    for name, reason in missing.items():
+        app.warn(f"{name} is not included: {reason.message}")
+    if missing:
+        raise PartialFailure(
+            f"{', '.join(missing)} did not answer", advice="swarmlet doctor --cluster says more"
+        )

@@ -1,0 +1,326 @@
+"""``swarmlet doctor``: whether machines are fit to be nodes, before they are and after."""
+
+import os
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import click
+import msgspec
+from msgspec.structs import replace
+
+from swarmlet import __version__, systemd
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common import services
+from swarmlet.cli.common.options import FORMAT
+from swarmlet.cli.common.table import print_table, render_table
+from swarmlet.cli.common.tasks import NameCache, error_of, fetch_tasks
+from swarmlet.cli.errors import BadValue, strip_control_chars
+from swarmlet.cli.network.doctor import (
+    COLUMNS,
+    LOOKING,
+    ChecksFailed,
+    check_all_networks,
+    check_network,
+    list_check_targets,
+    query_nodes,
+)
+from swarmlet.client import (
+    DaemonUnreachable,
+    RemoteError,
+    SocketDenied,
+    TlsAddress,
+    encode_filters,
+    quote_segment,
+)
+from swarmlet.clock import wall_clock
+from swarmlet.config import DEFAULT_FILE, load
+from swarmlet.errors import SwarmletError
+from swarmlet.host.core import checks, network_checks
+from swarmlet.host.core.checks import CHECKS, OK, PROBLEM, WARNING, CheckContext, HostCheckResult
+from swarmlet.host.core.facts import HostFacts
+from swarmlet.host.core.network_checks import CheckResult, CheckTarget, QueryFailure
+from swarmlet.model.listeners import OVERRIDE_LABEL
+from swarmlet.model.objects import STATE_DIFFERS
+
+Json = Any
+
+#: What managers say of the cluster, each the same.
+_CLUSTER_CHECKS: Final = frozenset({"autolock", "managers", "quorum"})
+
+#: Programs of hosts that lose their ports to services.
+_PORTS: Final = "published-ports"
+
+#: What nodes find out about each other in a better way.
+_BY_PAIRS: Final = frozenset({"firewall"})
+
+#: Seconds for the daemon's first sign of life; one that hangs gives none. Only then it has time to
+#: look around, which may be long.
+ALIVE_WITHIN: Final = 10.0
+
+_OLDER_RELEASE: Final = HostCheckResult(
+    "daemon", WARNING, "swarmletd is an older version, which has fewer checks", "upgrade this node"
+)
+
+#: Whether another machine has a copy of a node: only the leader finds that.
+_IDENTITY: Final = "identity"
+
+#: Whether a manager's state is that of the others: the leader compares them.
+_STATE: Final = "state"
+
+#: Above this many checks, those of one machine, a table shows only what needs a reader.
+SHOWN: Final = len(CHECKS)
+
+_WHERE, _CHECK, _RESULT, _DETAIL, _FIX = COLUMNS
+
+
+@click.command(
+    epilog=example(
+        "sudo swarmlet doctor",
+        "sudo swarmlet doctor --fix ip-forward",
+        "swarmlet doctor --cluster --format json",
+    )
+)
+@click.option(
+    "--cluster", is_flag=True, help="Check all nodes and their connections (on a manager)."
+)
+@click.option(
+    "--fix", "mend", multiple=True, metavar="NAME", help="Fix what this check found here."
+)
+@click.option("--only", multiple=True, metavar="NAME", help="Run only this check; repeatable.")
+@FORMAT
+@pass_app
+def doctor(
+    app: App, style: str, *, cluster: bool, mend: tuple[str, ...], only: tuple[str, ...]
+) -> None:
+    """Check whether this machine is ready to be a node, or works well as one.
+
+    You can run it before init or join, and at any time afterwards. Without --fix it changes
+    nothing. The exit status is 1 if there is a problem.
+    """
+    if cluster and mend:
+        raise BadValue(
+            "--fix and --cluster cannot be used together: --fix changes only this machine",
+            advice="run swarmlet doctor --fix NAME on the machine that has the problem; "
+            "swarmlet network doctor --fix repairs the networks of all nodes",
+        )
+    if mend and not isinstance(app.path, Path):
+        raise BadValue(
+            f"--fix changes only this machine, but commands go to {app.path}",
+            advice="run it on that machine; for this machine: swarmlet --context default doctor "
+            "--fix NAME",
+        )
+    findings = _cluster(app, only) if cluster else _check_local(app, mend, _validate_checks(only))
+    _print_findings(app, findings, style=style or app.style, changed=bool(mend))
+
+
+def _validate_checks(names: Sequence[str], available: Collection[str] = CHECKS) -> Sequence[str]:
+    """These, if there are such checks."""
+    for name in names:
+        if name not in available:
+            raise BadValue(
+                f"there is no check {name}", advice=f"the checks are {', '.join(available)}"
+            )
+    return names
+
+
+def check_hosts(app: App) -> Sequence[CheckResult]:
+    """All that can be found out from here: on a manager of all nodes, else of this one."""
+    if (app.client.get("/info").get("Swarm") or {}).get("ControlAvailable"):
+        return _cluster(app, ())
+    return [*_check_local(app, (), ()), *check_all_networks(app)]
+
+
+# --- this machine --------------------------------------------------------------------------------
+
+
+def _check_local(app: App, to_fix: Sequence[str], selected: Sequence[str]) -> list[CheckResult]:
+    facts = _facts(app)
+    if to_fix:
+        _apply_fixes(app, to_fix, _run_checks(facts))
+        facts = _facts(app)
+    return [CheckResult(facts.hostname, *verdict) for verdict in _run_checks(facts, selected)]
+
+
+def _run_checks(facts: HostFacts, selected: Collection[str] = ()) -> list[HostCheckResult]:
+    program = str(systemd.program_path())
+    return checks.run_checks(CheckContext(facts, wall_clock(), __version__, program), selected)
+
+
+def _facts(app: App) -> HostFacts:
+    """What the daemon finds, as it sees the machine; without one we look ourselves."""
+    try:
+        app.client_with_timeout(timeout=ALIVE_WITHIN).node_id()
+        response = app.client_with_timeout(timeout=LOOKING).get("/swarmlet/host")
+    except SocketDenied:
+        return _collect_facts()
+    except DaemonUnreachable:
+        if isinstance(app.path, TlsAddress):
+            raise
+        return replace(_collect_facts(), daemon="")
+    except RemoteError as error:
+        if error.status != 404:
+            raise
+        return replace(_collect_facts(), daemon="older")  # than this question
+    return msgspec.convert(response, HostFacts)
+
+
+def _collect_facts() -> HostFacts:
+    import trio
+
+    from swarmlet.host import probe
+
+    return trio.run(probe.gather_facts_offline, load({}, os.environ, DEFAULT_FILE).config)
+
+
+def _apply_fixes(app: App, names: Sequence[str], results: Sequence[HostCheckResult]) -> None:
+    from swarmlet.host.repair import MENDERS
+
+    passing = {verdict.check for verdict in results if verdict.result == OK}
+    for name in _validate_checks(names):
+        if name not in MENDERS:
+            raise BadValue(
+                f"--fix cannot fix {name}",
+                why="other programs may depend on it",
+                advice=f"follow the advice of the check; --fix works for {', '.join(MENDERS)}",
+            )
+    for name in names:
+        app.note(f"{name}: {'nothing to fix' if name in passing else MENDERS[name]()}")
+
+
+# --- all nodes -----------------------------------------------------------------------------------
+
+
+def _cluster(app: App, selected: Sequence[str]) -> list[CheckResult]:
+    """What nodes find on themselves, what managers say of all, and then their networks."""
+    nodes = list_check_targets(app)
+    up = [node for node in nodes if node.up]
+    replies, silent = query_nodes(app, up, lambda node: _query_node(app, node))
+    facts = {ident: host for ident, (host, _) in replies.items() if host is not None}
+    networks = {
+        i: report for i, (_, report) in replies.items() if not isinstance(report, QueryFailure)
+    }
+    silent |= {i: report for i, (_, report) in replies.items() if isinstance(report, QueryFailure)}
+    own_facts = facts.get(app.client.node_id())
+    findings = [
+        *(
+            CheckResult("cluster", *v)
+            for v in (_run_checks(own_facts, _CLUSTER_CHECKS) if own_facts else ())
+        ),
+        *_published_ports(app),
+        *_node_findings(nodes, facts),
+        *(
+            CheckResult(node.name, *_OLDER_RELEASE)
+            for node in up
+            if node.id in replies.keys() - facts.keys()
+        ),
+        *network_checks.evaluate_network_checks(nodes, networks, silent),
+        *_volume_findings(app),
+    ]
+    available = dict.fromkeys(
+        [*CHECKS, _PORTS, _IDENTITY, _STATE, *(finding.check for finding in findings)]
+    )
+    check_names = _validate_checks(selected, available) or available
+    return [finding for finding in findings if finding.check in check_names]
+
+
+def _published_ports(app: App) -> Iterator[CheckResult]:
+    for conflict in services.port_conflicts(app):
+        fix = (
+            f"choose another port for service {conflict['Service']}, or for the program; "
+            f"if the service should keep it: swarmlet service update --label-add "
+            f"{OVERRIDE_LABEL}=true {conflict['Service']}"
+        )
+        yield CheckResult("cluster", _PORTS, checks.WARNING, conflict["Conflict"], fix)
+
+
+def _node_findings(
+    nodes: Sequence[CheckTarget], facts: Mapping[str, HostFacts]
+) -> Iterator[CheckResult]:
+    for node in sorted(nodes, key=lambda node: (node.name, node.id)):
+        if node.copied:
+            fix = "on that machine, run sudo swarmlet leave --force, then join again"
+            yield CheckResult(node.name, _IDENTITY, WARNING, node.copied, fix)
+        if node.differs:
+            fix = f"run swarmlet node demote {node.name}, then swarmlet node promote {node.name}"
+            yield CheckResult(node.name, _STATE, PROBLEM, STATE_DIFFERS, fix)
+        if node.id in facts:
+            names = CHECKS.keys() - _CLUSTER_CHECKS - _BY_PAIRS
+            for verdict in _run_checks(facts[node.id], names):
+                fix = verdict.fix and f"on {node.name}, {verdict.fix}"
+                yield CheckResult(node.name, verdict.check, verdict.result, verdict.detail, fix)
+
+
+def _volume_findings(app: App) -> Iterator[CheckResult]:
+    """What agents said of volumes when they started tasks."""
+    running = [
+        t for t in fetch_tasks(app, encode_filters(**{"desired-state": ["running"]})) if error_of(t)
+    ]
+    names = NameCache(app) if running else None
+    warnings = {
+        (names.node(task), error_of(task))
+        for task in running
+        if names and task["Status"]["State"] == "running"
+    }
+    for node, message in sorted(warnings):
+        fix = (
+            f"on {node}, run docker volume rm while no task uses the volume (this deletes its "
+            "data), or give the volume another name in the stack file"
+        )
+        yield CheckResult(node, "volumes", checks.WARNING, message, fix)
+
+
+def _query_node(app: App, node: CheckTarget) -> tuple[HostFacts | None, Json | QueryFailure]:
+    """What a node finds on itself, and of its networks.
+
+    An older one knows only the latter; without a leader, nobody does.
+    """
+    client, facts = app.client_with_timeout(timeout=LOOKING), None
+    try:
+        response = client.get(f"/swarmlet/nodes/{quote_segment(node.id)}/swarmlet/host")
+        facts = msgspec.convert(response, HostFacts)
+    except RemoteError as error:
+        if error.status not in {403, 404}:
+            raise
+    try:
+        return facts, check_network(app, node.id)
+    except SwarmletError as error:
+        return facts, QueryFailure(error.message, error.advice)
+
+
+# --- what is printed -----------------------------------------------------------------------------
+
+
+def _print_findings(
+    app: App, findings: Sequence[CheckResult], *, style: str, changed: bool
+) -> None:
+    results = [finding.result for finding in findings]
+    rows = [
+        {c.field: cell for c, cell in zip(COLUMNS, finding, strict=True)} for finding in findings
+    ]
+    if style in {"", "table"}:
+        _table(app, rows)
+    else:
+        print_table(app, COLUMNS, rows, style=style)
+    if PROBLEM in results:
+        raise ChecksFailed(
+            checks.summarize_results(results), advice="the lines above say what to do"
+        )
+    end = "" if changed else " Nothing was changed."
+    number = "1 check" if len(findings) == 1 else f"{len(findings)} checks"
+    app.note(f"{number}, {checks.summarize_results(results)}.{end}")
+
+
+def _table(app: App, rows: Sequence[Mapping[str, str]]) -> None:
+    """A line for each check, and one below it with the way out: those are long."""
+    visible = [row for row in rows if row["Result"] != OK] if len(rows) > SHOWN else rows
+    columns = (_RESULT, *([_WHERE] if len({row["Where"] for row in rows}) > 1 else []), _CHECK)
+    lines = render_table((*columns, _DETAIL), visible, width=None, color=app.uses_color())
+    if visible:
+        app.out(lines[0])
+    for line, row in zip(lines[1:], visible, strict=True):
+        app.out(line)
+        if row["Fix"]:
+            app.out(f"          fix: {strip_control_chars(row['Fix'])}")
+    if hidden := len(rows) - len(visible):
+        app.note(f"{hidden} more checks are ok; --format json shows them")

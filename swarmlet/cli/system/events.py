@@ -1,0 +1,69 @@
+"""``events``: what happens in the cluster, as it happens."""
+
+import datetime as dt
+import json
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+import click
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common import template
+from swarmlet.cli.common.options import FORMAT, FilterValues, filter_option, filters_query
+from swarmlet.cli.common.times import to_unix_time
+from swarmlet.cli.errors import strip_control_chars
+
+Json = Any
+
+FILTERS: Final = (
+    "type", "event", "scope", "label", "node", "service", "secret", "config", "network",
+    "container", "image", "volume", "plugin", "daemon",
+)  # fmt: skip
+
+
+@click.command(
+    epilog=example(
+        "swarmlet events --since 1h -f type=service",
+        "swarmlet events -f type=node --format '{{.Action}} {{.Actor.Attributes.name}}'",
+    )
+)
+@click.option(
+    "--since", default="", metavar="TIME", help="Show events since this time: 10m (ago), or a date."
+)
+@click.option("--until", default="", metavar="TIME", help="Show events until this time, then end.")
+@filter_option(*FILTERS)
+@FORMAT
+@pass_app
+def events(app: App, since: str, until: str, wanted: FilterValues, style: str) -> None:
+    """Show events as they happen: of the cluster, and of containers on this node."""
+    params = filters_query(wanted)
+    for name, text in (("since", since), ("until", until)):
+        if text:
+            params[name] = to_unix_time(f"--{name}", text)
+    style = style or app.style
+    compiled = template.parse_template(style) if style not in ("", "table", "json") else None
+    for event in _stream_events(app, params):
+        if compiled:
+            app.out(compiled.render(event))
+        else:
+            app.out(
+                json.dumps(event) if style == "json" else strip_control_chars(format_event(event))
+            )
+
+
+def _stream_events(app: App, query: Mapping[str, str]) -> Iterator[Json]:
+    rest = b""
+    for piece in app.client.stream("/events", query):
+        *complete, rest = (rest + piece).split(b"\n")
+        yield from map(json.loads, filter(None, complete))
+
+
+def format_event(event: Json) -> str:
+    """Docker's line for an event: time, type, action, identifier, and what else is known."""
+    actor = event.get("Actor") or {}
+    attributes = ", ".join(f"{k}={v}" for k, v in sorted((actor.get("Attributes") or {}).items()))
+    seconds, nanos = divmod(int(event["timeNano"]), 1_000_000_000)
+    when = dt.datetime.fromtimestamp(seconds, dt.UTC).astimezone().isoformat()
+    zone = when[19:].replace("+00:00", "Z")
+    head = f"{when[:19]}.{nanos:09}{zone} {event['Type']} {event['Action']} {actor.get('ID', '')}"
+    return f"{head} ({attributes})" if attributes else head

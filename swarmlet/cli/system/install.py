@@ -1,0 +1,418 @@
+"""``install`` and ``uninstall``: swarmlet becomes a service of this machine, or ceases to be one.
+
+``uninstall`` is the way back, and looks at the same places.
+"""
+
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from importlib import resources
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import click
+
+from swarmlet import __version__, systemd
+from swarmlet.cli import contexts, shells
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.cluster.membership import FORMING
+from swarmlet.cli.common.options import YES
+from swarmlet.cli.errors import CliError, NotConfirmed
+from swarmlet.cli.system import man
+from swarmlet.client import Client, DaemonUnreachable, SocketDenied
+
+# --- install ------------------------------------------------------------------------------------
+
+#: What a link leads to. Any other is not ours.
+_PROGRAM: Final = "swarmlet"
+
+#: It exists where systemd runs, and not where a disk or an image is prepared.
+_BOOTED: Final = Path("/run/systemd/system")
+
+
+class InstallPaths(NamedTuple):
+    """Where swarmlet is on a machine: what ``install`` makes, and the daemon.
+
+    One of the ``links`` leads to the program. ``manual`` is the first man page, and has the others
+    beside it. ``completions`` are by shell. ``settings`` is a file of ``doctor --fix``.
+    ``config`` is the daemon's file of settings, which ``uninstall`` keeps.
+    """
+
+    unit: Path
+    links: tuple[Path, ...]
+    manual: Path
+    completions: Mapping[str, Path]
+    settings: Path
+    config: Path
+    state: Path
+    socket: Path
+
+    @property
+    def member(self) -> Path:
+        """What is there while the node is in a cluster."""
+        return self.state / "node.json"
+
+    def existing(self) -> Iterator[Path]:
+        """What is there of it."""
+        links = (link for link in self.links if is_swarmlet_link(link))
+        files = (self.unit, self.manual, *self.completions.values(), self.settings)
+        yield from links
+        yield from (path for path in (*files, self.state, self.socket) if path.exists())
+
+    def man_pages(self) -> Iterator[Path]:
+        """The man pages that are there."""
+        yield from self.manual.parent.glob(f"{self.manual.stem}.1")
+        yield from self.manual.parent.glob(f"{self.manual.stem}-*.1")
+
+
+def is_swarmlet_link(link: Path) -> bool:
+    """Whether this is a link to a swarmlet, of whichever environment."""
+    return link.is_symlink() and link.readlink().name == _PROGRAM
+
+
+def local_install_paths() -> InstallPaths:
+    """The places of this machine, by the daemon's settings."""
+    from swarmlet import config
+    from swarmlet.host.repair import SYSCTL_FILE
+
+    settings = config.load({}, {}, config.DEFAULT_FILE).config
+    shared = Path("/usr/local/share")
+    return InstallPaths(
+        unit=systemd.FILE,
+        # The second one is for systems whose sudo does not look into the first: Red Hat's.
+        links=(Path("/usr/local/bin", _PROGRAM), Path("/usr/bin", _PROGRAM)),
+        manual=shared / "man/man1/swarmlet.1",
+        completions={
+            "bash": shared / "bash-completion/completions/swarmlet",
+            "zsh": shared / "zsh/site-functions/_swarmlet",
+            "fish": Path("/etc/fish/completions/swarmlet.fish"),
+        },
+        settings=SYSCTL_FILE,
+        config=config.DEFAULT_FILE,
+        state=Path(settings.state_dir),
+        socket=Path(settings.socket),
+    )
+
+
+def systemctl(*words: str) -> None:
+    """Tell the service manager. Raises CliError with what it says.
+
+    Where it does not run, units can only be enabled for the next boot, or disabled.
+    """
+    if not _BOOTED.exists():
+        if words[0] in {"start", "daemon-reload"}:
+            return
+        words = tuple(word for word in words if word != "--now")
+    try:
+        done = subprocess.run(  # noqa: S603 - words of ours
+            ["systemctl", *words],  # noqa: S607 - wherever it is
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+    except FileNotFoundError:
+        return  # a unit without a service manager does nothing
+    if done.returncode != 0:
+        raise CliError(f"systemctl {' '.join(words)} failed", why=done.stderr.strip())
+
+
+def require_local_host(app: App, command: str, socket: Path) -> None:
+    """Who is at work on another machine, or on a playground's host, does not mean this one."""
+    choice = contexts.select_context(
+        app.connection_flags, os.environ, contexts.open_context_store(os.environ).current()
+    )
+    if choice.source and contexts.resolve_addresses(app.connection_flags, os.environ) != (socket,):
+        raise NotConfirmed(
+            f"{command} changes only this machine",
+            why=f"{choice.source} sends commands to {choice.host or choice.context}",
+            advice=f"run it on that machine; for this machine: swarmlet -H unix://{socket} "
+            f"{command}",
+        )
+
+
+@click.command(epilog=example("sudo /opt/swarmlet/bin/swarmlet install"))
+@pass_app
+def install(app: App) -> None:
+    """Set up the service swarmletd, man pages and shell completion on this machine.
+
+    Run it again after an upgrade. It restarts no daemon.
+    """
+    program = systemd.program_path()
+    if os.geteuid() != 0:
+        raise NotConfirmed("only root can install the service", advice=f"sudo {program} install")
+    paths = local_install_paths()
+    require_local_host(app, "install", paths.socket)
+    Installer(app, paths, program, systemctl).run()
+
+
+class Installer:
+    """Checks everything first, then writes files, then starts the daemon. It can run again."""
+
+    def __init__(
+        self, app: App, paths: InstallPaths, program: Path, manage: Callable[..., None]
+    ) -> None:
+        self._app = app
+        self._paths = paths
+        self._program = program
+        self._manage = manage
+
+    def run(self) -> None:
+        """See :func:`install`."""
+        links = self._links()
+        self._refuse_without_systemd()
+        running = self._runs()
+        os.umask(0o022)  # everybody may read what is written here
+        try:
+            for link in links:
+                link.unlink(missing_ok=True)
+                link.symlink_to(self._program)
+            self._write_unit()
+            self._write_help()
+        except OSError as exc:
+            raise CliError(
+                f"{exc.filename} cannot be written",
+                why=exc.strerror or str(exc),
+                advice="correct that, then repeat the command",
+            ) from exc
+        self._start(running=running)
+
+    def _links(self) -> list[Path]:
+        """Where root finds the program by a link, and where it has one of another environment.
+
+        There is none if the program itself is in such a place. Raises CliError if there is no
+        program, or another one has the name.
+        """
+        if not self._program.exists():
+            raise CliError(
+                f"there is no program {self._program}",
+                why="the service needs it, and pip makes it when it installs swarmlet",
+                advice="install swarmlet with pip into a virtual environment",
+            )
+        search_path = os.environ.get("PATH", "").split(os.pathsep)
+        links = self._paths.links
+        link = next((link for link in links if str(link.parent) in search_path), links[0])
+        if self._program in links:
+            return []
+        if os.path.lexists(link) and not is_swarmlet_link(link):
+            raise CliError(
+                f"{link} is another program",
+                advice=f"remove or rename {link}, then repeat the command",
+            )
+        return [path for path in links if path == link or is_swarmlet_link(path)]
+
+    def _refuse_without_systemd(self) -> None:
+        if shutil.which("systemctl") is None:
+            raise CliError(
+                "this machine has no systemd, which would run the service",
+                advice=f"let your service manager run {self._program} daemon",
+            )
+
+    def _runs(self) -> bool:
+        """Whether the service runs. Raises CliError if a daemon runs without it."""
+        try:
+            self._manage("is-active", "--quiet", self._paths.unit.name)
+        except CliError:
+            pass
+        else:
+            return True
+        try:
+            Client(self._paths.socket).node_id()
+        except DaemonUnreachable:
+            return False
+        raise CliError(
+            "a daemon already runs that systemd did not start",
+            advice="stop it, then repeat the command",
+        )
+
+    def _write_unit(self) -> None:
+        from swarmlet.host.repair import detect_engine, engine_unit
+
+        config = self._paths.config
+        if not self._paths.member.exists() and (socket := detect_engine(config)):
+            self._app.note(f"Docker is not installed: set engine_socket to {socket} in {config}")
+        command = shlex.quote(str(self._program)).replace("%", "%%")
+        text = (resources.files("swarmlet.cli") / self._paths.unit.name).read_text()
+        text = text.replace("@ENGINE@", engine_unit(config, {}))
+        self._paths.unit.write_text(text.replace("@SWARMLET@", command))
+        self._manage("daemon-reload")
+        self._app.note(f"installed the service {self._paths.unit.stem}, which runs {command}")
+
+    def _write_help(self) -> None:
+        cli = click.get_current_context().find_root().command
+        for page in self._paths.man_pages():  # of commands that there may be no more
+            page.unlink()
+        man.write_pages(self._paths.manual.parent)
+        installed = [shell for shell in self._paths.completions if shutil.which(shell)]
+        for shell in installed:
+            script = self._paths.completions[shell]
+            script.parent.mkdir(parents=True, exist_ok=True)
+            script.write_text(f"{shells.completion_script(cli, shell)}\n")
+        self._app.note(f"installed man pages, and completion for {', '.join(installed)}")
+
+    def _start(self, *, running: bool) -> None:
+        name, note = self._paths.unit.name, self._app.note
+        self._manage("enable", name)
+        if not _BOOTED.exists():
+            note("swarmletd starts when this machine boots.")
+            return
+        if running:
+            note(f"swarmletd was not restarted. To start version {__version__}, run:\n")
+            note("    sudo systemctl restart swarmletd      (no container is touched)")
+            return
+        with self._app.note_if_slow("starting swarmletd …"):
+            try:
+                self._manage("start", name)
+            except CliError as error:
+                error.advice = "journalctl -u swarmletd -n 50 says why"
+                raise
+        note("swarmletd runs.")
+        if not self._paths.member.exists():
+            note("Next: sudo swarmlet init, or sudo swarmlet join")
+
+
+# --- uninstall ----------------------------------------------------------------------------------
+# Leaves the machine as it was before, except for the program itself.
+#
+# What a member has in the kernel and at its engine goes when it leaves its cluster, which its
+# daemon does. What remains then is the unit, a link and empty directories.
+
+#: Seconds between two looks whether a daemon answers that was started for its last task.
+_POLL_INTERVAL: Final = 0.5
+
+#: Seconds for it to answer: it waits for its engine.
+_START: Final = 60.0
+
+
+@click.command(epilog=example("sudo swarmlet uninstall", "sudo swarmlet uninstall --force --yes"))
+@click.option("-f", "--force", is_flag=True, help="Leave the cluster first, if it is in one.")
+@YES
+@pass_app
+def uninstall(app: App, *, force: bool, yes: bool) -> None:
+    """Remove swarmlet from this machine: its service, link, state and network settings.
+
+    The Docker Engine, its volumes and images, and containers outside the cluster stay.
+    """
+    if os.geteuid() != 0:
+        raise NotConfirmed("only root can remove swarmlet", advice="sudo swarmlet uninstall")
+    paths = local_install_paths()
+    require_local_host(app, "uninstall", paths.socket)
+    Uninstaller(app, paths, systemctl).run(force=force, assume_yes=yes)
+
+
+class Uninstaller:
+    """Takes it away step by step; after an interruption, the next one goes on."""
+
+    def __init__(self, app: App, paths: InstallPaths, manage: Callable[..., None]) -> None:
+        self._app = app
+        self._paths = paths
+        self._manage = manage
+
+    def run(self, *, force: bool, assume_yes: bool) -> None:
+        """See :func:`uninstall`."""
+        paths = self._paths
+        installed = [str(path) for path in paths.existing()]
+        if not installed:
+            self._app.note("There is nothing to remove on this machine.")
+            return
+        member = self._is_member()
+        if member and not force:
+            raise NotConfirmed(
+                "this node is in a cluster",
+                why="its tasks would continue unattended, and the other nodes would wait for it",
+                advice="run sudo swarmlet leave first, or add --force",
+            )
+        self._print_plan(installed, member=member)
+        self._app.confirm("This cannot be undone.", assume_yes=assume_yes)
+        if member:
+            self._leave()
+        self._stop()
+        self._remove()
+        self._app.note("swarmlet was removed from this machine.")
+        if member:
+            self._app.note("The managers still list the node: run swarmlet node rm on one of them.")
+
+    def _daemon(self) -> Client:
+        """A new one each time: a client remembers what the daemon said."""
+        return Client(self._paths.socket, timeout=FORMING)
+
+    def _is_member(self) -> bool:
+        try:
+            return bool(self._daemon().node_id())
+        except SocketDenied:
+            raise
+        except DaemonUnreachable:
+            return self._paths.member.exists()
+
+    def _print_plan(self, installed: list[str], *, member: bool) -> None:
+        note = self._app.note
+        note("This removes from this machine:\n")
+        if member:
+            note("    its place in the cluster: tasks, their containers and networks, certificates")
+            note("    (on the last manager, the whole cluster: run swarmlet system backup before)")
+        for path in installed:
+            note(f"    {path}")
+        note("\nThe engine, volumes, images, other containers and /etc/swarmlet stay.")
+        note(f"The program stays in {sys.prefix}.\n")
+
+    def _leave(self) -> None:
+        """Only a daemon can: it knows what it did to the kernel and the engine."""
+        if not self._answers() and self._paths.unit.exists():
+            self._manage("start", self._paths.unit.name)
+            limit = self._app.monotonic() + _START
+            while not self._answers() and self._app.monotonic() < limit:
+                self._app.sleep(_POLL_INTERVAL)
+        if not self._answers():
+            raise CliError(
+                "the daemon does not run, but this node needs it to leave its cluster",
+                advice="start it (sudo swarmlet daemon) and repeat the command; if it does not "
+                f"start, remove {self._paths.state}, repeat the command, and reboot",
+            )
+        self._daemon().post("/swarm/leave", query={"force": "1"})
+
+    def _answers(self) -> bool:
+        try:
+            self._daemon().node_id()
+        except DaemonUnreachable:
+            return False
+        return True
+
+    def _stop(self) -> None:
+        unit = self._paths.unit
+        if unit.exists():
+            self._manage("disable", "--now", unit.name)
+            unit.unlink()
+            self._manage("daemon-reload")
+        if self._answers():
+            raise CliError(
+                "a daemon still runs that systemd did not start",
+                advice="stop it, then repeat the command",
+            )
+
+    def _remove(self) -> None:
+        paths = self._paths
+        paths.socket.unlink(missing_ok=True)
+        for page in paths.man_pages():
+            page.unlink()
+        for path in paths.existing():
+            if path.is_dir():
+                _remove_empty(path)
+            else:
+                path.unlink()
+        _remove_empty(paths.socket.parent)
+
+
+def _remove_empty(directory: Path) -> None:
+    """Remove a directory that its daemon has emptied. Anything else in it is somebody's."""
+    if not directory.is_dir():
+        return
+    remaining = sorted(path.name for path in directory.iterdir())
+    if remaining:
+        raise CliError(
+            f"{directory} is not empty: {', '.join(remaining[:5])}",
+            why="a node empties this folder when it leaves, so these files are not swarmlet's",
+            advice="check the files, and remove the folder by hand",
+        )
+    directory.rmdir()

@@ -1,0 +1,145 @@
+"""Man pages, made of what ``--help`` shows: one for each command, and ``swarmlet(1)``."""
+
+import inspect
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+import click
+
+from swarmlet import __version__
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.options import FOLDER
+from swarmlet.cli.errors import CliError
+
+#: What scripts may rely on.
+EXIT_STATUSES: Final = (
+    ("0", "done"),
+    ("1", "failed"),
+    ("2", "wrong usage; nothing was sent"),
+    ("3", "no such object"),
+    ("4", "conflict: the name is taken, or somebody else changed the object"),
+    ("5", "too few managers answer"),
+    ("6", "the daemon cannot be reached, or cannot answer now"),
+    ("7", "not allowed, or not confirmed"),
+    ("8", "a file or a spec is wrong"),
+    ("9", "accepted, but what runs is not what was asked for"),
+    ("16", "Docker supports this, swarmlet does not; the message says why"),
+    ("130", "interrupted"),
+)
+
+ENVIRONMENT: Final = (
+    ("SWARMLET_HOST", "the daemon to use, like -H"),
+    ("SWARMLET_CONTEXT", "the context to use, like --context"),
+    ("SWARMLET_CERT_PATH, DOCKER_CERT_PATH", "folder with certificates for tcp://, like --certs"),
+    ("XDG_CONFIG_HOME", "contexts are stored in its folder swarmlet (default ~/.config)"),
+    ("NO_COLOR, FORCE_COLOR", "never use colours, always use them"),
+)
+
+#: A command's context, with the command; the words that were typed are in it.
+CommandWithContext = tuple[click.Context, click.Command]
+
+
+def walk_commands(context: click.Context, command: click.Command) -> Iterator[CommandWithContext]:
+    """A command and all below it, but for the hidden ones."""
+    yield context, command
+    if not isinstance(command, click.Group):
+        return
+    for name in command.list_commands(context):
+        inner = command.get_command(context, name)
+        if inner is not None and not inner.hidden and name in _visible_commands(context, command):
+            settings = {"info_name": name, **inner.context_settings}
+            yield from walk_commands(click.Context(inner, context, **settings), inner)
+
+
+def _visible_commands(context: click.Context, group: click.Group) -> Sequence[str]:
+    """The commands that help shows: others have another name."""
+    return [item.value for item in group.shell_complete(context, "")]
+
+
+def render_page(context: click.Context, command: click.Command) -> str:
+    """The source of a page. Pure."""
+    name = _file(context)
+    summary, *paragraphs = inspect.cleandoc(command.help or "").split("\n\n")
+    options = [
+        record for p in command.get_params(context) if (record := p.get_help_record(context))
+    ]
+    usage = " ".join([context.command_path, *command.collect_usage_pieces(context)])
+    epilog = (command.epilog or "").replace("\b\n", "").partition("\n")[2]
+    lines = [
+        f'.TH {name.upper()} 1 "" "swarmlet {__version__}" "swarmlet"',
+        *_section("NAME", f"{_text(name)} \\- {_text(' '.join(summary.split()).rstrip('.'))}"),
+        *_section("SYNOPSIS", f".B {_text(usage)}"),
+        *(_section("DESCRIPTION", "\n.PP\n".join(map(_text, paragraphs))) if paragraphs else ()),
+        *_terms("OPTIONS", options),
+        *_section("EXAMPLES", f".EX\n{_text(inspect.cleandoc(epilog))}\n.EE"),
+    ]
+    if isinstance(command, click.Group):
+        subcommands = [
+            (item.value, f"{item.help} (see {name}-{item.value}(1))")
+            for item in command.shell_complete(context, "")
+            if not item.value.startswith("-")
+        ]
+        lines += _terms("COMMANDS", subcommands)
+    if context.parent is None:
+        lines += _terms("EXIT STATUS", EXIT_STATUSES) + _terms("ENVIRONMENT", ENVIRONMENT)
+    else:
+        lines += _section("SEE ALSO", f".BR {_text(_file(context.parent))} (1)")
+    return "\n".join(lines) + "\n"
+
+
+def _file(context: click.Context) -> str:
+    return context.command_path.replace(" ", "-")
+
+
+def _section(title: str, text: str) -> list[str]:
+    return [f".SH {title}", text]
+
+
+def _terms(title: str, terms: Sequence[tuple[str, str]]) -> list[str]:
+    if not terms:
+        return []
+    lines = [f".SH {title}"]
+    for term, description in terms:
+        lines += [".TP", f".B {_text(term)}", _text(" ".join(description.split())) or "\\&"]
+    return lines
+
+
+def _text(text: str) -> str:
+    """Text as it stands: nothing in it is a request to roff."""
+    escaped = text.replace("\\", "\\e").replace("-", "\\-")
+    escaped = "".join(c if c.isascii() else f"\\[u{ord(c):04X}]" for c in escaped)
+    return "\n".join(
+        f"\\&{line}" if line[:1] in (".", "'") else line for line in escaped.split("\n")
+    )
+
+
+@click.command(epilog=example("sudo swarmlet man /usr/local/share/man/man1"))
+@click.argument("folder", type=FOLDER)
+@pass_app
+def man(app: App, folder: str) -> None:
+    """Write the man pages of all commands into FOLDER."""
+    try:
+        pages = write_pages(Path(folder))
+    except OSError as exc:
+        raise CliError(
+            f"{folder} cannot be written",
+            why=exc.strerror or str(exc),
+            advice="choose another folder",
+        ) from exc
+    for path in pages:
+        app.out(str(path))
+
+
+def write_pages(folder: Path) -> list[Path]:
+    """Write all pages. Return where they are. Raises OSError."""
+    cli = click.get_current_context().find_root().command
+    root = click.Context(cli, info_name="swarmlet", **cli.context_settings)
+    folder.mkdir(parents=True, exist_ok=True)
+    pages = {
+        folder / f"{_file(context)}.1": render_page(context, command)
+        for context, command in walk_commands(root, cli)
+    }
+    for path, text in pages.items():
+        path.write_text(text, encoding="utf-8")
+    return list(pages)

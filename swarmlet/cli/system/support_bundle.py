@@ -1,0 +1,346 @@
+"""``system support-bundle``: one archive for whoever helps, with everything secret redacted.
+
+What is in it is chosen and cleaned by :mod:`swarmlet.cli.system.support_bundle`. Whatever cannot be
+had is left out and said: a bundle is made when things are broken.
+"""
+
+import datetime as dt
+import io
+import json
+import re
+import subprocess
+import tarfile
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.options import FILE
+from swarmlet.cli.common.output import check_writable, write_private_file
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.system import doctor
+from swarmlet.cli.task import stats
+
+Json = Any
+
+
+# --- support bundle -----------------------------------------------------------------------------
+
+#: Lines of the daemon's log: a bad night, and a file that can be mailed.
+LOG_LINES: Final = 5000
+
+_README: Final = """\
+Information about this cluster, collected by `swarmlet system support-bundle`.
+
+Left out or replaced by (hidden): values of variables and labels, commands of tasks, options of
+drivers, secrets and configs, tokens, keys, logins. Included are addresses, and the names of nodes,
+services, images and variables.
+
+{}
+"""
+
+
+@click.command(
+    "support-bundle",
+    epilog=example(
+        "sudo swarmlet system support-bundle trouble.tar.gz",
+        "sudo swarmlet system support-bundle --log /var/log/swarmletd.log trouble.tar.gz",
+    ),
+)
+@click.option(
+    "--log",
+    metavar="FILE",
+    help="The daemon's log file, if its log is not in the system's journal.",
+)
+@click.argument("file", type=FILE)
+@pass_app
+def bundle(app: App, file: str, log: str | None) -> None:
+    """Collect information for support in FILE: states, errors, settings and the end of the log.
+
+    The file contains no secrets, tokens, keys or values of variables. Check it before you send it.
+    """
+    path = check_writable(file)
+    collected, missing = _Collector(app, log).collect()
+    summary = "\n".join(f"missing: {part}" for part in missing) or "Nothing is missing."
+    collected = {"README.txt": _README.format(summary), **collected}
+    write_private_file(path, _archive(collected, now=dt.datetime.now(dt.UTC)))
+    for part in missing:
+        app.warn(f"missing in the bundle: {part}")
+    app.out(file)
+
+
+def _archive(files: dict[str, str], *, now: dt.datetime) -> bytes:
+    packed = io.BytesIO()
+    with tarfile.open(fileobj=packed, mode="w:gz") as archive:
+        for name, text in files.items():
+            data = text.encode(errors="replace")
+            entry = tarfile.TarInfo(f"swarmlet-support/{name}")
+            entry.size, entry.mtime, entry.mode = len(data), int(now.timestamp()), 0o600
+            archive.addfile(entry, io.BytesIO(data))
+    return packed.getvalue()
+
+
+class _Collector:
+    """Asks the daemon, one part after the other."""
+
+    def __init__(self, app: App, log: str | None) -> None:
+        self._app = app
+        self._log = log
+        self._missing_parts: list[str] = []
+        self._cleaner = Redactor(())
+
+    def collect(self) -> tuple[dict[str, str], list[str]]:
+        """The files by name, and what could not be had."""
+        private: list[str] = []
+        for name, ask in (("services", self._services), ("containers", self._containers)):
+            document = self._try(
+                f"the removal of values of {name} from texts (check log.txt before you send it)",
+                ask,
+            )
+            private += private_values(document)
+        self._cleaner = Redactor(private)
+        parts: dict[str, Callable[[], str]] = {
+            "version.json": lambda: self._answer("/version"),
+            "info.json": lambda: self._answer("/info"),
+            "cluster.json": lambda: self._answer("/swarm"),
+            "nodes.json": lambda: self._answer("/nodes"),
+            "services.json": lambda: self._answer("/services"),
+            "tasks.json": lambda: self._answer("/tasks"),
+            "networks.json": lambda: self._answer("/networks"),
+            "raft-and-events.json": self._board,
+            "network-plan.txt": self._plan,
+            "findings.txt": self._findings,
+            "metrics.txt": self._metrics,
+            "settings.json": self._settings,
+            "log.txt": self._log_end,
+        }
+        files = {name: self._try(name, make) for name, make in parts.items()}
+        return {name: text for name, text in files.items() if text}, self._missing_parts
+
+    def _try(self, part: str, make: Callable[[], Json]) -> Json:
+        try:
+            return make()
+        except Exception as exc:  # noqa: BLE001 - a daemon that talks nonsense is what it is for
+            self._missing_parts.append(
+                self._cleaner.redact_text(f"{part}: {str(exc) or repr(exc)}")
+            )
+            return None
+
+    def _services(self) -> Json:
+        return [self._app.client.get("/services"), self._app.client.get("/nodes")]
+
+    def _containers(self) -> Json:
+        """This node's own: the log may quote them, and a worker knows of no service."""
+        containers = self._app.client.get("/containers/json", {"all": "1"})
+        return [
+            self._app.client.find(f"/containers/{container['Id']}/json") for container in containers
+        ]
+
+    def _answer(self, path: str) -> str:
+        redacted = redact(self._app.client.get(path))
+        return json.dumps(self._cleaner.redact_tree(redacted), indent=1)
+
+    def _board(self) -> str:
+        board = next(iter(stats.stream_boards(self._app)))
+        events = [
+            {**event, "text": self._cleaner.redact_text(event["text"])}
+            for event in board.get("events", ())
+        ]
+        excerpt = {"doubt": board.get("doubt", ""), "raft": board.get("raft"), "events": events}
+        return json.dumps(excerpt, indent=1)
+
+    def _plan(self) -> str:
+        plan = self._app.client.get("/swarmlet/network/plan")
+        return self._cleaner.redact_text(f"failure: {plan['Failure'] or 'none'}\n\n{plan['Text']}")
+
+    def _findings(self) -> str:
+        return self._cleaner.redact_text(
+            "\n".join("\t".join(finding) for finding in doctor.check_hosts(self._app))
+        )
+
+    def _metrics(self) -> str:
+        pieces = self._app.client.stream("/swarmlet/metrics")
+        return self._cleaner.redact_text(b"".join(pieces).decode(errors="replace"))
+
+    def _settings(self) -> str:
+        """By the file alone: flags and variables are the unit's."""
+        from swarmlet import config
+
+        loaded = config.load({}, {}, config.DEFAULT_FILE)
+        values = {name: getattr(loaded.config, name) for name in loaded.sources}
+        return json.dumps({"settings": values, "from": loaded.sources}, indent=1)
+
+    def _log_end(self) -> str:
+        if self._log is not None:
+            text = Path(self._log).read_text(errors="replace")
+        else:
+            argv = ["journalctl", "-u", "swarmletd", "-n", str(LOG_LINES), "--no-pager", "-q"]
+            done = subprocess.run(argv, capture_output=True, text=True, check=False)  # noqa: S603
+            if done.returncode != 0:
+                raise CliError(f"journalctl says: {done.stderr.strip()}")
+            if not done.stdout:
+                raise CliError(
+                    "the journal has no lines of swarmletd; use --log FILE for another log"
+                )
+            text = done.stdout
+        return self._cleaner.redact_text("\n".join(text.splitlines()[-LOG_LINES:]))
+
+
+# --- redaction ----------------------------------------------------------------------------------
+# Which parts of API responses and logs may be shown to strangers.
+#
+# Objects: only what is known to be harmless; a field that comes later is hidden until somebody has
+# looked at it. Texts: all but the values that are hidden in objects, and what looks like a secret.
+
+HIDDEN: Final = "(hidden)"
+
+#: Fields of the Engine API that hold nothing of users but names, and sentences (see _FREE).
+_HARMLESS: Final = """
+    ID Id Index Version CreatedAt UpdatedAt Created Name Spec Status State Addr Role Availability
+    Description Hostname Platform Platforms Architecture OS Resources NanoCPUs MemoryBytes Pids
+    GenericResources NamedResourceSpec DiscreteResourceSpec Kind Value Engine EngineVersion
+    ManagerStatus Leader Reachability Message Err
+
+    Mode Replicated Replicas Global ReplicatedJob GlobalJob MaxConcurrent TotalCompletions
+    TaskTemplate ContainerSpec Image Isolation Init StopGracePeriod StopSignal User TTY ReadOnly
+    Mounts Type Source Target Healthcheck Interval Timeout Retries StartPeriod StartInterval
+    Secrets SecretID SecretName Configs ConfigID ConfigName File UID GID Placement Constraints
+    Preferences Spread SpreadDescriptor MaxReplicas Limits Reservations RestartPolicy Condition
+    Delay MaxAttempts Window ForceUpdate Runtime Networks Aliases UpdateConfig RollbackConfig
+    Parallelism FailureAction Monitor MaxFailureRatio Order EndpointSpec Endpoint Ports Protocol
+    TargetPort PublishedPort PublishMode VirtualIPs NetworkID PreviousSpec UpdateStatus StartedAt
+    CompletedAt JobStatus JobIteration LastExecution ServiceStatus RunningTasks DesiredTasks
+    CompletedTasks
+
+    ServiceID Slot NodeID Timestamp ContainerStatus ContainerID PID ExitCode DesiredState
+    NetworksAttachments Network Addresses
+
+    Scope Driver EnableIPv6 IPAM Config Subnet Gateway IPRange Internal Attachable Ingress
+
+    Orchestration TaskHistoryRetentionLimit Raft SnapshotInterval ElectionTick HeartbeatTick
+    Dispatcher HeartbeatPeriod CAConfig NodeCertExpiry EncryptionConfig AutoLockManagers
+    RootRotationInProgress DataPathPort DefaultAddrPool SubnetSize
+
+    ApiVersion MinAPIVersion GitCommit GoVersion Os Arch Components Details KernelVersion
+    BuildTime ServerVersion OperatingSystem OSVersion OSType NCPU MemTotal DockerRootDir
+    LoggingDriver CgroupDriver CgroupVersion Containers ContainersRunning ContainersPaused
+    ContainersStopped Images SecurityOptions LiveRestoreEnabled Warnings DefaultRuntime
+    FirewallBackend SystemTime Swarm NodeAddr LocalNodeState ControlAvailable Error RemoteManagers
+    Nodes Managers Cluster
+"""
+SHOWN: Final = frozenset(_HARMLESS.split())
+
+#: Fields whose values are the user's own, and may be what nobody else shall know.
+_PRIVATE: Final = frozenset(
+    {"Args", "Cmd", "Command", "Entrypoint", "Env", "Hosts", "Labels", "Options", "Test"}
+)
+
+#: Fields that hold sentences, which may quote what is private.
+_FREE: Final = frozenset({"Err", "Error", "Message", "Warnings"})
+
+#: Values that are no secrets, whoever uses them for one: a log without them is hard to read.
+_WORDS: Final = frozenset({"debug", "info", "warning", "error", "true", "false", "none", "null"})
+
+#: Shorter values, and words of values, are parts of too much else.
+_SHORTEST: Final = 4
+_SHORTEST_WORD: Final = 6
+
+#: A value, in quotes or up to what may end it.
+_QUOTED: Final = r"""(?:"[^"]*"|'[^']*'|[^\s,;]+)"""
+
+#: What is a secret wherever it stands: logins in addresses, tokens and keys of ours, private keys,
+#: keys of tunnels, logins in headers, and what follows a telling word.
+_SECRET_PATTERNS: Final = tuple(
+    re.compile(pattern, re.IGNORECASE | re.DOTALL)
+    for pattern in (
+        r"(://)[^\s/@]+(?=@)",
+        r"(SWM(?:TKN|KEY)-)[\w+/=-]+",
+        r"(-----BEGIN [A-Z ]*KEY-----).*?(?:-----END [A-Z ]*KEY-----|\Z)",
+        r"()(?<![a-z0-9+/])[a-z0-9+/]{43}=",
+        r"(\b(?:bearer|basic) )[\w.~+/=-]{8,}",
+        r"((?:passw(?:or)?d|passphrase|secret|token|key|credential)s?[\"']? ?[=:] ?)" + _QUOTED,
+    )
+)
+
+
+def redact(document: Json) -> Json:
+    """An answer of the API with what is harmless of it. Of variables and labels the names stay."""
+    if isinstance(document, list):
+        return [redact(element) for element in document]
+    if not isinstance(document, dict):
+        return document
+    return {k: redact(v) if k in SHOWN else _names(k, v) for k, v in document.items()}
+
+
+def _names(key: str, value: Json) -> Json:
+    if key == "Env" and isinstance(value, list):
+        return [str(entry).partition("=")[0] for entry in value]
+    if key == "Labels" and isinstance(value, dict):
+        return list(value)
+    return HIDDEN if value and isinstance(value, str | list | dict) else value
+
+
+def private_values(document: Json) -> Iterator[str]:
+    """What users wrote in answers of the API: values of variables and labels, commands, options."""
+    if isinstance(document, list):
+        for element in document:
+            yield from private_values(element)
+    elif isinstance(document, dict):
+        for key, value in document.items():
+            yield from _texts(value) if key in _PRIVATE else private_values(value)
+
+
+def _texts(value: Json) -> Iterator[str]:
+    if isinstance(value, dict):
+        for name, element in value.items():
+            if not name.startswith(("com.docker.", "swarmlet.")):  # names of services and the like
+                yield from _texts(element)
+    elif isinstance(value, list):
+        for element in value:
+            yield from _texts(element)
+    elif isinstance(value, str):
+        yield from (value, value.partition("=")[2], *value.splitlines())
+        yield from (word for word in value.split() if len(word) >= _SHORTEST_WORD)
+
+
+def _spellings(value: str) -> Iterator[str]:
+    """A value as it is, and as errors and logs quote it: like Python, or as JSON."""
+    yield value
+    yield repr(value)[1:-1]
+    for ascii_only in (True, False):
+        yield json.dumps(value, ensure_ascii=ascii_only)[1:-1]
+
+
+class Redactor:
+    """Takes private values, and what looks like a secret, out of texts."""
+
+    def __init__(self, private: Iterable[str]) -> None:
+        spellings = {s for value in private for s in _spellings(value)}
+        significant = (v for v in spellings if len(v) >= _SHORTEST and v.lower() not in _WORDS)
+        #: Longest first: one may be a part of another.
+        self._private = sorted(significant, key=len, reverse=True)
+
+    def redact_text(self, text: str) -> str:
+        """A text without them."""
+        for value in self._private:
+            text = text.replace(value, HIDDEN)
+        for pattern in _SECRET_PATTERNS:
+            text = pattern.sub(rf"\1{HIDDEN}", text)
+        return text
+
+    def redact_tree(self, document: Json, *, key: str = "") -> Json:
+        """What :func:`redact` left, with its texts cleaned.
+
+        Names are not: a service may be called as one of its variables says.
+        """
+        if isinstance(document, list):
+            return [self.redact_tree(element, key=key) for element in document]
+        if isinstance(document, dict):
+            return {name: self.redact_tree(value, key=name) for name, value in document.items()}
+        if not isinstance(document, str):
+            return document
+        if key in _FREE:
+            return self.redact_text(document)
+        return _SECRET_PATTERNS[0].sub(rf"\1{HIDDEN}", document)

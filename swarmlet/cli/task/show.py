@@ -1,0 +1,56 @@
+"""``task ls`` and ``task inspect``."""
+
+import click
+
+from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.common import task_lookup, tasks
+from swarmlet.cli.common.options import (
+    INSPECT_FORMAT,
+    NO_RESOLVE,
+    TASK,
+    FilterValues,
+    filters_query,
+    list_options,
+)
+from swarmlet.cli.common.output import print_objects
+from swarmlet.cli.errors import UsageError
+from swarmlet.client import quote_segment
+
+
+@click.command(epilog=example("swarmlet task ls", "swarmlet task ls -f desired-state=running"))
+@list_options(*tasks.FILTERS)
+@NO_RESOLVE
+@pass_app
+def ls(app: App, /, wanted: FilterValues, style: str, **how: bool) -> None:
+    """List the tasks of all services."""
+    matches = tasks.fetch_tasks(app, filters_query(wanted))
+    tasks.print_tasks(app, matches, style=style, **how)
+
+
+@click.command(epilog=example("swarmlet task restart web.3", "swarmlet task restart q3x0f8c1a2"))
+@click.argument("task", nargs=-1, required=True, type=TASK)
+@pass_app
+def restart(app: App, task: tuple[str, ...]) -> None:
+    """Stop tasks and start new ones in their place, perhaps on other nodes."""
+
+    def restart_task(name: str) -> None:
+        latest = task_lookup.find_latest_task(app, name)
+        if "." not in name and not latest["ID"].startswith(name):
+            raise UsageError(
+                f"{name} is a service, not one of its tasks",
+                advice=f"swarmlet service update --force {name} replaces all of them",
+            )
+        app.client.post(f"/swarmlet/tasks/{quote_segment(latest['ID'])}/restart")
+        app.out(name)
+
+    for_each_name(app, task, restart_task)
+
+
+@click.command(epilog=example("swarmlet task inspect web.1", "swarmlet task inspect q3x0f8c1a2"))
+@click.argument("task", nargs=-1, required=True, type=TASK)
+@INSPECT_FORMAT
+@pass_app
+def inspect(app: App, task: tuple[str, ...], style: str) -> None:
+    """Show details of tasks."""
+    documents = [task_lookup.find_latest_task(app, reference) for reference in task]
+    print_objects(app, documents, style or app.style)

@@ -1,0 +1,142 @@
+"""The state of a playground: its state file, and each host as the machine shows it now."""
+
+from pathlib import Path
+from typing import Final, Literal
+
+import msgspec
+
+from swarmlet import durable
+from swarmlet.errors import Damaged, NotFound
+from swarmlet.playground import cgroups, machine
+from swarmlet.playground.layout import DEFAULT_NAME, HostLayout, HostRole, PlaygroundLayout
+
+# --- state file ---------------------------------------------------------------------------------
+
+FORMAT: Final = 1
+
+
+class HostRecord(msgspec.Struct, frozen=True):
+    """One host as it was asked for."""
+
+    name: str
+    role: HostRole
+    address: str
+
+
+class PlaygroundRecord(msgspec.Struct, frozen=True):
+    """A playground as it was asked for; what runs is read from the machine itself."""
+
+    name: str
+    network: str
+    gateway: str
+    hosts: tuple[HostRecord, ...]
+    data_root: str
+    #: The command that is the daemon, without its options; None: hosts with an engine only.
+    daemon: tuple[str, ...] | None = None
+    engine: str = "dockerd"
+    #: Hosts with another one.
+    engines: dict[str, str] = msgspec.field(default_factory=dict[str, str])
+    engine_args: tuple[str, ...] = ()
+    phase: Literal["making", "ready"] = "making"
+    format: int = FORMAT
+
+    def engine_of(self, host: str) -> str:
+        """The dockerd of a host."""
+        return self.engines.get(host, self.engine)
+
+
+def save_record(site: PlaygroundLayout, record: PlaygroundRecord) -> None:
+    """Write the state file so that a crash leaves the old or the new one, never a half."""
+    site.state_file.parent.mkdir(parents=True, exist_ok=True)
+    text = msgspec.json.format(msgspec.json.encode(record), indent=1) + b"\n"
+    durable.replace_file(site.state_file, text, mode=0o644)
+
+
+def load_record(site: PlaygroundLayout) -> PlaygroundRecord:
+    """Read the state file; NotFound when there is no such playground."""
+    try:
+        raw = site.state_file.read_bytes()
+    except FileNotFoundError:
+        raise NotFound(
+            f"there is no playground named {site.name}",
+            advice="create it: swarmlet playground up"
+            + ("" if site.name == DEFAULT_NAME else f" --name {site.name}"),
+        ) from None
+    try:
+        record = msgspec.json.decode(raw, type=PlaygroundRecord)
+    except msgspec.DecodeError as exc:
+        raise _unreadable(site, str(exc)) from exc
+    if record.format != FORMAT:
+        raise _unreadable(site, f"format {record.format}, this swarmlet knows {FORMAT}")
+    return record
+
+
+def find_record(site: PlaygroundLayout) -> PlaygroundRecord | None:
+    """Read the state file; None when it is missing or cannot be read (cleaning up goes on)."""
+    try:
+        return load_record(site)
+    except (NotFound, Damaged):
+        return None
+
+
+def _unreadable(site: PlaygroundLayout, reason: str) -> Damaged:
+    return Damaged(
+        f"the state file {site.state_file} cannot be read: {reason}",
+        advice=f"remove the playground and create it again: "
+        f"swarmlet playground down --name {site.name}",
+    )
+
+
+# --- status of a host ---------------------------------------------------------------------------
+# One host as it is now, read from the machine: nothing of it is remembered.
+
+HostState = Literal["running", "daemon stopped", "engine stopped", "off"]
+
+
+class HostStatus(msgspec.Struct, frozen=True):
+    """One host as it is now; the fields of ``status --format json``."""
+
+    name: str
+    role: HostRole
+    state: HostState
+    address: str
+    cable: Literal["up", "cut"]
+    socket: Path
+    engine_socket: Path
+    netns: str
+    daemon_pid: int | None
+    engine_pid: int | None
+    state_dir: Path
+    log: Path
+    engine_log: Path
+
+
+def read_host_status(record: HostRecord, paths: HostLayout, *, expects_daemon: bool) -> HostStatus:
+    """Return a host as it is now."""
+    alive = cgroups.list_pids(paths.processes_cgroup)
+    engine = machine.pid_in(paths.engine_pidfile, alive)
+    daemon = machine.pid_in(paths.daemon_pidfile, alive)
+    return HostStatus(
+        name=record.name,
+        role=record.role,
+        state=state_of(engine, daemon, expects_daemon=expects_daemon),
+        address=record.address,
+        cable="up" if machine.link_is_up(paths.cable) else "cut",
+        socket=paths.socket,
+        engine_socket=paths.engine_socket,
+        netns=paths.netns,
+        daemon_pid=daemon,
+        engine_pid=engine,
+        state_dir=paths.state_dir,
+        log=paths.log,
+        engine_log=paths.engine_log,
+    )
+
+
+def state_of(engine: int | None, daemon: int | None, *, expects_daemon: bool) -> HostState:
+    """Return the word for what runs."""
+    if engine is None and daemon is None:
+        return "off"
+    if engine is None:
+        return "engine stopped"
+    return "daemon stopped" if daemon is None and expects_daemon else "running"

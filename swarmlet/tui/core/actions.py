@@ -1,0 +1,282 @@
+"""What can be done to rows: what is asked and told before, and the command lines that do it. Pure.
+
+The commands are those that a user would type: the dialog shows them, so that one can learn them.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple
+
+from swarmlet.model.board import BoardRow, NodeRow, ServiceRow
+from swarmlet.tui.core import amounts
+from swarmlet.tui.core.cluster import ENDED, ClusterModel
+from swarmlet.tui.core.line_editor import TextInput
+from swarmlet.tui.core.resources import nodes, services, tasks
+from swarmlet.tui.core.state import Dialog
+
+SelectedRows = Sequence[Any]
+
+
+class RowAction(NamedTuple):
+    """Something to do to rows of one kind.
+
+    ``command`` is swarmlet's for one row and the text that was typed; ``describe`` what it means;
+    ``refuse`` why it cannot be done to a row. With ``prompt`` a text is asked for, which
+    ``default`` begins; with ``confirm_by_name`` the name must be typed, since there is no way back.
+    """
+
+    verb: str
+    command: Callable[[Any, str], tuple[str, ...]]
+    describe: Callable[[ClusterModel, SelectedRows], Sequence[str]]
+    refuse: Callable[[ClusterModel, Any], str] = lambda *_: ""
+    prompt: str = ""
+    default: Callable[[Any], str] = lambda _: ""
+    confirm_by_name: bool = False
+
+
+def row_name(row: BoardRow) -> str:
+    """What people call a row."""
+    return str(getattr(row, "name", row.id))
+
+
+def build_dialog(action: str, cluster: ClusterModel, rows: Sequence[BoardRow]) -> Dialog | str:
+    """The dialog for an action, or why it cannot be done."""
+    definition = ACTIONS[action]
+    for row in rows:
+        if reason := definition.refuse(cluster, row):
+            return f"{row_name(row)}: {reason}"
+    field = TextInput() if definition.confirm_by_name else None
+    if definition.prompt:
+        texts = {definition.default(row) for row in rows}
+        field = TextInput(texts.pop() if len(texts) == 1 else "")
+    return Dialog(
+        action=action, rows=tuple(rows), told=tuple(definition.describe(cluster, rows)), field=field
+    )
+
+
+def dialog_title(dialog: Dialog) -> str:
+    """``Drain wrk-2``."""
+    verb = ACTIONS[dialog.action].verb
+    if len(dialog.rows) == 1:
+        return f"{verb} {row_name(dialog.rows[0])}"
+    return f"{verb} {len(dialog.rows)} marked rows"
+
+
+def confirmation_text(dialog: Dialog) -> str:
+    """What must be typed before it is done; "" for nothing in particular."""
+    if not ACTIONS[dialog.action].confirm_by_name:
+        return ""
+    return row_name(dialog.rows[0]) if len(dialog.rows) == 1 else "all"
+
+
+def action_commands(dialog: Dialog) -> tuple[tuple[str, ...], ...]:
+    """The command lines that do it."""
+    definition, text = ACTIONS[dialog.action], dialog.field.text.strip() if dialog.field else ""
+    return tuple(definition.command(row, text) for row in dialog.rows)
+
+
+def input_error(dialog: Dialog) -> str:
+    """Why what was typed will not do; "" if it does."""
+    text = dialog.field.text.strip() if dialog.field else ""
+    if ACTIONS[dialog.action].prompt and not text:
+        return "type a value first"
+    if dialog.action == "scale" and not text.isdigit():
+        return "type a number"
+    expected = confirmation_text(dialog)
+    return f"type {expected} to confirm" if text != expected and expected else ""
+
+
+# -- what it means ---------------------------------------------------------------------------------
+
+
+def _replicas(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
+    return [
+        f"{row.name} runs {services.ready_count(cluster, row)} of {row.wanted} tasks"
+        for row in rows
+    ]
+
+
+def _images(_: ClusterModel, rows: SelectedRows) -> list[str]:
+    return [f"{row.name} runs {row.image}" for row in rows]
+
+
+def _rollback_effects(_: ClusterModel, rows: SelectedRows) -> list[str]:
+    def change(row: ServiceRow) -> str:
+        current, before = row.image, row.before
+        same_image = f"its earlier settings, with the same image {current}"
+        return f"{row.name} returns to {before if before != current else same_image}"
+
+    return [change(row) for row in rows]
+
+
+def _restart_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
+    count = sum(len(services.task_summary(cluster, row).live) for row in rows)
+    return [
+        f"{amounts.format_count(count, 'task')} will be replaced, as set in the update settings."
+    ]
+
+
+def _removal_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
+    count = sum(services.service_health(cluster, row).running for row in rows)
+    return [
+        f"{amounts.format_count(count, 'running task')} will be stopped. This cannot be undone."
+    ]
+
+
+def _stack_removal_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
+    stack_services = [service for row in rows for service in row.services]
+    return [
+        (
+            f"{amounts.format_count(len(stack_services), 'service')} will be removed, with "
+            "their networks."
+        ),
+        *_removal_effects(cluster, stack_services),
+    ]
+
+
+def _drain_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
+    """What a drain does to the tasks, and to the other nodes."""
+    leaving = {row.id for row in rows}
+    moving = [t for t in cluster.tasks.values() if t.node in leaving and t.state not in ENDED]
+    owners = Counter(task.service for task in moving)
+    affected = [cluster.services[owner] for owner in owners if owner in cluster.services]
+    stuck = sorted(service.name for service in affected if service.mode.startswith("global"))
+    others = [n for n in cluster.nodes.values() if n.id not in leaving and _takes_tasks(n)]
+    summary = (
+        f"{amounts.format_count(len(moving), 'task')} of "
+        f"{amounts.format_count(len(owners), 'service')}"
+    )
+    lines = [f"{summary} will move to {amounts.format_count(len(others), 'other node')}."]
+    if stuck:
+        lines.append(f"! {', '.join(stuck)}: global, so the task here stops and is not replaced")
+    if not others:
+        return [*lines, "! no other node can run them: they will stay pending"]
+    moving_memory = sum(tasks.task_usage(cluster, task).memory for task in moving)
+    used_memory = sum(nodes.node_usage(cluster, node).memory for node in others)
+    total_memory = sum(node.memory for node in others)
+    before, after = (
+        amounts.format_percent(used_memory, total_memory),
+        amounts.format_percent(used_memory + moving_memory, total_memory),
+    )
+    if used_memory and total_memory:
+        lines.append(
+            f"{'!' if used_memory + moving_memory > total_memory else ' '} memory of the other "
+            f"nodes: {before} → {after}"
+        )
+    return lines
+
+
+def _takes_tasks(node: NodeRow) -> bool:
+    return node.state == "ready" and node.availability == "active"
+
+
+def _quorum(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
+    """How many managers may fail before and after."""
+    current = sum(node.manager for node in cluster.nodes.values())
+    after = current + sum(-1 if row.manager else 1 for row in rows)
+    manager_count = amounts.format_count(current, "manager")
+    return [f"{manager_count} now, {after} afterwards: {max(0, after - 1) // 2} of them may fail."]
+
+
+def _scale_refusal(_: ClusterModel, row: ServiceRow) -> str:
+    return "a global service has one task on each node" if row.mode.startswith("global") else ""
+
+
+def _rollback_refusal(_: ClusterModel, row: ServiceRow) -> str:
+    return "" if row.before else "there is no earlier version"
+
+
+def _demote_refusal(cluster: ClusterModel, row: NodeRow) -> str:
+    if not row.manager:
+        return "it is not a manager"
+    others = any(node.manager for node in cluster.nodes.values() if node.id != row.id)
+    return "" if others else "it is the only manager: promote another one first"
+
+
+def _transfer_refusal(_: ClusterModel, row: NodeRow) -> str:
+    if not row.manager:
+        return "it is not a manager"
+    return "it is already the leader" if row.leader else ""
+
+
+ACTIONS: Final = {
+    "scale": RowAction(
+        "Scale",
+        lambda row, text: ("service", "scale", "--detach", f"{row.name}={text}"),
+        _replicas,
+        refuse=_scale_refusal,
+        prompt="replicas",  # nothing is given: 2 and a typed 9 were 29
+    ),
+    "image": RowAction(
+        "Update",
+        lambda row, text: ("service", "update", "--detach", "--image", text, row.name),
+        _images,
+        prompt="image",
+        default=lambda row: row.image,
+    ),
+    "back": RowAction(
+        "Roll back",
+        lambda row, _: ("service", "rollback", "--detach", row.name),
+        _rollback_effects,
+        refuse=_rollback_refusal,
+    ),
+    "force": RowAction(
+        "Restart",
+        lambda row, _: ("service", "update", "--detach", "--force", row.name),
+        _restart_effects,
+    ),
+    "drain": RowAction("Drain", lambda row, _: ("node", "drain", row.name), _drain_effects),
+    "activate": RowAction(
+        "Activate",
+        lambda row, _: ("node", "activate", row.name),
+        lambda *_: ["The node can get new tasks. Running tasks stay on their nodes."],
+    ),
+    "promote": RowAction(
+        "Promote",
+        lambda row, _: ("node", "promote", row.name),
+        _quorum,
+        refuse=lambda _, row: "it is already a manager" if row.manager else "",
+    ),
+    "demote": RowAction(
+        "Demote",
+        lambda row, _: ("node", "demote", row.name),
+        _quorum,
+        refuse=_demote_refusal,
+    ),
+    "lead": RowAction(
+        "Elect",
+        lambda row, _: ("node", "lead", row.name),
+        lambda *_: ["This manager becomes the leader. Running tasks are not affected."],
+        refuse=_transfer_refusal,
+    ),
+    "restart": RowAction(
+        "Restart",
+        lambda row, _: ("task", "restart", row.id),
+        lambda *_: ["The task will be stopped and replaced by a new one, perhaps on another node."],
+        refuse=lambda _, row: "it has ended" if row.state in ENDED else "",
+    ),
+    "remove services": RowAction(
+        "Remove",
+        lambda row, _: ("service", "rm", row.name),
+        _removal_effects,
+        confirm_by_name=True,
+    ),
+    "remove stacks": RowAction(
+        "Remove stack",
+        lambda row, _: ("stack", "rm", "--yes", row.id),
+        _stack_removal_effects,
+        confirm_by_name=True,
+    ),
+    "remove nodes": RowAction(
+        "Remove",
+        lambda row, _: ("node", "rm", row.name),
+        lambda *_: ["The node will be removed from the cluster. If it is up, it must leave first."],
+        confirm_by_name=True,
+    ),
+    "remove networks": RowAction(
+        "Remove",
+        lambda row, _: ("network", "rm", row.name),
+        lambda *_: ["Only an unused network can be removed."],
+        confirm_by_name=True,
+    ),
+}

@@ -1,0 +1,254 @@
+"""What the dashboard knows of the cluster: the sum of all lines of the board."""
+
+import datetime as dt
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import reduce
+from itertools import groupby
+from operator import add
+from typing import Final, TypeVar
+
+import msgspec
+from msgspec.structs import astuple, replace
+
+from swarmlet.clock import SECOND, Instant
+from swarmlet.model.board import (
+    Board,
+    BoardEvent,
+    BoardRow,
+    HealthSummary,
+    NetworkRow,
+    NodeRow,
+    RaftStatus,
+    ResourceUsage,
+    ServiceRow,
+    TaskRow,
+    UsageSample,
+)
+from swarmlet.model.objects import TaskState
+
+# --- task summaries -----------------------------------------------------------------------------
+# The tasks of a service in the order of the tables, sorted when one of them changes.
+
+#: States in which a task will never run again.
+ENDED: Final = frozenset(state.name.lower() for state in TaskState if state.ended)
+#: Those of them that say that somebody wanted it so.
+STOPPED: Final = frozenset({"shutdown", "remove", "orphaned"})
+#: Those that nobody wanted.
+BROKEN: Final = frozenset({"failed", "rejected"})
+
+
+class TaskSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """The tasks of a service, by slot or node, the newest of each first.
+
+    ``live`` are those that matter now: what has not ended, and what ended without a successor.
+    ``states`` counts these by state. ``legacy_health`` is shown only if the manager sends no health
+    of the service (release 0.1).
+    """
+
+    tasks: tuple[TaskRow, ...] = ()
+    live: tuple[TaskRow, ...] = ()
+    states: Mapping[str, int] = {}
+    legacy_health: HealthSummary = HealthSummary()
+
+
+def summarize_tasks(tasks: Iterable[TaskRow], nodes: Mapping[str, str]) -> TaskSummary:
+    """The standing of one service from all its tasks; ``nodes`` are the names of nodes."""
+
+    def slot_key(task: TaskRow) -> tuple[int, str]:
+        return task.slot, "" if task.slot else nodes.get(task.node, task.node)
+
+    newest = sorted(tasks, key=lambda task: -task.created)
+    ordered = tuple(sorted(newest, key=slot_key))
+    live: list[TaskRow] = []
+    reason, completed = "", 0
+    for _, group in groupby(ordered, slot_key):
+        slot = list(group)
+        if slot[0].state == "complete" == slot[0].desired:
+            completed += 1
+            continue
+        live += [t for t in slot if t.state not in ENDED or (t is slot[0] and not _is_stopped(t))]
+        reason = reason or _slot_error(slot)
+    running = [t for t in live if t.state == "running" and t.desired not in STOPPED]
+    return TaskSummary(
+        tasks=ordered,
+        live=tuple(live),
+        states=Counter(task.state for task in live),
+        legacy_health=HealthSummary(
+            running=len(running),
+            updated=sum(task.current for task in running),
+            completed=completed,
+            cause="no-place" if any(task.state == "pending" for task in live) else "failing",
+            reason=reason,
+        ),
+    )
+
+
+def _is_stopped(task: TaskRow) -> bool:
+    return task.state in STOPPED
+
+
+def _slot_error(slot: list[TaskRow]) -> str:
+    """Why a slot does not run: what its newest task says, or what the one before it died of."""
+    newest = slot[0]
+    if newest.state in ("running", "complete") or _is_stopped(newest):
+        return ""
+    return newest.error or first_error(slot[1:])
+
+
+def first_error(tasks: Iterable[TaskRow]) -> str:
+    """What the first of some tasks died of that did not end as it should; "" if all did."""
+    return next((task.error or task.state for task in tasks if task.state in BROKEN), "")
+
+
+# --- cluster ------------------------------------------------------------------------------------
+
+R = TypeVar("R", bound=BoardRow)
+
+#: A cell of a chart is what was used most in so long: peaks can be seen, however short.
+PERIOD: Final = 10 * SECOND
+#: Periods that are kept: ten minutes.
+PERIODS: Final = 60
+#: Events that are kept: what one scrolls back to.
+EVENTS: Final = 1000
+
+NOTHING: Final = ResourceUsage()
+
+
+class UsagePeriod(msgspec.Struct, frozen=True):
+    """The most that was used in a stretch of time; ``total`` by all nodes together."""
+
+    number: int
+    total: ResourceUsage
+    nodes: Mapping[str, ResourceUsage]
+    services: Mapping[str, ResourceUsage]
+
+
+class ClusterModel(msgspec.Struct, frozen=True, kw_only=True):
+    """A cluster at a time. Tables are by identifier, ``standings`` by that of the service.
+
+    ``zone`` is where the user is.
+    """
+
+    at: Instant = Instant(0)
+    name: str = ""
+    doubt: str = ""
+    raft: RaftStatus = RaftStatus(leader="", term=0, commit=0)
+    nodes: Mapping[str, NodeRow] = {}
+    services: Mapping[str, ServiceRow] = {}
+    tasks: Mapping[str, TaskRow] = {}
+    networks: Mapping[str, NetworkRow] = {}
+    standings: Mapping[str, TaskSummary] = {}
+    #: Tasks that have not ended, by node.
+    crews: Mapping[str, int] = {}
+    sample: UsageSample = UsageSample(at=Instant(0))
+    periods: tuple[UsagePeriod, ...] = ()
+    events: tuple[BoardEvent, ...] = ()
+    zone: dt.tzinfo = dt.UTC
+
+    @property
+    def used(self) -> ResourceUsage:
+        """What all nodes use now."""
+        return reduce(add, self.sample.nodes.values(), NOTHING)
+
+
+def apply_board(before: ClusterModel, board: Board) -> ClusterModel:
+    """The cluster after one more line."""
+    old = ClusterModel(zone=before.zone) if board.whole else before
+    nodes = _merge_rows(old.nodes, board.rows.nodes, board.gone.nodes)
+    tasks = _merge_rows(old.tasks, board.rows.tasks, board.gone.tasks)
+    after = replace(
+        old,
+        at=board.at,
+        name=board.cluster or old.name,
+        doubt=board.doubt,
+        raft=board.raft or old.raft,
+        nodes=nodes,
+        services=_merge_rows(old.services, board.rows.services, board.gone.services),
+        tasks=tasks,
+        networks=_merge_rows(old.networks, board.rows.networks, board.gone.networks),
+        sample=board.samples[-1] if board.samples else old.sample,
+        periods=reduce(_add_sample, board.samples, old.periods)[-PERIODS:],
+        events=(old.events + board.events)[-EVENTS:],
+    )
+    if tasks is old.tasks:
+        return after
+    touched = {row.service for row in board.rows.tasks}
+    touched |= {
+        old.tasks[removed_id].service for removed_id in board.gone.tasks if removed_id in old.tasks
+    }
+    return replace(
+        after,
+        standings={**old.standings, **_evaluate_services(tasks, touched, nodes)},
+        crews=Counter(task.node for task in tasks.values() if task.state not in ENDED),
+    )
+
+
+def _merge_rows(
+    before: Mapping[str, R], rows: Sequence[R], removed: Sequence[str]
+) -> Mapping[str, R]:
+    """A table with what changed; the same one if nothing did."""
+    if not rows and not removed:
+        return before
+    after = {**before, **{row.id: row for row in rows}}
+    for ident in removed:
+        after.pop(ident, None)
+    return after
+
+
+def _evaluate_services(
+    tasks: Mapping[str, TaskRow], services: Collection[str], nodes: Mapping[str, NodeRow]
+) -> dict[str, TaskSummary]:
+    """The standings of those services of which a task changed."""
+    by_service: dict[str, list[TaskRow]] = defaultdict(list)
+    for task in tasks.values():
+        if task.service in services:
+            by_service[task.service].append(task)
+    names = {node.id: node.name for node in nodes.values()}
+    return {service: summarize_tasks(by_service[service], names) for service in services}
+
+
+def _add_sample(periods: tuple[UsagePeriod, ...], sample: UsageSample) -> tuple[UsagePeriod, ...]:
+    """Periods with one more sample: in the last one, or in one of its own."""
+    number = sample.at // PERIOD
+    total = reduce(add, sample.nodes.values(), NOTHING)
+    if not periods or periods[-1].number < number:
+        return (*periods, UsagePeriod(number, total, sample.nodes, sample.services))
+    last = periods[-1]
+    nodes, services = _peaks(last.nodes, sample.nodes), _peaks(last.services, sample.services)
+    return (*periods[:-1], UsagePeriod(last.number, _max_usage(last.total, total), nodes, services))
+
+
+def _peaks(
+    before: Mapping[str, ResourceUsage], current: Mapping[str, ResourceUsage]
+) -> Mapping[str, ResourceUsage]:
+    return {
+        **before,
+        **{key: _max_usage(before.get(key, NOTHING), usage) for key, usage in current.items()},
+    }
+
+
+def _max_usage(usage: ResourceUsage, other: ResourceUsage) -> ResourceUsage:
+    return ResourceUsage(*map(max, astuple(usage), astuple(other)))
+
+
+def trend(
+    cluster: ClusterModel,
+    value_of: Callable[[UsagePeriod], float],
+    cells: int,
+    periods_per_cell: int = 1,
+) -> list[float]:
+    """The peak of a value in each cell of ``periods_per_cell`` periods, the newest last.
+
+    A cell keeps its periods until it is the first and leaves: charts move, they do not flicker.
+    """
+    values = [0.0] * cells
+    if not cluster.periods:
+        return values
+    last = cluster.periods[-1].number // periods_per_cell
+    for period in reversed(cluster.periods):
+        index = cells - 1 - last + period.number // periods_per_cell
+        if index < 0:
+            break
+        values[index] = max(values[index], value_of(period))
+    return values

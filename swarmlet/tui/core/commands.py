@@ -1,0 +1,233 @@
+"""What keys and the command line do with rows: open, read and change them; and completion.
+
+First come views (``nodes``), then objects (``node wrk-1``), then acts (``drain wrk-1``); everything
+else is a command of swarmlet itself, which gets the terminal while it runs.
+"""
+
+import shlex
+from collections.abc import Iterable, Sequence
+from os.path import commonprefix
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from swarmlet.cli.tree import ROOT, GroupEntry
+from swarmlet.model.board import BoardRow
+from swarmlet.tui.core import actions, lists, navigation
+from swarmlet.tui.core.navigation import UpdateResult
+from swarmlet.tui.core.resources import tasks
+from swarmlet.tui.core.resources.events import EventRow
+from swarmlet.tui.core.state import (
+    VIEWS,
+    CaptureCommand,
+    DashboardState,
+    FollowLog,
+    Page,
+    Pager,
+    Quit,
+    RunInTerminal,
+)
+from swarmlet.tui.core.table import ListScope
+
+# --- command line -------------------------------------------------------------------------------
+
+#: Objects by the word for one of them, and their table.
+NOUNS: Final = {
+    "service": "services",
+    "node": "nodes",
+    "task": "tasks",
+    "stack": "stacks",
+    "network": "networks",
+}
+#: Acts by the word that one types, with the table of what they are done to.
+ACTS: Final = {
+    "logs": ("logs", "services"),
+    "scale": ("scale", "services"),
+    "image": ("image", "services"),
+    "rollback": ("back", "services"),
+    "restart": ("force", "services"),
+    "drain": ("drain", "nodes"),
+    "activate": ("activate", "nodes"),
+    "promote": ("promote", "nodes"),
+    "demote": ("demote", "nodes"),
+    "shell": ("shell", "tasks"),
+    "why": ("why", "services"),
+    "history": ("history", "services"),
+}
+_READS: Final = frozenset({"logs", "why", "history"})
+
+
+def run_typed_command(state: DashboardState, text: str) -> UpdateResult:
+    """Do what was typed."""
+    try:
+        words = shlex.split(text)
+    except ValueError as exc:
+        return navigation.with_notice(state, f"{text}: {str(exc).lower()}", "bad"), ()
+    words = words[1:] if words[:1] == ["swarmlet"] else words
+    return _execute(state, words) if words else (state, ())
+
+
+def _execute(state: DashboardState, words: list[str]) -> UpdateResult:
+    match words:
+        case ["q" | "quit" | "exit"]:
+            return state, (Quit(),)
+        case [view] if view in VIEWS.values():
+            return navigation.switch_view(state, view)
+        case [noun, name] if noun in NOUNS and (row := find_row(state, NOUNS[noun], name)):
+            after, effects = navigation.switch_view(state, NOUNS[noun])
+            final, more_effects = dispatch_action(after, "open", NOUNS[noun], (row,))
+            return final, effects + more_effects
+        case [word, name] if word in ACTS and (word in _READS or not state.readonly):
+            return _run_action(state, word, name)
+    return _external_command(state, words)
+
+
+def _run_action(state: DashboardState, word: str, name: str) -> UpdateResult:
+    verb, table = ACTS[word]
+    row = find_row(state, table, name)
+    if row is None:
+        return navigation.with_notice(state, f"there is no {table[:-1]} {name}", "bad"), ()
+    return dispatch_action(state, verb, table, (row,))
+
+
+def _external_command(state: DashboardState, words: list[str]) -> UpdateResult:
+    if words[0] not in ROOT:
+        hint = f"{words[0]}: no such view or command; Tab shows the choices"
+        return navigation.with_notice(state, hint, "bad"), ()
+    if state.readonly:
+        return navigation.with_notice(state, "this dashboard is read-only (--readonly)", "warn"), ()
+    return state, (RunInTerminal(tuple(words)),)
+
+
+def completion_candidates(state: DashboardState, text: str) -> list[str]:
+    """What the last word that is being typed may become."""
+    *before, prefix = text.split(" ")
+    return sorted({word for word in _next(state, before) if word.startswith(prefix)})
+
+
+def _next(state: DashboardState, before: list[str]) -> Iterable[str]:
+    """Words that may follow others."""
+    if not before:
+        return [*VIEWS.values(), *NOUNS, *ACTS, "quit"]
+    table = NOUNS.get(before[0]) or (ACTS[before[0]][1] if before[0] in ACTS else "")
+    if len(before) == 1:
+        entry = ROOT.get(before[0])
+        verbs = entry.verbs if isinstance(entry, GroupEntry) and not state.readonly else ()
+        return [*rows_by_name(state, table), *verbs]
+    return rows_by_name(state, table) if table else ()
+
+
+def complete(state: DashboardState, text: str) -> str:
+    """The text with its last word gone on with, as far as there is no choice."""
+    matches = completion_candidates(state, text)
+    if not matches:
+        return text
+    head = text[: text.rfind(" ") + 1]
+    common = commonprefix(matches)  # noqa: RUF071 - letter by letter is what is wanted
+    return head + common + (" " if len(matches) == 1 else "")
+
+
+# --- actions on rows ----------------------------------------------------------------------------
+
+#: What is read of a row, by table and act: commands of swarmlet that print it.
+_PAGER_COMMANDS: Final = {
+    ("services", "why"): ("service", "why"),
+    ("tasks", "why"): ("task", "why"),
+    ("services", "history"): ("service", "history"),
+    ("services", "describe"): ("service", "inspect", "--pretty"),
+    ("nodes", "describe"): ("node", "inspect", "--pretty"),
+    ("services", "raw"): ("service", "inspect"),
+    ("nodes", "raw"): ("node", "inspect"),
+    ("tasks", "raw"): ("task", "inspect"),
+    ("networks", "raw"): ("network", "inspect"),
+}
+
+
+def dispatch_action(
+    state: DashboardState, verb: str, table: str, rows: Sequence[Any]
+) -> UpdateResult:
+    """Do something to rows of a table, as its key or command would."""
+    if not rows:
+        return navigation.with_notice(state, "no row is selected", "warn"), ()
+    if table == "events":
+        return _event(state, rows[0])
+    first = rows[0]
+    if verb == "logs" or (verb == "open" and table == "tasks"):
+        page = navigation.log_page(table, first, state.displayed_cluster, state.readers + 1)
+        kind, ident, _ = page.scope
+        return _open_pager(state, page, FollowLog(state.readers + 1, kind, ident))
+    if verb == "open":
+        return navigation.push_page(state, navigation.object_page(table, first))
+    if (table, verb) in _PAGER_COMMANDS:
+        title = (
+            tasks.task_name(state.displayed_cluster, first)
+            if table == "tasks"
+            else actions.row_name(first)
+        )
+        return show_command_output(state, (*_PAGER_COMMANDS[table, verb], first.id), title)
+    return _change(state, verb, table, rows)
+
+
+def _event(state: DashboardState, row: EventRow) -> UpdateResult:
+    """Open what an event is about."""
+    table = f"{row.event.kind}s"
+    target = (
+        find_row(state, table, row.event.name)
+        if table in navigation.INSIDE or table == "tasks"
+        else None
+    )
+    if target is None:
+        return navigation.with_notice(
+            state, f"{row.event.name} does not exist any more", "warn"
+        ), ()
+    return dispatch_action(state, "open", table, (target,))
+
+
+def show_command_output(
+    state: DashboardState, command: tuple[str, ...], title: str
+) -> UpdateResult:
+    """Read what a command prints."""
+    reader = Pager(number=state.readers + 1)
+    page = Page(name=command[1], title=title, reader=reader)
+    return _open_pager(state, page, CaptureCommand(reader.number, command))
+
+
+def _open_pager(
+    state: DashboardState, page: Page, effect: FollowLog | CaptureCommand
+) -> UpdateResult:
+    return navigation.push_page(replace(state, readers=effect.number), page, effect)
+
+
+def _change(state: DashboardState, verb: str, table: str, rows: Sequence[BoardRow]) -> UpdateResult:
+    """What needs managers that answer, and is asked about before."""
+    if state.is_offline:
+        return navigation.with_notice(
+            state, "actions are disabled until the managers answer again", "warn"
+        ), ()
+    if verb == "shell":
+        return state, (RunInTerminal(("exec", rows[0].id), pause=False),)
+    action = verb if verb in actions.ACTIONS else f"{verb} {table}"
+    dialog = actions.build_dialog(action, state.displayed_cluster, rows)
+    if isinstance(dialog, str):
+        return navigation.with_notice(state, dialog, "warn"), ()
+    return replace(state, dialog=dialog), ()
+
+
+def rows_by_name(state: DashboardState, table: str) -> dict[str, BoardRow]:
+    """The rows of a table by name; of several tasks in a slot the newest."""
+    cluster = state.cluster
+    if not table:
+        return {}
+    rows = lists.TABLES[table].rows(cluster, ListScope())
+    if table == "tasks":
+        return {tasks.task_name(cluster, row): row for row in reversed(rows)}
+    return {actions.row_name(row): row for row in rows}
+
+
+def find_row(state: DashboardState, table: str, name: str) -> BoardRow | None:
+    """The row that has a name or identifier, or is the only one whose name begins so."""
+    by_name = rows_by_name(state, table)
+    if name in by_name:
+        return by_name[name]
+    fit = [row for key, row in by_name.items() if key.startswith(name) or row.id == name]
+    return fit[0] if len(fit) == 1 else None

@@ -1,0 +1,122 @@
+"""The table of keys: what each does, where, and in which words. Help and docs are made from it."""
+
+from typing import Final, NamedTuple
+
+from swarmlet.tui.core.state import VIEWS
+
+#: Places by what can be under the cursor there; ``text`` is where one reads.
+LISTS: Final = ("services", "nodes", "tasks", "stacks", "networks", "events", "members")
+OBJECTS: Final = ("services", "nodes", "tasks", "stacks", "networks")
+
+
+class KeyBinding(NamedTuple):
+    """What a key does. ``hint`` is the word in the last line, "" for what is only in the help.
+
+    ``where``: the lists in which it works, () for everywhere. ``changes``: not with ``--readonly``.
+    """
+
+    action: str
+    keys: tuple[str, ...]
+    help: str
+    hint: str = ""
+    where: tuple[str, ...] = ()
+    changes: bool = False
+
+
+KEYS: Final = (
+    KeyBinding("open", ("enter",), "open the selected row", "open", LISTS),
+    KeyBinding("logs", ("l",), "show the logs", "logs", ("services", "tasks")),
+    KeyBinding("scale", ("s",), "set the number of replicas", "scale", ("services",), changes=True),
+    KeyBinding("image", ("u",), "update to another image", "update", ("services",), changes=True),
+    KeyBinding(
+        "back",
+        ("b",),
+        "roll back to the previous version",
+        "roll back",
+        ("services",),
+        changes=True,
+    ),
+    KeyBinding("force", ("f",), "restart all tasks", "", ("services",), changes=True),
+    KeyBinding("restart", ("f",), "replace the task with a new one", "", ("tasks",), changes=True),
+    KeyBinding(
+        "shell",
+        ("e",),
+        "open a shell in the task, on any node",
+        "shell",
+        ("tasks", "services"),
+        changes=True,
+    ),
+    KeyBinding("drain", ("D",), "move all tasks to other nodes", "drain", ("nodes",), changes=True),
+    KeyBinding(
+        "activate", ("A",), "let the node run new tasks again", "activate", ("nodes",), changes=True
+    ),
+    KeyBinding("promote", ("P",), "make the node a manager", "", ("nodes",), changes=True),
+    KeyBinding("demote", ("M",), "make the node a worker", "", ("nodes",), changes=True),
+    KeyBinding(
+        "lead", ("T",), "make the manager the leader", "lead", ("members", "nodes"), changes=True
+    ),
+    KeyBinding("why", ("W",), "explain why it does not run as asked", "why", ("services", "tasks")),
+    KeyBinding("describe", ("d",), "show the details", "describe", ("services", "nodes")),
+    KeyBinding("history", ("h",), "show the changes, and who made them", "", ("services",)),
+    KeyBinding("raw", ("y",), "show everything as JSON", "", OBJECTS[:3] + OBJECTS[4:]),
+    KeyBinding(
+        "remove",
+        ("ctrl-d",),
+        "remove the selected object",
+        "",
+        ("services", "nodes", "stacks", "networks"),
+        changes=True,
+    ),
+    KeyBinding("past", ("h",), "show or hide ended tasks", "history", ("tasks",)),
+    KeyBinding("mark", ("space",), "mark the row; actions apply to all marked rows", "", LISTS),
+    KeyBinding("follow", ("f",), "follow new lines", "follow", ("text",)),
+    KeyBinding("times", ("t",), "show or hide timestamps", "times", ("text",)),
+    KeyBinding("wrap", ("w",), "wrap long lines", "wrap", ("text",)),
+    KeyBinding(
+        "filter", ("/",), "filter: words, !without, ~pattern, column=word, label=word", "filter"
+    ),
+    KeyBinding("troubled", ("ctrl-z",), "show only rows with problems", "", LISTS),
+    KeyBinding("sort", ("o",), "sort by the next column", "sort", LISTS),
+    KeyBinding("reverse", ("O",), "reverse the sort order", "", LISTS),
+    KeyBinding("wide", ("w",), "show more columns", "", LISTS),
+    KeyBinding("command", (":",), "type a command: services, task web.1, scale web", "command"),
+    KeyBinding("view", tuple(VIEWS), "show the view with this number"),
+    KeyBinding("pane", ("tab",), "go to the next list on the page"),
+    KeyBinding("leave", ("esc", "backspace"), "go back"),
+    KeyBinding("left", ("left",), "show the beginning of long lines", "", ("text",)),
+    KeyBinding("right", ("right",), "show the rest of long lines", "", ("text",)),
+    KeyBinding("up", ("up", "k"), "go up"),
+    KeyBinding("down", ("down", "j"), "go down"),
+    KeyBinding("pgup", ("pgup", "ctrl-b"), "go up one page"),
+    KeyBinding("pgdn", ("pgdn", "ctrl-f"), "go down one page"),
+    KeyBinding("first", ("home", "g"), "go to the beginning"),
+    KeyBinding("last", ("end", "G"), "go to the end"),
+    KeyBinding("freeze", ("z",), "freeze the screen, or continue"),
+    KeyBinding("save", ("ctrl-s",), "save the screen as a picture (SVG), a log as text"),
+    KeyBinding("redraw", ("ctrl-l",), "redraw the screen"),
+    KeyBinding("retry", ("r",), "connect again now, if the connection is lost"),
+    KeyBinding("help", ("?", "f1"), "show these keys", "help"),
+    KeyBinding("quit", ("q",), "quit", "quit"),
+)
+
+
+def format_keys(bind: KeyBinding) -> str:
+    """The keys of an act; a long row of them by its ends."""
+    keys = bind.keys
+    return " ".join(keys) if len(keys) < 3 else f"{keys[0]} to {keys[-1]}"
+
+
+def bindings_for(context: str, *, readonly: bool) -> list[KeyBinding]:
+    """What keys do in a list (``text`` where one reads), the special ones first."""
+    return [
+        bind
+        for bind in KEYS
+        if (not bind.where or context in bind.where) and not (readonly and bind.changes)
+    ]
+
+
+def find_binding(key: str, context: str, *, readonly: bool) -> KeyBinding | None:
+    """What a key does there."""
+    return next(
+        (bind for bind in bindings_for(context, readonly=readonly) if key in bind.keys), None
+    )

@@ -1,0 +1,141 @@
+"""From the bytes of a terminal to keys, pastes and clicks: sans-IO, in pieces of any size.
+
+The sequences are those of xterm, which all terminals of today speak, and of Linux's console.
+"""
+
+import re
+from typing import Final
+
+import msgspec
+
+from swarmlet.tui.core.state import KeyPressed, Pasted
+
+
+class MouseEvent(msgspec.Struct, frozen=True):
+    """A click, or a turn of the wheel (``up``, ``down``), on a cell."""
+
+    button: str
+    x: int
+    y: int
+
+
+InputEvent = KeyPressed | MouseEvent | Pasted
+
+ESC: Final = 0x1B
+_PASTE: Final = b"\x1b[200~"
+_PASTED: Final = b"\x1b[201~"
+#: Characters of a paste that are taken: it goes into one line.
+PASTE_LIMIT: Final = 4096
+
+#: A whole control sequence, and the beginning of one.
+_SEQUENCE: Final = re.compile(
+    rb"\x1b(?:\[\[([A-E])|\[([<=>?]?)([0-9;:]*)[ -/]*([@-Z\\-~])|O([ -~]))"
+)
+_INCOMPLETE: Final = re.compile(rb"\x1b(?:\[\[?|\[[<=>?]?[0-9;:]{0,32}[ -/]{0,4}|O)?")
+
+_LETTERS: Final = {
+    "A": "up", "B": "down", "C": "right", "D": "left", "H": "home", "F": "end",
+    "P": "f1", "Q": "f2", "R": "f3", "S": "f4", "Z": "backtab", "M": "enter",
+}  # fmt: skip
+_NUMBERS: Final = {
+    1: "home", 2: "insert", 3: "delete", 4: "end", 5: "pgup", 6: "pgdn", 7: "home", 8: "end",
+    11: "f1", 12: "f2", 13: "f3", 14: "f4", 15: "f5", 17: "f6", 18: "f7", 19: "f8", 20: "f9",
+    21: "f10", 23: "f11", 24: "f12",
+}  # fmt: skip
+_CONTROLS: Final = {0x00: "ctrl-space", 0x08: "backspace", 0x09: "tab", 0x0A: "enter",
+                    0x0D: "enter", 0x20: "space", 0x7F: "backspace"}  # fmt: skip
+#: Modifiers by their bit.
+_MODIFIERS: Final = ((4, "ctrl-"), (2, "alt-"), (1, "shift-"))
+#: Buttons of a mouse; others, and letting go of one, mean nothing here.
+_BUTTONS: Final = {0: "left", 64: "up", 65: "down"}
+
+
+class InputDecoder:
+    """Takes what was read, returns what was done. What is incomplete waits for the rest."""
+
+    def __init__(self) -> None:
+        self._buffer = b""
+        self._in_paste = False
+
+    @property
+    def waiting(self) -> bool:
+        """Whether something has begun that may be a key by itself: Esc, or a broken sequence."""
+        return bool(self._buffer) and not self._in_paste
+
+    def feed(self, data: bytes) -> list[InputEvent]:
+        """Take bytes; return what is complete."""
+        self._buffer += data
+        events: list[InputEvent] = []
+        while self._buffer:
+            event, consumed = self._paste() if self._in_paste else self._next()
+            if not consumed:
+                break
+            self._buffer = self._buffer[consumed:]
+            if event is not None:
+                events.append(event)
+        return events
+
+    def flush(self) -> list[InputEvent]:
+        """Nothing more has come for a while: what has begun was all."""
+        if not self.waiting:
+            return []
+        pending, self._buffer = self._buffer, b""
+        return [KeyPressed("esc")] if pending == b"\x1b" else []
+
+    def _next(self) -> tuple[InputEvent | None, int]:
+        """The next event, and the bytes that it took: 0 if some are missing."""
+        buffer = self._buffer
+        if buffer[0] != ESC:
+            return self._character()
+        if match := _SEQUENCE.match(buffer):
+            self._in_paste = match[0] == _PASTE
+            return _decode_sequence(match), match.end()
+        if incomplete := _INCOMPLETE.fullmatch(buffer):
+            return None, 0
+        if buffer[1] == ESC:
+            return KeyPressed("esc"), 1
+        if 0x20 < buffer[1] < 0x7F and buffer[1] not in b"[O":
+            return KeyPressed(f"alt-{chr(buffer[1])}"), 2
+        incomplete = _INCOMPLETE.match(buffer)
+        return None, max(1, incomplete.end() if incomplete else 1)
+
+    def _character(self) -> tuple[InputEvent | None, int]:
+        first = self._buffer[0]
+        if first in _CONTROLS:
+            return KeyPressed(_CONTROLS[first]), 1
+        if first < 0x20:
+            return KeyPressed(f"ctrl-{chr(first + 0x60)}"), 1
+        size = 1 if first < 0x80 else 2 if first < 0xE0 else 3 if first < 0xF0 else 4
+        if len(self._buffer) < size:
+            return None, 0
+        try:
+            text = self._buffer[:size].decode()
+        except UnicodeDecodeError:
+            return None, 1
+        return (KeyPressed(text) if text.isprintable() else None), size
+
+    def _paste(self) -> tuple[InputEvent | None, int]:
+        end = self._buffer.find(_PASTED)
+        if end < 0:
+            return None, 0
+        self._in_paste = False
+        text = self._buffer[:end].decode(errors="replace")
+        return Pasted(" ".join(text.split())[:PASTE_LIMIT]), end + len(_PASTED)
+
+
+def _decode_sequence(match: re.Match[bytes]) -> InputEvent | None:
+    """What a control sequence says; None if it is not for us."""
+    console, private, numbers, final, single = (part.decode() for part in match.groups(b""))
+    if console:
+        return KeyPressed(f"f{ord(console) - ord('A') + 1}")
+    if single:
+        return KeyPressed(_LETTERS[single]) if single in _LETTERS else None
+    values = [int(number or 0) for number in re.split("[;:]", numbers)]
+    if private == "<" and len(values) == 3:
+        button = _BUTTONS.get(values[0]) if final == "M" else None
+        return MouseEvent(button, values[1] - 1, values[2] - 1) if button else None
+    name = _NUMBERS.get(values[0]) if final == "~" else _LETTERS.get(final)
+    if name is None or private:
+        return None
+    modifiers = values[1] - 1 if len(values) > 1 else 0
+    return KeyPressed("".join(word for bit, word in _MODIFIERS if modifiers & bit) + name)

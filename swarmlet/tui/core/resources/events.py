@@ -1,0 +1,53 @@
+"""What is shown of events, the newest first. Pure."""
+
+import datetime as dt
+from collections.abc import Sequence
+from typing import Final
+
+from swarmlet.clock import Instant
+from swarmlet.model.board import BoardEvent, BoardRow
+from swarmlet.tui.core.cluster import ClusterModel
+from swarmlet.tui.core.table import ColumnSpec, ListScope, TableSpec
+from swarmlet.tui.core.text import Span
+
+
+class EventRow(BoardRow, frozen=True):
+    """An event with a name of its own."""
+
+    event: BoardEvent
+
+
+def format_time(instant: Instant, zone: dt.tzinfo) -> str:
+    """A time of the day, where the user is."""
+    return dt.datetime.fromtimestamp(instant // 1_000_000_000, zone).strftime("%H:%M:%S")
+
+
+def event_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[EventRow]:
+    """All that are remembered."""
+    del scope
+    events = cluster.events
+    return [
+        EventRow(id=f"{event.at} {event.name} {event.text}", event=event)
+        for event in reversed(events)
+    ]
+
+
+TABLE: Final[TableSpec] = TableSpec(
+    name="events",
+    columns=(
+        ColumnSpec(
+            "TIME",
+            lambda c, r: Span(format_time(r.event.at, c.zone), "dim"),
+            8,
+            key=lambda _, r: -r.event.at,
+        ),
+        ColumnSpec("KIND", lambda _, r: Span(r.event.kind, "dim"), 7, 8, 2),
+        ColumnSpec("NAME", lambda _, r: Span(r.event.name, "bold"), 12, 30, 1),
+        ColumnSpec("WHAT", lambda _, r: Span(r.event.text, "bad" if r.event.bad else ""), 16, 200),
+    ),
+    rows=event_rows,
+    words=lambda _, r: f"{r.event.kind} {r.event.name} {r.event.text}",
+    severity=lambda _, r: "bad" if r.event.bad else "",
+    stream=True,
+    empty="no events yet",
+)

@@ -1,0 +1,60 @@
+"""What is shown of the managers as members of the consensus. Pure."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from swarmlet.model.board import NodeRow
+from swarmlet.tui.core.cluster import ClusterModel
+from swarmlet.tui.core.table import ColumnSpec, ListScope, TableSpec, numeric_column
+from swarmlet.tui.core.text import Span
+
+#: Entries that a follower may be behind the leader while all is well: what is on its way.
+ON_ITS_WAY: Final = 100
+
+
+def raft_role(_: ClusterModel, row: NodeRow) -> Span:
+    """What it does among them."""
+    if not row.reachable:
+        return Span("not answering", "bad")
+    return Span("leader", "accent") if row.leader else Span("follower", "good")
+
+
+def raft_lag(cluster: ClusterModel, row: NodeRow) -> int:
+    """Entries that it does not have yet; -1 when only the leader knows."""
+    matched = cluster.raft.matched.get(row.id)
+    return -1 if matched is None else max(0, cluster.raft.commit - matched)
+
+
+def _lag(cluster: ClusterModel, row: NodeRow) -> Span:
+    entries = raft_lag(cluster, row)
+    if entries < 0:
+        return Span("–", "dim")
+    return Span(str(entries), "warn" if entries > ON_ITS_WAY else "")
+
+
+def _level(cluster: ClusterModel, row: NodeRow) -> str:
+    if not row.reachable:
+        return "bad"
+    return "warn" if raft_lag(cluster, row) > ON_ITS_WAY else ""
+
+
+def manager_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[NodeRow]:
+    """Managers by name."""
+    del scope
+    return sorted((n for n in cluster.nodes.values() if n.manager), key=lambda row: row.name)
+
+
+TABLE: Final[TableSpec] = TableSpec(
+    name="members",
+    columns=(
+        ColumnSpec("MANAGER", lambda _, r: Span(r.name, "bold"), 10, 40),
+        ColumnSpec("ROLE", raft_role, 13),
+        ColumnSpec("NODE", lambda _, r: Span(r.state, "good" if r.state == "ready" else "bad"), 12),
+        ColumnSpec("ADDRESS", lambda _, r: Span(r.addr), 11, 24, 1),
+        numeric_column("BEHIND", _lag, raft_lag, min_width=7, rank=2),
+    ),
+    rows=manager_rows,
+    words=lambda _, r: f"{r.name} {r.addr}",
+    severity=_level,
+    empty="no managers",
+)

@@ -1,0 +1,69 @@
+"""What is shown of networks. Pure."""
+
+from collections.abc import Sequence
+from ipaddress import ip_network
+from typing import Final
+
+from swarmlet.model.board import NetworkRow
+from swarmlet.tui.core import amounts
+from swarmlet.tui.core.cluster import ClusterModel
+from swarmlet.tui.core.table import ColumnSpec, ListScope, TableSpec, numeric_column
+from swarmlet.tui.core.text import Span
+
+#: Share of taken addresses above which somebody should think of another subnet.
+FULL: Final = 0.9
+
+
+def subnet_capacity(row: NetworkRow) -> int:
+    """Addresses of its subnet; 0 where that is not known."""
+    try:
+        return ip_network(row.subnet, strict=False).num_addresses
+    except ValueError:
+        return 0
+
+
+def network_severity(_: ClusterModel, row: NetworkRow) -> str:
+    """``warn`` when hardly an address is left."""
+    return "warn" if row.taken > FULL * subnet_capacity(row) > 0 else ""
+
+
+def network_flags(_: ClusterModel, row: NetworkRow) -> Span:
+    """What is special about it."""
+    names = ("ingress", "internal", "attachable", "encrypted")
+    return Span(", ".join(name for name in names if getattr(row, name)), "dim")
+
+
+def _services(cluster: ClusterModel, row: NetworkRow) -> int:
+    return sum(row.id in service.networks for service in cluster.services.values())
+
+
+def network_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[NetworkRow]:
+    """Networks by name."""
+    del scope
+    return sorted(cluster.networks.values(), key=lambda row: row.name)
+
+
+TABLE: Final[TableSpec] = TableSpec(
+    name="networks",
+    columns=(
+        ColumnSpec("NETWORK", lambda _, r: Span(r.name, "bold"), 14, 40),
+        ColumnSpec("SUBNET", lambda _, r: Span(r.subnet), 12, 24, 1),
+        numeric_column(
+            "SERVICES", lambda c, r: Span(str(_services(c, r))), _services, min_width=8, rank=2
+        ),
+        numeric_column(
+            "ADDRESSES", lambda _, r: Span(str(r.taken)), lambda _, r: r.taken, min_width=9, rank=3
+        ),
+        numeric_column(
+            "USED",
+            lambda _, r: Span(amounts.format_percent(r.taken, subnet_capacity(r))),
+            lambda _, r: r.taken / (subnet_capacity(r) or 1),
+            rank=4,
+        ),
+        ColumnSpec("KIND", network_flags, 10, 40, 5),
+    ),
+    rows=network_rows,
+    words=lambda c, r: f"{r.name} {r.subnet} {network_flags(c, r).text}",
+    severity=network_severity,
+    empty="no networks",
+)

@@ -1,0 +1,125 @@
+"""What is shown of nodes. Pure."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from swarmlet.model.board import NodeRow, ResourceUsage
+from swarmlet.tui.core import amounts
+from swarmlet.tui.core.cluster import NOTHING, ClusterModel, trend
+from swarmlet.tui.core.table import ColumnSpec, ListScope, TableSpec, numeric_column
+from swarmlet.tui.core.text import Span, sparkline
+
+TREND: Final = 10
+_PERIODS_PER_CELL: Final = 3
+#: Shares above which a machine is busy, and full.
+BUSY: Final = 0.75
+FULL: Final = 0.9
+
+
+def node_state(cluster: ClusterModel, row: NodeRow) -> Span:
+    """Whether it works, and whether it takes tasks."""
+    if row.state != "ready":
+        return Span(row.state, "bad" if row.state == "down" else "warn")
+    if row.availability == "drain":
+        return Span("draining" if cluster.crews.get(row.id) else "drained", "warn")
+    return Span("paused", "warn") if row.availability == "pause" else Span("ready", "good")
+
+
+def node_role(_: ClusterModel, row: NodeRow) -> Span:
+    """Worker or manager; a star for the leader."""
+    if row.manager and not row.reachable:
+        return Span("manager, silent", "bad")
+    return Span(f"{row.role}{' ★' if row.leader else ''}", "accent" if row.leader else "")
+
+
+def node_usage(cluster: ClusterModel, row: NodeRow) -> ResourceUsage:
+    """What the whole machine uses now."""
+    return cluster.sample.nodes.get(row.id, NOTHING)
+
+
+def load_cell(part: float, total: float) -> Span:
+    """A share, in the colour of how much that is."""
+    if not total or not part:
+        return Span("–", "dim")
+    ratio = part / total
+    return Span(
+        amounts.format_percent(part, total),
+        "bad" if ratio > FULL else "warn" if ratio > BUSY else "",
+    )
+
+
+def _trend(cluster: ClusterModel, row: NodeRow) -> Span:
+    values = trend(cluster, lambda p: p.nodes.get(row.id, NOTHING).cpu, TREND, _PERIODS_PER_CELL)
+    return Span(sparkline(values, row.nano_cpus), "busy")
+
+
+def node_severity(_: ClusterModel, row: NodeRow) -> str:
+    """``bad`` for a machine that is gone, ``warn`` for one that may be."""
+    if row.state == "down" or (row.manager and not row.reachable):
+        return "bad"
+    return "warn" if row.state != "ready" else ""
+
+
+def _status_note(_: ClusterModel, row: NodeRow) -> str:
+    return row.message if row.state != "ready" else ""
+
+
+def node_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[NodeRow]:
+    """Managers first, each by name."""
+    del scope
+    return sorted(cluster.nodes.values(), key=lambda row: (not row.manager, row.name))
+
+
+def format_labels(row: NodeRow) -> str:
+    """``disk=ssd zone=a``."""
+    return " ".join(f"{key}={value}" for key, value in sorted(row.labels.items()))
+
+
+TABLE: Final[TableSpec] = TableSpec(
+    name="nodes",
+    columns=(
+        ColumnSpec("NODE", lambda _, r: Span(r.name, "bold"), 10, 40),
+        ColumnSpec("ROLE", node_role, 9, 15, 5),
+        ColumnSpec("STATE", node_state, 8, 12, 1),
+        numeric_column(
+            "TASKS",
+            lambda c, r: Span(str(c.crews.get(r.id, 0))),
+            lambda c, r: c.crews.get(r.id, 0),
+            rank=2,
+        ),
+        numeric_column(
+            "CPU",
+            lambda c, r: load_cell(node_usage(c, r).cpu, r.nano_cpus),
+            lambda c, r: node_usage(c, r).cpu,
+            rank=3,
+        ),
+        ColumnSpec("5 MIN", _trend, TREND, rank=7),
+        numeric_column(
+            "MEM",
+            lambda c, r: load_cell(node_usage(c, r).memory, r.memory),
+            lambda c, r: node_usage(c, r).memory,
+            rank=3,
+        ),
+        numeric_column(
+            "IN",
+            lambda c, r: Span(amounts.format_bytes(node_usage(c, r).received)),
+            lambda c, r: node_usage(c, r).received,
+            rank=8,
+        ),
+        numeric_column(
+            "OUT",
+            lambda c, r: Span(amounts.format_bytes(node_usage(c, r).sent)),
+            lambda c, r: node_usage(c, r).sent,
+            rank=8,
+        ),
+        ColumnSpec("ADDRESS", lambda _, r: Span(r.addr), 11, 24, 9),
+        ColumnSpec("ENGINE", lambda _, r: Span(r.engine, "dim"), 6, 12, 10),
+        ColumnSpec("LABELS", lambda _, r: Span(format_labels(r), "dim"), 8, 60, 11, wide=True),
+    ),
+    rows=node_rows,
+    words=lambda _, r: f"{r.name} {r.role} {r.state} {r.availability} {r.addr} {format_labels(r)}",
+    severity=node_severity,
+    note=_status_note,
+    labels=lambda r: r.labels,
+    empty="no nodes",
+)

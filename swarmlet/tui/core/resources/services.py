@@ -1,0 +1,197 @@
+"""What is shown of services. Pure."""
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from swarmlet.model.board import HealthSummary, ResourceUsage, ServiceRow
+from swarmlet.tui.core import amounts
+from swarmlet.tui.core.cluster import NOTHING, ClusterModel, TaskSummary, trend
+from swarmlet.tui.core.table import ColumnSpec, ListScope, TableSpec, numeric_column
+from swarmlet.tui.core.text import Span, sparkline
+
+#: States of an update in which it goes on, and in which it waits for somebody.
+UPDATING: Final = frozenset({"updating", "rollback_started"})
+HALTED: Final = frozenset({"paused", "rollback_paused"})
+BAR: Final = 8
+_PORT: Final = re.compile(r"\*:(\d+)->(\d+)/(\w+)")
+_MODES: Final = {"replicated-job": "job", "global-job": "global job"}
+#: Cells of the small chart, three periods each: five minutes.
+TREND: Final = 10
+_PERIODS_PER_CELL: Final = 3
+
+_NONE: Final = TaskSummary()
+
+
+def task_summary(cluster: ClusterModel, row: ServiceRow) -> TaskSummary:
+    """How its tasks are doing."""
+    return cluster.standings.get(row.id, _NONE)
+
+
+def is_job(row: ServiceRow) -> bool:
+    """Whether its tasks shall complete, not run."""
+    return row.mode.endswith("-job")
+
+
+def service_health(cluster: ClusterModel, row: ServiceRow) -> HealthSummary:
+    """What the manager says of it."""
+    return row.health or task_summary(cluster, row).legacy_health
+
+
+def ready_count(cluster: ClusterModel, row: ServiceRow) -> int:
+    """How many of the wanted tasks run or, of a job, have completed."""
+    summary = service_health(cluster, row)
+    return summary.completed if is_job(row) else summary.running
+
+
+def has_all_tasks(cluster: ClusterModel, row: ServiceRow) -> bool:
+    """Whether each wanted task runs or has done its work."""
+    return ready_count(cluster, row) + service_health(cluster, row).ended >= row.wanted
+
+
+def service_severity(cluster: ClusterModel, row: ServiceRow) -> str:
+    """``bad`` when something failed, ``warn`` when something waits, "" when all is on its way."""
+    summary = service_health(cluster, row)
+    if row.update in HALTED:
+        return "bad"
+    if not summary.reason or (has_all_tasks(cluster, row) and row.update not in UPDATING):
+        return ""
+    return "bad" if summary.cause in ("failing", "failed") else "warn"
+
+
+def format_replicas(cluster: ClusterModel, row: ServiceRow) -> Span:
+    """``7/8``."""
+    is_complete = has_all_tasks(cluster, row)
+    style = service_severity(cluster, row) or ("good" if is_complete else "busy")
+    return Span(f"{ready_count(cluster, row)}/{row.wanted}", style)
+
+
+def service_state(cluster: ClusterModel, row: ServiceRow) -> Span:
+    """What goes on with it; "" when nothing does."""
+    summary = service_health(cluster, row)
+    if row.update in UPDATING:
+        share = min(1.0, summary.updated / max(1, row.wanted))
+        bar = "━" * int(BAR * share)
+        direction = "back " if row.update == "rollback_started" else ""
+        return Span(f"{bar:─<{BAR}} {direction}{summary.updated}/{row.wanted}", "busy")
+    if row.update in HALTED:
+        return Span("update paused", "bad")
+    if is_job(row) and ready_count(cluster, row) < row.wanted and summary.running:
+        return Span(f"{summary.running} running", "busy")
+    if has_all_tasks(cluster, row):
+        complete = summary.completed or (summary.ended and not summary.running)
+        return Span("complete", "dim") if complete else Span("")
+    failed = service_severity(cluster, row) == "bad"
+    return (
+        Span(summary.cause, "bad")
+        if failed
+        else _pending_summary(cluster, task_summary(cluster, row))
+    )
+
+
+def _pending_summary(cluster: ClusterModel, health: TaskSummary) -> Span:
+    """What the tasks do that do not run yet, and since when."""
+    states = ("pending", *(task.state for task in health.live if task.state != "running"))
+    word = next((word for word in states if health.states.get(word)), "")
+    if not word:
+        return Span("waiting", "busy")
+    since = min(task.since for task in health.live if task.state == word)
+    age = amounts.format_age(since, cluster.at)
+    return Span(f"{word} {age}", "warn" if word == "pending" else "busy")
+
+
+def _mode(_: ClusterModel, row: ServiceRow) -> Span:
+    return Span(_MODES.get(row.mode, row.mode), "dim")
+
+
+def _image(_: ClusterModel, row: ServiceRow) -> Span:
+    current, before = row.image, row.before
+    if row.update not in UPDATING or before in ("", current):
+        return Span(current)
+    same_repository = before.rpartition(":")[0] == current.rpartition(":")[0]
+    return Span(f"{current} ← {before.rpartition(':')[2] if same_repository else before}")
+
+
+def service_usage(cluster: ClusterModel, row: ServiceRow) -> ResourceUsage:
+    """What its tasks use now."""
+    return cluster.sample.services.get(row.id, NOTHING)
+
+
+def _cpu(cluster: ClusterModel, row: ServiceRow) -> Span:
+    usage = cluster.sample.services.get(row.id)
+    return Span(amounts.format_cpu(usage.cpu)) if usage else Span("–", "dim")
+
+
+def _memory(cluster: ClusterModel, row: ServiceRow) -> Span:
+    usage = cluster.sample.services.get(row.id)
+    return Span(amounts.format_bytes(usage.memory)) if usage else Span("–", "dim")
+
+
+def _trend(cluster: ClusterModel, row: ServiceRow) -> Span:
+    """Its CPU in the last five minutes, against its own peak."""
+    values = trend(cluster, lambda p: p.services.get(row.id, NOTHING).cpu, TREND, _PERIODS_PER_CELL)
+    return Span(sparkline(values, max(values)), "busy")
+
+
+def format_ports(row: ServiceRow) -> str:
+    """Where it is reached, as short as can be: ``80 8443→443 53/udp``."""
+    return " ".join(_PORT.sub(_port, port) for port in row.ports)
+
+
+def _port(match: re.Match[str]) -> str:
+    published, target, protocol = match.groups()
+    text = published if published == target else f"{published}→{target}"
+    return text if protocol == "tcp" else f"{text}/{protocol}"
+
+
+def service_note(cluster: ClusterModel, row: ServiceRow) -> str:
+    """Why it does not run as asked."""
+    if not service_severity(cluster, row):
+        return ""
+    return row.message if row.update in HALTED else service_health(cluster, row).reason
+
+
+def _urgency(cluster: ClusterModel, row: ServiceRow) -> int:
+    """The higher, the more somebody should look."""
+    ranks = {"bad": 3, "warn": 2}
+    return ranks.get(service_severity(cluster, row), int(bool(service_state(cluster, row).text)))
+
+
+def service_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[ServiceRow]:
+    """Services by name: all, or those of a stack or in a network."""
+    service_rows = list(cluster.services.values())
+    if scope.kind == "stack":
+        service_rows = [row for row in service_rows if row.stack == scope.id]
+    elif scope.kind == "network":
+        service_rows = [row for row in service_rows if scope.id in row.networks]
+    return sorted(service_rows, key=lambda row: row.name)
+
+
+TABLE: Final[TableSpec] = TableSpec(
+    name="services",
+    columns=(
+        ColumnSpec("SERVICE", lambda _, r: Span(r.name, "bold"), 12, 40),
+        ColumnSpec("MODE", _mode, 10, rank=6),
+        numeric_column("REPLICAS", format_replicas, ready_count, min_width=8, rank=1),
+        ColumnSpec("STATE", service_state, 14, 18, 2, key=_urgency, high_first=True),
+        ColumnSpec("IMAGE", _image, 12, 50, 5, end=True),
+        numeric_column("CPU", _cpu, lambda c, r: service_usage(c, r).cpu, min_width=6, rank=3),
+        numeric_column("MEM", _memory, lambda c, r: service_usage(c, r).memory, rank=3),
+        ColumnSpec("5 MIN", _trend, TREND, rank=4),
+        ColumnSpec("PORTS", lambda _, r: Span(format_ports(r)), 5, 24, 7),
+        ColumnSpec("STACK", lambda _, r: Span(r.stack), 6, 20, 8, wide=True),
+        ColumnSpec(
+            "AGE",
+            lambda c, r: Span(amounts.format_age(r.created, c.at)),
+            6,
+            rank=8,
+            wide=True,
+            key=lambda _, r: -r.created,
+        ),
+    ),
+    rows=service_rows,
+    words=lambda _, r: f"{r.name} {r.mode} {r.image} {r.stack} {' '.join(r.ports)}",
+    severity=service_severity,
+    note=service_note,
+    empty="no services yet: swarmlet stack deploy -c FILE NAME, or swarmlet service create",
+)

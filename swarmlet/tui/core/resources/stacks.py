@@ -1,0 +1,98 @@
+"""What is shown of stacks: a stack is the services that carry its name. Pure."""
+
+from collections.abc import Sequence
+from itertools import groupby
+from operator import attrgetter
+from typing import Final
+
+from swarmlet.clock import Instant
+from swarmlet.model.board import BoardRow, ResourceUsage, ServiceRow
+from swarmlet.tui.core import amounts
+from swarmlet.tui.core.cluster import NOTHING, ClusterModel
+from swarmlet.tui.core.resources import services
+from swarmlet.tui.core.table import ColumnSpec, ListScope, TableSpec, numeric_column
+from swarmlet.tui.core.text import Span
+
+
+class StackRow(BoardRow, frozen=True):
+    """A stack, of which ``id`` is the name."""
+
+    services: tuple[ServiceRow, ...]
+    created: Instant
+
+
+def stack_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[StackRow]:
+    """Stacks by name."""
+    del scope
+    stacked = sorted((s for s in cluster.services.values() if s.stack), key=attrgetter("stack"))
+    stacks = []
+    for name, group in groupby(stacked, attrgetter("stack")):
+        members = tuple(group)
+        stacks.append(
+            StackRow(id=name, services=members, created=min(service.created for service in members))
+        )
+    return stacks
+
+
+def stack_severity(cluster: ClusterModel, row: StackRow) -> str:
+    """That of the service that is worst off."""
+    levels = {services.service_severity(cluster, service) for service in row.services}
+    return "bad" if "bad" in levels else "warn" if "warn" in levels else ""
+
+
+def _services(cluster: ClusterModel, row: StackRow) -> Span:
+    converged = sum(services.has_all_tasks(cluster, service) for service in row.services)
+    style = stack_severity(cluster, row) or ("good" if converged == len(row.services) else "busy")
+    return Span(f"{converged}/{len(row.services)}", style)
+
+
+def _tasks(cluster: ClusterModel, row: StackRow) -> Span:
+    running = sum(services.ready_count(cluster, service) for service in row.services)
+    return Span(f"{running}/{sum(service.wanted for service in row.services)}")
+
+
+def _usage(cluster: ClusterModel, row: StackRow) -> ResourceUsage:
+    return sum((services.service_usage(cluster, service) for service in row.services), NOTHING)
+
+
+def _status_note(cluster: ClusterModel, row: StackRow) -> str:
+    notes = [(service.name, services.service_note(cluster, service)) for service in row.services]
+    return next((f"{name}: {text}" for name, text in notes if text), "")
+
+
+TABLE: Final[TableSpec] = TableSpec(
+    name="stacks",
+    columns=(
+        ColumnSpec("STACK", lambda _, r: Span(r.id, "bold"), 12, 40),
+        numeric_column("SERVICES", _services, lambda _, r: len(r.services), min_width=8, rank=1),
+        numeric_column(
+            "TASKS", _tasks, lambda _, r: sum(s.wanted for s in r.services), min_width=9, rank=2
+        ),
+        numeric_column(
+            "CPU",
+            lambda c, r: Span(amounts.format_cpu(_usage(c, r).cpu)),
+            lambda c, r: _usage(c, r).cpu,
+            min_width=7,
+            rank=3,
+        ),
+        numeric_column(
+            "MEM",
+            lambda c, r: Span(amounts.format_bytes(_usage(c, r).memory)),
+            lambda c, r: _usage(c, r).memory,
+            rank=3,
+        ),
+        ColumnSpec(
+            "AGE",
+            lambda c, r: Span(amounts.format_age(r.created, c.at)),
+            6,
+            rank=4,
+            right=True,
+            key=lambda _, r: -r.created,
+        ),
+    ),
+    rows=stack_rows,
+    words=lambda _, r: f"{r.id} {' '.join(service.name for service in r.services)}",
+    severity=stack_severity,
+    note=_status_note,
+    empty="no stacks yet: swarmlet stack deploy -c FILE NAME",
+)

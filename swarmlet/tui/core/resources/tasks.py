@@ -1,0 +1,145 @@
+"""What is shown of tasks. Pure."""
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from swarmlet.model.board import ResourceUsage, TaskRow
+from swarmlet.tui.core import amounts
+from swarmlet.tui.core.cluster import BROKEN, ENDED, NOTHING, ClusterModel, TaskSummary, first_error
+from swarmlet.tui.core.table import ColumnSpec, ListScope, TableSpec, numeric_column
+from swarmlet.tui.core.text import Span
+
+#: States on the way to running.
+_STARTING_STATES: Final = frozenset({"assigned", "accepted", "preparing", "ready", "starting"})
+SHORT_ID: Final = 12
+
+
+def task_style(task: TaskRow) -> str:
+    """The style of a task's state."""
+    if task.state in BROKEN:
+        return "bad"
+    if task.state in ENDED:
+        return "dim"
+    if task.desired in ENDED and task.desired != "complete":
+        return "warn"  # it is being stopped
+    if task.state in _STARTING_STATES:
+        return "busy"
+    return "good" if task.state == "running" else "warn"
+
+
+def task_name(cluster: ClusterModel, task: TaskRow) -> str:
+    """``web.3``; of a global service ``agent.wrk-1``."""
+    service = cluster.services.get(task.service)
+    return f"{service.name if service else task.service}.{task.slot or task_node(cluster, task)}"
+
+
+def task_node(cluster: ClusterModel, task: TaskRow) -> str:
+    """The name of its node; "" while it has none."""
+    row = cluster.nodes.get(task.node)
+    return row.name if row else task.node
+
+
+def task_state(_: ClusterModel, task: TaskRow) -> Span:
+    """Its state; one that runs and is to end is stopping."""
+    stopping = task.state not in ENDED and task.desired in ("shutdown", "remove")
+    return Span("stopping" if stopping else task.state, task_style(task))
+
+
+def task_usage(cluster: ClusterModel, task: TaskRow) -> ResourceUsage:
+    """What it uses now."""
+    return cluster.sample.tasks.get(task.id, NOTHING)
+
+
+def _cpu(cluster: ClusterModel, task: TaskRow) -> Span:
+    usage = cluster.sample.tasks.get(task.id)
+    if usage is None:
+        return Span("–", "dim")
+    full = task.nano_cpus and usage.cpu > 0.9 * task.nano_cpus
+    return Span(amounts.format_cpu(usage.cpu), "warn" if full else "")
+
+
+def _memory(cluster: ClusterModel, task: TaskRow) -> Span:
+    usage = cluster.sample.tasks.get(task.id)
+    if usage is None:
+        return Span("–", "dim")
+    full = task.memory and usage.memory > 0.9 * task.memory
+    return Span(amounts.format_bytes(usage.memory), "warn" if full else "")
+
+
+def task_error(cluster: ClusterModel, task: TaskRow) -> str:
+    """Why it is not running; of one that takes another's place, what that one died of."""
+    if task.error or task.state in ("running", "complete") or task.state in ENDED:
+        return task.error
+    service_tasks = cluster.standings.get(task.service, TaskSummary()).tasks
+    message = first_error(
+        t for t in service_tasks if _place(t) == _place(task) and t.created < task.created
+    )
+    return f"previous task: {message}" if message else ""
+
+
+def _place(task: TaskRow) -> tuple[int, str]:
+    return task.slot, "" if task.slot else task.node
+
+
+def task_severity(_: ClusterModel, task: TaskRow) -> str:
+    """``bad`` for what failed, ``warn`` for what cannot start."""
+    if task.state in BROKEN:
+        return "bad"
+    return "warn" if task.error and task.state not in ENDED else ""
+
+
+def task_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[TaskRow]:
+    """Tasks by service and slot: all, or those of a service, of a stack, or on a node."""
+    return tuple(_rows(cluster, scope))
+
+
+def _rows(cluster: ClusterModel, scope: ListScope) -> Iterator[TaskRow]:
+    for service in sorted(cluster.services.values(), key=lambda row: row.name):
+        if scope.kind == "service" and service.id != scope.id:
+            continue
+        health = cluster.standings.get(service.id, TaskSummary())
+        service_tasks = health.tasks if scope.past else health.live
+        yield from (
+            service_tasks
+            if scope.kind != "node"
+            else (t for t in service_tasks if t.node == scope.id)
+        )
+
+
+TABLE: Final[TableSpec] = TableSpec(
+    name="tasks",
+    columns=(
+        ColumnSpec(
+            "TASK",
+            lambda c, t: Span(task_name(c, t), "dim" if t.state in ENDED else "bold"),
+            14,
+            44,
+        ),
+        ColumnSpec("NODE", lambda c, t: Span(task_node(c, t)), 6, 24, 2),
+        ColumnSpec("STATE", task_state, 9, rank=1),
+        ColumnSpec(
+            "SINCE",
+            lambda c, t: Span(amounts.format_age(t.since, c.at)),
+            6,
+            rank=3,
+            right=True,
+            key=lambda _, t: -t.since,
+        ),
+        numeric_column("CPU", _cpu, lambda c, t: task_usage(c, t).cpu, min_width=6, rank=4),
+        numeric_column("MEM", _memory, lambda c, t: task_usage(c, t).memory, rank=4),
+        ColumnSpec(
+            "IMAGE",
+            lambda _, t: Span(t.image, "" if t.current else "dim"),
+            12,
+            40,
+            6,
+            end=True,
+        ),
+        ColumnSpec("ID", lambda _, t: Span(t.id[:SHORT_ID], "dim"), SHORT_ID, rank=8, wide=True),
+    ),
+    rows=task_rows,
+    words=lambda c, t: f"{task_name(c, t)} {task_node(c, t)} {t.state} {t.image} {t.error} {t.id}",
+    severity=task_severity,
+    note=task_error,
+    empty="no tasks",
+)

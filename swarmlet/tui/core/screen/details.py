@@ -1,0 +1,281 @@
+"""Facts and charts about the object of a page."""
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+from swarmlet.model.board import NetworkRow, NodeRow, ResourceUsage, ServiceRow, TaskRow
+from swarmlet.tui.core import amounts
+from swarmlet.tui.core.amounts import format_bytes, format_cpu, format_percent
+from swarmlet.tui.core.cluster import NOTHING, ClusterModel, UsagePeriod, trend
+from swarmlet.tui.core.resources import networks, nodes, services, tasks
+from swarmlet.tui.core.table import ListScope
+from swarmlet.tui.core.text import (
+    Line,
+    Span,
+    chart,
+    fit_line,
+    join_columns,
+    line_width,
+    rule,
+    sanitize,
+    sparkline,
+)
+
+# --- details ------------------------------------------------------------------------------------
+
+Detail = tuple[str, Span]
+
+
+def detail_lines(scope: ListScope, cluster: ClusterModel, width: int) -> list[Line]:
+    """What is known of an object, and beside it what it uses."""
+    kind, ident, _ = scope
+    half = (width - 2) // 2
+    if kind == "service" and (service := cluster.services.get(ident)):
+        facts = list(_service_facts(cluster, service))
+        usage = usage_lines(
+            *(cluster, services.service_usage(cluster, service)),
+            lambda period: period.services.get(ident, NOTHING),
+            half,
+        )
+    elif kind == "node" and (node := cluster.nodes.get(ident)):
+        facts = list(_node_facts(cluster, node))
+        usage = usage_lines(
+            *(cluster, nodes.node_usage(cluster, node)),
+            lambda period: period.nodes.get(ident, NOTHING),
+            *(half, ResourceUsage(cpu=node.nano_cpus, memory=node.memory)),
+        )
+    elif kind == "task" and (task := cluster.tasks.get(ident)):
+        return _format_facts(list(_task_facts(cluster, task)), width)
+    elif kind == "network" and (network := cluster.networks.get(ident)):
+        return _format_facts(list(_network_facts(cluster, network)), width)
+    else:
+        return []
+    return join_columns([(_format_facts(facts, half), half), (usage, half)])
+
+
+def _format_facts(facts: Sequence[Detail], width: int) -> list[Line]:
+    return [fit_line((Span(f" {key:<9}", "dim"), *value_of(value)), width) for key, value in facts]
+
+
+def value_of(value: Span) -> Line:
+    """A fact's text, which may come from anywhere."""
+    return (Span(sanitize(value.text), value.style),)
+
+
+def _service_facts(cluster: ClusterModel, row: ServiceRow) -> Iterator[Detail]:
+    before, current = row.before, row.image
+    yield "image", Span(f"{current} (was {before})" if before not in ("", current) else current)
+    count = services.format_replicas(cluster, row)
+    yield "replicas", Span(f"{count.text} {row.mode}", count.style)
+    state = services.service_state(cluster, row)
+    if state.text or row.message:
+        yield "state", Span(f"{state.text} {row.message}".strip(), state.style)
+    if reason := services.service_note(cluster, row):
+        yield "why", Span(reason, services.service_severity(cluster, row))
+    yield "ports", Span(services.format_ports(row) or "–")
+    names = [cluster.networks[i].name for i in row.networks if i in cluster.networks]
+    yield "networks", Span(" ".join(names) or "–")
+    yield "age", Span(amounts.format_age(row.created, cluster.at))
+
+
+def _node_facts(cluster: ClusterModel, row: NodeRow) -> Iterator[Detail]:
+    yield "state", nodes.node_state(cluster, row)
+    if row.message:
+        yield "why", Span(row.message, nodes.node_severity(cluster, row))
+    yield "role", nodes.node_role(cluster, row)
+    yield "address", Span(row.addr)
+    yield (
+        "machine",
+        Span(f"{row.nano_cpus / 1e9:g} cores, {amounts.format_bytes(row.memory)} memory"),
+    )
+    yield "engine", Span(row.engine)
+    if row.labels:
+        yield "labels", Span(nodes.format_labels(row))
+
+
+def _network_facts(cluster: ClusterModel, row: NetworkRow) -> Iterator[Detail]:
+    yield "subnet", Span(row.subnet)
+    yield "taken", Span(f"{row.taken} addresses of {networks.subnet_capacity(row)}")
+    if kind := networks.network_flags(cluster, row).text:
+        yield "kind", Span(kind)
+
+
+def _task_facts(cluster: ClusterModel, task: TaskRow) -> Iterator[Detail]:
+    state = tasks.task_state(cluster, task)
+    location = f" on {tasks.task_node(cluster, task)}" if task.node else ""
+    yield (
+        "state",
+        Span(
+            f"{state.text}{location} for {amounts.format_age(task.since, cluster.at)}", state.style
+        ),
+    )
+    if error := tasks.task_error(cluster, task):
+        yield "why", Span(error, tasks.task_severity(cluster, task) or "warn")
+    usage = tasks.task_usage(cluster, task)
+    limit = f" of {amounts.format_bytes(task.memory)}" if task.memory else ""
+    yield (
+        "uses",
+        Span(
+            f"{amounts.format_cpu(usage.cpu)} CPU, "
+            f"{amounts.format_bytes(usage.memory)}{limit} memory"
+        ),
+    )
+    yield "image", Span(task.image)
+
+
+# --- charts -------------------------------------------------------------------------------------
+# Charts: what the cluster, a node or a service uses, and how all tasks are.
+
+#: States of tasks in the order of the strip: style, glyph, word, and the states it stands for.
+_STRIP: Final = (
+    ("good", "■", "running", ("running",)),
+    ("busy", "▣", "starting", ("assigned", "accepted", "preparing", "ready", "starting")),
+    ("warn", "□", "pending", ("new", "allocated", "pending")),
+    ("bad", "×", "failed", ("failed", "rejected")),
+)
+#: Shares from which on a limit is near, and reached.
+BUSY: Final = 0.75
+FULL: Final = 0.9
+#: Cells of an object's charts at most: what is remembered.
+LONGEST: Final = 60
+
+
+class Gauge(NamedTuple):
+    """Something that is used: how much, in words and in few, and the most there can be (or 0)."""
+
+    title: str
+    value: Callable[[ResourceUsage], float]
+    label: str
+    short: str
+    limit: float = 0
+
+
+def _traffic(usage: ResourceUsage) -> int:
+    return usage.received + usage.sent
+
+
+def _disk(usage: ResourceUsage) -> int:
+    return usage.read + usage.written
+
+
+def _flow(count: float) -> str:
+    return f"{format_bytes(count)}/s"
+
+
+def _meters(cluster: ClusterModel) -> tuple[Gauge, ...]:
+    usage, nodes = cluster.used, cluster.nodes.values()
+    cpus, memory = sum(n.nano_cpus for n in nodes), sum(n.memory for n in nodes)
+    busy, full = format_percent(usage.cpu, cpus), format_percent(usage.memory, memory)
+    flow = f"↓{format_bytes(usage.received)} ↑{format_bytes(usage.sent)}/s"
+    disk = f"r {format_bytes(usage.read)} w {format_bytes(usage.written)}/s"
+    return (
+        Gauge("CPU", attrgetter("cpu"), f"{busy} of {cpus / 1e9:g} cores", busy, cpus),
+        Gauge("Memory", attrgetter("memory"), f"{full} of {format_bytes(memory)}", full, memory),
+        Gauge("Network", _traffic, flow, _flow(_traffic(usage))),
+        Gauge("Disk", _disk, disk, _flow(_disk(usage))),
+    )
+
+
+def cluster_charts(cluster: ClusterModel, width: int, height: int) -> list[Line]:
+    """What all nodes use, next to each other: a title and ``height`` lines each."""
+    chart_width = (width - 6) // 4
+    blocks = [
+        (
+            [
+                rule(meter.title, meter.label, chart_width),
+                *_area(cluster, meter, chart_width, height),
+            ],
+            chart_width,
+        )
+        for meter in _meters(cluster)
+    ]
+    return join_columns(blocks)
+
+
+def _area(cluster: ClusterModel, meter: Gauge, width: int, height: int) -> list[Line]:
+    values = _values(cluster, meter, width - 1)
+    fraction = values[-1] / meter.limit if meter.limit else 0
+    style = "bad" if fraction > FULL else "warn" if fraction > BUSY else "busy"
+    rows = chart(values, meter.limit or max(values), height)
+    return [(Span(f" {row}", style),) for row in rows]
+
+
+def _values(cluster: ClusterModel, meter: Gauge, cells: int) -> list[float]:
+    return trend(cluster, lambda period: meter.value(period.total), cells)
+
+
+def cluster_line(cluster: ClusterModel, width: int) -> Line:
+    """The same in one line."""
+    chart_width = width // 4
+    line: list[Span] = []
+    for meter in _meters(cluster):
+        cells = max(0, chart_width - len(meter.title) - len(meter.short) - 4)
+        values = _values(cluster, meter, cells)
+        bars = sparkline(values, meter.limit or max(values, default=0))
+        spans = (Span(f" {meter.title} ", "title"), Span(bars, "busy"), Span(f" {meter.short}"))
+        line += fit_line(spans, chart_width)
+    return tuple(line)
+
+
+#: What an object uses, a line each: title, part of its usage, and how that is written.
+_PARTS: Final[tuple[tuple[str, Callable[[ResourceUsage], int], Callable[[int], str]], ...]] = (
+    ("CPU", attrgetter("cpu"), format_cpu),
+    ("memory", attrgetter("memory"), format_bytes),
+    ("in", attrgetter("received"), _flow),
+    ("out", attrgetter("sent"), _flow),
+    ("read", attrgetter("read"), _flow),
+    ("written", attrgetter("written"), _flow),
+)
+
+
+def usage_lines(
+    cluster: ClusterModel,
+    current: ResourceUsage,
+    usage_of: Callable[[UsagePeriod], ResourceUsage],
+    width: int,
+    limits: ResourceUsage = NOTHING,
+) -> list[Line]:
+    """What one object uses, and has used in the last minutes."""
+    cells = max(1, min(LONGEST, width - 30))
+    lines = []
+    for title, part, formatter in _PARTS:
+        values = _part(cluster, usage_of, part, cells)
+        peak = max(values)
+        line = (
+            Span(f" {title:<8}", "dim"),
+            Span(sparkline(values, part(limits) or peak), "busy"),
+            Span(f" {formatter(part(current)):>8}"),
+            Span(f"  max {formatter(int(peak))}", "dim"),
+        )
+        lines.append(fit_line(line, width))
+    return lines
+
+
+def _part(
+    cluster: ClusterModel,
+    usage_of: Callable[[UsagePeriod], ResourceUsage],
+    part: Callable[[ResourceUsage], int],
+    cells: int,
+) -> Sequence[float]:
+    return trend(cluster, lambda period: part(usage_of(period)), cells)
+
+
+def task_state_bar(cluster: ClusterModel, width: int) -> Line:
+    """All tasks in one line, by state; of each state there is at least one cell."""
+    states: Counter[str] = Counter()
+    for health in cluster.standings.values():
+        states.update(health.states)
+    counts = [
+        (style, glyph, word, sum(states[state] for state in field))
+        for style, glyph, word, field in _STRIP
+    ]
+    nonzero = [count for count in counts if count[3]]
+    legend = [Span(f"  {number} {word}", style) for style, _, word, number in nonzero]
+    bar_width, total = width - line_width(legend) - 8, sum(number for *_, number in nonzero)
+    if bar_width < len(nonzero) or not total:
+        return (Span(" tasks", "title"), *legend)
+    scale = min(1.0, (bar_width - len(nonzero)) / total)
+    cells = [Span(glyph * max(1, round(n * scale)), style) for style, glyph, _, n in nonzero]
+    return (Span(" tasks ", "title"), *cells, *legend)

@@ -1,0 +1,237 @@
+"""What surrounds and covers a page: the cluster's state, the path, the keys, and questions."""
+
+import shlex
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from swarmlet.tui.core import actions, amounts, commands, keymap, navigation
+from swarmlet.tui.core.cluster import ClusterModel
+from swarmlet.tui.core.line_editor import TextInput
+from swarmlet.tui.core.resources import events
+from swarmlet.tui.core.state import VIEWS, ClickTarget, DashboardState, Dialog, KeyPressed
+from swarmlet.tui.core.text import (
+    Line,
+    Span,
+    boxed,
+    display_width,
+    fit_line,
+    justify,
+    line_width,
+    overlay,
+    sanitize,
+)
+
+# --- frame --------------------------------------------------------------------------------------
+
+#: Seconds without a line after which what is shown is called old; they come every two.
+STALE: Final = 5.0
+
+#: Names of views where the room is short.
+_SHORT_TITLES: Final = {"overview": "over", "services": "serv", "networks": "net", "events": "ev"}
+
+#: Hints at the end of the last line, which are there however short it is: help and quit.
+_FIXED_HINTS: Final = 2
+
+
+def header(state: DashboardState) -> Line:
+    """How the cluster is, and how fresh what one sees."""
+    width = state.size[0]
+    right = (*freshness(state), Span(" "))
+    left = [Span(" swarmlet ", "tab"), Span(f" {sanitize(state.displayed_cluster.name)} ", "bold")]
+    for part in _facts(state.displayed_cluster):
+        if line_width(left) + line_width(right) + display_width(part.text) + 2 > width:
+            break
+        left += [Span("  "), part]
+    return justify(left, right, width)
+
+
+def _facts(cluster: ClusterModel) -> Iterator[Span]:
+    """The most important first."""
+    managers = [node for node in cluster.nodes.values() if node.manager]
+    reachable = sum(node.reachable for node in managers)
+    leader = cluster.nodes.get(cluster.raft.leader)
+    yield Span(f"★ {sanitize(leader.name)}", "accent") if leader else Span("no leader", "bad")
+    yield Span(f"{reachable}/{len(managers)} managers", "" if reachable == len(managers) else "bad")
+    ready = [node for node in cluster.nodes.values() if node.state == "ready"]
+    not_ready = len(cluster.nodes) - len(ready)
+    yield Span(f"{len(ready)} {'node' if len(ready) == 1 else 'nodes'}")
+    if not_ready:
+        yield Span(f"{not_ready} not ready", "bad")
+    for availability, word in (("drain", "drained"), ("pause", "paused")):
+        if inactive := sum(node.availability == availability for node in ready):
+            yield Span(f"{inactive} {word}", "warn")
+
+
+def freshness(state: DashboardState) -> tuple[Span, ...]:
+    """Whether what one sees is true now, and if not, of when it is."""
+    time_text = events.format_time(state.displayed_cluster.at, state.displayed_cluster.zone)
+    silence = state.clock - state.heard
+    if state.lost:
+        remaining = max(0, round(state.lost.again - state.clock))
+        when = f"next try in {remaining} s" if remaining else "trying"
+        return (Span(f"✗ NO CONNECTION, {when}", "bad"), Span(f"  as of {time_text}", "warn"))
+    if state.frozen:
+        return (Span(f"‖ frozen at {time_text}", "warn"),)
+    if state.cluster.doubt:
+        return (Span("◐ NO QUORUM", "bad"), Span(f"  as of {time_text}", "warn"))
+    if silence > STALE:
+        return (Span(f"◐ {silence:.0f} s old", "warn"),)
+    return (Span("● ", "good"), Span(time_text))
+
+
+def tabs(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
+    """The views, or the way back from a page inside one; and where one can click."""
+    width, root = state.size[0], state.pages[0]
+    if len(state.pages) > 1:
+        names = [root.name.capitalize(), *(page.title for page in state.pages[1:])]
+        crumbs = [
+            Span(f" {sanitize(' › '.join(names[:-1]))} › ", "dim"),
+            Span(sanitize(names[-1]), "bold"),
+        ]
+        return fit_line(crumbs, width), [
+            ClickTarget(0, 0, line_width(crumbs[:1]), KeyPressed("esc"))
+        ]
+    spans: list[Span] = []
+    hotspots = []
+    is_narrow = width < 100
+    for key, name in VIEWS.items():
+        word = _SHORT_TITLES.get(name, name) if is_narrow else name
+        text = f" {key} {word.capitalize()} "
+        start = line_width(spans)
+        hotspots.append(ClickTarget(0, start, start + len(text), KeyPressed(key)))
+        spans.append(Span(text, "tab" if name == root.name else "dim"))
+    return fit_line(spans, width), hotspots
+
+
+def footer(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
+    """What is typed, what is to be said, or what keys do here; and where one can click."""
+    width = state.size[0]
+    if state.prompt:
+        return _prompt(state), []
+    if state.notice:
+        return fit_line((Span(f" {sanitize(state.notice.text)}", state.notice.style),), width), []
+    readonly = state.readonly or state.is_offline
+    binds = [
+        bind
+        for bind in keymap.bindings_for(navigation.key_context(state), readonly=readonly)
+        if bind.hint
+    ]
+    page_binds, global_binds = binds[:-_FIXED_HINTS], binds[-_FIXED_HINTS:]
+    available = width - sum(map(_hint_length, global_binds))
+    while sum(map(_hint_length, page_binds)) > available:
+        page_binds.pop()
+    spans: list[Span] = []
+    hotspots = []
+    for bind in (*page_binds, *global_binds):
+        start = line_width(spans)
+        spans += [Span(f" {bind.keys[0]}", "key"), Span(f" {bind.hint} ", "dim")]
+        hotspots.append(ClickTarget(0, start, line_width(spans), KeyPressed(bind.keys[0])))
+    return fit_line(spans, width), hotspots
+
+
+def _hint_length(bind: keymap.KeyBinding) -> int:
+    return display_width(bind.keys[0]) + len(bind.hint) + 3
+
+
+def input_line(field: TextInput) -> Sequence[Span]:
+    """Text that is being typed, with the place where one types."""
+    return Span(field.before), Span(field.after[:1] or " ", "caret"), Span(field.after[1:])
+
+
+def _prompt(state: DashboardState) -> Line:
+    line = [Span(f" {state.prompt}", "key"), *input_line(state.field)]
+    if state.prompt == ":":
+        candidates = (
+            commands.completion_candidates(state, state.field.text) if state.field.text else []
+        )
+        line.append(Span(f"   {'  '.join(map(sanitize, candidates))}", "dim"))
+    elif not state.field.text:
+        line.append(Span("  words, !without, ~pattern, column=word", "dim"))
+    return fit_line(line, state.size[0])
+
+
+def outage_banner(state: DashboardState) -> tuple[str, list[Line]] | None:
+    """What is to be said, and done, when nothing can be changed: a title and lines."""
+    as_of = amounts.format_duration(int((state.clock - state.heard) * 1e9))
+    if state.lost:
+        lines = [
+            (Span(sanitize(state.lost.why)),),
+            (
+                Span(
+                    f"This data is {as_of} old. The cluster continues without the dashboard.", "dim"
+                ),
+            ),
+            (Span("r", "key"), Span(" try now   "), Span("q", "key"), Span(" quit")),
+        ]
+        return "No connection", lines
+    if not state.cluster.doubt or state.hidden:
+        return None
+    lines = [(Span(sanitize(state.cluster.doubt)),), ()]
+    lines += [
+        _member(state.cluster, node.id) for node in state.cluster.nodes.values() if node.manager
+    ]
+    lines += [
+        (),
+        (
+            Span(
+                "Running tasks continue. Nothing can be changed until more than half of the", "dim"
+            ),
+        ),
+        (Span("managers answer. If they are permanently lost, run on one that survived:", "dim"),),
+        (Span("sudo swarmlet init --force-new-cluster"),),
+        (Span("esc", "key"), Span(" hide this   "), Span("8", "key"), Span(" raft")),
+    ]
+    return "No quorum", lines
+
+
+def _member(cluster: ClusterModel, ident: str) -> Line:
+    node = cluster.nodes[ident]
+    word = Span("answers", "good") if node.reachable else Span("does not answer", "bad")
+    return (Span(f"{sanitize(node.name):<16} {node.addr:<22} ", ""), word)
+
+
+# --- confirmation -------------------------------------------------------------------------------
+# The panel over a page: a question before something is done.
+
+#: Cells that a question takes at most.
+MAX_PANEL_WIDTH: Final = 100
+#: Command lines that are shown; the others look the same.
+MAX_COMMANDS_SHOWN: Final = 3
+
+
+def overlay_dialog(state: DashboardState, screen: Sequence[Line]) -> list[Line]:
+    """A screen with the panel that is open, if there is one."""
+    if state.dialog is None:
+        return list(screen)
+    width, height = state.size
+    panel = _question(state.dialog, min(MAX_PANEL_WIDTH, width - 4))
+    left, top = (width - line_width(panel[0])) // 2, max(0, (height - len(panel)) // 2)
+    return overlay(screen, panel[:height], top, max(0, left))
+
+
+def _question(dialog: Dialog, width: int) -> list[Line]:
+    definition = actions.ACTIONS[dialog.action]
+    lines: list[Line] = [
+        (Span(sanitize(text), "warn" if text[:1] == "!" else ""),) for text in dialog.told
+    ]
+    lines.append(())
+    if dialog.field:
+        label = (
+            definition.prompt or f"Type {sanitize(actions.confirmation_text(dialog))} to confirm"
+        )
+        lines.append((Span(f"{label}: "), *input_line(dialog.field)))
+        lines.append((Span(dialog.wrong, "bad"),))
+    commands = actions.action_commands(dialog)
+    lines += [
+        (Span(f"$ swarmlet {sanitize(shlex.join(command))}", "dim"),)
+        for command in commands[:MAX_COMMANDS_SHOWN]
+    ]
+    if len(commands) > MAX_COMMANDS_SHOWN:
+        lines.append((Span(f"  … and {len(commands) - MAX_COMMANDS_SHOWN} more", "dim"),))
+    keys = (
+        Span("enter", "key"),
+        Span(f" {definition.verb.lower()}   "),
+        Span("esc", "key"),
+        Span(" cancel"),
+    )
+    return boxed(actions.dialog_title(dialog), [*lines, (), keys], width)
