@@ -8,7 +8,7 @@ from swarmlet.model.listeners import OVERRIDE_LABEL, Listener
 
 from tests.fakes.backend import FakeBackend
 from tests.unit.api.http_client import ask
-from tests.unit.api.test_swarm_routes import get
+from tests.unit.api.routes.test_swarm import get
 
 Json = Any
 

@@ -10,7 +10,7 @@ from swarmlet.state.commands import PutCluster
 
 from tests.fakes.backend import FakeBackend
 from tests.unit.api.http_client import ask
-from tests.unit.api.test_swarm_routes import create, service, spec, template, update
+from tests.unit.api.routes.test_swarm import create, service, spec, template, update
 
 Json = Any
 

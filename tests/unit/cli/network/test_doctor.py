@@ -7,7 +7,7 @@ import pytest
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi, Request
 from tests.unit.cli.conftest import Cli
-from tests.unit.cli.test_verdicts import report
+from tests.unit.host.core.test_network_checks import report
 
 Json = Any
 

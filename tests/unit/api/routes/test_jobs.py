@@ -9,7 +9,7 @@ from swarmlet.state.commands import ReportTasks, TaskReport
 
 from tests.fakes.backend import FakeBackend
 from tests.unit.api.http_client import ask
-from tests.unit.api.test_swarm_routes import create, get, spec, template, update
+from tests.unit.api.routes.test_swarm import create, get, spec, template, update
 
 Json = Any
 

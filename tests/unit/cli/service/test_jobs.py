@@ -8,7 +8,7 @@ from swarmlet.cli.service.convergence import ServiceProgress
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
 from tests.unit.cli.conftest import Cli
-from tests.unit.cli.test_convergence import judged
+from tests.unit.cli.service.test_convergence import judged
 
 Json = Any
 

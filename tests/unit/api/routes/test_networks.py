@@ -27,8 +27,8 @@ from swarmlet.state.commands import (
 from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import FakeEngine, Visit
 from tests.unit.api.http_client import ask
-from tests.unit.api.test_swarm_routes import create as create_service
-from tests.unit.api.test_swarm_routes import get, service, spec, template, update
+from tests.unit.api.routes.test_swarm import create as create_service
+from tests.unit.api.routes.test_swarm import get, service, spec, template, update
 
 Json = Any
 

@@ -30,7 +30,7 @@ from tests.fakes import identity
 from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import FakeEngine, Visit
 from tests.unit.api.http_client import connected
-from tests.unit.api.test_swarm_routes import SPEC
+from tests.unit.api.routes.test_swarm import SPEC
 from tests.unit.rpc.test_admission import hello
 from tests.waiting import eventually
 

@@ -1,6 +1,6 @@
 """Every route with bodies that are nearly right: what is wrong is refused, and never more.
 
-A longer campaign: ``HYPOTHESIS_PROFILE=nightly pytest tests/unit/api/test_fuzz_routes.py``.
+A longer campaign: ``HYPOTHESIS_PROFILE=nightly pytest tests/unit/api/routes/test_fuzz_routes.py``.
 """
 
 import copy
@@ -21,8 +21,8 @@ from swarmlet.model.specs import ConfigSpec, SecretSpec
 from swarmlet.security import ca
 from swarmlet.state.commands import PutCluster, PutConfig, PutSecret
 
+from tests.unit.api.http.test_fuzz_http import Rig
 from tests.unit.api.http_client import ask
-from tests.unit.api.test_fuzz_http import Rig
 
 Json = Any
 
@@ -355,7 +355,7 @@ class Asked(NamedTuple):
         return json.dumps(body).encode()
 
 
-#: The board has no end but its reader's (tests/unit/api/test_board.py).
+#: The board has no end but its reader's (tests/unit/api/routes/test_board.py).
 ENDING = [route for route in ROUTES if route.pattern != ("swarmlet", "board")]
 
 #: Those that take a body come more often.

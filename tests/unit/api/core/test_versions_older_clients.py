@@ -8,7 +8,7 @@ from swarmlet.api.server import Api
 
 from tests.fakes.backend import FakeBackend
 from tests.unit.api.http_client import ask
-from tests.unit.api.test_swarm_routes import create, get, service, spec, template
+from tests.unit.api.routes.test_swarm import create, get, service, spec, template
 
 Json = Any
 

@@ -14,7 +14,7 @@ from swarmlet.client import Client
 from swarmlet.model.objects import UpdateState
 
 from tests.fakes.backend import FakeBackend
-from tests.unit.api.test_swarm_routes import SPEC, create, get, service, spec, template, update
+from tests.unit.api.routes.test_swarm import SPEC, create, get, service, spec, template, update
 
 Json = Any
 

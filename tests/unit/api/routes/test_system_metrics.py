@@ -19,7 +19,7 @@ from swarmlet.obs.metrics import Metric, MetricSample
 from tests.fakes.backend import FakeBackend
 from tests.unit.api.http_client import ask, connected
 
-EXAMPLES: Final = Path(__file__).parents[3] / "examples" / "monitoring"
+EXAMPLES: Final = Path(__file__).parents[4] / "examples" / "monitoring"
 
 #: Every metric that there is, by name.
 KNOWN: Final = {one.name: one for one in vars(metrics).values() if isinstance(one, Metric)}

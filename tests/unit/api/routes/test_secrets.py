@@ -13,7 +13,7 @@ from swarmlet.state.commands import PutConfig, PutSecret, PutService
 from tests.fakes.backend import FakeBackend
 from tests.fakes.world import a_config, a_secret, a_service
 from tests.unit.api.http_client import Reply, ask
-from tests.unit.api.test_swarm_routes import create, get, spec, template
+from tests.unit.api.routes.test_swarm import create, get, spec, template
 
 Json = Any
 

@@ -24,9 +24,9 @@ from swarmlet.state.commands import PutService
 from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import FakeEngine, Visit
 from tests.unit.api.http_client import Reply, ask
-from tests.unit.api.test_networks import WORKER, copy_of, engine_network, has
-from tests.unit.api.test_swarm_routes import create as create_service
-from tests.unit.api.test_swarm_routes import get
+from tests.unit.api.routes.test_networks import WORKER, copy_of, engine_network, has
+from tests.unit.api.routes.test_swarm import create as create_service
+from tests.unit.api.routes.test_swarm import get
 
 Json = Any
 

@@ -16,8 +16,8 @@ from swarmlet.model.objects import STATE_DIFFERS
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
 from tests.unit.cli.conftest import Cli
-from tests.unit.cli.test_verdicts import report
-from tests.unit.host.test_checks import MANAGER, WELL
+from tests.unit.host.core.test_checks import MANAGER, WELL
+from tests.unit.host.core.test_network_checks import report
 
 Json = Any
 
