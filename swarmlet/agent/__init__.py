@@ -1,0 +1,1 @@
+"""What every node runs: its session with the leader, its tasks and its networks."""

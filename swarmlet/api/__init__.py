@@ -1,0 +1,1 @@
+"""The Engine API: swarmlet answers the Swarm part and passes the rest to an engine."""

@@ -1,0 +1,1 @@
+"""The command line, by noun. :mod:`.tree` lists every command."""

@@ -1,0 +1,1 @@
+"""Raft. :mod:`.interface` is what others use; :mod:`.driver` runs the core."""

@@ -1,7 +1,7 @@
 """Services and jobs to tasks: one wanted task in each slot, replaced when the template changes.
 
 A replicated service has as many slots as replicas; a global one has a slot on each node that fits.
-Jobs, whose tasks complete, have rules of their own (:mod:`.orchestrator`).
+Jobs, whose tasks complete, have rules of their own (see below).
 Everything is derived from the tasks in the view, so a new leader carries on wherever the old one
 stopped. Three rules carry the module:
 

@@ -1,0 +1,1 @@
+"""The client of the local engine, Docker or Podman."""

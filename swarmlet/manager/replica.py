@@ -125,14 +125,14 @@ def _release_gil() -> None:
 # The latest events of the cluster, as this replica applied them, and their subscribers.
 #
 # Followers have no queues: each reads on where it was, at its own pace. One that is slower than the
-# chronicle forgets finds a gap.
+# log forgets finds a gap.
 
 #: Events that are kept, of some 500 bytes. The Docker Engine keeps 256, its containers' among them.
 EVENTS_KEPT: Final = 1_000
 
 
 class EventPage(NamedTuple):
-    """Events in order; ``first`` is the place of the first one since the chronicle began."""
+    """Events in order; ``first`` is the place of the first one since the log began."""
 
     first: int
     events: Sequence[ClusterEvent]

@@ -1,0 +1,1 @@
+"""Specs as Docker spells them, stored objects, defaults and validation. Pure."""

@@ -1,0 +1,1 @@
+"""This machine in its cluster: init, join and leave, its role, certificate and address."""

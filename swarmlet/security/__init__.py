@@ -1,0 +1,1 @@
+"""The certificate authority, join tokens, TLS, and encryption at rest."""

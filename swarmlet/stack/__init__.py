@@ -1,0 +1,1 @@
+"""From stack files to the specs of services, networks, secrets and configs."""

@@ -1,0 +1,1 @@
+"""The replicated state: commands, the store, and the state machine. Pure."""

@@ -4,7 +4,7 @@
 the next action. It remembers nothing: a daemon that restarts at any point goes on from what the
 engine shows. Observed states only grow; a restart by policy is a new task, made by a manager. The
 one exception starts a container again *within* its task: when the host or the engine went down and
-took it along (:mod:`swarmlet.agent.core.lifecycle`).
+took it along (see the second section).
 """
 
 import enum

@@ -1,0 +1,1 @@
+"""Runs the tasks of this node as containers. Start with :mod:`.worker`."""

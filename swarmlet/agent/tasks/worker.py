@@ -1,9 +1,8 @@
 """The worker takes over tasks from managers and from disk, and runs a supervisor for each.
 
-The rooms beside it: :mod:`.store` (what is known of each task),
-:mod:`swarmlet.agent.core.lifecycle` (what to do next), :mod:`.worker` (who does it),
-:mod:`.executor` and :mod:`.executor` (calls to the engine), :mod:`.monitor` (what the engine
-shows), :mod:`.secrets` (secrets and configs), :mod:`.store` and :mod:`.store` (the disk).
+:mod:`swarmlet.agent.core.lifecycle` decides the next step of a task and :mod:`.executor` carries it
+out. :mod:`.monitor` observes the engine, :mod:`.store` holds what is known of each task, and
+:mod:`.secrets` provides its secrets and configs.
 """
 
 import os

@@ -1,0 +1,1 @@
+"""The handlers, by resource. :mod:`.table` lists every route."""

@@ -62,7 +62,7 @@ class _BoardStream:
         self._backend = call.backend
         self._stale_reason = next(iter(call.doubts), "")
         self._tables = BoardTables()
-        self._place = 0  # in the chronicle
+        self._place = 0  # in the event log
         self._raft: RaftStatus | None = None
 
     async def run(self) -> None:
@@ -128,7 +128,7 @@ class _BoardStream:
         yield from _newest(events)
 
     def _new_events(self, view: StoreView) -> list[BoardEvent]:
-        """What the chronicle has that is new. Who lost its place has missed what is old by now."""
+        """What the event log has that is new. Who lost its place has missed what is old by now."""
         event_log = self._backend.event_log()
         page = event_log.page(self._place) if event_log else EventPage(0, ())
         self._place = page.end

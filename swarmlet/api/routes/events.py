@@ -4,7 +4,7 @@ See docs/design/api.md.
 
 Managers tell the cluster's events, each from its own replica. What was asked of the past is in the
 order of time; what follows comes as it comes. Nothing is queued for a client: one that reads slowly
-is behind in the engine's stream and in the chronicle, and is cut off when it has lost its place.
+is behind in the engine's stream and in the event log, and is cut off when it has lost its place.
 """
 
 import re

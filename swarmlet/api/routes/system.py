@@ -1,6 +1,6 @@
 """``/_ping``, ``/version``, ``/info``, ``/system/df`` and metrics: the engine's part and ours.
 
-They answer without an engine too: that is when a user asks.
+The first three answer without an engine too: that is when a user asks.
 """
 
 import math

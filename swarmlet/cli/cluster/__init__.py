@@ -1,0 +1,1 @@
+"""Commands about the cluster itself: membership, settings, CA, autolock, API clients."""

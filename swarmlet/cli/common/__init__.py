@@ -1,0 +1,1 @@
+"""What the commands of several nouns share: options, lookups and output."""

@@ -1,0 +1,1 @@
+"""``swarmlet stack``. Stack files are read by :mod:`swarmlet.stack`."""

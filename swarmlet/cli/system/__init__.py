@@ -1,0 +1,1 @@
+"""``swarmlet system``, and the commands that install and examine machines."""

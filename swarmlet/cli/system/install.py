@@ -1,6 +1,6 @@
 """``install`` and ``uninstall``: swarmlet becomes a service of this machine, or ceases to be one.
 
-``uninstall`` is the way back, and looks at the same places.
+Both use the same paths.
 """
 
 import os

@@ -1,6 +1,6 @@
 """``system support-bundle``: one archive for whoever helps, with everything secret redacted.
 
-What is in it is chosen and cleaned by :mod:`swarmlet.cli.system.support_bundle`. Whatever cannot be
+What is in it is chosen and cleaned by the rules in the last section. Whatever cannot be
 had is left out and said: a bundle is made when things are broken.
 """
 

@@ -1,0 +1,1 @@
+"""``swarmlet task``, ``exec`` and ``stats``."""

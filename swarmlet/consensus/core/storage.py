@@ -1,6 +1,7 @@
 """Operations on all files of a member: create them from a saved state, or seal them anew.
 
-Whoever starts on them goes on at that state's index, so that versions of objects never go back.
+A member that is created from a saved state is the only one and has no log. It continues at that
+state's index, so that versions of objects never go back.
 """
 
 from contextlib import closing

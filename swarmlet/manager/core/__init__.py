@@ -1,0 +1,1 @@
+"""What the dispatcher sends to agents and accepts from them. Pure."""

@@ -1,0 +1,1 @@
+"""The dashboard's state and screens. Pure. Start with :mod:`.update`."""

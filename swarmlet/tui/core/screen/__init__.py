@@ -1,0 +1,1 @@
+"""From a state to the lines of a screen."""
