@@ -1,7 +1,7 @@
 """Client of swarmlet's HTTP API for the command line: synchronous, over any way of ``dial.py``.
 
 The standard library's ``http.client`` is enough and costs the CLI's start-up little; trio stays on
-the daemon's side (docs/design/clients.md).
+the daemon's side (docs/design/cli.md).
 """
 
 import http.client

@@ -2,7 +2,7 @@
 
 Every ``decide`` of this package is a pure function of a :class:`~swarmlet.state.store.StoreView`,
 what became dirty, and the time. It is idempotent: when its commands have been applied, the same
-call returns nothing. See docs/design/reconciling.md.
+call returns nothing. See docs/design/control.md.
 """
 
 from bisect import bisect_left, insort

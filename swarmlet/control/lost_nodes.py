@@ -2,7 +2,7 @@
 
 Whoever is silent may only stand still (a snapshot of a VM, a live migration, a cable). So a task of
 a service stays wanted on a node that is down, and its slot gets a successor at once. When the node
-is heard again, one of the two goes (docs/design/nodes.md):
+is heard again, one of the two goes (docs/design/manager.md):
 
 * The one that runs stays. If both run, the older one stays: it has its data.
 * But once a successor has run for :data:`SETTLED_AFTER`, its predecessor is given up.

@@ -5,7 +5,7 @@ tasks carry the service's ``spec_version``. In each slot one of those is the *pr
 template: the first that came up, ended by itself, or was given up as late. It tells whether the
 slot failed, and when the slot was through, from where the delay and the monitor count. The reaper
 spares it as long as the update runs, so what there is to remember is in the store
-(docs/design/reconciling.md).
+(docs/design/control.md).
 """
 
 from collections.abc import Iterable, Sequence

@@ -38,7 +38,7 @@ HEALTH_RETRIES: Final = 3
 HEALTH_PERIOD: Final = Nanos(30 * SECOND)
 
 #: Silence after which a node is suspect (one heartbeat lost, the next one late) and down
-#: (docs/design/nodes.md). Labels of the cluster change them, in seconds.
+#: (docs/design/manager.md). Labels of the cluster change them, in seconds.
 SUSPECT_AFTER: Final = Nanos(17 * SECOND // 10)
 DOWN_AFTER: Final = Nanos(33 * SECOND // 10)
 #: Heartbeats that a setting must leave: one may be late by half.

@@ -1,7 +1,7 @@
 """Addresses, ports and numbers, given by the state machine with the command that needs them.
 
 So they are unique whatever managers do at the same time, nothing waits for an allocator, and
-nothing can leak: the account follows from the objects (docs/design/networks.md).
+nothing can leak: the account follows from the objects (docs/design/net.md).
 """
 
 import ipaddress

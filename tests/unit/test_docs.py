@@ -83,7 +83,7 @@ def test_labels_and_modules_exist(path: Path) -> None:
     text = path.read_text()
     for label in re.findall(r"`(swarmlet\.[a-z.-]+[a-z])", text):
         assert f'"{label}"' in SOURCES, label
-    for module in re.findall(r"`([a-z_]+/[a-z_0-9]+\.py)`", text):
+    for module in re.findall(r"`((?:[a-z_0-9]+/)+[a-z_0-9]+\.py)`", text):
         assert (HERE / "swarmlet" / module).exists() or (HERE / module).exists(), module
 
 

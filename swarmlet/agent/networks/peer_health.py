@@ -1,6 +1,6 @@
 """Probes the other nodes while no manager says which of them are down.
 
-Managers judge nodes (docs/design/nodes.md). Without them, nodes still forward, also to those that
+Managers judge nodes (docs/design/manager.md). Without them, nodes still forward, also to those that
 die after that. So each asks the others itself, by the way that its tasks' packets take. A node that
 has answered before and does not any more gets no new connections from here; that it is lost, so
 that its connections end, only managers can say.

@@ -1,6 +1,6 @@
 """``GET /swarmlet/board``: all that a dashboard shows, and then what changes.
 
-See docs/design/clients.md.
+See docs/design/cli.md.
 
 Each line is made when the one before it was taken, of what has changed by then: a client that reads
 slowly gets fewer lines, and nothing waits for it but the identifiers of what changed.
