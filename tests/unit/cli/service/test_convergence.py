@@ -8,7 +8,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.api.core.legacy_health import health_of
 from swarmlet.cli.app import App
-from swarmlet.cli.common import polling
 from swarmlet.cli.service import convergence
 from swarmlet.cli.service.convergence import ServiceProgress
 from swarmlet.cli.service.progress import render_progress
@@ -201,7 +200,7 @@ RUNNING = swarm.health(WEB, "running")
 @pytest.fixture
 def create(api: FakeApi, cli: Cli, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Result]:
     """Creates a service that runs after half an hour, and has this reason until then."""
-    monkeypatch.setattr(polling, "POLL", 50.0)
+    monkeypatch.setattr("swarmlet.cli.service.wait.POLL", 50.0)
 
     def run(reason: Callable[[], Json], state: str, *options: str) -> Result:
         def answer(request: Json) -> Json:
