@@ -9,16 +9,16 @@ from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica
 from swarmlet.model.forwarding import NetworkRecord
 from swarmlet.rpc.calls import (
-    AskAttach,
-    AskContainers,
-    AskDetach,
-    AskNetwork,
     AttachmentRpcRequest,
-    ContainersAre,
-    Done,
-    NetworkIs,
+    AttachRequest,
+    ContainersRequest,
+    ContainersResponse,
+    DetachRequest,
+    EmptyResponse,
+    NetworkRequest,
+    NetworkResponse,
+    ReportContainersRequest,
     RpcResponse,
-    TellContainers,
 )
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.state import lookup
@@ -41,35 +41,35 @@ class AttachmentHandler:
         if self._replica.view.node(caller.node_id) is None:
             raise NotAllowed("this node was removed from the cluster")
         match request:
-            case AskAttach():
+            case AttachRequest():
                 return await self._attach(request, caller.node_id)
-            case AskDetach():
+            case DetachRequest():
                 await self._proposer.propose(
                     DetachContainers(
                         node_id=caller.node_id, ids=request.ids, network_id=request.network_id
                     )
                 )
-                return Done()
-            case TellContainers():
+                return EmptyResponse()
+            case ReportContainersRequest():
                 await self._proposer.propose(
                     *agent_input.container_report_commands(caller.node_id, request.reports)
                 )
-                return Done()
-            case AskContainers():
+                return EmptyResponse()
+            case ContainersRequest():
                 await self._proposer.barrier()
                 containers = self._replica.view.containers_on_node(caller.node_id)
-                return ContainersAre(
+                return ContainersResponse(
                     containers=tuple(sorted(containers, key=lambda container: container.id))
                 )
-            case AskNetwork():
+            case NetworkRequest():
                 await self._proposer.barrier()
-                return NetworkIs(network=self._network(request.wanted))
+                return NetworkResponse(network=self._network(request.wanted))
 
     def _network(self, reference: str) -> NetworkRecord | None:
         network = lookup.find_network(self._replica.view, reference)
         return forwarding.network_record(network) if network else None
 
-    async def _attach(self, request: AskAttach, node_id: str) -> ContainersAre:
+    async def _attach(self, request: AttachRequest, node_id: str) -> ContainersResponse:
         command = agent_input.attach_command(node_id, request.container)
         container = command.container
         try:
@@ -83,4 +83,4 @@ class AttachmentHandler:
                 "this manager is behind the others", advice="repeat the command on another manager"
             )
         log.info("attached", node=node_id, container=container.name)
-        return ContainersAre(containers=(stored,))
+        return ContainersResponse(containers=(stored,))

@@ -17,7 +17,7 @@ from swarmlet.manager.membership import MembershipServer
 from swarmlet.manager.proposer import ManagerConnectionPool, Proposer
 from swarmlet.manager.replica import Replica
 from swarmlet.model.objects import STATE_DIFFERS, NodeState
-from swarmlet.rpc.calls import AskDigest, BeginAnew, DigestIs
+from swarmlet.rpc.calls import DigestRequest, DigestResponse, ResetStateRequest
 from swarmlet.state.commands import ChangeNodes, NodeChange
 
 log = structlog.get_logger()
@@ -106,10 +106,10 @@ class ConsistencyChecker:
     async def _fetch_digest(self, member: str, index: int, digests: dict[str, bytes]) -> None:
         with trio.move_on_after(ANSWERED_WITHIN):
             try:
-                answer = await self._links.call(member, AskDigest(index=index))
+                answer = await self._links.call(member, DigestRequest(index=index))
             except SwarmletError:
                 return  # it is asked again
-            if isinstance(answer, DigestIs) and answer.digest:
+            if isinstance(answer, DigestResponse) and answer.digest:
                 digests[member] = answer.digest
 
     async def _settle(self, digests: Mapping[str, bytes], verdict: Divergence) -> None:
@@ -123,7 +123,7 @@ class ConsistencyChecker:
             return
         for member in verdict.diverged - self._resynced_members:
             with trio.move_on_after(ANSWERED_WITHIN):
-                await self._links.call(member, BeginAnew())
+                await self._links.call(member, ResetStateRequest())
                 self._resynced_members.add(member)  # once: the same defect may return
 
     async def _record_divergence(self, member: str, *, differs: bool) -> None:

@@ -26,18 +26,18 @@ from swarmlet.model.objects import Node, NodeState
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import (
     MAX_OPEN_CALLS,
-    AddressesAre,
-    AskAddresses,
-    AskDigest,
-    AskRenew,
+    AddressesRequest,
+    AddressesResponse,
     AttachmentRpcRequest,
-    BeginAnew,
     CallRefused,
-    DigestIs,
-    Done,
-    HandOver,
+    DigestRequest,
+    DigestResponse,
+    EmptyResponse,
+    RenewRequest,
+    ResetStateRequest,
     RpcRequest,
     RpcResponse,
+    TransferLeadershipRequest,
     serve_calls,
 )
 from swarmlet.rpc.channel import Channel, ConnectionLost, stream_errors
@@ -166,8 +166,8 @@ class Manager:
         leader = self.member.leadership.leader
         if self._leader is None and leader is not None:
             with trio.move_on_after(ADDRESSES_WITHIN), suppress(SwarmletError):
-                answer = await self._links.call(leader, AskAddresses())
-                assert isinstance(answer, AddressesAre)
+                answer = await self._links.call(leader, AddressesRequest())
+                assert isinstance(answer, AddressesResponse)
                 return list(answer.peers)
         return self._node_addresses()
 
@@ -224,7 +224,7 @@ class Manager:
             await self.member.transfer_leadership(member)
         elif leader != member:
             try:
-                await self._links.call(leader, HandOver(member=member))
+                await self._links.call(leader, TransferLeadershipRequest(member=member))
             except CallRefused as exc:
                 if exc.remote_code != FailedPrecondition.code:
                     raise Unavailable(exc.message, advice=exc.advice) from exc
@@ -344,16 +344,16 @@ class Manager:
         self.split_detector.refuse(caller)
         if caller.expired is not None:
             await self._require_renewal(request, caller.node_id, caller.expired)
-        if isinstance(request, AskAddresses):
+        if isinstance(request, AddressesRequest):
             self.members.require_manager(caller)
-            return AddressesAre(peers=tuple(self._node_addresses()))
-        if isinstance(request, AskDigest):
+            return AddressesResponse(peers=tuple(self._node_addresses()))
+        if isinstance(request, DigestRequest):
             self.members.require_manager(caller)
-            return DigestIs(digest=await self._digest(request.index))
-        if isinstance(request, BeginAnew):
+            return DigestResponse(digest=await self._digest(request.index))
+        if isinstance(request, ResetStateRequest):
             self.members.require_manager(caller)
             self.differs.set()
-            return Done()
+            return EmptyResponse()
         if isinstance(request, AttachmentRpcRequest):
             return await self.attachments.handle(request, caller)
         return await self.members.handle_node_call(request, caller)
@@ -368,7 +368,7 @@ class Manager:
 
     async def _require_renewal(self, request: RpcRequest, node_id: str, expired: Instant) -> None:
         """An expired certificate is good for one thing: to get a new one."""
-        if not isinstance(request, AskRenew):
+        if not isinstance(request, RenewRequest):
             raise NotAllowed(f"the certificate of node {node_id} has expired")
         if self._leader is None:  # only the leader knows who lives
             raise NotLeader(self.member.leadership.leader)

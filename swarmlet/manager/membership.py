@@ -33,25 +33,25 @@ from swarmlet.model import defaults, ids
 from swarmlet.model.objects import Cluster, JoinTokens, Node, NodeState, NodeStatus
 from swarmlet.model.specs import NodeSpec, Role
 from swarmlet.rpc.calls import (
-    AskCa,
-    AskJoin,
-    AskKnown,
-    AskReadIndex,
-    AskRenew,
-    BecomeMember,
-    CaIs,
-    Committed,
-    Done,
-    Forward,
-    HandOver,
-    Joined,
-    KnownIs,
-    LeaveRaft,
-    ReadIndexIs,
-    RemoveMember,
-    Renewed,
+    CaRequest,
+    CaResponse,
+    EmptyResponse,
+    JoinClusterRequest,
+    JoinClusterResponse,
+    JoinRaftRequest,
+    LeaveRaftRequest,
+    NodeKnownRequest,
+    NodeKnownResponse,
+    ProposeRequest,
+    ProposeResponse,
+    ReadIndexRequest,
+    ReadIndexResponse,
+    RemoveMemberRequest,
+    RenewRequest,
+    RenewResponse,
     RpcRequest,
     RpcResponse,
+    TransferLeadershipRequest,
 )
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.security import ca, tokens
@@ -114,16 +114,16 @@ class MembershipServer:
     async def handle_join_call(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
         """Answer a machine that has no certificate yet."""
         match request:
-            case AskCa():
-                return CaIs(cert=self._cluster().root_ca.cert)
-            case AskKnown():
-                return KnownIs(known=await self._node_exists(request.node_id))
-            case AskJoin():
+            case CaRequest():
+                return CaResponse(cert=self._cluster().root_ca.cert)
+            case NodeKnownRequest():
+                return NodeKnownResponse(known=await self._node_exists(request.node_id))
+            case JoinClusterRequest():
                 return await self._join(request, caller)
             case _:
                 raise NotAllowed("a machine without a certificate can only ask to join")
 
-    async def _join(self, request: AskJoin, caller: RemoteNode) -> Joined:
+    async def _join(self, request: JoinClusterRequest, caller: RemoteNode) -> JoinClusterResponse:
         role = await self._role_of(request.token)
         if role is Role.MANAGER:
             self._require_log_format(request.reads)
@@ -139,8 +139,8 @@ class MembershipServer:
             raise
 
     async def _admit(
-        self, node_id: str, role: Role, request: AskJoin, caller: RemoteNode
-    ) -> Joined:
+        self, node_id: str, role: Role, request: JoinClusterRequest, caller: RemoteNode
+    ) -> JoinClusterResponse:
         node = Node(
             id=node_id,
             spec=NodeSpec(role=role, availability=request.availability),
@@ -159,7 +159,7 @@ class MembershipServer:
         cluster = self._cluster()
         cert = self._issue(cluster, request.csr, node_id, role)
         log.info("node-joined", node=node_id, role=role, host=caller.host)
-        return Joined(
+        return JoinClusterResponse(
             node_id=node_id,
             cluster_id=cluster.id,
             role=role,
@@ -222,30 +222,30 @@ class MembershipServer:
 
     async def handle_node_call(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
         """Answer a node; what only managers may ask is refused to others."""
-        if isinstance(request, AskRenew):
+        if isinstance(request, RenewRequest):
             return await self._renew(request, caller)
         self.require_manager(caller)
         match request:
-            case Forward():
+            case ProposeRequest():
                 check_readable(request.command)
                 ident = ProposalId(request.client, request.seq, request.floor)
                 applied = await self._consensus.propose(request.command, ident=ident)
-                return Committed(index=applied.index, value=applied.value)
-            case AskReadIndex():
+                return ProposeResponse(index=applied.index, value=applied.value)
+            case ReadIndexRequest():
                 witness = ReadRequester(caller.node_id, request.term)
-                return ReadIndexIs(index=await self._consensus.read_index(witness))
-            case BecomeMember():
+                return ReadIndexResponse(index=await self._consensus.read_index(witness))
+            case JoinRaftRequest():
                 await self._become_member(request, caller)
-            case RemoveMember():
+            case RemoveMemberRequest():
                 await self._remove_member(request.member)
                 await retry_on_conflict(lambda: self._retire(request.member))
-            case LeaveRaft():
+            case LeaveRaftRequest():
                 await self._ensure_removed(caller.node_id)
-            case HandOver():
+            case TransferLeadershipRequest():
                 await self._consensus.transfer_leadership(request.member)
             case _:
                 raise NotAllowed("this request belongs to another protocol")
-        return Done()
+        return EmptyResponse()
 
     def require_manager(self, caller: RemoteNode) -> None:
         """Refuse whoever is not a manager, by its certificate and by the store's word."""
@@ -254,7 +254,7 @@ class MembershipServer:
         if caller.role is not Role.MANAGER or not trusted:
             raise NotAllowed(f"node {caller.node_id} is not a manager")
 
-    async def _renew(self, request: AskRenew, caller: RemoteNode) -> Renewed:
+    async def _renew(self, request: RenewRequest, caller: RemoteNode) -> RenewResponse:
         await self._proposer.barrier()
         node = self._replica.view.node(caller.node_id)
         if node is None:
@@ -265,14 +265,14 @@ class MembershipServer:
         if node.role is not role:
             change = NodeChange(id=node.id, role=role)
             await self._proposer.propose(ChangeNodes(changes=(change,)))
-        return Renewed(cert=cert, role=role, ca=cluster.root_ca.cert)
+        return RenewResponse(cert=cert, role=role, ca=cluster.root_ca.cert)
 
     def _issue(self, cluster: Cluster, csr: bytes, node_id: str, role: Role) -> str:
         subject = ca.CertificateSubject(node_id, role, cluster.id)
         lifetime = defaults.cert_expiry(cluster.spec)
         return ca.issue(cluster.issuer, csr, subject, now=self._now(), lifetime=lifetime)
 
-    async def _become_member(self, request: BecomeMember, caller: RemoteNode) -> None:
+    async def _become_member(self, request: JoinRaftRequest, caller: RemoteNode) -> None:
         leadership = self._consensus.leadership
         if not leadership.is_leader:
             raise NotLeader(leadership.leader)

@@ -36,11 +36,11 @@ from swarmlet.errors import (
 )
 from swarmlet.manager.replica import Replica
 from swarmlet.rpc.calls import (
-    AskReadIndex,
     CallRefused,
-    Committed,
-    Forward,
-    ReadIndexIs,
+    ProposeRequest,
+    ProposeResponse,
+    ReadIndexRequest,
+    ReadIndexResponse,
     RpcClient,
     RpcRequest,
     RpcResponse,
@@ -258,9 +258,9 @@ class Proposer:
     async def _forward(self, leader: str, data: bytes, ident: ProposalId) -> ApplyResult:
         answer = await self._call_leader(
             leader,
-            Forward(client=ident.client, seq=ident.seq, floor=ident.floor, command=data),
+            ProposeRequest(client=ident.client, seq=ident.seq, floor=ident.floor, command=data),
         )
-        assert isinstance(answer, Committed)
+        assert isinstance(answer, ProposeResponse)
         return ApplyResult(answer.index, answer.value)
 
     async def _call_leader(self, leader: str, body: RpcRequest) -> RpcResponse:
@@ -281,9 +281,9 @@ class Proposer:
                     return await self._consensus.read_index()
                 if leadership.leader is not None:
                     answer = await self._call_leader(
-                        leadership.leader, AskReadIndex(term=leadership.term)
+                        leadership.leader, ReadIndexRequest(term=leadership.term)
                     )
-                    assert isinstance(answer, ReadIndexIs)
+                    assert isinstance(answer, ReadIndexResponse)
                     return answer.index
             except (NotLeader, OutcomeUnknown, ConnectionLost, CallRefused):
                 pass

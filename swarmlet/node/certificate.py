@@ -20,7 +20,7 @@ from swarmlet.model.objects import Cluster, Credentials
 from swarmlet.model.specs import Role
 from swarmlet.node.state_dir import NodeFileStore
 from swarmlet.node.transport import NodeTransport
-from swarmlet.rpc.calls import AskRenew, CallRefused, Renewed
+from swarmlet.rpc.calls import CallRefused, RenewRequest, RenewResponse
 from swarmlet.security import ca
 from swarmlet.security.identity import Identity, IdentityFiles
 
@@ -157,7 +157,7 @@ class CertificateRenewer:
 
     async def _renew_now(self) -> None:
         key = ca.new_key()
-        request = AskRenew(csr=ca.signing_request(key), instance=self.instance)
+        request = RenewRequest(csr=ca.signing_request(key), instance=self.instance)
         answer = await self._request_with_retry(request)
         renewed = Identity(
             node_id=self.identity.node_id,
@@ -176,7 +176,7 @@ class CertificateRenewer:
         self._port.reload()
         self._on_renewed()
 
-    async def _request_with_retry(self, request: AskRenew) -> Renewed:
+    async def _request_with_retry(self, request: RenewRequest) -> RenewResponse:
         """Get a certificate that counts. Raises NodeRemoved where another machine has that."""
         last_error = ""
         while True:
@@ -194,11 +194,11 @@ class CertificateRenewer:
                 self.awaits_leader = False
                 return answer
 
-    async def _request_certificate(self, request: AskRenew) -> Renewed:
+    async def _request_certificate(self, request: RenewRequest) -> RenewResponse:
         answer = await self._port.call_any(
             self._notes.manager_addrs(), request, final={IdentityInUse.code}
         )
-        assert isinstance(answer, Renewed)
+        assert isinstance(answer, RenewResponse)
         if ca.validity(answer.cert)[1] <= self._now():
             raise Unavailable(
                 "the new certificate has already expired: the clock of this machine or of a "

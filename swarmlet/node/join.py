@@ -11,13 +11,13 @@ from swarmlet.errors import NotAllowed, SwarmletError, Unavailable
 from swarmlet.model.specs import Availability
 from swarmlet.node import addresses
 from swarmlet.rpc.calls import (
-    AskCa,
-    AskJoin,
-    AskKnown,
-    CaIs,
     CallRefused,
-    Joined,
-    KnownIs,
+    CaRequest,
+    CaResponse,
+    JoinClusterRequest,
+    JoinClusterResponse,
+    NodeKnownRequest,
+    NodeKnownResponse,
     call_once,
 )
 from swarmlet.rpc.channel import ConnectionLost, PeerUntrusted
@@ -62,14 +62,16 @@ async def is_removed(identity: Identity, managers: Sequence[Peer]) -> bool:
                     name=ca.MANAGER_NAME,
                     cluster_id=identity.cluster_id,
                 )
-                question = AskKnown(node_id=identity.node_id)
+                question = NodeKnownRequest(node_id=identity.node_id)
                 answer = await call_once(stream, question, peer=manager.addr)
         except PeerUntrusted as exc:
             untrusted = exc
         except (SwarmletError, trio.TooSlowError):
             continue
         else:
-            if answer == KnownIs(known=False):  # a quorum said so; "known" may be an old story
+            if answer == NodeKnownResponse(
+                known=False
+            ):  # a quorum said so; "known" may be an old story
                 return True
             trusted = True
     if untrusted is not None and not trusted:
@@ -170,7 +172,7 @@ async def _join_via(
     authority = await _trusted_ca(target, token)
     key = ca.new_key()
     stream = await dial(target, joining_context(authority), name=ca.MANAGER_NAME)
-    request = AskJoin(
+    request = JoinClusterRequest(
         token=str(token),
         csr=ca.signing_request(key),
         addr=addr,
@@ -178,7 +180,7 @@ async def _join_via(
         reads=FORMAT,
     )
     answer = await call_once(stream, request, peer=target)
-    if not isinstance(answer, Joined):
+    if not isinstance(answer, JoinClusterResponse):
         raise RemoteProtocolError(f"{target} sent an unexpected answer")
     identity = Identity(
         node_id=answer.node_id,
@@ -194,8 +196,8 @@ async def _join_via(
 async def _trusted_ca(target: str, token: tokens.JoinToken) -> str:
     """The cluster's CA, if it is the one that the token pins. Nothing secret was said so far."""
     stream = await dial(target, joining_context(None), name=ca.MANAGER_NAME)
-    answer = await call_once(stream, AskCa(), peer=target)
-    if not isinstance(answer, CaIs):
+    answer = await call_once(stream, CaRequest(), peer=target)
+    if not isinstance(answer, CaResponse):
         raise RemoteProtocolError(f"{target} sent an unexpected answer")
     if ca.digest(answer.cert) != token.digest:
         raise tokens.TokenForeign(

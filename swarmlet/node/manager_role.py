@@ -25,7 +25,7 @@ from swarmlet.node.autolock import AutolockManager
 from swarmlet.node.certificate import CHECK, CertificateRenewer
 from swarmlet.node.state_dir import NodeFileStore, StateDir
 from swarmlet.node.transport import NodeTransport
-from swarmlet.rpc.calls import AskCheck, BecomeMember, LeaveRaft, RemoveMember
+from swarmlet.rpc.calls import CheckRequest, JoinRaftRequest, LeaveRaftRequest, RemoveMemberRequest
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.state.commands import FORMAT, AnyCommand, PutNode
 
@@ -179,7 +179,9 @@ class RoleManager:
         if manager is None or manager.is_sole_voter():
             return
         await manager.step_down()
-        await self._port.call_any(self._other_addrs(), RemoveMember(member=self._notes.node_id))
+        await self._port.call_any(
+            self._other_addrs(), RemoveMemberRequest(member=self._notes.node_id)
+        )
 
     async def force_new_cluster(self, addr: str) -> None:
         """Go on as the only manager, which others reach at ``addr``."""
@@ -279,7 +281,7 @@ class RoleManager:
         await manager.step_down()
         while True:
             try:
-                await self._port.call_any(self._other_addrs(), LeaveRaft())
+                await self._port.call_any(self._other_addrs(), LeaveRaftRequest())
             except SwarmletError as exc:
                 log.info("still-a-member", reason=exc.message)
                 await trio.sleep(MEMBER_RETRY)
@@ -340,7 +342,7 @@ class RoleManager:
     async def _become_member(self, manager: Manager) -> None:
         """Ask to be made a voter, unless this member is one already."""
         while self.manager is manager and not (manager.joined or manager.is_voter()):
-            request = BecomeMember(addr=self._own_addr, reads=FORMAT)
+            request = JoinRaftRequest(addr=self._own_addr, reads=FORMAT)
             try:
                 await self._port.call_any(self._other_addrs(), request)
                 manager.joined = True
@@ -389,7 +391,7 @@ class RoleManager:
     async def _is_reachable(self, addr: str) -> bool:
         """Whether another manager reaches this one at an address; True if none can say."""
         results = list[bool]()
-        request = AskCheck(peers=(Peer(self._notes.node_id, addr),))
+        request = CheckRequest(peers=(Peer(self._notes.node_id, addr),))
 
         async def ask(other: Peer) -> None:
             with suppress(SwarmletError):

@@ -15,10 +15,10 @@ from swarmlet.model.networks import NodeAddressKind, node_address
 from swarmlet.net.kernel.ping import PingResults, ping_peers
 from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
 from swarmlet.rpc.calls import (
-    AskCheck,
-    AskConnections,
-    Checked,
-    ConnectionsAre,
+    CheckRequest,
+    CheckResponse,
+    ConnectionsRequest,
+    ConnectionsResponse,
     RpcRequest,
     RpcResponse,
 )
@@ -53,12 +53,12 @@ class CheckTransport(Protocol):
         """Whether the daemon of a node answers at an address."""
         ...
 
-    async def request_check(self, node_id: str, addr: str, request: AskCheck) -> NodeCheck:
+    async def request_check(self, node_id: str, addr: str, request: CheckRequest) -> NodeCheck:
         """Have another node look at its networks."""
         ...
 
     async def request_connections(
-        self, node_id: str, addr: str, request: AskConnections
+        self, node_id: str, addr: str, request: ConnectionsRequest
     ) -> dict[str, int]:
         """Ask another node how many connections its tasks have."""
         ...
@@ -82,10 +82,10 @@ class NetworkChecker:
         if caller.node_id not in managers:
             raise NotAllowed(f"node {caller.node_id} is not a manager")
         match request:
-            case AskCheck():
-                return Checked(check=await self.check_local(request.peers, fix=request.fix))
-            case AskConnections():
-                return ConnectionsAre(tasks=await self._networking.connections(request.tasks))
+            case CheckRequest():
+                return CheckResponse(check=await self.check_local(request.peers, fix=request.fix))
+            case ConnectionsRequest():
+                return ConnectionsResponse(tasks=await self._networking.connections(request.tasks))
             case _:
                 raise NotAllowed("this request belongs to another protocol")
 
@@ -94,7 +94,7 @@ class NetworkChecker:
         if node is None:
             return await self._networking.connections(tasks)
         return await self._port.request_connections(
-            node.id, node.addr, AskConnections(tasks=tuple(tasks))
+            node.id, node.addr, ConnectionsRequest(tasks=tuple(tasks))
         )
 
     async def check_local(self, peers: Sequence[Peer], *, fix: bool) -> NodeCheck:
@@ -136,7 +136,7 @@ class NetworkChecker:
         """Have another node look, and compare its clock with ours."""
         sent = self._now()
         check = await self._port.request_check(
-            node.id, node.addr, AskCheck(peers=tuple(peers), fix=fix)
+            node.id, node.addr, CheckRequest(peers=tuple(peers), fix=fix)
         )
         offset = clock_offset(sent, check.began, check.ended, self._now())
         return replace(check, offset=offset)

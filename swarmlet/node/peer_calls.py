@@ -29,7 +29,12 @@ from swarmlet.node.state_dir import NodeFileStore
 from swarmlet.node.transport import NodeTransport
 from swarmlet.node.usage import UsageMonitor
 from swarmlet.pacing import Pacer, RateLimiter
-from swarmlet.rpc.calls import ManagersAt, RpcRequest, RpcResponse, TellAddress
+from swarmlet.rpc.calls import (
+    AnnounceAddressRequest,
+    AnnounceAddressResponse,
+    RpcRequest,
+    RpcResponse,
+)
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import ConnectionRegistry, RemoteNode
 
@@ -160,8 +165,8 @@ class NodeCalls:
 
     async def _answer_check(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
         managers = {peer.id for peer in self._notes.file.managers}
-        if isinstance(request, TellAddress) and caller.node_id in managers:
-            return ManagersAt(
+        if isinstance(request, AnnounceAddressRequest) and caller.node_id in managers:
+            return AnnounceAddressResponse(
                 managers=self._session.record_manager_address(Peer(caller.node_id, request.addr))
             )
         return await self._checker.handle(request, caller, managers=managers)

@@ -14,15 +14,15 @@ from swarmlet.manager.manager import Manager
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import (
-    AskCheck,
-    AskConnections,
+    AnnounceAddressRequest,
+    AnnounceAddressResponse,
     CallRefused,
-    Checked,
-    ConnectionsAre,
-    ManagersAt,
+    CheckRequest,
+    CheckResponse,
+    ConnectionsRequest,
+    ConnectionsResponse,
     RpcRequest,
     RpcResponse,
-    TellAddress,
     call_once,
     serve_calls,
 )
@@ -270,27 +270,27 @@ class NodeTransport:
         self._probed_by.discard(node_id)
         return await self.probe(node_id, addr) and node_id not in self._probed_by
 
-    async def request_check(self, node_id: str, addr: str, request: AskCheck) -> NodeCheck:
+    async def request_check(self, node_id: str, addr: str, request: CheckRequest) -> NodeCheck:
         """Have another node look at its networks. Raises Unavailable, or what it refused with."""
         answer = await self._call_node(node_id, addr, request)
-        assert isinstance(answer, Checked)
+        assert isinstance(answer, CheckResponse)
         return answer.check
 
     async def request_connections(
-        self, node_id: str, addr: str, request: AskConnections
+        self, node_id: str, addr: str, request: ConnectionsRequest
     ) -> dict[str, int]:
         """Ask another node how many connections its tasks have.
 
         Raises as ``request_check`` does.
         """
         answer = await self._call_node(node_id, addr, request)
-        assert isinstance(answer, ConnectionsAre)
+        assert isinstance(answer, ConnectionsResponse)
         return answer.tasks
 
     async def announce_address(self, node: Peer, addr: str) -> tuple[Peer, ...]:
         """Tell a node where this manager is; it says where others are. Raises SwarmletError."""
-        answer = await self._call_node(node.id, node.addr, TellAddress(addr=addr))
-        assert isinstance(answer, ManagersAt)
+        answer = await self._call_node(node.id, node.addr, AnnounceAddressRequest(addr=addr))
+        assert isinstance(answer, AnnounceAddressResponse)
         return answer.managers
 
     async def _call_node(self, node_id: str, addr: str, request: RpcRequest) -> RpcResponse:

@@ -29,29 +29,29 @@ class RpcBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 # On JOIN, without a certificate.
 
 
-class AskCa(RpcBody, frozen=True, kw_only=True, tag="AskCa"):
+class CaRequest(RpcBody, frozen=True, kw_only=True, tag="AskCa"):
     """Question for the certificate authority of the cluster."""
 
 
-class CaIs(RpcBody, frozen=True, kw_only=True, tag="CaIs"):
+class CaResponse(RpcBody, frozen=True, kw_only=True, tag="CaIs"):
     """The CA's certificate, PEM. The asker compares its digest with the token's."""
 
     cert: str
 
 
-class AskKnown(RpcBody, frozen=True, kw_only=True, tag="AskKnown"):
+class NodeKnownRequest(RpcBody, frozen=True, kw_only=True, tag="AskKnown"):
     """Question whether a node is one of the cluster's: who was away may have an old certificate."""
 
     node_id: str
 
 
-class KnownIs(RpcBody, frozen=True, kw_only=True, tag="KnownIs"):
+class NodeKnownResponse(RpcBody, frozen=True, kw_only=True, tag="KnownIs"):
     """Whether it is, by what a quorum knows."""
 
     known: bool
 
 
-class AskJoin(RpcBody, frozen=True, kw_only=True, tag="AskJoin"):
+class JoinClusterRequest(RpcBody, frozen=True, kw_only=True, tag="AskJoin"):
     """Let me in. ``addr`` is ``host:port`` of the asker's own listener.
 
     The host is unspecified where nobody chose one: it is the address that the question comes from.
@@ -65,7 +65,7 @@ class AskJoin(RpcBody, frozen=True, kw_only=True, tag="AskJoin"):
     reads: int = FIRST
 
 
-class Joined(RpcBody, frozen=True, kw_only=True, tag="Joined"):
+class JoinClusterResponse(RpcBody, frozen=True, kw_only=True, tag="Joined"):
     """Welcome: your name, your certificate, whom to trust, and where managers are."""
 
     node_id: str
@@ -79,7 +79,7 @@ class Joined(RpcBody, frozen=True, kw_only=True, tag="Joined"):
 # On MANAGER.
 
 
-class AskRenew(RpcBody, frozen=True, kw_only=True, tag="AskRenew"):
+class RenewRequest(RpcBody, frozen=True, kw_only=True, tag="AskRenew"):
     """A fresh certificate, please, for the role that I shall have (any node).
 
     ``instance`` as in :class:`swarmlet.rpc.core.messages.Hello`.
@@ -89,7 +89,7 @@ class AskRenew(RpcBody, frozen=True, kw_only=True, tag="AskRenew"):
     instance: str = ""
 
 
-class Renewed(RpcBody, frozen=True, kw_only=True, tag="Renewed"):
+class RenewResponse(RpcBody, frozen=True, kw_only=True, tag="Renewed"):
     """The fresh certificate."""
 
     cert: str
@@ -97,48 +97,48 @@ class Renewed(RpcBody, frozen=True, kw_only=True, tag="Renewed"):
     ca: str
 
 
-class AskAttach(RpcBody, frozen=True, kw_only=True, tag="AskAttach"):
+class AttachRequest(RpcBody, frozen=True, kw_only=True, tag="AskAttach"):
     """Let a plain container of mine into these networks (any node)."""
 
     container: AttachedContainer
 
 
-class AskDetach(RpcBody, frozen=True, kw_only=True, tag="AskDetach"):
+class DetachRequest(RpcBody, frozen=True, kw_only=True, tag="AskDetach"):
     """Take containers of mine out of one network, or of all: "" (any node)."""
 
     ids: tuple[str, ...]
     network_id: str = ""
 
 
-class TellContainers(RpcBody, frozen=True, kw_only=True, tag="TellContainers"):
+class ReportContainersRequest(RpcBody, frozen=True, kw_only=True, tag="TellContainers"):
     """What my engine shows of my attached containers (any node)."""
 
     reports: tuple[ContainerReport, ...]
 
 
-class AskContainers(RpcBody, frozen=True, kw_only=True, tag="AskContainers"):
+class ContainersRequest(RpcBody, frozen=True, kw_only=True, tag="AskContainers"):
     """Question which containers of mine are attached, by what a quorum knows (any node)."""
 
 
-class ContainersAre(RpcBody, frozen=True, kw_only=True, tag="ContainersAre"):
+class ContainersResponse(RpcBody, frozen=True, kw_only=True, tag="ContainersAre"):
     """These; in answer to an attachment, that one, with its addresses."""
 
     containers: tuple[AttachedContainer, ...]
 
 
-class AskNetwork(RpcBody, frozen=True, kw_only=True, tag="AskNetwork"):
+class NetworkRequest(RpcBody, frozen=True, kw_only=True, tag="AskNetwork"):
     """Question which network has this name, or this beginning of an identifier (any node)."""
 
     wanted: str
 
 
-class NetworkIs(RpcBody, frozen=True, kw_only=True, tag="NetworkIs"):
+class NetworkResponse(RpcBody, frozen=True, kw_only=True, tag="NetworkIs"):
     """This one, by what a quorum knows; None: there is none."""
 
     network: NetworkRecord | None
 
 
-class Forward(RpcBody, frozen=True, kw_only=True, tag="Forward"):
+class ProposeRequest(RpcBody, frozen=True, kw_only=True, tag="Forward"):
     """Propose this for me; repeated with one identity until the outcome is known (managers)."""
 
     client: str
@@ -147,14 +147,14 @@ class Forward(RpcBody, frozen=True, kw_only=True, tag="Forward"):
     command: bytes
 
 
-class Committed(RpcBody, frozen=True, kw_only=True, tag="Committed"):
+class ProposeResponse(RpcBody, frozen=True, kw_only=True, tag="Committed"):
     """The proposal was applied at ``index`` with this answer."""
 
     index: int
     value: bytes
 
 
-class AskReadIndex(RpcBody, frozen=True, kw_only=True, tag="AskReadIndex"):
+class ReadIndexRequest(RpcBody, frozen=True, kw_only=True, tag="AskReadIndex"):
     """Question how far a replica must be to be up to date (managers).
 
     ``term`` is the asker's Raft term, which makes it a witness; -1: it does not say.
@@ -163,59 +163,59 @@ class AskReadIndex(RpcBody, frozen=True, kw_only=True, tag="AskReadIndex"):
     term: int = -1
 
 
-class ReadIndexIs(RpcBody, frozen=True, kw_only=True, tag="ReadIndexIs"):
+class ReadIndexResponse(RpcBody, frozen=True, kw_only=True, tag="ReadIndexIs"):
     """So far."""
 
     index: int
 
 
-class AskDigest(RpcBody, frozen=True, kw_only=True, tag="AskDigest"):
+class DigestRequest(RpcBody, frozen=True, kw_only=True, tag="AskDigest"):
     """Question for a digest of the state at an entry without commands (managers)."""
 
     index: int
 
 
-class DigestIs(RpcBody, frozen=True, kw_only=True, tag="DigestIs"):
+class DigestResponse(RpcBody, frozen=True, kw_only=True, tag="DigestIs"):
     """This; empty: the state there is not known any more."""
 
     digest: bytes = b""
 
 
-class BeginAnew(RpcBody, frozen=True, kw_only=True, tag="BeginAnew"):
+class ResetStateRequest(RpcBody, frozen=True, kw_only=True, tag="BeginAnew"):
     """Your state is not that of the others: throw it away, and join them again (managers)."""
 
 
-class LeaveRaft(RpcBody, frozen=True, kw_only=True, tag="LeaveRaft"):
+class LeaveRaftRequest(RpcBody, frozen=True, kw_only=True, tag="LeaveRaft"):
     """Take my member out of the Raft configuration; it comes back, empty (managers)."""
 
 
-class AskAddresses(RpcBody, frozen=True, kw_only=True, tag="AskAddresses"):
+class AddressesRequest(RpcBody, frozen=True, kw_only=True, tag="AskAddresses"):
     """Question where nodes' daemons listen: only the leader has been told (managers)."""
 
 
-class AddressesAre(RpcBody, frozen=True, kw_only=True, tag="AddressesAre"):
+class AddressesResponse(RpcBody, frozen=True, kw_only=True, tag="AddressesAre"):
     """There: all nodes that are not down."""
 
     peers: tuple[Peer, ...] = ()
 
 
-class BecomeMember(RpcBody, frozen=True, kw_only=True, tag="BecomeMember"):
+class JoinRaftRequest(RpcBody, frozen=True, kw_only=True, tag="BecomeMember"):
     """My Raft member listens on ``addr``: make it a voter (managers, for themselves).
 
-    ``reads``: see :class:`AskJoin`.
+    ``reads``: see :class:`JoinClusterRequest`.
     """
 
     addr: str
     reads: int = FIRST
 
 
-class RemoveMember(RpcBody, frozen=True, kw_only=True, tag="RemoveMember"):
+class RemoveMemberRequest(RpcBody, frozen=True, kw_only=True, tag="RemoveMember"):
     """Take a member out of the Raft configuration (managers)."""
 
     member: str
 
 
-class HandOver(RpcBody, frozen=True, kw_only=True, tag="HandOver"):
+class TransferLeadershipRequest(RpcBody, frozen=True, kw_only=True, tag="HandOver"):
     """Let this member lead in your place (managers)."""
 
     member: str
@@ -224,38 +224,38 @@ class HandOver(RpcBody, frozen=True, kw_only=True, tag="HandOver"):
 # On PROBE, behind the sign of life.
 
 
-class AskCheck(RpcBody, frozen=True, kw_only=True, tag="AskCheck"):
+class CheckRequest(RpcBody, frozen=True, kw_only=True, tag="AskCheck"):
     """Look at your networks, and at your way to these nodes; ``fix``: repair them (managers)."""
 
     peers: tuple[Peer, ...] = ()
     fix: bool = False
 
 
-class Checked(RpcBody, frozen=True, kw_only=True, tag="Checked"):
+class CheckResponse(RpcBody, frozen=True, kw_only=True, tag="Checked"):
     """What was found."""
 
     check: NodeCheck = NodeCheck()
 
 
-class AskConnections(RpcBody, frozen=True, kw_only=True, tag="AskConnections"):
+class ConnectionsRequest(RpcBody, frozen=True, kw_only=True, tag="AskConnections"):
     """How many connections do these tasks of yours have? (managers)."""
 
     tasks: tuple[str, ...] = ()
 
 
-class TellAddress(RpcBody, frozen=True, kw_only=True, tag="TellAddress"):
+class AnnounceAddressRequest(RpcBody, frozen=True, kw_only=True, tag="TellAddress"):
     """I am at ``addr`` now (managers, to nodes that may know only where managers were)."""
 
     addr: str
 
 
-class ManagersAt(RpcBody, frozen=True, kw_only=True, tag="ManagersAt"):
+class AnnounceAddressResponse(RpcBody, frozen=True, kw_only=True, tag="ManagersAt"):
     """Where managers are that said so here: two that both moved find each other by it."""
 
     managers: tuple[Peer, ...]
 
 
-class ConnectionsAre(RpcBody, frozen=True, kw_only=True, tag="ConnectionsAre"):
+class ConnectionsResponse(RpcBody, frozen=True, kw_only=True, tag="ConnectionsAre"):
     """How many TCP connections, by task."""
 
     tasks: dict[str, int]
@@ -264,11 +264,11 @@ class ConnectionsAre(RpcBody, frozen=True, kw_only=True, tag="ConnectionsAre"):
 # On all.
 
 
-class Done(RpcBody, frozen=True, kw_only=True, tag="Done"):
+class EmptyResponse(RpcBody, frozen=True, kw_only=True, tag="Done"):
     """It is done."""
 
 
-class Failed(RpcBody, frozen=True, kw_only=True, tag="Failed"):
+class ErrorResponse(RpcBody, frozen=True, kw_only=True, tag="Failed"):
     """It was refused. ``leader`` is set when another manager may do it."""
 
     code: str
@@ -278,43 +278,45 @@ class Failed(RpcBody, frozen=True, kw_only=True, tag="Failed"):
 
 
 #: What any node may ask for its plain containers.
-AttachmentRpcRequest = AskAttach | AskDetach | TellContainers | AskContainers | AskNetwork
+AttachmentRpcRequest = (
+    AttachRequest | DetachRequest | ReportContainersRequest | ContainersRequest | NetworkRequest
+)
 
 RpcRequest = (
-    AskCa
-    | AskKnown
-    | AskJoin
-    | AskRenew
+    CaRequest
+    | NodeKnownRequest
+    | JoinClusterRequest
+    | RenewRequest
     | AttachmentRpcRequest
-    | Forward
-    | AskReadIndex
-    | AskDigest
-    | BeginAnew
-    | LeaveRaft
-    | AskAddresses
-    | BecomeMember
-    | RemoveMember
-    | HandOver
-    | AskCheck
-    | AskConnections
-    | TellAddress
+    | ProposeRequest
+    | ReadIndexRequest
+    | DigestRequest
+    | ResetStateRequest
+    | LeaveRaftRequest
+    | AddressesRequest
+    | JoinRaftRequest
+    | RemoveMemberRequest
+    | TransferLeadershipRequest
+    | CheckRequest
+    | ConnectionsRequest
+    | AnnounceAddressRequest
 )
 RpcResponse = (
-    CaIs
-    | KnownIs
-    | Joined
-    | Renewed
-    | ContainersAre
-    | NetworkIs
-    | Committed
-    | ReadIndexIs
-    | DigestIs
-    | AddressesAre
-    | Checked
-    | ConnectionsAre
-    | ManagersAt
-    | Done
-    | Failed
+    CaResponse
+    | NodeKnownResponse
+    | JoinClusterResponse
+    | RenewResponse
+    | ContainersResponse
+    | NetworkResponse
+    | ProposeResponse
+    | ReadIndexResponse
+    | DigestResponse
+    | AddressesResponse
+    | CheckResponse
+    | ConnectionsResponse
+    | AnnounceAddressResponse
+    | EmptyResponse
+    | ErrorResponse
 )
 
 
@@ -352,7 +354,7 @@ def _answer(numbered: RpcEnvelope) -> RpcResponse:
     try:
         return _answers.decode(numbered.body)
     except UNREADABLE as exc:
-        return Failed(
+        return ErrorResponse(
             code=RemoteProtocolError.code,
             message=f"the answer cannot be read: {str(exc)[:MAX_REASON]}",
             advice="run the same release of swarmlet on all nodes",
@@ -362,7 +364,7 @@ def _answer(numbered: RpcEnvelope) -> RpcResponse:
 class CallRefused(SwarmletError):
     """The other side refused a call; it said why."""
 
-    def __init__(self, failed: Failed) -> None:
+    def __init__(self, failed: ErrorResponse) -> None:
         super().__init__(failed.message, advice=failed.advice)
         self.remote_code = failed.code
         self.leader = failed.leader or None
@@ -405,7 +407,7 @@ class RpcClient:
             self._open.pop(number, None)
         if not answers:
             raise ConnectionLost(f"connection to {self._channel.peer} broke before the answer")
-        if isinstance(answers[0], Failed):
+        if isinstance(answers[0], ErrorResponse):
             raise CallRefused(answers[0])
         return answers[0]
 
@@ -418,7 +420,7 @@ async def call_once(stream: trio.abc.Stream, body: RpcRequest, *, peer: str) -> 
         answer = _answer(await channel.receive())
     finally:
         await channel.aclose()
-    if isinstance(answer, Failed):
+    if isinstance(answer, ErrorResponse):
         raise CallRefused(answer)
     return answer
 
@@ -445,7 +447,9 @@ async def serve_calls(
             body = await handle(_request(request))
         except SwarmletError as exc:
             leader = getattr(exc, "leader", None) or ""
-            body = Failed(code=exc.code, message=exc.message, advice=exc.advice, leader=leader)
+            body = ErrorResponse(
+                code=exc.code, message=exc.message, advice=exc.advice, leader=leader
+            )
         finally:
             slots.release()
         await channel.send(_envelope(request.number, body))

@@ -41,15 +41,15 @@ from swarmlet.errors import (
 from swarmlet.model.forwarding import Attachment, ForwardingTables, NetworkRecord, TaskRecord
 from swarmlet.model.objects import AttachedContainer
 from swarmlet.rpc.calls import (
-    AskAttach,
-    AskContainers,
-    AskDetach,
-    AskNetwork,
     AttachmentRpcRequest,
-    ContainersAre,
-    NetworkIs,
+    AttachRequest,
+    ContainersRequest,
+    ContainersResponse,
+    DetachRequest,
+    NetworkRequest,
+    NetworkResponse,
+    ReportContainersRequest,
     RpcResponse,
-    TellContainers,
 )
 
 log = structlog.get_logger(__name__)
@@ -79,7 +79,7 @@ LEFT_WITHIN: Final = 10.0
 AttachmentCall = Callable[[AttachmentRpcRequest], Awaitable[RpcResponse]]
 
 
-_Response = TypeVar("_Response", ContainersAre, NetworkIs)
+_Response = TypeVar("_Response", ContainersResponse, NetworkResponse)
 
 
 class AttachableNetworks(Protocol):
@@ -208,7 +208,7 @@ class AttachmentManager:
         This node's own news may be of before it was made, or of one that had the name before.
         Raises Unavailable.
         """
-        return (await self._answer(AskNetwork(wanted=reference), NetworkIs)).network
+        return (await self._answer(NetworkRequest(wanted=reference), NetworkResponse)).network
 
     async def _answer(self, request: AttachmentRpcRequest, kind: type[_Response]) -> _Response:
         """Ask for an answer of this kind. Raises Unavailable when it is another."""
@@ -262,12 +262,12 @@ class AttachmentManager:
 
     async def _attach(self, container: AttachedContainer) -> AttachedContainer:
         """Have managers give it its places. One that was just removed here may still have them."""
-        request = AskAttach(container=container)
+        request = AttachRequest(container=container)
         try:
-            answer = await self._answer(request, ContainersAre)
+            answer = await self._answer(request, ContainersResponse)
         except FailedPrecondition:
             await self._settle()
-            answer = await self._answer(request, ContainersAre)
+            answer = await self._answer(request, ContainersResponse)
         if not answer.containers:
             raise Unavailable("a manager gave the container no address")
         return answer.containers[0]
@@ -319,7 +319,7 @@ class AttachmentManager:
             self._schedule_reconcile()
 
     async def _detach(self, ident: str, network_id: str) -> None:
-        await self._call_manager(AskDetach(ids=(ident,), network_id=network_id))
+        await self._call_manager(DetachRequest(ids=(ident,), network_id=network_id))
 
     # --- comparing ------------------------------------------------------------------------------
 
@@ -376,7 +376,7 @@ class AttachmentManager:
 
     async def _fetch_records(self) -> dict[str, TaskRecord]:
         """This node's attached containers: what was said last may be an old leader's word."""
-        answer = await self._answer(AskContainers(), ContainersAre)
+        answer = await self._answer(ContainersRequest(), ContainersResponse)
         own_number = self._networks.tables.me
         return {
             container.id: container_record_on(container, own_number)
@@ -404,11 +404,13 @@ class AttachmentManager:
 
     async def _report(self, diff: AttachmentDiff) -> None:
         for start in range(0, len(diff.gone), MAX_TOLD):
-            await self._call_manager(AskDetach(ids=diff.gone[start : start + MAX_TOLD]))
+            await self._call_manager(DetachRequest(ids=diff.gone[start : start + MAX_TOLD]))
         for ident, network_id in diff.left:
             await self._detach(ident, network_id)
         for start in range(0, len(diff.news), MAX_TOLD):
-            await self._call_manager(TellContainers(reports=diff.news[start : start + MAX_TOLD]))
+            await self._call_manager(
+                ReportContainersRequest(reports=diff.news[start : start + MAX_TOLD])
+            )
 
     # --- leaving --------------------------------------------------------------------------------
 

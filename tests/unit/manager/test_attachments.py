@@ -9,13 +9,13 @@ from swarmlet.model.networks import Ipam, IpamConfig, NetworkSpec
 from swarmlet.model.objects import AttachedContainer, Network
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import (
-    AskAttach,
-    AskContainers,
-    AskDetach,
-    AskNetwork,
-    ContainersAre,
-    NetworkIs,
-    TellContainers,
+    AttachRequest,
+    ContainersRequest,
+    ContainersResponse,
+    DetachRequest,
+    NetworkRequest,
+    NetworkResponse,
+    ReportContainersRequest,
 )
 from swarmlet.rpc.core.messages import ForwardingUpdate
 from swarmlet.rpc.listener import RemoteNode
@@ -57,9 +57,9 @@ def a_container(**fields: object) -> AttachedContainer:
 
 async def attach(attaching: AttachmentHandler, by: str = "w1", **fields: object) -> str:
     """Attach; the address."""
-    request = AskAttach(container=a_container(**fields))
+    request = AttachRequest(container=a_container(**fields))
     answer = await attaching.handle(request, who(by))
-    assert isinstance(answer, ContainersAre)
+    assert isinstance(answer, ContainersResponse)
     return answer.containers[0].attachments[0].address
 
 
@@ -68,11 +68,11 @@ async def test_a_node_gets_an_address_that_is_committed(
 ) -> None:
     assert await attach(attaching) == "10.9.0.2"
     assert rig.replica.view.address_owners("net") == {"10.9.0.2": IDENT}
-    own = await attaching.handle(AskContainers(), who("w1"))
-    assert isinstance(own, ContainersAre)
+    own = await attaching.handle(ContainersRequest(), who("w1"))
+    assert isinstance(own, ContainersResponse)
     assert [c.name for c in own.containers] == ["box"]
-    others = await attaching.handle(AskContainers(), who("w2"))
-    assert others == ContainersAre(containers=())
+    others = await attaching.handle(ContainersRequest(), who("w2"))
+    assert others == ContainersResponse(containers=())
 
 
 async def test_a_node_asks_for_itself_whatever_it_says(
@@ -86,8 +86,8 @@ async def test_a_node_asks_for_itself_whatever_it_says(
     with pytest.raises(NotAllowed):
         await attach(attaching, "w1")
     report = ContainerReport(IDENT, "abc", "mine", running=True)
-    await attaching.handle(TellContainers(reports=(report,)), who("w1"))
-    await attaching.handle(AskDetach(ids=(IDENT,)), who("w1"))
+    await attaching.handle(ReportContainersRequest(reports=(report,)), who("w1"))
+    await attaching.handle(DetachRequest(ids=(IDENT,)), who("w1"))
     assert rig.replica.view.container(IDENT) is found
 
 
@@ -95,7 +95,7 @@ async def test_a_node_that_was_removed_asks_in_vain(
     rig: Rig, attaching: AttachmentHandler, autojump_clock
 ) -> None:
     await rig.proposer.propose(DeleteNode(id="w1", expect=rig.the_node("w1").version))
-    for request in (AskAttach(container=a_container()), AskContainers()):
+    for request in (AttachRequest(container=a_container()), ContainersRequest()):
         with pytest.raises(NotAllowed, match="removed"):
             await attaching.handle(request, who("w1"))
 
@@ -115,7 +115,7 @@ async def test_a_node_that_was_removed_asks_in_vain(
 async def test_what_would_fill_the_log_is_refused(
     attaching: AttachmentHandler, fields: dict[str, object]
 ) -> None:
-    request = AskAttach(container=a_container(**fields))
+    request = AttachRequest(container=a_container(**fields))
     with pytest.raises(InvalidInput):
         await attaching.handle(request, who("w1"))
 
@@ -123,7 +123,7 @@ async def test_what_would_fill_the_log_is_refused(
 async def test_reports_are_bounded(attaching: AttachmentHandler) -> None:
     report = ContainerReport(IDENT, "abc", "n" * 256, running=True)
     with pytest.raises(InvalidInput):
-        await attaching.handle(TellContainers(reports=(report,)), who("w1"))
+        await attaching.handle(ReportContainersRequest(reports=(report,)), who("w1"))
 
 
 async def test_a_refusal_keeps_its_reason(attaching: AttachmentHandler) -> None:
@@ -166,12 +166,12 @@ async def test_nodes_in_the_network_are_told_of_a_container(
         await far.welcomed()
         assert far.forwarding[0].tasks == ()
         report = ContainerReport(IDENT, "abc", "new", running=True)
-        await attaching.handle(TellContainers(reports=(report,)), who("w1"))
+        await attaching.handle(ReportContainersRequest(reports=(report,)), who("w1"))
         (record,) = await tasks_told(near)
         assert (record.name, record.container_id, record.serving) == ("new", "abc", True)
         await attach(attaching, "w2", id="d" * 25)
         assert {task.id for task in await tasks_told(far)} == {IDENT, "d" * 25}
-        await attaching.handle(AskDetach(ids=(IDENT,)), who("w1"))
+        await attaching.handle(DetachRequest(ids=(IDENT,)), who("w1"))
         while IDENT not in (await news(far)).gone:
             pass
 
@@ -180,8 +180,8 @@ async def test_a_node_is_told_which_network_has_a_name_now(attaching: Attachment
     """By name, identifier or the beginning of one; its own news may be older."""
 
     async def asked(wanted: str) -> str | None:
-        answer = await attaching.handle(AskNetwork(wanted=wanted), who("w1"))
-        assert isinstance(answer, NetworkIs)
+        answer = await attaching.handle(NetworkRequest(wanted=wanted), who("w1"))
+        assert isinstance(answer, NetworkResponse)
         return answer.network.id if answer.network else None
 
     assert [await asked(name) for name in ("net", "ne")] == ["net"] * 2
@@ -196,10 +196,10 @@ async def test_a_beginning_that_several_networks_have_is_an_error(
         spec = NetworkSpec(name=name, attachable=True)
         await attaching._proposer.propose(PutNetwork(network=Network(id=ident, spec=spec)))
     for wanted, ident in (("nest1", "nest1"), ("nest", "nest2")):
-        answer = await attaching.handle(AskNetwork(wanted=wanted), who("w1"))
-        assert isinstance(answer, NetworkIs)
+        answer = await attaching.handle(NetworkRequest(wanted=wanted), who("w1"))
+        assert isinstance(answer, NetworkResponse)
         assert answer.network is not None
         assert answer.network.id == ident
     with pytest.raises(InvalidInput, match="network nes is ambiguous") as refused:
-        await attaching.handle(AskNetwork(wanted="nes"), who("w1"))
+        await attaching.handle(NetworkRequest(wanted="nes"), who("w1"))
     assert refused.value.advice == "use the identifier: nest1, nest2"

@@ -9,7 +9,14 @@ from swarmlet.manager.consistency import EVERY, ConsistencyChecker, find_diverge
 from swarmlet.manager.proposer import ManagerConnectionPool
 from swarmlet.model.objects import STATE_DIFFERS, NodeState
 from swarmlet.model.specs import Role
-from swarmlet.rpc.calls import AskDigest, BeginAnew, DigestIs, Done, RpcRequest, RpcResponse
+from swarmlet.rpc.calls import (
+    DigestRequest,
+    DigestResponse,
+    EmptyResponse,
+    ResetStateRequest,
+    RpcRequest,
+    RpcResponse,
+)
 from swarmlet.state import snapshot
 from swarmlet.state.commands import FORMAT, ChangeNodes, NodeChange
 
@@ -49,17 +56,17 @@ class Others(ManagerConnectionPool):
         self.lost_requests = 0
 
     async def call(self, member: str, body: RpcRequest) -> RpcResponse:
-        if isinstance(body, BeginAnew):
+        if isinstance(body, ResetStateRequest):
             if self.lost_requests:
                 self.lost_requests -= 1
                 await trio.sleep_forever()
             self.renewed.append(member)
-            return Done()
-        assert isinstance(body, AskDigest)
+            return EmptyResponse()
+        assert isinstance(body, DigestRequest)
         assert self.rig
         self.asked.append(member)
         digest = snapshot.digest(self.rig.replica._store)()
-        return DigestIs(digest=b"other" if member in self.odd else digest)
+        return DigestResponse(digest=b"other" if member in self.odd else digest)
 
 
 async def at_once(compute: Callable[[], bytes]) -> bytes:

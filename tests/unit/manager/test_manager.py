@@ -16,10 +16,10 @@ from swarmlet.model.defaults import DOWN_AFTER
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import (
-    AskContainers,
-    AskRenew,
     CallRefused,
-    Renewed,
+    ContainersRequest,
+    RenewRequest,
+    RenewResponse,
     RpcClient,
     call_once,
 )
@@ -259,7 +259,7 @@ async def test_an_expired_certificate_gets_its_node_a_new_one_and_nothing_else(
     await rig.node("w1")
     ended = Instant(now() - SECOND)
     who = RemoteNode("w1", Role.WORKER, "c1", "10.0.0.9", ended)
-    renewal = AskRenew(csr=ca.signing_request(ca.new_key()), instance="a")
+    renewal = RenewRequest(csr=ca.signing_request(ca.new_key()), instance="a")
     async with trio.open_nursery() as nursery:
         await nursery.start(rig.manager.run)
         await trio.testing.wait_all_tasks_blocked()
@@ -279,12 +279,12 @@ async def test_an_expired_certificate_gets_its_node_a_new_one_and_nothing_else(
         caller = RpcClient(theirs, peer="m1")
         nursery.start_soon(caller.run)
         with pytest.raises(CallRefused, match="expired"):
-            await caller.call(AskContainers())
+            await caller.call(ContainersRequest())
         if refused:
             with pytest.raises(CallRefused, match=refused):
                 await caller.call(renewal)
             renewal = replace(renewal, instance="b")  # the daemon that holds the session
-        assert isinstance(await caller.call(renewal), Renewed)
+        assert isinstance(await caller.call(renewal), RenewResponse)
         nursery.cancel_scope.cancel()
 
 
@@ -331,7 +331,7 @@ async def test_managers_of_another_cluster_of_two_are_named_and_not_served(
             await rig.manager.serve_agent(ours, who)
         nursery.start_soon(rig.manager.serve_manager, ours, who)
         with pytest.raises(CallRefused, match="another cluster"):
-            await call_once(theirs, AskRenew(csr=b""), peer="m1")
+            await call_once(theirs, RenewRequest(csr=b""), peer="m1")
         rig.member.forced_new_cluster = True
         said = rig.manager.split_detector.describe()
         assert "two clusters" in said

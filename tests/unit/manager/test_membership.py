@@ -16,16 +16,16 @@ from swarmlet.manager.membership import complete_addr
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Availability, Role
 from swarmlet.rpc.calls import (
-    AskCa,
-    AskJoin,
-    AskReadIndex,
-    AskRenew,
-    BecomeMember,
-    CaIs,
-    Forward,
-    HandOver,
-    Joined,
-    Renewed,
+    CaRequest,
+    CaResponse,
+    JoinClusterRequest,
+    JoinClusterResponse,
+    JoinRaftRequest,
+    ProposeRequest,
+    ReadIndexRequest,
+    RenewRequest,
+    RenewResponse,
+    TransferLeadershipRequest,
 )
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.security import ca, ca_rotation, tokens
@@ -45,8 +45,8 @@ async def rig() -> Rig:
     return rig
 
 
-def _ask(token: str) -> AskJoin:
-    return AskJoin(
+def _ask(token: str) -> JoinClusterRequest:
+    return JoinClusterRequest(
         token=token,
         csr=ca.signing_request(ca.new_key()),
         addr="10.0.0.9:2377",
@@ -58,10 +58,10 @@ async def test_stranger_learns_the_ca_and_nothing_else(rig: Rig) -> None:
     """Without a certificate one may ask for the CA or to join; all else is refused."""
     cluster = rig.replica.view.cluster
     assert cluster is not None
-    answer = await rig.members.handle_join_call(AskCa(), STRANGER)
-    assert answer == CaIs(cert=cluster.root_ca.cert)
+    answer = await rig.members.handle_join_call(CaRequest(), STRANGER)
+    assert answer == CaResponse(cert=cluster.root_ca.cert)
     with pytest.raises(NotAllowed):
-        await rig.members.handle_join_call(AskReadIndex(), STRANGER)
+        await rig.members.handle_join_call(ReadIndexRequest(), STRANGER)
 
 
 @pytest.mark.parametrize("role", Role)
@@ -71,7 +71,7 @@ async def test_token_makes_a_node_of_its_role(role: Role, rig: Rig) -> None:
     assert cluster is not None
     token = cluster.tokens.manager if role is Role.MANAGER else cluster.tokens.worker
     joined = await rig.members.handle_join_call(_ask(token), STRANGER)
-    assert isinstance(joined, Joined)
+    assert isinstance(joined, JoinClusterResponse)
     subject = ca.subject_of_pem(joined.cert)
     assert (subject.node_id, subject.role, subject.cluster_id) == (joined.node_id, role, "c1")
     node = rig.the_node(joined.node_id)
@@ -94,19 +94,19 @@ async def test_worker_cannot_call_what_is_the_managers(rig: Rig) -> None:
     for certified in Role:
         who = RemoteNode("w1", certified, "c1", "10.0.0.9")
         with pytest.raises(NotAllowed):
-            await rig.members.handle_node_call(AskReadIndex(), who)
+            await rig.members.handle_node_call(ReadIndexRequest(), who)
 
 
 async def test_who_cannot_take_over_is_told_so_and_nothing_changes(rig: Rig) -> None:
     manager = RemoteNode("m1", Role.MANAGER, "c1", "10.0.0.1")
     with pytest.raises(FailedPrecondition, match="m9 cannot take over now"):
-        await rig.members.handle_node_call(HandOver(member="m9"), manager)
+        await rig.members.handle_node_call(TransferLeadershipRequest(member="m9"), manager)
     assert rig.consensus.leadership.is_leader
 
 
 async def test_removed_node_gets_no_new_certificate(rig: Rig) -> None:
     """A certificate that is still valid does not renew itself once its node is gone."""
-    request = AskRenew(csr=ca.signing_request(ca.new_key()))
+    request = RenewRequest(csr=ca.signing_request(ca.new_key()))
     with pytest.raises(NotAllowed, match="removed"):
         await rig.members.handle_node_call(request, RemoteNode("gone", Role.WORKER, "c1", "h"))
 
@@ -116,9 +116,9 @@ async def test_promoted_worker_is_certified_as_manager_at_renewal(rig: Rig) -> N
     await rig.node("w1")
     node = rig.the_node("w1")
     await rig.members.update_node("w1", node.version, replace(node.spec, role=Role.MANAGER))
-    request = AskRenew(csr=ca.signing_request(ca.new_key()))
+    request = RenewRequest(csr=ca.signing_request(ca.new_key()))
     renewed = await rig.members.handle_node_call(request, RemoteNode("w1", Role.WORKER, "c1", "h"))
-    assert isinstance(renewed, Renewed)
+    assert isinstance(renewed, RenewResponse)
     assert ca.subject_of_pem(renewed.cert).role is Role.MANAGER
     promoted = rig.the_node("w1")
     assert promoted.role is Role.MANAGER
@@ -205,7 +205,7 @@ async def test_manager_that_nobody_reaches_is_not_made_a_member(rig: Rig) -> Non
     rig.members.probe = silent
     who = RemoteNode("m2", Role.MANAGER, "c1", "10.0.0.9")
     with pytest.raises(InvalidInput, match="cannot connect to"):
-        await rig.members.handle_node_call(BecomeMember(addr="9.9.9.9:2377"), who)
+        await rig.members.handle_node_call(JoinRaftRequest(addr="9.9.9.9:2377"), who)
     assert rig.the_node("m2").manager_addr == ""
     assert [m.id for m in rig.consensus.members()] == ["m1"]
 
@@ -218,14 +218,14 @@ async def test_manager_that_cannot_read_the_log_is_not_made_a_member(rig: Rig) -
     with pytest.raises(
         InvalidInput, match=f"write format {FORMAT}, but this node reads only up to format 5"
     ):
-        await rig.members.handle_node_call(BecomeMember(addr="10.0.0.9:2377"), who)
+        await rig.members.handle_node_call(JoinRaftRequest(addr="10.0.0.9:2377"), who)
     cluster = rig.replica.view.cluster
     assert cluster is not None
     with pytest.raises(InvalidInput, match="this node reads only up to format 5"):
         await rig.members.handle_join_call(_ask(cluster.tokens.manager), STRANGER)
     await rig.members.handle_join_call(_ask(cluster.tokens.worker), STRANGER)
     assert [m.id for m in rig.consensus.members()] == ["m1"]
-    await rig.members.handle_node_call(BecomeMember(addr="10.0.0.9:2377", reads=FORMAT), who)
+    await rig.members.handle_node_call(JoinRaftRequest(addr="10.0.0.9:2377", reads=FORMAT), who)
     assert [m.id for m in rig.consensus.members()] == ["m1", "m2"]
 
 
@@ -235,7 +235,9 @@ async def test_proposal_of_a_newer_version_is_refused_before_it_is_committed(rig
     newer = msgspec.msgpack.encode((99, 0, []))
     who = RemoteNode("m1", Role.MANAGER, "c1", "10.0.0.1")
     with pytest.raises(InvalidInput, match="format 99"):
-        await rig.members.handle_node_call(Forward(client="c", seq=1, floor=1, command=newer), who)
+        await rig.members.handle_node_call(
+            ProposeRequest(client="c", seq=1, floor=1, command=newer), who
+        )
     assert rig.consensus.applied == before
 
 
@@ -269,7 +271,7 @@ async def test_who_joins_while_the_ca_is_replaced_trusts_the_old_and_is_certifie
     changed = replace(cluster, next_ca=successor)
     await rig.proposer.propose(PutCluster(cluster=changed, expect=cluster.version))
     joined = await rig.members.handle_join_call(_ask(cluster.tokens.worker), STRANGER)
-    assert isinstance(joined, Joined)
+    assert isinstance(joined, JoinClusterResponse)
     assert joined.ca == cluster.root_ca.cert
     assert ca.credentials(joined.ca, joined.cert) == ca_rotation.desired_credentials(changed)
     before = len(list(rig.replica.view.nodes()))
@@ -278,7 +280,7 @@ async def test_who_joins_while_the_ca_is_replaced_trusts_the_old_and_is_certifie
     assert len(list(rig.replica.view.nodes())) == before
 
 
-async def join(rig: Rig) -> Joined:
+async def join(rig: Rig) -> JoinClusterResponse:
     return await rig.members.handle_join_call(
         _ask(rig.replica.view.cluster.tokens.worker), STRANGER
     )

@@ -23,10 +23,10 @@ from swarmlet.manager.proposer import NO_QUORUM_AFTER, ManagerConnectionPool, Pr
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.rpc.calls import (
-    AskReadIndex,
-    Committed,
-    Forward,
-    ReadIndexIs,
+    ProposeRequest,
+    ProposeResponse,
+    ReadIndexRequest,
+    ReadIndexResponse,
     RpcRequest,
     RpcResponse,
     serve_calls,
@@ -127,12 +127,12 @@ async def test_forwarded_write_returns_when_the_local_replica_has_it(
     follower: Rig
 
     async def handle(request: RpcRequest) -> RpcResponse:
-        assert isinstance(request, Forward)
+        assert isinstance(request, ProposeRequest)
         applied = await leader.consensus.propose(request.command)
         follower.consensus.gain_leadership()  # replication, as far as this test needs it
         ident = ProposalId(request.client, request.seq, request.floor)
         await follower.consensus.propose(request.command, ident=ident)
-        return Committed(index=applied.index, value=applied.value)
+        return ProposeResponse(index=applied.index, value=applied.value)
 
     async def dial(_member: str) -> trio.abc.Stream:
         return ours
@@ -180,11 +180,11 @@ class Lagging:
         if self.silent:
             await trio.sleep_forever()
         await trio.sleep(self.slow)
-        if isinstance(request, AskReadIndex):
-            return ReadIndexIs(index=await self.leader.consensus.read_index())
-        assert isinstance(request, Forward)
+        if isinstance(request, ReadIndexRequest):
+            return ReadIndexResponse(index=await self.leader.consensus.read_index())
+        assert isinstance(request, ProposeRequest)
         applied = await self.leader.consensus.propose(request.command)
-        return Committed(index=applied.index, value=applied.value)
+        return ProposeResponse(index=applied.index, value=applied.value)
 
 
 async def test_committed_write_is_no_failure_where_the_replica_does_not_follow(

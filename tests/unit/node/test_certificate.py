@@ -13,7 +13,7 @@ from swarmlet.model.objects import Cluster, JoinTokens
 from swarmlet.model.specs import ClusterSpec, Role
 from swarmlet.node import certificate
 from swarmlet.node.certificate import CertificateRenewer, renew_when_due, renewal_time
-from swarmlet.rpc.calls import CallRefused, Failed, Renewed
+from swarmlet.rpc.calls import CallRefused, ErrorResponse, RenewResponse
 from swarmlet.security import ca
 from swarmlet.security.identity import Identity, IdentityFiles
 
@@ -130,7 +130,7 @@ async def test_a_new_certificate_that_is_over_is_not_taken(
     tmp_path: Path, autojump_clock: object
 ) -> None:
     """The clock of the manager that gave it stands in 1970: the present one counts longer."""
-    answer = Renewed(cert=_issue(Instant(0)), role=Role.WORKER, ca=ROOT.cert)
+    answer = RenewResponse(cert=_issue(Instant(0)), role=Role.WORKER, ca=ROOT.cert)
     keeper, port = _keeper(tmp_path, Role.WORKER, START, answer=answer)
     before = keeper.identity
     with capture_logs() as logs, trio.move_on_after(0.1):
@@ -144,7 +144,7 @@ async def test_an_old_copy_of_a_disk_learns_that_its_node_lives(tmp_path: Path) 
     refusal = IdentityInUse("n1")
     keeper, port = _keeper(tmp_path, Role.WORKER, Instant(START + 100 * DAY))
     port.call_any.side_effect = CallRefused(
-        Failed(code=refusal.code, message=refusal.message, advice=refusal.advice)
+        ErrorResponse(code=refusal.code, message=refusal.message, advice=refusal.advice)
     )
     with pytest.raises(NodeRemoved, match=r"leave --force"):
         await keeper.renew()

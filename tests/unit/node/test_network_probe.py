@@ -26,11 +26,11 @@ from swarmlet.node.network_probe import NetworkChecker, known_peers
 from swarmlet.node.state_dir import StateDir
 from swarmlet.node.transport import NodeTransport
 from swarmlet.rpc.calls import (
-    AskCheck,
-    AskConnections,
-    AskReadIndex,
-    Checked,
-    ConnectionsAre,
+    CheckRequest,
+    CheckResponse,
+    ConnectionsRequest,
+    ConnectionsResponse,
+    ReadIndexRequest,
     RpcRequest,
     RpcResponse,
     call_once,
@@ -88,19 +88,19 @@ class Others:
 
     def __init__(self, *heard: str) -> None:
         self.heard = heard
-        self.asked: list[AskCheck] = []
+        self.asked: list[CheckRequest] = []
 
     async def probe(self, node_id: str, addr: str) -> bool:
         await trio.lowlevel.checkpoint()
         return bool(addr) and node_id in self.heard
 
-    async def request_check(self, node_id: str, addr: str, request: AskCheck) -> NodeCheck:
+    async def request_check(self, node_id: str, addr: str, request: CheckRequest) -> NodeCheck:
         await trio.lowlevel.checkpoint()
         self.asked.append(request)
         return NodeCheck(began=Instant(12 * SECOND), ended=Instant(13 * SECOND))
 
     async def request_connections(
-        self, node_id: str, addr: str, request: AskConnections
+        self, node_id: str, addr: str, request: ConnectionsRequest
     ) -> dict[str, int]:
         await trio.lowlevel.checkpoint()
         assert (node_id, addr) == ("w1", "10.0.0.2:2377")
@@ -189,13 +189,13 @@ async def test_encrypted_networks_are_tried_where_they_lead(pinged: list[str]) -
 async def test_only_managers_of_now_are_answered() -> None:
     examiner = an_examiner(Others(), 10, 11)
     with pytest.raises(NotAllowed, match="w1 is not a manager"):
-        await examiner.handle(AskCheck(), WORKER, managers={"m1"})
+        await examiner.handle(CheckRequest(), WORKER, managers={"m1"})
     with pytest.raises(NotAllowed, match="m1 is not a manager"):
-        await examiner.handle(AskCheck(), MANAGER, managers={"m2"})
+        await examiner.handle(CheckRequest(), MANAGER, managers={"m2"})
     with pytest.raises(NotAllowed, match="another protocol"):
-        await examiner.handle(AskReadIndex(), MANAGER, managers={"m1"})
-    answer = await examiner.handle(AskCheck(fix=True), MANAGER, managers={"m1"})
-    assert isinstance(answer, Checked)
+        await examiner.handle(ReadIndexRequest(), MANAGER, managers={"m1"})
+    answer = await examiner.handle(CheckRequest(fix=True), MANAGER, managers={"m1"})
+    assert isinstance(answer, CheckResponse)
 
 
 async def test_connections_are_counted_here_and_asked_of_others() -> None:
@@ -203,9 +203,9 @@ async def test_connections_are_counted_here_and_asked_of_others() -> None:
     examiner = an_examiner(Others())
     assert await examiner.connections(None, ["t1"]) == {"t1": 7}
     assert await examiner.connections(Peer("w1", "10.0.0.2:2377"), ["t2"]) == {"t2": 8}
-    request = AskConnections(tasks=("t1",))
+    request = ConnectionsRequest(tasks=("t1",))
     answer = await examiner.handle(request, MANAGER, managers={"m1"})
-    assert answer == ConnectionsAre(tasks={"t1": 7})
+    assert answer == ConnectionsResponse(tasks={"t1": 7})
     with pytest.raises(NotAllowed, match="w1 is not a manager"):
         await examiner.handle(request, WORKER, managers={"m1"})
 
@@ -217,7 +217,7 @@ async def test_another_nodes_clock_is_compared_with_ours() -> None:
         Peer("w1", "10.0.0.2:2377"), [Peer("m1", "10.0.0.1:2377")], fix=True
     )
     assert found.offset == 1.5 * SECOND
-    assert others.asked == [AskCheck(peers=(Peer("m1", "10.0.0.1:2377"),), fix=True)]
+    assert others.asked == [CheckRequest(peers=(Peer("m1", "10.0.0.1:2377"),), fix=True)]
 
 
 def test_what_the_way_takes_is_no_difference_of_clocks() -> None:
@@ -238,8 +238,8 @@ async def ask_port(
 
     async def examiner(request: RpcRequest, asker: RemoteNode) -> RpcResponse:
         await trio.lowlevel.checkpoint()
-        assert (request, asker) == (AskCheck(), who)
-        return Checked(check=NodeCheck(mtu=1450))
+        assert (request, asker) == (CheckRequest(), who)
+        return CheckResponse(check=NodeCheck(mtu=1450))
 
     port.network_checker = examiner if able else None
     ours, theirs = memory_stream_pair()
@@ -255,12 +255,12 @@ async def ask_port(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(serve)
         sign = bytes(await ours.receive_some(1))
-        answer = await call_once(ours, AskCheck(), peer="x")
+        answer = await call_once(ours, CheckRequest(), peer="x")
     return sign, answer
 
 
 async def test_a_manager_may_go_on_after_the_sign_of_life(state: StateDir) -> None:
-    assert await ask_port(state, MANAGER) == (b"!", Checked(check=NodeCheck(mtu=1450)))
+    assert await ask_port(state, MANAGER) == (b"!", CheckResponse(check=NodeCheck(mtu=1450)))
 
 
 @pytest.mark.parametrize(("who", "able"), [(WORKER, True), (MANAGER, False)])

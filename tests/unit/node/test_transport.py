@@ -12,7 +12,7 @@ from swarmlet.model.objects import RootCa
 from swarmlet.model.specs import Role
 from swarmlet.node import transport
 from swarmlet.node.transport import NodeTransport
-from swarmlet.rpc.calls import AskCheck, Checked, RpcRequest, RpcResponse, call_once
+from swarmlet.rpc.calls import CheckRequest, CheckResponse, RpcRequest, RpcResponse, call_once
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.security import ca
@@ -73,7 +73,7 @@ async def test_a_node_reaches_itself_whatever_address_it_advertises(
         with pytest.raises(ConnectionLost):
             await port.dial_agent(addr)
         with pytest.raises(ConnectionLost):
-            await port.call_any([addr], AskCheck())
+            await port.call_any([addr], CheckRequest())
     assert dialled == ["127.0.0.1:2377"] * 2 + ["10.0.0.2:2377"] * 2
 
 
@@ -84,8 +84,8 @@ async def test_a_manager_answers_checks_too(tmp_path: Path) -> None:
     async def answer(request: RpcRequest, who: RemoteNode) -> RpcResponse:
         asked.append(who.node_id)
         await trio.lowlevel.checkpoint()
-        assert isinstance(request, AskCheck)
-        return Checked(check=NodeCheck())
+        assert isinstance(request, CheckRequest)
+        return CheckResponse(check=NodeCheck())
 
     port.network_checker = answer
     for part in (Part(), None):
@@ -94,7 +94,7 @@ async def test_a_manager_answers_checks_too(tmp_path: Path) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(port._on_probe, ours, PEER)
             assert await theirs.receive_some(1) == b"!"
-            assert isinstance(await call_once(theirs, AskCheck(), peer="x"), Checked)
+            assert isinstance(await call_once(theirs, CheckRequest(), peer="x"), CheckResponse)
             nursery.cancel_scope.cancel()
     assert asked == ["m2", "m2"]
 

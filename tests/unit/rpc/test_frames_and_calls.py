@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 from structlog.testing import capture_logs
 from swarmlet.errors import NotFound
 from swarmlet.rpc.calls import (
-    AskReadIndex,
     CallRefused,
-    Done,
-    ReadIndexIs,
-    RemoveMember,
+    EmptyResponse,
+    ReadIndexRequest,
+    ReadIndexResponse,
+    RemoveMemberRequest,
     RpcBody,
     RpcClient,
     RpcRequest,
@@ -125,10 +125,10 @@ async def test_answers_find_their_calls_in_any_order(nursery: trio.Nursery) -> N
     release = trio.Event()
 
     async def handle(request: RpcRequest) -> RpcResponse:
-        if isinstance(request, AskReadIndex):
+        if isinstance(request, ReadIndexRequest):
             await release.wait()
-            return ReadIndexIs(index=5)
-        return Done()
+            return ReadIndexResponse(index=5)
+        return EmptyResponse()
 
     nursery.start_soon(_serve, right, handle)
     caller = RpcClient(left, peer="server")
@@ -136,15 +136,15 @@ async def test_answers_find_their_calls_in_any_order(nursery: trio.Nursery) -> N
     answers: list[RpcResponse] = []
 
     async def slow() -> None:
-        answers.append(await caller.call(AskReadIndex()))
+        answers.append(await caller.call(ReadIndexRequest()))
 
     nursery.start_soon(slow)
     await trio.testing.wait_all_tasks_blocked()
-    assert await caller.call(RemoveMember(member="x")) == Done()
+    assert await caller.call(RemoveMemberRequest(member="x")) == EmptyResponse()
     assert answers == []
     release.set()
     await trio.testing.wait_all_tasks_blocked()
-    assert answers == [ReadIndexIs(index=5)]
+    assert answers == [ReadIndexResponse(index=5)]
     nursery.cancel_scope.cancel()
 
 
@@ -153,17 +153,17 @@ async def test_refused_call_keeps_code_and_advice(nursery: trio.Nursery) -> None
     left, right = memory_stream_pair()
 
     async def handle(request: RpcRequest) -> RpcResponse:
-        if isinstance(request, AskReadIndex):
+        if isinstance(request, ReadIndexRequest):
             raise NotFound("no such thing", advice="look elsewhere")
-        return Done()
+        return EmptyResponse()
 
     nursery.start_soon(_serve, right, handle)
     caller = RpcClient(left, peer="server")
     nursery.start_soon(_run, caller)
     with pytest.raises(CallRefused) as caught:
-        await caller.call(AskReadIndex())
+        await caller.call(ReadIndexRequest())
     assert (caught.value.remote_code, caught.value.advice) == ("not-found", "look elsewhere")
-    assert await caller.call(RemoveMember(member="x")) == Done()
+    assert await caller.call(RemoveMemberRequest(member="x")) == EmptyResponse()
     nursery.cancel_scope.cancel()
 
 
@@ -179,7 +179,7 @@ async def test_open_calls_fail_when_the_connection_breaks(nursery: trio.Nursery)
 
     nursery.start_soon(cut)
     with pytest.raises(ConnectionLost):
-        await caller.call(AskReadIndex())
+        await caller.call(ReadIndexRequest())
 
 
 async def test_a_call_that_only_a_later_release_understands_fails_alone(
@@ -189,7 +189,7 @@ async def test_a_call_that_only_a_later_release_understands_fails_alone(
     left, right = memory_stream_pair()
 
     async def handle(_: RpcRequest) -> RpcResponse:
-        return Done()
+        return EmptyResponse()
 
     nursery.start_soon(_serve, right, handle)
     caller = RpcClient(left, peer="server")
@@ -197,7 +197,7 @@ async def test_a_call_that_only_a_later_release_understands_fails_alone(
     with pytest.raises(CallRefused) as caught:
         await caller.call(AskLater())
     assert caught.value.remote_code == "not-supported"
-    assert await caller.call(RemoveMember(member="x")) == Done()
+    assert await caller.call(RemoveMemberRequest(member="x")) == EmptyResponse()
     nursery.cancel_scope.cancel()
 
 
@@ -207,14 +207,14 @@ async def test_an_answer_that_only_a_later_release_understands_fails_its_call(
     left, right = memory_stream_pair()
 
     async def handle(request: RpcRequest) -> object:
-        return AskLater() if isinstance(request, AskReadIndex) else Done()
+        return AskLater() if isinstance(request, ReadIndexRequest) else EmptyResponse()
 
     nursery.start_soon(_serve, right, handle)
     caller = RpcClient(left, peer="server")
     nursery.start_soon(_run, caller)
     with pytest.raises(CallRefused):
-        await caller.call(AskReadIndex())
-    assert await caller.call(RemoveMember(member="x")) == Done()
+        await caller.call(ReadIndexRequest())
+    assert await caller.call(RemoveMemberRequest(member="x")) == EmptyResponse()
     nursery.cancel_scope.cancel()
 
 

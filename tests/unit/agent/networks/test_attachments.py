@@ -19,16 +19,16 @@ from swarmlet.errors import EngineError, EngineUnavailable, FailedPrecondition, 
 from swarmlet.model.forwarding import Attachment, ForwardingTables
 from swarmlet.model.objects import AttachedContainer
 from swarmlet.rpc.calls import (
-    AskAttach,
-    AskContainers,
-    AskDetach,
-    AskNetwork,
     AttachmentRpcRequest,
-    ContainersAre,
-    Done,
-    NetworkIs,
+    AttachRequest,
+    ContainersRequest,
+    ContainersResponse,
+    DetachRequest,
+    EmptyResponse,
+    NetworkRequest,
+    NetworkResponse,
+    ReportContainersRequest,
     RpcResponse,
-    TellContainers,
 )
 from swarmlet.state.commands import (
     AttachContainer,
@@ -92,25 +92,27 @@ class Rig:
             raise Unavailable("no manager answers")
         self.asked.append(request)
         if self.wrong:
-            return Done()
+            return EmptyResponse()
         match request:
-            case AskAttach():
+            case AttachRequest():
                 self._do(AttachContainer(container=request.container))
                 found = self.world.store.container(request.container.id)
                 assert found is not None
-                return ContainersAre(containers=(found,))
-            case AskDetach():
+                return ContainersResponse(containers=(found,))
+            case DetachRequest():
                 self._do(
                     DetachContainers(node_id="n1", ids=request.ids, network_id=request.network_id)
                 )
-            case TellContainers():
+            case ReportContainersRequest():
                 self._do(ReportContainers(node_id="n1", reports=request.reports))
-            case AskContainers():
-                return ContainersAre(containers=tuple(self.world.store.containers_on_node("n1")))
-            case AskNetwork():
+            case ContainersRequest():
+                return ContainersResponse(
+                    containers=tuple(self.world.store.containers_on_node("n1"))
+                )
+            case NetworkRequest():
                 named = self.world.store.network_by_name(request.wanted)
-                return NetworkIs(network=forwarding.network_record(named) if named else None)
-        return Done()
+                return NetworkResponse(network=forwarding.network_record(named) if named else None)
+        return EmptyResponse()
 
     def _do(self, command: AttachContainer | DetachContainers | ReportContainers) -> None:
         (outcome,) = self.world.do(command)
@@ -271,7 +273,7 @@ async def test_an_old_leaders_word_expels_nobody(rig: Rig) -> None:
     await eventually(lambda: rig.known["box"].container_id)
     rig.networks.tables = ForwardingTables(me=1)
     rig.attachments.on_tables()
-    await eventually(lambda: AskContainers() in rig.asked)
+    await eventually(lambda: ContainersRequest() in rig.asked)
     rig.tell()
     await rig.start(container_id)
     await eventually(lambda: rig.known["box"].running)
@@ -360,10 +362,10 @@ async def test_a_wrong_answer_ends_nothing(rig: Rig) -> None:
     rig.wrong = True
     await rig.put("intruder", "10.9.0.9")
     rig.tell()
-    await eventually(lambda: sum(isinstance(one, AskContainers) for one in rig.asked) > 1)
+    await eventually(lambda: sum(isinstance(one, ContainersRequest) for one in rig.asked) > 1)
     with pytest.raises(Unavailable, match="answered AskNetwork with Done"):
         await rig.attachments.find_network("front")
-    with pytest.raises(Unavailable, match="answered AskAttach with Done"):
+    with pytest.raises(Unavailable, match="answered AttachRequest with EmptyResponse"):
         async with rig.attachments.attaching(a_container()):
             pytest.fail("it has no place")
     rig.wrong = False
@@ -388,6 +390,6 @@ async def test_one_container_is_attached_once_at_a_time(rig: Rig) -> None:
             await trio.testing.wait_all_tasks_blocked()
             async with rig.attachments.attaching(replace(a_container("other"), id="d" * 25)):
                 assert inside == []
-            asked = [one for one in rig.asked if isinstance(one, AskAttach)]
+            asked = [one for one in rig.asked if isinstance(one, AttachRequest)]
             assert len(asked) == 2
         await second.wait()
