@@ -269,7 +269,7 @@ async def _until_stopped() -> None:
 @click.command()
 @click.option("--state-dir", metavar="DIR", help="Folder for the state of the node.")
 @click.option("--socket", metavar="PATH", help="Unix socket of the API.")
-@click.option("--engine-socket", metavar="PATH", help="Unix socket of the local Docker Engine.")
+@click.option("--engine-socket", metavar="PATH", help="Unix socket of the local Docker or Podman.")
 @click.option(
     "--advertise-addr", metavar="ADDR", help="Address at which other nodes reach this one."
 )

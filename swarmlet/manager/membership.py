@@ -450,7 +450,7 @@ def _is_unused(node: Node) -> bool:
 
 def _cluster_full() -> FailedPrecondition:
     return FailedPrecondition(
-        f"the cluster is full: its networks can tell {LAST_NUMBER} nodes apart, and no more",
+        f"the cluster is full: it can have at most {LAST_NUMBER} nodes",
         advice="remove nodes that are down (swarmlet node rm NODE), or form a second cluster",
     )
 

@@ -79,7 +79,7 @@ def _report_slip(root: YamlNode, path: Sequence[str | int], findings: Diagnostic
         case [*_, "environment" | "labels" | "sysctls", int()], (key, _):
             message = f"write {key}=VALUE in a list, or leave out the dash"
             if "=" in key:
-                message = "an item with a colon and a blank in it needs quotes"
+                message = "an item with a colon and a space in it needs quotes"
         case [*_, "ports" | "volumes", int()], (key, value) if key.isdigit() or (
             value.text.startswith("/") and key not in ("source", "target")
         ):

@@ -173,7 +173,7 @@ def unknown_mount_options(text: str) -> dict[str, str]:
         if option in ("z", "Z"):
             reasons[option] = "label the folder for SELinux on the nodes"
         elif option not in _SHORT_OPTIONS:
-            reasons[option] = "no mount has it"
+            reasons[option] = "unknown mount option"
         elif not all(key.startswith((kind, "readonly")) for key in _SHORT_OPTIONS[option]):
             reasons[option] = f"no {kind} mount has it"
     return reasons

@@ -379,7 +379,7 @@ secrets: {s: {external: true, x-a: 1}}
         ("ports: [80: 81]", 'remove the blank after the colon: "80:81"'),
         ("volumes: [data: /d]", 'remove the blank after the colon: "data:/d"'),
         ("environment: [A: b]", "write A=VALUE in a list, or leave out the dash"),
-        ("labels: [a=b: c]", "an item with a colon and a blank in it needs quotes"),
+        ("labels: [a=b: c]", "an item with a colon and a space in it needs quotes"),
         ("db: {image: x}", "a service belongs directly below services:"),
         ("\n  volumes: {data: }", "volumes: belongs beside services:, not below it"),
         ("volumes: [{type: image, source: a, target: /a, image: {subpath: b}}]",

@@ -453,7 +453,7 @@ def test_a_mode_that_no_port_has_is_ingress_with_a_warning() -> None:
 
 def test_an_option_that_no_mount_has_is_passed_over_with_a_warning() -> None:
     stack = stack_of("services: {web: {image: x, volumes: ['/a:/b:RO']}}")
-    assert [one.message for one in stack.warnings] == ["RO has no effect: no mount has it"]
+    assert [one.message for one in stack.warnings] == ["RO has no effect: unknown mount option"]
 
 
 @pytest.mark.parametrize(
