@@ -1,7 +1,7 @@
-"""Where every ``swarmlet`` begins: nobody's ^C ends in a traceback, however early it comes.
+"""The entry point of ``swarmlet``: it handles Ctrl-C before anything else is imported.
 
-Loading takes most of a short command's time, and :func:`swarmlet.cli.main.run` can only catch what
-comes after it. So this module is all that is loaded before there is a handler.
+Imports take most of a short command's time, and :func:`swarmlet.cli.main.run` can only catch an
+interrupt that comes after them.
 """
 
 import os

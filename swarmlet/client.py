@@ -1,4 +1,4 @@
-"""Client of swarmlet's HTTP API for the command line: synchronous, over any way of ``dial.py``.
+"""The synchronous API client of the command line, over any transport of :mod:`swarmlet.dial`.
 
 The standard library's ``http.client`` is enough and costs the CLI's start-up little; trio stays on
 the daemon's side (docs/design/cli.md).

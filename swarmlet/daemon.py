@@ -1,6 +1,6 @@
 """``swarmlet daemon``: the composition root, the only module that builds the whole object graph.
 
-Start here to read: settings → :class:`~swarmlet.node.node.LocalNode` (this machine in its cluster)
+It connects settings → :class:`~swarmlet.node.node.LocalNode` (this machine in its cluster)
 → API server. One trio event loop; SIGTERM says goodbye and leaves every container running.
 """
 

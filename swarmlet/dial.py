@@ -1,7 +1,7 @@
-"""Ways to a daemon's API: its unix socket, TLS to a manager, and the system's ``ssh``.
+"""Connects to a daemon's API: by its unix socket, by TLS to a manager, or by ``ssh``.
 
-A way ends in a connection of ``http.client`` on which nothing has been asked yet: whoever fails to
-get one may try the next manager, since nothing was changed.
+The result is a connection of ``http.client`` on which no request was sent yet. So if dialling
+fails, the caller can safely try the next manager.
 """
 
 import errno

@@ -1,4 +1,4 @@
-"""A connection that HTTP has left to its two ends: bytes both ways, and each way ends by itself.
+"""A two-way byte stream after an HTTP upgrade; each direction can be closed separately.
 
 Nothing is read ahead of what is asked for: what follows the head of an answer is still there.
 TLS runs in memory: a socket of :mod:`ssl` can neither be waited for by ``select`` nor end its own

@@ -1,4 +1,4 @@
-"""The API's socket in containers: each daemon puts its own in place of the last one's.
+"""Remounts the API socket in running containers after a restart of the daemon.
 
 A socket that is bound again is another file, and a mount keeps the old one, where nobody listens
 any more. To restart such containers (Traefik, say) would cut whatever goes through them.

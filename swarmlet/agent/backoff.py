@@ -1,4 +1,4 @@
-"""Waits between two tries at something the engine did not do."""
+"""Backoff between retries of a failed engine call."""
 
 from typing import Final
 

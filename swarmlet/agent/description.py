@@ -1,4 +1,4 @@
-"""What a node says of itself: its engine's view of the machine, under the machine's own name."""
+"""The node description: what the engine reports about the machine, with the machine's hostname."""
 
 import socket
 from typing import Any, Final

@@ -1,4 +1,4 @@
-"""The agent's end of its session with the leader: finds it, says hello, beats, reports, listens.
+"""The agent's session with the leader: it sends heartbeats and statuses, and gets assignments.
 
 A session that ends is followed by the next one; nothing that happens here touches a container.
 """

@@ -1,6 +1,6 @@
-"""Samples what this node and its tasks use: rarely, and often while somebody watches.
+"""Samples the resource usage of this node and its tasks, more often while a client watches.
 
-The last ten minutes are kept here, so that who begins to watch sees them at once.
+The last ten minutes are kept, so a new client sees them at once.
 """
 
 import functools

@@ -1,4 +1,4 @@
-"""``secret`` and ``config``: the same verbs, but for what may be shown."""
+"""``secret`` and ``config``: shared commands; the data of a secret is never shown."""
 
 import base64
 import sys

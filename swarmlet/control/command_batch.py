@@ -1,4 +1,4 @@
-"""What is decided of one service, until it is proposed."""
+"""The base class of reconcilers: it collects the task changes of one service into commands."""
 
 from collections.abc import Callable
 from itertools import islice

@@ -1,4 +1,4 @@
-"""Tasks that may not stay where they are: drained, dead or removed nodes, labels that changed.
+"""Evicts tasks from nodes that are drained, down or removed, or that no longer fit them.
 
 A paused node keeps its tasks, and so does a suspect one (DISCONNECTED): it may yet come back. What
 runs on one that is down goes on there if that comes back in time (:mod:`.lost_nodes`). After a day

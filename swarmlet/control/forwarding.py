@@ -1,4 +1,4 @@
-"""What of the cluster's state each node forwards by: objects to records, and who needs which.
+"""Builds forwarding records from the state, and decides which node needs which of them.
 
 A node gets the records of the networks that its own tasks and containers are in, and of everything
 that is published (any node takes a client's packet to any published service). All nodes and

@@ -123,7 +123,7 @@ class _ReplicatedReconciler(ServiceReconciler):
     """So many slots, numbered from 1. After scaling down, numbers may have gaps."""
 
     def scale(self) -> bool:
-        """See :class:`.reconciler.Plan`."""
+        """See :class:`ServiceReconciler`."""
         index = self.index
         occupied = index.count(SlotCondition.RUNNING) + index.count(SlotCondition.STARTING)
         missing = self.service.spec.replicas - occupied
@@ -164,13 +164,13 @@ class _GlobalReconciler(ServiceReconciler):
     """One slot on each node that fits, number 0. A paused node keeps its task and gets no new."""
 
     def scale(self) -> bool:
-        """See :class:`.reconciler.Plan`."""
+        """See :class:`ServiceReconciler`."""
         for slot in self.first_slots(SlotCondition.STARTABLE):
             self.fill_slot(slot.key)
         return True
 
     def keeps_running(self, task: Task) -> bool:
-        """See :class:`.reconciler.Plan`. Two tasks on one node cannot bind the same port of it."""
+        """See :class:`ServiceReconciler`. Two tasks on a node cannot bind the same host port."""
         return not set(host_ports(task.ports)) & set(host_ports(self.service.spec.ports))
 
 

@@ -1,7 +1,7 @@
-"""Which tasks the store may forget: history beyond the limit, and what was removed.
+"""The task reaper: deletes removed tasks, and history beyond the retention limit.
 
-Never a task that may still run, but for one whose node is down or gone: when that node comes back
-it is told all that it should run, and stops the rest.
+A task that may still run is kept, unless its node is down or removed. If that node returns, it
+receives its full set of assignments and stops all other tasks.
 """
 
 from collections.abc import Iterable

@@ -1,7 +1,8 @@
-"""The slots of one service, sorted by what is true of them: a plan reads only those that it needs.
+"""The slots of one service, indexed by condition, so a reconciler reads only those it needs.
 
-Like the scheduler's :class:`.nodeset.NodeSet`, a :class:`SlotIndex` is a cache. Built anew or led
-along by changes, it gives the same decisions (tests/property), so a new leader builds its own.
+Like the scheduler's :class:`.nodeset.NodeSet`, a :class:`SlotIndex` is a cache. It gives the same
+decisions whether it is rebuilt or updated incrementally (tests/property), so a new leader builds
+its own.
 """
 
 from bisect import bisect_left, bisect_right, insort

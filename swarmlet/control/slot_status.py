@@ -1,4 +1,4 @@
-"""Where one slot stands: what fills it, what it needs, and what it counts for in an update.
+"""The status of one slot: its tasks, what it needs, and how it counts in an update.
 
 A :class:`SlotStatus` follows from the tasks of the slot, their nodes, the service and the time.
 It depends on no other slot, so it stays valid until one of these changes (:mod:`.slot_index`).

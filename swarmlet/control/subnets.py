@@ -1,4 +1,4 @@
-"""Where a new network's addresses may be: what nodes have, or route elsewhere, is in the way."""
+"""The subnets that a new network must avoid, because nodes use them or route them elsewhere."""
 
 import ipaddress
 from collections.abc import Iterator

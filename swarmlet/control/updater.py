@@ -1,4 +1,4 @@
-"""How far an update is, whether it failed, and which slots are next: read from the tasks alone.
+"""Rolling updates and rollbacks: how they start, and their progress as read from the tasks.
 
 An update replaces the tasks that are not up to date (:mod:`.task_template`), slot by slot; its own
 tasks carry the service's ``spec_version``. In each slot one of those is the *proof* of the new

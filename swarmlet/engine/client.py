@@ -1,6 +1,6 @@
-"""What swarmlet asks of the local Docker Engine, one method a call.
+"""The client of the local engine, with one method for each API call.
 
-A caller meets the errors of :mod:`swarmlet.engine.http`, below which HTTP is.
+Calls raise the errors of :mod:`swarmlet.engine.http`.
 """
 
 import contextlib

@@ -1,9 +1,8 @@
-"""Which life of the Docker Engine is this? Tells who went down with an engine from who just ended.
+"""Identifies one run of the engine, to recognise containers that ended with it.
 
-The process behind the socket (SO_PEERCRED) and its start time name one life of an engine. When
-systemd holds the socket the peer is systemd, so the running ``dockerd`` is looked up by name. The
-kernel's boot identifier is part of the name: process numbers repeat after a reboot. It is all of
-the name where containers outlive their engine: only the host's end is theirs.
+An incarnation is the process behind the socket (SO_PEERCRED), its start time, and the kernel's boot
+identifier, because process numbers repeat after a reboot. If systemd holds the socket, ``dockerd``
+is looked up by name. If containers outlive their engine, the boot identifier alone counts.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""What swarmlet does at the engine for itself, and what of it users see among the engine's events.
+"""Hides swarmlet's own actions from the engine events that users see.
 
 A copy of an overlay network is no network of a user's: nobody sees it come or go, and a container
 joins the overlay, not the copy. Health checks that the agent makes

@@ -1,11 +1,10 @@
-"""This node's engine, for managers on other nodes: HTTP about what tasks have there, little else.
+"""The proxy through which managers on other nodes reach this node's engine.
 
-That is their containers, and the volumes that stacks leave. How this machine is, how full its disk
-is, and to remove what nobody uses, they ask of this node's own API, which knows what is used.
+It allows requests about the containers of tasks and the volumes of stacks. Requests about the node
+itself (host checks, disk usage, prunes) go to this node's own API, which knows what is in use.
 
-What the node itself knows of them is asked for in the same way. A manager may have a node run any
-task, so this guards against mistakes, not against managers. One request a connection; after it,
-bytes are passed on both ways.
+A manager can make a node run any task, so the restrictions guard against mistakes, not against
+managers. Each connection carries one request; after it, bytes are relayed in both directions.
 """
 
 import re

@@ -1,6 +1,6 @@
-"""Finds out about this machine what a node needs. Nothing is changed by it.
+"""Gathers the facts about this machine for the host checks, without changing it.
 
-What the kernel can do is tried where nobody sees it: in a network namespace that ends with the try.
+Kernel features are tested in a temporary network namespace.
 """
 
 import ctypes

@@ -1,6 +1,6 @@
-"""``swarmlet doctor --fix``: what can be mended without asking, each said in words when it is done.
+"""``swarmlet doctor --fix``: the repairs that need no confirmation.
 
-Nothing here stops anything, and all of it can be undone by whoever reads what was said.
+No repair stops anything. Each reports what it did, so that an operator can undo it.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""What a node may ask for its plain containers: places in attachable networks, for itself only."""
+"""Handles a node's requests to attach its own plain containers to attachable networks."""
 
 import structlog
 

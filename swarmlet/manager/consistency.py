@@ -1,4 +1,4 @@
-"""Whether all managers hold the same state; one that does not begins anew.
+"""Checks that all managers hold the same state; one that differs drops its state and rejoins.
 
 They apply the same log, so a difference is a defect: of a release, of memory, of a disk. Nobody
 notices it until that manager leads.

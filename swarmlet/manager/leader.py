@@ -1,7 +1,7 @@
 """What runs on the leader only: the reconcile loops, the dispatcher, and the failure detector.
 
-Everything here ends, as a whole, when leadership is lost; nothing is kept that the next leader
-would need, but for who was heard when, which it learns anew (with doubled patience).
+All of it ends when leadership is lost. The next leader lacks only the times of the last heartbeats,
+so it begins with doubled timeouts.
 """
 
 import itertools

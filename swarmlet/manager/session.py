@@ -1,7 +1,7 @@
-"""One agent that is connected to the leader: what it was told, and what it is told next.
+"""The dispatcher's session with one agent: what was sent, and what is sent next.
 
-What its node forwards by goes out before the tasks that need it, and so do secrets and configs; a
-task is told to stop only when no node sends it new connections (:mod:`.core.drain`).
+Forwarding records, secrets and configs are sent before the tasks that need them. A task is told to
+stop only when no node sends it new connections (:mod:`.core.drain`).
 """
 
 import math

@@ -1,9 +1,9 @@
-"""Two clusters of one: what is said of it, and who is not served meanwhile.
+"""Detects and reports a cluster that has split in two.
 
-It comes of ``init --force-new-cluster`` when a majority of the others comes back where the one that
-went on alone is not heard (docs/design/consensus.md). Both have changes that the other lacks: only
-an operator can say which of them count. Until then no manager of one may become a worker of the
-other, which would throw its state away.
+A split follows ``init --force-new-cluster`` if a majority of the old managers returns and cannot
+reach the survivor (docs/design/consensus.md). Each side has changes that the other lacks, and only
+an operator can choose between them. Until then, no manager of one side may become a worker of the
+other, because it would discard its state.
 """
 
 from collections.abc import Iterator

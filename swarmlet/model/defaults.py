@@ -1,4 +1,7 @@
-"""What a zero value in a spec means (swarmkit's api/defaults, Engine API v1.41)."""
+"""Defaults for the zero values of specs, and the heartbeat period and failure timeouts of nodes.
+
+Sources for the defaults of specs: swarmkit's api/defaults, Engine API v1.41.
+"""
 
 from typing import Final
 

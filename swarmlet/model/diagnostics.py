@@ -1,4 +1,4 @@
-"""What a node finds when it looks at its networks: facts, no verdicts (those are for who asked)."""
+"""The facts that a node reports about its networks; ``network doctor`` evaluates them."""
 
 import enum
 

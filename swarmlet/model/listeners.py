@@ -1,4 +1,4 @@
-"""Programs of hosts that listen on ports, and what services take from them by publishing: pure.
+"""Listening ports of hosts, and their conflicts with published ports. Pure.
 
 A published port of the cluster is open at every address of every node, and comes before whatever
 program listens there.

@@ -1,4 +1,4 @@
-"""What a user asks for of a network, as the Engine API spells it, and the numbers around it.
+"""The network spec as the Engine API spells it, with its defaults and address helpers.
 
 Source: Engine API v1.41 to v1.47, ``NetworkCreate``. Subnets and addresses are IPv4 texts.
 """

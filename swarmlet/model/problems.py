@@ -1,4 +1,4 @@
-"""What validators say: problems with the paths of their fields; and what all of them ask."""
+"""Validation problems with the paths of their fields, and the checks that validators share."""
 
 from collections.abc import Iterator, Sequence
 from typing import Final

@@ -1,4 +1,4 @@
-"""The places of a task's spec that may hold templates: whether they are sound, and filled in."""
+"""Validates and expands the templates in a task's spec."""
 
 from collections.abc import Iterator, Mapping
 

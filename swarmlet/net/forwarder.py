@@ -1,8 +1,8 @@
-"""Owns this node's forwarding: keeps the kernel as the newest records want it.
+"""Reconciles this node's kernel with the latest forwarding records.
 
-One loop. It wakes for new records, for a change that somebody else made, and once a minute to
-look whether all is well; at settings, whose changes are not told, it looks every other second. It
-never gives up: what fails is tried again, and said.
+One loop wakes for new records, for changes by other programs, and once a minute for a full
+comparison. It polls sysctls every two seconds, because their changes are not announced. Failures
+are logged and retried without limit.
 """
 
 import contextlib

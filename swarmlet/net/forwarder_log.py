@@ -1,4 +1,4 @@
-"""What is said of a node's forwarding in its log, each thing once, and counted."""
+"""Logs and counts the events of the forwarder, without repeating a message."""
 
 from collections.abc import Iterable, Sequence
 from typing import Final

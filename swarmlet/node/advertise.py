@@ -1,4 +1,4 @@
-"""The address by which other nodes reach this one: what an operator says, and what becomes of it.
+"""The advertised address, by which other nodes reach this one: its setting and its changes.
 
 A machine can get another address while its daemon runs or while it is off. This module only finds
 that out and writes it down; :mod:`.manager_role` tells the other managers.

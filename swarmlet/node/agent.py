@@ -1,4 +1,4 @@
-"""What every node has, manager or not: a session with the leader, and what it assigns here."""
+"""Assembles the agent of this node: its session with the leader, its tasks and its networks."""
 
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""The manager part of this node: it comes and goes with the role that the cluster gives."""
+"""Starts and stops the manager of this node as its role changes."""
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,6 +1,6 @@
-"""One node's life in one cluster: from its start (init, join or boot) until it leaves.
+"""This node's membership in one cluster, from init, join or boot until it leaves.
 
-Holds what every node has (port, identity, agent) and what comes and goes with the role (managing).
+It owns the node's port, identity and agent, and the manager role (:mod:`.manager_role`).
 """
 
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,4 +1,4 @@
-"""What this machine is to a cluster: nothing, a member, or a manager that is locked."""
+"""Whether this machine is in no cluster, a member of one, or a locked manager."""
 
 from collections.abc import Sequence
 from typing import Final

@@ -1,4 +1,4 @@
-"""How this node's networks are, and its way to others: for operators here, and for managers."""
+"""Checks this node's networks and its connectivity to peers, for ``network doctor``."""
 
 from collections.abc import Collection, Container, Mapping, Sequence
 from functools import partial

@@ -1,4 +1,4 @@
-"""What nodes ask of each other beside sessions: how their networks are, about containers, usage.
+"""Calls between nodes outside of sessions: network checks, containers and resource usage.
 
 An operator asks any node through this one; managers ask this one.
 """

@@ -5,7 +5,7 @@
     identity/     key, certificate, CA                (security.identity)
     raft.key      keys of raft/ and of identity/      (security.keyring)
     raft/         log and snapshots, sealed           (consensus)
-    tasks/        assignments of this node            (agent.storage, agent.networking)
+    tasks/        assignments of this node            (agent.tasks.store, agent.networks.records)
     forwarding/   what the kernel had before, names   (net)
     node.json     addresses, and the managers that were last known
     unfinished    there while a cluster is being entered or forgotten

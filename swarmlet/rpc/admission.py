@@ -1,4 +1,4 @@
-"""Who gets TLS state: callers that have said hello, and only so many at a time.
+"""Limits concurrent TLS handshakes, and admits only callers that have sent a ClientHello.
 
 Anybody may connect, and nothing is known of a caller before its handshake. A TLS object costs some
 60 KB, a socket that waits for its first bytes next to nothing.

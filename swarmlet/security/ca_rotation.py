@@ -1,4 +1,4 @@
-"""How one certificate authority follows another, and the trial that a new one must pass.
+"""Rotation of the certificate authority, and validation of a new root.
 
 First all nodes trust the present root. Then the next one certifies them; its cross certificate (the
 new key, signed by the old root) goes with each of theirs, so that old and new ones are trusted

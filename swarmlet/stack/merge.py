@@ -1,4 +1,4 @@
-"""Several stack files make one: what is laid over the others adds to it or overrides it. Pure.
+"""Merges stack files: a later file adds to the earlier ones or overrides them. Pure.
 
 The rules are those of the Compose Specification (13-merge.md): mappings are merged key by key,
 lists grow, and items that stand for the same thing (a port, a mount, a secret) replace each other.

@@ -1,4 +1,4 @@
-"""What a stack stands for in Docker's specs, and all that is wrong with it, at once."""
+"""Converts a stack to Docker's specs, and reports all of its problems at once."""
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

@@ -1,4 +1,4 @@
-"""What is wrong with a stack file, or worth a word, shown as ``file:line:col: path: message``."""
+"""Errors and warnings about stack files, shown as ``file:line:col: path: message``."""
 
 import re
 from bisect import bisect_right

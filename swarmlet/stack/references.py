@@ -1,4 +1,4 @@
-"""What a service says of the secrets and configs that its containers get as files. Pure."""
+"""The references of a service to its secrets and configs. Pure."""
 
 import re
 from collections.abc import Mapping

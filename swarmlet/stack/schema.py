@@ -1,4 +1,4 @@
-"""What the schema says against a stack's tree, in words for its writer."""
+"""Validates a stack's tree against the schema, and explains each violation."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""Places of plain containers in attachable networks, given by the state machine."""
+"""Allocates the addresses of plain containers in attachable networks."""
 
 from collections import Counter
 from typing import Final

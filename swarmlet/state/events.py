@@ -1,7 +1,7 @@
-"""What a change of the cluster is as an event of the Engine API: pure.
+"""Derives the events of the Engine API from changes of the state. Pure.
 
-An event follows from an object as it was and as it is (moby, daemon/events.go), so every manager
-tells the same of the same entry, at the same time of the managers.
+An event follows from an object before and after a log entry (moby, daemon/events.go). So all
+managers report the same event with the same time.
 """
 
 from collections.abc import Iterable, Iterator, Mapping

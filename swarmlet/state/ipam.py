@@ -1,10 +1,10 @@
-"""Who has which address of a network: an account that cannot leak, kept by the tables' writes.
+"""IP address management: the address pool of each network, updated by writes to the tables.
 
 An address belongs to a service (its virtual address), to a task from its placement until it has
-ended, or to a plain container while it is attached. Given back, it rests, and addresses are handed
-out in a ring: the next one is the one that was free for longest, or nearly so. Only a container
-that asks for one address gets it while it rests, or beside the pool. No clock here: time is that of
-the log's entries.
+ended, or to a plain container while it is attached. A released address is quarantined, and
+addresses are allocated in a ring, so the next one has been free for about the longest time. Only a
+container that requests a specific address gets it during quarantine, or from outside the pool. Time
+is that of the log's entries.
 """
 
 import ipaddress

@@ -1,4 +1,4 @@
-"""The terminal while the dashboard has it: raw, on its other screen, and always given back.
+"""Puts the terminal into raw mode on the alternate screen, and always restores it.
 
 What is drawn goes out as the lines that changed (:class:`ScreenRenderer`).
 """

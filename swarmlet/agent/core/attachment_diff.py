@@ -1,4 +1,4 @@
-"""Attached containers as the cluster knows them beside what the engine has: pure.
+"""Compares the cluster's attached containers with those of the engine. Pure.
 
 The engine is right about what there is, the cluster about who has which address.
 """

@@ -1,4 +1,4 @@
-"""What has been used, as the kernel counts it, and what is used between two looks. Pure.
+"""Parses the kernel's usage counters, and computes the usage between two samples. Pure.
 
 Control groups have two versions; a host that has both mounted counts in the first.
 """

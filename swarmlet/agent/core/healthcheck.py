@@ -1,4 +1,4 @@
-"""Health checks that an engine forgot, and what a check says: pure.
+"""Finds containers that the engine no longer checks, and evaluates their health checks. Pure.
 
 With live-restore containers outlive their engine. Engines before 23.0 (API 1.42) then never check
 the health of those again (moby/moby#41871): what was healthy stays so whatever happens to it, and

@@ -1,11 +1,9 @@
-"""Plain containers of this node in the cluster's attachable networks.
+"""Attaches plain containers of this node to the cluster's attachable networks.
 
-A container gets its place from the managers before the engine gets to know of it: nothing of it is
-unknown to the cluster at any moment. What the engine then does with it (start, stop, rename,
-remove), and what was cut off by a crash, is found by comparing
-(:mod:`swarmlet.agent.core.attachment_diff`) what the engine shows with what the managers say: when
-the engine tells of a change, after each break of its stream of events, and when the managers' news
-differ.
+Managers allocate a container's addresses before the engine creates or connects it. Later changes
+(start, stop, rename, remove) and operations that a crash interrupted are found by comparing the
+engine's containers with the managers' records (:mod:`swarmlet.agent.core.attachment_diff`). The
+comparison runs after an engine event, after a gap in the event stream, and when the records change.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence

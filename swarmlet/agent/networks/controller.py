@@ -1,8 +1,8 @@
-"""This node's part in the cluster's networks: applies the records to kernel, engine and DNS.
+"""Applies the forwarding records of this node to the kernel, the engine and DNS.
 
-Managers say what to forward by (:mod:`.records`); :mod:`swarmlet.net` makes the kernel forward and
-answers names; here the engine gets a bridge for each network that a task of this node joins.
-What was said last is kept on disk: a node that boots without managers forwards by it.
+Managers send the records (:mod:`.records`), and :mod:`swarmlet.net` programs the kernel and serves
+DNS. The engine gets a bridge for each network that a task of this node joins. The latest records
+are saved, so a node that boots without managers still forwards.
 """
 
 import math
@@ -186,7 +186,7 @@ class DataPlane(
 
 
 class NetworkManager:
-    """:class:`.agent.tasks.executor.TaskNetworks`, and the receiver of what managers say."""
+    """:class:`swarmlet.agent.tasks.executor.TaskNetworks`; also receives forwarding records."""
 
     def __init__(
         self,

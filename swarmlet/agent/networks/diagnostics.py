@@ -1,4 +1,4 @@
-"""How this node's kernel and names differ from what they should be, in the words of a check."""
+"""Reports how this node's kernel and DNS differ from the plan, for ``network doctor``."""
 
 from typing import Final, Protocol
 

@@ -1,9 +1,8 @@
-"""Probes the other nodes while no manager says which of them are down.
+"""Probes the other nodes while no manager is reachable.
 
-Managers judge nodes (docs/design/manager.md). Without them, nodes still forward, also to those that
-die after that. So each asks the others itself, by the way that its tasks' packets take. A node that
-has answered before and does not any more gets no new connections from here; that it is lost, so
-that its connections end, only managers can say.
+Managers detect failed nodes (docs/design/manager.md). Without them, a node would keep forwarding to
+peers that have failed since. So it probes its peers over the data path. A peer that stops answering
+gets no new connections. Its existing connections end only when a manager declares it down.
 """
 
 from collections.abc import Awaitable, Callable, Mapping

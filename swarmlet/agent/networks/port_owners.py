@@ -1,7 +1,7 @@
-"""Finds out whose each port of this node's bridges is, by asking the engine.
+"""Finds the container behind each port of this node's bridges.
 
-Not by asking the container: it may give itself addresses that are another's. The engine knows what
-it gave, and which process is the container's; the kernel knows which namespace a port leads to.
+The container is not asked, because it could take another container's address. The engine knows the
+container's addresses and process, and the kernel knows which namespace a port leads to.
 """
 
 import math

@@ -1,8 +1,8 @@
 """Monitors the engine and its containers: events, a full list after each gap, and its health.
 
-Nothing else tells what a container does. What was learnt before a break is void after it: the
-engine may be another process by then, and that the old one ended a container is no fault of its
-task (:mod:`swarmlet.agent.core.lifecycle`).
+This is the agent's only source of container states. A gap in the event stream invalidates them,
+because the engine may have restarted. A container that ended with its engine does not fail its task
+(:mod:`swarmlet.agent.core.lifecycle`).
 """
 
 import math
@@ -246,7 +246,7 @@ class EngineWatcher:
         self._check_forgotten(containers.values())
 
     def _check_forgotten(self, containers: Iterable[Container]) -> None:
-        """Have the agent check what the engine does not: see :mod:`.agent.core.healthcheck`."""
+        """Have the agent run the health checks that the engine does not (:mod:`.prober`)."""
         self._check_scope.cancel()
         self._check_scope = trio.CancelScope()
         api = parse_version(self._engine.api_version)

@@ -1,4 +1,4 @@
-"""Checks the health of containers in their engine's stead: see :mod:`.agent.core.healthcheck`."""
+"""Runs the health checks that the engine does not run (:mod:`swarmlet.agent.core.healthcheck`)."""
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""Lines of containers' logs, as an engine sends them and as a client of a service gets them: pure.
+"""Decodes the log streams of engines, and formats their lines for clients of a service. Pure.
 
 An engine is asked for timestamps always: they tell where to go on after a connection broke.
 See Engine API 1.47, ``ContainerAttach`` (stream format) and ``ServiceLogs``.

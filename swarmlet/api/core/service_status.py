@@ -1,4 +1,4 @@
-"""Whether services run as asked, as the API shows it: in lists, and for who asks why."""
+"""The task counts and the health of a service as JSON (:mod:`swarmlet.control.health`)."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator

@@ -30,7 +30,7 @@ Json = Any
 
 # --- versions -----------------------------------------------------------------------------------
 
-#: The range of API versions that is implemented, whatever the engine speaks (``engine.older``):
+#: The range of API versions that is implemented, whatever the engine speaks:
 #: clients of today refuse servers below 1.40 or 1.44, Debian's engine speaks up to 1.41. Tools that
 #: were built years ago ask in one version for ever: Traefik up to 3.5 in 1.24, which Docker 28
 #: still speaks too. The cluster's part is answered to them as in 1.41, of which they read what they

@@ -1,4 +1,4 @@
-"""``/services/{id}/logs`` and ``/tasks/{id}/logs``: what containers on all nodes have said, merged.
+"""``/services/{id}/logs`` and ``/tasks/{id}/logs``: the merged logs of containers on all nodes.
 
 Each container's log is read from its node's engine over a connection of its own, as fast as the
 client takes it: a slow client slows its own readers and nobody else. Lines of one container stay in

@@ -1,4 +1,4 @@
-"""Published ports that programs of the nodes' hosts have: refused, warned of, or not chosen."""
+"""Checks published ports against the ports on which programs of the hosts listen."""
 
 from collections.abc import Collection, Iterator
 

@@ -1,4 +1,4 @@
-"""Prunes of what is the engine's, object by object, so that nothing goes that the cluster uses.
+"""Prunes the engine's objects one by one, and keeps those that the cluster uses.
 
 The engine's own prune cannot be told that: by label it spares only what has all the labels that are
 named, ours and the user's together (moby, ``MatchKVList``).

@@ -1,7 +1,7 @@
-"""``/secrets`` and ``/configs``: the same routes, but for what is shown and how much fits.
+"""``/secrets`` and ``/configs``: shared handlers, with different size limits and output.
 
-Data comes in as base64 and is held as bytes. That of a secret never goes out again; no refusal
-quotes what it could not read.
+Data arrives as base64 and is stored as bytes. The API never returns the data of a secret, and no
+error message quotes it.
 """
 
 import base64

@@ -1,7 +1,6 @@
-"""What a word that is not finished may become: names from the API, with a few words on each.
+"""Candidates for shell completion: names from the API, each with a short description.
 
-A shell waits for it, and the user for the shell: what does not answer at once is left out, and
-nothing that goes wrong is told.
+The user is waiting, so slow answers are left out and errors are not shown.
 """
 
 import os

@@ -20,7 +20,7 @@ FilterValues = Mapping[str, list[str]]
 
 
 class ObjectNameType(click.types.StringParamType):
-    """Texts that stand for something: shells complete them (:mod:`.cli.common.completion`)."""
+    """The name of an object, which shells complete (:mod:`.completion`)."""
 
     def __init__(self, *names: str) -> None:
         self.names = names

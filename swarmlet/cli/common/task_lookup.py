@@ -1,4 +1,4 @@
-"""What a user calls a task: ``web.1``, ``web``, its identifier, its full name, its container's."""
+"""Finds a task by slot (``web.1``), service, identifier, full name or container."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

@@ -1,4 +1,4 @@
-"""The user's terminal while a command elsewhere has it: raw, and always given back."""
+"""Relays the user's terminal to a remote command in raw mode, and always restores it."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""``network plan`` and ``network doctor``: what nodes forward by, and whether they do."""
+"""``network plan`` and ``network doctor``: show the forwarding plan, and check it on the nodes."""
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""``node update``, ``promote``, ``demote``, ``drain``, ``activate``, ``rm``."""
+"""``node update``, ``promote``, ``demote``, ``lead``, ``drain``, ``activate`` and ``rm``."""
 
 from collections.abc import Callable, Mapping
 from typing import Any, Final

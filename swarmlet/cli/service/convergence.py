@@ -1,4 +1,4 @@
-"""Whether a service runs as asked: what its manager says of it."""
+"""Turns the health that a manager reports of a service into the progress of a waiting command."""
 
 import datetime as dt
 from collections.abc import Mapping, Sequence

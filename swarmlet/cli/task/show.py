@@ -1,4 +1,4 @@
-"""``task ls`` and ``task inspect``."""
+"""``task ls``, ``inspect`` and ``restart``."""
 
 import click
 

@@ -1,4 +1,4 @@
-"""What managers say to each other, and the frames it travels in. Sans-IO.
+"""The Raft messages and their frames. Sans-IO.
 
 Every message is typed, so a malformed one is refused here, at the edge, and closes the connection;
 nothing behind this module checks shapes again. Nothing is ever unpickled. A message that only a

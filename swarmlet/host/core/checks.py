@@ -1,4 +1,4 @@
-"""From what was found out about a machine to what is wrong with it and the way out: pure.
+"""The host checks of ``doctor``: they turn facts about a machine into problems and fixes. Pure.
 
 Each check has a name that does not change: ``doctor --only`` and ``--fix`` take it, and scripts.
 """

@@ -1,6 +1,6 @@
-"""What is found out about a machine that is a node, or shall be one: facts, no verdicts.
+"""The facts about a machine that the host checks evaluate.
 
-They travel as JSON between nodes, so each one may be missing: None, or empty, is "not looked at".
+They travel as JSON between nodes, so each may be missing. None or empty means "not probed".
 """
 
 import msgspec

@@ -1,4 +1,4 @@
-"""From what nodes found to what is wrong and what to do about it: pure."""
+"""The checks of ``network doctor``: they turn reports of nodes into problems and fixes. Pure."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple

@@ -1,4 +1,4 @@
-"""What agents may say, cut to what the managers' log can take: pure.
+"""Validates and bounds the messages of agents, and turns them into commands. Pure.
 
 A worker must not be able to fill that log, or to speak for the tasks of others.
 """

@@ -1,4 +1,4 @@
-"""Is a container's spec sound? See :mod:`swarmlet.model.validate.specs`."""
+"""Validates a container's spec. See :mod:`swarmlet.model.validate.specs`."""
 
 import base64
 import ipaddress

@@ -1,4 +1,4 @@
-"""Is it sound how clients reach a service? Its networks, published ports, and their labels."""
+"""Validates the networks, published ports and load balancing labels of a service."""
 
 import ipaddress
 from itertools import chain

@@ -1,4 +1,4 @@
-"""Is a network's spec sound, and are a cluster's address pools? All problems at once.
+"""Validates network specs and the address pools of a cluster.
 
 The words are Docker's where it has words for it (swarmkit's controlapi, the CLI's own checks).
 """

@@ -1,4 +1,4 @@
-"""Is a spec sound? All problems at once, each with the path of its field.
+"""Validates the specs of services, nodes and the cluster, and reports all problems at once.
 
 Where clients or scripts match Docker's words, these are Docker's. A field that swarmlet cannot
 honour yet is a problem too, or a warning when the service is useful without it: nothing that a user

@@ -1,4 +1,4 @@
-"""Who answers to which name: an index over a node's records, asked by a task's address. Pure.
+"""The DNS index: resolves a name from a node's records and the client's address. Pure.
 
 What a name means, in each network that the asker is in, its own order of networks first:
 

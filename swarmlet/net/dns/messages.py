@@ -1,8 +1,8 @@
-"""Questions and answers as bytes (RFC 1035, 6891). Pure.
+"""DNS queries and responses as bytes (RFC 1035, 6891). Pure.
 
-dnspython reads every question, which strangers write, and writes the frame of every answer. The
-addresses in between are put in here: sixteen bytes each, so that a frame is made once for
-each question and every answer of it is cheap, in its own order, and cut where it must be.
+dnspython parses each query, which is untrusted input, and builds a template of the response. The
+address records, sixteen bytes each, are inserted here. So one template serves all responses to a
+query, each with its own order and truncation.
 """
 
 import socket

@@ -1,8 +1,8 @@
-"""The DNS server that tasks ask: on the gateway address of each of the node's networks.
+"""The DNS server for tasks, on the gateway address of each of the node's networks.
 
-Its clients are strangers, so everything has a bound: sizes, questions under way (in all, and for
-each asker, so that one task cannot use up what all need), connections, and time. What is ours is
-answered at once, on the spot; only questions for others wait, each in a task of its own.
+Clients are untrusted, so everything is bounded: sizes, pending queries (in total and for each
+client), connections and time. Names of the cluster are answered at once. Other queries are
+forwarded, each in its own trio task.
 """
 
 import logging

@@ -1,4 +1,4 @@
-"""Watching over the resolver's process from the agent: started, told, replaced, ended.
+"""Supervises the resolver's process: starts it, publishes names to it, replaces and stops it.
 
 The process is nobody's child, in a session of its own, so it outlives the daemon; the next daemon
 finds it by its record and keeps it, unless it is of another version. Its successor listens beside

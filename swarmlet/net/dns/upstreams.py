@@ -1,4 +1,4 @@
-"""The resolvers outside: which there are, and asking them.
+"""Finds the upstream DNS servers, and forwards queries to them.
 
 Answers are passed on as they are, so whatever an asker and a resolver agree on (EDNS, DNSSEC) works
 through us. A question over UDP goes out over UDP, one over TCP over TCP: a truncated answer makes

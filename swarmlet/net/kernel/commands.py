@@ -1,4 +1,4 @@
-"""Programs that the edges run, and who is us: their changes are not foreign ones."""
+"""Runs network tools, and tracks their process identifiers to recognise swarmlet's own changes."""
 
 import collections
 import os

@@ -1,4 +1,4 @@
-"""Our rule in each chain of iptables that would refuse what we let through."""
+"""Keeps an accept rule in each iptables chain that would drop swarmlet's traffic."""
 
 import re
 from typing import Final

@@ -1,4 +1,4 @@
-"""Who is plugged into the ports of our bridges: what its engine says of it, never what it says.
+"""Maps the ports of swarmlet's bridges to containers, by what the engine reports.
 
 A container that may set up its own links can give itself any address; what the engine gave it, it
 cannot change. Pure.

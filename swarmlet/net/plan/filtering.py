@@ -1,6 +1,6 @@
-"""The rules that every packet meets: who may talk to whom, and what becomes of replies.
+"""The nftables chains that every packet passes: isolation of networks, and the path of replies.
 
-They name sets and maps only; :mod:`swarmlet.net.plan.planner` fills those. So they change when the
+They name sets and maps only; :mod:`swarmlet.net.plan.sets` fills those. So they change when the
 set of peers does or an option of the host, and not when tasks come and go.
 """
 

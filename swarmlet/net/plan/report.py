@@ -1,4 +1,4 @@
-"""A plan in words, and how a kernel differs from it, for people: both pure."""
+"""Formats a forwarding plan, and finds the kernel's drift from it. Pure."""
 
 from collections.abc import Iterator, Mapping
 from collections.abc import Set as AbstractSet

@@ -1,4 +1,4 @@
-"""Who is in the sets and maps that :mod:`swarmlet.net.plan.filtering` names."""
+"""The elements of the sets and maps that :mod:`swarmlet.net.plan.filtering` refers to."""
 
 import functools
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,4 +1,4 @@
-"""What managers and agents say to each other, and the version they agree on.
+"""The messages of a session between an agent and the leader.
 
 Every message is one msgpack map in one frame (:mod:`swarmlet.rpc.core.frames`), tagged by its type.
 Neighbours may run different releases. Unknown fields are ignored, and new ones have defaults. A

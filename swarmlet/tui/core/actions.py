@@ -1,4 +1,4 @@
-"""What can be done to rows: what is asked and told before, and the command lines that do it. Pure.
+"""Actions on rows: their confirmation dialogs, and the command lines that carry them out. Pure.
 
 The commands are those that a user would type: the dialog shows them, so that one can learn them.
 """

@@ -1,4 +1,4 @@
-"""What the dashboard's screen depends on, what happens to it, and what it asks for. Pure."""
+"""The dashboard's state, messages and effects. Pure."""
 
 from typing import Final, NamedTuple
 
@@ -85,7 +85,7 @@ class Page(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Dialog(msgspec.Struct, frozen=True, kw_only=True):
-    """A question before something is done: ``action`` to ``rows`` (:mod:`.tui.core.actions`)."""
+    """A question before something is done: ``action`` to ``rows`` (:mod:`.actions`)."""
 
     action: str
     rows: tuple[BoardRow, ...]
