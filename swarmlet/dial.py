@@ -25,7 +25,7 @@ if TYPE_CHECKING:  # it costs the start-up, and only ssh needs it
 DEFAULT_SOCKET: Final = Path("/run/swarmlet/swarmlet.sock")
 
 #: What the other side of ssh runs: it is the daemon's socket for as long as it lasts.
-FAR_SIDE: Final = "dial-stdio"
+REMOTE_COMMAND: Final = "dial-stdio"
 
 #: Seconds, and a number: a machine that is gone is noticed within a minute.
 _KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
@@ -72,7 +72,7 @@ class SshAddress(NamedTuple):
         host_option = (
             "" if self.path == DEFAULT_SOCKET else f"-H {shlex.quote(f'unix://{self.path}')} "
         )
-        remote_command = f"swarmlet {host_option}{FAR_SIDE}"
+        remote_command = f"swarmlet {host_option}{REMOTE_COMMAND}"
         return [
             "ssh",
             "-T",

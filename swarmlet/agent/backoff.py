@@ -8,11 +8,11 @@ from swarmlet.clock import Rng, Seconds
 
 #: Retries after a failure of the engine: soon first, since most are a restart of dockerd.
 RETRY_FIRST: Final = Seconds(0.05)
-RETRY_MOST: Final = Seconds(3.0)
+RETRY_MAX: Final = Seconds(3.0)
 
 
 class Backoff:
-    """Waits that grow from :data:`RETRY_FIRST` to :data:`RETRY_MOST`, spread by a half."""
+    """Waits that grow from :data:`RETRY_FIRST` to :data:`RETRY_MAX`, spread by a half."""
 
     def __init__(self, rng: Rng) -> None:
         self._rng = rng
@@ -25,7 +25,7 @@ class Backoff:
     def delay(self) -> Seconds:
         """How long to wait now; longer the next time."""
         delay = Seconds(self._next * (0.75 + self._rng.random() / 2))
-        self._next = Seconds(min(self._next * 2, RETRY_MOST))
+        self._next = Seconds(min(self._next * 2, RETRY_MAX))
         return delay
 
     async def wait(self) -> None:

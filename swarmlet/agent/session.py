@@ -73,7 +73,7 @@ GOODBYE_WAIT: Final = 1.5
 #: Seconds for a manager to take a connection. A host without power says nothing at all, and the
 #: next must be tried long before the leader gives this node up; the slow get more each time.
 DIAL_FIRST: Final = 0.75
-DIAL_MOST: Final = 5.0
+DIAL_MAX: Final = 5.0
 
 #: Seconds for a manager to answer hello: a commit, if what the node says is news.
 ANSWER_TIMEOUT: Final = 5.0
@@ -428,7 +428,7 @@ class AgentSession:
         # A handshake that is given up has cost a busy manager as much as one that succeeds.
         with trio.move_on_after(max(self._dial_timeout, self._spread())) as self._dial_scope:
             return await self._node.dial(addr)
-        self._dial_timeout = min(self._dial_timeout * 1.5, DIAL_MOST)
+        self._dial_timeout = min(self._dial_timeout * 1.5, DIAL_MAX)
         raise ConnectionLost(f"{addr} does not answer")
 
     async def _handshake(self, channel: Channel[ManagerMessage], hello: Hello) -> bool:

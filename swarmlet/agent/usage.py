@@ -185,7 +185,7 @@ def _text(path: str) -> str:
 
 #: A pause is so many times as long as the look before it, at least: where the kernel's files are
 #: not to be seen, or the host is overloaded, looking must not become the load.
-PAUSE_TO_LOOK: Final = 4
+PAUSE_FACTOR: Final = 4
 
 #: Between two looks: processors count in hundredths of a second.
 SHORTEST: Final = Nanos(SECOND // 4)
@@ -256,7 +256,7 @@ class UsageCollector:
                 if not warned:
                     log.exception("usage-not-counted")
                 warned = True
-            min_interval = Nanos(round((trio.current_time() - started_at) * PAUSE_TO_LOOK * SECOND))
+            min_interval = Nanos(round((trio.current_time() - started_at) * PAUSE_FACTOR * SECOND))
             step = LIVE_STEP if self._watchers else PAST_STEP
             with trio.move_on_after(delay_until_next_step(self._clock(), step, min_interval)):
                 if self._watchers:

@@ -153,7 +153,7 @@ def error_response(exc: SwarmletError) -> ApiResponse:
 
 #: Seconds that a reader waits for the leader's word. It takes milliseconds; a leader that died is
 #: missed by its followers only after an election timeout, and a reader shall not wait for that.
-READ_PATIENCE: Final = 0.5
+READ_BARRIER_TIMEOUT: Final = 0.5
 
 #: Why nobody can confirm that the replica is up to date.
 UNCONFIRMED: Final = (NoQuorum, LeaderTimeout, ReplicaBehind)
@@ -199,7 +199,7 @@ async def check_staleness(backend: Backend) -> str:
 
 async def _stale_reasons(backend: Backend) -> list[str]:
     try:
-        await backend.barrier(within=READ_PATIENCE)
+        await backend.barrier(within=READ_BARRIER_TIMEOUT)
     except UNCONFIRMED as exc:
         return [exc.message]
     return []

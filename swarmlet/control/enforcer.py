@@ -35,7 +35,7 @@ def decide(view: StoreView, nodes: Iterable[str], now: Instant) -> Decision:
         if given_up_at is None:
             continue
         if now < given_up_at:
-            jobs_leave_at = Instant(given_up_at - ORPHANED_AFTER + lost_nodes.JOB_PATIENCE)
+            jobs_leave_at = Instant(given_up_at - ORPHANED_AFTER + lost_nodes.JOB_GRACE)
             wakeups[node_id] = jobs_leave_at if now < jobs_leave_at else given_up_at
         else:
             orphaned = TaskStatus(

@@ -33,14 +33,14 @@ from swarmlet.model.specs import ClusterSpec
 RESTART_GRACE: Final = Seconds(15.0)
 
 #: Lateness of a tick above which the leader itself must have stood still, not the nodes.
-FROZEN: Final = 1.0
+STALL_THRESHOLD: Final = 1.0
 
 #: Longest time between two ticks, so that a freeze is noticed.
 TICK: Final = 0.5
 
 #: Seconds between two questions to peers about a suspect, and for which their answer counts.
 ASK_AGAIN: Final = 1.0
-ANSWER_COUNTS: Final = 3.0
+PROBE_RESULT_TTL: Final = 3.0
 
 
 #: The status message of a node that was silent from the beginning of a leadership. Nobody knows for
@@ -167,7 +167,7 @@ class FailureDetector:
         """A peer answered whether it hears the node. One that does outweighs any that do not."""
         record = self._records.get(node_id)
         if record is not None and record.silent and reachable:
-            record.answered_until = now + ANSWER_COUNTS * self.settings.stretch
+            record.answered_until = now + PROBE_RESULT_TTL * self.settings.stretch
 
     def is_unresponsive(self, node_id: str) -> bool:
         """Whether a node was found suspect or down since it was last heard."""
@@ -275,7 +275,7 @@ class FailureDetector:
     def _compensate_for_stall(self, now: float) -> None:
         """Move everybody's time by ours when this tick comes far too late."""
         late = now - self._expected
-        if late > FROZEN:
+        if late > STALL_THRESHOLD:
             for record in self._records.values():
                 record.heard_at = min(now, record.heard_at + late)
 

@@ -7,7 +7,7 @@ is heard again, one of the two goes (docs/design/manager.md):
 * The one that runs stays. If both run, the older one stays: it has its data.
 * But once a successor has run for :data:`SETTLED_AFTER`, its predecessor is given up.
 
-A job's task is carried out once, if that can be: it gets a successor after :data:`JOB_PATIENCE`.
+A job's task is carried out once, if that can be: it gets a successor after :data:`JOB_GRACE`.
 """
 
 from collections.abc import Collection
@@ -27,7 +27,7 @@ SETTLED_AFTER: Final = Nanos(5 * 60 * SECOND)
 
 #: How long a node is down before its jobs are begun anew elsewhere: a VM stands still for seconds,
 #: and what is carried out twice (a migration, a payment run) does more harm than what is late.
-JOB_PATIENCE: Final = Nanos(15 * SECOND)
+JOB_GRACE: Final = Nanos(15 * SECOND)
 
 #: Said of a task on a node that is down.
 MAY_RUN: Final = "its node is down; the task may still run there"
@@ -61,7 +61,7 @@ def _has_left(node: Node) -> bool:
 
 def awaits_reconnect(node: Node, task: Task, now: Instant) -> bool:
     """Whether a task stays wanted on a node that is down, unless a successor settles."""
-    in_time = task.job_iteration is None or now < node.status.since + JOB_PATIENCE
+    in_time = task.job_iteration is None or now < node.status.since + JOB_GRACE
     return in_time and may_resume(node, task)
 
 

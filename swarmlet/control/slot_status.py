@@ -17,7 +17,7 @@ from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import is_eligible
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.control.updater import is_unschedulable, was_already_unschedulable
-from swarmlet.model.defaults import LAST_GRACE, restart_policy
+from swarmlet.model.defaults import PROGRESS_GRACE, restart_policy
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.specs import Availability
 from swarmlet.state.commands import TaskChange
@@ -307,7 +307,7 @@ class SlotEvaluator:
         if not starting.late_at and self._is_due(
             slot, updater.progress_deadline(self._service, starting)
         ):
-            late_at = Instant(self._now + LAST_GRACE)
+            late_at = Instant(self._now + PROGRESS_GRACE)
             slot.stops += (TaskChange(id=starting.id, late_at=late_at),)
             slot.expires_at = earlier(slot.expires_at, late_at)
         return True

@@ -28,7 +28,7 @@ from swarmlet.model.naming import STACK_LABEL
 Json = Any  # what the engine answers
 
 #: Seconds for a manager to say what it wants: it does so at once.
-ASKED_WITHIN: Final = Seconds(10.0)
+REQUEST_TIMEOUT: Final = Seconds(10.0)
 
 #: Longest head of a request.
 HEAD_BYTES: Final = 16_384
@@ -178,7 +178,7 @@ class _ExecBody(msgspec.Struct):
 async def _head(stream: trio.abc.ReceiveStream) -> bytes:
     """What comes first, up to the end of a request's head at least. Raises InvalidInput."""
     head = bytearray()
-    with trio.move_on_after(ASKED_WITHIN):
+    with trio.move_on_after(REQUEST_TIMEOUT):
         while b"\r\n\r\n" not in head:
             data = await stream.receive_some(CHUNK)
             head += data

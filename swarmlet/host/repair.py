@@ -116,7 +116,7 @@ _BY_HAND: Final = (
 )
 
 #: What mends a check, by the check's name; it returns what it did. Raises FixFailed.
-MENDERS: Final[Mapping[str, Callable[[], str]]] = {
+FIXES: Final[Mapping[str, Callable[[], str]]] = {
     "engine": _engine,
     "ip-forward": enable_ip_forward,
     "clock": _clock,

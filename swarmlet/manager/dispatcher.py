@@ -61,7 +61,7 @@ DESCRIBE_EVERY: Final = Seconds(0.5)
 HELLO_TIMEOUT: Final = 10.0
 
 #: Seconds to read what an agent said before it hung up: its goodbye may have crossed our words.
-LAST_WORDS: Final = 0.1
+FINAL_READ_TIMEOUT: Final = 0.1
 
 #: Seconds for a node's older session to answer when another one comes. The same daemon ends one
 #: before it begins the next: only a copy of the whole running machine makes it answer.
@@ -290,7 +290,7 @@ class Dispatcher:
         try:
             await self._fanout.serve(session, settings)
         except ConnectionLost:
-            await trio.sleep(LAST_WORDS)
+            await trio.sleep(FINAL_READ_TIMEOUT)
             raise
 
     async def _host_of(self, node_id: str, hello: Hello, host: str) -> str:

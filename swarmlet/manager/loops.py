@@ -46,7 +46,7 @@ CONFLICT_PAUSE: Final = 0.02
 
 #: The pause doubles up to this while nothing else changes: what is refused for good is a defect of
 #: ours, which must not keep the leader busy besides.
-CONFLICT_PAUSE_MOST: Final = 1.28
+MAX_CONFLICT_PAUSE: Final = 1.28
 
 #: With this many nodes, a loop that has caught up lets changes gather for so many seconds. A commit
 #: costs far more than a task in it.
@@ -117,7 +117,7 @@ class ReconcileLoop:
                     with trio.move_on_after(pause - CONFLICT_PAUSE):
                         await watch.wait()
                     watch.wake()
-                    pause = min(2 * pause, CONFLICT_PAUSE_MOST)
+                    pause = min(2 * pause, MAX_CONFLICT_PAUSE)
 
     async def _debounce(self) -> None:
         if len(self._replica.view.nodes()) >= DEBOUNCE_NODES:

@@ -49,18 +49,18 @@ from swarmlet.state import events
 log = structlog.get_logger()
 
 #: Seconds and bytes for machines without a certificate: joining takes one small call.
-STRANGER_TIMEOUT: Final = 30.0
-STRANGER_FRAME: Final = 64 << 10
-STRANGER_CALLS: Final = 2
+ANONYMOUS_TIMEOUT: Final = 30.0
+ANONYMOUS_FRAME: Final = 64 << 10
+ANONYMOUS_CALLS: Final = 2
 
 #: Seconds for a former manager to hear that it is none.
-DISMISSAL: Final = 1.0
+REMOVAL_NOTICE_TIMEOUT: Final = 1.0
 
 #: Seconds for a leader to say where nodes listen.
 ADDRESSES_WITHIN: Final = 1.0
 
 #: Nodes by which managers find each other that have all moved.
-MEETING_PLACES: Final = 32
+RENDEZVOUS_NODES: Final = 32
 
 
 class RaftMember(Consensus, SplitClusterSource, Protocol):
@@ -199,7 +199,7 @@ class Manager:
             lost_nodes.sort(key=lambda n: n.id)
         elif self.member.leadership.leader is None:
             lost_nodes = sorted(nodes, key=lambda n: (n.status.state is NodeState.DOWN, n.id))
-            del lost_nodes[MEETING_PLACES:]
+            del lost_nodes[RENDEZVOUS_NODES:]
         else:
             lost_nodes = []
         return self._as_peers(node for node in lost_nodes if node.id != self.node_id)
@@ -336,8 +336,8 @@ class Manager:
             stream,
             lambda request: self._answer(request, caller),
             peer=caller.node_id,
-            limit=MAX_FRAME if manager else STRANGER_FRAME,
-            calls=MAX_OPEN_CALLS if manager else STRANGER_CALLS,
+            limit=MAX_FRAME if manager else ANONYMOUS_FRAME,
+            calls=MAX_OPEN_CALLS if manager else ANONYMOUS_CALLS,
         )
 
     async def _answer(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
@@ -378,13 +378,13 @@ class Manager:
 
     async def serve_join(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
         """Answer a machine that wants to join; one that dawdles or says too much is cut off."""
-        with trio.move_on_after(STRANGER_TIMEOUT):
+        with trio.move_on_after(ANONYMOUS_TIMEOUT):
             await serve_calls(
                 stream,
                 lambda request: self.members.handle_join_call(request, caller),
                 peer=caller.host,
-                limit=STRANGER_FRAME,
-                calls=STRANGER_CALLS,
+                limit=ANONYMOUS_FRAME,
+                calls=ANONYMOUS_CALLS,
             )
 
     async def serve_raft(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
@@ -402,7 +402,7 @@ class Manager:
 
         Its stream stays open for a moment: closed at once, it could lose what was said.
         """
-        with stream_errors(caller.host), trio.move_on_after(DISMISSAL):
+        with stream_errors(caller.host), trio.move_on_after(REMOVAL_NOTICE_TIMEOUT):
             await self.member.notify_removed(caller.node_id, stream)
 
     def _is_peer(self, node_id: str) -> bool:

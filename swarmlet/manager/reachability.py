@@ -20,7 +20,7 @@ log = structlog.get_logger()
 
 #: Seconds for which nodes may fail to get through before another manager leads. All agents look for
 #: a new leader at the same time, and many take longer.
-GIVE_WAY_AFTER: Final = 3.0
+TRANSFER_AFTER: Final = 3.0
 
 #: Seconds until this manager gives way again: it may be that those nodes get through to none.
 GIVE_WAY_AGAIN: Final = 600.0
@@ -107,7 +107,7 @@ class ReachabilityMonitor:
             return False
         if self._unreached_since is None:
             self._unreached_since = now
-        return now >= max(self._unreached_since + GIVE_WAY_AFTER, self._step_down_at)
+        return now >= max(self._unreached_since + TRANSFER_AFTER, self._step_down_at)
 
     def reset(self) -> None:
         """This manager does not lead any more: what its failure detector found is over."""

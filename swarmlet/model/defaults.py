@@ -33,9 +33,9 @@ MONITOR: Final = Nanos(5 * SECOND)
 #: How long a task that an update waits for may stay in one state before it counts as failed: long
 #: enough for a large image on a slow line. The time that its health check and the end of its
 #: predecessor may take comes on top (see :func:`progress_timeout`).
-COME_UP: Final = Nanos(10 * 60 * SECOND)
+PROGRESS_TIMEOUT: Final = Nanos(10 * 60 * SECOND)
 #: And then so much more: after a time without a quorum, news of it may be on the way.
-LAST_GRACE: Final = Nanos(30 * SECOND)
+PROGRESS_GRACE: Final = Nanos(30 * SECOND)
 #: Docker's health check, where the spec leaves it open.
 HEALTH_RETRIES: Final = 3
 HEALTH_PERIOD: Final = Nanos(30 * SECOND)
@@ -45,7 +45,7 @@ HEALTH_PERIOD: Final = Nanos(30 * SECOND)
 SUSPECT_AFTER: Final = Nanos(17 * SECOND // 10)
 DOWN_AFTER: Final = Nanos(33 * SECOND // 10)
 #: Heartbeats that a setting must leave: one may be late by half.
-LEAST_SILENCE: Final = 1.5
+MIN_SILENT_PERIODS: Final = 1.5
 
 #: Above this many nodes the heartbeat stretches in proportion: 1,000 nodes beat every 5 s.
 NODES_PER_HEARTBEAT: Final = 200
@@ -116,7 +116,7 @@ def drain_period(container: ContainerSpec) -> Nanos:
 def progress_timeout(template: TaskSpec) -> Nanos:
     """How long a task may be on its way to RUNNING without any news of it."""
     container = template.container
-    limit = COME_UP + drain_period(container) + stop_grace(container)
+    limit = PROGRESS_TIMEOUT + drain_period(container) + stop_grace(container)
     health = container.healthcheck
     if health is not None and health.test[:1] != ("NONE",):
         check_time = (health.interval or HEALTH_PERIOD) + (health.timeout or HEALTH_PERIOD)
@@ -181,7 +181,7 @@ def failure_timeouts(cluster: ClusterSpec, nodes: int = 0) -> tuple[Nanos, Nanos
     scale = beat / HEARTBEAT
     suspect = _seconds(cluster.labels.get(SUSPECT_LABEL), default=Nanos(int(SUSPECT_AFTER * scale)))
     down = _seconds(cluster.labels.get(DOWN_LABEL), default=Nanos(int(DOWN_AFTER * scale)))
-    suspect = Nanos(max(suspect, int(LEAST_SILENCE * beat)))
+    suspect = Nanos(max(suspect, int(MIN_SILENT_PERIODS * beat)))
     return suspect, max(suspect, down)
 
 

@@ -23,7 +23,7 @@ ENGINE_ID: Final = re.compile("[0-9a-f]{64}")
 SHORT_ID: Final = 12
 
 #: Characters of a service's name: a DNS label's.
-NAME_MOST: Final = 63
+MAX_NAME_LENGTH: Final = 63
 
 _SERVICE_NAME: Final = re.compile(r"[a-zA-Z0-9]([a-zA-Z0-9_-]{0,61}[a-zA-Z0-9])?")
 

@@ -45,8 +45,8 @@ ENCRYPTED: Final = "encrypted"
 MTU: Final = "com.docker.network.driver.mtu"
 
 #: What every host must take (RFC 791), and the most that an IPv4 packet can have.
-LEAST_MTU: Final = 576
-MOST_MTU: Final = 65_535
+MIN_MTU: Final = 576
+MAX_MTU: Final = 65_535
 
 
 class IpamConfig(Spec, frozen=True):
@@ -105,7 +105,7 @@ def parse_mtu(text: str) -> int:
     if not (text.isascii() and text.isdigit()):
         raise ValueError(text)
     size = int(text[:9])
-    if size and not LEAST_MTU <= size <= MOST_MTU:
+    if size and not MIN_MTU <= size <= MAX_MTU:
         raise ValueError(text)
     return size
 

@@ -6,7 +6,7 @@ from typing import Final
 import msgspec
 
 from swarmlet.errors import InvalidInput
-from swarmlet.model.ids import NAME_MOST, is_service_name
+from swarmlet.model.ids import MAX_NAME_LENGTH, is_service_name
 from swarmlet.model.specs import Labels
 
 INT64_MAX: Final = 2**63 - 1
@@ -45,8 +45,8 @@ def name_problems(name: str) -> FieldProblems:
         yield FieldProblem(
             "Name", "name must be provided (name must be valid as a DNS name component)"
         )
-    elif len(name) > NAME_MOST:
-        yield FieldProblem("", f"name must be {NAME_MOST} characters or fewer")
+    elif len(name) > MAX_NAME_LENGTH:
+        yield FieldProblem("", f"name must be {MAX_NAME_LENGTH} characters or fewer")
     elif not is_service_name(name):
         yield FieldProblem("", "name must be valid as a DNS name component")
 

@@ -57,7 +57,7 @@ from swarmlet.net.plan.topology import Bridge, bridge_of, in_subnets, new_bridge
 log = structlog.get_logger()
 
 #: Seconds between two looks at the settings: ten small files for each bridge.
-MIND_SETTINGS: Final = 2.0
+SYSCTL_INTERVAL: Final = 2.0
 
 #: Seconds that what an earlier life left is kept as it is when there are containers already, until
 #: somebody says who they are. An engine that hangs is not waited for longer.
@@ -379,7 +379,7 @@ class Forwarder:
 
     async def _watch_sysctls(self) -> None:
         while True:
-            await trio.sleep_until(next_tick(trio.current_time(), MIND_SETTINGS))
+            await trio.sleep_until(next_tick(trio.current_time(), SYSCTL_INTERVAL))
             async with self._lock:
                 desired = self._plan.links.sysctls if self._in_sync else {}
                 actual = self._kernel.read_sysctls(desired)

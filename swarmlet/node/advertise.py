@@ -27,7 +27,7 @@ LOOK_EVERY: Final = 0.5
 
 #: Looks that must find the same before another address is taken. A new lease may need a moment, in
 #: which an interface that is no substitute is the only one with an address.
-ALIKE: Final = 3
+STABLE_CHECKS: Final = 3
 
 #: Seconds between two tries to make an address of the setting.
 ASK_EVERY: Final = 10.0
@@ -77,7 +77,7 @@ class AddressAdvertiser:
 
         Raises DiskFailed or ForwardingFailed.
         """
-        for _ in range(ALIKE):
+        for _ in range(STABLE_CHECKS):
             if self._can_listen():
                 break
             await self._check_address()
@@ -129,8 +129,8 @@ class AddressAdvertiser:
     async def _replace(self, lost_addr: str, port: int) -> None:
         """Take another address for one that this machine had, if there is no choice."""
         candidates = await self._find_candidates(lost_addr)
-        self._candidates = [*self._candidates[-ALIKE + 1 :], candidates]
-        if self._candidates != [candidates] * ALIKE:
+        self._candidates = [*self._candidates[-STABLE_CHECKS + 1 :], candidates]
+        if self._candidates != [candidates] * STABLE_CHECKS:
             return
         if len(candidates) == 1:
             self._set_address(

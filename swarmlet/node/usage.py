@@ -29,7 +29,7 @@ ASK_AGAIN: Final = 5.0
 SILENCE: Final = 20.0
 
 #: Seconds that who begins to watch waits for the first word of all nodes.
-FIRST_WORD: Final = 1.0
+FIRST_SAMPLE_TIMEOUT: Final = 1.0
 
 #: Nodes that are newly followed in a second, and at once: each costs a TLS handshake.
 FOLLOW_RATE: Final = 100
@@ -167,7 +167,7 @@ class UsageSubscription:
 
     async def wait_ready(self) -> None:
         """Wait for the first word of all nodes, or long enough."""
-        with trio.move_on_after(FIRST_WORD):
+        with trio.move_on_after(FIRST_SAMPLE_TIMEOUT):
             await self._complete.wait()
 
     def history(self) -> list[UsageSample]:

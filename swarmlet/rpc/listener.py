@@ -34,7 +34,7 @@ HANDSHAKE_TIMEOUT: Final = 5.0
 UNACKNOWLEDGED_FOR: Final = 3_000
 
 #: Seconds without a byte after which the other host is asked whether it is there.
-ASKED_AFTER: Final = 10
+KEEPALIVE_IDLE: Final = 10
 
 #: Connections at once: a session for each node, Raft, and callers. Thousands of nodes fit.
 MAX_CONNECTIONS: Final = 16_384
@@ -201,7 +201,7 @@ def _bound_silence(raw: trio.SocketStream) -> None:
 def enable_keepalive(raw: trio.SocketStream) -> None:
     """Have the kernel ask, where nothing is to be said for hours (a log that is followed)."""
     raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, ASKED_AFTER)
+    raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE)
     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
 
 

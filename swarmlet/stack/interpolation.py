@@ -57,7 +57,7 @@ class _Substitution(NamedTuple):
     def expand(self, text: str, depth: int) -> str:
         if depth > MAX_DEPTH:
             raise ValueError(f"variables within variables, more than {MAX_DEPTH} deep")
-        closings = _closings(text) if "${" in text else {}
+        closings = _matching_braces(text) if "${" in text else {}
         pieces: list[str] = []
         end = length = 0
         while (dollar := text.find("$", end)) >= 0:
@@ -119,7 +119,7 @@ class _Substitution(NamedTuple):
         return value or ""
 
 
-def _closings(text: str) -> dict[int, int]:
+def _matching_braces(text: str) -> dict[int, int]:
     """For the index behind each brace that opens, the one behind the brace that closes it."""
     ends: dict[int, int] = {}
     for braces in _PAIRS:

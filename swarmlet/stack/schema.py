@@ -54,7 +54,7 @@ def validate_schema(root: YamlNode, findings: Diagnostics) -> None:
     errors = list(_validator().iter_errors(root.to_builtins()))
     mistyped = {tuple(error.absolute_path) for error in errors if error.validator == "type"}
     for error in errors:
-        _report_slip(root, [*error.absolute_path], findings)
+        _report_whitespace_error(root, [*error.absolute_path], findings)
     for error in errors:
         # before: no alias, say, or no variable
         already_reported = _find(root, [*error.absolute_path]).bad
@@ -67,7 +67,9 @@ def validate_schema(root: YamlNode, findings: Diagnostics) -> None:
         _mark_invalid(root, error)
 
 
-def _report_slip(root: YamlNode, path: Sequence[str | int], findings: Diagnostics) -> None:
+def _report_whitespace_error(
+    root: YamlNode, path: Sequence[str | int], findings: Diagnostics
+) -> None:
     """Name the cure for a wrong blank or indentation, in place of the errors that it causes."""
     node = _find(root, path)
     entry = next(iter(node.fields.items())) if len(node.fields) == 1 else None

@@ -95,7 +95,7 @@ async def main() -> None:
     if "--without-library" in sys.argv:
         nft.LIBRARY = "libnftables-is-not-here.so"
     # On a busy machine a test takes longer than the minute after which the keeper looks by itself.
-    tunnel_keys.LOOK_LATER = Seconds(math.inf)
+    tunnel_keys.IDLE_POLL = Seconds(math.inf)
     forwarder = Forwarder(Path(sys.argv[1]))
     keys = TunnelKeyManager(
         Path(sys.argv[1]), forwarder, lambda: None, clock=wall_clock, pace=HASTY

@@ -15,7 +15,7 @@ from swarmlet.engine.core.convert import Container, HealthCheck
 from swarmlet.engine.incarnation import Incarnation
 
 #: The first API version of which the engines go on to check.
-MENDED: Final = (1, 42)
+FIXED_SINCE: Final = (1, 42)
 
 
 class ContainerHealth(msgspec.Struct, frozen=True):
@@ -32,7 +32,7 @@ def unchecked_containers(
 
     They run since before it began, and it has not checked them yet.
     """
-    if api >= MENDED or not engine.started_at:
+    if api >= FIXED_SINCE or not engine.started_at:
         return []
     return [
         container

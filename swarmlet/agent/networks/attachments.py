@@ -56,7 +56,7 @@ log = structlog.get_logger(__name__)
 ACTIONS: Final = ("start", "die", "destroy", "rename", "pause", "unpause")
 
 #: Seconds for what managers have committed to come back as this node's news.
-NEWS_WITHIN: Final = Seconds(10.0)
+RECORD_TIMEOUT: Final = Seconds(10.0)
 
 #: Events that follow each other within this time are looked at together.
 GATHER: Final = Seconds(0.02)
@@ -65,13 +65,13 @@ GATHER: Final = Seconds(0.02)
 SETTLE_WITHIN: Final = 2.0
 
 #: Containers in one call: a worker's calls are small.
-MAX_TOLD: Final = 100
+MAX_PER_REPORT: Final = 100
 
 #: Seconds for a place to be given back when the engine has refused its container.
-GIVE_BACK_WITHIN: Final = 10.0
+RELEASE_TIMEOUT: Final = 10.0
 
 #: Seconds for the containers of a node that leaves to be disconnected, and for managers to hear it.
-LEFT_WITHIN: Final = 10.0
+LEAVE_TIMEOUT: Final = 10.0
 
 #: Makes a call to whichever manager answers. Raises what that refused with, or Unavailable.
 AttachmentCall = Callable[[AttachmentRpcRequest], Awaitable[RpcResponse]]
@@ -242,7 +242,7 @@ class AttachmentManager:
                     yield await self._await_endpoints(allocated, container, nameservers)
                 except (EngineError, NotFound):
                     with trio.CancelScope(
-                        shield=True, deadline=trio.current_time() + GIVE_BACK_WITHIN
+                        shield=True, deadline=trio.current_time() + RELEASE_TIMEOUT
                     ):
                         await self._release(container, retained=before)
                     raise
@@ -286,7 +286,7 @@ class AttachmentManager:
         """The places that were asked for, once this node knows of them and is ready."""
         addresses = {a.network_id: a for a in allocated.attachments}
         attachments = [addresses[a.network_id] for a in requested.attachments]
-        with trio.move_on_after(NEWS_WITHIN):
+        with trio.move_on_after(RECORD_TIMEOUT):
             while not self._has_attachments(allocated.id, attachments):
                 await self._records_changed.wait()
             return await self._networks.prepare_endpoints(allocated.id, attachments, nameservers)
@@ -401,13 +401,13 @@ class AttachmentManager:
         self._schedule_reconcile()
 
     async def _report(self, diff: AttachmentDiff) -> None:
-        for start in range(0, len(diff.gone), MAX_TOLD):
-            await self._call_manager(DetachRequest(ids=diff.gone[start : start + MAX_TOLD]))
+        for start in range(0, len(diff.gone), MAX_PER_REPORT):
+            await self._call_manager(DetachRequest(ids=diff.gone[start : start + MAX_PER_REPORT]))
         for ident, network_id in diff.left:
             await self._detach(ident, network_id)
-        for start in range(0, len(diff.news), MAX_TOLD):
+        for start in range(0, len(diff.news), MAX_PER_REPORT):
             await self._call_manager(
-                ReportContainersRequest(reports=diff.news[start : start + MAX_TOLD])
+                ReportContainersRequest(reports=diff.news[start : start + MAX_PER_REPORT])
             )
 
     # --- leaving --------------------------------------------------------------------------------
@@ -420,7 +420,7 @@ class AttachmentManager:
         """
         self._leaving = True
         try:
-            with trio.fail_after(LEFT_WITHIN):
+            with trio.fail_after(LEAVE_TIMEOUT):
                 await self._disconnect_all()
                 if notify_managers:
                     await self._report(AttachmentDiff(gone=tuple(sorted(self._attached_records()))))

@@ -152,7 +152,7 @@ READY_WITHIN: Final = Seconds(10.0)
 
 #: Seconds for the engine to remove its networks when the node leaves; one that hangs is not waited
 #: for.
-SWEPT_WITHIN: Final = Seconds(10.0)
+SWEEP_TIMEOUT: Final = Seconds(10.0)
 
 
 class DataPlane(
@@ -276,7 +276,7 @@ class NetworkManager:
         self._follow_scope.cancel()
         await self._names.stop()
         try:
-            with trio.fail_after(SWEPT_WITHIN):
+            with trio.fail_after(SWEEP_TIMEOUT):
                 await self._bridges.prune(dict)
         except (SwarmletError, trio.TooSlowError) as exc:
             log.warning("engine-networks-left-behind", reason=str(exc) or "the engine hangs")

@@ -17,7 +17,7 @@ SETTLED_WITHIN: Final = Seconds(2.0)
 #: Looks at what differs, and seconds between two of them. The kernel follows tasks that come and go
 #: within about a second (:mod:`swarmlet.net.kernel.monitor`): only what every look finds is wrong.
 LOOKS: Final = 5
-BETWEEN_LOOKS: Final = Seconds(0.5)
+CHECK_INTERVAL: Final = Seconds(0.5)
 
 #: Seconds for a repair. It takes a fraction of one; what fails is tried again without us.
 REPAIRED_WITHIN: Final = Seconds(10.0)
@@ -101,7 +101,7 @@ async def _lasting_differences(forwarder: ForwardingInspector) -> list[str]:
     for _ in range(LOOKS - 1):
         if not differences:
             break
-        await trio.sleep(BETWEEN_LOOKS)
+        await trio.sleep(CHECK_INTERVAL)
         rechecked = set(await forwarder.find_drift())
         differences = [difference for difference in differences if difference in rechecked]
     return differences

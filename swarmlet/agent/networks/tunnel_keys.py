@@ -30,8 +30,8 @@ FILE: Final = "tunnel-keys.json"
 
 #: Between two looks: at the tunnels while a key is replaced, else at the clock, or whether what was
 #: missing to encrypt was installed.
-LOOK_SOON: Final = Seconds(5.0)
-LOOK_LATER: Final = Seconds(60.0)
+ROTATION_POLL: Final = Seconds(5.0)
+IDLE_POLL: Final = Seconds(60.0)
 
 
 class TunnelDriver(Protocol):
@@ -88,7 +88,7 @@ class TunnelKeyManager:
         task_status.started()
         while True:
             busy = self._ring is not None and self._ring.lanes[self._ring.idle_lane]
-            await trio.sleep(LOOK_SOON if busy else LOOK_LATER)
+            await trio.sleep(ROTATION_POLL if busy else IDLE_POLL)
             if self._stopped:
                 return
             if self._ring is None:

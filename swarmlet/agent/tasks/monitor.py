@@ -235,7 +235,7 @@ class EngineWatcher:
         for entry in entries:
             self._units.register_container(convert.task_id_of(entry), convert.orphan_slot(entry))
         self._incarnation = incarnation
-        self._attribute_deaths(containers)
+        self._classify_exits(containers)
         for unit in [*self._units, *self._units.orphans.values()]:
             unit.stale = False
             self.observe(unit, containers.get(unit.task.task_id))
@@ -286,7 +286,7 @@ class EngineWatcher:
             raise failures[0]
         return containers
 
-    def _attribute_deaths(self, containers: dict[str, Container]) -> None:
+    def _classify_exits(self, containers: dict[str, Container]) -> None:
         """Note which tasks went down with the host or the engine, and for no fault of their own."""
         deaths = [
             ContainerExit(

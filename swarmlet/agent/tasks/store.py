@@ -239,7 +239,7 @@ class TaskHandles:
 SAVE_EVERY: Final = Seconds(0.25)
 
 #: Seconds that a start waits for a disk: a task that runs is worth more than the memory of it.
-KEPT_WITHIN: Final = Seconds(2.0)
+PERSIST_TIMEOUT: Final = Seconds(2.0)
 
 
 class _PersistedState(NamedTuple):
@@ -278,7 +278,7 @@ class TaskPersister:
             return
         self._dirty.set()
         self._flush_requested.set()
-        with trio.move_on_after(KEPT_WITHIN):
+        with trio.move_on_after(PERSIST_TIMEOUT):
             for _ in range(2):  # the write that is under way may have begun before
                 await self._write_attempted.wait()
                 if self._holds(unit, expected):

@@ -40,7 +40,7 @@ TICK: Final = LIVE_STEP / SECOND
 PACE: Final = 0.2
 
 #: Events that a line has at most: the newest. More are no news, but a flood.
-MOST_EVENTS: Final = 200
+MAX_EVENTS: Final = 200
 
 #: Waits for a change; see :meth:`swarmlet.api.backend.Backend.changes`.
 ChangeWaiter = Callable[[], Awaitable[tuple[ChangeSet, bool]]]
@@ -122,7 +122,7 @@ class _BoardStream:
         events = self._new_events(view)
         for task in problem_tasks:
             events.append(board.describe_task(task, view))
-            if len(events) > 2 * MOST_EVENTS:
+            if len(events) > 2 * MAX_EVENTS:
                 events = _newest(events)
             yield None
         yield from _newest(events)
@@ -136,4 +136,4 @@ class _BoardStream:
 
 
 def _newest(events: list[BoardEvent]) -> list[BoardEvent]:
-    return sorted(events, key=attrgetter("at"))[-MOST_EVENTS:]
+    return sorted(events, key=attrgetter("at"))[-MAX_EVENTS:]

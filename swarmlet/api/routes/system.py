@@ -235,7 +235,7 @@ _KINDS: Final[dict[str, tuple[str, str, Callable[[Json, list[Json]], _UsageTotal
 # Metrics for Prometheus: ``/swarmlet/metrics`` on the API's socket, ``/metrics`` on a port.
 
 #: Seconds that the same text is shown. On a port that anybody may reach, asking must cost little.
-MADE_EVERY: Final = 1.0
+METRICS_TTL: Final = 1.0
 
 
 class MetricsExporter:
@@ -253,7 +253,7 @@ class MetricsExporter:
         """Everything, as Prometheus reads it; made once a second at most, whoever asks."""
         async with self._render_lock:
             rendered_at, text = self._cache
-            if trio.current_time() - rendered_at >= MADE_EVERY:
+            if trio.current_time() - rendered_at >= METRICS_TTL:
                 readings = [
                     *await self._backend.metric_samples(),
                     *_server_metrics(self._server_stats()),

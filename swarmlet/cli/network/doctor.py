@@ -28,7 +28,7 @@ COLUMNS: Final = (
 )
 
 #: Seconds for a node to look at itself and at its way to all others.
-LOOKING: Final = 120.0
+NODE_CHECK_TIMEOUT: Final = 120.0
 
 #: Nodes that are asked at the same time: each asks all others, and listens for their questions.
 AT_ONCE: Final = 32
@@ -124,7 +124,7 @@ def _peer(peer: Json) -> CheckTarget:
 
 def check_network(app: App, node: str = "", *, fix: bool = False) -> Json:
     """Have a node look at its networks and at its way to others; "" is the one that is asked."""
-    client = app.client_with_timeout(timeout=LOOKING)
+    client = app.client_with_timeout(timeout=NODE_CHECK_TIMEOUT)
     query = {"node": node} if node else None
     return client.post(_CHECK, query=query) if fix else client.get(_CHECK, query)
 

@@ -194,7 +194,7 @@ def drop_forbidden_privileges(app: App, specs: Sequence[Json]) -> list[Json]:
     Swarm ignores ``privileged``, ``devices`` and the like, so many stack files have them and do
     well without. What a service's own labels ask for is meant for swarmlet, and refused there.
     """
-    powers = {spec["Name"]: _powers(spec) for spec in specs}
+    powers = {spec["Name"]: _privileged_labels(spec) for spec in specs}
     if not any(powers.values()) or _allows_privileges(app):
         return list(specs)
     permitted_specs = copy.deepcopy(list(specs))
@@ -210,7 +210,7 @@ def drop_forbidden_privileges(app: App, specs: Sequence[Json]) -> list[Json]:
     return permitted_specs
 
 
-def _powers(spec: Json) -> list[str]:
+def _privileged_labels(spec: Json) -> list[str]:
     return host_access.parse_host_access(
         spec["TaskTemplate"]["ContainerSpec"]["Labels"]
     ).privileged_labels

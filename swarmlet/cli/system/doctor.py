@@ -18,7 +18,7 @@ from swarmlet.cli.common.tasks import NameCache, error_of, fetch_tasks
 from swarmlet.cli.errors import BadValue, strip_control_chars
 from swarmlet.cli.network.doctor import (
     COLUMNS,
-    LOOKING,
+    NODE_CHECK_TIMEOUT,
     ChecksFailed,
     check_all_networks,
     check_network,
@@ -151,7 +151,7 @@ def _facts(app: App) -> HostFacts:
     """What the daemon finds, as it sees the machine; without one we look ourselves."""
     try:
         app.client_with_timeout(timeout=ALIVE_WITHIN).node_id()
-        response = app.client_with_timeout(timeout=LOOKING).get("/swarmlet/host")
+        response = app.client_with_timeout(timeout=NODE_CHECK_TIMEOUT).get("/swarmlet/host")
     except SocketDenied:
         return _collect_facts()
     except DaemonUnreachable:
@@ -174,18 +174,18 @@ def _collect_facts() -> HostFacts:
 
 
 def _apply_fixes(app: App, names: Sequence[str], results: Sequence[HostCheckResult]) -> None:
-    from swarmlet.host.repair import MENDERS
+    from swarmlet.host.repair import FIXES
 
     passing = {verdict.check for verdict in results if verdict.result == OK}
     for name in _validate_checks(names):
-        if name not in MENDERS:
+        if name not in FIXES:
             raise BadValue(
                 f"--fix cannot fix {name}",
                 why="other programs may depend on it",
-                advice=f"follow the advice of the check; --fix works for {', '.join(MENDERS)}",
+                advice=f"follow the advice of the check; --fix works for {', '.join(FIXES)}",
             )
     for name in names:
-        app.note(f"{name}: {'nothing to fix' if name in passing else MENDERS[name]()}")
+        app.note(f"{name}: {'nothing to fix' if name in passing else FIXES[name]()}")
 
 
 # --- all nodes -----------------------------------------------------------------------------------
@@ -275,7 +275,7 @@ def _query_node(app: App, node: CheckTarget) -> tuple[HostFacts | None, Json | Q
 
     An older one knows only the latter; without a leader, nobody does.
     """
-    client, facts = app.client_with_timeout(timeout=LOOKING), None
+    client, facts = app.client_with_timeout(timeout=NODE_CHECK_TIMEOUT), None
     try:
         response = client.get(f"/swarmlet/nodes/{quote_segment(node.id)}/swarmlet/host")
         facts = msgspec.convert(response, HostFacts)

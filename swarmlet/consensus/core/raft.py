@@ -57,7 +57,7 @@ from swarmlet.consensus.core.messages import (
     VoteRequest,
 )
 from swarmlet.consensus.core.replication import (
-    FORSAKEN_TERMS,
+    FORCED_TERM_GAP,
     MESSAGE_BYTES,
     Progress,
     SnapshotTransfer,
@@ -95,14 +95,14 @@ ALWAYS: Final = float("inf")
 OutgoingMessage = tuple[str, RaftMessage]
 
 #: Seconds for which a member of another cluster counts after its last word; it says it each second.
-RIVAL_SECONDS: Final = 10.0
+SPLIT_PEER_TTL: Final = 10.0
 
 #: Seconds for which a member may reach others, and not be dialled by them, before that counts. Each
 #: restart breaks streams, and they are not all back at once.
 UNDIALLED_SECONDS: Final = 0.7
 
 #: Entries a learner may lack when it gets its vote.
-CLOSE_ENOUGH: Final = 10
+MAX_LEARNER_LAG: Final = 10
 
 
 #: Seconds between a leader's first two tries to hand over because others cannot dial it; and at
@@ -265,7 +265,7 @@ class RaftCore(SyncObjAdapter):
         newest = wal.configurations[-1] if wal.configurations else self._store.configuration
         if newest.members != (self.me,):
             fork = max(wal.term, wal.last_term)
-            term = fork + FORSAKEN_TERMS
+            term = fork + FORCED_TERM_GAP
             wal.fork(fork)
             wal.add(encode_members([self.me]), wal.last + 1, term)
             wal.setCurrentTerm(term, None)
@@ -906,7 +906,7 @@ class RaftCore(SyncObjAdapter):
 
     def has_caught_up(self, member: str) -> bool:
         """Whether a learner has so much of the log that its vote would not hold up commits."""
-        return self.match_index.get(RaftPeer(member), 0) > 0 and self.lag(member) <= CLOSE_ENOUGH
+        return self.match_index.get(RaftPeer(member), 0) > 0 and self.lag(member) <= MAX_LEARNER_LAG
 
     def _reconfigure(self) -> None:
         """Make the library's sets follow the newest configuration in the log."""
@@ -1014,7 +1014,7 @@ class RaftCore(SyncObjAdapter):
     def split_peers(self, now: float) -> list[str]:
         """Managers of another cluster that was this one, and has writes that this one lacks."""
         return sorted(
-            peer for peer, seen_at in self._split_peers.items() if now - seen_at < RIVAL_SECONDS
+            peer for peer, seen_at in self._split_peers.items() if now - seen_at < SPLIT_PEER_TTL
         )
 
     def _is_from_old_cluster(self, member: str, term: int) -> bool:

@@ -191,12 +191,12 @@ def _conflict(wal: Wal, commit: int, index: int) -> int:
 
 #: Terms between the last one that a member knows and the one in which it goes on alone: entries
 #: are told apart by index and term, and the others may have written some that it never heard of.
-FORSAKEN_TERMS: Final = 1 << 20
+FORCED_TERM_GAP: Final = 1 << 20
 
 
 def fork_term(forks: Sequence[int], term: int) -> int | None:
     """The last term that one who is in ``term`` shares with a cluster; None if it is of it."""
-    return next((fork for fork in forks if term < fork + FORSAKEN_TERMS), None)
+    return next((fork for fork in forks if term < fork + FORCED_TERM_GAP), None)
 
 
 def has_own_writes(wal: Wal, fork: int) -> bool:

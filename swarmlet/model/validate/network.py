@@ -12,8 +12,8 @@ from swarmlet.model.networks import (
     DEFAULT_POOLS,
     DEFAULT_SUBNET_SIZE,
     ENCRYPTED,
-    LEAST_MTU,
-    MOST_MTU,
+    MAX_MTU,
+    MIN_MTU,
     MTU,
     NODE_LOCAL,
     IpamConfig,
@@ -92,7 +92,7 @@ def _mtu(spec: NetworkSpec) -> FieldProblems:
     try:
         parse_mtu(text)
     except ValueError:
-        reason = f'invalid MTU "{text}": it must be from {LEAST_MTU} to {MOST_MTU} bytes'
+        reason = f'invalid MTU "{text}": it must be from {MIN_MTU} to {MAX_MTU} bytes'
         yield FieldProblem(f"Options.{MTU}", reason)
 
 

@@ -24,11 +24,11 @@ from swarmlet.net.dns.messages import DnsQuery, ResponseTemplate
 
 #: Questions for others that are under way at once. Each has a socket or two, and lives 3.5 s at
 #: most; Docker's own resolver allows 1,024 for each container, and this is for a node.
-MOST_FORWARDED: Final = 512
-MOST_FORWARDED_FOR_ONE: Final = 128
+MAX_FORWARDED: Final = 512
+MAX_FORWARDED_PER_CLIENT: Final = 128
 
-MOST_CONNECTIONS: Final = 256
-MOST_CONNECTIONS_OF_ONE: Final = 32
+MAX_CONNECTIONS: Final = 256
+MAX_CONNECTIONS_PER_CLIENT: Final = 32
 
 #: A connection that asks nothing for so long is closed (RFC 7766, 6.2.3: some seconds).
 IDLE_FOR: Final = 10.0
@@ -40,7 +40,7 @@ SEND_WITHIN: Final = 5.0
 BATCH: Final = 32
 
 #: Frames of answers that are kept until the table changes: a few megabytes at most.
-MOST_FRAMES: Final = 4_096
+MAX_TEMPLATES: Final = 4_096
 
 #: Longer questions have options that differ each time (cookies): keeping them helps nobody.
 LONGEST_KEPT: Final = 128
@@ -70,8 +70,8 @@ class DnsServer:
         self._frames: dict[tuple[str, bool, bytes], ResponseTemplate] = {}
         self._changed = trio.Event()
         self._listeners: dict[tuple[str, int], trio.CancelScope] = {}
-        self._forwards = _QueryLimiter(MOST_FORWARDED, MOST_FORWARDED_FOR_ONE)
-        self._connections = _QueryLimiter(MOST_CONNECTIONS, MOST_CONNECTIONS_OF_ONE)
+        self._forwards = _QueryLimiter(MAX_FORWARDED, MAX_FORWARDED_PER_CLIENT)
+        self._connections = _QueryLimiter(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_CLIENT)
 
     def set_table(self, table: NameTable) -> None:
         """Answer from this table from the next question on."""
@@ -230,7 +230,7 @@ class DnsServer:
         limit = messages.TCP_LARGEST if tcp else question.udp_size
         frame = messages.response_template(question, answer, limit)
         if len(wire) <= LONGEST_KEPT:
-            if len(self._frames) >= MOST_FRAMES:
+            if len(self._frames) >= MAX_TEMPLATES:
                 self._frames.clear()
             self._frames[key] = frame
         return frame.render(wire[:2], self._rng)

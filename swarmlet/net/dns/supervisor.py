@@ -49,7 +49,7 @@ FIRST_PAUSE: Final = 0.2
 LONGEST_PAUSE: Final = 10.0
 
 #: A resolver that lived so long was a good one.
-LIVES: Final = 10.0
+STABLE_UPTIME: Final = 10.0
 
 #: What the resolver must not inherit: it is not systemd's service.
 _NOT_INHERITED: Final = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS")
@@ -188,7 +188,7 @@ class ResolverSupervisor:
         self._running = trio.Event()
         if self._requested.is_set():
             log.warning("resolver-ended", pid=process.pid)
-        return trio.current_time() - started_at >= LIVES
+        return trio.current_time() - started_at >= STABLE_UPTIME
 
     async def _start(self) -> bool:
         """Start a resolver; says whether it listens."""

@@ -34,7 +34,7 @@ TRIES: Final = 3
 SLOW_FOR: Final = 15.0
 
 #: As the C library: more are not asked.
-MOST: Final = 3
+MAX_UPSTREAMS: Final = 3
 
 #: The C library asks this one if the file names none.
 _WITHOUT_FILE: Final[tuple[str, ...]] = ("127.0.0.1",)
@@ -52,7 +52,7 @@ def parse_nameservers(text: str) -> tuple[str, ...]:
                 servers.append(address)
             case _:
                 pass
-    return tuple(servers[:MOST]) or _WITHOUT_FILE
+    return tuple(servers[:MAX_UPSTREAMS]) or _WITHOUT_FILE
 
 
 class Upstreams:
@@ -79,7 +79,9 @@ class Upstreams:
         if not usable:
             usable = [address for address in self._host_nameservers() if address not in excluded]
         now = trio.current_time()
-        return sorted(usable[:MOST], key=lambda address: self._slow.get(address, 0.0) > now)
+        return sorted(
+            usable[:MAX_UPSTREAMS], key=lambda address: self._slow.get(address, 0.0) > now
+        )
 
     async def query(self, question: bytes, end: int, servers: list[str], *, tcp: bool) -> bytes:
         """Ask; the next one as soon as one fails or takes long. Returns b"" if none answers.

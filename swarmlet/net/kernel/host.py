@@ -300,7 +300,7 @@ def _parse_state(
         InterfaceIndexes(
             frozenset(d["ifindex"] for d in own_devices.values()),
             frozenset(d["ifindex"] for d in devices if d["ifname"] in _bridges(devices)),
-            bearer["ifindex"] if (bearer := _bearer(tables, devices)) else 0,
+            bearer["ifindex"] if (bearer := _underlay_device(tables, devices)) else 0,
         ),
     )
 
@@ -319,7 +319,7 @@ def _documents(answers: bytes) -> list[list[dict[str, Any]]]:
 def _facts(
     tables: ForwardingTables, devices: list[dict[str, Any]], chains: IptablesChains
 ) -> HostNetworkFacts:
-    bearer, bridges = _bearer(tables, devices), _bridges(devices)
+    bearer, bridges = _underlay_device(tables, devices), _bridges(devices)
     # Loopback may hold a node's address; that says nothing of where packets go.
     underlay = bearer if bearer and bearer["ifname"] != "lo" else None
     return HostNetworkFacts(
@@ -338,7 +338,9 @@ def _bridge_nf() -> bool:
     return _settings({_BRIDGE_NF: ""}).get(_BRIDGE_NF) == "1"
 
 
-def _bearer(tables: ForwardingTables, devices: list[dict[str, Any]]) -> dict[str, Any] | None:
+def _underlay_device(
+    tables: ForwardingTables, devices: list[dict[str, Any]]
+) -> dict[str, Any] | None:
     """The device that bears the address by which peers know this node."""
     own_addr = next((p.addr for p in tables.peers.values() if p.number == tables.me), "")
     return next((d for d in devices if any(a["local"] == own_addr for a in _addresses(d))), None)

@@ -268,7 +268,7 @@ SETTLE: Final = 0.1
 
 #: Seconds between two looks for the same sort of news, so that a host full of containers that come
 #: and go costs no more than a few per cent of a processor.
-BREATH: Final = 1.0
+MIN_RESYNC_INTERVAL: Final = 1.0
 
 _ALL: Final = KernelChange.RULES | KernelChange.LINKS
 
@@ -298,7 +298,7 @@ class ResyncSchedule:
         self._pending |= changes
         if not math.isinf(self._check_at):
             return False
-        self._check_at = max(now + SETTLE, self._looked_at + BREATH)
+        self._check_at = max(now + SETTLE, self._looked_at + MIN_RESYNC_INTERVAL)
         return True
 
     def due(self, now: float, *, full: bool) -> KernelChange:

@@ -15,7 +15,7 @@ from swarmlet.tui.core.text import Line, Span, display_width, fit_text, sanitize
 #: Lines of a log that are kept: what one scrolls back to.
 KEPT: Final = 10_000
 #: Cells by which long lines are moved aside.
-ASIDE: Final = 20
+SCROLL_COLUMNS: Final = 20
 
 
 def append_lines(reader: Pager, batch: LinesReceived) -> Pager:
@@ -53,7 +53,7 @@ def scroll(reader: Pager, key: str) -> Pager:
 
 def scroll_sideways(reader: Pager, key: str) -> Pager:
     """A reader that shows what is further right, or left."""
-    step = ASIDE if key == "right" else -ASIDE
+    step = SCROLL_COLUMNS if key == "right" else -SCROLL_COLUMNS
     return replace(reader, left=max(0, reader.left + step))
 
 
@@ -72,7 +72,7 @@ def _parts(line: PagerLine) -> Iterator[str]:
 # Text as it is read: whose line it is in that one's colour, long lines cut or wrapped.
 
 #: Styles of speakers, in the order in which they begin to speak.
-VOICES: Final = ("voice1", "voice2", "voice3", "voice4", "voice5", "voice6")
+SOURCE_STYLES: Final = ("voice1", "voice2", "voice3", "voice4", "voice5", "voice6")
 #: Cells that a speaker's name takes at most.
 NAME: Final = 28
 
@@ -88,7 +88,9 @@ class RenderedText(NamedTuple):
 def draw_text(reader: Pager, width: int, height: int) -> RenderedText:
     """As much of a text as fits: from its ``top`` on, or its end."""
     visible = visible_lines(reader)
-    styles = {source: VOICES[n % len(VOICES)] for n, source in enumerate(reader.speakers)}
+    styles = {
+        source: SOURCE_STYLES[n % len(SOURCE_STYLES)] for n, source in enumerate(reader.speakers)
+    }
     names = min(NAME, max(map(display_width, reader.speakers), default=0))
     drawn: list[Line] = []
     if reader.top >= 0:

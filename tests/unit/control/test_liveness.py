@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.clock import Instant
 from swarmlet.control.liveness import (
-    FROZEN,
     RESTART_GRACE,
+    STALL_THRESHOLD,
     TICK,
     UNHEARD,
     FailureDetector,
@@ -358,7 +358,7 @@ def test_whatever_was_said_silence_is_down_in_the_end(story: list[str]) -> None:
 
 def test_the_constants_fit_together() -> None:
     """A freeze too short to be forgiven must not cost a node its life."""
-    assert SETTINGS.down_after > FROZEN + TICK + 1.0
+    assert SETTINGS.down_after > STALL_THRESHOLD + TICK + 1.0
 
 
 @pytest.mark.parametrize(

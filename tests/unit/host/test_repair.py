@@ -28,7 +28,7 @@ def test_without_its_service_the_daemon_is_not_started(
 ) -> None:
     monkeypatch.setattr(systemd, "FILE", tmp_path / "none.service")
     with pytest.raises(FixFailed, match="has no service swarmletd") as caught:
-        repair.MENDERS["daemon"]()
+        repair.FIXES["daemon"]()
     assert f"sudo {systemd.program_path()} install" in caught.value.advice
 
 

@@ -18,7 +18,7 @@ from swarmlet.model.forwarding import (
 )
 from swarmlet.net import forwarder as module
 from swarmlet.net.encryption import TUNNEL_RETRY
-from swarmlet.net.forwarder import LAST_RETRY, MIND_SETTINGS, OWNERS_WITHIN, Forwarder
+from swarmlet.net.forwarder import LAST_RETRY, OWNERS_WITHIN, SYSCTL_INTERVAL, Forwarder
 from swarmlet.net.kernel import rtnetlink, stale_flows
 from swarmlet.net.kernel.host import KernelState
 from swarmlet.net.kernel.monitor import RECONCILE, InterfaceIndexes, KernelChange
@@ -336,10 +336,10 @@ async def test_a_changed_setting_is_noticed_though_nobody_tells_of_it(
     rig.forwarder.set_tables(tables())
     await rig.forwarder.wait_applied()
     looks = rig.kernel.looks
-    await trio.sleep(3 * MIND_SETTINGS)
+    await trio.sleep(3 * SYSCTL_INTERVAL)
     assert rig.kernel.looks == looks
     rig.kernel.others_set("net/ipv4/conf/swl0/send_redirects", "1")
-    await trio.sleep(MIND_SETTINGS + 1)
+    await trio.sleep(SYSCTL_INTERVAL + 1)
     assert rig.kernel.links.sysctls["net/ipv4/conf/swl0/send_redirects"] == "0"
 
 
@@ -380,7 +380,7 @@ async def test_bridges_that_begin_to_ask_iptables_are_noticed_though_nobody_tell
     await rig.forwarder.wait_applied()
     assert "redirected" not in rig.forwarder.plan.rules["ip"].chains
     rig.kernel.facts = HostNetworkFacts(bridge_nf=True)
-    await trio.sleep(MIND_SETTINGS + 1)
+    await trio.sleep(SYSCTL_INTERVAL + 1)
     assert "redirected" in rig.forwarder.plan.rules["ip"].chains
 
 

@@ -15,7 +15,7 @@ from swarmlet.model.diagnostics import Connectivity, NodeCheck, PeerCheck
 from swarmlet.model.specs import Role
 from swarmlet.node import addresses
 from swarmlet.node.addresses import Interface, parse_interfaces, usable_addresses
-from swarmlet.node.advertise import ALIKE, LOOK_EVERY, AddressAdvertiser
+from swarmlet.node.advertise import LOOK_EVERY, STABLE_CHECKS, AddressAdvertiser
 from swarmlet.node.agent import Agent
 from swarmlet.node.manager_role import RoleManager
 from swarmlet.node.state_dir import NodeFile, NodeFileStore, StateDir
@@ -56,7 +56,7 @@ class Host:
         self._state.save_node(file)
         notes = NodeFileStore(self._state, "m1")
         advertising = AddressAdvertiser(notes, setting=setting, changed=self._changed)
-        with trio.move_on_after((ALIKE + 1) * LOOK_EVERY):
+        with trio.move_on_after((STABLE_CHECKS + 1) * LOOK_EVERY):
             await advertising.run()
         return self._state.load_node(), advertising.problem
 

@@ -7,7 +7,13 @@ import trio
 from swarmlet.clock import SECOND, Instant
 from swarmlet.errors import EngineUnavailable
 from swarmlet.model.board import PAST_SAMPLES, NodeUsage, ResourceUsage, UsageSample
-from swarmlet.node.usage import ASK_AGAIN, FIRST_WORD, SILENCE, UsageAggregator, UsageMonitor
+from swarmlet.node.usage import (
+    ASK_AGAIN,
+    FIRST_SAMPLE_TIMEOUT,
+    SILENCE,
+    UsageAggregator,
+    UsageMonitor,
+)
 from swarmlet.rpc.core.messages import Peer
 
 NOW = Instant(1_800_000_000 * SECOND)
@@ -120,7 +126,7 @@ async def test_a_node_that_hangs_is_not_waited_for(
     with metering.subscribe() as usage:
         began = trio.current_time()
         await usage.wait_ready()
-        assert trio.current_time() - began == pytest.approx(FIRST_WORD, abs=0.1)
+        assert trio.current_time() - began == pytest.approx(FIRST_SAMPLE_TIMEOUT, abs=0.1)
         assert set(usage.current(NOW).nodes) == {"n1"}
 
 

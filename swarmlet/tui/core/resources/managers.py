@@ -9,7 +9,7 @@ from swarmlet.tui.core.table import ColumnSpec, ListScope, TableSpec, numeric_co
 from swarmlet.tui.core.text import Span
 
 #: Entries that a follower may be behind the leader while all is well: what is on its way.
-ON_ITS_WAY: Final = 100
+MAX_HEALTHY_LAG: Final = 100
 
 
 def raft_role(_: ClusterModel, row: NodeRow) -> Span:
@@ -29,13 +29,13 @@ def _lag(cluster: ClusterModel, row: NodeRow) -> Span:
     entries = raft_lag(cluster, row)
     if entries < 0:
         return Span("–", "dim")
-    return Span(str(entries), "warn" if entries > ON_ITS_WAY else "")
+    return Span(str(entries), "warn" if entries > MAX_HEALTHY_LAG else "")
 
 
 def _level(cluster: ClusterModel, row: NodeRow) -> str:
     if not row.reachable:
         return "bad"
-    return "warn" if raft_lag(cluster, row) > ON_ITS_WAY else ""
+    return "warn" if raft_lag(cluster, row) > MAX_HEALTHY_LAG else ""
 
 
 def manager_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[NodeRow]:

@@ -19,7 +19,7 @@ from swarmlet.agent.core.key_rotation import (
     without_old_key,
 )
 from swarmlet.agent.networks import tunnel_keys
-from swarmlet.agent.networks.tunnel_keys import FILE, LOOK_LATER, TunnelKeyManager
+from swarmlet.agent.networks.tunnel_keys import FILE, IDLE_POLL, TunnelKeyManager
 from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.model.tunnels import TunnelKeys, is_key
 from swarmlet.net.plan.facts import LocalTunnel
@@ -253,7 +253,7 @@ async def test_who_leaves_forgets_its_keys(
     keeper = rig.keeper()
     await nursery.start(keeper.run)
     keeper.discard_keys()
-    await trio.sleep(LOOK_LATER + 1)
+    await trio.sleep(IDLE_POLL + 1)
     assert keeper.public is None
     assert not (rig.directory / FILE).exists()
 

@@ -492,7 +492,7 @@ async def test_a_task_is_on_disk_before_its_container_starts(
 async def test_a_disk_that_hangs_keeps_no_task_from_running(
     rig: Rig, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store, "KEPT_WITHIN", 0.02)
+    monkeypatch.setattr(store, "PERSIST_TIMEOUT", 0.02)
     one = task()
     with disk.closed():
         rig.assign(one)

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.api.backend import InitRequest, LocalState
 from swarmlet.api.core import bodies, messages
-from swarmlet.api.handler import READ_PATIENCE
+from swarmlet.api.handler import READ_BARRIER_TIMEOUT
 from swarmlet.api.server import Api
 from swarmlet.errors import LeaderTimeout, OutOfSequence, ReplicaBehind, SwarmletError
 from swarmlet.model.objects import (
@@ -1101,7 +1101,7 @@ async def test_a_read_does_not_wait_long_for_a_leader_or_a_replica(
     assert reply.headers["swarmlet-stale"] == why.message
     reply = await ask(api, "DELETE", "/services/web")
     assert (reply.status, reply.message) == (503, why.message)
-    assert waits == [READ_PATIENCE, 2.0]
+    assert waits == [READ_BARRIER_TIMEOUT, 2.0]
 
 
 async def test_a_quorum_that_goes_during_a_read_leaves_a_marked_answer(

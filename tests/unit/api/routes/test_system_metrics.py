@@ -10,7 +10,7 @@ import trio
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 from swarmlet.api.http.http1 import HttpServer
-from swarmlet.api.routes.system import MADE_EVERY
+from swarmlet.api.routes.system import METRICS_TTL
 from swarmlet.api.server import Api
 from swarmlet.model.specs import Role
 from swarmlet.obs import metrics
@@ -60,7 +60,7 @@ async def test_asking_often_costs_no_more(
     first = await api.metrics.render()
     backend.measured = [MetricSample(metrics.RAFT_TERM, 2)]
     assert await api.metrics.render() == first
-    await trio.sleep(MADE_EVERY)
+    await trio.sleep(METRICS_TTL)
     assert samples(await api.metrics.render())["swarmlet_raft_term",] == 2
 
 

@@ -96,7 +96,7 @@ def test_a_fix_says_what_it_did_and_what_is_well_is_left_alone(
         api.on("GET /swarmlet/host", shaped(HERE))
         return "it is on now"
 
-    monkeypatch.setattr(repair, "MENDERS", {"ip-forward": mend, "clock": pytest.fail})
+    monkeypatch.setattr(repair, "FIXES", {"ip-forward": mend, "clock": pytest.fail})
     api.on("GET /swarmlet/host", shaped(replace(HERE, ip_forward=False)))
     done = cli("doctor", "--fix", "ip-forward", "--fix", "clock")
     assert done.status == 0

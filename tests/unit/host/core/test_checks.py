@@ -17,7 +17,7 @@ from swarmlet.host.core.checks import (
     run_checks,
 )
 from swarmlet.host.core.facts import DiskFacts, EngineFacts, HostFacts, MembershipFacts, PortFacts
-from swarmlet.host.repair import MENDERS
+from swarmlet.host.repair import FIXES
 from swarmlet.model.diagnostics import FirewallBlock, TrafficKind
 
 DAY = 86_400 * SECOND
@@ -196,4 +196,4 @@ def test_what_a_fix_promises_can_be_mended() -> None:
     poor = replace(WELL, clock_synchronized=False, ip_forward=False, daemon="")
     promised = [one.fix.split()[-1] for one in judged(poor).values() if "--fix" in one.fix]
     assert promised == ["ip-forward", "clock", "daemon"]
-    assert set(promised) <= MENDERS.keys() <= CHECKS.keys()
+    assert set(promised) <= FIXES.keys() <= CHECKS.keys()

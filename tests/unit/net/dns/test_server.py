@@ -271,7 +271,7 @@ async def test_one_asker_cannot_use_up_what_others_need(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lab.host.answer = silent
-    most = server.MOST_FORWARDED_FOR_ONE
+    most = server.MAX_FORWARDED_PER_CLIENT
     async with trio.open_nursery() as nursery:
         for _ in range(most):
             nursery.start_soon(ask_udp, query("slow.example."), lab.port)
@@ -290,7 +290,7 @@ async def test_connections_of_one_asker_are_bounded(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with contextlib.AsyncExitStack() as stack:
-        for _ in range(server.MOST_CONNECTIONS_OF_ONE):
+        for _ in range(server.MAX_CONNECTIONS_PER_CLIENT):
             stream = await stack.enter_async_context(await dns_lab.connect_tcp(lab.port))
             assert addresses(await dns_lab.ask_stream(stream, query("web."))) == [VIP]
         with pytest.raises((EOFError, trio.BrokenResourceError)):

@@ -1,7 +1,13 @@
 """When a host is looked at: soon after news, not too often, and once a minute whatever happens."""
 
 import pytest
-from swarmlet.net.kernel.monitor import BREATH, RECONCILE, SETTLE, KernelChange, ResyncSchedule
+from swarmlet.net.kernel.monitor import (
+    MIN_RESYNC_INTERVAL,
+    RECONCILE,
+    SETTLE,
+    KernelChange,
+    ResyncSchedule,
+)
 
 ALL = KernelChange.RULES | KernelChange.LINKS
 
@@ -10,8 +16,8 @@ ALL = KernelChange.RULES | KernelChange.LINKS
 def doubts() -> ResyncSchedule:
     """Of a host that was looked at a second before 0."""
     doubts = ResyncSchedule()
-    assert doubts.due(-BREATH, full=False) == ALL
-    doubts.begin_resync(-BREATH)
+    assert doubts.due(-MIN_RESYNC_INTERVAL, full=False) == ALL
+    doubts.begin_resync(-MIN_RESYNC_INTERVAL)
     return doubts
 
 
@@ -27,11 +33,11 @@ def test_news_is_looked_at_when_it_has_settled(doubts: ResyncSchedule) -> None:
 def test_looks_keep_a_distance(doubts: ResyncSchedule) -> None:
     doubts.begin_resync(0.0)
     doubts.invalidate(KernelChange.LINKS, 0.0)
-    assert doubts.next_resync == BREATH
+    assert doubts.next_resync == MIN_RESYNC_INTERVAL
 
 
 def test_without_news_all_is_looked_at_once_a_minute(doubts: ResyncSchedule) -> None:
-    at = RECONCILE - BREATH
+    at = RECONCILE - MIN_RESYNC_INTERVAL
     assert doubts.next_resync == at
     assert doubts.due(at - 1, full=False) == KernelChange.NONE
     assert doubts.due(at, full=False) == ALL
