@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from swarmlet.clock import Instant
 from swarmlet.control import dirty
-from swarmlet.control.command_batch import BaseReconciler
+from swarmlet.control.base_reconciler import BaseReconciler
 from swarmlet.control.decision import Decision, DirtyKey, build_decision
 from swarmlet.control.nodeset import host_ports
 from swarmlet.control.reconciler import ServiceReconciler
@@ -204,7 +204,7 @@ class _JobReconciler(BaseReconciler):
         raise NotImplementedError
 
     def reconcile(self) -> None:
-        """See :class:`.command_batch.BaseReconciler`."""
+        """See :class:`.base_reconciler.BaseReconciler`."""
         for slot in self.first_slots(SlotCondition.ACTIONABLE):
             self._changes += slot.stops
         capacity = JobSlots(self.view, self.service).capacity

@@ -10,7 +10,7 @@ from typing import Final
 
 from swarmlet.clock import Instant
 from swarmlet.control import updater
-from swarmlet.control.command_batch import AT_ONCE, BaseReconciler
+from swarmlet.control.base_reconciler import AT_ONCE, BaseReconciler
 from swarmlet.control.slot_index import SlotIndex, SlotPosition
 from swarmlet.control.slot_status import (
     SlotCondition,
@@ -76,7 +76,7 @@ class ServiceReconciler(BaseReconciler):
                 self._changes += slot.followups
 
     def commands(self) -> list[AnyCommand]:
-        """See :class:`.command_batch.BaseReconciler`."""
+        """See :class:`.base_reconciler.BaseReconciler`."""
         if isinstance(self._update_command, PutService):
             return [self._update_command]  # all else is decided on the spec that comes back
         commands = super().commands()
